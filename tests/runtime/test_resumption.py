@@ -18,6 +18,7 @@ from mesh.runtime.protocol import FailureEvent, Stop
 from mesh.runtime.ring.frames import Kind, Result, Sampled, Sampling, Step
 from mesh.runtime.ring.growth import Growth
 from mesh.runtime.ring.kept.caches import Caches
+from mesh.runtime.ring.kept.spill import Spill
 from mesh.runtime.ring.mirror import Mirror, Tokens
 from transport import Message
 
@@ -223,6 +224,57 @@ def test_a_standby_rests_between_small_pieces_and_gets_large_ones_at_once():
     now[0] = 0.31
     assert mirror.turn()
     assert [(each.parts[0].position, each.parts[0].count, each.behind) for each in sent] == [(0, 32, 8), (32, 8, 0)]
+
+
+def mirrored(streams, rows, now=lambda: 0.0):
+    """A mirror of so many sequences with so many rows each, the steps that it sent, and the standby's answer."""
+    sent, answers, caches = [], [], Caches()
+    step = Step(
+        [Part(n, 0, rows) for n in range(streams)], [Sampling(n, f"r{n}", 0, 9, b"", []) for n in range(streams)]
+    )
+    caches.enter(step)
+    caches.computed(step)
+    wire = SimpleNamespace(
+        send=lambda meta, payload, **_: sent.append(Step.decode(meta)), poll=lambda: answers.pop() if answers else None
+    )
+    answer = Message(Kind.RESULT, Result([Sampled(0)], 0.0).encode(), memoryview(b""))
+    return (
+        Mirror(wire, caches, Tokens(lambda number: [0] * 1000), clock=now),
+        caches,
+        sent,
+        lambda: answers.append(answer),
+    )
+
+
+def test_a_standby_keeps_up_with_many_streams_although_a_piece_takes_as_long_as_a_turn():
+    mirror, caches, sent, answer = mirrored(40, 16)
+    for position in range(16, 80):
+        caches.computed(Step([Part(number, position, 1) for number in range(40)]))
+        assert mirror.turn()
+        answer()
+    assert sent[-1].behind == 0
+    assert len(sent[-1].parts) == 40
+
+
+def test_a_standby_that_may_take_over_is_not_kept_busy_with_a_few_rows():
+    mirror, caches, _, answer = mirrored(1, 16)
+    assert mirror.turn(urgent=True)
+    answer()
+    caches.computed(Step([Part(0, 16, 3)]))
+    assert not mirror.turn(urgent=True)
+    assert mirror.turn()
+
+
+def test_a_standby_follows_texts_whose_inputs_do_not_fit_in_memory():
+    ring = Ring([1, 1], {"r": PROMPT, "s": PROMPT[::-1]}, 1000)
+    outputs = ring.cast.first.loop._caches.outputs
+    outputs._most_bytes, outputs._spill = 200, Spill(1 << 20, block_bytes=50)
+    standby = ring.cast.stand_by(1)
+    ring.cast.until(lambda: all(len(ring.cast.last.tokens(name)) > 200 for name in ring.prompts))
+    assert outputs.nbytes <= 200
+    assert [len(each) > 250 for each in standby.model.held.values()] == [True, True]
+    ring.cast.close()
+    outputs.clear()
 
 
 def test_stages_that_stay_keep_the_channel_between_them():

@@ -1,10 +1,10 @@
 """A standby that follows a stage: it is sent the same inputs, and fills its own KV caches behind.
 
 The stage before sends on what it holds of its outputs, and the first stage the tokens that its own standby is to embed.
-They go as bulk, and only once no draft in them can prove wrong. One piece is under way at a time, and the standby
-answers when it has computed that. It spends a quarter of its time on few rows, or computes many at once, which costs it
-little more than one. When the ring breaks, it gets the rest at once, while the owner still finds out what was lost. No
-cache crosses the wire, so a standby may have another backend. It holds sequences as a stage that stays does
+They go as bulk, and only once no draft in them can prove wrong. One piece is under way at a time, a batch of all
+sequences, and the standby answers when it has computed that. It spends a quarter of its time on few rows, or computes
+many at once, which costs it little more than one. No cache crosses the wire, so a standby may have another backend, and
+follow a stage of several devices alone. It holds sequences as a stage that stays does
 (`mesh.runtime.ring.kept.caches`).
 """
 
@@ -20,7 +20,7 @@ from mesh.runtime.assignment import Assignment
 from mesh.runtime.contract import Backend, Part
 from mesh.runtime.measures.work import Decoded
 from mesh.runtime.protocol import ProtocolError
-from mesh.runtime.ring.frames import About, Kind, Result, Sampled, Sampling, Step
+from mesh.runtime.ring.frames import About, Fork, Kind, Result, Sampled, Sampling, Step
 from mesh.runtime.ring.kept.caches import Caches
 from mesh.runtime.ring.links import Links
 from mesh.runtime.ring.stage import Computed, Stage
@@ -94,18 +94,21 @@ class Mirror:
         self._sent: dict[int, int] = {}
         self._under_way = False
 
-    def turn(self, least: int = LEAST) -> bool:
-        """Send a piece where one of `least` rows is due and none is under way; True if so. Raises TransportError where
-        the standby is gone.
+    def turn(self, least: int = LEAST, *, urgent: bool = False) -> bool:
+        """Send a piece where a sequence lacks `least` rows and none is under way; True if so. Raises TransportError
+        where the standby is gone.
+
+        A standby that has rested gets fewer rows too, unless it is `urgent`: the ring is broken, and it may take over.
+        Then it computes those with the next token, and a piece would only keep it from its commands.
         """
         if (answer := self._channel.poll()) is not None:
             self._under_way = False
             self._rests_until = self._clock() + REST * Result.decode(answer.meta).slowest_s
         if self._under_way:
             return False
-        if self._clock() >= self._rests_until:
+        if self._clock() >= self._rests_until and not urgent:
             least = 1
-        if self._step(least):
+        if self._fork() or self._step(least):
             self._under_way = True
             return True
         for number in [number for number in self._sent if not self._caches.filled(number)]:
@@ -113,29 +116,52 @@ class Mirror:
             self._channel.send(About(number).encode(), kind=Kind.END, bulk=True)
         return False
 
-    def _step(self, least: int) -> bool:
-        """Send rows of a sequence that is behind by a piece, or begins as one does that the standby holds."""
-        sequences = self._caches.sequences()
-        for last, request in sequences:
-            number = last.number
-            fork = self._caches.forks.get(number) if number not in self._sent else None
-            if fork is not None and fork.source in self._sent:
-                fork = fork._replace(position=min(fork.position, self._sent[fork.source]))
-                start = fork.position
-            else:
-                fork, start = None, self._sent.get(number, 0)
-            ready = self._ready(number) - start
-            if ready >= (least if fork is None else 1):
-                part = last._replace(position=start, count=min(ready, self._most), wanted=0)
-                named = [] if number in self._sent else [Sampling(number, request, 0, 0, b"", [], part.prompt)]
-                behind = sum(self._ready(each.number) - self._sent.get(each.number, 0) for each, _ in sequences)
-                step = Step([part], named, forks=[] if fork is None else [fork], behind=max(0, behind - part.count))
-                self._channel.send(step.encode(), self._inputs.of(part), kind=Kind.STEP, bulk=True)
-                if fork is not None and fork.takes:
+    def _fork(self) -> bool:
+        """Send the first rows of a sequence that begins as one does that the standby holds."""
+        for last, request in self._caches.sequences():
+            fork = self._forked(last.number)
+            if fork is not None and (count := self._ready(last.number) - fork.position) > 0:
+                if fork.takes:
                     del self._sent[fork.source]
-                self._sent[number] = start + part.count
+                self._send([(last._replace(position=fork.position, count=min(count, self._most)), request)], [fork])
                 return True
         return False
+
+    def _forked(self, number: int) -> Fork | None:
+        """How a sequence that the standby does not know yet begins with what it holds."""
+        fork = None if number in self._sent else self._caches.forks.get(number)
+        if fork is None or fork.source not in self._sent:
+            return None
+        return fork._replace(position=min(fork.position, self._sent[fork.source]))
+
+    def _step(self, least: int) -> bool:
+        """Send rows of all sequences in one batch, first of those that are furthest behind."""
+        sequences = [each for each in self._caches.sequences() if self._forked(each[0].number) is None]
+        sequences.sort(key=lambda each: -self._lacks(each[0].number))
+        if not sequences or self._lacks(sequences[0][0].number) < least:
+            return False
+        parts, room = [], self._most
+        for last, request in sequences:
+            if (count := min(self._lacks(last.number), room)) > 0:
+                parts.append((last._replace(position=self._sent.get(last.number, 0), count=count), request))
+                room -= count
+        self._send(parts, [])
+        return True
+
+    def _send(self, rows: Sequence[tuple[Part, str]], forks: list[Fork]) -> None:
+        """Send these parts, each with its request."""
+        parts = [part._replace(wanted=0) for part, _ in rows]
+        named = [
+            Sampling(p.number, request, 0, 0, b"", [], p.prompt) for p, request in rows if p.number not in self._sent
+        ]
+        self._sent |= {part.number: part.position + part.count for part in parts}
+        behind = sum(max(0, self._lacks(last.number)) for last, _ in self._caches.sequences())
+        step = Step(parts, named, forks=forks, behind=behind)
+        self._channel.send(step.encode(), b"".join(map(self._inputs.of, parts)), kind=Kind.STEP, bulk=True)
+
+    def _lacks(self, number: int) -> int:
+        """How many positions of a sequence the standby may hold and was not sent."""
+        return self._ready(number) - self._sent.get(number, 0)
 
     def _ready(self, number: int) -> int:
         """How many positions of a sequence a standby may hold."""

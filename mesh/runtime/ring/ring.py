@@ -28,7 +28,7 @@ from mesh.runtime.ring.epoch_channel import EpochChannel
 from mesh.runtime.ring.frames import About, Failed, Kind, Result, Sampled, Step
 from mesh.runtime.ring.kept.caches import Caches, Resumption
 from mesh.runtime.ring.links import Links
-from mesh.runtime.ring.mirror import LEAST, Mirror, Tokens
+from mesh.runtime.ring.mirror import Mirror, Tokens
 from mesh.runtime.ring.sampler import Sample, Sampler
 from mesh.runtime.ring.scheduling.priorities import Priorities
 from mesh.runtime.ring.scheduling.scheduler import Scheduler
@@ -167,12 +167,12 @@ class Ring:
         """What this stage holds may be wrong: its standbys get nothing more."""
         self._mirrors = {}
 
-    def feed_standbys(self, least: int = LEAST) -> bool:
-        """Send standbys what they lack, if that is `least` rows of a sequence. True if anything was sent."""
+    def feed_standbys(self, *, urgent: bool = False) -> bool:
+        """Send standbys what they lack: see `Mirror.turn`. True if anything was sent."""
         fed = False
         for stage, mirror in tuple(self._mirrors.items()):
             try:
-                fed = mirror.turn(least) or fed
+                fed = mirror.turn(urgent=urgent) or fed
             except TransportError:  # it is no part of the ring
                 del self._mirrors[stage]
                 self._links.drop_shadow(stage)

@@ -42,7 +42,8 @@ from mesh.runtime.protocol import (
 from mesh.runtime.ring.epochs import EpochLoop
 from mesh.runtime.ring.growth import Growth
 from mesh.runtime.ring.kept.caches import Caches
-from mesh.runtime.ring.kept.outputs import MOST_BYTES, MOST_SHARE, Outputs
+from mesh.runtime.ring.kept.outputs import MOST_BYTES, MOST_SHARE, SPILLED_BYTES, Outputs
+from mesh.runtime.ring.kept.spill import Spill
 from mesh.runtime.ring.links import Links
 from mesh.runtime.ring.mirror import Shadow
 from mesh.runtime.ring.ring import Ring
@@ -129,7 +130,7 @@ class StepLoop(EpochLoop):
         if ring is None:
             return False
         if ring.broken:
-            return isinstance(ring, Ring) and ring.feed_standbys(least=1)
+            return isinstance(ring, Ring) and ring.feed_standbys(urgent=True)
         try:
             self.links.guarded = True
             busy = ring.turn()
@@ -184,7 +185,8 @@ class StepLoop(EpochLoop):
         if self._model is not None:
             self._model.drop_all()
         granted = self._assignment.memory_bytes if self._assignment is not None else 0
-        self._caches = Caches(Outputs(min(MOST_BYTES, int(MOST_SHARE * granted) or MOST_BYTES)))
+        self._caches.outputs.clear()
+        self._caches = Caches(Outputs(min(MOST_BYTES, int(MOST_SHARE * granted) or MOST_BYTES), Spill(SPILLED_BYTES)))
 
     # -- more layers for the next epoch
 
