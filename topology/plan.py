@@ -30,7 +30,8 @@ class Shard:
     computes (empty unless the stage is the last). `heads` is the range of query heads; None: all that use the KV heads.
     Where it cuts a group, the KV head lies on both sides of the cut: then `heads` and not `kv_heads` cover once.
     `dtype` is what this shard's weights are held in where that is not the model's own. `backend` is "ggml" where
-    llama.cpp computes the stage, with weights in `format` (`topology.model.Format`), else empty.
+    llama.cpp computes the stage, with weights in `format` (`topology.model.Format`), else empty. `kind` is that of
+    the device.
 
     A device that holds two shards of one job, in different stages, is named "cpu0" in one and "cpu0#1" in the other.
     """
@@ -45,6 +46,7 @@ class Shard:
     heads: tuple[int, int] | None = None
     backend: str = ""
     format: str = ""
+    kind: str = ""
 
     @property
     def key(self) -> str:
@@ -109,13 +111,19 @@ class Predicted:
 
 @dataclass(frozen=True, slots=True)
 class Standby:
-    """A device that holds the weights of shard `rank` of stage `stage` without serving them, and their size."""
+    """A device that holds the weights of shard `rank` of stage `stage` without serving them, and their size.
+
+    With `whole` it holds no copy of that shard, but all of the stage in its own way: alone where the stage has several
+    devices, or with another backend. `kind` is the device's.
+    """
 
     site: str
     device: str
     stage: int
     rank: int
     memory_bytes: int
+    whole: Shard | None = None
+    kind: str = ""
 
     @property
     def key(self) -> str:
@@ -224,20 +232,45 @@ class Plan:
             total[key] = total.get(key, 0) + size
         return total
 
+    def held_by(self, standby: Standby) -> Shard:
+        """The shard that a standby is if it takes over."""
+        copied = self.stages[standby.stage].shards[standby.rank]
+        return standby.whole or replace(copied, site=standby.site, device=standby.device, kind=standby.kind)
+
+    def follower(self, stage: int) -> Standby | None:
+        """The standby that would compute a stage alone, and so can follow it; the first of several."""
+        alone = len(self.stages[stage].shards) == 1
+        return next((each for each in self.standbys if each.stage == stage and (alone or each.whole)), None)
+
     def promoted(self, lost: Collection[str]) -> Plan | None:
-        """This plan with standbys in place of the shards at `lost` sites; None if one of those has none."""
-        instead = {(each.stage, each.rank): each for each in self.standbys if each.site not in lost}
-        stages = list(self.stages)
-        for index, stage in enumerate(stages):
-            shards = list(stage.shards)
-            for rank, shard in enumerate(shards):
-                if shard.site in lost:
-                    standby = instead.pop((index, rank), None)
-                    if standby is None:
-                        return None
-                    shards[rank] = replace(shard, site=standby.site, device=standby.device)
-            stages[index] = replace(stage, shards=tuple(shards))
-        return replace(self, stages=tuple(stages), standbys=tuple(instead.values()))
+        """This plan with standbys in place of the shards that are `lost`, by site or by `site/device`. None if one of
+        those has none.
+        """
+
+        def is_lost(each: Shard | Standby) -> bool:
+            return each.site in lost or each.key in lost
+
+        plan = replace(self, standbys=tuple(each for each in self.standbys if not is_lost(each)))
+        for index, stage in enumerate(self.stages):
+            for rank in [rank for rank, shard in enumerate(stage.shards) if is_lost(shard)]:
+                copies = (each for each in plan.standbys if (each.stage, each.rank) == (index, rank))
+                standby = plan.follower(index) or next(copies, None)
+                if standby is None:
+                    return None
+                plan = plan.taken_over_by(standby)
+                if standby.whole:
+                    break
+        return plan
+
+    def taken_over_by(self, standby: Standby) -> Plan:
+        """This plan with a standby in place of what it stands by for."""
+        stage, held = self.stages[standby.stage], self.held_by(standby)
+        shards = (held,) if standby.whole else (*stage.shards[: standby.rank], held, *stage.shards[standby.rank + 1 :])
+        stages = (*self.stages[: standby.stage], replace(stage, shards=shards), *self.stages[standby.stage + 1 :])
+        others = [each for each in self.standbys if each.key != standby.key]
+        if standby.whole:  # copies of the former shards fit nowhere now
+            others = [each for each in others if each.stage != standby.stage or each.whole]
+        return replace(self, stages=stages, standbys=tuple(others))
 
     def to_dict(self) -> dict[str, Any]:
         """A JSON document, the inverse of `from_dict`. Adds `ring`, `sites` and `index` for readers."""
@@ -262,7 +295,7 @@ class Plan:
             predicted=Predicted(**_known(Predicted, document["predicted"])),
             why=tuple(document["why"]),
             **{name: document[name] for name in plain if name in document},
-            standbys=tuple(Standby(**_known(Standby, each)) for each in document.get("standbys", ())),
+            standbys=tuple(_standby(each) for each in document.get("standbys", ())),
             replicas=tuple(_replica(each) for each in document.get("replicas", ())),
             pareto=tuple(_choice(each) for each in document.get("pareto", ())),
             alternatives=tuple(_choice(each) for each in document.get("alternatives", ())),
@@ -292,7 +325,13 @@ def _shard(document: dict[str, Any]) -> Shard:
         heads=None if heads is None else (heads[0], heads[1]),
         backend=document.get("backend", ""),
         format=document.get("format", ""),
+        kind=document.get("kind", ""),
     )
+
+
+def _standby(document: dict[str, Any]) -> Standby:
+    whole = document.get("whole")
+    return Standby(**{**_known(Standby, document), "whole": None if whole is None else _shard(whole)})
 
 
 def _replica(document: dict[str, Any]) -> Replica:

@@ -209,7 +209,10 @@ def _with_dtypes(  # noqa: PLR0917 - what `_on` takes, and how to make its netwo
         rings = (solution.chosen,) if solution.fleet is None else solution.fleet.rings
         used = tuple(f"{s.site}/{device_of(s.device)}" for ring in rings for stage in ring.stages for s in stage.shards)
         cost = (-solution.rate,) if solution.fleet is not None else sort_key(solution.chosen, asked.effective_objective)
-        return dtypes.Answer(cost, used, (solution, last))
+        # A standby that computes as its stage does gives the same tokens, which is worth more than speed.
+        stages = solution.chosen.stages
+        unlike = sum(each.whole.held != stages[each.stage].rank0.held for each in solution.standbys if each.whole)
+        return dtypes.Answer((unlike, cost), used, (solution, last))
 
     for fewer in preferred(choices, model, frozenset(running.values() if loyal else ())):
         best = dtypes.choose(fewer, networks, attempt)
@@ -282,7 +285,7 @@ def _with_standbys(search: Search, chosen: Candidate, constraints: Constraints) 
     if constraints.standbys:
         network = search.network
         taken = {node.key for each in chosen.fits for node in each.nodes}
-        placed = place(network, search.model, chosen, constraints.standbys, taken, trust=search.assembler.trust)
+        placed = place(search.assembler, network, chosen, constraints.standbys, taken)
         if placed is None:
             return None
         standbys = placed
@@ -337,7 +340,7 @@ def _with_rings(request: PlanRequest, network: NetworkModel, asked: Constraints,
     taken = {node.key for ring in found.rings for each in ring.fits for node in each.nodes}
     standbys: tuple[Standby, ...] | None = ()
     if asked.standbys:
-        standbys = place(network, request.model, chosen, asked.standbys, taken, trust=search.assembler.trust)
+        standbys = place(search.assembler, network, chosen, asked.standbys, taken)
     if standbys is None:
         return None
     price = _price(network, taken | {each.key for each in standbys})

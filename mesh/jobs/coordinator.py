@@ -292,9 +292,10 @@ class Coordinator(Workload):
             if self._move is not None and not loss.sites:
                 self._detours.failed(self._move, now)
                 self._made = plan
-        elif loss.sites:
+        elif loss.sites or loss.covered:
             # At once, with the standbys that there are by now: the planner looks for others later.
-            self._made = self.job.working(self.job.plan or plan).promoted(self._losses.sites(now))
+            lost = self._losses.sites(now) if loss.sites else {loss.covered}
+            self._made = self.job.working(self.job.plan or plan).promoted(lost)
         self._move = None
         return pause_s
 
@@ -325,7 +326,9 @@ class Coordinator(Workload):
             else:
                 loss = Loss(str(failure), await live.silent({failure.site} - {""}), shard=failure)
             # Where nobody is at fault, one of them may be.
-            self._trusts_channels = loss is None or (loss.shard is None and bool(loss.sites or loss.worker))
+            self._trusts_channels = loss is None or (
+                loss.shard is None and bool(loss.sites or loss.worker or loss.covered)
+            )
             if loss is not None:
                 recovery = Recovery(self.job.counter + 1, loss.reason, tuple(sorted(loss.sites)), live.noticed())
                 self.job.recovered.begin(plan, recovery, trio.current_time())
@@ -361,7 +364,9 @@ class Coordinator(Workload):
             self._made, self._move = upkeep.plan, upkeep.move
             return None
         silent = await live.silent({suspicion.site} - {""}, live.plan.sites)
-        return Loss(suspicion.reason, silent, served_s=live.served_s, worker=suspicion.worker)
+        accused = suspicion.accused or suspicion.worker
+        covered = accused if self.job.covers(accused) else ""
+        return Loss(suspicion.reason, silent, served_s=live.served_s, worker=suspicion.worker, covered=covered)
 
     async def _deploy(self, live: LiveEpoch, routes: Routes) -> None:
         assert self._info is not None

@@ -156,6 +156,14 @@ class Job:
         """The plan without the standbys that have failed: they hold no memory, and would take nothing over."""
         return replace(plan, standbys=tuple(each for each in plan.standbys if each.key not in self.failed_standbys))
 
+    def covers(self, worker: str) -> bool:
+        """Whether a standby is ready to take over the stage of that worker (`site/device`) alone."""
+        plan = self.plan
+        if plan is None:
+            return False
+        stages = (index for index, stage in enumerate(plan.stages) if worker in {each.key for each in stage.shards})
+        return any(each is not None and each.key in self.standing_by for each in map(plan.follower, stages))
+
     def call(self, name: str) -> None:
         """Add a name; an empty one changes nothing. Raises RequestError."""
         if not name or name in self.names:

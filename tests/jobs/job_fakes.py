@@ -346,8 +346,8 @@ class World:
             last.report(peer_pb2.WorkerEvent(device="cpu0", epoch=request.epoch, token=token))
             position += 1
 
-    def fail(self, site, reason, epoch=None):
+    def fail(self, site, reason, epoch=None, neighbour=""):
         """The worker of a site reports that the ring is broken."""
         epoch = epoch or self.epoch(self.coordinator.job)
-        failure = peer_pb2.FailureEvent(reason=reason)
+        failure = peer_pb2.FailureEvent(reason=reason, neighbour=neighbour)
         self.peers[site].report(peer_pb2.WorkerEvent(device="cpu0", epoch=epoch, failure=failure))

@@ -67,6 +67,17 @@ def test_tokens_are_exact_where_each_layer_is_computed_as_before():
     assert "computed again in bfloat16" in difference(narrow, narrow)
 
 
+def test_tokens_are_not_exact_on_another_kind_of_device_or_with_a_lossy_code_elsewhere():
+    cpu, gpu = (plan((0, 6, shard("a", kind=kind))) for kind in ("cpu", "cuda"))
+    assert difference(cpu, gpu) == "layers 0-5 are computed in float32 (cuda) now, and were in float32 (cpu)"
+
+    def coded(cut):
+        return replace(THREE, stages=(Stage(0, cut, (shard("a"),), "int8"), Stage(cut, 6, (shard("b"),))))
+
+    assert difference(coded(2), coded(2)) == ""
+    assert "lossy codes" in difference(coded(2), coded(3))
+
+
 async def test_a_recovery_is_told_with_the_job_and_with_the_request(tmp_path, autojump_clock):
     async with running(tmp_path) as world:
 

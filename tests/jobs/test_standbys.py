@@ -1,5 +1,6 @@
 """A standby loads what a shard holds, is nobody's loss, and serves at once when the shard's site is gone."""
 
+import pytest
 import trio
 from job_fakes import World, coordinator, write_tokenizer
 
@@ -109,3 +110,25 @@ async def test_a_standby_that_never_finishes_loading_is_no_loss_to_the_job(tmp_p
         await trio.sleep(deadline_s + 60)
         assert job.state == "ready", job.error
         nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("reporter", ["itself", "its neighbour"])
+async def test_the_standby_takes_the_place_of_a_worker_that_died_at_a_site_that_lives(
+    tmp_path, autojump_clock, reporter
+):
+    async def during(world, job):
+        async def never(info):
+            await trio.sleep_forever()
+
+        world.coordinator.planning.following = never
+        (standby,) = job.plan.standbys
+        dead, before = (job.plan.stages[standby.stage - back].rank0 for back in (0, 1))
+        if reporter == "itself":
+            world.fail(dead.site, "out of memory")
+        else:
+            world.fail(before.site, "the channel broke", neighbour=dead.key)
+        await trio.sleep(1)
+        assert job.state == "ready"
+        assert job.plan.stages[standby.stage].rank0.key == standby.key
+
+    await run(tmp_path, during)

@@ -153,6 +153,18 @@ def test_a_standby_takes_over_what_it_stands_by_for() -> None:
         assert any("100% of the layer weights stay" in line for line in again.why)
 
 
+def test_one_device_mirrors_a_stage_of_several_and_takes_all_of_it_over() -> None:
+    snapshot = mesh([site("a", cpu("cpu0"), cpu("cpu1")), site("b", cpu(memory=ROOMY))], {"a-b": 10.0})
+    plan = partition(snapshot, SMOL, {"standbys": 1, "mirror": True, "shards": 2, "stages": 1})
+    assert keys(plan) == {"a/cpu0", "a/cpu1"}
+    assert plan.follower(0) == plan.standbys[0]
+    assert Plan.from_dict(plan.to_dict()) == plan
+    alone = partition(snapshot.without({"a"}), SMOL)
+    for lost in ("a", "a/cpu1"):
+        assert (plan.promoted({lost}).stages, plan.promoted({lost}).standbys) == (alone.stages, ())
+    assert plan.promoted({"a", "b"}) is None
+
+
 def test_the_least_important_job_gives_way_and_only_where_nothing_fits() -> None:
     sites = [site(name, cpu(memory=ROOMY, free_bytes=100 * MIB)) for name in "abc"]
     snapshot = mesh(sites, {"a-b": 10, "b-c": 10, "a-c": 10})

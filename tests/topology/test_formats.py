@@ -153,3 +153,13 @@ def test_what_cannot_be_is_refused_in_one_line(
 ) -> None:
     with pytest.raises(ConstraintError, match=message):
         partition(snapshot, model, asked)
+
+
+def test_a_standby_has_another_backend_only_where_no_device_has_that_of_its_stage() -> None:
+    first, slow = site("a", both(memory=2**31)), site("b", cpu(memory=2**31, flops=OLD))
+    plan = partition(mesh([first, slow], {"a-b": 5.0}), FILE, {"standbys": 1, "mirror": True})
+    assert (held(plan), held(plan.promoted({"a"}))) == (["ggml q4_1"], ["float32"])
+    assert told(plan, "b/cpu stands by for a/cpu", "single tokens may differ")
+    far = mesh([first, slow, site("c", both(memory=2**31))], {"a-b": 5.0, "a-c": 90.0, "b-c": 90.0})
+    plan = partition(far, FILE, {"standbys": 1, "mirror": True})
+    assert held(plan) == held(plan.promoted(plan.sites)) == ["ggml q4_1"]

@@ -107,8 +107,10 @@ def besides(solution: Solution, displaces: tuple[str, ...]) -> list[str]:
         ]
         lines.append(f"{len(parts)} rings share the requests: {'; '.join(parts)}")
     for standby in solution.standbys:
-        covered = chosen.stages[standby.stage].shards[standby.rank]
-        lines.append(f"{standby.key} stands by for {covered.key} with {format_bytes(standby.memory_bytes)}")
+        shards = chosen.stages[standby.stage].shards
+        covered = " + ".join(each.key for each in shards) if standby.whole else shards[standby.rank].key
+        line = f"{standby.key} stands by for {covered} with {format_bytes(standby.memory_bytes)}"
+        lines.append(f"{line}; it computes in another way, so single tokens may differ then" if standby.whole else line)
     if solution.price_per_hour:
         per_million = solution.price_per_hour / 3600 / solution.rate * 1e6
         lines.append(

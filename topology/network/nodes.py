@@ -59,6 +59,7 @@ class Node:
     scale: float = 1.0
     extra_bytes: int = 0
     format: Format | None = None
+    kind: str = ""
     _hash: int = field(init=False, repr=False, compare=False, default=0)
 
     def __post_init__(self) -> None:
@@ -206,7 +207,8 @@ def _node(site: Site, device: Device, model: ModelSpec, reserve: bool, notes: li
         notes.append(f"{site.name}/{device.name} takes {device.slowdown:.2f} times as long as it was measured to, now")
     row_s /= idle
     price = device.price_per_hour
-    return Node(site.name, device.name, speed, flops * idle, usable, price, layer_s, row_s, together, waking_s)
+    figures = speed, flops * idle, usable, price, layer_s, row_s, together, waking_s
+    return Node(site.name, device.name, *figures, kind=device.kind)
 
 
 def _decodes(measured: Decoding) -> bool:

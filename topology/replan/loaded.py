@@ -34,8 +34,7 @@ class Loaded:
                 layer = self._layer(*spans)
                 self.bytes_by_device[shard.key] = (stage.end - stage.start) * layer
         for standby in previous.standbys:
-            stage = previous.stages[standby.stage]
-            shard = stage.shards[standby.rank]
+            stage, shard = previous.stages[standby.stage], previous.held_by(standby)
             spans = (shard.kv_heads, shard.query_heads(model), shard.columns)
             self._spans[standby.key], self._held_in[standby.key] = ((stage.start, stage.end), spans), shard.held
         self._kept: dict[tuple[object, ...], dict[str, float]] = {}

@@ -1,100 +1,139 @@
-"""Chooses standbys: devices that hold a copy of a shard's weights and take over when its device is lost.
+"""Chooses standbys: devices that hold a shard's weights and take over when its device is lost.
 
 The shards with most to load are covered first. A standby should be at a site that the ring does not use, so that one
 loss does not take both. Among those it should be where the ring would slow down least. All devices are matched to
 shards at once (the assignment problem, scipy's solver).
+
+A standby holds a copy of a shard if it can, because then the tokens stay the same to the last bit. It holds the whole
+stage in its own way if it has another backend, or if it is to mirror a stage of several devices.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
+from dataclasses import dataclass
 from typing import Final
 
-from topology.cost.stage import TOKEN_BYTES
-from topology.model import ModelSpec
+from topology.cost.stage import TOKEN_BYTES, fit
 from topology.network.network_model import NetworkModel, Node
-from topology.network.trust import Trust
-from topology.plan import Shard, Stage, Standby
-from topology.search.rings.candidate import Candidate
+from topology.plan import Standby
+from topology.search.rings.assembler import Assembler
+from topology.search.rings.candidate import Candidate, shards_of
 
 #: What being at the same site, or at another site of the ring, counts as, in seconds a token: more than any real ring.
 SAME_SITE_S: Final = 1e6
 SAME_RING_S: Final = 1e3
+#: The same for not following a stage that is to be mirrored, and for computing it in another way.
+UNMIRRORED_S: Final = 1e2
+OTHER_WAY_S: Final = 1e1
 #: No standby there at all.
 _IMPOSSIBLE_S: Final = 1e9
 
+#: A standby, and the seconds a token that it counts as.
+_Option = tuple[float, Standby]
+
 
 def place(
-    network: NetworkModel, model: ModelSpec, ring: Candidate, count: int, taken: Collection[str], *, trust: Trust
+    assembler: Assembler, network: NetworkModel, ring: Candidate, count: int, taken: Collection[str]
 ) -> tuple[Standby, ...] | None:
-    """`count` standbys on devices other than `taken`, in the order of the shards; None if there are fewer.
+    """`count` standbys on devices of `network` other than `taken`, in the order of the shards; None if there are fewer.
 
-    Each is where `trust` would let it take over.
+    `assembler` is the one that made the ring. Each standby is where its trust would let it take over.
     """
     from scipy.optimize import linear_sum_assignment  # only plans with standbys wait for its import
 
-    stages = ring.stages
-    shards = [(index, rank) for index, stage in enumerate(stages) for rank in range(len(stage.shards))]
-    shards.sort(key=lambda place: (-_shard(stages, place).memory_bytes, place))
-
-    def may(place: tuple[int, int], node: Node) -> bool:
-        return trust.may_hold([node.site], stages[place[0]].start, end=place[0] in (0, len(stages) - 1))
-
+    shards = [
+        _Covered(assembler, network, ring, index, rank)
+        for index, stage in enumerate(ring.stages)
+        for rank in range(len(stage.shards))
+    ]
+    # One standby mirrors a stage, so each stage gets one before any gets a second.
+    shards.sort(key=lambda each: (assembler.constraints.mirror and each.rank > 0, -each.memory_bytes))
     free = [n for name in network.sites for n in network.nodes[name] if n.key not in taken]
     found: list[Standby] = []
     while len(found) < count:
-        wanted = shards[: count - len(found)]
-        options = [node for node in free if node.key not in {each.key for each in found}]
-        if not options:
+        nodes = [node for node in free if node.key not in {each.key for each in found}]
+        if not nodes:
             return None
-        cost = [
-            [_cost(network, model, ring, each, node) if may(each, node) else _IMPOSSIBLE_S for node in options]
-            for each in wanted
-        ]
-        matched = [
-            (wanted[i], options[j])
-            for i, j in zip(*linear_sum_assignment(cost), strict=True)
-            if cost[i][j] < _IMPOSSIBLE_S
-        ]
+        options = [[each.best_on(node) for node in nodes] for each in shards[: count - len(found)]]
+        cost = [[_IMPOSSIBLE_S if option is None else option[0] for option in row] for row in options]
+        matched = [option[1] for i, j in zip(*linear_sum_assignment(cost), strict=True) if (option := options[i][j])]
         if not matched:
             return None
-        found += [
-            Standby(node.site, node.name, *place, memory_bytes=_shard(stages, place).memory_bytes)
-            for place, node in matched
-        ]
+        found += matched
     return tuple(sorted(found, key=lambda each: (each.stage, each.rank, each.key)))
 
 
-def _shard(stages: Sequence[Stage], place: tuple[int, int]) -> Shard:
-    return stages[place[0]].shards[place[1]]
+@dataclass(frozen=True, slots=True)
+class _Covered:
+    """Shard `rank` of stage `index` of a ring, and what it would cost if other devices took it over."""
 
+    assembler: Assembler
+    network: NetworkModel
+    ring: Candidate
+    index: int
+    rank: int
 
-def _cost(network: NetworkModel, model: ModelSpec, ring: Candidate, place: tuple[int, int], node: Node) -> float:
-    """The seconds a token that would be lost if the node took over, and more if one loss could take both."""
-    index, rank = place
-    stages = ring.stages
-    shard = _shard(stages, place)
-    fit = ring.fits[index]
-    served = fit.nodes[rank]
-    if node.real_bytes(node.usable_bytes) < shard.memory_bytes or node.format != served.format:
-        return _IMPOSSIBLE_S
-    extra = ring.counts[index] * fit.layer_s * max(served.speed / node.speed - 1, 0.0)
-    others = [n.site for n in fit.nodes if n is not served]
-    neighbours = [stages[index - 1].rank0.site, stages[(index + 1) % len(stages)].rank0.site]
-    if rank == 0 and len(stages) > 1:
-        sizes = [TOKEN_BYTES if i == 0 else model.activation_bytes for i in (index, (index + 1) % len(stages))]
-        for other, there, here, size in (
-            (neighbours[0], True, node.site, sizes[0]),
-            (neighbours[1], False, node.site, sizes[1]),
-        ):
-            now = network.path(*((other, served.site) if there else (served.site, other))).transfer_s(size)
-            then = network.path(*((other, here) if there else (here, other))).transfer_s(size)
-            extra += then - now
-    for other in others:
-        extra += 2 * ring.counts[index] * network.path(other, node.site).one_way_s
-    if not math.isfinite(extra):
-        return _IMPOSSIBLE_S
-    if node.site == shard.site:
-        return extra + SAME_SITE_S
-    return extra + (SAME_RING_S if node.site in ring.sites else 0.0)
+    @property
+    def memory_bytes(self) -> int:
+        """The shard's."""
+        return self.ring.stages[self.index].shards[self.rank].memory_bytes
+
+    def best_on(self, node: Node) -> _Option | None:
+        """The best way for a device to stand by for it, if there is one. It costs more if one loss could take both."""
+        stages = self.ring.stages
+        stage = stages[self.index]
+        if not self.assembler.trust.may_hold([node.site], stage.start, end=self.index in (0, len(stages) - 1)):
+            return None
+        options = [each for each in (self._copy(node), self._whole(node)) if each is not None]
+        if not options:
+            return None
+        cost_s, standby = min(options, key=lambda each: each[0])
+        cost_s += self._detour_s(node)
+        if not math.isfinite(cost_s):
+            return None
+        if node.site == stage.shards[self.rank].site:
+            return cost_s + SAME_SITE_S, standby
+        return cost_s + (SAME_RING_S if node.site in self.ring.sites else 0.0), standby
+
+    def _copy(self, node: Node) -> _Option | None:
+        group, layers = self.ring.fits[self.index], self.ring.counts[self.index]
+        served = group.nodes[self.rank]
+        if node.real_bytes(node.usable_bytes) < self.memory_bytes or node.format != served.format:
+            return None
+        others = [each.site for each in group.nodes if each is not served]
+        cost_s = layers * group.layer_s * max(served.speed / node.speed - 1, 0.0)
+        cost_s += sum(2 * layers * self.network.path(other, node.site).one_way_s for other in others)
+        cost_s += UNMIRRORED_S if others and self.assembler.constraints.mirror else 0.0
+        return cost_s, Standby(node.site, node.name, self.index, self.rank, self.memory_bytes, kind=node.kind)
+
+    def _whole(self, node: Node) -> _Option | None:
+        group, layers, asked = self.ring.fits[self.index], self.ring.counts[self.index], self.assembler.constraints
+        if self.rank > 0 or (node.format == group.nodes[0].format and not (asked.mirror and len(group.nodes) > 1)):
+            return None
+        ends = {"first": self.index == 0, "last": self.index == len(self.ring.fits) - 1}
+        model, context = self.assembler.model, self.assembler.context
+        alone = fit(self.network, model, context, (node,), "speed", **ends, requests=asked.requests, layers=layers)
+        if alone is None:
+            return None
+        (shard,) = shards_of(alone, layers)
+        cost_s = OTHER_WAY_S + layers * max(alone.layer_s - group.layer_s - group.layer_network_s, 0.0)
+        return cost_s, Standby(node.site, node.name, self.index, 0, shard.memory_bytes, shard, node.kind)
+
+    def _detour_s(self, node: Node) -> float:
+        """How much longer a token is between the stages if the device takes over."""
+        stages = self.ring.stages
+        if self.rank > 0 or len(stages) == 1:
+            return 0.0
+        following = (self.index + 1) % len(stages)
+        before, served, behind = (stages[each].rank0.site for each in (self.index - 1, self.index, following))
+        sizes = [
+            TOKEN_BYTES if each == 0 else self.assembler.model.activation_bytes for each in (self.index, following)
+        ]
+
+        def through_s(site: str) -> float:
+            paths = self.network.path(before, site), self.network.path(site, behind)
+            return sum(path.transfer_s(size) for path, size in zip(paths, sizes, strict=True))
+
+        return through_s(node.site) - through_s(served)

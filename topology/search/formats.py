@@ -91,7 +91,7 @@ def held_by(plan: Plan) -> dict[str, str]:
     """How each device of a plan holds weights, standbys included, by `site/device`."""
     found = {f"{each.site}/{device_of(each.device)}": each.held or plan.model.dtype for each in plan.shards}
     for each in plan.standbys:
-        found[each.key] = plan.stages[each.stage].shards[each.rank].held or plan.model.dtype
+        found[each.key] = plan.held_by(each).held or plan.model.dtype
     return found
 
 

@@ -39,7 +39,8 @@ class Suspicion:
     """What may be wrong: a site, one of its workers (`site/device`), or the whole ring if both are empty.
 
     `how` says what made it suspicious: "channel", "connection", "worker", "late token",
-    "late report", "gossip", "call" or "deployment". `by` is the worker that noticed, empty for the owner.
+    "late report", "gossip", "call" or "deployment". `by` is the worker that noticed, empty for the owner, and
+    `accused` the one that it blames: a neighbour, or itself.
     """
 
     reason: str
@@ -47,6 +48,7 @@ class Suspicion:
     worker: str = ""
     how: str = "call"
     by: str = ""
+    accused: str = ""
 
 
 class LiveEpoch:
@@ -80,9 +82,9 @@ class LiveEpoch:
         until = self._serving.last_token_s if self._serving.live else trio.current_time()
         return max(0.0, until - self.ready_at)
 
-    def suspect(self, site: str, reason: str, worker: str = "", *, how: str = "call", by: str = "") -> None:
+    def suspect(self, site: str, reason: str, worker: str = "", *, how: str = "call") -> None:
         """Something is wrong at a site, or with the ring if `site` is empty. See `Suspicion`."""
-        self._send.send_nowait(Suspicion(reason, site, worker, how, by))
+        self._send.send_nowait(Suspicion(reason, site, worker, how))
 
     def gone(self, site: str, reason: str, how: str = "gossip") -> None:
         """A site of the plan is certainly lost."""
@@ -250,9 +252,9 @@ class LiveEpoch:
             case "failure" if event.failure.request:
                 self._serving.fail(event.failure.request, f"{worker}: {event.failure.reason}")
             case "failure" if not self._stands_by(worker):
-                accused = event.failure.neighbour.split("/")[0]
-                how = "channel" if accused else "worker"
-                self.suspect(accused or site, f"{worker}: {event.failure.reason}", how=how, by=worker)
+                reason, accused = f"{worker}: {event.failure.reason}", event.failure.neighbour or worker
+                how = "channel" if event.failure.neighbour else "worker"
+                self._send.send_nowait(Suspicion(reason, accused.split("/")[0], how=how, by=worker, accused=accused))
 
     async def _ask_about_rumours(self, nursery: trio.Nursery) -> None:
         async for site in self._to_ask_about:

@@ -84,7 +84,8 @@ class Standbys:
     async def _keep(self, standby: Standby) -> None:
         while True:
             try:
-                await self.hold(standby, follow=self._mirror, task_status=_StandsBy(self.job, standby.key))
+                follow = self._mirror and standby == self.plan.follower(standby.stage)
+                await self.hold(standby, follow=follow, task_status=_StandsBy(self.job, standby.key))
             except (MeshError, trio.TooSlowError) as error:
                 logger.warning("job %s: no standby on %s for now: %s", self.job.id, standby.key, error)
                 self.job.update(failed_standbys=self.job.failed_standbys | {standby.key})
@@ -97,15 +98,15 @@ class Standbys:
     ) -> None:
         """Load the weights and keep the worker alive. Returns when something failed there.
 
-        With `follow` it follows its stage, if one device computes that. It is started once it stands by and has caught
-        up. Raises MeshError before that only.
+        With `follow` it follows its stage, which it must be able to compute alone. It is started once it stands by and
+        has caught up. Raises MeshError before that only.
         """
         peer, epoch = self.view.peer(standby.site), wire_epoch(self.job.epoch)
         async with peer.events(peer_pb2.EventsRequest(job=self.job.id, epoch=epoch)) as events:
             with trio.fail_after(PREPARE_DEADLINE_S):
                 offered = await self._load(standby)
             await self._look_ahead(standby, offered)
-            if follow and len(self.plan.stages[standby.stage].shards) == 1:
+            if follow:
                 async with self._meeting:
                     await self._follow(standby, offered)
                 await _caught_up(events, standby.device)
@@ -116,9 +117,9 @@ class Standbys:
                         return
 
     async def _load(self, standby: Standby) -> Mapping[str, bytes]:
-        job, shard = self.job, self.plan.stages[standby.stage].shards[standby.rank]
-        parts = assignments(self.plan, job=job.id, epoch=job.epoch, model=shown(job.model), content=job.content)
-        part = replace(parts[shard.key], device=standby.device, memory_bytes=standby.memory_bytes)
+        job, then = self.job, self.plan.taken_over_by(standby)
+        parts = assignments(then, job=job.id, epoch=job.epoch, model=shown(job.model), content=job.content)
+        part = replace(parts[standby.key], memory_bytes=standby.memory_bytes)
         request = peer_pb2.PrepareRequest(
             job=job.id, epoch=wire_epoch(job.epoch), device=standby.device, assignment=pack(part)
         )
@@ -135,11 +136,9 @@ class Standbys:
 
     def _future(self, standby: Standby, addresses: Addresses) -> list[ShardChannel]:
         """The channels that a standby will have if it takes over, to workers whose `addresses` are known."""
-        lost = self.plan.stages[standby.stage].shards[standby.rank].site
-        promoted = replace(self.plan, standbys=(standby,)).promoted({lost})
         return [
             each
-            for each in (() if promoted is None else shard_channels(promoted))
+            for each in shard_channels(self.plan.taken_over_by(standby))
             if standby.key in (ends := {each.connector.key, each.acceptor.key}) and ends <= addresses.keys()
         ]
 

@@ -22,6 +22,7 @@ class Loss:
     """Why a plan ended: the sites to avoid (none if a worker died but its site answers).
 
     `served_s` is how long it had served. `worker` is one that said nothing; `shard` the one that was not brought up.
+    `covered` is one that failed, or whose channel did, and for which a standby is ready.
     """
 
     reason: str
@@ -29,6 +30,7 @@ class Loss:
     served_s: float = 0.0
     worker: str = ""
     shard: ShardFailed | None = None
+    covered: str = ""
 
 
 class Losses:

@@ -81,23 +81,8 @@ class Candidate:
         stages: list[Stage] = []
         start = 0
         for each, layers in zip(self.fits, self.counts, strict=True):
-            shards = tuple(
-                Shard(
-                    site=node.site,
-                    device=node.name,
-                    kv_heads=each.kv_heads[rank],
-                    columns=each.columns[rank],
-                    vocabulary=each.vocabulary[rank],
-                    memory_bytes=node.real_bytes(each.fixed_bytes[rank] + layers * each.layer_bytes[rank]),
-                    dtype="" if node.format else node.dtype,
-                    heads=each.heads[rank],
-                    backend=node.format.backend if node.format else "",
-                    format=node.format.name if node.format else "",
-                )
-                for rank, node in enumerate(each.nodes)
-            )
             code = self.codes[len(stages)] if self.codes else ""
-            stages.append(Stage(start, start + layers, shards, code))
+            stages.append(Stage(start, start + layers, shards_of(each, layers), code))
             start += layers
         return tuple(stages)
 
@@ -131,3 +116,23 @@ class Candidate:
         if len(widths) == 1:
             return "single" if widths[0] == 1 else "tensor_parallelism"
         return "pipeline" if max(widths) == 1 else "hybrid"
+
+
+def shards_of(fit: Fit, layers: int) -> tuple[Shard, ...]:
+    """The shards of a group that holds so many layers."""
+    return tuple(
+        Shard(
+            site=node.site,
+            device=node.name,
+            kv_heads=fit.kv_heads[rank],
+            columns=fit.columns[rank],
+            vocabulary=fit.vocabulary[rank],
+            memory_bytes=node.real_bytes(fit.fixed_bytes[rank] + layers * fit.layer_bytes[rank]),
+            dtype="" if node.format else node.dtype,
+            heads=fit.heads[rank],
+            backend=node.format.backend if node.format else "",
+            format=node.format.name if node.format else "",
+            kind=node.kind,
+        )
+        for rank, node in enumerate(fit.nodes)
+    )
