@@ -136,6 +136,8 @@ class Fleet:
         self._folder = folder
         self._root = Path()
         self._guardian: subprocess.Popen[str] | None = None
+        #: An administrator's, where the sites are a cluster: the account of a peer counts at that peer alone.
+        self.token: str | None = None
 
     def __enter__(self) -> Fleet:
         self._root = Path(tempfile.mkdtemp(prefix="isthmus-drill-", dir=self._folder))
@@ -291,6 +293,7 @@ class Fleet:
             invitation = Invitation.parse(authority.invite(now, [self.address(first)]))
             joining = Joining(self.data_dir(site), invitation, site)
             joining.finish(authority.redeem(joining.request, now), now)
+        self.token = authority.create_token("drill", "administer", now).text
 
     def _end_group(self, process: subprocess.Popen[bytes]) -> None:
         with contextlib.suppress(ProcessLookupError):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from simulations.drills.drill import Act, Drill, Role, Step
-from simulations.drills.record import left, stayed
+from simulations.drills.record import left, mirrored, stayed
 
 #: Tokens before the first step: enough for a steady rate, few enough that most of the answer is still to come.
 UNDER_WAY = 12
@@ -55,7 +55,14 @@ DRILLS = {
             "kill-mirrored",
             "kill -9 of the site with the last stage, which a standby mirrors",
             (Step(Act.KILL, (Role.LAST,), UNDER_WAY),),
-            (left,),
+            (left, mirrored),
+            constraints={"standbys": 2, "mirror": True},
+        ),
+        Drill(
+            "kill-mirrored-workers",
+            "kill -9 of the workers of the last stage, which a standby mirrors; their daemon lives",
+            (Step(Act.KILL_WORKERS, (Role.LAST,), UNDER_WAY),),
+            (mirrored,),
             constraints={"standbys": 2, "mirror": True},
         ),
         Drill(

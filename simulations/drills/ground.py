@@ -84,6 +84,12 @@ class Ground:
     def __init__(self, fleet: Fleet, links: Links | None = None, disk: Path | None = None) -> None:
         self.fleet, self._links, self._disk = fleet, links, disk
         self.owner = next(iter(fleet.sites))
+        self.token = fleet.token
+
+    @property
+    def network(self) -> str:
+        """What lies between the sites: "namespaces" or "loopback"."""
+        return "loopback" if self._links is None else "namespaces"
 
     def address(self, site: str) -> str:
         """Where a site's peer is: `host:port`."""
@@ -160,17 +166,27 @@ def _held(snapshot: mesh.Snapshot) -> str:
 
 @contextlib.contextmanager
 def ground(
-    apart: Matrix, device: str, acts: Collection[Act] = (), *, http: bool = False, **settings: Any
+    apart: Matrix,
+    device: str,
+    acts: Collection[Act] = (),
+    *,
+    namespaces: bool = False,
+    http: bool = False,
+    **settings: Any,
 ) -> Iterator[Ground]:
     """Sites with the names and distances of `apart` that have found each other, each with one `device`.
 
-    Where `acts` harm links, the sites are in network namespaces; else they run on loopback, and add the distances
-    themselves. `http`: each has its HTTP port, except in a namespace. Call it before any other thread starts.
+    The sites are in network namespaces if `acts` harm links, and with `namespaces` if this account may make some. Else
+    they run on loopback, and add the distances themselves: to gossip and to channels, and not to calls. `http`: each
+    has its HTTP port, except in a namespace. Call it before any other thread starts.
     """
     names: Sequence[str] = apart.names
     with contextlib.ExitStack() as stack:
         disk = stack.enter_context(small_disk()) if Act.FILL in acts else None
         links = None if OF_LINKS.isdisjoint(acts) else stack.enter_context(wide_links(apart))
+        if links is None and namespaces:
+            with contextlib.suppress(DrillError):
+                links = stack.enter_context(wide_links(apart))
         located = {name: {"location": location} for name, location in LOCATIONS.items()}
         specs = [SiteSpec(name, (device,), name, located.get(name, {})) for name in names]
         rtts_ms = _pairs(apart) if links is None else None

@@ -29,6 +29,7 @@ class World(Protocol):
     """Where a drill takes place: see `simulations.drills.ground`."""
 
     owner: str
+    token: str | None
 
     def address(self, site: str) -> str:
         """Where a site's peer is: `host:port`."""
@@ -86,7 +87,7 @@ async def perform(drill: Drill, world: World, model: str, constraints: Mapping[s
     Raises DrillError as `play`, and the MeshError for which the job did not start.
     """
     async with contextlib.AsyncExitStack() as stack:
-        client = await stack.enter_async_context(aio.Mesh(world.address(world.owner)))
+        client = await stack.enter_async_context(aio.Mesh(world.address(world.owner), token=world.token))
         handles = [await client.submit(model, "auto", {**constraints, **drill.constraints}, share=False)]
         try:
             job = await handles[0].wait(LOADING_S)
@@ -94,7 +95,8 @@ async def perform(drill: Drill, world: World, model: str, constraints: Mapping[s
                 whole = await job.generate(request.prompt, max_tokens=request.max_tokens, ignore_eos=not request.ends)
                 request = replace(request, expected=whole.token_ids)
             await _standing_by(job, drill.standbys)
-            entry = await stack.enter_async_context(aio.Mesh(world.address(_entry(drill, world, job))))
+            address = world.address(_entry(drill, world, job))
+            entry = await stack.enter_async_context(aio.Mesh(address, token=world.token))
             handles.append(await entry.job(job.id))
             return await play(drill, world, handles[-1], request)
         finally:

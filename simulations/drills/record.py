@@ -164,3 +164,12 @@ def stayed(record: Record) -> str:
     """The job did not move: nothing was lost."""
     times = record.epoch_after - record.epoch
     return f"the job was deployed {times} times more, though nothing was lost" if times else ""
+
+
+def mirrored(record: Record) -> str:
+    """A standby had followed the lost stage: less was computed again than one stage holds."""
+    if not record.recoveries:
+        return "the job tells of no recovery"
+    replayed, cached = record.recoveries[0]["replayed"], record.recoveries[0]["cached"]
+    followed = replayed < (replayed + cached) / len(record.plan.stages)
+    return "" if followed else f"{replayed} positions were computed again, as if no standby had followed"

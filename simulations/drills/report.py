@@ -42,8 +42,8 @@ def summary(drill: Drill, runs: Sequence[Record], why: str = "") -> dict[str, An
     }
 
 
-def show_summary(drills: Sequence[dict[str, Any]]) -> None:
-    """One row for each drill."""
+def show_summary(drills: Sequence[dict[str, Any]], network: str) -> None:
+    """One row for each drill. `network`: see `simulations.drills.ground.Ground`."""
     rows = [
         [
             each["name"],
@@ -56,3 +56,5 @@ def show_summary(drills: Sequence[dict[str, Any]]) -> None:
         for each in drills
     ]
     table(["drill", "runs", "tokens", "stall, median s", "worst s", "usual wait s"], rows, right=range(3, 6))
+    if network == "loopback":
+        say("On loopback calls between peers take no time: over real links a recovery takes some round trips more.")

@@ -42,12 +42,14 @@ def run(
     quiet: bool,
     text: int | None = None,
     transport: str = "auto",
+    loopback: bool = False,
     html: Path | None = None,
     record: Path | None = None,
 ) -> dict[str, Any]:
     """Run the drills of these names, `repeats` times each, all on the same sites. Returns the report.
 
-    `text` is the length of the prompt in tokens, `transport` the setting of the sites.
+    `text` is the length of the prompt in tokens, `transport` the setting of the sites. They are in network namespaces
+    where that is allowed, unless `loopback` or `record` is given.
 
     Raises ConfigError for what cannot be run so, and DrillError where the sites do not start.
     """
@@ -75,13 +77,16 @@ def run(
     apart, device = sites_apart(sites, rtt), device_for(memory_bytes)
     if record is not None and not OF_LINKS.isdisjoint(acts):
         raise ConfigError("--record cannot reach the sites of drills of links: leave it out, or name other drills")
+    if loopback and not OF_LINKS.isdisjoint(acts):
+        raise ConfigError("--loopback has no links that a drill could harm: leave it out, or name other drills")
     with contextlib.ExitStack() as stack:
         stack.enter_context(ending_on_signals())
         # As peers do by default: without `preload` the first worker of a site starts seconds later.
+        settings: dict[str, Any] = {"reserve": reserve, "preload": True, "transport": transport}
+        http = record is not None
         found = stack.enter_context(
-            ground(apart, device, acts, http=record is not None, reserve=reserve, preload=True, transport=transport)
+            ground(apart, device, acts, namespaces=not (loopback or http), http=http, **settings)
         )
-        found.restore()
         if record is not None:
             stack.enter_context(recording([found.fleet.http_address(site) for site in found.fleet.sites], record))
         # The sites have no room to spare for a model that drafts.
@@ -94,8 +99,8 @@ def run(
         runs = trio.run(_all, found, drills, repeats, performed, (lambda *_: None) if quiet else show_run)
     found_out = [summary(drill, *runs[drill.name]) for drill in drills]
     if not quiet:
-        show_summary(found_out)
-    report = {"drills": found_out}
+        show_summary(found_out, found.network)
+    report = {"network": found.network, "drills": found_out}
     if html is not None:
         html.write_text(page(report), encoding="utf-8")
     return report
@@ -124,14 +129,13 @@ async def _all(
         done, why = [], ""
         try:
             for number in range(1, repeats + 1):
+                await trio.to_thread.run_sync(found.restore)
                 known = whole[: drill.tokens] if len(whole) >= drill.tokens else ()
                 record = await performed(drill, known)
                 whole = max(whole, record.answers[0].expected, key=len)
                 done.append(record)
                 show(record, f", run {number} of {repeats}" if repeats > 1 else "")
-                await trio.to_thread.run_sync(found.restore)
         except MeshError as error:
             why = str(error)
-            await trio.to_thread.run_sync(found.restore)
         runs[drill.name] = done, why
     return runs

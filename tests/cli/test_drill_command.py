@@ -10,6 +10,7 @@ from mesh.cli import main
     [
         (("nothing",), "no drill is named 'nothing'"),
         (("kill-two", "--sites", "2"), "a ring of 3 sites and 0 standbys take more"),
+        (("partition", "--loopback"), "no links that a drill could harm"),
         (("kill",), "go together"),
         (("kill-stage", "--site", "berlin"), "go together"),
         (("kill", "--site", "atlantis"), "no such site is alive"),

@@ -47,6 +47,7 @@ def run(
         int | None, typer.Option(metavar="TOKENS", min=1, help="About how long the prompt is [default: a sentence].")
     ] = None,
     transport: Annotated[str, typer.Option(metavar="NAME", help="Between the sites: tcp, ucx or auto.")] = "auto",
+    loopback: Annotated[bool, typer.Option("--loopback", help="Use no network namespaces, even as root.")] = False,
     repeats: Annotated[int, typer.Option(metavar="K", min=1, help="Runs of each drill.")] = 1,
     html: Annotated[Path | None, typer.Option(metavar="FILE", help="Write the report as a page too.")] = None,
     record: Annotated[
@@ -87,6 +88,7 @@ def run(
         constraints=parse(constraint or []),
         text=text,
         transport=transport,
+        loopback=loopback,
         repeats=repeats,
         quiet=json,
         html=html,
