@@ -61,22 +61,24 @@ def test_several_requests_of_the_whole_context_run_at_once(peers, model, expecte
         assert made == expected[:3]
 
 
-def test_a_standby_takes_over_and_no_token_is_lost(model, expected):
+def test_one_device_mirrors_a_stage_of_two_and_no_token_is_lost(model, expected):
     owner = site("a", memory="64MiB")  # too small to be in the plan, so that whoever is lost is another
     with (
-        converged([owner, *SITES[1:]], transport="tcp") as (fleet, client),
-        running(client, model, {**SMALL, "standbys": 1, "mirror": True}) as job,
+        converged([owner, site("b", memory="560MiB", count=2), site("c")], transport="tcp") as (fleet, client),
+        running(client, model, {**SMALL, "stages": 1, "shards": 2, "standbys": 1, "mirror": True}) as job,
     ):
-        standby = job.plan.standbys[0]
-        lost = job.plan.stages[standby.stage].rank0.site
+        assert job.plan.sites == ("b",)
         eventually(lambda: job.refresh().standing_by, what="a standby")
         made = []
         for chunk in job.stream(PROMPTS[0], max_tokens=TOKENS, ignore_eos=True, idle_timeout_s=IDLE_TIMEOUT_S):
             made += chunk.token_ids
             if len(made) == 40:  # it has been sent the first 32 positions by then
-                fleet.kill(lost)
+                fleet.kill("b")
         assert made == expected[0]
-        assert standby.site in job.plan.sites
+        assert job.plan.sites == ("c",)
+        (told,) = job.refresh().recoveries
+        assert told["cached"] > told["replayed"]
+        assert "float32 now, and were in float32 on 2 devices" in told["inexact"]
 
 
 def test_replicas_answer_with_the_same_tokens(peers, model, expected):
