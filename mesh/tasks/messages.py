@@ -107,7 +107,7 @@ class End(StrEnum):
     ERROR = "error"  # `data` is a packed `Failure`
     LATE = "late"  # it ran longer than its `timeout_s`
     DIED = "died"  # `data` says how its process ended
-    GONE = "gone"  # `data` says which input was not to be had: the packed number and the reason
+    GONE = "gone"  # `data` says which input was not to be had: the packed digest and the reason
     PREEMPTED = "preempted"  # a more urgent task has its place, or a job: it has to run again
     STOPPED = "stopped"  # somebody ended it
     REFUSED = "refused"  # `data` says what its user may not do
@@ -117,8 +117,8 @@ class End(StrEnum):
 class Task(NamedTuple):
     """A task as it is sent to a site. `number` is the client's own; `function` and `payload` see above.
 
-    If `payload` is empty, the last input is an object with payload and inputs, which are too large for a message.
-    `stays`: its result must not leave the site.
+    If `payload` is empty, payload and inputs are too large for a message: the last input is an object with those and
+    the task's name. `stays`: its result must not leave the site.
     """
 
     number: int

@@ -21,7 +21,7 @@ import traceback
 from collections.abc import Callable, Sequence
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 import cloudpickle
 import msgpack
@@ -55,6 +55,18 @@ TOLD_S: Final = 0.002
 NICE: Final = 10
 
 
+class Gone(Exception):
+    """The site has dropped the object with this digest since it took the task."""
+
+
+def opened(settings: Settings, digest: bytes) -> BinaryIO:
+    """An object of the user's. Raises Gone."""
+    try:
+        return Path(settings.objects, digest.hex()).open("rb")
+    except FileNotFoundError:
+        raise Gone(digest) from None
+
+
 class Inputs(pickle.Unpickler):
     """Reads arguments, with the data in place of references."""
 
@@ -71,7 +83,7 @@ class Inputs(pickle.Unpickler):
             case str(path):
                 return Path(self._settings.data, path)
             case [digest, *_]:
-                with Path(self._settings.objects, digest.hex()).open("rb") as file:
+                with opened(self._settings, digest) as file:
                     return pickle.load(file)
         raise ValueError("an input of no known kind")
 
@@ -93,8 +105,8 @@ class Runner:
                     self._functions.clear()
                 self._functions[function] = pickle.loads(order.pickled)
             if not payload:
-                packed = Path(self._settings.objects, inputs[-1][0].hex()).read_bytes()  # type: ignore[union-attr]
-                payload, inputs = msgpack.unpackb(packed)
+                with opened(self._settings, inputs[-1][0]) as file:  # type: ignore[arg-type]
+                    payload, inputs, _ = msgpack.unpackb(file.read())
             args, kwargs = Inputs(payload, inputs, self._settings).load() if inputs else pickle.loads(payload)
             value = dumped(self._functions[function](*args, **kwargs))
             seconds = time.perf_counter() - began_s
@@ -103,6 +115,8 @@ class Runner:
             digest = hashlib.sha256(value).digest()
             Path(self._settings.folder, digest.hex()).write_bytes(value)
             return Outcome(number, End.KEPT, digest, len(value), seconds)
+        except Gone as gone:
+            return Outcome(number, End.GONE, pack([gone.args[0], "its site has dropped it"]))
         except BaseException as error:  # also SystemExit: the process goes on with the next task
             return Outcome(number, End.ERROR, pack(failure(error)), 0, time.perf_counter() - began_s)
 

@@ -90,6 +90,12 @@ def test_results_go_from_site_to_site_and_arguments_of_any_size_and_depth_arrive
     assert three.executor.submit(len, bytes(2_000_000)).result(WAIT_S) == 2_000_000
 
 
+def test_tasks_with_equal_large_arguments_each_get_theirs(three):
+    rows = [[bytes(100_000)]] * 30
+    runs = three.executor.each(lambda data: (time.sleep(0.02), len(data))[1], rows, sites=["ams"], retries=0)
+    assert [each.result(WAIT_S) for each in runs] == [100_000] * 30
+
+
 def test_it_is_an_executor_like_others(three):
     assert list(three.executor.map(double, range(100), timeout=WAIT_S)) == list(range(0, 200, 2))
     futures = [three.executor.submit(double, number) for number in range(10)]

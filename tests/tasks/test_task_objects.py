@@ -2,6 +2,7 @@
 
 import hashlib
 import os
+import pickle
 
 import msgpack
 import pytest
@@ -9,9 +10,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mesh.errors import NotAllowed, RequestError
-from mesh.tasks.messages import PIECE_BYTES, Batch, End, Needs, Task, pack, read_batch, read_outcomes
+from mesh.tasks.client.pickling import arguments
+from mesh.tasks.client.work import Ref
+from mesh.tasks.messages import PIECE_BYTES, Batch, End, Needs, Order, Settings, Task, pack, read_batch, read_outcomes
 from mesh.tasks.site.folders import end_of
 from mesh.tasks.site.objects import KEPT_S, Objects
+from mesh.tasks.worker import Runner
 
 
 @pytest.fixture
@@ -155,3 +159,24 @@ def test_what_a_process_tells_is_sound_or_refused(message):
             assert each.seconds >= 0 and isinstance(each.data + each.output, bytes) and each.end in set(End)
     except ValueError:
         pass
+
+
+def test_equal_bytes_are_kept_until_all_who_wrote_them_have_freed_them(objects):
+    data = bytes(PIECE_BYTES + 1)
+    digest = hashlib.sha256(data).digest()
+    for offset in (0, 0, PIECE_BYTES, PIECE_BYTES):  # two at the same time
+        objects.write("alice", digest, len(data), offset, data[offset : offset + PIECE_BYTES], stays=False)
+    put(objects, data)
+    objects.free("alice", [digest] * 2)
+    assert got(objects, digest) == data
+    objects.free("alice", [digest])
+    assert not objects.has("alice", digest)
+
+
+@pytest.mark.parametrize("whole", [False, True])
+def test_an_input_that_was_dropped_while_its_task_waited_is_gone_and_no_error_of_the_function(tmp_path, whole):
+    payload, _ = arguments([Ref("a", "")], {}, lambda value: None)
+    settings = Settings("", str(tmp_path), "", (), 1, 0, 0, False, False, ())
+    order = Order(1, b"f", pickle.dumps(len), b"" if whole else payload, [[b"d" * 32, "a"]], False)
+    outcome = Runner(settings).run(order)
+    assert (outcome.end, msgpack.unpackb(outcome.data)[0]) == (End.GONE, b"d" * 32)

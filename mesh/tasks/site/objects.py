@@ -27,7 +27,7 @@ STALE_S: Final = 600.0
 
 @dataclass(slots=True)
 class Object:
-    """A whole object. `uses` counts results with the same bytes. `stays`: it never leaves the site."""
+    """A whole object. `uses` counts how often these bytes were written or were a result. `stays`: it never leaves."""
 
     size: int
     stays: bool
@@ -37,13 +37,14 @@ class Object:
 
 @dataclass(slots=True)
 class Upload:
-    """An object of which pieces arrive, in order."""
+    """An object of which pieces arrive, in order. `uses` counts those who write it at the same time."""
 
     size: int
     stays: bool
     hash: hashlib._Hash
     at: int
     moved_s: float
+    uses: int = 0
 
 
 class Objects:
@@ -86,8 +87,8 @@ class Objects:
         It is moved before it is looked at, to where the process cannot change it: a link would have the peer read for
         the process what that may not read itself.
         """
-        known = self._known.get((user, digest))
-        if known is not None:
+        if self.has(user, digest):
+            known = self._known[user, digest]
             known.uses += 1
             known.stays = known.stays or stays
             path.unlink()
@@ -101,18 +102,23 @@ class Objects:
         self._keep(user, digest, found.st_size, stays=stays)
 
     def write(self, user: str, digest: bytes, size: int, offset: int, data: bytes, *, stays: bool) -> None:
-        """Take the next piece of an object. Raises RequestError where it does not fit."""
+        """Take the next piece of an object. The first one counts as a use, which `free` ends.
+
+        Raises RequestError where it does not fit.
+        """
         key = user, digest
-        if key in self._known:
-            self._known[key].stays = self._known[key].stays or stays
+        if self.has(user, digest):
+            _count(self._known[key], offset, stays=stays)
             return
         now = self._clock()
-        if offset == 0:
-            self._check(size + sum(each.size for (owner, _), each in self._uploads.items() if owner == user))
-            self._uploads[key] = Upload(size, stays, hashlib.sha256(), 0, now)
         upload = self._uploads.get(key)
-        if upload is None or (upload.at, upload.size) != (offset, size) or not 0 < len(data) <= size - offset:
+        if offset == 0 and (upload is None or upload.size != size):
+            self._check(size + sum(each.size for (owner, _), each in self._uploads.items() if owner == user))
+            upload = self._uploads[key] = Upload(size, stays, hashlib.sha256(), 0, now)
+        if upload is None or upload.size != size or offset > upload.at or not 0 < len(data) <= size - offset:
             raise RequestError("a piece of an object came out of turn: send it from its beginning")
+        _count(upload, offset, stays=stays)
+        data, offset = data[upload.at - offset :], upload.at  # another writer of the same may be ahead
         part = self.of(user) / f"{digest.hex()}.part"
         try:
             with part.open("ab" if offset else "wb") as file:
@@ -129,7 +135,7 @@ class Objects:
             part.unlink()
             raise RequestError("an object arrived damaged: send it again")
         part.replace(part.with_suffix(""))
-        self._keep(user, digest, size, stays=upload.stays)
+        self._keep(user, digest, size, stays=upload.stays, uses=upload.uses)
 
     @contextmanager
     def arriving(self, user: str, digest: bytes, size: int) -> Iterator[Path]:
@@ -164,7 +170,7 @@ class Objects:
         return self.of(user) / digest.hex(), found.size
 
     def free(self, user: str, digests: Iterable[bytes]) -> None:
-        """Nobody needs these results any more."""
+        """End one use of each of these objects. With the last one it is deleted."""
         for digest in digests:
             known = self._known.get((user, digest))
             if known is not None:
@@ -185,9 +191,9 @@ class Objects:
         if size > self.limit_bytes:
             raise RequestError(f"{format_bytes(size)} do not fit: this site keeps {format_bytes(self.limit_bytes)}")
 
-    def _keep(self, user: str, digest: bytes, size: int, *, stays: bool) -> None:
+    def _keep(self, user: str, digest: bytes, size: int, *, stays: bool, uses: int = 1) -> None:
         (self.of(user) / digest.hex()).chmod(0o644)
-        self._known[user, digest] = Object(size, stays, self._clock())
+        self._known[user, digest] = Object(size, stays, self._clock(), uses)
         self._held_bytes[user] += size
         while self._held_bytes.total() > self.limit_bytes and len(self._known) > 1:
             most = max(self._held_bytes, key=self._held_bytes.__getitem__)
@@ -197,3 +203,8 @@ class Objects:
     def _drop(self, user: str, digest: bytes) -> None:
         self._held_bytes[user] -= self._known.pop((user, digest)).size
         (self.of(user) / digest.hex()).unlink(missing_ok=True)
+
+
+def _count(written: Object | Upload, offset: int, *, stays: bool) -> None:
+    written.uses += offset == 0
+    written.stays = written.stays or stays
