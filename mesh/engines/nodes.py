@@ -68,7 +68,7 @@ class Nodes:
     async def run(self, place: Place, *, on_change: Callable[[], None], idle: Callable[[], Awaitable[None]]) -> None:
         """Have nodes, which connect to `place`, until this is cancelled.
 
-        `on_change` is called when devices come, are about to go, and are gone; `idle` returns when no job uses them.
+        `on_change` is called when devices come, are about to go, and are gone; `idle` returns when nothing uses them.
         """
         self._on_change, self._idle = on_change, idle
         fabric = open_fabric("tcp")

@@ -30,6 +30,7 @@ from mesh.control.server import Door, Server, Service
 from mesh.control.slots import Slots
 from mesh.control.task_service import TaskServicer
 from mesh.devices.local import calibrate
+from mesh.engines.nodes import Nodes
 from mesh.errors import MeshError
 from mesh.host.service import cleared
 from mesh.host.training import Trainings
@@ -267,13 +268,27 @@ def _run_beside(config: PeerConfig, base: Foundation, control: ControlPlane, doc
         lessons = DraftLessons(base.pool, control.service.learning, lambda: control.service.busy, config.data_dir)
         nursery.start_soon(lessons.run)
     if base.nodes is not None:
-        nodes = base.nodes
-        changed = lambda: control.use(shared(config, nodes, base.tasks), staying=nodes.staying)  # noqa: E731
-        nursery.start_soon(partial(nodes.run, base.place, on_change=changed, idle=control.service.idle))
+        nursery.start_soon(_keep_nodes, config, base.nodes, base, control)
     elif config.preload:
         nursery.start_soon(base.forks.preload, "mesh.runtime.worker", "mesh.runtime.inspect")
     if config.join:
         nursery.start_soon(complain_while_alone, base.gossip.joined, config.join, base.cluster)
+
+
+async def _keep_nodes(config: PeerConfig, nodes: Nodes, base: Foundation, control: ControlPlane) -> None:
+    """Have nodes for jobs and tasks. Those that the scheduler ends are given back when both have left them."""
+
+    def changed() -> None:
+        if base.tasks is not None:
+            base.tasks.staying = nodes.staying
+        control.use(shared(config, nodes, base.tasks), staying=nodes.staying)
+
+    async def idle() -> None:
+        await control.service.idle()
+        if base.tasks is not None:
+            await base.tasks.idle()
+
+    await nodes.run(base.place, on_change=changed, idle=idle)
 
 
 def _run_identity(

@@ -21,6 +21,7 @@ from tqdm import tqdm
 
 import mesh
 from mesh.errors import DeadlineExceeded, NotAllowed, PlanError, RequestError, WorkerError
+from mesh.tasks.client.overview import Overview
 from mesh.tasks.joblib import MeshBackend
 from simulations.processes import Fleet, SiteSpec, wait_converged
 
@@ -236,6 +237,32 @@ def test_the_command_lists_shows_and_cancels_tasks(three):
         future.result(WAIT_S)
     assert ended(command("task", "cancel", task["task"], *peer))[0] == 7
     assert listed()[0]["state"] == "stopped"
+
+
+def test_a_drained_site_ends_its_tasks_and_keeps_their_results(three, monkeypatch):
+    monkeypatch.setattr("mesh.tasks.client.runner.OFTEN_S", 0.1)
+    go = three.data / "go"
+
+    def waits():
+        while not go.exists():
+            time.sleep(0.01)
+        return where()
+
+    address = three.fleet.address("clinic")
+    with mesh.Executor(address, near="clinic", retries=0) as executor, mesh.connect(address) as client:
+        large = executor.submit(os.urandom, 100_000)
+        before, cores = large.result(WAIT_S), executor.cores
+        running = executor.submit(waits)
+        eventually(lambda: any(each["state"] == "running" for each in Overview(address).tasks()))
+        client.drain()
+        try:
+            eventually(lambda: executor.cores < cores)
+        finally:
+            go.touch()
+        assert running.result(WAIT_S) == three.homes["clinic"]
+        home, read = executor.submit(lambda data: (where(), data), large).result(WAIT_S)
+        assert home != three.homes["clinic"] and read == before == large.result(WAIT_S)
+        client.drain(False)
 
 
 def test_a_lost_site_costs_no_result_and_gives_none_twice(three):

@@ -247,3 +247,38 @@ def test_tasks_wait_for_a_site_that_waits_for_its_nodes_and_for_no_other(schedul
     assert scheduler.over == [elsewhere] and scheduler.waits
     offer(scheduler, "a", now=200.0)
     assert sent(scheduler, 200.0) == {"a": [anywhere.number]}
+
+
+def test_a_drained_site_gets_no_new_task_but_ends_its_own_and_keeps_their_results(scheduler):
+    tasks = [work(near="a", retries=0) for _ in range(10)]
+    for task in tasks:
+        scheduler.add(task, 0.0)
+    there = sent(scheduler)["a"]
+    scheduler.offered([Host("b", 20, 4 * GIB, 1e9)], PATHS, "a", 0.0, drained=frozenset("a"))
+    assert sent(scheduler) == {"b": [task.number for task in tasks[len(there) :]]}
+    scheduler.ended("a", map(kept, there), 0.0)
+    assert [task.outcome.end for task in scheduler.over] == [End.KEPT] * len(there)
+    reader = work(tasks[0])
+    scheduler.add(reader, 0.0)
+    assert sent(scheduler) == {"b": [reader.number]}
+
+
+def test_a_task_waits_until_the_one_that_it_is_to_be_near_has_a_site(scheduler):
+    first = work(sites=frozenset("a"))
+    second = work(first, sites=frozenset("b"))
+    third = work(near=second)
+    fourth = work(near=third)
+    for task in (first, second, third, fourth):
+        scheduler.add(task, 0.0)
+    assert sent(scheduler) == {"a": [first.number]}
+    scheduler.ended("a", [value(first.number)], 0.0)
+    assert sent(scheduler) == {"b": [second.number, third.number, fourth.number]}
+
+
+def test_a_task_runs_though_the_one_that_it_is_to_be_near_never_does(scheduler):
+    first = work(sites=frozenset("c"))
+    second = work(near=first)
+    for task in (first, second):
+        scheduler.add(task, 0.0)
+    scheduler.cancel(first, 0.0)
+    assert list(sent(scheduler).values()) == [[second.number]]

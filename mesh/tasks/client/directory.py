@@ -21,7 +21,8 @@ from topology.network.paths import Path
 class Offers(NamedTuple):
     """Sites that run tasks of this program, where they are, and why others do not. `here` is the peer's own site.
 
-    Those that are `awaited` will, once they have got machines.
+    Those that are `awaited` will, once they have got machines. Those that are `drained` take no new tasks; they have
+    `addresses`, for the tasks and the data that are there.
     """
 
     here: str
@@ -30,6 +31,7 @@ class Offers(NamedTuple):
     addresses: Mapping[str, str]
     refusals: Mapping[str, str]
     awaited: frozenset[str] = frozenset()
+    drained: frozenset[str] = frozenset()
 
 
 class Directory:
@@ -78,7 +80,7 @@ class Directory:
 def _offers(document: Any) -> Offers:
     """Raises MeshError where a peer of another version tells something else."""
     try:
-        sites = document["sites"]
+        sites, drained = document["sites"], dict(document.get("drained", ()))
         other = {name: site["python"] for name, site in sites.items() if site["python"] != python_version()}
         return Offers(
             here=document["site"],
@@ -100,12 +102,14 @@ def _offers(document: Any) -> Offers:
                 (source, target): Path(one_way_s, bandwidth, 2 * one_way_s)
                 for source, target, one_way_s, bandwidth in document["paths"]
             },
-            addresses={name: site["address"] for name, site in sites.items() if name not in other},
-            refusals={
+            addresses={name: site["address"] for name, site in sites.items() if name not in other} | drained,
+            refusals={name: f"{name} is drained" for name in drained}
+            | {
                 name: f"{name} has Python {version}, and functions from {python_version()} run on the same only"
                 for name, version in other.items()
             },
             awaited=frozenset(document.get("awaited", ())),
+            drained=frozenset(drained),
         )
     except (KeyError, TypeError, ValueError) as error:
         raise MeshError(f"the peer told in a way that this version cannot read where tasks run: {error!r}") from None

@@ -19,8 +19,9 @@ class Overview:
     def __init__(self, address: str | None = None, *, token: str | None = None) -> None:
         """As `mesh.connect`. Raises MeshError."""
         self._token = token
-        sites = self._ask(resolve(address), "Sites", tasks_pb2.TaskSitesRequest())["sites"]
-        self._addresses: dict[str, str] = {name: site["address"] for name, site in sites.items()}
+        told = self._ask(resolve(address), "Sites", tasks_pb2.TaskSitesRequest())
+        self._addresses: dict[str, str] = {name: site["address"] for name, site in told["sites"].items()}
+        self._addresses.update(told.get("drained", ()))
         #: Why sites did not answer the last question.
         self.silent: dict[str, str] = {}
 

@@ -243,13 +243,13 @@ class Runner:
             try:
                 self._offers = await self._directory.ask()
             except MeshError as error:
-                if not self._offers.hosts:
+                if not self._offers.hosts and not self._sessions:
                     self._fail(error)
             else:
                 self._offer()
                 self._learned.set()
                 self._learned = trio.Event()
-            known = self._offers.hosts or self._offers.awaited
+            known = self._offers.hosts or self._offers.drained
             await trio.sleep(OFTEN_S if known and not self._avoided else SOON_S)
 
     def _offer(self) -> None:
@@ -259,11 +259,11 @@ class Runner:
         hosts = [
             host for name, host in self._offers.hosts.items() if name not in self._avoided and name not in self._refused
         ]
-        for site in self._sessions.keys() - self._offers.hosts.keys():
+        for site in self._sessions.keys() - self._offers.addresses.keys():
             self._sessions[site].scope.cancel()
         refusals = {**self._offers.refusals, **self._refused}
-        awaited = self._offers.awaited
-        self._scheduler.offered(hosts, self._offers.paths, self._offers.here, now, refusals, awaited=awaited)
+        paths, here, awaited = self._offers.paths, self._offers.here, self._offers.awaited
+        self._scheduler.offered(hosts, paths, here, now, refusals, awaited=awaited, drained=self._offers.drained)
         if self._scheduler.waits and awaited - self._told:
             self._told = awaited
             logger.warning("tasks wait until %s has nodes", " or ".join(sorted(self._told)))

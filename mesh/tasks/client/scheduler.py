@@ -9,6 +9,7 @@ says late about a task that it lost is ignored. Each task has one outcome.
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import Final
@@ -37,17 +38,22 @@ class TaskScheduler:
     def __init__(self) -> None:
         self.over: list[Work] = []
         self._lanes: dict[str, Lane] = {}
+        #: Those of them whose sites take new tasks.
+        self._open: dict[str, Lane] = {}
         self._paths: Paths = {}
         self._here = ""
         self._refusals: Mapping[str, str] = {}
         self._numbers = 0
         self._operations: dict[str, float] = {}
         self._homeless: dict[Work, float] = {}
+        #: Tasks that have no site yet, with those that are to run near them; and the latter when that is settled.
+        self._unplaced: dict[Work, list[Work]] = {}
+        self._neighbours: deque[Work] = deque()
 
     @property
     def busy(self) -> bool:
         """Whether any task has not ended."""
-        return bool(self._homeless) or any(lane.busy for lane in self._lanes.values())
+        return bool(self._homeless or self._neighbours) or any(lane.busy for lane in self._lanes.values())
 
     @property
     def waits(self) -> bool:
@@ -63,10 +69,12 @@ class TaskScheduler:
         refusals: Mapping[str, str] = MappingProxyType({}),
         *,
         awaited: frozenset[str] = frozenset(),
+        drained: frozenset[str] = frozenset(),
     ) -> None:
         """The sites that run tasks now. `here` is the site whose peer told it; `refusals` say why others do not.
 
-        Those that are `awaited` will run some: tasks that could run there wait for them.
+        Those that are `awaited` will run some: tasks that could run there wait for them. Those that are `drained` get
+        no more tasks, but are not lost.
         """
         self._refusals = refusals
         there = {host.name: host for host in hosts}
@@ -76,8 +84,14 @@ class TaskScheduler:
                 self._lanes[name].offered(host)
             else:
                 self._lanes[name] = Lane(host)
+        self._open = {name: lane for name, lane in self._lanes.items() if name in there}
         for name in sorted(self._lanes.keys() - there.keys()):
-            self.lost(name, f"{name} is gone", now)
+            if name not in drained:
+                self.lost(name, f"{name} is gone", now)
+                continue
+            for work in self._lanes[name].waiting():
+                self._lanes[name].queue(work).remove(work)
+                self._place(work, now)
         homeless, self._homeless = self._homeless, {}
         for work, until_s in homeless.items():
             named = self._demand(work).named
@@ -101,13 +115,18 @@ class TaskScheduler:
             if each.outcome is None:
                 each.followers.append(work)
                 work.missing += 1
-        if not work.missing:
+        if work.missing:
+            self._unplaced.setdefault(work, [])
+        else:
             self._place(work, now)
 
     def take(self, now: float) -> dict[str, list[Work]]:
         """The tasks to send now, by site."""
         found: dict[str, list[Work]] = {}
-        for name, lane in list(self._lanes.items()):
+        while self._neighbours:
+            if (neighbour := self._neighbours.popleft()).outcome is None:
+                self._place(neighbour, now)
+        for name, lane in list(self._open.items()):
             stirred = [queue for queue in lane.queues if now >= queue.quiet_until_s]
             if not stirred:
                 continue
@@ -152,6 +171,7 @@ class TaskScheduler:
 
     def lost(self, site: str, why: str, now: float) -> None:
         """A site is gone, with the tasks that it had and the results that it kept."""
+        self._open.pop(site, None)
         lane = self._lanes.pop(site, None)
         if lane is not None:
             for work in lane.sent.values():
@@ -193,19 +213,26 @@ class TaskScheduler:
 
     def _place(self, work: Work, now: float, until_s: float = math.inf) -> None:
         """Let a task wait for the best site, or else, until `until_s` at the latest, for one that can run it."""
+        if isinstance(work.near, Work) and work.near in self._unplaced:
+            work.site = ""
+            self._unplaced.setdefault(work, [])
+            self._unplaced[work.near].append(work)
+            return
         demand = self._demand(work)
         named = demand.named
-        lanes = (self._lanes[name] for name in named & self._lanes.keys()) if named else self._lanes.values()
+        lanes = (self._open[name] for name in named & self._open.keys()) if named else self._open.values()
         host = place(demand, ((lane.host, lane.wait_s(work)) for lane in lanes), self._paths)
         if host is not None:
             work.expected_s = self._expected_s(work, host)
             self._lanes[host.name].add(work)
+            self._neighbours += self._unplaced.pop(work, ())
             return
         work.site = ""
+        self._unplaced.setdefault(work, [])
         if demand.contradicts_itself:
             self._nowhere(work, now)
             return
-        self._homeless[work] = min(until_s, now + (PLACE_TIMEOUT_S if named <= self._lanes.keys() else BACK_S))
+        self._homeless[work] = min(until_s, now + (PLACE_TIMEOUT_S if named <= self._open.keys() else BACK_S))
 
     def _nowhere(self, work: Work, now: float) -> None:
         self._end(work, Outcome(work.number, End.NOWHERE, self._why_nowhere(work).encode()), now)
@@ -273,6 +300,7 @@ class TaskScheduler:
     def _end(self, work: Work, outcome: Outcome, now: float) -> None:
         work.outcome = outcome
         self.over.append(work)
+        self._neighbours += self._unplaced.pop(work, ())
         followers, work.followers = work.followers, []
         if outcome.end == End.VALUE:  # the result is here: nothing can lose it
             work.inputs, work.payload = (), b""
@@ -289,15 +317,16 @@ class TaskScheduler:
     def _why_nowhere(self, work: Work) -> str:
         demand = self._demand(work)
         fixed = demand.fixed
-        if not self._lanes:
+        if not self._open:
             why = "; ".join(self._refusals.values()) or "`tasks` is off in the configuration of all that are up"
             return f"no site runs {work.name}: {why}"
-        allowed = fixed or demand.sites or self._lanes.keys()
+        allowed = fixed or demand.sites or self._open.keys()
         where = f"{work.name} has to run at {' and '.join(sorted(allowed))}" if fixed or demand.sites else work.name
         where += ", where its data stays," if fixed else ""
-        there = [lane.host for name, lane in self._lanes.items() if name in allowed]
+        there = [lane.host for name, lane in self._open.items() if name in allowed]
         if not there or len(fixed) > 1:
-            return f"{where} which cannot be now"
+            why = "; ".join(self._refusals[name] for name in sorted(allowed) if name in self._refusals)
+            return f"{where} which cannot be now{why and f': {why}'}"
         offers = {host.name: _offer(host, accelerated=demand.needs.device_bytes > 0) for host in there}
         most = max(offers, key=lambda name: (offers[name].device_bytes, offers[name]))
         return f"{where} needs {demand.needs}: the most that one site can give it is {offers[most]}, at {most}"

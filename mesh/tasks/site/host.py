@@ -56,6 +56,8 @@ class TaskHost:
         publish: Callable[..., None],
     ) -> None:
         self.objects = objects
+        #: False while the machines of this site are about to go: programs then wait for the next ones.
+        self.staying = True
         self._data = data
         self._nursery = nursery
         self._publish = publish
@@ -99,6 +101,7 @@ class TaskHost:
         self._stop(session, batch.stop)
         if session.open + len(batch.tasks) > MOST_TASKS:
             raise RequestError(f"one client may have {MOST_TASKS} tasks at a site: send more when some have ended")
+        rooms = self._dispatcher.rooms
         for task in batch.tasks:
             if task.function not in session.functions:
                 raise RequestError(f"the function of task {task.name} is missing")
@@ -109,7 +112,7 @@ class TaskHost:
             if task.needs.network and not user.administrator:
                 why = f"{user.name} may run tasks, but only an administrator's may use the network"
                 session.tell(Outcome(task.number, End.REFUSED, why.encode()))
-            elif not any(room.suits(task.needs) for room in self._dispatcher.rooms):
+            elif rooms and not any(room.suits(task.needs) for room in rooms):  # without any it is given back later
                 session.tell(Outcome(task.number, End.DIED, b"the site has become smaller"))
             elif missing:
                 self._nursery.start_soon(self._bring, session, task, session.functions[task.function], missing, fetch)
@@ -168,6 +171,11 @@ class TaskHost:
         with trio.move_on_after(CLEARED_S):
             await self._processes.cleared(device)
 
+    async def idle(self) -> None:
+        """Return when no task is here."""
+        while any(session.tasks for session in self._sessions.values()):  # noqa: ASYNC110 - no event for each task
+            await trio.sleep(LOOK_S)
+
     async def look(self) -> None:
         """End tasks that run too long or are in the way, tell what the site offers, and sweep. Runs until cancelled."""
         swept_s = trio.current_time()
@@ -190,7 +198,7 @@ class TaskHost:
         """
         load_s, rooms = self._dispatcher.load_s, self._dispatcher.rooms
         return {
-            "machines": len(self._offers),
+            "machines": len(self._offers) if self.staying else 0,
             "cores": min((each.cores for each in self._offers), default=0),
             "memory": min((each.memory_bytes for each in self._offers), default=0),
             "speed": min((each.speed for each in self._offers), default=0.0),

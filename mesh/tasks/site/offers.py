@@ -17,23 +17,29 @@ def offers(
     here: str, told: Mapping[str, Mapping[str, Any]], addresses: Mapping[str, str], snapshot: Snapshot
 ) -> dict[str, Any]:
     """`{"site", "sites": {name: {"address", "cores", ...}}, "paths": [[source, target, one_way_s, bytes_per_s], ...],
-    "awaited": [name, ...]}`.
+    "drained": {name: address}, "awaited": [name, ...]}`.
 
-    Sites that are `awaited` have no machines now, but have asked for some.
+    Sites that are `drained` take no new tasks, but end those that they have and keep their data. Those of them that are
+    `awaited` have no machines now, or lose them soon, and ask for others.
 
     `told` is what sites published (`TaskHost`), `addresses` has those that are up. `site` is the peer that was asked.
     """
     known = {site.name: site for site in snapshot.sites}
+    awaited = [name for name in addresses if told[name].get("machines") == 0]
+    drained = {
+        name: address
+        for name, address in addresses.items()
+        if name in awaited or (name in known and known[name].drained)
+    }
     sites = {
         name: {"address": address, "price": known[name].price_per_hour if name in known else 0.0, **sound}
         for name, address in addresses.items()
-        if (sound := _sound(told[name])) and not (name in known and known[name].drained)
+        if (sound := _sound(told[name])) and name not in drained
     }
-    names = sorted({here, *sites} & known.keys())
+    names = sorted({here, *sites, *drained} & known.keys())
     paths = paths_between(snapshot, names, False, [])
     rows = [[*pair, path.one_way_s, path.bandwidth] for pair, path in paths.items() if path.reachable]
-    awaited = [name for name in addresses if told[name].get("machines") == 0]
-    return {"site": here, "sites": sites, "paths": rows, "awaited": awaited}
+    return {"site": here, "sites": sites, "paths": rows, "drained": drained, "awaited": awaited}
 
 
 def _sound(entry: Mapping[str, Any]) -> dict[str, Any]:
