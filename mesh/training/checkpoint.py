@@ -1,6 +1,6 @@
 """A training as one safetensors file: what lies on sites' disks, and what one that joins fetches from others.
 
-    model.NAME       the trained parameters, in float32
+    model.NAME       the trained parameters, in float32, and the site's own buffers, such as a running mean
     momentum.NAME    the outer optimiser's momentum
     optimiser.N.KEY  the state of the inner optimiser for parameter N, as in torch's `state_dict`
 
@@ -32,6 +32,7 @@ from mesh.training.arithmetic.codes import Vector
 CHECKPOINT: Final = "checkpoint.safetensors"
 
 Layout = Mapping[str, tuple[int, ...]]
+Buffers = Mapping[str, NDArray[Any]]
 
 
 @dataclass(frozen=True)
@@ -44,19 +45,22 @@ class Optimiser:
 
 @dataclass(frozen=True)
 class State:
-    """What a checkpoint holds. `about`: what is no tensor. Without an `optimiser`, each site goes on with its own."""
+    """What a checkpoint holds. `about`: what is no tensor. Without an `optimiser` or `buffers`, each site goes on with
+    its own.
+    """
 
     parameters: Vector
     momentum: Vector
     about: Mapping[str, Any]
     optimiser: Optimiser | None = None
+    buffers: Buffers = field(default_factory=dict)
 
 
 def write(path: Path, layout: Layout, state: State) -> None:
     """Write the file, without a copy of the state. `layout` gives the names and shapes of the parameters, in the order
     of the vectors. Raises OSError.
     """
-    tensors: dict[str, NDArray[Any]] = {}
+    tensors = {f"model.{name}": np.asarray(each, order="C") for name, each in state.buffers.items()}
     for name, at in _places(layout):
         tensors[f"model.{name}"] = state.parameters[at].reshape(layout[name])
         tensors[f"momentum.{name}"] = state.momentum[at].reshape(layout[name])
@@ -80,11 +84,15 @@ def read(path: Path, layout: Layout) -> State:
             about = json.loads(file.metadata()["training"])
             plain = about.pop("optimiser")
             parameters, momentum = (_joined(file, part, layout) for part in ("model", "momentum"))
-            names = [name for name in file.keys() if name.startswith("optimiser.")]  # noqa: SIM118 - it is no mapping
-            tensors = {name.removeprefix("optimiser."): file.get_tensor(name) for name in names}
+            tensors = {name: file.get_tensor(f"optimiser.{name}") for name in _names(file, "optimiser.")}
+            buffers = {name: file.get_tensor(f"model.{name}") for name in _names(file, "model.") if name not in layout}
     except Exception as error:  # safetensors has an exception of its own, which is no ValueError
         raise ValueError(f"not a checkpoint of this model: {type(error).__name__}: {error}") from None
-    return State(parameters, momentum, about, None if plain is None else Optimiser(tensors, plain))
+    return State(parameters, momentum, about, None if plain is None else Optimiser(tensors, plain), buffers)
+
+
+def _names(file: Any, prefix: str) -> list[str]:
+    return [name.removeprefix(prefix) for name in file.keys() if name.startswith(prefix)]  # noqa: SIM118 - no mapping
 
 
 def _places(layout: Layout) -> Iterator[tuple[str, slice]]:

@@ -182,13 +182,14 @@ class TrainingLoop(EpochLoop):
         The model and its optimiser are afterwards what they were.
         """
         learner = self._learner
-        parameters, optimiser = learner.read(), learner.optimiser()
+        parameters, buffers, optimiser = learner.read(), learner.buffers(), learner.optimiser()
         found = []
         for _ in range(MEASURED_STEPS):
             began = self._clock()
             tokens, _ = learner.learn(alone=True)
             found.append(self._clock() - began)
         learner.write(parameters)
+        learner.write_buffers(buffers)
         learner.resume(optimiser, learner.position)
         return {"step_s": min(found[1:]), "tokens": tokens, "parameters": self._replica.size}
 

@@ -17,7 +17,13 @@ from mesh.training.arithmetic.outer import MOMENTUM, RATE
 STRATEGIES: Final = ("auto", "data_parallel", "diloco", "streaming")
 #: What `streaming` sends unless the user says otherwise: a third of the model a round, in 4 bits a number.
 STREAMED: Final[Mapping[str, int]] = {"bits": 4, "fragments": 3}
-_DEFAULTS: Final[Mapping[str, Mapping[str, int]]] = {"streaming": STREAMED, "data_parallel": {"steps": 1}}
+#: With `auto`, what the user has not said is left to the strategy that is chosen.
+_OPEN: Final = 0
+_DEFAULTS: Final[Mapping[str, Mapping[str, int]]] = {
+    "auto": dict.fromkeys(STREAMED, _OPEN),
+    "streaming": STREAMED,
+    "data_parallel": {"steps": 1},
+}
 _LARGEST: Final = 1 << 40
 
 
@@ -54,7 +60,8 @@ class Options:
         """Raises RequestError for a value out of bounds."""
         if self.strategy not in STRATEGIES:
             raise RequestError(f"strategy {self.strategy!r:.80} is unknown: it is one of {', '.join(STRATEGIES)}")
-        if self.bits not in WIDTHS:
+        left = self._left_open
+        if self.bits not in WIDTHS and "bits" not in left:
             raise RequestError(f"bits={self.bits!r:.80}: numbers travel in {', '.join(map(str, WIDTHS))} bits")
         if self.strategy == "data_parallel" and self.fragments != 1:
             raise RequestError(
@@ -64,8 +71,12 @@ class Options:
             value = getattr(self, name)
             if isinstance(value, bool) or not isinstance(value, kind):
                 raise RequestError(f"{name}={value!r:.80}: give a {'whole ' if kind is int else ''}number")
-            if not (least <= value <= most and math.isfinite(value)):
+            if not (least <= value <= most and math.isfinite(value)) and name not in left:
                 raise RequestError(f"{name}={value:g} is out of bounds: from {least:g} to {most:g}")
+
+    @property
+    def _left_open(self) -> list[str]:
+        return [name for name in STREAMED if self.strategy == "auto" and getattr(self, name) == _OPEN]
 
     @property
     def exchanges(self) -> int:
@@ -78,16 +89,12 @@ class Options:
     @property
     def candidates(self) -> tuple[str, ...]:
         """The strategies that `auto` may choose with these options."""
-        return tuple(name for name in STRATEGIES[1:] if name != "data_parallel" or self.fragments == 1)
+        return tuple(name for name in STRATEGIES[1:] if name != "data_parallel" or self.fragments <= 1)
 
     def chosen(self, strategy: str) -> Options:
         """These options with the strategy that was left open."""
-        if strategy != "streaming":
-            return replace(self, strategy=strategy)
-        bits, fragments = (STREAMED["bits"], STREAMED["fragments"]) if self.bits == 32 else (self.bits, self.fragments)
-        return replace(
-            self, strategy=strategy, bits=bits, fragments=self.fragments if self.fragments > 1 else fragments
-        )
+        usual = self.parse({"rounds": self.rounds, "strategy": strategy})
+        return replace(self, strategy=strategy, **{name: getattr(usual, name) for name in self._left_open})
 
     def agreed_bytes(self, parameters: int) -> int:
         """What the sites agree on in a round, as it travels, if a model has so many parameters."""

@@ -49,6 +49,7 @@ def publish(part: Part, target: Path) -> int:
     learner = TorchLearner(module, batches, optimiser, device="cpu", clip=0.0, name=part.name)
     state = checkpoint.read(Path(part.folder, part.training, checkpoint.CHECKPOINT), learner.layout)
     learner.write(state.parameters)
+    learner.write_buffers(state.buffers)
     model = _served(module, part.name)
     if part.model:  # it may have learnt in float32
         model.to(AutoConfig.from_pretrained(part.model).dtype)

@@ -7,6 +7,7 @@ about: two copies of the same round and lineage are the same.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from hashlib import blake2b
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -43,6 +44,14 @@ class Learner(Protocol):
 
     def write(self, parameters: Vector) -> None:
         """Set the parameters."""
+        ...
+
+    def buffers(self) -> checkpoint.Buffers:
+        """A copy of what the model keeps beside its parameters. Sites do not agree on that."""
+        ...
+
+    def write_buffers(self, buffers: checkpoint.Buffers) -> None:
+        """Set those of them that the model has."""
         ...
 
     def gradient(self) -> Vector:
@@ -212,7 +221,8 @@ class Replica:
 
     def state(self) -> State:
         """What the site's checkpoint holds. As with `common`, the numbers are the replica's own, not a copy."""
-        return self._state({**self.positions, self.site: self._learner.position}, self._learner.optimiser())
+        state = self._state({**self.positions, self.site: self._learner.position}, self._learner.optimiser())
+        return replace(state, buffers=self._learner.buffers())
 
     def common(self) -> State:
         """What all sites hold after this round, bit by bit. It stays what it is until the next round ends.
@@ -243,6 +253,7 @@ class Replica:
         totals = int(about["tokens"]), int(about["sent_bytes"])
         self._outer.parameters, self._outer.momentum = state.parameters, state.momentum
         self._learner.write(state.parameters)
+        self._learner.write_buffers(state.buffers)
         self._learner.resume(state.optimiser, max(self._learner.position, positions.get(self.site, 0)))
         self.round, self.lineage, self.usual, self.positions = number, lineage, usual, positions
         self.tokens, self.sent_bytes = totals

@@ -34,6 +34,12 @@ class ToyLearner:
     def optimiser(self):
         return Optimiser({"0.count": np.array([self.steps], np.float32)}, {"name": "toy"})
 
+    def buffers(self):
+        return {}
+
+    def write_buffers(self, buffers):
+        pass
+
     def resume(self, optimiser, position):
         self.steps = 0 if optimiser is None else int(optimiser.tensors["0.count"][0])
         self.position = position

@@ -73,6 +73,49 @@ def test_another_site_goes_on_from_a_checkpoint_with_the_optimiser_and_behind_th
     assert np.allclose(first._learner.read(), second._learner.read(), atol=1e-7)
 
 
+NORMED = """
+from collections import namedtuple
+import torch
+Pair = namedtuple("Pair", "given wanted")
+class Normed(torch.nn.Sequential):
+    def forward(self, given, wanted):
+        return (super().forward(given) - wanted).square().mean()
+def make():
+    module = Normed(torch.nn.Linear(2, 2), torch.nn.BatchNorm1d(2))
+    return module, [Pair(torch.randn(8, 2) + 5, torch.ones(8, 2))], torch.optim.Adam(module.parameters(), lr=0.01)
+"""
+
+
+def resumed(tmp_path, first, second):
+    checkpoint.write(tmp_path / "c", first.layout, Replica("a", first, Options(1)).state())
+    Replica("b", second, Options(1)).adopt(checkpoint.read(tmp_path / "c", second.layout))
+    return second
+
+
+def test_a_checkpoint_has_the_buffers_of_a_module_whose_batches_are_named_tuples(tmp_path):
+    first = learner(NORMED)
+    first.learn(alone=True)
+    second = resumed(tmp_path, first, learner(NORMED))
+    torch.testing.assert_close(second.module.state_dict(), first.module.state_dict(), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(("given", "rate"), [("0.01", 0.005), ("0.3", 0.3)])
+def test_a_learning_rate_goes_on_as_it_was_unless_the_program_gives_a_new_one(tmp_path, given, rate):
+    first = learner(NORMED)
+    first._optimiser.param_groups[0]["lr"] = 0.005  # as a schedule does
+    second = resumed(tmp_path, first, learner(NORMED.replace("0.01", given)))
+    assert second._optimiser.param_groups[0]["lr"] == rate
+
+
+@pytest.mark.parametrize(
+    ("said", "streaming", "diloco"),
+    [({}, (4, 3), (32, 1)), ({"bits": 32}, (32, 3), (32, 1)), ({"bits": 8, "fragments": 1}, (8, 1), (8, 1))],
+)
+def test_the_chosen_strategy_decides_only_what_the_user_has_left_open(said, streaming, diloco):
+    options = Options.parse(Options.parse({"rounds": 1, "strategy": "auto", **said}).to_dict())
+    assert [(each.bits, each.fragments) for each in map(options.chosen, ("streaming", "diloco"))] == [streaming, diloco]
+
+
 def test_with_noise_no_example_counts_for_more_than_the_clip():
     text = PROGRAM.read_text().replace("return module, batches()", "return module, loader(text)") + (
         "\n\ndef loader(text):\n    return torch.utils.data.DataLoader(text[:825].reshape(-1, 33), batch_size=4)\n"

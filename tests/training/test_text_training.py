@@ -9,6 +9,7 @@ from served_program import make as tiny
 from test_publish import SMALL, trained
 
 from mesh.errors import RequestError
+from mesh.training.learning.learner import TorchLearner
 from mesh.training.learning.text import Rows, make, read
 from mesh.training.options import Options
 from mesh.training.publish import publish
@@ -56,6 +57,8 @@ def test_a_file_has_one_text_or_one_a_line(tmp_path):
     chat = [{"role": "user", "content": "Hello"}]
     lines.write_text("\n".join(map(json.dumps, [{"text": "one"}, {"messages": chat}])))
     assert read(str(lines)) == ["one", chat]
+    lines.write_bytes('{"text": "\xe9\u2028\x85"}\r\n'.encode())
+    assert read(str(lines)) == ["\xe9\u2028\x85"]
     lines.write_text('{"text": "one"}\n{"words": 3}')
     with pytest.raises(RequestError, match=r'chats.jsonl:2 has neither "text" nor "messages"'):
         read(str(lines))
@@ -72,6 +75,18 @@ def test_of_a_whole_model_everything_learns_and_of_one_with_lora_the_adapters(fo
     trained = {name for name, each in adapted.named_parameters() if each.requires_grad}
     assert trained and all("lora_" in name for name in trained)
     assert sum(len(group["params"]) for group in optimiser.param_groups) == len(trained)
+
+
+@pytest.mark.parametrize("lora", [0, 2])
+def test_a_model_learns_with_noise(folder, lora):
+    made = make(
+        str(folder), ["The sea is wide and the ships are small. " * 5], Options(1, lora=lora, context=8, batch=2)
+    )
+    learner = TorchLearner(*made, device="cpu", clip=1.0, name="", noise=1.0)
+    before = learner.read()
+    for _ in range(8):
+        learner.learn(alone=True)
+    assert (learner.read() != before).any() and learner.epsilon > 0
 
 
 def test_a_published_model_has_its_adapters_merged_and_the_dtype_it_had(folder, tmp_path):

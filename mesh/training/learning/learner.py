@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from mesh.errors import RequestError
 from mesh.training.arithmetic.codes import Vector
-from mesh.training.checkpoint import Optimiser
+from mesh.training.checkpoint import Buffers, Optimiser
 from mesh.training.learning.private import PrivateSteps
 
 #: Batches in a row without a finite loss and gradient after which a training has diverged. Single ones are left out.
@@ -51,6 +53,7 @@ class TorchLearner:
         if known.isdisjoint(map(id, self._trained.values())):
             raise RequestError(f"{name}: the optimiser has no parameter of the module: give it module.parameters()")
         self._optimiser = optimiser
+        self._given = _settings(optimiser)
         self._private = PrivateSteps(module, batches, optimiser, clip=clip, noise=noise) if noise else None
         self._batches = self._private or batches
         self._iterator: Iterator[Any] = iter(self._batches)
@@ -137,7 +140,8 @@ class TorchLearner:
         if isinstance(batch, Mapping):
             return {key: self._on_device(value) for key, value in batch.items()}
         if isinstance(batch, tuple | list):
-            return type(batch)(self._on_device(value) for value in batch)
+            make = getattr(batch, "_make", type(batch))  # a named tuple takes its fields one by one
+            return make(self._on_device(value) for value in batch)
         return batch
 
     # -- vectors
@@ -176,6 +180,24 @@ class TorchLearner:
             yield each, whole[at : at + each.numel()].reshape(each.shape)
             at += each.numel()
 
+    # -- buffers
+
+    def buffers(self) -> Buffers:
+        """See `Learner`. In float32, or as whole numbers."""
+        return {name: _array(each).copy() for name, each in self._buffers().items()}
+
+    def write_buffers(self, buffers: Buffers) -> None:
+        """See `Learner`."""
+        with torch.no_grad():
+            for name, each in self._buffers().items() if buffers else ():
+                if name in buffers and buffers[name].shape == each.shape:
+                    each.copy_(torch.tensor(buffers[name]))
+
+    def _buffers(self) -> dict[str, torch.Tensor]:
+        """Those that PyTorch saves with a module."""
+        saved = self.module.state_dict().keys()
+        return {name: each for name, each in self.module.named_buffers() if name in saved and not each.is_complex()}
+
     # -- the optimiser
 
     def optimiser(self) -> Optimiser:
@@ -185,18 +207,16 @@ class TorchLearner:
         for number, state in found["state"].items():
             for key, value in state.items():
                 if isinstance(value, torch.Tensor):
-                    tensor = value.detach().cpu()
-                    tensors[f"{number}.{key}"] = (tensor.float() if tensor.is_floating_point() else tensor).numpy()
+                    tensors[f"{number}.{key}"] = _array(value)
                 elif isinstance(value, int | float | str | None):
                     plain[f"{number}.{key}"] = value
-        groups = [
-            {key: value if _is_plain(value) else None for key, value in group.items() if key != "params"}
-            for group in found["param_groups"]
-        ]
-        return Optimiser(tensors, {"state": plain, "groups": groups})
+        return Optimiser(tensors, {"state": plain, "groups": _settings(self._optimiser), "given": self._given})
 
     def resume(self, optimiser: Optimiser | None, position: int) -> None:
-        """See `Learner`. The state of another kind of optimiser is left out."""
+        """See `Learner`. The state of another kind of optimiser is left out.
+
+        A setting, such as the learning rate, goes on as it was saved, unless the program now gives another than then.
+        """
         if optimiser is not None:
             self._restore(optimiser)
         while self.position < position:
@@ -214,11 +234,26 @@ class TorchLearner:
         if len(groups) == len(mine) and all(
             each.keys() >= group.keys() for each, group in zip(mine, groups, strict=True)
         ):
-            merged = [
-                {**each, **{key: value for key, value in group.items() if value is not None}}
-                for each, group in zip(mine, groups, strict=True)
-            ]
-            self._optimiser.load_state_dict({"state": state, "param_groups": merged})
+            given = optimiser.plain.get("given", groups)
+            for each, group, then, now in zip(mine, groups, given, self._given, strict=False):
+                each |= {
+                    key: value for key, value in group.items() if value is not None and then.get(key) == now.get(key)
+                }
+            self._optimiser.load_state_dict({"state": state, "param_groups": mine})
+
+
+def _array(tensor: torch.Tensor) -> NDArray[Any]:
+    tensor = tensor.detach().cpu()
+    return (tensor.float() if tensor.is_floating_point() else tensor).numpy()
+
+
+def _settings(optimiser: torch.optim.Optimizer) -> list[dict[str, Any]]:
+    """Those of each group of parameters, as a checkpoint gives them back. None stands for what is no plain value."""
+    groups = [
+        {key: value if _is_plain(value) else None for key, value in group.items() if key != "params"}
+        for group in optimiser.param_groups
+    ]
+    return list(json.loads(json.dumps(groups)))
 
 
 def _is_plain(value: Any) -> bool:

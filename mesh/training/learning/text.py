@@ -109,12 +109,13 @@ def read(data: str) -> list[Any]:
     """
     path = Path(data).expanduser()
     try:
-        whole = path.read_text()
+        whole = path.read_text("utf-8-sig")
     except (OSError, ValueError) as error:
         raise RequestError(f"no text at {data}: {getattr(error, 'strerror', None) or error}") from None
     if path.suffix != ".jsonl":
         return [whole]
-    return [_entry(line, f"{data}:{number}") for number, line in enumerate(whole.splitlines(), 1) if line.strip()]
+    lines = whole.split("\n")  # `splitlines` would also cut at characters that JSON allows inside a text
+    return [_entry(line, f"{data}:{number}") for number, line in enumerate(lines, 1) if line.strip()]
 
 
 def _entry(line: str, place: str) -> Any:

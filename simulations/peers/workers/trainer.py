@@ -27,7 +27,7 @@ from mesh.runtime.protocol import (
     ReportEvent,
 )
 from mesh.training.arithmetic.codes import Vector
-from mesh.training.checkpoint import Optimiser, State
+from mesh.training.checkpoint import Buffers, Optimiser, State
 from mesh.training.circle import Circle
 from mesh.training.messages import Broken, Kind
 from mesh.training.options import Options
@@ -71,6 +71,13 @@ class Toy:
     def optimiser(self) -> Optimiser:
         """See `Learner`."""
         return Optimiser({}, {})
+
+    def buffers(self) -> Buffers:
+        """See `Learner`."""
+        return {}
+
+    def write_buffers(self, buffers: Buffers) -> None:
+        """See `Learner`."""
 
     def resume(self, optimiser: Optimiser | None, position: int) -> None:
         """See `Learner`."""
