@@ -117,8 +117,8 @@ class End(StrEnum):
 class Task(NamedTuple):
     """A task as it is sent to a site. `number` is the client's own; `function` and `payload` see above.
 
-    If `payload` is empty, payload and inputs are too large for a message: the last input is an object with those and
-    the task's name. `stays`: its result must not leave the site.
+    If `payload` is empty, the last input is an object with payload and inputs, which are too large for a message.
+    `stays`: its result must not leave the site.
     """
 
     number: int

@@ -106,7 +106,7 @@ class Runner:
                 self._functions[function] = pickle.loads(order.pickled)
             if not payload:
                 with opened(self._settings, inputs[-1][0]) as file:  # type: ignore[arg-type]
-                    payload, inputs, _ = msgpack.unpackb(file.read())
+                    payload, inputs = msgpack.unpackb(file.read())
             args, kwargs = Inputs(payload, inputs, self._settings).load() if inputs else pickle.loads(payload)
             value = dumped(self._functions[function](*args, **kwargs))
             seconds = time.perf_counter() - began_s

@@ -225,9 +225,10 @@ class Session:
     async def _ahead(self, work: Work, payload: bytes, inputs: Sequence[Input]) -> list[Input]:
         """Send large arguments as an object, which is freed with the end of the task.
 
-        It is that task's alone. A shared one that the site drops and gets again would be freed too often.
+        One more input, which nothing reads, makes it that task's alone. A shared object that the site drops and gets
+        again would be freed too often.
         """
-        packed = pack([payload, inputs, f"{self._name}-{work.number}"])
+        packed = pack([payload, [*inputs, f"{self._name}-{work.number}"]])
         digest = hashlib.sha256(packed).digest()
         await self.write(digest, packed)
         self._sent_ahead[work.number] = digest
