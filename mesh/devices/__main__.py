@@ -1,5 +1,5 @@
-"""`python -m mesh.devices --cache DIR [--device SPEC]... [--reserve F] [--calibrate]`: this site's devices, as one line
-of JSON.
+"""`python -m mesh.devices --cache DIR [--device SPEC]... [--reserve F] [--cores N] [--calibrate]`: this site's devices,
+as one line of JSON.
 
 The line is a list of `LocalDevice` documents, or {"error": code, "message": text} with the error's exit code. Speeds
 that are not in the cache are estimated in a second, or with `--calibrate` measured in half a minute.
@@ -48,14 +48,18 @@ _NICE = 19
 
 
 def run(
-    cache_folder: Path, specs: Sequence[str], reserve: float, *, shared_folder: Path, thorough: bool
+    cache_folder: Path, specs: Sequence[str], reserve: float, *, shared_folder: Path, thorough: bool, cores: int = 0
 ) -> list[LocalDevice]:
     """Discover devices, with speeds from the cache. Those that are not there are estimated, or measured if `thorough`.
 
     `shared_folder` is common to the peers of this machine, of which one measures at a time. Loading torch beside a
     measurement was seen to halve the figure measured. Raises MeshError.
+
+    The CPU counts as having at most so many `cores`; 0 is no limit.
     """
-    cache = SpeedCache(cache_folder)
+    cache, processor = SpeedCache(cache_folder), cpu.find()
+    if cores:
+        processor = replace(processor, threads=min(cores, processor.threads))
     with contextlib.ExitStack() as alone:
 
         @functools.cache
@@ -96,7 +100,7 @@ def run(
             return speed
 
         return discover(
-            parse_specs(specs), cpu=cpu.find(), accelerators=look_for_accelerators, measure=measure, reserve=reserve
+            parse_specs(specs), cpu=processor, accelerators=look_for_accelerators, measure=measure, reserve=reserve
         )
 
 
@@ -162,13 +166,21 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--cache", type=Path, required=True, help="folder that keeps measured speeds")
     parser.add_argument("--device", action="append", default=[], help="such as cpu,threads=1,memory=200MiB")
     parser.add_argument("--reserve", type=float, default=0.2, help="share of memory kept for the loss of a site")
+    parser.add_argument("--cores", type=int, default=0, help="use at most so many of the CPU")
     parser.add_argument("--calibrate", action="store_true", help="measure, with low priority, what was never measured")
     options = parser.parse_args(arguments)
     if options.calibrate:
         os.nice(_NICE)
     try:
         shared = platformdirs.user_cache_path("isthmus", appauthor=False) / "calibration"
-        devices = run(options.cache, options.device, options.reserve, shared_folder=shared, thorough=options.calibrate)
+        devices = run(
+            options.cache,
+            options.device,
+            options.reserve,
+            shared_folder=shared,
+            thorough=options.calibrate,
+            cores=options.cores,
+        )
     except MeshError as error:
         print(json.dumps({"error": error.code, "message": str(error)}))
         return error.exit_code

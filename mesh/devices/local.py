@@ -39,6 +39,7 @@ async def discover(
     config: DeviceSettings,
     data_dir: Path,
     *,
+    cores: int = 0,
     timeout_s: float = _TIMEOUT_S,
     quiet_s: float = _QUIET_S,
     command: Sequence[str] = python_module("mesh.devices"),
@@ -46,12 +47,12 @@ async def discover(
     """This site's devices, at least one. The speeds are those of the cache in `data_dir`, or else `preliminary`.
 
     Raises ConfigError for a spec that cannot be met, DeadlineExceeded after `timeout_s`, WorkerError where the process
-    fails otherwise. `command` is replaced in tests.
+    fails otherwise. `cores` is the most that this site has of the CPU, or 0. `command` is replaced in tests.
     """
     notice = threading.Timer(quiet_s, logger.info, ["finding this machine's devices; the peer answers after that"])
     notice.start()
     try:
-        return await _run([*command, *_arguments(config, data_dir)], timeout_s)
+        return await _run([*command, *_arguments(config, data_dir, cores)], timeout_s)
     finally:
         notice.cancel()
 
@@ -60,6 +61,7 @@ async def calibrate(
     config: DeviceSettings,
     data_dir: Path,
     *,
+    cores: int = 0,
     timeout_s: float = _TIMEOUT_S,
     command: Sequence[str] = python_module("mesh.devices"),
 ) -> list[LocalDevice]:
@@ -69,12 +71,19 @@ async def calibrate(
     """
     # In a process group of its own, which Ctrl-C in a terminal does not reach. Not in a session: Linux may share the
     # cores out by session, whatever the priorities.
-    return await _run([*command, *_arguments(config, data_dir), "--calibrate"], timeout_s, process_group=0)
+    return await _run([*command, *_arguments(config, data_dir, cores), "--calibrate"], timeout_s, process_group=0)
 
 
-def _arguments(config: DeviceSettings, data_dir: Path) -> list[str]:
+def _arguments(config: DeviceSettings, data_dir: Path, cores: int) -> list[str]:
     specs = [word for spec in config.device for word in ("--device", spec)]
-    return ["--cache", str(data_dir), "--reserve", repr(config.reserve), *specs]
+    return [
+        "--cache",
+        str(data_dir),
+        "--reserve",
+        repr(config.reserve),
+        *specs,
+        *(["--cores", str(cores)] if cores else []),
+    ]
 
 
 async def _run(command: Sequence[str], timeout_s: float, process_group: int | None = None) -> list[LocalDevice]:

@@ -60,19 +60,23 @@ class _Settings(NamedTuple):
     reserve: float
 
 
-def run(entry: Entry, rank: int) -> None:
-    """Be node `rank` of a gang until the peer ends the connection. Raises MeshError."""
+def run(entry: Entry, rank: int, cores: int = 0) -> None:
+    """Be node `rank` of a gang until the peer ends the connection. Raises MeshError.
+
+    `cores` are those that it was given, where the system does not keep it to them; else 0.
+    """
     log_to_stderr()
     folder = Path(entry.folder, socket.gethostname())
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    trio.run(_run, entry._replace(address=_resolved(entry.address)), rank, folder)
+    trio.run(_run, entry._replace(address=_resolved(entry.address)), rank, folder, cores)
 
 
-async def _run(entry: Entry, rank: int, folder: Path) -> None:
+async def _run(entry: Entry, rank: int, folder: Path, cores: int) -> None:
     settings = _Settings(entry.device, entry.reserve)
-    devices = await discover(settings, folder)
+    devices = await discover(settings, folder, cores=cores)
     if any(local.device.preliminary for local in devices):
-        devices = await calibrate(settings, folder)  # the site has waited for this node, and now plans with it
+        # The site has waited for this node, and now plans with it.
+        devices = await calibrate(settings, folder, cores=cores)
     fabric = open_fabric("tcp")
     try:
         async with (

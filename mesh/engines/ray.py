@@ -93,10 +93,10 @@ class Ray:
 class Node:
     """An actor of Ray's. `ray logs actor --err` has the node's log."""
 
-    def run(self, entry: Entry, rank: int) -> str:
+    def run(self, entry: Entry, rank: int, cores: int) -> str:
         """Be a node until the peer ends the connection. Returns what is wrong, if something is."""
         try:
-            node.run(entry, rank)
+            node.run(entry, rank, cores)
         except MeshError as error:
             return str(error)
         return "the peer has ended the connection"
@@ -128,7 +128,8 @@ def main() -> int:
             .remote()
             for rank in range(count)
         ]
-        ended, _ = ray.wait([actor.run.remote(entry, rank) for rank, actor in enumerate(actors)])
+        cores = max(1, int(options.cpus))  # Ray counts them, and keeps nobody to them
+        ended, _ = ray.wait([actor.run.remote(entry, rank, cores) for rank, actor in enumerate(actors)])
         print(f"a node has ended: {ray.get(ended[0])}", flush=True)
     except (RayError, ConnectionError, ValueError) as error:
         print(f"Ray: {one_line(error)[:500]}", flush=True)

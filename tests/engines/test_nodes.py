@@ -70,7 +70,8 @@ async def output(stream):
     return b"".join([data async for data in stream]).decode()
 
 
-async def test_processes_run_at_nodes_until_the_scheduler_takes_them_back(site):
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR2], ids=["kubernetes", "slurm"])
+async def test_processes_run_at_nodes_until_the_scheduler_takes_them_back(site, number):
     names, staying = await site.changes.receive()
     assert sorted(names) == ["n0-cpu0", "n1-cpu0"] and staying
     machine = site.machine("n1-cpu0")
@@ -92,7 +93,7 @@ async def test_processes_run_at_nodes_until_the_scheduler_takes_them_back(site):
     # The scheduler signals all that runs at its nodes. A job goes on until it has moved.
     waiting = await machine.open_process(python_module("json.tool"), **PIPES)
     for node in site.scheduler.nodes:
-        node.send_signal(signal.SIGUSR2)
+        node.send_signal(number)
     assert await site.changes.receive() == (names, False)
     await waiting.stdin.send_all(b"[2]")
     await waiting.stdin.aclose()

@@ -7,11 +7,13 @@ from functools import partial
 
 import pytest
 import trio
+from test_nodes import PIPES, output
 
 from mesh.engines.contract import Entry
 from mesh.engines.nodes import Nodes
 from mesh.engines.ray import Ray
 from mesh.errors import ConfigError
+from mesh.interpreter import python_module
 from transport.place import LOOPBACK
 
 #: Says where it is, and then for each line that it reads which actors it has.
@@ -27,7 +29,7 @@ for _ in sys.stdin:
     print(*sorted(list_named_actors()), flush=True)
 cluster.shutdown()
 """
-DEVICE = "cpu,threads=1,memory=300MiB,flops=50e9,bandwidth=10e9"
+DEVICE = "cpu,memory=300MiB,flops=50e9,bandwidth=10e9"
 
 
 @pytest.fixture
@@ -56,9 +58,14 @@ async def test_two_machines_become_nodes_and_are_given_back(cluster, tmp_path):
             nursery.start_soon(partial(nodes.run, LOOPBACK, on_change=there.set, idle=idle))
             await there.wait()
             devices = sorted(local.device.name for local in nodes.devices)
-            names = actors(cluster)
+            names, threads = actors(cluster), {local.threads for local in nodes.devices}
+            process = await nodes.machine("n1-cpu0").open_process(python_module("json.tool"), **PIPES)
+            await process.stdin.send_all(b"7")
+            await process.stdin.aclose()
+            assert (await output(process.stdout), await process.wait()) == ("7\n", 0)
             nursery.cancel_scope.cancel()
         assert devices == ["n0-cpu0", "n1-cpu0"] and nodes.devices == []
+        assert threads == {1}, "what `cpus` says, not all of the machine"
         assert [re.sub("[0-9a-f]{8}", "GANG", name) for name in names] == ["lab-GANG-n0", "lab-GANG-n1"]
         while actors(cluster):  # Ray ends them after their driver
             await trio.sleep(0.05)
