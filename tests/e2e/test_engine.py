@@ -15,12 +15,14 @@ from mesh.tasks.client.overview import Overview
 from simulations.processes import Fleet, SiteSpec
 
 TOKENS = 16
+PROGRAM = Path(__file__).parent.parent / "training" / "small_program.py"
 
 
 @pytest.fixture(name="lab", scope="module")
 def _lab():
     """The site, once both nodes are there."""
     engine = {"engine": "slurm", "nodes": 2, "engine_options": {"cluster": "local"}, "tasks": "on"}
+    engine["training"] = "on"
 
     def connected():
         fleet.check()
@@ -60,3 +62,11 @@ def test_functions_run_at_all_nodes_within_their_limits(lab):
         sleeping = [executor.submit(time.sleep, 600) for _ in range(2)]
         eventually(lambda: [each["state"] for each in Overview(address).tasks()].count("running") == 2)
         assert all(each.cancel() for each in sleeping)
+
+
+def test_a_training_runs_at_a_node(lab):
+    options = {"rounds": 4, "steps": 5, "strategy": "diloco", "memory": "200MiB"}
+    job = mesh.train(f"{PROGRAM}:make", data={"lab": PROGRAM}, peer=lab.fleet.address("lab"), **options).wait(120)
+    progress = job.progress()
+    assert progress.round == 4 and progress.loss < progress.history[0][1]
+    assert (lab.fleet.data_dir("lab") / "training" / job.id / "checkpoint.safetensors").exists()

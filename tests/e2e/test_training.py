@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 from drills import CONVERGE_TIMEOUT_S, SPEED
+from safetensors.numpy import load_file
 
 import mesh
 from mesh.client.training import TrainingProgress
@@ -44,6 +45,14 @@ def until(job, holds):
     raise AssertionError(f"it ended: {status}")
 
 
+def agreed(fleet, job, site):
+    """The bytes of the model and of the outer momentum in a site's checkpoint."""
+    tensors = load_file(fleet.data_dir(site) / "training" / job.id / "checkpoint.safetensors")
+    found = {name: each.tobytes() for name, each in tensors.items() if name.startswith(("model.", "momentum."))}
+    assert found
+    return found
+
+
 def test_a_training_goes_on_whoever_is_killed_and_resumes_on_other_sites(fleet):
     job = train(fleet, "b", "abc", save_s=0.5)
     status, before = until(job, lambda now: now.round >= 5 and len(now.took_part) == 3)
@@ -75,8 +84,18 @@ def test_a_training_goes_on_whoever_is_killed_and_resumes_on_other_sites(fleet):
     progress = again.progress()
     assert progress.round == rounds
     assert progress.history[0][0] > before.round, "it begins where the checkpoint was written"
-    files = [fleet.data_dir(site) / "training" / again.id / "checkpoint.safetensors" for site in "bc"]
-    assert files[0].read_bytes()[:8] == files[1].read_bytes()[:8]
+    assert agreed(fleet, again, "b") == agreed(fleet, again, "c")
+
+
+def test_sites_that_stream_in_four_bits_learn_and_end_with_the_same_bits(fleet):
+    job = train(fleet, "a", "ab", strategy="streaming", rounds=9).wait(LOAD_S)
+    progress = job.progress()
+    assert (progress.strategy, progress.round) == ("streaming", 9)
+    assert progress.loss < progress.history[0][1]
+    model = agreed(fleet, job, "a")
+    assert model == agreed(fleet, job, "b")
+    whole = sum(len(each) for name, each in model.items() if name.startswith("model."))
+    assert 0 < progress.sent_bytes < 2 * whole, "less than a single round of diloco"
 
 
 def test_sites_fetch_the_model_that_they_train_and_it_is_served_by_its_new_name(fleet, tiny):

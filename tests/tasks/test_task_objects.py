@@ -180,3 +180,6 @@ def test_an_input_that_was_dropped_while_its_task_waited_is_gone_and_no_error_of
     order = Order(1, b"f", pickle.dumps(len), b"" if whole else payload, [[b"d" * 32, "a"]], False)
     outcome = Runner(settings).run(order)
     assert (outcome.end, msgpack.unpackb(outcome.data)[0]) == (End.GONE, b"d" * 32)
+    value = pickle.dumps("abc")
+    (tmp_path / (b"d" * 32).hex()).write_bytes(pack([payload, [value, "unread"]]) if whole else value)
+    assert pickle.loads(Runner(settings).run(order).data) == 3
