@@ -5,7 +5,9 @@ which has learnt from all of it for `--warm` steps, and learn from as many token
 each step along the mean gradient of all three texts, as data parallelism does. What that would have sent between the
 sites is computed, not measured. The losses are those of text that nobody has learnt from.
 
-With `--inside` the sites are in this process, and no times are measured.
+It runs `diloco` and `streaming` with the seeds 0 and 1, on real peers over emulated links, and also compares the
+seconds of each round with what was predicted before it. With `--inside` the sites are in this process, and no times are
+measured.
 """
 
 from __future__ import annotations
@@ -14,7 +16,9 @@ import argparse
 import json
 import sys
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
+from copy import deepcopy
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -37,6 +41,13 @@ PAUSES_S = {"a": 0.02, "b": 0.04, "c": 0.08}
 #: Round trips between them: Frankfurt, London, Virginia.
 RTTS_MS = {frozenset("ab"): 14.0, frozenset("ac"): 89.0, frozenset("bc"): 76.0}
 TIMEOUT_S = 900.0
+#: What each strategy is run with. So many steps make `diloco` send less than a hundredth of what data parallelism
+#: would, and `streaming` less than a five-hundredth, though the slower sites take fewer.
+USUAL = {
+    "data_parallel": {"rounds": 10, "steps": 30},
+    "diloco": {"rounds": 10, "steps": 44, "bits": 8},
+    "streaming": {"rounds": 15, "steps": 44, "bits": 4},
+}
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -44,44 +55,64 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     parser.add_argument("--inside", action="store_true", help="in one process: losses and bytes, no times")
-    parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--seed", type=int, nargs="+", default=[0, 1])
     parser.add_argument("--warm", type=int, default=300, metavar="STEPS", help="steps before the sites begin")
-    parser.add_argument("--strategy", default="diloco", choices=("data_parallel", "diloco", "streaming"))
-    parser.add_argument("--rounds", type=int, default=20)
-    parser.add_argument("--steps", type=int, default=30, help="of the fastest site in a round")
+    parser.add_argument("--strategy", nargs="+", default=["diloco", "streaming"], choices=list(USUAL))
+    parser.add_argument("--rounds", type=int)
+    parser.add_argument("--steps", type=int, help="of the fastest site in a round")
     parser.add_argument("--bits", type=int, choices=(32, 8, 4), help="a number for what the sites send")
     parser.add_argument("--fragments", type=int, help="each round is about one of so many parts of the model")
     options = parser.parse_args(arguments)
-    torch.manual_seed(options.seed)
     torch.set_num_threads(1)
+    sites = nullcontext() if options.inside else _fleet()
     try:
-        with ending_on_signals(), tempfile.TemporaryDirectory() as folder:
-            document = measure(Path(folder), options)
+        with ending_on_signals(), tempfile.TemporaryDirectory() as folder, sites as fleet:
+            runs = list(measure(Path(folder), fleet, options))
     except mesh.MeshError as error:
         print(f"error: {error}", file=sys.stderr)
         return 1
     if options.json:
-        print(json.dumps(document, indent=2))
+        print(json.dumps({"runs": runs}, indent=2))
     else:
-        say(f"{document['parameters']} parameters, {document['tokens']} tokens after {options.warm} steps together")
-        rows = [[key.replace("_", " "), f"{value:.4g}"] for key, value in document.items() if isinstance(value, float)]
-        table(["figure", "value"], rows, right=[1])
+        say(f"{runs[0]['parameters']} parameters, after {options.warm} steps together")
+        keys = [key for key, value in runs[0].items() if isinstance(value, float)]
+        rows = [[key.replace("_", " "), *(f"{run[key]:.4g}" for run in runs)] for key in keys]
+        heads = [f"{run['strategy']}, seed {run['seed']}" for run in runs]
+        table(["figure", *heads], rows, right=range(1, len(runs) + 1))
     return 0
 
 
-def measure(folder: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """Train both ways, and compare."""
+def measure(folder: Path, fleet: Fleet | None, options: argparse.Namespace) -> Iterator[dict[str, Any]]:
+    """The figures of each seed and strategy. Without a `fleet` the sites are in this process."""
     texts, held_out = write_texts(folder)
-    module = program.Gpt()
-    together(module, texts, options.warm, options.seed)
-    torch.save(module.state_dict(), folder / "warm.pt")
+    given = {name: getattr(options, name) for name in ("rounds", "steps", "bits", "fragments")}
+    given = {name: value for name, value in given.items() if value is not None}
+    for seed in options.seed:
+        torch.manual_seed(seed)
+        warm = program.Gpt()
+        together(warm, texts, options.warm, seed)
+        torch.save(warm.state_dict(), folder / "warm.pt")
+        for strategy in options.strategy:
+            asked = {"strategy": strategy, **USUAL[strategy], **given}
+            times: dict[str, Any] = {}
+            trained = inside.train(folder, asked, seed) if fleet is None else _sites(fleet, folder, asked, times)
+            compared = _compared(deepcopy(warm), texts, held_out, trained, asked=asked, seed=seed)
+            yield {"seed": seed, **asked, **compared, **times}
+
+
+def _compared(
+    module: torch.nn.Module,
+    texts: Sequence[torch.Tensor],
+    held_out: torch.Tensor,
+    trained: inside.Trained,
+    *,
+    asked: Mapping[str, Any],
+    seed: int,
+) -> dict[str, Any]:
+    """Train the module, with which the sites began, in one place on as many tokens, and compare."""
     before = held_out_loss(module, held_out)
-    asked = {name: getattr(options, name) for name in ("strategy", "rounds", "steps", "bits", "fragments")}
-    asked = {name: value for name, value in asked.items() if value is not None}
-    times: dict[str, Any] = {}
-    trained = inside.train(folder, asked, options.seed) if options.inside else _sites(folder, asked, times)
     steps = round(trained.tokens / (len(texts) * program.BATCH * (program.CONTEXT + 1)))
-    together(module, texts, steps, options.seed + 1)
+    together(module, texts, steps, seed + 1)
     parallel = held_out_loss(module, held_out)
     module.load_state_dict(trained.state)
     across = held_out_loss(module, held_out)
@@ -100,33 +131,38 @@ def measure(folder: Path, options: argparse.Namespace) -> dict[str, Any]:
         "sent_mb_data_parallel": sent / 1e6,
         "sent_mb_across_sites": sent_across / 1e6,
         "sent_ratio": sent / sent_across,
-        **times,
     }
 
 
-def _sites(folder: Path, asked: Mapping[str, Any], times: dict[str, Any]) -> inside.Trained:
-    """What three sites come to, with the model of one of them, and the `times` that they took."""
-    specs = [SiteSpec(name, ("cpu,threads=1,memory=1GiB",)) for name in PAUSES_S]
+@contextmanager
+def _fleet() -> Iterator[Fleet]:
+    """The three sites as real peers."""
+    specs = [SiteSpec(name, ("cpu,threads=1,memory=1536MiB",)) for name in PAUSES_S]
     with Fleet(specs, rtts_ms=RTTS_MS, settings={"training": "on"}) as fleet:
         wait_converged(fleet, "a", TIMEOUT_S)
-        job = mesh.train(
-            f"{program.__file__}:make",
-            data={name: f"{folder} {name} {pause_s}" for name, pause_s in PAUSES_S.items()},
-            memory="512MiB",
-            peer=fleet.address("a"),
-            **asked,
-        )
-        rounds: list[tuple[int, float, float]] = []  # with what was predicted before each
-        predicted_s = 0.0
-        for status in job.watch(TIMEOUT_S):
-            if status.failure is not None:
-                raise status.failure
-            now = TrainingProgress.of(status.report)
-            if now.round_s and (not rounds or now.round > rounds[-1][0]):
-                rounds.append((now.round, now.round_s, predicted_s))
-            predicted_s = now.predicted_round_s
-        file = fleet.data_dir("a") / "training" / job.id / "checkpoint.safetensors"
-        tensors = {name.removeprefix("model."): each for name, each in load_file(file).items() if "model." in name[:6]}
+        yield fleet
+
+
+def _sites(fleet: Fleet, folder: Path, asked: Mapping[str, Any], times: dict[str, Any]) -> inside.Trained:
+    """What three sites come to, with the model of one of them, and the `times` that they took."""
+    job = mesh.train(
+        f"{program.__file__}:make",
+        data={name: f"{folder} {name} {pause_s}" for name, pause_s in PAUSES_S.items()},
+        memory="512MiB",
+        peer=fleet.address("a"),
+        **asked,
+    )
+    rounds: list[tuple[int, float, float]] = []  # with what was predicted before each
+    predicted_s = 0.0
+    for status in job.watch(TIMEOUT_S):
+        if status.failure is not None:
+            raise status.failure
+        now = TrainingProgress.of(status.report)
+        if now.round_s and (not rounds or now.round > rounds[-1][0]):
+            rounds.append((now.round, now.round_s, predicted_s))
+        predicted_s = now.predicted_round_s
+    file = fleet.data_dir("a") / "training" / job.id / "checkpoint.safetensors"
+    tensors = {name.removeprefix("model."): each for name, each in load_file(file).items() if "model." in name[:6]}
     times |= {
         "round_s_median": median(seconds for _, seconds, _ in rounds),
         "first_round_s": rounds[0][1],

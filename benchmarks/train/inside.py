@@ -15,25 +15,25 @@ import torch
 from benchmarks.train import program
 from mesh.training.learning.learner import TorchLearner
 from mesh.training.options import Options
-from simulations.training import Member, Network
+from simulations.training import TICK_S, Member, Network, finished
 
 #: The sites, and how many steps each takes while the slowest takes two.
 SPEEDS = {"a": 4, "b": 3, "c": 2}
 
 
 class Trained(NamedTuple):
-    """What a training has come to."""
+    """What a training has come to, and after how many `events` of the virtual network."""
 
     tokens: int
     sent_bytes: int
     state: Mapping[str, torch.Tensor]
+    events: int = 0
 
 
 class Kill(NamedTuple):
-    """This site is lost so many events after a round, and comes back when the present one is over."""
+    """This site is lost so many events after the beginning, and comes back when the present round is over."""
 
     site: str
-    round: int
     events: int
 
 
@@ -47,15 +47,15 @@ def train(folder: Path, asked: Mapping[str, Any], seed: int, kill: Kill | None =
 
     network = Network(map(member, SPEEDS), random.Random(seed).randrange)
     if kill is not None:
-        network.run(lambda members: len(network.reports) >= kill.round)
         for _ in range(kill.events):
             network.turn()
         network.epoch(lost=[kill.site])
         before = len(network.reports)
-        network.run(lambda members: len(network.reports) > before)
-        network.epoch(joins=[member(kill.site)])
+        network.run(lambda members: len(network.reports) > before or finished(members))
+        if not finished(network.members.values()):
+            network.epoch(joins=[member(kill.site)])
     network.run()
     replica, learner = next((each.replica, each.learner) for each in network.members.values())
     assert isinstance(learner, TorchLearner)
     learner.write(replica.state().parameters)
-    return Trained(replica.tokens, replica.sent_bytes, learner.module.state_dict())
+    return Trained(replica.tokens, replica.sent_bytes, learner.module.state_dict(), round(network.now / TICK_S))

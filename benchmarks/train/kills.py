@@ -1,7 +1,7 @@
 """`python -m benchmarks.train.kills`: what it costs a training that a site is killed at a random moment.
 
 The benchmark's three sites train in this process (`benchmarks.train.inside`), once undisturbed and then again and again
-with one of them killed somewhere in the middle; it comes back for the next round. The losses are those of text that
+with one of them killed at any time of the run; it comes back for the next round. The losses are those of text that
 nobody has learnt from.
 """
 
@@ -18,12 +18,9 @@ import torch
 
 from benchmarks.command import command
 from benchmarks.train import program
-from benchmarks.train.inside import SPEEDS, Kill, train
+from benchmarks.train.inside import SPEEDS, Kill, Trained, train
 from benchmarks.train.texts import held_out_loss, together, write_texts
 from mesh.cli.tables import say
-
-#: The longest time, in events of the virtual network, from a round's end to the kill: two rounds have about as many.
-MOST_EVENTS = 120
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -46,21 +43,20 @@ def main(arguments: Sequence[str] | None = None) -> int:
         torch.save(module.state_dict(), Path(folder, "warm.pt"))
         before = held_out_loss(module, held_out)
 
-        def loss(kill: Kill | None) -> float:
-            module.load_state_dict(train(Path(folder), asked, options.seed, kill).state)
+        def loss(trained: Trained) -> float:
+            module.load_state_dict(trained.state)
             return held_out_loss(module, held_out)
 
-        undisturbed = loss(None)
-        kills = []
-        for _ in range(options.runs):
-            number = drawn.randint(1, options.rounds - 4)
-            kills.append(Kill(drawn.choice([*SPEEDS]), number, drawn.randint(0, MOST_EVENTS)))
-        found = [loss(kill) for kill in kills]
+        whole = train(Path(folder), asked, options.seed)
+        undisturbed = loss(whole)
+        kills = [Kill(drawn.choice([*SPEEDS]), drawn.randrange(whole.events)) for _ in range(options.runs)]
+        found = [loss(train(Path(folder), asked, options.seed, kill)) for kill in kills]
     document = {
         "runs": len(found),
         "loss_before": before,
         "loss_undisturbed": undisturbed,
         "loss_killed": found,
+        "killed_at_share": [kill.events / whole.events for kill in kills],
         "worst_ratio": max(found) / undisturbed,
     }
     if options.json:
