@@ -122,7 +122,7 @@ class TaskProcess:
         if order.payload:
             return order.payload, order.inputs
         found: Any = msgpack.unpackb(self._read(order.inputs[-1]))
-        return found[0], found[1]
+        return found[0], found[1][:-1]  # the last one only names the task
 
     def _read(self, each: Input) -> bytes:
         if isinstance(each, bytes):
