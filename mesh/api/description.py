@@ -55,12 +55,13 @@ def document() -> dict[str, Any]:
     """The description as OpenAPI 3.1."""
     from mesh.helper.bodies import BODIES
 
-    kinds = dict.fromkeys(BODIES.values(), "validation")
+    kinds = {form: "validation" for forms in BODIES.values() for form in forms}
     names, defined = models_json_schema(list(kinds.items()), ref_template=_SCHEMAS + "{model}")  # type: ignore[arg-type]
     options = dict(_options())
     paths: dict[str, Any] = {path: {"get": _operation(path)} for path in _SUMMARIES if path not in BODIES}
-    for path, body in BODIES.items():
-        schema = names[body, "validation"]
+    for path, forms in BODIES.items():
+        schemas = [names[form, "validation"] for form in forms]
+        schema = schemas[0] if len(schemas) == 1 else {"anyOf": schemas}
         if path.startswith("/v1/"):
             more = {**options, **_FIELDS, **(_CHAT if "chat" in path else {})}
             schema = {"allOf": [schema, {"type": "object", "properties": more}]}

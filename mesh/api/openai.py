@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from starlette.responses import JSONResponse
 from starlette.routing import BaseRoute, Route
-from starlette.types import ASGIApp
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from mesh.api import models
 from mesh.api.answers import Answer, Choice
@@ -22,7 +23,7 @@ from mesh.api.responses import Response
 from mesh.api.text.reasoning import Reasoning
 from mesh.api.text.tool_calls import ToolCalls, opening
 from mesh.control.any_job import Known
-from mesh.errors import JobNotFound
+from mesh.errors import JobNotFound, RequestError
 from mesh.trust.guard import Caller
 from mesh.wire.v1 import mesh_pb2
 
@@ -34,6 +35,8 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 #: How many ignored fields are logged, and how many characters of each.
 _MAX_TOLD, _SHOWN = 256, 40
+#: The field that has the prompt, by the kind of body.
+_PROMPTS = {"chat": "messages", "response": "input", "completion": "prompt", "tokenize": "prompt", "tokens": "tokens"}
 
 #: Parses a body: see `mesh.jobs.helpers.Helpers.read`.
 Read = Callable[[str, bytes], Awaitable["Asked"]]
@@ -137,7 +140,13 @@ class OpenAI:
             usage=asked["usage"],
             position=position,
         )
-        return completion.stream if asked["stream"] else await completion.whole()
+
+        async def stream(scope: Scope, receive: Receive, send: Send) -> None:
+            with _naming_prompt(kind):
+                await completion.stream(scope, receive, send)
+
+        with _naming_prompt(kind):
+            return stream if asked["stream"] else await completion.whole()
 
     async def tokenize(self, call: AuthenticatedRequest) -> ASGIApp:
         """The tokens of a prompt, in vLLM's format."""
@@ -154,7 +163,8 @@ class OpenAI:
 
     async def _asked(self, kind: str, call: AuthenticatedRequest) -> tuple[Asked, list[mesh_pb2.GenerateRequest]]:
         """The parsed body, and its requests to the job that it names."""
-        asked = await self._read(kind, call.body)
+        with _naming_prompt(kind):
+            asked = await self._read(kind, call.body)
         job = await self._find(asked["model"], call.caller)
         requests = [mesh_pb2.GenerateRequest.FromString(request) for request in asked["requests"]]
         for request in requests:
@@ -183,3 +193,14 @@ class OpenAI:
             return (await self._jobs.tokenize(request, call.caller, call.proof)).text
 
         return [await echo(request) for request in requests]
+
+
+@contextmanager
+def _naming_prompt(kind: str) -> Iterator[None]:
+    """Give an error about the prompt its field. Only its words come from a helper or from the job's owner."""
+    try:
+        yield
+    except RequestError as error:
+        if not error.field and str(error).startswith("the prompt "):
+            error.field = _PROMPTS[kind]
+        raise

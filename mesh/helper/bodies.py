@@ -139,9 +139,16 @@ class _Response(_Body):
         messages: list[dict[str, Any]] = []
         if self.instructions:
             messages.append({"role": "system", "content": self.instructions})
+        if not self.input:
+            raise RequestError("input is empty")
         items = [{"role": "user", "content": self.input}] if isinstance(self.input, str) else self.input
         for place, item in enumerate(items):
-            messages += _of_item(f"input.{place}", item)
+            for message in _of_item(f"input.{place}", item):
+                if "tool_calls" in message and messages and messages[-1]["role"] == "assistant":
+                    # Words and calls are items of their own, but one turn to a template.
+                    messages[-1].setdefault("tool_calls", []).extend(message["tool_calls"])
+                else:
+                    messages.append(message)
         functions = [tool.model_dump(exclude_unset=True, exclude={"type", "strict"}) for tool in self.tools or ()]
         return _Chat.model_validate(
             {
@@ -175,13 +182,13 @@ class _Tokens(_Body):
         return [self.tokens]
 
 
-#: The bodies by path, for the API's description.
-BODIES: Mapping[str, type[BaseModel]] = {
-    "/v1/chat/completions": _Chat,
-    "/v1/completions": _Completion,
-    "/v1/responses": _Response,
-    "/tokenize": _Completion,
-    "/detokenize": _Tokens,
+#: The forms that a body may have, by path, for the API's description.
+BODIES: Mapping[str, tuple[type[BaseModel], ...]] = {
+    "/v1/chat/completions": (_Chat,),
+    "/v1/completions": (_Completion,),
+    "/v1/responses": (_Response,),
+    "/tokenize": (_Completion, _Chat),
+    "/detokenize": (_Tokens,),
 }
 
 
@@ -286,9 +293,9 @@ def _must_call(choice: Any, tools: Sequence[Mapping[str, Any]]) -> str | None:
         return ""
     named = choice.get("function", choice) if isinstance(choice, dict) else {}
     name = named.get("name") if isinstance(named, dict) else None
-    if name not in names:
+    if not isinstance(name, str) or name not in names:
         raise RequestError('tool_choice must be "none", "auto", "required" or one of the tools')
-    return str(name)
+    return name
 
 
 def _request(
@@ -313,7 +320,7 @@ def _said(where: str, message: _Message) -> dict[str, Any]:
         raise RequestError(f"{where}.content: a message needs text")
     if isinstance(content, list):
         for part in content:
-            if part.type not in ("text", "input_text"):
+            if part.type not in ("text", "input_text", "output_text"):
                 raise RequestError(f"{where}.content: this model reads only text, not {part.type:.40}")
         content = "".join(part.text for part in content)
     # OpenAI's newer name for the system role, which templates do not know.

@@ -20,7 +20,7 @@ _OPTIONS = {"json": "json_schema", "regex": "regex", "grammar": "grammar"}
 #: Keys of a schema by which other schemas add properties.
 _COMBINING = ("allOf", "anyOf", "oneOf", "if", "$ref")
 #: How the call of a tool ends in the formats of `mesh.api.text.tool_calls`.
-_END = '"\\n</tool_call>"'
+_END = '("\\n</tool_call>" | "]")'
 
 
 def constraint(extra: dict[str, Any]) -> dict[str, Any]:

@@ -335,6 +335,8 @@ async def test_a_tool_is_called_and_its_result_told(monkeypatch):
     [
         ("any", "<tool_call>", '<tool_call>\n{"name": "', ("rain", '", "arguments": {}}', "</tool_call>")),
         ("required", "<tool_call>", '<tool_call>\n{"name": "', ("rain", '", "arguments": {}}', "</tool_call>")),
+        ("any", "[AVAILABLE_TOOLS] [", '[TOOL_CALLS] [{"name": "', ("rain", '", "arguments": {}}]')),
+        (TOOL, "[AVAILABLE_TOOLS][", '[TOOL_CALLS][{"name": "rain", "arguments": ', ("{", "}}")),
         ({"type": "function", "function": {"name": "rain"}}, "", '{"name": "rain", "parameters": ', ("{", "}}")),
     ],
 )
@@ -376,6 +378,20 @@ async def test_a_response_has_items():
     assert [message.role for message in jobs.asked[0].chat.messages] == ["system", "user", "assistant", "tool"]
 
 
+async def test_the_output_of_a_response_is_one_turn_of_the_next_input(monkeypatch):
+    monkeypatch.setattr("test_openai.WORDS", ("<think>", "Hm.", "</think>", "Well.", *CALLS, *CALLS))
+    jobs, asked = Jobs(), {"role": "user", "content": "Rain?"}
+    body = {"model": "tiny", "tools": [{"type": "function", **TOOL["function"]}]}
+    output = (await post(jobs, "/v1/responses", {**body, "input": [asked]})).json()["output"]
+    assert [item["type"] for item in output] == ["reasoning", "message", "function_call", "function_call"]
+    ids = [item["call_id"] for item in output[2:]]
+    results = [{"type": "function_call_output", "call_id": each, "output": "wet"} for each in ids]
+    assert (await post(jobs, "/v1/responses", {**body, "input": [asked, *output, *results]})).status_code == 200
+    _, said, *told = jobs.asked[1].chat.messages
+    assert (said.content, [call["id"] for call in json.loads(said.more_json)["tool_calls"]]) == ("Well.", ids)
+    assert [json.loads(each.more_json)["tool_call_id"] for each in told] == ids
+
+
 async def test_a_response_is_streamed_item_by_item(monkeypatch):
     monkeypatch.setattr("test_openai.WORDS", ("Well", ". ", *CALLS))
     tool = {"type": "function", **TOOL["function"]}
@@ -409,6 +425,9 @@ def test_the_description_names_every_option_of_every_body():
     _, options = bodies["/v1/completions"]["content"]["application/json"]["schema"]["allOf"]
     known = {*SamplingParams.__dataclass_fields__, "max_tokens", "stop"} - {"prompt_logprobs", "reasons"}
     assert known <= {name for name, schema in options["properties"].items() if schema["description"]}
+    forms = bodies["/tokenize"]["content"]["application/json"]["schema"]["anyOf"]
+    defined = document()["components"]["schemas"]
+    assert [defined[form["$ref"].rpartition("/")[2]]["required"] for form in forms] == [["prompt"], ["messages"]]
 
 
 # -- models
@@ -488,6 +507,7 @@ async def test_a_job_that_failed_says_why():
             {**CHAT, "tools": [TOOL], "tool_choice": {"type": "function", "function": {"name": "sun"}}},
             "tool_choice",
         ),
+        ({**CHAT, "tools": [TOOL], "tool_choice": {"function": {"name": []}}}, "tool_choice"),
         ({**CHAT, "response_format": {"type": "xml"}}, "response_format"),
         ({**CHAT, "response_format": {"type": "json_schema", "schema": {"type": "zork"}}}, "response_format"),
         ({**CHAT, "structured_outputs": {"regex": "a("}}, "structured_outputs"),
@@ -501,6 +521,23 @@ async def test_a_malformed_request_names_its_field(body, field):
     assert answer.status_code == 400
     assert answer.json()["error"]["type"] == "invalid_request_error"
     assert answer.json()["error"]["param"] == field
+
+
+@pytest.mark.parametrize(
+    ("path", "field", "prompt"),
+    [
+        ("/v1/completions", "prompt", "Why?"),
+        ("/v1/chat/completions", "messages", CHAT["messages"]),
+        ("/v1/responses", "input", "Why?"),
+    ],
+)
+@pytest.mark.parametrize("stream", [False, True])
+async def test_a_prompt_that_is_empty_or_too_long_is_named_by_its_field(path, field, prompt, stream):
+    jobs = Jobs()
+    jobs.error = RequestError("the prompt has 300 tokens: the context of this job holds 256")
+    for given in (prompt, []):
+        answer = await post(jobs, path, {"model": "tiny", field: given, "stream": stream})
+        assert (answer.status_code, answer.json()["error"]["param"]) == (400, field)
 
 
 async def test_what_is_no_json_is_refused():

@@ -17,6 +17,11 @@ ANSWERS = {
     f"<tool_call>{RAINS}": [RAIN],  # where the end is a special token
     '{"name": "rain", "parameters": {"town": "Bergen"}}; {"name": "sun", "parameters": {}}': [RAIN, SUN],
     f" [{RAINS}]": [RAIN],
+    f'[TOOL_CALLS] [{RAINS}, {{"name": "sun"}}]': [RAIN, SUN],
+    f"[TOOL_CALLS][{RAINS}": [RAIN],  # a grammar lets it end before the bracket
+    f"{RAINS}]": [RAIN],
+    '{"name": {"first": "Ada"}}': ['{"name": {"first": "Ada"}}'],
+    "[]": ["[]"],
     f"{RAINS}\n</tool_call>": [RAIN],  # where a grammar lets every format end so
     '{"name": "snow", "parameters": {}}': ['{"name": "snow", "parameters": {}}'],
     '{"town": "Bergen"} is JSON': ['{"town": "Bergen"} is JSON'],

@@ -128,7 +128,7 @@ RAIN = '"arguments": {"town": "Oslo"}}'
 #: What may be said where a call of any tool is begun, where one of "rain" is, and where an answer is as good.
 CALLS = {
     "any": (grammars.call(TOOLS, ""), [f'rain", {RAIN}', 'sun", "parameters": {}}\n</tool_call>']),
-    "rain": (grammars.call(TOOLS, "rain"), ['{"town": "Oslo"}}', '{"town": "Oslo"}}\n</tool_call>']),
+    "rain": (grammars.call(TOOLS, "rain"), ['{"town": "Oslo"}}' + end for end in ("", "]", "\n</tool_call>")]),
     "or an answer": (
         grammars.answer_or_call(TOOLS, {"type": "object"}),
         ['{"name": "Ann"}', f'{{"name": "rain", {RAIN}', f'<tool_call>\n{{"name": "rain", {RAIN}\n</tool_call>'],

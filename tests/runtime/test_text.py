@@ -106,6 +106,21 @@ def test_a_template_that_refuses_is_the_requests_mistake(folder, template):
         Text.load(folder).encode([{"role": "user", "content": "hi"}])
 
 
+def test_only_mistrals_templates_get_ids_of_calls_of_nine_characters(folder):
+    ids = ["call_" + "0" * 24, "call_" + "0" * 23 + "1", "Abc123xyz"]
+    messages = [
+        {"role": "assistant", "tool_calls": [{"id": each} for each in ids]},
+        *({"role": "tool", "tool_call_id": each, "content": "wet"} for each in ids),
+    ]
+    template = "{% for c in messages[0].tool_calls %} {{ c.id }} {{ messages[loop.index].tool_call_id }}{% endfor %}"
+    (folder / "chat_template.jinja").write_text(template)
+    assert Text.load(folder).render(messages).split()[::2] == ids
+    (folder / "chat_template.jinja").write_text("[TOOL_CALLS]" + template)
+    _, *told = Text.load(folder).render(messages).split()
+    assert told[::2] == told[1::2] and len(set(told)) == 3 and told[-1] == ids[-1]
+    assert all(len(each) == 9 and each.isalnum() for each in told)
+
+
 def test_a_template_cannot_leave_its_sandbox(folder):
     (folder / "chat_template.jinja").write_text("{{ messages.__class__.__mro__ }}")
     with pytest.raises(RequestError, match="unsafe"):

@@ -4,7 +4,7 @@
 |---|---|
 | `<tool_call>{"name": ..., "arguments": {...}}</tool_call>`, anywhere | Hermes, Qwen |
 | `{"name": ..., "parameters": {...}}`, several separated by `;`, without other text | Llama 3 |
-| a list of such objects, without other text | Mistral |
+| `[TOOL_CALLS]`, which may be a token without text, and a list of such objects, without other text | Mistral |
 """
 
 from __future__ import annotations
@@ -14,11 +14,18 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 _BEGIN, _END = "<tool_call>", "</tool_call>"
+#: Mistral's marks before the list of tools in a prompt, and before that of calls.
+_TOOLS, _LIST = "[AVAILABLE_TOOLS]", "[TOOL_CALLS]"
 
 
 def opening(prompt: str, name: str) -> str:
     """The text that begins a call of `name`, or of any tool if that is empty, for a model with this rendered prompt."""
-    before, arguments = (f"{_BEGIN}\n", "arguments") if _BEGIN in prompt else ("", "parameters")
+    if _TOOLS in prompt:  # some of its templates put a space behind each mark
+        before, arguments = f"{_LIST} [" if f"{_TOOLS} " in prompt else f"{_LIST}[", "arguments"
+    elif _BEGIN in prompt:
+        before, arguments = f"{_BEGIN}\n", "arguments"
+    else:
+        before, arguments = "", "parameters"
     return f'{before}{{"name": "' + (f'{name}", "{arguments}": ' if name else "")
 
 
@@ -64,7 +71,8 @@ class ToolCalls:
     def finish(self) -> list[str | ToolCall]:
         """The rest, at the end of the choice."""
         held, self._held = self._held, ""
-        return [*(self._calls(held.strip().removeprefix(_BEGIN).removesuffix(_END)) or self._said(held))]
+        bare = held.strip().removeprefix(_LIST).removeprefix(_BEGIN).removesuffix(_END)
+        return [*(self._calls(bare) or self._said(held))]
 
     def _said(self, text: str) -> list[str]:
         if not text:
@@ -76,23 +84,26 @@ class ToolCalls:
         """The calls that make up `text`; none if any part of it is something else."""
         decoder, documents, at = json.JSONDecoder(), [], 0
         while at < len(text):
-            if text[at] in " \t\r\n;":
+            if text[at] in " \t\r\n;,[]":  # the grammar of a required call does not know whether a list has begun
                 at += 1
                 continue
             try:
                 document, at = decoder.raw_decode(text, at)
             except (ValueError, RecursionError):
                 return []
-            documents += document if isinstance(document, list) else [document]
+            documents.append(document)
         calls = [self._call(document) for document in documents]
         return [call for call in calls if call is not None] if None not in calls else []
 
     def _call(self, document: object) -> ToolCall | None:
-        if not isinstance(document, dict) or document.get("name") not in self._names:
+        if not isinstance(document, dict):
+            return None
+        name = document.get("name")
+        if not isinstance(name, str) or name not in self._names:
             return None
         arguments = document.get("arguments", document.get("parameters", {}))
         text = arguments if isinstance(arguments, str) else json.dumps(arguments, ensure_ascii=False)
-        return ToolCall(document["name"], text)
+        return ToolCall(name, text)
 
 
 def overlap(text: str, mark: str) -> int:

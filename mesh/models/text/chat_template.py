@@ -6,8 +6,10 @@ Templates are foreign code, so they run in jinja2's immutable sandbox, with the 
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
+from hashlib import sha256
 from typing import Any
 
 from jinja2 import Template, TemplateError, nodes
@@ -19,6 +21,8 @@ from mesh.errors import RequestError, one_line
 
 #: Of several templates by name, the one for chats without tools, and the one with.
 DEFAULT, WITH_TOOLS = "default", "tool_use"
+#: Mistral's templates have this mark, and refuse other ids of tool calls than those that its models have learnt.
+_MISTRAL, _MISTRAL_ID = "[TOOL_CALLS]", re.compile(r"[A-Za-z0-9]{9}")
 
 
 class ChatTemplate:
@@ -49,7 +53,8 @@ class ChatTemplate:
             if source not in self._compiled:
                 self._compiled[source] = self._environment().from_string(source)
             given = {"tools": list(tools) or None, "documents": None, "add_generation_prompt": True, **self._special}
-            return self._compiled[source].render(messages=[_said(message) for message in messages], **given)
+            said = [_said(_with_short_ids(message) if _MISTRAL in source else message) for message in messages]
+            return self._compiled[source].render(messages=said, **given)
         except Exception as error:  # a template can fail as any program does
             reason = one_line(error)[:200] or type(error).__name__
             raise RequestError(f"the chat template of {self._name} refuses these messages: {reason}") from error
@@ -79,6 +84,18 @@ class ChatTemplate:
 def _said(message: Mapping[str, Any]) -> dict[str, Any]:
     """A message without keys whose value is None, because templates test whether a key exists."""
     return {key: value for key, value in message.items() if value is not None}
+
+
+def _with_short_ids(message: Mapping[str, Any]) -> dict[str, Any]:
+    """A message whose ids of tool calls have Mistral's form. A call and its result still have the same."""
+    calls = [{**call, "id": _short(call.get("id"))} for call in message.get("tool_calls") or ()]
+    return {**message, "tool_calls": calls or None, "tool_call_id": _short(message.get("tool_call_id"))}
+
+
+def _short(call_id: object) -> object:
+    if not isinstance(call_id, str) or _MISTRAL_ID.fullmatch(call_id):
+        return call_id
+    return sha256(call_id.encode()).hexdigest()[:9]
 
 
 def _tojson(
