@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 
 import httpx
+import msgpack
 import pytest
 import trio
 import trio.testing
@@ -40,6 +41,7 @@ from mesh.errors import AddressInUse, ConfigError
 from mesh.identity.authority.authority import Authority
 from mesh.identity.certificate import tls_name
 from mesh.jobs.requests.counters import RequestTotals
+from mesh.jobs.requests.timeline import Timeline
 
 #: How long a connection may live whose client has gone, in virtual time.
 GONE_S = 30.0
@@ -88,8 +90,11 @@ class Daemon:
         return {"identity": 2}
 
     def served(self):
-        served = RequestTotals(running=2, prompt_tokens=30, tokens=9)
-        served.finished["stop"] += 3
+        served, timeline = RequestTotals(running=2, tokens=9), Timeline(started=10.0, first=13.0, queued_s=1.0)
+        for counted in ({"cached": 8}, {"drafted": 4, "accepted": 3}, {"drafted": 2, "accepted": 2}):
+            timeline.add(msgpack.packb({"links": [], **counted}))
+        for _ in range(3):
+            served.finish("stop", 10, timeline, 17.0)
         for seconds in (0.02, 0.3, 900.0):
             served.first_token.add(seconds)
         return {"tiny": served}
@@ -124,6 +129,17 @@ async def test_served_models_have_the_metrics_of_vllm_on_request() -> None:
     assert samples["vllm:request_success_total", "stop"] == 3
     assert samples["vllm:time_to_first_token_seconds_count", "tiny"] == 3
     assert samples["vllm:time_to_first_token_seconds_sum", "tiny"] == pytest.approx(900.32)
+    each = {
+        "request_queue_time_seconds_sum": 1,
+        "request_prefill_time_seconds_sum": 2,
+        "request_decode_time_seconds_sum": 4,
+        "prefix_cache_queries_total": 10,
+        "prefix_cache_hits_total": 8,
+        "spec_decode_num_drafts_total": 2,
+        "spec_decode_num_draft_tokens_total": 6,
+        "spec_decode_num_accepted_tokens_total": 5,
+    }
+    assert {name: samples[f"vllm:{name}", "tiny"] / 3 for name in each} == each
 
 
 def test_the_board_and_the_alerts_ask_for_metrics_that_peers_have() -> None:

@@ -23,11 +23,19 @@ _GAUGES: Mapping[str, tuple[str, Callable[[RequestTotals], float]]] = {
 _COUNTERS: Mapping[str, tuple[str, Callable[[RequestTotals], float]]] = {
     "prompt_tokens": ("Tokens of prompts.", lambda served: served.prompt_tokens),
     "generation_tokens": ("Tokens generated.", lambda served: served.tokens),
+    "prefix_cache_queries": ("Tokens of prompts that were looked for.", lambda served: served.prompt_tokens),
+    "prefix_cache_hits": ("Tokens of prompts that were computed before.", lambda served: served.counted["cached"]),
+    "spec_decode_num_drafts": ("Turns that checked drafted tokens.", lambda served: served.drafts),
+    "spec_decode_num_draft_tokens": ("Tokens drafted.", lambda served: served.counted["drafted"]),
+    "spec_decode_num_accepted_tokens": ("Drafted tokens that were right.", lambda served: served.counted["accepted"]),
 }
 _TIMES: Mapping[str, tuple[str, Callable[[RequestTotals], Times]]] = {
     "time_to_first_token_seconds": ("From a request to its first token.", lambda served: served.first_token),
     "inter_token_latency_seconds": ("Between two tokens of a request.", lambda served: served.gap),
     "e2e_request_latency_seconds": ("From a request to its last token.", lambda served: served.whole),
+    "request_queue_time_seconds": ("Waiting for room.", lambda served: served.queue),
+    "request_prefill_time_seconds": ("From there to the first token.", lambda served: served.prefill),
+    "request_decode_time_seconds": ("From the first token to the last.", lambda served: served.decode),
 }
 
 

@@ -226,9 +226,7 @@ class Serving:
             yield mesh_pb2.GenerateEvent(prompt_tokens=len(request.prompt), reasoning=request.reasoning)
             while (event := await self._next_event(request, leave)) is not None:
                 if event.finish_reason:
-                    self._served.prompt_tokens += len(request.prompt)
-                    self._served.finished[event.finish_reason] += 1
-                    self._served.whole.add(trio.current_time() - request.timeline.started)
+                    self._served.finish(event.finish_reason, len(request.prompt), request.timeline, trio.current_time())
                     if running(self._job).model.drafting is not None:
                         self._served.guesses.right += request.timeline.counted["accepted"]
                         self._served.guesses.wrong += request.timeline.missed

@@ -36,7 +36,8 @@ class Timeline:
     code_worst: float = 0.0
     #: Tokens `drafted`, those of them `accepted`, and tokens of the prompt that were `cached`.
     counted: Counter[str] = field(default_factory=Counter)
-    #: Turns in which a draft was wrong.
+    #: Turns with a draft, and those in which it was wrong.
+    drafts: int = 0
     missed: int = 0
     #: Seconds that it waited, the model took, and collectives took, by rank 0 of the stage.
     stages: dict[str, list[float]] = field(default_factory=dict)
@@ -85,6 +86,7 @@ class Timeline:
             self.links[ends] = self.links.get(ends, 0.0) + seconds
         self.code_rms, self.code_worst = max(self.code_rms, rms), max(self.code_worst, worst)
         self.counted.update(counted)
+        self.drafts += counted.get("drafted", 0) > 0
         self.missed += counted.get("accepted", 0) < counted.get("drafted", 0)
         return {**_named(stages, links), **counted}
 
