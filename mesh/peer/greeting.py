@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from mesh.address import PORT
 from mesh.peer.peer import Peer
 from topology.units import format_bytes
 
@@ -18,14 +19,16 @@ def greeting(peer: Peer) -> Iterator[str]:
     if peer.http:
         yield f"see the mesh and chat with its models at {peer.http}"
         yield f"tools that speak OpenAI's API find it at {peer.http}/v1"
-    yield joining(peer.address, member="identity" in document)
+    yield _joining(peer.address, document.get("identity"))
     yield "ready"
 
 
-def joining(address: str, *, member: bool) -> str:
-    """How another site joins through the peer at `address`, which is a `member` of a cluster or has no identity."""
-    if member:
-        return "another site joins with what `mesh invite` prints here: `mesh up --invite FILE` there"
+def _joining(address: str, identity: Mapping[str, Any] | None) -> str:
+    """How another site joins the peer at `address`. In a cluster only the site of the authority invites."""
+    if identity is not None:
+        where = "here" if identity["authority"] else f"at {identity['issuer']}"
+        command = f"mesh up --site NAME --listen 0.0.0.0:{PORT} --invite invitation"
+        return f"another site joins with `{command}`, after `mesh invite > invitation` {where}"
     command = f"mesh up --site NAME --listen 127.0.0.1:0 --join {address}"
     return f"another site on this machine joins with `{command}`; those on others need `mesh cluster create` first"
 

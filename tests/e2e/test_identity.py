@@ -114,6 +114,13 @@ def _cluster(tmp_path_factory):
             site.end()
 
 
+def test_each_site_says_how_another_joins_and_who_invites(cluster):
+    command = "mesh up --site NAME --listen 0.0.0.0:7700 --invite invitation"
+    for site, where in zip(cluster, ("here", "at ams", "at ams"), strict=True):
+        until(lambda site=site: "\nready" in site.log.read_text(), f"{site.name} is not ready")
+        assert f"`{command}`, after `mesh invite > invitation` {where}\n" in site.log.read_text()
+
+
 def test_private_keys_are_read_by_their_owner_alone(cluster):
     for site in cluster:
         folder = site.data / "identity"

@@ -236,7 +236,10 @@ def test_a_signal_ends_a_peer_that_found_nobody(tmp_path, number):
         "up", "--site", "lonely", "--listen", "127.0.0.1:0", "--join", f"127.0.0.1:{port}",
         "--data-dir", tmp_path / "data", "--device", f"cpu,threads=1,memory=100MiB,{SPEED}",
     )  # fmt: skip
-    assert process.stdout.readline().startswith("lonely is up at 127.0.0.1:")
+    up, _, page, api, join, ready = (process.stdout.readline().strip() for _ in range(6))
+    address, url = up.removeprefix("lonely is up at "), page.rpartition(" ")[2]
+    assert address.startswith("127.0.0.1:") and url.startswith("http://127.0.0.1:") and api.endswith(f" {url}/v1")
+    assert f"`mesh up --site NAME --listen 127.0.0.1:0 --join {address}`" in join and ready == "ready"
     next(line for line in process.stderr if f"nobody answers at 127.0.0.1:{port}" in line)
     process.send_signal(number)
     code, _, _ = ended(process)
