@@ -40,6 +40,15 @@ def test_run_uses_another_sites_job_where_there_is_no_room_for_a_second(peer, ca
     assert said.out.endswith(f"{ANSWER}\n") and "job job-1 of berlin answers" in said.err
     assert not peer.cancels, "it is not this command's to end"
     assert main(["run", "large/model", "Hello", "--constraint", "max_sites=1"]) == 6
+    peer.jobs["job-1"].model = "model"  # of a path other sites tell the last part
+    assert main(["run", "./large/model", "Hello"]) == 0
+
+
+def test_run_takes_the_name_that_a_job_was_given(peer, capsys):
+    assert main(["submit", "org/model"]) == 0
+    peer.jobs["job-1"].names.append("gpt-4o")
+    assert main(["run", "gpt-4o", "Hello"]) == 0
+    assert (len(peer.submitted), peer.generated[0].job, peer.cancels) == (1, "job-1", [])
 
 
 def test_a_message_may_come_through_a_pipe(peer, capsys, monkeypatch):

@@ -61,6 +61,7 @@ class FakePeer(mesh_pb2_grpc.MeshServicer):
         self.generated: list[pb.GenerateRequest] = []
         self.forgotten: list[str] = []
         self.others: list[str] = []
+        self.levels: list[str] = []
         self.cancels: list[pb.JobRef] = []
         self.cancelled = threading.Event()
         self.watched = threading.Event()
@@ -100,7 +101,7 @@ class FakePeer(mesh_pb2_grpc.MeshServicer):
             context.abort(grpc.StatusCode.UNAVAILABLE, "as gRPC says it where the peer is gone")
         if request.model == "no/model":
             _abort(context, ModelError("no model 'no/model': neither a folder nor known to the hub"))
-        if request.model == "large/model" and self.jobs:
+        if request.model.endswith("large/model") and self.jobs:
             _abort(context, PlanError("no plan for large/model: memory: job-1 holds it"))
         if request.model == "served/model" and not request.alone and self.jobs:
             status = pb.JobStatus()
@@ -178,13 +179,18 @@ class FakePeer(mesh_pb2_grpc.MeshServicer):
         return pb.Document(json='{"forgotten": true}')
 
     def Logs(self, request: pb.LogsRequest, context: grpc.ServicerContext) -> Iterator[pb.Document]:
+        self.levels.append(request.level)
         for number in range(request.last):
             yield pb.Document(json=json.dumps({"at": "now", "from": "mesh.peer", "text": f"line {number}"}))
-        if request.follow:
-            self._until_dropped(context)
+        self._follow(request, context)
 
     def Events(self, request: pb.LogsRequest, context: grpc.ServicerContext) -> Iterator[pb.Document]:
         yield pb.Document(json='{"at": 1766000000.0, "who": "rome", "text": "is lost", "grave": true}')
+        self._follow(request, context)
+
+    def _follow(self, request: pb.LogsRequest, context: grpc.ServicerContext) -> None:
+        if request.follow:
+            self._until_dropped(context)
 
     def Generate(self, request: pb.GenerateRequest, context: grpc.ServicerContext) -> Iterator[pb.GenerateEvent]:
         self.generated.append(request)

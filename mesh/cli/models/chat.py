@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from types import FrameType
 
     from mesh.client.blocking import Job, Mesh, Stream
+    from mesh.client.values import JobStatus
 
 #: What ends a chat and what forgets it, as in ollama.
 BYE, CLEAR = "/bye", "/clear"
@@ -60,7 +61,8 @@ def run(
 ) -> None:
     """Chat with a model, and load it first if it is not served yet.
 
-    It stays loaded for a while, so that the next run answers at once. `mesh cancel` unloads it.
+    It stays loaded for a while, so that the next run answers at once. `mesh cancel` unloads it. MODEL may also be a
+    name that `mesh serve --name` gave.
 
     Example: mesh run .models/SmolLM2-135M-Instruct "Why is the sky blue?"
     """
@@ -71,6 +73,10 @@ def run(
     with Mesh(peer) as mesh:
         options = {"max_tokens": max_tokens, "temperature": temperature, "timings": timings}
         constraints = parse(constraint or [])
+        if not constraints and (named := _named(mesh, model)):
+            note(f"{model} is job {named.id} of {named.last.owner}")
+            _talk(named, asked, system, options)
+            return
         try:
             with waiting(f"looking where {model} can run"):
                 job = mesh.submit(model, strategy, constraints)
@@ -154,12 +160,27 @@ def serve(
             drop(job)
 
 
+def _named(mesh: Mesh, model: str) -> Job | None:
+    """A job that was given this name. A file or folder of that name goes first."""
+    from mesh.client.spec import model_name
+
+    name = model_name(model).casefold()
+    return _live(mesh, lambda job: name in map(str.casefold, job.names))
+
+
 def _served(mesh: Mesh, model: str) -> Job | None:
     """A job of the same model, which another site owns: a peer shares only its own with a submission."""
+    from mesh.client.spec import model_name
+    from mesh.weights.locate import shown
+
+    name = model_name(model)
+    return _live(mesh, lambda job: job.model in (name, shown(name)))
+
+
+def _live(mesh: Mesh, is_meant: Callable[[JobStatus], bool]) -> Job | None:
     from mesh.client.blocking import Job
 
-    live = (each for each in mesh.jobs() if each.model == model and each.state not in ENDED)
-    return next((Job(mesh, each) for each in live), None)
+    return next((Job(mesh, each) for each in mesh.jobs() if each.state not in ENDED and is_meant(each)), None)
 
 
 def _changes(job: Job) -> Iterator[str]:
