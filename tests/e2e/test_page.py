@@ -1,6 +1,8 @@
 """The page in a real browser, at real peers: every view, what strangers name, a site that is killed."""
 
 import contextlib
+import json
+import re
 import shlex
 import subprocess
 
@@ -61,6 +63,9 @@ def test_it_shows_sites_links_jobs_and_the_lines_to_copy(fleet, open_tab):
     expect(rows).to_have_count(3)
     assert [row.split()[0] for row in rows.all_inner_texts()] == ["a", "b", "c"]
     expect(tab.view.locator("#mesh svg .rtt")).to_have_count(3)
+    expect(rows.locator(".load")).to_have_text(["1 job, idle", "no job", "1 job, idle"])
+    measured = ["" if source == target else re.compile(r"^[\d.]+$") for source in "abc" for target in "abc"]
+    expect(tab.view.locator(".matrix td")).to_have_text(measured, timeout=TOLD_MS)
     expect(tab.view.locator("#jobs .shard")).to_have_text(["a cpu0", "c cpu0"])
     tab.view.get_by_text("Why there").click()
     for reason in fleet.job.plan.why:
@@ -150,6 +155,11 @@ def test_it_is_small_fits_a_phone_and_needs_no_mouse(open_tab):
     tab.view.locator("#mesh").get_by_role("button", name="b", exact=True).focus()
     tab.view.keyboard.press("Enter")
     expect(tab.view.locator("caption").first).to_have_text("Links of b")
+    for scheme in ("light", "dark"):
+        tab.view.emulate_media(color_scheme=scheme)
+        style = tab.view.evaluate("({ ...getComputedStyle(document.body) })")
+        ground, text = (sum(map(int, re.findall(r"\d+", style[name]))) for name in ("backgroundColor", "color"))
+        assert (text - ground if scheme == "dark" else ground - text) > 3 * 128
 
 
 def test_a_stranger_is_asked_for_a_key(browser, fleet):
@@ -161,17 +171,32 @@ def test_a_stranger_is_asked_for_a_key(browser, fleet):
     assert tab.foreign == []
 
 
-def test_it_replays_a_simulation_and_says_why_a_job_waits(open_tab, tmp_path):
+def test_it_replays_a_simulation_with_why_a_job_waits_and_how_it_recovers(fleet, tiny, open_tab, tmp_path):
     crash = Fault("crash", 8, 6, ("s1",))
     simulation = Simulation(Scenario(1, {"s0": 6.0, "s1": 6.0}, (crash,), users=1, faulty_s=15.0))
     with recorded(simulation, tmp_path / "run.jsonl"):
         simulation.run()
+    # Simulated workers draft nothing, and the model fits these sites in one way only.
+    others = fleet.job.mesh.plan(tiny, constraints={"context": 64}).to_dict()["alternatives"]
+    told = (tmp_path / "run.jsonl").read_text().replace('"alternatives":[]', f'"alternatives":{json.dumps(others)}')
+    (tmp_path / "run.jsonl").write_text(told.replace('"pauses":', '"drafted":8,"accepted":6,"pauses":'))
     tab = open_tab()
     tab.view.get_by_label("A recording").set_input_files(tmp_path / "run.jsonl")
     expect(tab.view.locator("header.top")).to_contain_text("simulated, seen from s0")
+    tab.view.get_by_label("Replay").fill(f"{START_S + 7:.0f}")
+    expect(tab.view.locator("#mesh .load")).to_have_text(["1 job, 1 request"] * 2)
+    tab.view.get_by_text("Why there").click()
+    beaten = tab.view.get_by_role("table", name="The next best plans").locator("td:first-child")
+    assert beaten.all_inner_texts() == [each["layout"] for each in others] != []
     tab.view.get_by_label("Replay").fill(f"{START_S + 13:.0f}")
     for words in ("it waits for", "Next: wait; mesh explain"):
         expect(tab.view.locator("#jobs")).to_contain_text(words)
+    tab.view.get_by_label("Replay").fill(f"{START_S + 19:.0f}")
+    expect(tab.view.locator("#jobs .figures")).to_contain_text("75 % of recent drafts right")
+    tab.view.get_by_text("1 recovery").click()
+    expect(tab.view.locator("#jobs li").filter(has_text="noticed by")).to_contain_text("s1")
+    tab.view.locator("#serving tr").filter(has_text="recovered once").get_by_role("button").click()
+    expect(tab.view.locator(".waterfall tr").filter(has_text="recovery, ").locator(".gap")).to_be_visible()
 
 
 def test_a_killed_site_and_the_recovery_are_seen_also_later(fleet, open_tab, tmp_path):

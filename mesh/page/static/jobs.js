@@ -30,7 +30,7 @@ export function useDetails(jobs, here, tell) {
 /** Failed jobs whose reasons stand open; the others are folded away. */
 const FAILED = 2;
 
-export function Jobs({ jobs, details, sites, counts, chosen, choose }) {
+export function Jobs({ jobs, details, sites, counts, requests, chosen, choose }) {
   const live = jobs.filter((job) => !ended(job));
   const failed = jobs.filter((job) => job.state === "failed").slice(-FAILED).reverse();
   const former = jobs.filter((job) => ended(job) && !failed.includes(job)).reverse();
@@ -39,14 +39,14 @@ export function Jobs({ jobs, details, sites, counts, chosen, choose }) {
     ${failed.map((job) => html`<p key=${job.job}><b>${called(job)}</b> <${State} of=${job.state} /> ${job.advice ? html`<${Advice} ...${job.advice} />` : job.error}</p>`)}
     ${live.length === 0 && html`<p>No model is served now. This begins one, from a folder, a .gguf file or a Hugging Face name:</p>
       <${Line} label="submit a model" text="mesh submit MODEL" />`}
-    ${live.map((job) => html`<${Job} key=${job.job} ...${{ job, detail: details[job.job], sites, count: counts[job.job], chosen, choose }} />`)}
+    ${live.map((job) => html`<${Job} key=${job.job} ...${{ job, detail: details[job.job], sites, count: counts[job.job], requests: requests[job.job] ?? [], chosen, choose }} />`)}
     ${former.length > 0 && html`<details class="former"><summary>${former.length} ended</summary>
       ${former.map((job) => html`<p key=${job.job}><${State} of=${job.state} /> ${called(job)} <code>${job.job}</code> ${job.error}</p>`)}
     </details>`}
   </section>`;
 }
 
-function Job({ job, detail, sites, count, chosen, choose }) {
+function Job({ job, detail, sites, count, requests, chosen, choose }) {
   const plan = detail?.plan;
   const advice = job.advice ?? detail?.advice;
   const loading = job.total_bytes > 0 && job.state !== "ready";
@@ -55,13 +55,19 @@ function Job({ job, detail, sites, count, chosen, choose }) {
       <h3><button type="button" class="name" aria-pressed=${job.job === chosen} onClick=${() => choose(job.job)}>${called(job)}</button></h3>
       <${State} of=${job.state} />
       <span class="quiet">${job.job} at ${job.owner}${job.user && `, of ${job.user}`}</span>
-      ${count && html`<span class="figures"><b>${count.rate.toFixed(1)}</b> tokens/s, ${count.running} running, ${count.waiting} waiting, cache ${Math.round(100 * (count.cache ?? 0))} % taken</span>`}
+      ${count && html`<span class="figures"><b>${count.rate.toFixed(1)}</b> tokens/s, ${count.running} running, ${count.waiting} waiting, cache ${Math.round(100 * (count.cache ?? 0))} % taken${acceptance(requests)}</span>`}
     </header>
     ${advice?.state === job.state && html`<p><${Advice} ...${advice} /></p>`}
     ${loading && html`<p><progress max=${job.total_bytes} value=${job.loaded_bytes}></progress> ${bytes(job.loaded_bytes)} of ${bytes(job.total_bytes)} loaded</p>`}
     ${plan ? html`<${Plan} ...${{ plan, sites }} excluded=${detail.left_out ?? []} />` : html`<p class="quiet">${Object.keys(job.held).join(", ")}</p>`}
     ${detail?.recoveries?.length > 0 && html`<${Recoveries} of=${detail.recoveries} />`}
   </article>`;
+}
+
+/** How many of the drafted tokens of a job's last requests were right; nothing where none were drafted. */
+function acceptance(requests) {
+  const sum = (name) => requests.reduce((all, each) => all + (each[name] ?? 0), 0);
+  return sum("drafted") ? `, ${Math.round((100 * sum("accepted")) / sum("drafted"))} % of recent drafts right` : "";
 }
 
 /** Why a job is not ready, and what to do. Commands stand between backticks. */
@@ -72,7 +78,7 @@ function Advice({ reason, next }) {
 function Recoveries({ of }) {
   const took = (each) => Object.values(each.ms).reduce((sum, ms) => sum + ms, 0) / 1000;
   return html`<details><summary>${of.length} ${of.length > 1 ? "recoveries" : "recovery"}</summary><ul>
-    ${of.map((each) => html`<li key=${each.epoch}>${seconds(took(each))}: ${each.failed}, noticed by ${each.noticed.by} (${each.noticed.how});
+    ${of.map((each) => html`<li key=${each.epoch}>${seconds(took(each))}: ${each.failed}, noticed by ${each.noticed.by} (${each.noticed.how});${" "}
       ${Object.entries(each.ms).map(([step, ms]) => `${step.replace("_", " ")} ${ms} ms`).join(", ")}${each.exact ? "" : `; tokens may differ in their last bits: ${each.inexact}`}</li>`)}
   </ul></details>`;
 }

@@ -2,7 +2,7 @@
 import { html, useEffect, useMemo, useRef, useState } from "/page/vendor/htm-preact.js";
 import { distances, fit, place } from "/page/graph.js";
 import { labels } from "/page/labels.js";
-import { State, ago, large, ms, none, part } from "/page/words.js";
+import { State, ago, ended, large, ms, none, part } from "/page/words.js";
 
 /** Pixels: the highest picture, and its margin, which has room for half a name. */
 const [HIGHEST, MARGIN] = [340, 44];
@@ -13,7 +13,7 @@ const MATRIX = 12;
 /** A site's colour, the same in every view. */
 export const colour = (sites, name) => `c${sites.findIndex((each) => each.site === name) % 8}`;
 
-export function Mesh({ here, sites, links, received, moment, ring, chosen, choose }) {
+export function Mesh({ here, sites, links, jobs, counts, received, moment, ring, chosen, choose }) {
   return html`<section id="mesh" aria-labelledby="mesh-title">
     <h2 id="mesh-title">Mesh</h2>
     <div class="columns">
@@ -22,7 +22,7 @@ export function Mesh({ here, sites, links, received, moment, ring, chosen, choos
         ${sites.length > 2 && sites.length <= MATRIX && html`<${Matrix} ...${{ sites, links }} />`}
       </div>
       <div>
-        <${Sites} ...${{ here, sites, links, chosen, choose }} />
+        <${Sites} ...${{ here, sites, links, jobs, counts, chosen, choose }} />
         ${sites.length > 1 && html`<${Links} ...${{ links, received, moment, chosen }} />`}
       </div>
     </div>
@@ -108,10 +108,10 @@ function ends(at, a, b) {
   return { x1, y1, x2, y2 };
 }
 
-function Sites({ here, sites, links, chosen, choose }) {
+function Sites({ here, sites, links, jobs, counts, chosen, choose }) {
   const rtt = (site) => links.find((link) => link.from === here.site && link.to === site)?.rtt_ms;
   return html`<div class="wide tall"><table>
-    <thead><tr><th>site</th><th>state</th><th>region</th><th class="right">ms</th><th>devices</th><th class="right">free memory</th></tr></thead>
+    <thead><tr><th>site</th><th>state</th><th>region</th><th class="right">ms</th><th>devices</th><th>load</th><th class="right">free memory</th></tr></thead>
     <tbody>${sites.map((site) => html`<tr key=${site.site} class=${site.site === chosen ? "chosen" : ""}>
       <td><button type="button" class="name" aria-pressed=${site.site === chosen} onClick=${() => choose(site.site)}>
         <i class="dot ${colour(sites, site.site)}"></i>${site.site}</button></td>
@@ -119,6 +119,7 @@ function Sites({ here, sites, links, chosen, choose }) {
       <td>${site.region || none}</td>
       <td class="right">${site.site === here.site ? "here" : ms(rtt(site.site))}</td>
       <td>${site.devices.map((device) => html`<div key=${device.name}>${device.name} ${speed(device)}</div>`)}</td>
+      <td class="load">${site.devices.map((device) => html`<div key=${device.name}>${load(`${site.site}/${device.name}`, jobs, counts)}</div>`)}</td>
       <td class="right">${site.devices.map((device) => html`<div key=${device.name}>${part(device.free_bytes, device.memory_bytes)}</div>`)}</td>
     </tr>`)}</tbody>
   </table></div>`;
@@ -130,6 +131,14 @@ function speed(device) {
   if (device.preliminary) parts.push("not calibrated yet");
   if (device.slowdown > 1.05) parts.push(`slowed ${device.slowdown} times`);
   return html`<small>${parts.filter(Boolean).join(", ")}</small>`;
+}
+
+/** The jobs that hold memory of a device, `site/name`, and the requests that those compute now. */
+function load(device, jobs, counts) {
+  const there = jobs.filter((job) => !ended(job) && job.held[device] > 0);
+  const running = there.reduce((sum, { job }) => sum + (counts[job]?.running ?? 0), 0);
+  const some = (count, word) => `${count} ${word}${count === 1 ? "" : "s"}`;
+  return there.length ? `${some(there.length, "job")}, ${running ? some(running, "request") : "idle"}` : "no job";
 }
 
 function Matrix({ sites, links }) {
