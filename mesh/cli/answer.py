@@ -50,8 +50,8 @@ def present(
     *,
     json: bool,
     watch: bool,
-) -> None:
-    """As `answer`, where `ask` needs another client, or none."""
+) -> T:
+    """As `answer`, where `ask` needs another client, or none. Returns what was shown."""
     last: T | None = None
     while True:
         found = ask()
@@ -62,7 +62,7 @@ def present(
                 with redraw() if watch else nullcontext():
                     show(found)
         if not watch:
-            return
+            return found
         last = found
         time.sleep(PERIOD_S)
 

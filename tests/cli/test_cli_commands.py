@@ -2,6 +2,10 @@
 
 import io
 import json
+import os
+import signal
+import subprocess
+import sys
 from dataclasses import replace
 
 import fake_peer
@@ -10,6 +14,7 @@ from fake_peer import PLAN, SNAPSHOT
 
 from mesh.cli import main
 from mesh.cli.frame import print_json, write_anything
+from mesh.cli.view.top import rates
 from topology.files.cluster import cluster_document
 from topology.plan import Replica
 
@@ -246,10 +251,51 @@ def test_only_a_lost_site_is_forgotten(run, peer):
     assert peer.forgotten == ["rome"]
 
 
-def test_the_log_is_read_from_afar(run):
+def test_the_log_is_read_from_afar(run, peer):
     assert run("logs", "--last", "2")[1] == "now mesh.peer line 0\nnow mesh.peer line 1\n"
     assert json.loads(run("logs", "--last", "1", "--json")[1])["text"] == "line 0"
     assert run("events")[1].endswith(" rome is lost\n")
+    assert run("logs", "--last", "0", "--level", "debug")[0] == 0 and peer.levels == ["", "", "debug"]
+
+
+@pytest.mark.parametrize(("verb", "last"), [("logs", "line 0"), ("events", "rome is lost")])
+def test_what_is_followed_comes_through_a_pipe_at_once_until_ctrl_c(peer, verb, last):
+    command = [sys.executable, "-m", "mesh.cli", verb, "-n", "1", "-f"]
+    buffered = {**os.environ, "PYTHONUNBUFFERED": ""}
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=buffered) as process:
+        assert process.stdout.readline().endswith(f" {last}\n")
+        process.send_signal(signal.SIGINT)
+        assert process.wait(20) == 130
+
+
+def test_top_shows_the_jobs_that_come(run, peer, monkeypatch):
+    def sleep(seconds):
+        if peer.jobs:
+            peer.jobs.clear()
+            raise KeyboardInterrupt
+        peer.jobs["job-1"] = peer._status("job-1", "org/model", "ready")
+
+    monkeypatch.setattr("mesh.cli.view.top.time.sleep", sleep)
+    code, out, _ = run("top")
+    assert code == 130 and "berlin: 1 alive, 1 dead" in out and "org/model" in out
+    assert [job["job"] for job in json.loads(run("top", "--json")[1])["jobs"]] == ["job-1"]
+
+
+def test_top_takes_rates_of_the_jobs_that_were_counted_twice():
+    before = {"jobs": [{"job": "a", "tokens": 10}, {"job": "b"}]}
+    now = {"jobs": [{"job": "a", "tokens": 40}, {"job": "b"}, {"job": "c", "tokens": 5}]}
+    assert [job["tokens_per_s"] for job in rates(before, now, 2.0)["jobs"]] == [15.0, None, None]
+
+
+def test_a_plan_that_is_watched_is_made_again_and_shown_once(run, peer, monkeypatch):
+    def sleep(seconds):
+        if len(peer.submitted) == 2:
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr("mesh.cli.answer.time.sleep", sleep)
+    code, out, _ = run("plan", "org/model", "--watch")
+    assert code == 130 and out.count("index: ") == 1
+    assert run("plan", "org/model", "--watch", "--check-index", "0")[0] == 2
 
 
 def test_watch_prints_what_has_changed(run, peer, monkeypatch):

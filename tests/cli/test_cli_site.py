@@ -32,6 +32,19 @@ def test_the_doctor_finds_a_taken_port_and_says_what_to_do(capsys, monkeypatch):
     assert found["devices"]["found"] == "cpu0 (amd cpu)"
 
 
+def test_the_doctor_who_watches_sees_a_fault_go(capsys, monkeypatch):
+    states = [FAULT, FAULT, OK]
+    monkeypatch.setattr(doctor, "examine", lambda config: [doctor.Finding("ports", states.pop(0), "")])
+
+    def sleep(seconds):
+        if not states:
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr("mesh.cli.answer.time.sleep", sleep)
+    assert main(["doctor", "--json", "--watch"]) == 130
+    assert [json.loads(line)["findings"][0]["state"] for line in capsys.readouterr().out.splitlines()] == [FAULT, OK]
+
+
 def test_the_doctor_reads_clocks_certificates_and_limits(tmp_path):
     members = [{"site": "ams", "certificate_days": 3.0}, {"site": "fra", "clock_off_s": -90}]
     assert doctor.clock({"members": members}).state == FAULT and "fra -90 s" in doctor.clock({"members": members}).found

@@ -44,9 +44,12 @@ class Site:
         return [round(at - start) for at in self.begun], [round(at - start) for at in self.ended]
 
 
-async def test_an_idle_peer_calibrates_once(autojump_clock):
+async def test_an_idle_peer_calibrates_once_and_says_so(autojump_clock, caplog):
+    caplog.set_level("INFO")
     site = Site([MEASURED])
     assert await site.run() == ([REST_S], [REST_S + LONG_S])
+    begins, ends = caplog.messages
+    assert begins.startswith("calibrating the devices") and ends == "the devices are calibrated"
     assert site.found == [[MEASURED]]
 
 

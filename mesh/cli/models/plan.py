@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 
-from mesh.cli.answer import versioned
+from mesh.cli.answer import Watch, present
 from mesh.cli.frame import Debug, Json, Peer, print_json, report
 from mesh.errors import ConfigError, MeshError
+
+if TYPE_CHECKING:
+    from topology.explain.left_out import LeftOut
+    from topology.plan import Plan
 
 #: The exit code of `mesh plan --check-index` without a plan, as of Nomad's `plan`.
 EXIT_NO_PLAN = 255
@@ -62,6 +67,7 @@ def plan(
     ] = None,
     peer: Peer = None,
     json: Json = False,
+    watch: Watch = False,
     debug: Debug = False,
 ) -> None:
     """Show the plan that a model would get, and why.
@@ -89,8 +95,11 @@ def plan(
         raise ConfigError(
             "--origin needs --cluster: otherwise the peer that is asked is the origin (see `mesh plan --help`)"
         )
+    if watch and check_index is not None:
+        raise ConfigError("--check-index answers once, by its exit code: leave --watch out (see `mesh plan --help`)")
     asked = parse(constraint or [], {"objective": objective, "context": context, "concurrency": batch})
-    try:
+
+    def ask() -> _Planned:
         if cluster is not None:
             from mesh.cli.models.offline import plan_offline
 
@@ -101,22 +110,35 @@ def plan(
             with Mesh(peer) as mesh:
                 made = mesh.plan(name, strategy, asked)
                 document, snapshot = made.to_dict(), mesh.topology()
+        from topology.constraints import Constraints
+        from topology.explain.left_out import left_out
+
+        return _Planned(made, document, left_out(snapshot, Constraints.parse(asked)))
+
+    try:
+        found = present(ask, _show, _document, json=json, watch=watch)
     except MeshError as error:
         if check_index is None:
             raise
         report(error)
         raise typer.Exit(EXIT_NO_PLAN) from None
-    from topology.constraints import Constraints
-    from topology.explain.left_out import left_out
-
-    excluded = left_out(snapshot, Constraints.parse(asked))
-    if json:
-        print_json(versioned({**document, "left_out": [each._asdict() for each in excluded]}))
-    else:
-        from mesh.cli.tables import say, show_left_out, show_plan
-
-        show_plan(made)
-        show_left_out(excluded)
-        say(f"index: {made.index}")
-    if check_index not in (None, made.index):
+    if check_index not in (None, found.plan.index):
         raise typer.Exit(1)
+
+
+class _Planned(NamedTuple):
+    plan: Plan
+    document: Mapping[str, Any]
+    excluded: Sequence[LeftOut]
+
+
+def _show(found: _Planned) -> None:
+    from mesh.cli.tables import say, show_left_out, show_plan
+
+    show_plan(found.plan)
+    show_left_out(found.excluded)
+    say(f"index: {found.plan.index}")
+
+
+def _document(found: _Planned) -> dict[str, Any]:
+    return {**found.document, "left_out": [each._asdict() for each in found.excluded]}

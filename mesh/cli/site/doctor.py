@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
 
 import typer
 
-from mesh.cli.answer import versioned
-from mesh.cli.frame import Debug, Json, note, print_json
+from mesh.cli.answer import Watch, present
+from mesh.cli.frame import Debug, Json, note
 from mesh.errors import MeshError
 
 if TYPE_CHECKING:
@@ -47,6 +47,7 @@ def doctor(
     data_dir: Annotated[Path | None, typer.Option(metavar="DIR", help="The data directory, as for `mesh up`.")] = None,
     config: Annotated[Path | None, typer.Option(metavar="FILE.toml", help="The configuration of `mesh up`.")] = None,
     json: Json = False,
+    watch: Watch = False,
     debug: Debug = False,
 ) -> None:
     """Look for what keeps a peer on this machine from working well.
@@ -58,15 +59,19 @@ def doctor(
     from mesh.cli.site.config import loaded
 
     settings = loaded({"site": site, "data_dir": data_dir}, config)
-    findings = list(examine(settings))
-    if json:
-        print_json(versioned({"findings": [finding._asdict() for finding in findings]}))
-    else:
-        from mesh.cli.tables import table
-
-        table(["", "what", "found", "what to do"], [[f.state, f.what, f.found, f.advice] for f in findings])
+    findings = present(lambda: list(examine(settings)), _show, _document, json=json, watch=watch)
     if any(finding.state == FAULT for finding in findings):
         raise typer.Exit(1)
+
+
+def _show(findings: Sequence[Finding]) -> None:
+    from mesh.cli.tables import table
+
+    table(["", "what", "found", "what to do"], [[f.state, f.what, f.found, f.advice] for f in findings])
+
+
+def _document(findings: Sequence[Finding]) -> dict[str, Any]:
+    return {"findings": [finding._asdict() for finding in findings]}
 
 
 def examine(config: PeerConfig) -> Iterator[Finding]:

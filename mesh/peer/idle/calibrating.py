@@ -31,6 +31,7 @@ async def calibrate_when_idle(
     rest_s = REST_S
 
     async def measured() -> Sequence[LocalDevice]:
+        logger.info("calibrating the devices, unless a job needs them meanwhile")
         try:
             return await measure()
         except MeshError as error:
