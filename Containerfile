@@ -14,6 +14,8 @@ RUN pip install --no-cache-dir ${TORCH} \
     && pip install --no-cache-dir --constraint /wheel/others.txt /wheel/*.whl
 RUN useradd --create-home --uid 1000 mesh
 USER mesh
+# By default the peer listens on loopback, which only `--network host` shares: see `mesh deploy compose`. These ports are
+# those of a site with an identity, and with MESH_LISTEN=0.0.0.0:7700 and MESH_HTTP=0.0.0.0:7780.
 EXPOSE 7700/tcp 7700/udp 7780/tcp
 STOPSIGNAL SIGTERM
 CMD ["mesh", "up"]

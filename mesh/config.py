@@ -96,6 +96,9 @@ class PeerConfig(BaseSettings):
     #: A request over HTTP starts a model that some site has, and that ends after so many idle seconds. With 0 none is
     #: started.
     keep_alive: float = Field(default=0.0, ge=0.0, le=1e6)
+    #: How long a peer that is told to stop goes on serving while jobs load their weights elsewhere. Then they are told
+    #: that the site is gone, and load them while their requests wait.
+    move_s: float = Field(default=15.0, ge=0.0, le=1e6)
     #: The TCP ports of everything else here that other sites connect to; empty for any.
     worker_ports: Ports = ""
     data_dir: Place = Field(default_factory=_default_data_dir)

@@ -138,6 +138,7 @@ def _pod(kind: Kind, name: str, labels: Mapping[str, str], options: Options) -> 
             "runAsUser": 1000,
             "runAsGroup": 1000,
             "fsGroup": 1000,
+            "fsGroupChangePolicy": "OnRootMismatch",  # a claim may hold a peer's keys, whose modes have to stay
             "seccompProfile": {"type": "RuntimeDefault"},
         },
         "containers": [container],

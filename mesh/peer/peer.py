@@ -29,9 +29,6 @@ logger = logging.getLogger(__name__)
 
 #: A leaving peer lets its own requests finish, and the owners of its workers move away, for up to this long each.
 GRACE_S = 10.0
-#: Other jobs load their weights elsewhere before they leave, for up to this long. Then they are told that the site is
-#: gone, and load them while their requests wait. With the rest less than the 30 s that Kubernetes gives a process.
-MOVE_S = 15.0
 #: Announcing the leave: a few datagrams to a few peers.
 LEAVE_S = 1.0
 #: A job whose owner is lost counts as there for so long after gossip is sure of the loss. The first successor takes a
@@ -96,7 +93,7 @@ class Peer:
         self._state = "leaving"
         logger.info("leaving")
         self.drain(True)
-        with trio.move_on_after(MOVE_S):
+        with trio.move_on_after(self._config.move_s):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._registry.close, GRACE_S)
                 await self._service.idle()

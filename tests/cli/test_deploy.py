@@ -16,7 +16,9 @@ import yaml
 
 from mesh.cli import main
 from mesh.config import load
+from mesh.identity.certificate import COMMON_NAME
 from mesh.peer import systemd
+from mesh.peer.peer import GRACE_S
 
 
 def printed(capsys, *arguments):
@@ -34,6 +36,10 @@ def test_the_manifests_follow_the_schemas_of_kubernetes(capsys):
     variables = {key: value for key, value in given.items() if key.startswith("MESH_")}
     config = load({}, variables, has_identity=lambda folder: True)
     assert (config.site, config.advertise, config.logs) == ("ams.lab", "ams.example:7700", "json")
+    # The volume's root is root's, and Kubernetes must not open the keys to the group at each start.
+    assert config.data_dir.parent == Path(pod["containers"][0]["volumeMounts"][0]["mountPath"])
+    assert pod["securityContext"]["fsGroupChangePolicy"] == "OnRootMismatch"
+    assert 60 < config.move_s < pod["terminationGracePeriodSeconds"] - GRACE_S
     assert pod["hostNetwork"] and service["metadata"]["name"] == stateful["spec"]["serviceName"] == "isthmus-ams-lab"
 
 
@@ -84,8 +90,17 @@ def test_systemd_accepts_the_unit(capsys, tmp_path):
 
 
 def test_a_compose_file_shares_the_accounts_folder(capsys):
-    (peer,) = yaml.safe_load(printed(capsys, "compose", "--site", "ams"))["services"].values()
+    text = printed(capsys, "compose", "--site", "ams")
+    (peer,) = yaml.safe_load(text)["services"].values()
+    for volume in peer["volumes"]:
+        assert volume["bind"] == {"create_host_path": False} and volume["source"] in text.splitlines()[0]
     assert peer["command"] == ["mesh", "up", "--site", "ams"] and peer["user"] == f"{os.getuid()}:{os.getgid()}"
+
+
+def test_prometheus_is_told_to_expect_the_certificate_of_a_site(capsys):
+    example = [line[1:] for line in printed(capsys, "prometheus").splitlines() if line.startswith("#  ")]
+    (scrape,) = yaml.safe_load("\n".join(example))["scrape_configs"]
+    assert (scrape["scheme"], scrape["tls_config"]["server_name"]) == ("https", COMMON_NAME)
 
 
 def test_an_unknown_target_and_a_size_without_sense_are_refused(capsys):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import pwd
 import re
+import shlex
 import sys
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -65,7 +66,7 @@ def deploy(
     kinds = {
         "systemd": lambda: systemd(name),
         "kubernetes": lambda: as_yaml(*kubernetes(name, image, advertise=advertise, sizes=sizes)),
-        "compose": lambda: as_yaml(compose(name, image, gpus=gpus)),
+        "compose": lambda: compose(name, image, gpus=gpus),
         "prometheus": lambda: monitoring.SCRAPE + as_yaml(monitoring.prometheus()),
         "grafana": monitoring.grafana,
     }
@@ -114,11 +115,12 @@ LockPersonality=yes
 WantedBy=multi-user.target"""
 
 
-def compose(site: str, image: str, *, gpus: int) -> dict[str, Any]:
+def compose(site: str, image: str, *, gpus: int) -> str:
     """A service in the machine's own network, for this account: `mesh` commands outside the container reach it."""
     home = Path.home()
     data = Path(os.environ.get("XDG_DATA_HOME") or home / ".local/share") / "isthmus"
     hub = Path(os.environ.get("HF_HOME") or home / ".cache/huggingface")
+    folders = [str(data), str(hub)]
     peer: dict[str, Any] = {
         "image": image,
         "command": ["mesh", "up", "--site", site],
@@ -126,11 +128,14 @@ def compose(site: str, image: str, *, gpus: int) -> dict[str, Any]:
         "pid": "host",
         "user": f"{os.getuid()}:{os.getgid()}",
         "environment": {"XDG_DATA_HOME": str(data.parent), "HF_HOME": str(hub), "HOME": str(data)},
-        "volumes": [f"{data}:{data}", f"{hub}:{hub}"],
+        # Docker would make a missing folder as root, and the peer could not write to it.
+        "volumes": [
+            {"type": "bind", "source": each, "target": each, "bind": {"create_host_path": False}} for each in folders
+        ],
         "restart": "on-failure",
         "stop_grace_period": f"{STOP_S}s",
     }
     if gpus:
         wanted = {"driver": "nvidia", "count": gpus, "capabilities": ["gpu"]}
         peer["deploy"] = {"resources": {"reservations": {"devices": [wanted]}}}
-    return {"services": {"isthmus": peer}}
+    return f"# Before the first start: mkdir -p {shlex.join(folders)}\n" + as_yaml({"services": {"isthmus": peer}})

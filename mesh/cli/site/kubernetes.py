@@ -12,6 +12,10 @@ from mesh.cli.site.yaml_text import as_yaml
 
 #: How long a leaving peer may take: its requests, then the workers of others, each 10 s, and ending processes.
 STOP_S: Final = 45
+#: How long a pod that is to end goes on serving while jobs move away: nobody runs `mesh drain` before an eviction.
+MOVE_S: Final = 300
+#: The peer needs a folder of its own, and the volume's root belongs to root.
+_DATA_DIR: Final = "/data/peer"
 #: Finding and measuring devices on a cold and busy machine.
 START_S: Final = 600
 
@@ -141,7 +145,7 @@ def _manifests(
     ]
     join = (
         "if [ -s /invitation/invitation ]; then export MESH_INVITE=/invitation/invitation; "
-        f"elif [ ! -e /data/identity ]; then mesh cluster create --site {site} --data-dir /data; fi; exec mesh up"
+        f"elif [ ! -e {_DATA_DIR}/identity ]; then mesh cluster create; fi; exec mesh up"
     )
     health = {"httpGet": {"path": "/health", "port": "http", "scheme": "HTTPS"}, "periodSeconds": 5}
     container = {
@@ -155,7 +159,8 @@ def _manifests(
                 "MESH_LISTEN": f"0.0.0.0:{PORT}",
                 "MESH_HTTP": f"0.0.0.0:{HTTP_PORT}",
                 "MESH_ADVERTISE": f"{address}:{PORT}",
-                "MESH_DATA_DIR": "/data",
+                "MESH_DATA_DIR": _DATA_DIR,
+                "MESH_MOVE_S": str(MOVE_S),
                 "MESH_LOGS": "json",
                 "HF_HOME": "/data/hub",
                 "HOME": "/data/home",
@@ -173,12 +178,14 @@ def _manifests(
         ],
     }
     spec = {
-        "terminationGracePeriodSeconds": STOP_S,  # a peer that is told to leave finishes its requests first
+        "terminationGracePeriodSeconds": MOVE_S + STOP_S,
         "securityContext": {
             "runAsNonRoot": True,
             "runAsUser": 1000,
             "runAsGroup": 1000,
             "fsGroup": 1000,
+            # Otherwise every start opens all files to the group, and the peer refuses such a private key.
+            "fsGroupChangePolicy": "OnRootMismatch",
             "seccompProfile": {"type": "RuntimeDefault"},
         },
         "containers": [container],

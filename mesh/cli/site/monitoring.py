@@ -146,8 +146,13 @@ SCRAPE: Final = """\
 #
 #   scrape_configs:
 #     - job_name: isthmus
+#       scheme: https
+#       tls_config: {ca_file: authority.pem, server_name: peer.isthmus}
 #       static_configs:
 #         - {targets: ["ams.example:7780"], labels: {site: ams}}
+#
+# That is for peers with `--http 0.0.0.0:7780`. Every site has authority.pem in the folder `identity` of its data
+# directory. Leave tls_config out for a peer with `http_certificate`, and also the scheme for one on loopback.
 """
 
 
