@@ -106,6 +106,11 @@ def test_a_template_that_refuses_is_the_requests_mistake(folder, template):
         Text.load(folder).encode([{"role": "user", "content": "hi"}])
 
 
+def test_a_call_without_words_passes_a_template_that_knows_no_tools(folder):
+    (folder / "chat_template.jinja").write_text("{% for m in messages %}{{ m.role + ':' + m.content }}{% endfor %}")
+    assert Text.load(folder).render([{"role": "assistant", "content": None, "tool_calls": [{}]}]) == "assistant:"
+
+
 def test_only_mistrals_templates_get_ids_of_calls_of_nine_characters(folder):
     ids = ["call_" + "0" * 24, "call_" + "0" * 23 + "1", "Abc123xyz"]
     messages = [

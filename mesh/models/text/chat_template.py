@@ -82,8 +82,12 @@ class ChatTemplate:
 
 
 def _said(message: Mapping[str, Any]) -> dict[str, Any]:
-    """A message without keys whose value is None, because templates test whether a key exists."""
-    return {key: value for key, value in message.items() if value is not None}
+    """A message without keys whose value is None, because templates test whether a key exists.
+
+    Many read `content` without a test, so tool calls without words have an empty one.
+    """
+    said = {key: value for key, value in message.items() if value is not None}
+    return {**said, "content": said.get("content", "")}
 
 
 def _with_short_ids(message: Mapping[str, Any]) -> dict[str, Any]:
