@@ -1,6 +1,6 @@
 """Serves a GGUF file to several clients at once, from one peer and from llama.cpp's own server, one after the other.
 
-    python -m benchmarks.serve [--llama-bin DIR] [--json] [--clients N ...] [--threads N] [--tokens N]
+    python -m benchmarks.serve [--llama-bin DIR] [--json] [--clients N ...] [--threads N] [--tokens N] [--idle N]
     python -m benchmarks.serve --rates R ... [--first-ms MS] [--gap-ms MS]
 
 llama.cpp's server is that of the library that the peer's workers use, or `llama-server` in DIR. Each client asks for
@@ -10,6 +10,8 @@ client sees: to the first token, and between two.
 
 With `--rates` requests come at random moments, so many a second, whether or not earlier ones are answered. A row then
 has the answers a second that kept to the targets for the first token and for the mean gap (goodput, arXiv:2401.09670).
+
+Last come the HTTP port's own cost and what idle streams take, as `benchmarks.ports.http_cost` measures them.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import asdict
 from itertools import pairwise
 from pathlib import Path
 from statistics import median, quantiles
@@ -31,6 +34,7 @@ import trio
 
 import mesh
 from benchmarks.command import command
+from benchmarks.ports import http_cost
 from mesh.cli.tables import table
 from simulations.processes import Fleet, SiteSpec, ending_on_signals, free_ports, wait_converged
 
@@ -41,6 +45,8 @@ REQUESTS = 3
 TIMEOUT_S = 300.0
 #: With `--rates`: how long requests come, and how many have room at once.
 OPEN_S, ROOM = 30.0, 32
+#: The load under which the HTTP port's own cost is taken.
+PORT_STREAMS, PORT_TOKENS, PORT_GAP_S = (1, 64), 200, 0.05
 
 
 @contextmanager
@@ -184,6 +190,12 @@ def measure_rate(address: str, rate: float, tokens: int, first_ms: float, gap_ms
     }
 
 
+def measure_port(idle: int) -> dict[str, list[dict[str, Any]]]:
+    """Rows of what the HTTP port costs without a model: for streams that get tokens, and for `idle` ones."""
+    costs = [http_cost.measure(streams, PORT_TOKENS, PORT_GAP_S) for streams in PORT_STREAMS]
+    return {"http": [asdict(each) for each in costs], "idle": [asdict(http_cost.idle(idle))]}
+
+
 def main(arguments: Sequence[str] | None = None) -> int:
     """Measure and print."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.serve", description=__doc__.splitlines()[0])
@@ -195,6 +207,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--rates", type=float, nargs="+", default=[], metavar="R", help="requests a second")
     parser.add_argument("--first-ms", type=float, default=1000, metavar="MS", help="the target for a first token")
     parser.add_argument("--gap-ms", type=float, default=100, metavar="MS", help="the target for the mean gap after it")
+    parser.add_argument("--idle", type=int, default=1000, metavar="N", help="idle streams; 0 leaves the port out")
     options = parser.parse_args(arguments)
     rows: list[dict[str, Any]] = []
     with ending_on_signals():
@@ -211,10 +224,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
                     else:
                         found = measure(address, load, options.tokens)
                 rows.append({"server": name, "requests_per_s" if options.rates else "clients": load, **found})
+        parts = {"serving": rows, **(measure_port(options.idle) if options.idle else {})}
     if options.json:
-        print(json.dumps(rows, indent=2))
+        print(json.dumps(parts, indent=2))
         return 0
-    table(list(rows[0]), [[f"{v:.2f}" if isinstance(v, float) else str(v) for v in row.values()] for row in rows])
+    for part in parts.values():
+        table(list(part[0]), [[f"{v:.3f}" if isinstance(v, float) else str(v) for v in row.values()] for row in part])
     return 0
 
 

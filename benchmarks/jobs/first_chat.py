@@ -16,6 +16,7 @@ import sys
 import tempfile
 import time
 from pathlib import Path
+from statistics import median
 from typing import Final
 
 from benchmarks.command import command
@@ -47,7 +48,7 @@ def main() -> int:
     if options.json:
         print(json.dumps(figures))
     else:
-        table(["what", "s"], [[what, f"{seconds:.1f}"] for what, seconds in figures.items()], right=[1])
+        table(["what", "s"], [[what, f"{seconds:.2f}"] for what, seconds in figures.items()], right=[1])
     return 0
 
 
@@ -57,11 +58,12 @@ def measure(model: Path) -> dict[str, float]:
     began = time.perf_counter()
     with Fleet([SiteSpec(SITE, devices=(), settings={"preload": True})]) as fleet:
         figures["the first `mesh up` until it is ready"] = _ready(fleet, 1) - began
-        figures["the first `mesh run` until it has answered"] = _answer(fleet, model)
-        figures["the next one"] = _answer(fleet, model)
+        figures["the first `mesh run` until it has answered"] = _command(fleet, "run", str(model), *QUESTION)
+        figures["the next one"] = _command(fleet, "run", str(model), *QUESTION)
         began = time.perf_counter()
         wait_calibrated(fleet, SITE, CALIBRATE_TIMEOUT_S)
         figures["until the devices are calibrated"] = time.perf_counter() - began
+        figures["`mesh ps`, the median of five"] = median(_command(fleet, "ps") for _ in range(5))
         fleet.leave(SITE)
         began = time.perf_counter()
         fleet.start(SITE)
@@ -77,9 +79,10 @@ def _ready(fleet: Fleet, times: int) -> float:
     return time.perf_counter()
 
 
-def _answer(fleet: Fleet, model: Path) -> float:
+def _command(fleet: Fleet, *arguments: str) -> float:
+    """Seconds from the start of a command's process to its end."""
     began = time.perf_counter()
-    subprocess.run([*MESH, "run", str(model), *QUESTION, "--peer", fleet.address(SITE)], check=True)
+    subprocess.run([*MESH, *arguments, "--peer", fleet.address(SITE)], check=True, stdout=subprocess.DEVNULL)
     return time.perf_counter() - began
 
 
