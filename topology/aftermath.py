@@ -1,18 +1,21 @@
-"""What the loss of sites would do to the running jobs: each is planned again as its owner would plan it. Pure."""
+"""What the loss of sites would do to the running jobs: each recovers as its owner would have it. Pure."""
 
 from __future__ import annotations
 
 import heapq
-import itertools
 import math
+from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
-from typing import Any, Final
+from functools import partial
+from typing import Any, Final, NamedTuple
 
 from topology.constraints import Constraints
 from topology.cost.weights import attention_bytes, mlp_bytes
 from topology.errors import TopologyError
-from topology.plan import Plan, Shard, Stage
+from topology.network.eligible import allowed_sites
+from topology.plan import Plan, Replica, Shard, Stage, device_of
 from topology.planner import partition
 from topology.snapshot import Snapshot
 
@@ -28,13 +31,19 @@ READ_BYTES_PER_S: Final = 1e9
 
 @dataclass(frozen=True, slots=True)
 class PlacedJob:
-    """A running job: where it runs, and what it was asked with. `owner` is the site that plans it."""
+    """A running job: where it runs, and what it was asked with. `owner` is the site that plans it.
+
+    `successors` go on with it if the owner is lost; None: any site that may run it. `load` is the tokens a second that
+    its users ask for.
+    """
 
     id: str
     plan: Plan
     owner: str = ""
     strategy: str = "auto"
     constraints: Constraints = field(default_factory=Constraints)
+    successors: tuple[str, ...] | None = None
+    load: float = 0.0
 
     @property
     def sites(self) -> frozenset[str]:
@@ -46,7 +55,7 @@ class PlacedJob:
 class Fate:
     """What becomes of a job. `plan` is the one after the loss, None if nothing fits: then `why` says what is missing.
 
-    `stall_s` is the predicted wait of its streams: 0 if the job has lost nothing, infinite if it waits for room.
+    `stall_s` is the predicted wait of its streams: 0 if no ring has lost anything, infinite if it waits for room.
     """
 
     job: PlacedJob
@@ -70,6 +79,7 @@ class Fate:
             "tokens_per_s": [round(rate, 2) for rate in self.rates],
             "ring": list(self.job.plan.ring),
             "ring_after": None if plan is None else list(plan.ring),
+            "replicas_after": None if plan is None else [list(each.ring) for each in plan.replicas],
             "stages_after": None if plan is None else [asdict(stage) for stage in plan.stages],
             "why": self.why,
         }
@@ -96,6 +106,12 @@ class Aftermath:
     def rates(self) -> tuple[float, float]:
         """Tokens a second of all jobs together, before and after."""
         return sum(fate.rates[0] for fate in self.fates), sum(fate.rates[1] for fate in self.fates)
+
+    @property
+    def served(self) -> float | None:
+        """The share of the jobs' load that they can still take; None without any load."""
+        load = sum(fate.job.load for fate in self.fates)
+        return sum(min(fate.job.load, fate.rates[1]) for fate in self.fates) / load if load else None
 
     @property
     def badness(self) -> tuple[int, float, float]:
@@ -127,21 +143,33 @@ def aftermath(snapshot: Snapshot, jobs: Sequence[PlacedJob], lost: Collection[st
             fates[job.id] = Fate(job, job.plan)
             continue
         left = left.with_freed(job.plan.memory_bytes)
-        fate = fates[job.id] = _fate(left, job, succeeded=job.owner in lost)
+        fate = fates[job.id] = _fate(left, job, lost)
         if fate.plan is not None:
-            left = left.with_freed({key: -size for key, size in fate.plan.memory_bytes.items()})
+            left = beside(left, [fate.plan])
     return Aftermath(tuple(sorted(lost)), tuple(fates[job.id] for job in jobs))
 
 
-def sweep(snapshot: Snapshot, jobs: Sequence[PlacedJob], at_once: int) -> Iterator[Aftermath]:
-    """The aftermath of every loss of up to `at_once` sites that takes something from a job, in no particular order.
+def beside(snapshot: Snapshot, plans: Sequence[Plan]) -> Snapshot:
+    """The snapshot with the memory that these plans leave free."""
+    for plan in plans:
+        snapshot = snapshot.with_freed({key: -size for key, size in plan.memory_bytes.items()})
+    return snapshot
 
-    A further site that serves no job is left out, because what others lose without it is the same or less.
+
+def sweep(snapshot: Snapshot, jobs: Sequence[PlacedJob], at_once: int) -> Iterator[Aftermath]:
+    """The aftermath of every loss of up to `at_once` sites in which each site counts, the smaller losses first.
+
+    A site counts if a job needs it now, or would turn to it after the loss of the others. Any other site changes
+    nothing, and a large mesh has thousands of such pairs.
     """
-    used = sorted(frozenset[str]().union(*(job.sites for job in jobs)) & {site.name for site in snapshot.sites})
-    for count in range(1, min(at_once, len(used)) + 1):
-        for lost in itertools.combinations(used, count):
-            yield aftermath(snapshot, jobs, lost)
+    known = {site.name for site in snapshot.sites}
+    found = [aftermath(snapshot, jobs, ())]
+    for _ in range(at_once):
+        losses = {
+            tuple(sorted((*each.lost, site))) for each in found for site in (_needed(each) & known) - set(each.lost)
+        }
+        found = [aftermath(snapshot, jobs, lost) for lost in sorted(losses)]
+        yield from found
 
 
 def worst(snapshot: Snapshot, jobs: Sequence[PlacedJob], at_once: int = 1, count: int = 10) -> list[Aftermath]:
@@ -149,20 +177,117 @@ def worst(snapshot: Snapshot, jobs: Sequence[PlacedJob], at_once: int = 1, count
     return heapq.nlargest(count, sweep(snapshot, jobs, at_once), key=lambda each: each.badness)
 
 
-def _fate(left: Snapshot, job: PlacedJob, *, succeeded: bool) -> Fate:
-    """`succeeded`: the owner is lost too, and another site goes on in its place."""
-    if succeeded and job.constraints.private:
-        return Fate(job, None, math.inf, why=f"it is private to {job.owner}, and ends with it")
-    origin = None if succeeded else job.owner or None
-    constraints = replace(job.constraints, replicas=None) if job.plan.replicas else job.constraints
-    try:
-        plan = partition(left, job.plan.model, constraints, strategy=job.strategy, previous=job.plan, origin=origin)
-    except TopologyError as error:
-        return Fate(job, None, math.inf, why=str(error))
-    loads = _loads(job.plan, plan)
+def _needed(found: Aftermath) -> set[str]:
+    """The sites that the jobs need before a loss or after it."""
+    sites: set[str] = set()
+    for fate in found.fates:
+        job = fate.job
+        sites |= {job.owner, *job.sites, *replace(job, plan=fate.plan or job.plan).sites}
+        if job.owner in found.lost:
+            sites.update(job.successors or ())
+    return sites
+
+
+def _fate(left: Snapshot, job: PlacedJob, lost: Collection[str]) -> Fate:
+    """`left` has the job's own memory free. Each of its rings recovers by itself, the job's own first."""
+    if job.owner in lost and (why := _ends_with_owner(left, job, lost)):
+        return Fate(job, None, math.inf, why=why)
+    own, *replicas = before = _rings(job.plan)
+    while True:
+        try:
+            first = _recovered(left, job, own, replicas, lost)
+            break
+        except TopologyError as error:
+            if not replicas:
+                return Fate(job, None, math.inf, why=str(error))
+            replicas.pop()  # the youngest gives way
+    rings = [first]
+    alone = replace(job, constraints=replace(job.constraints, replicas=None, standbys=0, mirror=False))
+    for index, ring in enumerate(replicas):
+        others = [*(each.plan for each in rings), *replicas[index + 1 :]]
+        with suppress(TopologyError):  # the job goes on with fewer rings
+            rings.append(_recovered(left, alone, ring, others, lost))
+    whole = [ring for ring in (own, *replicas) if set(ring.sites).isdisjoint(lost)]
+    if job.owner in lost:  # replicas start anew at its successor
+        stall_s = SUCCEED_S + first.wait_s
+    elif len(whole) == len(before):
+        stall_s = 0.0
+    elif whole:  # streams go on at a ring that is whole, which computes their texts again
+        stall_s = NOTICE_S + min(ring.predicted.first_token_ms for ring in whole) / 1e3
+    else:
+        stall_s = NOTICE_S + min(ring.wait_s for ring in rings)
+    after = _crowded([ring.plan for ring in rings], before)
+    return Fate(job, _joined(after), stall_s, sum(ring.moved_bytes for ring in rings))
+
+
+def _ends_with_owner(left: Snapshot, job: PlacedJob, lost: Collection[str]) -> str:
+    """Why no site goes on with a job whose owner is lost; empty if one does."""
+    if job.constraints.private:
+        return f"it is private to {job.owner}, and ends with it"
+    heirs = allowed_sites(left, job.constraints) if job.successors is None else set(job.successors) - set(lost)
+    return "" if heirs else f"no successor of its owner {job.owner} is left, so it ends"
+
+
+class _Ring(NamedTuple):
+    """A ring after a loss. It gives its next token `wait_s` after that is noticed."""
+
+    plan: Plan
+    wait_s: float
+    moved_bytes: int = 0
+
+
+def _recovered(left: Snapshot, job: PlacedJob, ring: Plan, others: Sequence[Plan], lost: Collection[str]) -> _Ring:
+    """One ring after the loss, beside the `others` of its job. Raises TopologyError if it has no room."""
+    if (promoted := ring.promoted(lost)) is not None:
+        # Its figures stay those of the lost devices. Only a standby that did not mirror computes the texts again.
+        replays = promoted.stages != ring.stages and not job.constraints.mirror
+        return _Ring(promoted, (ring.predicted.first_token_ms if replays else ring.predicted.token_ms) / 1e3)
+    left, origin = beside(left, others), None if job.owner in lost else job.owner or None
+    plan_on = partial(
+        partition, model=ring.model, constraints=job.constraints, strategy=job.strategy, previous=ring, origin=origin
+    )
+    plan = None
+    if taken := {device for other in others for device in _devices(other)}:
+        with suppress(TopologyError):
+            plan = plan_on(left.without_devices(taken))
+    plan = plan or plan_on(left)
+    loads = _loads(ring, plan)
     slowest_s = max(loads.values(), default=0) / READ_BYTES_PER_S
-    stall_s = (SUCCEED_S if succeeded else NOTICE_S) + START_S + slowest_s + plan.predicted.first_token_ms / 1e3
-    return Fate(job, plan, stall_s, sum(loads.values()))
+    return _Ring(plan, START_S + slowest_s + plan.predicted.first_token_ms / 1e3, sum(loads.values()))
+
+
+def _rings(plan: Plan) -> list[Plan]:
+    """Each ring as a plan of its own. The first has the standbys."""
+    if not plan.replicas:
+        return [plan]
+    own = _at_rate(replace(plan, replicas=()), _rate(plan) - sum(each.tokens_per_s for each in plan.replicas))
+    rings = [own]
+    for each in plan.replicas:
+        predicted = replace(own.predicted, token_ms=each.token_ms, saturated_tokens_per_s=each.tokens_per_s)
+        rings.append(replace(own, stages=each.stages, predicted=predicted, share=each.share, standbys=()))
+    return rings
+
+
+def _joined(rings: Sequence[Plan]) -> Plan:
+    """The inverse of `_rings`."""
+    own, *others = rings
+    replicas = tuple(Replica(each.stages, each.share, each.predicted.token_ms, _rate(each)) for each in others)
+    return _at_rate(replace(own, replicas=replicas), sum(map(_rate, rings))) if others else own
+
+
+def _crowded(rings: Sequence[Plan], before: Sequence[Plan]) -> list[Plan]:
+    """Rings that have come to share a device share its time."""
+    now, then = (Counter(device for ring in each for device in _devices(ring)) for each in (rings, before))
+    crowds = [max(1.0, *(now[device] / (then[device] or 1) for device in _devices(ring))) for ring in rings]
+    return [_at_rate(ring, _rate(ring) / crowd) for ring, crowd in zip(rings, crowds, strict=True)]
+
+
+def _devices(ring: Plan) -> set[str]:
+    return {f"{shard.site}/{device_of(shard.device)}" for shard in ring.shards}
+
+
+def _at_rate(plan: Plan, tokens_per_s: float) -> Plan:
+    return replace(plan, predicted=replace(plan.predicted, saturated_tokens_per_s=tokens_per_s))
 
 
 def _loads(before: Plan, after: Plan) -> dict[str, int]:

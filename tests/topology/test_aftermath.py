@@ -44,6 +44,7 @@ def test_a_job_moves_to_where_its_owner_would_plan_it():
 def test_a_lost_owner_is_succeeded_except_for_what_is_private_to_it():
     job, running = placed(cluster(a=900, b=900, c=900), sites=["a"])
     owned = replace(job, owner="b")
+    assert aftermath(running, [replace(owned, successors=("c",))], ["b", "c"]).stranded
     (fate,) = aftermath(running, [owned], ["b"]).fates
     assert fate.plan.stages == job.plan.stages and fate.moved_bytes == 0 and fate.stall_s > SUCCEED_S
     private = replace(owned, constraints=Constraints(private=True))
@@ -84,9 +85,44 @@ def test_an_unknown_site_is_named():
         aftermath(cluster(a=900), [], ["paris"])
 
 
-def test_a_sweep_loses_every_site_that_serves_a_job():
-    job, running = placed(cluster(a=450, b=450, c=450, d=100), stages=2)
-    found = list(sweep(running, [job], 2))
+def test_a_standby_takes_over_without_loading_and_a_mirror_without_computing_again():
+    job, running = placed(cluster(a=900, b=900, c=900), standbys=1)
+    (serves,), (standby,) = job.plan.sites, job.plan.standbys
+    job = replace(job, owner="")
+    (cold,) = aftermath(running, [job], [serves]).fates
+    assert cold.plan == job.plan.promoted([serves]) and cold.moved_bytes == 0
+    assert cold.stall_s == NOTICE_S + job.plan.predicted.first_token_ms / 1e3
+    mirrored = replace(job, constraints=replace(job.constraints, mirror=True))
+    assert aftermath(running, [mirrored], [serves]).stall_s == NOTICE_S + job.plan.predicted.token_ms / 1e3
+    (spare,) = aftermath(running, [job], [standby.site]).fates
+    assert (spare.stall_s, spare.plan.stages, spare.plan.standbys) == (0, job.plan.stages, ())
+
+
+@pytest.mark.parametrize("ring", [0, 1], ids=["its own ring", "a replica"])
+def test_a_job_with_replicas_goes_on_with_as_many_rings_as_have_room(ring):
+    def after(**memory_mib):
+        job, running = placed(cluster(**memory_mib), replicas=2)
+        lost = (job.plan, *job.plan.replicas)[ring].ring
+        return aftermath(running, [replace(job, owner="")], lost).fates[0]
+
+    roomy, tight = after(a=900, b=900, c=900), after(a=900, b=900)
+    assert len(roomy.plan.replicas) == 1 and roomy.plan.ring != roomy.plan.replicas[0].ring
+    assert roomy.rates[1] == pytest.approx(roomy.rates[0])
+    assert roomy.stall_s == NOTICE_S + roomy.job.plan.predicted.first_token_ms / 1e3  # at the ring that is whole
+    assert not tight.plan.replicas and tight.rates[1] == pytest.approx(tight.rates[0] / 2)
+    shared = after(a=2000, b=2000)
+    assert len(shared.plan.replicas) == 1 and shared.rates[1] == pytest.approx(tight.rates[1])
+
+
+def test_a_sweep_tries_the_spare_site_and_the_owner_but_no_site_that_changes_nothing():
+    job, running = placed(cluster(a=450, b=450, c=450, idle=1, owner=1), stages=2)
     one, other = sorted(job.sites)
-    assert [each.lost for each in found] == [(one,), (other,), (one, other)]
-    assert max(found, key=lambda each: each.badness).lost == (one, other)
+    (spare,) = {"a", "b", "c"} - job.sites
+    job = replace(job, owner="owner")
+    found = {each.lost: each for each in sweep(running, [job], 2)}
+    assert [lost for lost in found if len(lost) == 1] == [(one,), (other,), ("owner",)]
+    pairs = combinations([site.name for site in running.sites], 2)
+    stranding = [lost for lost in pairs if aftermath(running, [job], lost).stranded]
+    assert tuple(sorted((one, spare))) in stranding
+    assert [lost for lost, each in found.items() if each.stranded] == stranding
+    assert not any("idle" in lost for lost in found)

@@ -62,7 +62,7 @@ function Loss({ of, sites, name }) {
 function Ranking({ of, name, look }) {
   if (!of.length) return html`<p>No job runs, so nothing would be lost.</p>`;
   return html`<div class="wide"><table>
-    <caption>Losses of one site, the worst first. A site that is not listed serves no job.</caption>
+    <caption>Losses of one site, the worst first. No job needs a site that is not listed.</caption>
     <thead><tr><th>lost</th><th>no longer fits</th><th class="right">longest wait s</th><th class="right">tokens/s of all jobs</th></tr></thead>
     <tbody>${of.map((each) => {
       const waits = each.jobs.map((job) => job.stall_s ?? 0);
