@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 LISTED_SITES = 12
 #: The width of the output if stdout is not a terminal: enough that nothing is cut.
 WIDE = 200
+#: Characters of a full bar.
+BAR_WIDTH = 16
 
 
 def show_status(document: Mapping[str, Any]) -> None:
@@ -252,6 +254,21 @@ def table(head: list[str], rows: list[list[str]], right: Iterable[int] = (), *, 
     for row in rows:
         result.add_row(*(Text(printable(cell)) for cell in row))
     _console(stderr=stderr).print(result)
+
+
+def bars(head: list[str], rows: list[tuple[str, list[tuple[float, str]]]]) -> None:
+    """A plot on stdout. Each row has a name, and for each further column a bar from 0 to 1 and its figure."""
+    from rich.progress_bar import ProgressBar
+
+    result = Table(box=box.SIMPLE_HEAD, pad_edge=False)
+    result.add_column(Text(head[0]), overflow="fold")
+    for name in head[1:]:
+        result.add_column(Text(name), width=BAR_WIDTH)
+        result.add_column(justify="right")
+    for name, values in rows:
+        cells = [(ProgressBar(1.0, share, finished_style="bar.complete"), Text(figure)) for share, figure in values]
+        result.add_row(Text(printable(name)), *(cell for pair in cells for cell in pair))
+    _console().print(result)
 
 
 def say(text: str) -> None:

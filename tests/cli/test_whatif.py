@@ -1,11 +1,13 @@
 """`mesh whatif`: the consequences of a loss, for a running mesh and from a file."""
 
 import json
+import tomllib
 
 import pytest
 from test_plan_offline import CLUSTER, MODEL
 
-from mesh.cli import main
+from mesh.cli import main, toml
+from mesh.cli.models import scenario
 
 TOML = """
 [[sites]]
@@ -49,6 +51,7 @@ def test_a_loss_is_told_with_where_the_job_would_go(run):
     assert (job["stall_s"] is None) == bool(job["why"])
     text = run("--cluster", "cluster.json", "--model", "model.json", "--lose", "nyc", "--at-load", "100")[1]
     assert "Without nyc" in text and "% of the load" in text
+    assert "capacity left" in text and "━" * 16 in text
 
 
 def test_a_sweep_ranks_the_worst_first(run):
@@ -76,6 +79,26 @@ def test_a_running_mesh_is_asked_for_its_jobs(run, peer, monkeypatch):
     assert (code, err) == (0, "") and "berlin -> oslo" in out and "Without oslo" in out
 
 
+@pytest.mark.parametrize("file", ["saved.toml", "saved.json"])
+def test_a_saved_mesh_gives_the_same_answer_at_the_load_that_it_had(run, peer, monkeypatch, file):
+    monkeypatch.setattr(scenario, "load_of", lambda requests, now_s: 1e6)
+    assert main(["submit", "org/model", "--no-wait"]) == 0
+    assert run("--save", file)[0] == 0
+    live, saved = run("--sweep", "2", "--json"), run("--cluster", file, "--sweep", "2", "--json")
+    assert live == saved and all(loss["served"] < 1 for loss in json.loads(live[1])["losses"])
+
+
+def test_the_load_is_that_of_recent_requests():
+    requests = [{"ended_at": at, "total_s": 5.0, "tokens": 100} for at in (990, 965, 100)]
+    assert scenario.load_of(requests, 1000.0) == 200 / 40
+    assert scenario.load_of(requests, 2000.0) == 0
+
+
+def test_what_is_written_as_toml_is_read_back():
+    document = {"a": [{"ggml q8_0": {"x": 1e-9}, "name": 'é"\\\n\x7f', "on": True, "to": [[1, 2]]}], "none": [], "v": 1}
+    assert tomllib.loads(toml.dumps({**document, "null": None})) == document
+
+
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
@@ -84,6 +107,7 @@ def test_a_running_mesh_is_asked_for_its_jobs(run, peer, monkeypatch):
         (("--lose", "nyc", "--model", "model.json"), "go with --cluster"),
         (("--cluster", "cluster.json", "--model", "model.json", "--lose", "ny"), "no site is named 'ny'"),
         (("--cluster", "cluster.json", "--lose", "nyc"), "no job runs"),
+        (("--cluster", "cluster.json", "--save", "absent/saved.toml"), "cannot be written"),
         (("--cluster", "absent.toml", "--lose", "nyc"), "no cluster file at absent.toml"),
     ],
 )

@@ -1,10 +1,13 @@
-"""The mesh and its jobs as `mesh whatif` takes them: from a running mesh, or from a file."""
+"""The mesh and its jobs as `mesh whatif` takes them: from a running mesh, or from a file that it can write."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import json
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from mesh.errors import ConfigError, JobNotFound, MeshError, PlanError, RequestError
 from mesh.job_states import ENDED
@@ -13,6 +16,9 @@ if TYPE_CHECKING:
     from mesh.client.blocking import Mesh
     from topology.aftermath import PlacedJob
     from topology.snapshot import Snapshot
+
+#: Requests that ended longer ago are no part of a job's present load.
+RECENT_S: Final = 300.0
 
 
 class Scenario(NamedTuple):
@@ -37,46 +43,91 @@ def running(mesh: Mesh) -> Scenario:
         except JobNotFound:
             continue
         if told.get("plan"):
-            constraints = Constraints.parse(told.get("constraints"))
-            name = f"{Path(status.model).name} ({status.id})"
-            jobs.append(
-                PlacedJob(name, plan_from(told["plan"]), status.owner, told.get("strategy", "auto"), constraints)
-            )
+            name, plan = f"{Path(status.model).name} ({status.id})", plan_from(told["plan"])
+            asked = told.get("strategy", "auto"), Constraints.parse(told.get("constraints"))
+            load = load_of(told.get("requests", ()), time.time())
+            jobs.append(PlacedJob(name, plan, status.owner, *asked, status.successors, load))
     return Scenario(mesh.topology(), jobs)
 
 
-def written(path: Path, model: str | None, asked: Mapping[str, Any]) -> Scenario:
-    """A cluster's file, as for `mesh plan`, which may also have `jobs`: `model`, and if wanted `strategy` and
-    `constraints`.
+def load_of(requests: Sequence[Mapping[str, Any]], now_s: float) -> float:
+    """Tokens a second of a job's recent requests, from when the first of them began. `now_s` is since 1970."""
+    recent = [each for each in requests if each["ended_at"] > now_s - RECENT_S]
+    if not recent:
+        return 0.0
+    began_s = min(each["ended_at"] - each["total_s"] for each in recent)
+    until_s = max(now_s, *(each["ended_at"] for each in recent))  # the owner's clock may be ahead
+    return float(sum(each["tokens"] for each in recent) / max(1.0, until_s - began_s))
 
-    `model` is one more job, with the constraints `asked`. Each is planned in turn, on what the ones before leave.
-    Raises ConfigError for the file, and PlanError where a job has no room even before the loss.
+
+def write(scenario: Scenario, path: Path) -> None:
+    """Write a file for `written`: JSON, or TOML if its name says so. Raises ConfigError."""
+    from mesh.cli import toml
+    from topology.files.cluster import cluster_document
+
+    snapshot, known = scenario.snapshot, [site.name for site in scenario.snapshot.sites]
+    for job in scenario.jobs:  # so that a job can be taken out of the file
+        snapshot = snapshot.with_freed(job.plan.memory_bytes)
+    document = {**cluster_document(snapshot), "jobs": [_entry(job, known) for job in scenario.jobs]}
+    try:
+        path.write_text(toml.dumps(document) if path.suffix == ".toml" else json.dumps(document), "utf-8")
+    except OSError as error:
+        raise ConfigError(f"--save: {path} cannot be written: {error.strerror or error}") from error
+
+
+def _entry(job: PlacedJob, known: Sequence[str]) -> dict[str, Any]:
+    return {
+        "name": job.id,
+        "owner": job.owner if job.owner in known else "",  # it may be lost already
+        "successors": job.successors,
+        "load_tokens_per_s": job.load,
+        "strategy": job.strategy,
+        "constraints": job.constraints.to_dict(),
+        "plan": replace(job.plan, why=(), pareto=(), alternatives=()).to_dict(),
+    }
+
+
+def written(path: Path, model: str | None, asked: Mapping[str, Any]) -> Scenario:
+    """A cluster's file, as for `mesh plan`, which may also have `jobs`: see `topology.files.jobs`.
+
+    `model` is one more job, with the constraints `asked`. Those without a plan are planned in turn, on what the others
+    leave. Raises ConfigError for the file, and PlanError where a job has no room even before the loss.
     """
     from mesh.cli.models.offline import model_from, read_file, snapshot_from
-    from topology.aftermath import PlacedJob
+    from topology.aftermath import PlacedJob, beside
     from topology.constraints import Constraints
     from topology.errors import ConstraintError, TopologyError
+    from topology.files.document import FormatError
+    from topology.files.jobs import JobEntry, read_jobs
     from topology.planner import partition
 
     parsed = read_file(path, ConfigError, "cluster")
-    entries = parsed.pop("jobs", []) if isinstance(parsed, dict) else []
-    if not isinstance(entries, list) or not all(isinstance(entry, dict) and "model" in entry for entry in entries):
-        raise ConfigError(f'{path}: jobs: expected a list of {{"model": ..., "constraints": {{...}}}}')
+    listed = parsed.pop("jobs", []) if isinstance(parsed, dict) else []
     snapshot, _ = snapshot_from(path, parsed)
+    try:
+        entries = read_jobs(listed, snapshot)
+    except FormatError as error:
+        raise ConfigError(f"{path}: {error}") from error
     if model is not None:
-        entries = [*entries, {"model": model, "constraints": asked}]
+        entries.append((JobEntry(model=model, constraints=dict(asked)), None))
+    snapshot = beside(snapshot, [plan for _, plan in entries if plan is not None])
     jobs: list[PlacedJob] = []
-    for entry in entries:
-        spec, strategy = model_from(str(entry["model"])), str(entry.get("strategy", "auto"))
+    for entry, saved in entries:
         try:
-            constraints = Constraints.parse(entry.get("constraints"))
-            plan = partition(snapshot, spec, constraints, strategy=strategy)
+            constraints = Constraints.parse(entry.constraints)
+            if (plan := saved) is None:
+                spec = model_from(entry.model)
+                plan = partition(snapshot, spec, constraints, strategy=entry.strategy, origin=entry.owner or None)
+                snapshot = beside(snapshot, [plan])
         except ConstraintError as error:
             raise RequestError(str(error)) from error
         except TopologyError as error:
             raise PlanError(str(error)) from error
-        jobs.append(PlacedJob(f"{spec.name} ({len(jobs) + 1})", plan, "", strategy, constraints))
-        snapshot = snapshot.with_freed({key: -size for key, size in plan.memory_bytes.items()})
+        name = entry.name or f"{plan.model.name} ({len(jobs) + 1})"
+        successors = None if entry.successors is None else tuple(entry.successors)
+        jobs.append(
+            PlacedJob(name, plan, entry.owner, entry.strategy, constraints, successors, entry.load_tokens_per_s)
+        )
     return Scenario(snapshot, jobs)
 
 

@@ -29,7 +29,7 @@ def whatif(
         int, typer.Option(metavar="N", min=0, max=3, help="Try every loss of up to N sites, and show the worst.")
     ] = 0,
     at_load: Annotated[
-        float | None, typer.Option(metavar="RPS", min=0, help="Requests a second, to compare with what is left.")
+        float | None, typer.Option(metavar="RPS", min=0, help="Requests a second, instead of the jobs' present load.")
     ] = None,
     tokens: Annotated[int, typer.Option(metavar="N", min=1, help="Tokens of each such request.")] = REQUEST_TOKENS,
     cluster: Annotated[
@@ -37,6 +37,9 @@ def whatif(
     ] = None,
     model: Annotated[str | None, typer.Option(metavar="MODEL", help="With --cluster: a model that runs there.")] = None,
     constraint: ConstraintsOption = None,
+    save: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="Write sites, jobs and load to this file, for --cluster.")
+    ] = None,
     peer: Peer = None,
     json: Json = False,
     debug: Debug = False,
@@ -49,10 +52,10 @@ def whatif(
     Example: mesh whatif --lose frankfurt --at-load 2
     """
     from mesh.cli.constraints import parse
-    from mesh.cli.models.scenario import checked, running, written
+    from mesh.cli.models.scenario import checked, running, write, written
     from topology.aftermath import aftermath, worst
 
-    if bool(lose) == bool(sweep):
+    if (lose and sweep) or not (lose or sweep or save):
         raise ConfigError("say what is lost, with --lose SITE or with --sweep 1 (see `mesh whatif --help`)")
     if cluster is None and (model is not None or constraint):
         raise ConfigError("--model and --constraint go with --cluster: the jobs of a mesh are there already")
@@ -63,6 +66,12 @@ def whatif(
 
         with Mesh(peer) as mesh:
             scenario = running(mesh)
+    if save is not None:
+        write(scenario, save)
+    if not (lose or sweep):
+        if json:
+            print_json(versioned({"losses": []}))
+        return
     checked(scenario, lose or [])
     found = [aftermath(*scenario, lose)] if lose else worst(*scenario, sweep)
     load = None if at_load is None else at_load * tokens
@@ -75,9 +84,12 @@ def whatif(
 
 
 def document(found: Aftermath, load: float | None) -> dict[str, Any]:
-    """A loss as JSON. `load` is in tokens a second; `served` is the share of it that the remaining sites can take."""
-    served = {} if load is None else {"served": _served(found.rates[1], load)}
-    return found.to_dict() | served
+    """A loss as JSON. `served` is the share of the load that the remaining sites can take, if there is any.
+
+    `load` is in tokens a second; None: that of each job.
+    """
+    served = _served(found, load)
+    return found.to_dict() | ({} if served is None else {"served": round(served, 3)})
 
 
 def _show(found: Aftermath, load: float | None) -> None:
@@ -86,10 +98,10 @@ def _show(found: Aftermath, load: float | None) -> None:
     say(f"Without {' and '.join(found.lost)}:")
     rows = [[fate.job.id, _becomes(fate), _rates(fate.rates), *_places(fate)] for fate in found.fates]
     table(["job", "its streams", "tokens/s", "ring now", "ring then"], rows)
+    _plot("job", [(fate.job.id, fate.stall_s, fate.rates) for fate in found.fates])
     for fate in found.stranded:
         say(f"{fate.job.id} no longer fits: {fate.why}")
-    before, after = found.rates
-    say(f"in all {_rates((before, after))} tokens/s over many requests{_at(after, load)}")
+    say(f"in all {_rates(found.rates)} tokens/s over many requests{_at(found, load)}")
 
 
 def _rank(found: list[Aftermath], load: float | None) -> None:
@@ -100,12 +112,26 @@ def _rank(found: list[Aftermath], load: float | None) -> None:
             " + ".join(each.lost),
             ", ".join(fate.job.id for fate in each.stranded) or "none",
             f"{each.stall_s:.1f}",
-            _rates(each.rates) + _at(each.rates[1], load),
+            _rates(each.rates) + _at(each, load),
         ]
         for each in found
     ]
-    say("Losses, worst first. A site that is not listed serves no job, or costs less.")
+    say("Losses, worst first. One that is not listed costs less, or no more than a part of it.")
     table(["lost", "jobs without room", "longest stall s", "tokens/s over many requests"], rows, right=(2,))
+    _plot("lost", [(" + ".join(each.lost), math.inf if each.stranded else each.stall_s, each.rates) for each in found])
+
+
+def _plot(title: str, rows: list[tuple[str, float, tuple[float, float]]]) -> None:
+    """For each name a bar of its stall in seconds, and one of what is left of its tokens a second."""
+    from mesh.cli.tables import bars
+
+    longest_s = max((stall_s for _, stall_s, _ in rows if stall_s < math.inf), default=0.0) or 1.0
+    shown = []
+    for name, stall_s, (before, after) in rows:
+        stall = min(1.0, stall_s / longest_s), f"{stall_s:.1f} s" if stall_s < math.inf else "no room"
+        left = after / before if before else 1.0
+        shown.append((name, [stall, (min(1.0, left), f"{left:.0%}")]))
+    bars([title, "stall", "capacity left"], shown)
 
 
 def _becomes(fate: Fate) -> str:
@@ -115,7 +141,10 @@ def _becomes(fate: Fate) -> str:
 
 
 def _places(fate: Fate) -> list[str]:
-    return [" -> ".join(plan.ring) if plan is not None else "-" for plan in (fate.job.plan, fate.plan)]
+    return [
+        "-" if plan is None else "; ".join(map(" -> ".join, (plan.ring, *(each.ring for each in plan.replicas))))
+        for plan in (fate.job.plan, fate.plan)
+    ]
 
 
 def _rates(rates: tuple[float, float]) -> str:
@@ -123,9 +152,12 @@ def _rates(rates: tuple[float, float]) -> str:
     return f"{before:.1f}" if math.isclose(before, after) else f"{before:.1f} -> {after:.1f}"
 
 
-def _served(rate: float, load: float) -> float:
-    return round(min(1.0, rate / load), 3) if load else 1.0
+def _served(found: Aftermath, load: float | None) -> float | None:
+    if load is None:
+        return found.served
+    return min(1.0, found.rates[1] / load) if load else 1.0
 
 
-def _at(rate: float, load: float | None) -> str:
-    return "" if load is None else f", {_served(rate, load):.0%} of the load"
+def _at(found: Aftermath, load: float | None) -> str:
+    served = _served(found, load)
+    return "" if served is None else f", {served:.0%} of the load"
