@@ -29,7 +29,12 @@ PLANNING_S = 0.2
 
 @dataclass
 class Disk:
-    """What a site keeps over restarts: implements the part of `DataDir` that a running peer uses."""
+    """What a site keeps over restarts: implements the part of `DataDir` that a running peer uses.
+
+    A crash loses nothing that was written: `DataDir` syncs each file and its folder before it returns, and replaces it
+    atomically. What a peer has not written yet is lost here as in life, because the real code decides when it writes.
+    Jobs and their records are never on a disk.
+    """
 
     incarnation: int = 0
     known: list[Known] = field(default_factory=list)
