@@ -21,6 +21,7 @@ from mesh.errors import (
     RequestError,
     WorkerError,
 )
+from mesh.gossip.links import WHOLE_MATRIX
 from mesh.jobs.coordinator import Coordinator
 from simulations.peers.workers.stage import Stage
 
@@ -121,13 +122,15 @@ def tasks_end_once(simulation: Simulation) -> Iterator[str]:
 
 def incarnations_rise(simulation: Simulation) -> Iterator[str]:
     """No peer believes an older incarnation of a site than it believed before."""
-    for observer, members in simulation.members():
-        for member in members:
-            key = observer.name, observer.starts, member.site
-            before = simulation.incarnations.get(key, 0)
-            if member.incarnation < before:
-                yield f"{observer.name} held {member.site} for incarnation {before}, now for {member.incarnation}"
-            simulation.incarnations[key] = max(before, member.incarnation)
+    for observer, gossip in simulation.gossips():
+        now = {site: peer.incarnation for site, peer in gossip._swim.peers.items()}
+        now[observer.name] = gossip._swim._own_member().incarnation
+        before = simulation.incarnations.setdefault((observer.name, observer.starts), {})
+        for site, incarnation in sorted(now.items() - before.items()):
+            if incarnation < before.get(site, 0):
+                yield f"{observer.name} held {site} for incarnation {before[site]}, now for {incarnation}"
+            else:
+                before[site] = incarnation
 
 
 def epochs_rise(simulation: Simulation) -> Iterator[str]:
@@ -199,6 +202,16 @@ def recoveries_have_a_reason(simulation: Simulation) -> Iterator[str]:
                 yield f"job {job.id} of {site.name} has recovered {job.recoveries} times; last: {job.loss}"
 
 
+def failures_are_of_their_epoch(simulation: Simulation) -> Iterator[str]:
+    """An epoch ends for a broken channel only if that was one of its own."""
+    for site in simulation.sites.values():
+        for job in (each.job for each in site.registry or () if isinstance(each, Coordinator)):
+            for recovery in job.recovered.last:
+                by, ended = recovery.noticed.by, recovery.epoch - 1
+                if recovery.noticed.how == "channel" and (job.id, by, ended) not in simulation.floor.accusers:
+                    yield f"job {job.id} ended epoch {ended}, in which {by} had no failure: {recovery.failed}"
+
+
 def messages_are_bounded(simulation: Simulation) -> Iterator[str]:
     """No storms."""
     sent, before = simulation.network.sent, simulation.sent_before
@@ -211,15 +224,37 @@ def messages_are_bounded(simulation: Simulation) -> Iterator[str]:
 def views_agree(simulation: Simulation) -> Iterator[str]:
     """Everybody knows who is there, and what each publishes."""
     names = {site.name for site in simulation.sites.values() if site.runs}
-    knowledge = set()
-    for observer, members in simulation.members():
-        alive = {member.site for member in members if member.state == "alive"}
+    for observer, gossip in simulation.gossips():
+        alive = {member.site for member in gossip.members() if member.state == "alive"}
         if alive != names:
             yield f"{observer.name} sees {sorted(alive)} alive, but {sorted(names)} are"
-        assert observer.peer is not None
-        knowledge.add(observer.peer._gossip._core._entries.print())
-    if len(knowledge) > 1:
+    if len(names) > WHOLE_MATRIX:
+        yield from _missed(simulation)
+    elif len(knowledge := {gossip._entries.print() for _, gossip in simulation.gossips()}) > 1:
         yield f"{len(names)} sites know {len(knowledge)} different things of one another"
+
+
+def _missed(simulation: Simulation) -> Iterator[str]:
+    """In a large mesh some news is always under way. What was published at the first look has to arrive."""
+    states = {site.name: gossip._entries.state for site, gossip in simulation.gossips()}
+    for name, state in states.items():
+        own = state.owner(name)
+        generation, versions = simulation.published.setdefault(name, (own.generation, own.versions()))
+        for observer, theirs in states.items():
+            known = theirs.owner(name)
+            has = known.versions()
+            if any((known.generation, has.get(key, 0)) < (generation, version) for key, version in versions.items()):
+                yield f"{observer} does not know all that {name} had published when the faults ended"
+
+
+def one_owner_a_job(simulation: Simulation) -> Iterator[str]:
+    """Of the sites that went on with a job while they did not hear each other, only one still has it."""
+    owners: dict[str, list[str]] = {}
+    for site in simulation.sites.values():
+        for coordinator in site.registry or ():
+            if not coordinator.job.ended:
+                owners.setdefault(coordinator.job.id, []).append(site.name)
+    yield from (f"job {job} is owned by {' and '.join(sites)}" for job, sites in owners.items() if len(sites) > 1)
 
 
 def users_are_served(simulation: Simulation) -> Iterator[str]:
@@ -281,7 +316,8 @@ ALWAYS: tuple[Check, ...] = (
     plans_use_living_sites,
     breaks_are_bounded,
     recoveries_have_a_reason,
+    failures_are_of_their_epoch,
     messages_are_bounded,
 )
-HEALED: tuple[Check, ...] = (views_agree, users_are_served, workers_are_those_of_plans)
+HEALED: tuple[Check, ...] = (views_agree, one_owner_a_job, users_are_served, workers_are_those_of_plans)
 AT_THE_END: tuple[Check, ...] = (nothing_is_left,)

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
 #: A peer that leaves in order comes back after so long at the earliest: it may take that long to hand over its jobs.
 AWAY_S: Final = 30.0
+#: The kind whose sites do not run before it.
+JOIN: Final = "join"
 
 
 @dataclass(frozen=True)
@@ -81,6 +83,11 @@ def _leaves(simulation: Simulation, fault: Fault) -> None:
     for name in fault.sites:
         simulation.sites[name].leave()
     simulation.after(fault.ends_s - fault.at_s, simulation.restart, fault.sites)
+
+
+def _joins(simulation: Simulation, fault: Fault) -> None:
+    """The site's peer starts for the first time, and stays. Nobody has heard of it before."""
+    simulation.restart(fault.sites)
 
 
 def _drained(simulation: Simulation, fault: Fault) -> None:
@@ -223,6 +230,7 @@ KINDS: Final[Mapping[str, Callable[[Simulation, Fault], None]]] = {
     "wiped": _wiped,
     "power": _power,
     "leave": _leaves,
+    JOIN: _joins,
     "drain": _drained,
     "throttled": _throttled,
     "freeze": _freeze,
@@ -255,11 +263,18 @@ PAIRS: Final = frozenset({"pair", "one-way"})
 MOST_KINDS, MORE_EACH_S = 6, 180.0
 #: When faults begin, in a short run halfway: the first jobs serve after some seven seconds. And how long faults last.
 FIRST_S, SHORTEST_S, LONGEST_S = 20.0, 0.3, 60.0
+#: The share of seeds in which a new site joins.
+JOINING: Final = 1 / 6
 
 
 def draw(chance: random.Random, sites: Sequence[str], until_s: float, kinds: Sequence[str] = ()) -> tuple[Fault, ...]:
-    """The faults of one seed, in order, of these kinds or of any. All of them end by `until_s`."""
-    kinds = kinds or list(KINDS)
+    """The faults of one seed, in order, of these kinds or of any. All of them end by `until_s`.
+
+    They are of the sites that are there at first: see `draw_join`.
+    """
+    kinds = [kind for kind in kinds or KINDS if kind != JOIN]
+    if not kinds:
+        return ()
     counts = {"crowd": 0, "pair": 2, "one-way": 2, "partition": len(sites) // 2}
     first_s = min(FIRST_S, until_s / 2)
     longest_s = max(SHORTEST_S, min(LONGEST_S, (until_s - first_s) / 2))
@@ -271,3 +286,9 @@ def draw(chance: random.Random, sites: Sequence[str], until_s: float, kinds: Seq
             at_s = chance.uniform(first_s, max(first_s, until_s - for_s))
             found.append(Fault(kind, at_s, for_s, tuple(sorted(chance.sample(sites, count))), chance.random()))
     return tuple(sorted(found, key=lambda fault: fault.at_s))
+
+
+def draw_join(chance: random.Random, site: str, until_s: float, kinds: Sequence[str] = ()) -> Fault | None:
+    """When a new site joins, if it does: always if `kinds` name that, and never if they name only others."""
+    joins = JOIN in kinds if kinds else chance.random() < JOINING
+    return Fault(JOIN, chance.uniform(min(FIRST_S, until_s / 2), until_s), 0.0, (site,)) if joins else None

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from mesh.gossip.protocol.members import Member
+from mesh.gossip.core import GossipCore
 from mesh.jobs.job import Job
 from simulations.clock import VirtualClock
 from simulations.peers.checks import ALWAYS, AT_THE_END, HEALED, Check
@@ -28,6 +28,8 @@ from simulations.peers.virtual.network import Network
 from simulations.peers.virtual.process import Livelock, chance_of, deterministic
 from simulations.peers.workers.floor import Floor
 
+#: The first sites start one after the other within so long, which is before the first user comes.
+STARTING_S = 3.0
 #: How long everything may take to recover after the last fault.
 HEALING_S = 120.0
 #: How long the users may take to end their jobs, and those to end their workers.
@@ -73,7 +75,9 @@ class Simulation:
         self.clock = VirtualClock()
         self.healed = False
         self.healed_s = scenario.faulty_s
-        self.incarnations: dict[tuple[str, int, str], int] = {}
+        self.incarnations: dict[tuple[str, int], dict[str, int]] = {}
+        #: The generation and the versions of each site's entries at the first look after the faults.
+        self.published: dict[str, tuple[int, dict[str, int]]] = {}
         self.epochs: dict[tuple[str, int, str], tuple[Job, int]] = {}
         #: Who had which job in which of its starts; and each job's last new owner.
         self.owned: set[tuple[str, int, str]] = set()
@@ -93,7 +97,7 @@ class Simulation:
         tasks = self.tasks if scenario.tasks else None
         self.world = world = World(scenario.seed, self.network, self.floor, planner, identities, tasks)
         self.planner = planner
-        seeds = [f"{name}:7700" for name in names[:2]]
+        seeds = [f"{name}:7700" for name in scenario.first_sites[:2]]
         self.sites = {name: Site(world, name, int(gib * GIB), seeds) for name, gib in scenario.memory_gib.items()}
         self.users: list[User] = []
         self._wrongs: dict[str, Wrong] = {}
@@ -121,9 +125,9 @@ class Simulation:
         return Outcome(self.scenario, list(self._wrongs.values()), self.network.trace, figures)
 
     def _run(self) -> None:
-        for number, site in enumerate(self.sites.values()):
-            self.clock.at(0.3 * number, site.start)
-        names = list(self.sites)
+        names = self.scenario.first_sites
+        for number, name in enumerate(names):
+            self.clock.at(number * min(0.3, STARTING_S / len(names)), self.restart, [name])
         for number in range(self.scenario.users):
             name, chance = f"user{number}", chance_of(self.scenario.seed, "user", number)
             poisons = self.scenario.poisons and number == 0
@@ -222,11 +226,11 @@ class Simulation:
         for user in self.users:
             yield from user.answers
 
-    def members(self) -> Iterator[tuple[Site, tuple[Member, ...]]]:
-        """Each running site, and whom its peer knows."""
+    def gossips(self) -> Iterator[tuple[Site, GossipCore]]:
+        """Each running site, and what its peer knows of the others."""
         for site in self.sites.values():
             if site.runs and site.peer is not None:
-                yield site, site.peer._gossip.members()
+                yield site, site.peer._gossip._core
 
 
 def shrink(scenario: Scenario) -> Outcome:

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from mesh.errors import ConfigError
-from simulations.peers.faults import Fault, draw
+from simulations.peers.faults import JOIN, Fault, draw, draw_join
 from simulations.peers.virtual.process import chance_of
 from topology import ConstraintError, Constraints
 
@@ -69,6 +69,12 @@ class Scenario:
     visitors: int = 0
     constraints: Mapping[str, Any] = field(default_factory=dict)
 
+    @property
+    def first_sites(self) -> list[str]:
+        """The sites that are there from the beginning. The others join later."""
+        later = {name for fault in self.faults if fault.kind == JOIN for name in fault.sites}
+        return [name for name in self.memory_gib if name not in later]
+
 
 def of_seed(seed: int, sites: int = 8, faulty_s: float = FAULTY_S, kinds: Sequence[str] = ()) -> Scenario:
     """The scenario of a seed, with faults of these kinds or of any."""
@@ -79,6 +85,9 @@ def of_seed(seed: int, sites: int = 8, faulty_s: float = FAULTY_S, kinds: Sequen
     users = min(chance.choice((1, 2, 3)), max(1, int(sum(memory_gib.values()) / JOB_GIB)))
     poisons, trains, tasks = (chance.random() < 0.25 for _ in range(3))
     visitors, constraints = int(chance.random() < 0.1), chance.choice(CONSTRAINTS)
+    if (join := draw_join(chance, f"s{sites}", faulty_s, kinds)) is not None:
+        memory_gib[f"s{sites}"] = float(chance.choice(MEMORY_GIB))
+        faults = tuple(sorted((*faults, join), key=lambda fault: fault.at_s))
     return Scenario(seed, memory_gib, faults, users, faulty_s, poisons, trains, tasks, TOKENS, visitors, constraints)
 
 
@@ -94,6 +103,8 @@ def read(path: Path, seed: int) -> Scenario:
         Constraints.parse(scenario.constraints)
         if absent := {name for fault in faults for name in fault.sites} - scenario.memory_gib.keys():
             raise ConfigError(f"{', '.join(sorted(absent))}: such a site is not in memory_gib")
+        if not scenario.first_sites:
+            raise ConfigError("no site is there at first: leave one out of the faults of the kind join")
     except (OSError, ValueError, TypeError, AttributeError, ConfigError, ConstraintError) as error:
         raise ConfigError(f"{path}: {error}") from None
     return scenario

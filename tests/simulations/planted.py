@@ -20,7 +20,9 @@ from mesh.gossip.state.reconcile import Reconciler
 from mesh.host.hosted import HostedJobs
 from mesh.host.service import PeerService
 from mesh.identity.sealing.seal import SiteSealer
+from mesh.jobs.deployment.live_epoch import LiveEpoch
 from mesh.jobs.job import Job
+from mesh.jobs.registry import Registry
 from mesh.jobs.requests import serving
 from mesh.jobs.requests.request import Request
 from mesh.jobs.requests.streams import Stream
@@ -29,6 +31,7 @@ from mesh.tasks.client.scheduler import TaskScheduler
 from mesh.tasks.site.dispatcher import Dispatcher
 from mesh.tasks.site.objects import Objects
 from mesh.training.replica import Replica
+from simulations.peers.faults import JOIN, KINDS, Fault
 from simulations.peers.run import Outcome, Simulation
 from simulations.peers.scenario import of_seed
 from simulations.peers.workers.worker import Worker
@@ -48,8 +51,8 @@ class Bug:
     plant: Callable[[Patch], None]
     seen_by: frozenset[str]
     seed: int
-    faults: tuple[str, ...] = ()
-    changes: Mapping[str, bool] = field(default_factory=dict)
+    kinds: tuple[str, ...] = ()
+    changes: Mapping[str, object] = field(default_factory=dict)
 
     def finds(self, seed: int) -> bool:
         """Whether a simulation finds it."""
@@ -64,7 +67,7 @@ class Bug:
                 return decorate
 
             self.plant(patch)
-            outcome = run(seed, self.faults, **self.changes)
+            outcome = run(seed, self.kinds, **self.changes)
         return any(wrong.check in self.seen_by for wrong in outcome.wrongs)
 
     def first(self, seeds: Iterable[int]) -> int | None:
@@ -76,23 +79,30 @@ def _with(original: Callable[..., object], broken: Callable[..., object]) -> Cal
     return lambda *arguments, **options: broken(original, *arguments, **options)
 
 
-def run(seed: int, faults: Sequence[str] = (), **changes: bool) -> Outcome:
+def run(seed: int, kinds: Sequence[str] = (), **changes: object) -> Outcome:
     """A small simulation, with faults of these kinds or of any. `changes` of its scenario are for every seed."""
-    return Simulation(replace(of_seed(seed, SITES, FAULTY_S, faults), **changes)).run()
+    kinds = kinds or [kind for kind in KINDS if kind != JOIN]  # a further site shows none of the bugs, and takes time
+    return Simulation(replace(of_seed(seed, SITES, FAULTY_S, kinds), **changes)).run()
 
 
 BUGS: dict[str, Bug] = {}
 
 
 def bug(
-    *seen_by: str, seed: int = 0, faults: tuple[str, ...] = (), **changes: bool
+    *seen_by: str, seed: int = 0, kinds: tuple[str, ...] = (), **changes: object
 ) -> Callable[[Callable[[Patch], None]], None]:
-    """Add a bug to `BUGS`. `faults`: only these can show it. `changes` are what the scenario needs for it."""
+    """Add a bug to `BUGS`. `kinds`: only such faults can show it. `changes` are what the scenario needs for it."""
 
     def add(plant: Callable[[Patch], None]) -> None:
-        BUGS[plant.__name__] = Bug(plant.__name__, plant, frozenset(seen_by), seed, faults, changes)
+        BUGS[plant.__name__] = Bug(plant.__name__, plant, frozenset(seen_by), seed, kinds, changes)
 
     return add
+
+
+def pinned(gib: float, *faults: Fault) -> dict[str, object]:
+    """The changes for just these faults, at three sites of this size. The seed still draws distances and requests."""
+    sites = {"memory_gib": dict.fromkeys(("s0", "s1", "s2"), gib), "faulty_s": max(each.ends_s for each in faults) + 1}
+    return {**sites, "faults": faults, "users": 1, "trains": False, "tasks": False, "poisons": False, "constraints": {}}
 
 
 @bug("tokens_are_exact")
@@ -143,6 +153,16 @@ def peers_and_workers_obey_old_epochs(patch):
             self.epoch = epoch
 
 
+# A site has to stand still for the moment in which its neighbour's worker ends. Seeds seldom draw that.
+@bug("failures_are_of_their_epoch", **pinned(4, Fault("freeze", 12, 0.5, ("s2",), 0), Fault("worker", 12, 0, ("s1",))))
+def a_stale_failure_is_believed(patch):
+    @patch(LiveEpoch, "_take")
+    def take(original, self, site, event):
+        if event.HasField("failure"):
+            event.epoch.counter, event.epoch.owner = self.epoch
+        original(self, site, event)
+
+
 @bug("nothing_is_left", seed=5)
 def workers_outlive_their_owner(patch):
     @patch(PeerService, "__init__")
@@ -164,11 +184,18 @@ def ended_jobs_keep_their_memory(patch):
         job.reserved_bytes.update(reserved)
 
 
-@bug("owners_are_lost_before_they_are_succeeded", seed=9, faults=("pair", "one-way"))
+@bug("owners_are_lost_before_they_are_succeeded", seed=9, kinds=("pair", "one-way"))
 def a_successor_takes_over_whoever_hears_the_owner(patch):
     @patch(MeshView, "hears")
     async def hears(original, self, site):
         return False
+
+
+@bug("one_owner_a_job", **pinned(12, Fault("cut-off", 10, 10, ("s0",))))
+def an_owner_keeps_a_job_that_was_taken_over(patch):
+    @patch(Registry, "give_up")
+    def give_up(original, self, job, owner):
+        pass
 
 
 @bug("views_agree", "messages_are_bounded", "errors_are_clear", seed=4)
@@ -206,7 +233,7 @@ def a_restart_goes_on_under_the_former_key(patch):
         self._boot = bytes(8)
 
 
-@bug("rounds_count_once", seed=3, faults=("worker", "crash", "power"), trains=True)
+@bug("rounds_count_once", seed=3, kinds=("worker", "crash", "power"), trains=True)
 def a_site_that_was_lost_learns_its_data_again(patch):
     @patch(Replica, "adopt")
     def adopt(original, self, state):

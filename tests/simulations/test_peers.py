@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 from planted import run
 
 from mesh.errors import ConfigError
 from simulations.peers.faults import Fault
-from simulations.peers.run import Simulation
+from simulations.peers.run import Outcome, Simulation, Wrong, shrink
 from simulations.peers.scenario import Scenario, read
 
 
@@ -27,6 +29,27 @@ def test_a_file_describes_a_scenario_and_says_what_is_wrong_with_it(tmp_path):
     path.write_text(path.read_text().replace('sites = ["there"]', 'sites = ["nowhere"]'))
     with pytest.raises(ConfigError, match=r"scenario.toml: nowhere: such a site is not in memory_gib"):
         read(path, 7)
+
+
+def test_shrinking_leaves_the_fewest_faults_that_fail_the_same_check(monkeypatch):
+    faults = tuple(Fault("crash", at_s, 1, ("s0",)) for at_s in range(11))
+
+    def simulation(scenario):
+        found = sum(fault in scenario.faults for fault in (faults[2], faults[9]))
+        wrongs = [[], [Wrong("another", 0, "")], [Wrong("the first", 0, "")]][found]
+        return SimpleNamespace(run=lambda: Outcome(scenario, wrongs, ""))
+
+    monkeypatch.setattr("simulations.peers.run.Simulation", simulation)
+    assert shrink(Scenario(0, {"s0": 8}, faults)).scenario.faults == (faults[2], faults[9])
+    assert shrink(Scenario(0, {"s0": 8}, faults[3:9])).scenario.faults == faults[3:9]  # nothing is wrong
+
+
+def test_a_job_that_waits_for_room_goes_on_at_a_site_that_joins():
+    faults = Fault("power", 10, 20, ("s1",)), Fault("join", 14, 0, ("new",))
+    simulation = Simulation(Scenario(5, dict.fromkeys(("s0", "s1", "new"), 6.0), faults, users=1, faulty_s=30.0))
+    assert not simulation.run().wrongs
+    ended_s = [answer.ended_s for answer in simulation.answers() if answer.error is None]
+    assert not any(11 < at_s < 14 for at_s in ended_s) and any(14 < at_s < 30 for at_s in ended_s)
 
 
 @pytest.mark.parametrize(

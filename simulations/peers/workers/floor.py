@@ -32,6 +32,8 @@ class Floor:
         #: Where two workers acted for one shard, in words; and how often each request broke a ring.
         self.doubles: list[str] = []
         self.breaks: Counter[str] = Counter()
+        #: Who has said that a ring broke: the job's id, the worker, and the counter of its epoch.
+        self.accusers: set[tuple[str, str, int]] = set()
         self.workers: dict[Worker, None] = {}
         self.waiting: dict[bytes, Worker] = {}
         #: How many times as long as calibrated the devices of some sites take.

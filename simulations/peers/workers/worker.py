@@ -273,4 +273,5 @@ class Worker(ABC):
         if self.acts and epoch == self.epoch:
             self.acts = False
             self._network.note(f"{self.name} accuses {accused or 'nobody'}: {reason}")
+            self._floor.accusers.add((self.job.partition("/")[2], self.name, epoch[0]))
             self._say(FailureEvent(self.epoch, accused, reason, fatal=False))
