@@ -27,7 +27,7 @@ class JobEntry(Document):
     constraints: dict[str, Any] = Field(default_factory=dict)
     owner: str = ""
     successors: list[str] | None = None
-    load_tokens_per_s: float = Field(0.0, ge=0)
+    load_tokens_per_s: float = Field(default=0.0, ge=0)
 
 
 class _Jobs(Document):
