@@ -45,7 +45,10 @@ Patch = Callable[[object, str], Callable[[Callable[..., object]], None]]
 
 @dataclass(frozen=True)
 class Bug:
-    """`plant` plants it, and one of the checks `seen_by` finds it, the last time with the seed `seed`."""
+    """`plant` plants it, and one of the checks `seen_by` finds it, the last time with the seed `seed`.
+
+    `surely` are changes of the scenario under which nearly every seed does, whatever the timing of the control plane.
+    """
 
     name: str
     plant: Callable[[Patch], None]
@@ -53,6 +56,7 @@ class Bug:
     seed: int
     kinds: tuple[str, ...] = ()
     changes: Mapping[str, object] = field(default_factory=dict)
+    surely: Mapping[str, object] | None = None
 
     def finds(self, seed: int) -> bool:
         """Whether a simulation finds it."""
@@ -89,12 +93,16 @@ BUGS: dict[str, Bug] = {}
 
 
 def bug(
-    *seen_by: str, seed: int = 0, kinds: tuple[str, ...] = (), **changes: object
+    *seen_by: str,
+    seed: int = 0,
+    kinds: tuple[str, ...] = (),
+    surely: Mapping[str, object] | None = None,
+    **changes: object,
 ) -> Callable[[Callable[[Patch], None]], None]:
     """Add a bug to `BUGS`. `kinds`: only such faults can show it. `changes` are what the scenario needs for it."""
 
     def add(plant: Callable[[Patch], None]) -> None:
-        BUGS[plant.__name__] = Bug(plant.__name__, plant, frozenset(seen_by), seed, kinds, changes)
+        BUGS[plant.__name__] = Bug(plant.__name__, plant, frozenset(seen_by), seed, kinds, changes, surely)
 
     return add
 
@@ -128,7 +136,7 @@ def a_poisoned_request_is_replayed_for_ever(patch):
         return []
 
 
-@bug("one_worker_a_shard", seed=9)
+@bug("one_worker_a_shard", surely=pinned(6, Fault("freeze", 10, 6, ("s1",), 0), Fault("freeze", 18, 6, ("s2",), 0)))
 def a_recovery_raises_no_epoch(patch):
     @patch(Job, "update")
     def update(original, self, **changes):
@@ -137,7 +145,12 @@ def a_recovery_raises_no_epoch(patch):
         original(self, **changes)
 
 
-@bug("old_epochs_are_refused", "one_worker_a_shard", "tokens_are_exact", seed=16)
+@bug(
+    "old_epochs_are_refused",
+    "one_worker_a_shard",
+    "tokens_are_exact",
+    surely=pinned(6, Fault("freeze", 10, 8, ("s0",), 0)),
+)
 def peers_and_workers_obey_old_epochs(patch):
     @patch(HostedJobs, "admit")
     def admit(original, self, request, now, *, begins=False):
@@ -191,7 +204,7 @@ def a_successor_takes_over_whoever_hears_the_owner(patch):
         return False
 
 
-@bug("one_owner_a_job", **pinned(12, Fault("cut-off", 10, 10, ("s0",))))
+@bug("one_owner_a_job", kinds=("partition", "cut-off"), surely=pinned(12, Fault("cut-off", 10, 10, ("s0",))))
 def an_owner_keeps_a_job_that_was_taken_over(patch):
     @patch(Registry, "give_up")
     def give_up(original, self, job, owner):

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 from planted import BUGS, SEEDS
 
 
 @pytest.mark.parametrize("bug", BUGS.values(), ids=BUGS.keys())
 def test_a_planted_fault_is_found(bug):
+    if bug.surely is not None:  # few drawn seeds find it, and which they are changes with the code
+        bug = replace(bug, changes=bug.surely)
     # With the seed that found it last this takes seconds. Once other seeds do, `planted.py` tells which.
     assert bug.first((bug.seed, *range(SEEDS))) is not None
