@@ -16,7 +16,7 @@ number = st.integers(0, 3)
 #: Rows that take the place of the last few, a sequence that begins as another one does, or the end of one.
 change = st.one_of(
     st.tuples(st.just("add"), number, st.integers(0, 9), st.integers(1, 12)),
-    st.tuples(st.just("fork"), number, number, st.integers(0, 9)),
+    st.tuples(st.sampled_from(["fork", "take"]), number, number, st.integers(0, 9)),
     st.tuples(st.just("drop"), number, st.just(0), st.just(0)),
 )
 
@@ -34,8 +34,11 @@ def test_rows_come_back_as_they_were_and_are_dropped_only_where_the_disk_is_full
             outputs.drop(one)
             true.pop(one, None)
         elif one not in true and count * ROW <= len(true.get(other, b"")):
-            outputs.fork(one, other, count)
+            outputs.fork(one, other, count, takes=what == "take")
             true[one] = true.get(other, b"")[: count * ROW]
+            if what == "take" and one != other:
+                outputs.drop(other)
+                true.pop(other, None)
         for each, rows in true.items():
             held = outputs.positions(each)
             assert held == len(rows) // ROW or (held == 0 and disk_bytes <= 100)

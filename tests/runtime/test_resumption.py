@@ -15,7 +15,7 @@ from mesh.jobs.deployment.resumption import begin
 from mesh.runtime.contract import Part
 from mesh.runtime.inbox import Interrupted
 from mesh.runtime.protocol import FailureEvent, Stop
-from mesh.runtime.ring.frames import Kind, Result, Sampled, Sampling, Step
+from mesh.runtime.ring.frames import About, Fork, Kind, Result, Sampled, Sampling, Step
 from mesh.runtime.ring.growth import Growth
 from mesh.runtime.ring.kept.caches import Caches
 from mesh.runtime.ring.kept.spill import Spill
@@ -226,7 +226,7 @@ def test_a_standby_rests_between_small_pieces_and_gets_large_ones_at_once():
     assert [(each.parts[0].position, each.parts[0].count, each.behind) for each in sent] == [(0, 32, 8), (32, 8, 0)]
 
 
-def mirrored(streams, rows, now=lambda: 0.0):
+def mirrored(streams, rows):
     """A mirror of so many sequences with so many rows each, the steps that it sent, and the standby's answer."""
     sent, answers, caches = [], [], Caches()
     step = Step(
@@ -235,11 +235,12 @@ def mirrored(streams, rows, now=lambda: 0.0):
     caches.enter(step)
     caches.computed(step)
     wire = SimpleNamespace(
-        send=lambda meta, payload, **_: sent.append(Step.decode(meta)), poll=lambda: answers.pop() if answers else None
+        send=lambda meta, payload=b"", *, kind, bulk: sent.append((Step if kind == Kind.STEP else About).decode(meta)),
+        poll=lambda: answers.pop() if answers else None,
     )
     answer = Message(Kind.RESULT, Result([Sampled(0)], 0.0).encode(), memoryview(b""))
     return (
-        Mirror(wire, caches, Tokens(lambda number: [0] * 1000), clock=now),
+        Mirror(wire, caches, Tokens(lambda number: [0] * 1000), clock=lambda: 0.0),
         caches,
         sent,
         lambda: answers.append(answer),
@@ -254,6 +255,28 @@ def test_a_standby_keeps_up_with_many_streams_although_a_piece_takes_as_long_as_
         answer()
     assert sent[-1].behind == 0
     assert len(sent[-1].parts) == 40
+
+
+def test_a_standby_that_catches_up_computes_a_shared_beginning_once():
+    mirror, caches, sent, answer = mirrored(1, 300)
+    for number in (1, 2, 3):
+        step = Step([Part(number, 290, 20)], [Sampling(number, f"r{number}", 0, 9, b"", [])])
+        caches.fork(Fork(number, 0, 290, takes=False))
+        caches.enter(step)
+        caches.computed(step)
+    while mirror.turn():
+        answer()
+    assert sum(step.rows for step in sent) == 300 + 3 * 20
+
+
+def test_a_standby_drops_what_ended_before_it_gets_what_takes_the_room():
+    mirror, caches, sent, answer = mirrored(2, 16)
+    assert mirror.turn()
+    answer()
+    caches.drop(0)
+    caches.computed(Step([Part(1, 16, 500)]))
+    assert mirror.turn()
+    assert [type(each) for each in sent] == [Step, About, Step]
 
 
 def test_a_standby_that_may_take_over_is_not_kept_busy_with_a_few_rows():

@@ -108,19 +108,25 @@ class Mirror:
             return False
         if self._clock() >= self._rests_until and not urgent:
             least = 1
-        if self._fork() or self._step(least):
-            self._under_way = True
-            return True
-        for number in [number for number in self._sent if not self._caches.filled(number)]:
+        self._end()
+        self._under_way = self._fork() or self._step(least)
+        return self._under_way
+
+    def _end(self) -> None:
+        """Let the standby drop what has ended here, and no sequence is to begin with: new rows may need the room."""
+        sources = {fork.source for number, fork in self._caches.forks.items() if number not in self._sent}
+        for number in [number for number in self._sent if not self._caches.filled(number) and number not in sources]:
             del self._sent[number]
             self._channel.send(About(number).encode(), kind=Kind.END, bulk=True)
-        return False
 
     def _fork(self) -> bool:
         """Send the first rows of a sequence that begins as one does that the standby holds."""
         for last, request in self._caches.sequences():
             fork = self._forked(last.number)
-            if fork is not None and (count := self._ready(last.number) - fork.position) > 0:
+            if fork is None or (held := self._sent.get(fork.source, -1)) < min(fork.position, self._ready(fork.source)):
+                continue  # it waits until the standby has their common beginning
+            fork = fork._replace(position=min(fork.position, held))
+            if (count := self._ready(last.number) - fork.position) > 0:
                 if fork.takes:
                     del self._sent[fork.source]
                 self._send([(last._replace(position=fork.position, count=min(count, self._most)), request)], [fork])
@@ -128,11 +134,9 @@ class Mirror:
         return False
 
     def _forked(self, number: int) -> Fork | None:
-        """How a sequence that the standby does not know yet begins with what it holds."""
+        """How a sequence that the standby does not know yet begins with one that it holds, or is about to."""
         fork = None if number in self._sent else self._caches.forks.get(number)
-        if fork is None or fork.source not in self._sent:
-            return None
-        return fork._replace(position=min(fork.position, self._sent[fork.source]))
+        return fork if fork is not None and (fork.source in self._sent or self._ready(fork.source)) else None
 
     def _step(self, least: int) -> bool:
         """Send rows of all sequences in one batch, first of those that are furthest behind."""

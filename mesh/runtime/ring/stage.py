@@ -163,7 +163,8 @@ class Stage:
             self._group.spent_s = 0.0
         first = self._a.rank0 and self._a.first
         onward = self._links.next if self._a.rank0 and not self._a.last else None
-        on_device = onward is not None and onward.takes_device and not self._links.shadows  # they get a copy
+        mirrored = self._a.stage + 1 in self._links.shadows  # its standby needs a copy
+        on_device = onward is not None and onward.takes_device and not mirrored
         self.caches.enter(step)
         began = self._clock()
         output = self._backend.forward(

@@ -66,7 +66,7 @@ class Caches:
         """A sequence begins as another one does."""
         self._filled[fork.number], self._drafted[fork.number] = fork.position, []
         self.forks[fork.number] = fork
-        self.outputs.fork(fork.number, fork.source, fork.position)
+        self.outputs.fork(fork.number, fork.source, fork.position, takes=fork.takes)
         if fork.takes:
             self.drop(fork.source)
 

@@ -20,6 +20,8 @@ MOST_BYTES: Final = 256 << 20
 MOST_SHARE: Final = 1 / 8
 #: The most bytes on disk: 128 such sequences of 2,048 positions.
 SPILLED_BYTES: Final = 4 << 30
+#: Rows that are copied at a time, so that a long sequence is never in memory as a whole.
+_COPIED: Final = 256
 
 
 @dataclass(slots=True)
@@ -64,12 +66,7 @@ class Outputs:
             end = first + part.count * self._row_bytes
             self._put(part.number, part.position, states[first:end])
             first = end
-        while self.nbytes > self._most_bytes:
-            if not self._spill_oldest():
-                oldest = next((number for number in self._rows if number not in self._wanted), None)
-                if oldest is None:
-                    return
-                self.drop(oldest)
+        self._make_room()
 
     def of(self, part: Part) -> bytes:
         """The hidden states of a part. Raises KeyError where they are not held."""
@@ -85,10 +82,20 @@ class Outputs:
         """Hold these until they are computed further."""
         self._wanted = numbers
 
-    def fork(self, number: int, source: int, position: int) -> None:
-        """Sequence `number` begins with the first `position` positions of `source`."""
-        if source in self._rows and position <= self.positions(source):
-            self._put(number, 0, self.of(Part(source, 0, position)))
+    def fork(self, number: int, source: int, position: int, *, takes: bool = False) -> None:
+        """Sequence `number` begins with the first `position` positions of `source`, which ends if it `takes` them."""
+        if source not in self._rows or position > self.positions(source):
+            return
+        self.drop(number)
+        if takes:  # as the next turn of a chat does, however long that is
+            self._rows[number] = self._rows.pop(source)
+            self._put(number, position, b"")
+            return
+        for first in range(0, position, _COPIED):
+            part = Part(source, first, min(_COPIED, position - first))
+            if part.position + part.count <= self.positions(source):  # making room may have dropped it
+                self._put(number, first, self.of(part))
+                self._make_room()
 
     def take(self, number: int, others: Outputs) -> None:
         """Hold of a sequence what `others` held, and no more what was held here."""
@@ -130,6 +137,14 @@ class Outputs:
         del rows.rest[start - self._spilled(rows) :]
         rows.rest += new
         self.nbytes += len(rows.rest)
+
+    def _make_room(self) -> None:
+        while self.nbytes > self._most_bytes:
+            if not self._spill_oldest():
+                oldest = next((number for number in self._rows if number not in self._wanted), None)
+                if oldest is None:
+                    return
+                self.drop(oldest)
 
     def _spill_oldest(self) -> bool:
         """Move one block to disk. False if there is none, or no room for it."""
