@@ -38,6 +38,8 @@ MOST_FUNCTIONS: Final = 1000
 #: The end of what a task printed, which is kept.
 OUTPUT_BYTES: Final = 16 << 10
 MOST_INPUTS: Final = 10_000
+#: Why an input is `GONE` that was at the task's site, perhaps only as a copy.
+DROPPED: Final = "its site has dropped it"
 MOST_NAME: Final = 120
 MOST_PRIORITY: Final = 1000
 MOST_TIMEOUT_S: Final = 30 * 86400.0

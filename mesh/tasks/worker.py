@@ -33,6 +33,7 @@ from mesh.processes import accounts, sandbox
 from mesh.processes.orphans import adopt_orphans, signal_when_orphaned
 from mesh.tasks.accelerators import HIDDEN, Part, drivers, groups, variables
 from mesh.tasks.messages import (
+    DROPPED,
     INLINE_BYTES,
     MOST_FUNCTIONS,
     OUTPUT_BYTES,
@@ -116,7 +117,7 @@ class Runner:
             Path(self._settings.folder, digest.hex()).write_bytes(value)
             return Outcome(number, End.KEPT, digest, len(value), seconds)
         except Gone as gone:
-            return Outcome(number, End.GONE, pack([gone.args[0], "its site has dropped it"]))
+            return Outcome(number, End.GONE, pack([gone.args[0], DROPPED]))
         except BaseException as error:  # also SystemExit: the process goes on with the next task
             return Outcome(number, End.ERROR, pack(failure(error)), 0, time.perf_counter() - began_s)
 

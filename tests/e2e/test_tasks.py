@@ -250,7 +250,7 @@ def test_a_drained_site_ends_its_tasks_and_keeps_their_results(three, monkeypatc
 
     address = three.fleet.address("clinic")
     with mesh.Executor(address, near="clinic", retries=0) as executor, mesh.connect(address) as client:
-        large = executor.submit(os.urandom, 100_000)
+        unread, large = executor.submit(bytes, 100_000), executor.submit(os.urandom, 100_000)
         before, cores = large.result(WAIT_S), executor.cores
         running = executor.submit(waits)
         eventually(lambda: any(each["state"] == "running" for each in Overview(address).tasks()))
@@ -262,6 +262,8 @@ def test_a_drained_site_ends_its_tasks_and_keeps_their_results(three, monkeypatc
         assert running.result(WAIT_S) == three.homes["clinic"]
         home, read = executor.submit(lambda data: (where(), data), large).result(WAIT_S)
         assert home != three.homes["clinic"] and read == before == large.result(WAIT_S)
+        executor.shutdown()
+        assert unread.result(WAIT_S) == bytes(100_000)
         client.drain(False)
 
 

@@ -10,7 +10,7 @@ from mesh.tasks.client.placement import Host
 from mesh.tasks.client.scheduler import BACK_S, PLACE_TIMEOUT_S, TaskScheduler
 from mesh.tasks.client.session import Session
 from mesh.tasks.client.work import Ref, Work
-from mesh.tasks.messages import Accelerator, End, Needs, Outcome, pack
+from mesh.tasks.messages import DROPPED, Accelerator, End, Needs, Outcome, pack
 from simulations.tasks import World, run
 from topology.network.paths import Path
 
@@ -107,6 +107,14 @@ def test_a_result_that_its_site_has_dropped_is_computed_again(scheduler):
     assert number == first.number
     scheduler.ended(at, [value(number)], 0.0)
     assert [second.number] in sent(scheduler).values()
+
+
+@pytest.mark.parametrize(("site", "why", "again"), [("b", DROPPED, True), ("a", DROPPED, False), ("b", "gone", False)])
+def test_data_that_was_put_is_lost_only_if_its_own_site_has_lost_it(scheduler, site, why, again):
+    reader = work(Ref("a", DIGEST.hex(), 10, movable=True), sites=frozenset({site}))
+    scheduler.add(reader, 0.0)
+    scheduler.ended(site, [Outcome(*sent(scheduler)[site], End.GONE, pack([DIGEST, why]))], 0.0)
+    assert (reader.outcome is None) == again
 
 
 def test_a_task_that_waits_for_a_site_does_not_go_there_before_a_lost_input_is_back(scheduler):

@@ -74,7 +74,7 @@ class Runner:
         with suppress(trio.RunFinishedError):
             return trio.from_thread.run(self._read, site, digest, trio_token=self._started())
         with closing(Runner(self._address, self._token)) as other:
-            return other.at(site, lambda session: session.read(digest))[1]
+            return other._call(partial(other._read, site, digest, ASK_S))
 
     def at(self, site: str, ask: Callable[[Session], Awaitable[T]]) -> tuple[str, T]:
         """What a site answers, and its name. Without a `site` it is the nearest that runs tasks. Raises MeshError."""
@@ -213,7 +213,10 @@ class Runner:
 
         self._inbox.append(free)
 
-    async def _read(self, site: str, digest: bytes) -> bytes:
+    async def _read(self, site: str, digest: bytes, patience_s: float = 0.0) -> bytes:
+        with trio.move_on_after(patience_s):
+            while site not in self._offers.addresses:
+                await self._learned.wait()
         if site not in self._offers.addresses:
             raise PeerUnreachable(f"{site} is gone, with what it kept")
         return await self._session(site).read(digest)

@@ -19,7 +19,7 @@ import msgpack
 from mesh.tasks.client.lanes import Lane, Queue
 from mesh.tasks.client.placement import GUESS_S, Demand, Host, Paths, place
 from mesh.tasks.client.work import GOOD, Ref, Work
-from mesh.tasks.messages import Accelerator, End, Needs, Outcome
+from mesh.tasks.messages import DROPPED, Accelerator, End, Needs, Outcome
 
 #: What a task costs at least, however short it is.
 LEAST_S: Final = 1e-4
@@ -289,7 +289,7 @@ class TaskScheduler:
             self._retry(work, "the site told what nobody understands", now)
             return
         for each in work.inputs:
-            if isinstance(each, Ref) and each.name == name:
+            if isinstance(each, Ref) and each.name == name and (why != DROPPED or each.site == work.site):
                 gone = f"the data that {work.name} reads is not at {each.site} any more ({why}): put it again"
                 self._end(work, Outcome(work.number, End.DIED, gone.encode()), now)
                 return
