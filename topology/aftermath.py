@@ -240,7 +240,9 @@ def _recovered(left: Snapshot, job: PlacedJob, ring: Plan, others: Sequence[Plan
     """One ring after the loss, beside the `others` of its job. Raises TopologyError if it has no room."""
     if (promoted := ring.promoted(lost)) is not None:
         # Its figures stay those of the lost devices. Only a standby that did not mirror computes the texts again.
-        replays = promoted.stages != ring.stages and not job.constraints.mirror
+        changed = [index for index, stage in enumerate(ring.stages) if stage != promoted.stages[index]]
+        followers = [each for each in map(ring.follower, changed) if each is not None and each.site not in lost]
+        replays = len(followers if job.constraints.mirror else ()) < len(changed)
         return _Ring(promoted, (ring.predicted.first_token_ms if replays else ring.predicted.token_ms) / 1e3)
     left, origin = beside(left, others), None if job.owner in lost else job.owner or None
     plan_on = partial(

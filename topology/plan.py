@@ -238,9 +238,12 @@ class Plan:
         return standby.whole or replace(copied, site=standby.site, device=standby.device, kind=standby.kind)
 
     def follower(self, stage: int) -> Standby | None:
-        """The standby that would compute a stage alone, and so can follow it; the first of several."""
-        alone = len(self.stages[stage].shards) == 1
-        return next((each for each in self.standbys if each.stage == stage and (alone or each.whole)), None)
+        """The standby that would compute a stage alone, and so can follow it. Of several it is one at another site, and
+        then an exact copy.
+        """
+        shards = self.stages[stage].shards
+        able = (each for each in self.standbys if each.stage == stage and (len(shards) == 1 or each.whole))
+        return min(able, key=lambda each: (each.site == shards[0].site, each.whole is not None), default=None)
 
     def promoted(self, lost: Collection[str]) -> Plan | None:
         """This plan with standbys in place of the shards that are `lost`, by site or by `site/device`. None if one of

@@ -6,6 +6,7 @@ from job_fakes import World, coordinator, write_tokenizer
 
 from mesh.jobs.deployment import standbys
 from mesh.jobs.job import Job
+from mesh.jobs.planning.changes import STEADY_S
 
 MEMORY = 2_250_000
 
@@ -19,6 +20,7 @@ async def run(tmp_path, during):
         with trio.fail_after(30):
             await job.ready()
             await trio.sleep(2)
+        with trio.fail_after(3 * STEADY_S):
             result = await during(world, job)
         nursery.cancel_scope.cancel()
         return result
@@ -130,5 +132,22 @@ async def test_the_standby_takes_the_place_of_a_worker_that_died_at_a_site_that_
         await trio.sleep(1)
         assert job.state == "ready"
         assert job.plan.stages[standby.stage].rank0.key == standby.key
+
+    await run(tmp_path, during)
+
+
+async def test_a_job_gets_a_standby_again_although_the_planner_would_not_keep_the_one_that_took_over(
+    tmp_path, autojump_clock
+):
+    async def during(world, job):
+        async def unchanged(info, plan):
+            return plan
+
+        world.coordinator.planning.renewed = unchanged
+        world.fail(job.plan.stages[job.plan.standbys[0].stage].rank0.site, "out of memory")
+        await trio.sleep(5)
+        assert not job.plan.standbys
+        await trio.sleep(STEADY_S + 10)
+        assert (job.state, len(job.standing_by)) == ("ready", 1)
 
     await run(tmp_path, during)

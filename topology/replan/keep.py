@@ -114,6 +114,13 @@ def _surviving(nodes: Mapping[str, Node], shards: Sequence[Shard | Standby]) -> 
 
 def _helped(nodes: Mapping[str, Node], previous: Plan) -> list[Group | None]:
     """The devices of every stage that are still usable, with standbys in place of the others."""
+    for standby in previous.standbys:
+        if (
+            standby.whole
+            and standby.key in nodes
+            and any(s.key not in nodes for s in previous.stages[standby.stage].shards)
+        ):
+            previous = previous.taken_over_by(standby)
     instead = {(standby.stage, standby.rank): standby for standby in previous.standbys if standby.key in nodes}
     return [
         _surviving(

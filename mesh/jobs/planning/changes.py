@@ -31,12 +31,14 @@ class Changes:
         self._since: dict[str, float] = {}
         self._moves_s: list[float] = []
 
-    def look(self, snapshot: Snapshot, plan: Plan, lost: Collection[str], now: float) -> str:
+    def look(self, snapshot: Snapshot, plan: Plan, lost: Collection[str], now: float, standbys: int = 0) -> str:
         """A change that has lasted, in words; empty if there is none. Each is returned once.
 
         `lost` are sites that plans must not use for now, and standbys (`site/device`) that have failed.
+        `standbys`: how many the job asks for.
         """
-        figures = list(_figures(snapshot, plan, lost))
+        missing = max(0, standbys - len(plan.standbys))
+        figures = [*_figures(snapshot, plan, lost), (_Figure("a standby is missing", ""), missing, 0)]
         first, reasons, usual = not self._usual, [], {}
         for figure, value, unseen in figures:
             before = self._usual.get(figure, value if first and figure.rose else unseen)

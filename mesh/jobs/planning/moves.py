@@ -78,7 +78,7 @@ class Moves:
     def _cause(self, plan: Plan, asked: Constraints) -> Cause | None:
         snapshot, now = self._view.recent(), trio.current_time()
         lost = self._losses.sites(now) | self._job.failed_standbys
-        change = asked.rebalance and self._changes.look(snapshot, plan, lost, now)
+        change = asked.rebalance and self._changes.look(snapshot, plan, lost, now, asked.standbys)
         if drained := [site.name for site in snapshot.sites if site.drained and site.name in self._job.sites]:
             return Cause(f"{_are(drained)} drained", DRAIN)
         if calibrated := self._planning.calibrated():
