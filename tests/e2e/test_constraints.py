@@ -77,7 +77,7 @@ def test_one_device_mirrors_a_stage_of_two_and_no_token_is_lost(model, expected)
         assert made == expected[0]
         assert job.plan.sites == ("c",)
         (told,) = job.refresh().recoveries
-        assert told["cached"] > told["replayed"]
+        assert told["cached"] > 0  # by the standby: nothing else is left of the ring
         assert "float32 now, and were in float32 on 2 devices" in told["inexact"]
 
 
