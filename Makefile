@@ -33,7 +33,10 @@ export TOKENIZERS_PARALLELISM := false
 
 .PHONY: setup demo test quick check bench docs browser kube format proto clean distclean
 
+# pip compiles what it installs, but not a checkout. Where Python writes no bytecode itself, as in many containers, each
+# daemon, worker and command would compile the project anew, which takes it a second.
 setup: $(VENV)/.installed $(MODEL)/.complete
+	@$(BIN)/python -m compileall -q mesh transport topology simulations benchmarks
 
 $(VENV)/.created:
 	@test -n "$(PYTHON)" || { echo "no Python 3.11 or newer was found; name one with: make PYTHON=/path/to/python3" >&2; exit 1; }
