@@ -50,8 +50,6 @@ from mesh.tasks.pipe import Pipe
 if TYPE_CHECKING:
     from mesh.client.calls.credentials import Credentials
 
-#: Outcomes of short tasks are told together, at most so much later.
-TOLD_S: Final = 0.002
 #: Below jobs that serve, and the daemon.
 NICE: Final = 10
 
@@ -181,14 +179,9 @@ def main() -> int:
     output, runner = _enter(settings, pipe), Runner(settings)
     within.credentials = cache(lambda: _credentials(pipe))
     while (orders := pipe.next()) is not None:
-        told_s, outcomes = time.monotonic(), []
         for fields in orders:
-            outcomes.append(runner.run(Order(*fields))._replace(output=output.take()))
-            if time.monotonic() - told_s > TOLD_S:
-                pipe.send(outcomes)
-                told_s, outcomes = time.monotonic(), []
-        if outcomes:
-            pipe.send(outcomes)
+            # Each at once: the next one may take long, or end this process, and the daemon must know which it was.
+            pipe.send([runner.run(Order(*fields))._replace(output=output.take())])
     return 0
 
 

@@ -153,6 +153,19 @@ def test_joblib_runs_on_it_and_ends_the_rest_after_an_error(three):
     assert three.executor.submit(double, 1).result(WAIT_S) == 2
 
 
+def test_a_result_does_not_wait_for_the_task_behind_it_that_was_taken_for_a_short_one(three):
+    def nap(seconds):
+        return time.sleep(seconds) if seconds else None
+
+    for each in three.executor.each(nap, [[0]] * 200, sites=["fra"]):
+        each.result(WAIT_S)
+    *short, long = three.executor.each(nap, [[0]] * 40 + [[600]], sites=["fra"])
+    try:
+        assert [each.result(WAIT_S) for each in short] == [None] * 40
+    finally:
+        long.cancel()
+
+
 def test_an_error_has_one_clear_line_and_the_traceback_of_its_site(three):
     def blank(pixels):
         raise LookupError(f"no pixel {pixels}")
