@@ -7,7 +7,7 @@ import tempfile
 from collections.abc import Iterable
 from typing import IO, Final
 
-#: Writing one takes the kernel some tens of microseconds.
+#: Four positions of a 70B model in 16 bits: what is left of a sequence in memory is less than one.
 BLOCK_BYTES: Final = 64 << 10
 
 
