@@ -32,6 +32,7 @@ class HostedJob:
 
     The present owner is the one in `epoch`. `neighbours` are the sites that each shard's worker has channels to.
     `begun` counts the workers that were begun on each device, because one may take the place of another that is ending.
+    `heard` is the last epoch under which the owner has subscribed to its events.
     """
 
     name: str
@@ -42,6 +43,20 @@ class HostedJob:
     begun: Counter[str] = field(default_factory=Counter)
     shards: dict[str, Assignment] = field(default_factory=dict)
     neighbours: dict[str, frozenset[str]] = field(default_factory=dict)
+    heard: Epoch = (0, "")
+    _subscribed: trio.Event = field(default_factory=trio.Event)
+
+    def subscribe(self, listener: trio.MemorySendChannel[peer_pb2.WorkerEvent]) -> None:
+        """The owner listens under the present epoch."""
+        self.listeners.add(listener)
+        self.orphaned_at, self.heard = None, self.epoch
+        self._subscribed.set()
+        self._subscribed = trio.Event()
+
+    async def subscribed(self) -> None:
+        """Wait until the owner listens under the present epoch. The caller sets the timeout."""
+        while self.heard < self.epoch:
+            await self._subscribed.wait()
 
     def given_up_bytes(self, device: str, then: Assignment) -> int:
         """Bytes of the layers that a worker serves now and will not have `then`. Raises WorkerError where none

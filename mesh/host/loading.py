@@ -33,6 +33,9 @@ class Loader:
 
     async def load(self, own: Assignment, request: peer_pb2.PrepareRequest, progress: Progress) -> Prepared:
         """Have a worker load its shard, and the model that drafts beside it. Raises as `PeerCalls.prepare`."""
+        had = None if request.grows else self._pool.shard(own.job, request.device)
+        if had is not None and (same := _as_loaded(own, had)) is not None:
+            return await self._pool.prepare(same, progress, name=request.device)
         async with self._with_draft(own, request, progress) as complete:
             return await self._load(complete, request, progress)
 
@@ -96,6 +99,15 @@ class Loader:
             await self._pool.release(own.job, request.device)
             raise
         return loaded
+
+
+def _as_loaded(own: Assignment, had: Assignment) -> Assignment | None:
+    """The assignment with the paths of the one that a worker `had`, if it has to read nothing for it: then no file has
+    to be found or verified. Otherwise None.
+    """
+    draft = own.draft and had.draft and replace(own.draft, model=had.draft.model)
+    same = replace(own, model=had.model, draft=draft)
+    return same if had.same_shard(same) and draft == had.draft and bool(draft) == bool(own.draft) else None
 
 
 def without_path(error: MeshError, path: str, name: str) -> MeshError:

@@ -1,7 +1,7 @@
 """Checks the requests of the gRPC service `Peer`: every number, name and list, before anything uses them.
 
 One table has the bounds for all messages by the name of the field, because a name means the same in each. A field that
-is not in the table is refused, so that a new one cannot be forgotten (`tests/peer/test_requests.py`).
+is not in the table is refused, so that a new one cannot be forgotten (`tests/host/test_requests.py`).
 """
 
 from __future__ import annotations
@@ -77,6 +77,7 @@ FIELDS: Mapping[str, Bounds] = MappingProxyType(
         "address": Bounds(0, 1024),
         "addresses": Bounds(0, 1024, many=8),
         "assignment": Bounds(1, 16 << 10),
+        "shard": Bounds(0, 16 << 10),
         "data": Bounds(0, 2 * MAX_STREAM_BYTES),  # gossip has the exact bound
         "hello": Bounds(0, 256),
         "key": Bounds(32, 32),
@@ -136,6 +137,7 @@ _ASSIGNED: Mapping[str, tuple[tuple[type, ...], Bounds]] = MappingProxyType(
         "rank": ((int,), Bounds(0, 1023)),
         "size": ((int,), Bounds(1, 1024)),
         "drafts": ((bool,), Bounds(0, 1)),
+        "tells_held": ((bool,), Bounds(0, 1)),
         "onward_bytes_per_s": ((float, int), Bounds(0, 1e18)),
         "onward_s": ((float, int), Bounds(0, MAX_DELAY_S)),
     }

@@ -272,10 +272,12 @@ class PeerService:
 
     async def connect(self, request: peer_pb2.ConnectRequest) -> None:
         """Open the channels of one shard to its neighbours, each with the delay that this site emulates. Then start
-        the requests that come with it.
+        the requests that come with it. A `shard` that comes with it is prepared first.
 
         Whether frames inside this site are sealed is this site's to say; between sites they are, whoever asks.
         """
+        if request.shard:
+            await self._prepare_shard(request)
         job = self._admit(request)
         for neighbour in request.neighbours:
             site = neighbour.name.split("/")[0]
@@ -305,6 +307,19 @@ class PeerService:
         for each in request.requests:
             with suppress(MeshError):  # the owner asks again for one that gets no token, and hears why
                 await self.start_request(each)
+
+    async def _prepare_shard(self, request: peer_pb2.ConnectRequest) -> None:
+        job = self._admit(request)
+        await self.prepare(
+            peer_pb2.PrepareRequest(
+                job=request.job, epoch=request.epoch, device=request.device, assignment=request.shard
+            ),
+            unheard,
+        )
+        with trio.move_on_after(LEASE_S):  # the owner subscribes at the same moment, and must not miss a token
+            await job.subscribed()
+            return
+        raise WorkerError(f"nobody listens to job {request.job} at {self.site}")
 
     async def start_request(self, request: peer_pb2.StartRequest) -> None:
         """Begin or resume a request."""
@@ -401,8 +416,7 @@ class PeerService:
         """The events of the job's workers here. The workers are kept at least while the block is open."""
         job = self._admit(request, begins=True)
         send, receive = trio.open_memory_channel[peer_pb2.WorkerEvent](math.inf)
-        job.listeners.add(send)
-        job.orphaned_at = None
+        job.subscribe(send)
         try:
             yield receive
         finally:

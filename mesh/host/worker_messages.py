@@ -12,6 +12,7 @@ from mesh.runtime.protocol import (
     FailureEvent,
     FetchEvent,
     Held,
+    HoldsEvent,
     Neighbour,
     ReportEvent,
     Resumed,
@@ -21,7 +22,7 @@ from mesh.runtime.protocol import (
 from mesh.wire.v1 import peer_pb2
 
 #: What workers tell, beside the answers to commands.
-News = TokenEvent | FailureEvent | AliveEvent | ReportEvent | FetchEvent
+News = TokenEvent | FailureEvent | AliveEvent | HoldsEvent | ReportEvent | FetchEvent
 
 
 def to_request(request: peer_pb2.StartRequest) -> WorkerRequest:
@@ -103,6 +104,8 @@ def from_event(device: str, event: News) -> peer_pb2.WorkerEvent:
             message.alive.CopyFrom(
                 peer_pb2.AliveEvent(steps=event.steps, layers=event.layers, caught_up=event.caught_up)
             )
+        case HoldsEvent():
+            message.holds.CopyFrom(peer_pb2.HoldsEvent(held=map(from_held, event.held), channels=event.channels))
         case ReportEvent():
             message.report.CopyFrom(peer_pb2.ReportEvent(data=msgpack.packb(event.report)))
     return message

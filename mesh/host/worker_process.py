@@ -15,6 +15,7 @@ from mesh.host import liveness
 from mesh.host.child import EXIT_S, Child
 from mesh.host.worker_messages import News
 from mesh.processes.forking import OpenProcess
+from mesh.runtime.assignment import Assignment
 from mesh.runtime.protocol import (
     TOLD,
     Command,
@@ -63,6 +64,8 @@ class WorkerProcess:
         self.device = device
         self.epoch: Epoch = (0, "")
         self.releasing = False
+        #: What it has loaded, if that is a shard.
+        self.shard: Assignment | None = None
         self.calls: dict[int, _Call] = {}
         self._report = report
         self._ids = itertools.count(1)

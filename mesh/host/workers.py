@@ -27,6 +27,7 @@ from mesh.host.worker_process import OnProgress, WorkerProcess
 from mesh.interpreter import python_module
 from mesh.jobs.peers import Prepared
 from mesh.processes.forking import OpenProcess
+from mesh.runtime.assignment import Assignment
 from mesh.runtime.measures.work import Decoded
 from mesh.runtime.protocol import (
     Abort,
@@ -165,12 +166,16 @@ class WorkerPool:
         def make(id: int) -> Prepare:
             return Prepare(id, assignment.epoch, assignment.to_dict(), self._backends, place, grows)
 
+        if not grows:
+            worker.shard = None
         try:
             body = await worker.call(make, PREPARE_S, on_progress)
         except MeshError:
             if worker.epoch == assignment.epoch and not grows:
                 await worker.end()
             raise
+        if not grows and isinstance(assignment, Assignment) and worker.epoch == assignment.epoch:
+            worker.shard = assignment
         addresses = {str(backend): bytes(address) for backend, address in body["addresses"].items()}
         held = tuple(from_held(Held(*each)) for each in body.get("held", ()))
         return Prepared(addresses, held, tuple(body.get("channels", ())))
@@ -252,6 +257,11 @@ class WorkerPool:
         for worker in found:
             worker.kill()
         return sorted(worker.device for worker in found)
+
+    def shard(self, job: str, device: str) -> Assignment | None:
+        """What a worker has loaded, or None where there is none or it is at that."""
+        worker = self._find(job, device)
+        return None if worker is None else worker.shard
 
     def pid(self, job: str, device: str) -> int | None:
         """The process id of a worker, or None where there is none."""

@@ -19,6 +19,7 @@ from mesh.errors import JobFailed, MeshError, PlanError, WorkerError
 from mesh.jobs.deployment.deploy import CONNECT_DEADLINE_S, Deployment, ShardFailed, deploy, release
 from mesh.jobs.deployment.detours import Detours, Move
 from mesh.jobs.deployment.displace import displace
+from mesh.jobs.deployment.holdings import Holdings
 from mesh.jobs.deployment.live_epoch import PING_DEADLINE_S, LiveEpoch
 from mesh.jobs.deployment.resumption import Kept
 from mesh.jobs.deployment.routes import Routes
@@ -26,7 +27,7 @@ from mesh.jobs.fetch import Fetch, nothing_to_fetch
 from mesh.jobs.helpers import Helpers
 from mesh.jobs.job import Job
 from mesh.jobs.model import Inspector, ModelInfo
-from mesh.jobs.peers import View
+from mesh.jobs.peers import Prepared, View
 from mesh.jobs.planning.capacity import Shortage, turn_s
 from mesh.jobs.planning.drafting import Drafters, assigned, with_draft
 from mesh.jobs.planning.holders import held_up
@@ -140,6 +141,9 @@ class Coordinator(Workload):
         self._spent = ""
         #: Whether the channels of the last epoch, as far as they are open, can do for the next one.
         self._trusts_channels = False
+        #: What the workers of the last epoch hold; and from that, where standbys take over, those of the next one.
+        self._holdings: Holdings | None = None
+        self._prepared: dict[str, Prepared] | None = None
         self._has_served = False
         self._now: LiveEpoch | None = None
 
@@ -296,6 +300,8 @@ class Coordinator(Workload):
             # At once, with the standbys that there are by now: the planner looks for others later.
             lost = self._losses.sites(now) if loss.sites else {loss.covered}
             self._made = self.job.working(self.job.plan or plan).promoted(lost)
+            if self._made is not None and self._holdings is not None:
+                self._prepared = self._holdings.known(self._made, self.serving.computed())
         self._move = None
         return pause_s
 
@@ -309,22 +315,27 @@ class Coordinator(Workload):
         return may and bool(lost) and all(self._view.alive(site) for site in lost)
 
     async def _run_epoch(self, plan: Plan) -> Loss | None:
-        """Deploy `plan` and serve until something is lost. Returns None if a better path ended the epoch; see
-        `_move`.
+        """Deploy `plan` and serve until something is lost. Returns None if the next epoch follows without a loss:
+        over a better path (`_move`), or with the plan `_made`.
 
         A loss while deploying is one of the shard that could not be brought up: `Loss.shard`.
         """
         live = self._now = LiveEpoch(self.job, plan, self._view, self.serving, self._delays_s)
         routes = Routes(self._view, self._detours.kept(trio.current_time()), self.job.dials)
+        known, self._prepared, self._holdings = self._prepared, None, live.holdings
         async with trio.open_nursery() as nursery:
             nursery.start_soon(live.listen, nursery)
-            failure = await live.unless_lost(partial(self._deploy, live, routes))
+            failure = await live.unless_lost(partial(self._deploy, live, routes, known))
             if failure is None:
+                live.holdings.addresses |= self.deployment.addresses
                 live.ready()
                 self._detours.begin(routes.paths)
                 loss = await self._serve(live, nursery)
             else:
                 loss = Loss(str(failure), await live.silent({failure.site} - {""}), shard=failure)
+                if known and not loss.sites:
+                    logger.info("job %s asks its workers what they hold: %s", self.job.id, failure)
+                    loss, self._made = None, plan
             # Where nobody is at fault, one of them may be.
             self._trusts_channels = loss is None or (
                 loss.shard is None and bool(loss.sites or loss.worker or loss.covered)
@@ -349,7 +360,7 @@ class Coordinator(Workload):
             self._info,
             self.job,
             self._view,
-            addresses=self.deployment.addresses,
+            deployment=self.deployment,
             serving=self.serving,
             planning=self.planning,
             moves=self._moves,
@@ -368,9 +379,9 @@ class Coordinator(Workload):
         covered = accused if self.job.covers(accused) else ""
         return Loss(suspicion.reason, silent, served_s=live.served_s, worker=suspicion.worker, covered=covered)
 
-    async def _deploy(self, live: LiveEpoch, routes: Routes) -> None:
+    async def _deploy(self, live: LiveEpoch, routes: Routes, known: dict[str, Prepared] | None) -> None:
         assert self._info is not None
-        plan = live.plan
+        plan, asked = live.plan, Constraints.parse(self.job.constraints)
         self.deployment = await deploy(
             self._view,
             plan,
@@ -379,7 +390,7 @@ class Coordinator(Workload):
             model=shown(self.job.model),
             content=self.job.content,
             draft=assigned(self._info, plan, self.job),
-            drafts=Constraints.parse(self.job.constraints).draft != "off",
+            drafts=asked.draft != "off",
             progress=self._loaded,
             done=lambda step: self.job.recovered.step(step, trio.current_time()),
             routes=routes,
@@ -387,6 +398,8 @@ class Coordinator(Workload):
             texts=self.serving.texts,
             requests=partial(self._go_on, plan),
             trusts_channels=self._trusts_channels,
+            tells_held=asked.mirror,
+            known=known,
             listening=live.listening.wait,
         )
 

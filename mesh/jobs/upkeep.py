@@ -14,12 +14,12 @@ from typing import Final
 import trio
 
 from mesh.errors import MeshError
-from mesh.jobs.deployment.deploy import release, release_unused
+from mesh.jobs.deployment.deploy import Deployment, release, release_unused
 from mesh.jobs.deployment.detours import Detours, Move, next_move
 from mesh.jobs.deployment.handover import load_ahead
 from mesh.jobs.deployment.live_epoch import PING_DEADLINE_S, LiveEpoch
 from mesh.jobs.deployment.routes import Routes
-from mesh.jobs.deployment.standbys import Addresses, Standbys
+from mesh.jobs.deployment.standbys import Standbys
 from mesh.jobs.job import Job
 from mesh.jobs.model import ModelInfo
 from mesh.jobs.peers import View
@@ -40,7 +40,7 @@ BETTER_WAY: Final = "there is a better way"
 
 
 class Upkeep:
-    """That of one epoch, whose workers listen at `addresses`. `update` sets fields of the job and tells everybody.
+    """That of one epoch, whose workers are those of `deployment`. `update` sets fields of the job and tells everybody.
 
     If the epoch ends with `BETTER_WAY`, the job goes on with `plan`, or if that is None over the paths of `move`.
     """
@@ -52,7 +52,7 @@ class Upkeep:
         job: Job,
         view: View,
         *,
-        addresses: Addresses,
+        deployment: Deployment,
         serving: Serving,
         planning: Planning,
         moves: Moves,
@@ -65,7 +65,7 @@ class Upkeep:
         self._info = info
         self._job = job
         self._view = view
-        self._addresses = addresses
+        self._deployment = deployment
         self._serving = serving
         self._planning = planning
         self._moves = moves
@@ -104,11 +104,12 @@ class Upkeep:
         await self._standbys().keep()
 
     def _standbys(self) -> Standbys:
-        return Standbys(self._view, self._live.plan, self._job, self._addresses, self._job.dials)
+        live, job, (addresses, _, resumed) = self._live, self._job, self._deployment
+        return Standbys(self._view, live.plan, job, addresses, job.dials, resumed=resumed, holdings=live.holdings)
 
     async def _look_around(self) -> None:
         """Find out who connects to whom also where stages are no neighbours yet: a loss may make them such."""
-        offers, ends = self._addresses, [stage.rank0 for stage in self._live.plan.stages]
+        offers, ends = self._deployment.addresses, [stage.rank0 for stage in self._live.plan.stages]
         with suppress(MeshError):
             await Routes(self._view, dials=self._job.dials).look_ahead(
                 (one.site, other.site, offers[one.key], offers[other.key]) for one, other in combinations(ends, 2)

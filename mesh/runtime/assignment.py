@@ -29,7 +29,8 @@ class Assignment:
     which empty stands for. `format` is that of ggml's or jax's weights: "float32", "bfloat16", and of ggml's also
     "float16", "q8_0", or empty for the file's own. `draft` is a whole model that drafts beside rank 0 of the first
     stage; its `memory_bytes` are part of the shard's. `drafts`: whether anything is drafted. `learns`: whether a model
-    that drafts may learn from answers, which the site's operator decides.
+    that drafts may learn from answers, which the site's operator decides. `tells_held`: whether the worker keeps
+    saying what it holds (`mesh.runtime.protocol.HoldsEvent`).
     """
 
     job: str
@@ -62,6 +63,7 @@ class Assignment:
     draft: Assignment | None = None
     drafts: bool = True
     learns: bool = False
+    tells_held: bool = False
 
     def query_heads(self, group: int) -> tuple[int, int]:
         """The range of query heads, given how many share a KV head. Raises ModelError where the ranges disagree."""
@@ -101,7 +103,8 @@ class Assignment:
 
         That depends neither on the epoch, nor on how many stages there are beside it.
         """
-        names = ("epoch", "stage", "stages", "memory_bytes", "onward_bytes_per_s", "onward_s", "draft", "drafts")
+        names: tuple[str, ...] = ("epoch", "stage", "stages", "memory_bytes", "onward_bytes_per_s", "onward_s")
+        names += ("draft", "drafts", "tells_held")
         fits = self.memory_bytes <= other.memory_bytes
         return fits and replace(self, **{name: getattr(other, name) for name in names}) == other
 

@@ -19,7 +19,7 @@ from mesh.runtime.measures.work import DecodingWork
 #: Of an assignment, what may differ between a stage and the same with more layers.
 _MAY_DIFFER = (
     "epoch", "stage", "stages", "start", "end", "vocabulary", "memory_bytes", "onward_bytes_per_s", "onward_s",
-    "draft", "drafts",
+    "draft", "drafts", "tells_held",
 )  # fmt: skip
 
 

@@ -137,7 +137,7 @@ class Prepare:
 class Connect:
     """Open the channels. The reply comes when every neighbour has answered, or an error after `timeout_s`.
 
-    Of earlier epochs only what `resumed` names is kept.
+    Of earlier epochs only what `resumed` names is kept. A stage that meets its standby is told what that one keeps.
     """
 
     name: ClassVar[str] = "connect"
@@ -330,6 +330,18 @@ class AliveEvent:
 
 
 @dataclass(frozen=True, slots=True)
+class HoldsEvent:
+    """What the reply to a `Prepare` would say now, without drafted positions. Where an assignment `tells_held`, it is
+    said some times a second while that changes. So a standby can take over without anybody being asked first.
+    """
+
+    name: ClassVar[str] = "holds"
+    epoch: Epoch
+    held: tuple[Held, ...]
+    channels: tuple[bytes, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class ReportEvent:
     """What a worker of another workload than serving tells its job's owner: plain values that both of them know."""
 
@@ -353,6 +365,6 @@ class FetchEvent:
     most_bytes: int
 
 
-Event = Reply | Progress | TokenEvent | FailureEvent | AliveEvent | ReportEvent | FetchEvent
+Event = Reply | Progress | TokenEvent | FailureEvent | AliveEvent | HoldsEvent | ReportEvent | FetchEvent
 #: Takes events for the daemon. Those of one call reach it together.
 Emit = Callable[..., None]

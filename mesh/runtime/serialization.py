@@ -12,7 +12,7 @@ from typing import Any, Final, get_args
 import msgpack
 
 from mesh.runtime.measures.work import Decoded
-from mesh.runtime.protocol import Command, Event, Neighbour, ProtocolError, Resumed, Start, WorkerRequest
+from mesh.runtime.protocol import Command, Event, Held, Neighbour, ProtocolError, Resumed, Start, WorkerRequest
 from transport.place import Place
 
 #: The longest message. A prompt of a million tokens is 5 MB; anything longer is a broken peer.
@@ -92,6 +92,8 @@ _FIELDS: dict[str, Callable[[Any], Any]] = {
     "sites": tuple,
     "place": lambda value: Place(*value),
     "decoded": lambda value: Decoded(*(float(number) for number in value)),
+    "channels": tuple,
+    "held": lambda value: tuple(Held(*each)._replace(drafted=tuple(each[3])) for each in value),
     "neighbours": lambda value: tuple(Neighbour(**item) for item in value),
     "resumed": lambda value: tuple(Resumed(*each[:2], *map(tuple, each[2:])) for each in value),
 }

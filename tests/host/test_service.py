@@ -30,7 +30,7 @@ DECODING = Decoding(0.01, 0.0, 1e9)
 class FakePool:
     def __init__(self):
         self.prepared, self.released, self.connected, self.aborted, self.asked = [], [], [], [], []
-        self.started = []
+        self.started, self.inspected = [], []
         self.error = None
         self.send, self.events = trio.open_memory_channel(math.inf)
 
@@ -58,6 +58,10 @@ class FakePool:
     async def release(self, job, device):
         self.released.append((job, device))
 
+    def shard(self, job, device):
+        had = [each for name, each in self.prepared if (each.job, name) == (job, device)]
+        return had[-1] if had and (job, device) not in self.released else None
+
     def place(self, slot):
         return LOOPBACK
 
@@ -73,6 +77,7 @@ async def serving(**options):
     pool = FakePool()
 
     async def inspect(model):
+        pool.inspected.append(model)
         return SimpleNamespace(path=f"prepared/{model}")
 
     loads = []
@@ -573,3 +578,26 @@ async def test_an_owner_that_comes_back_just_before_its_lease_ends_keeps_its_wor
         await service.prepare(prepare(counter=2), nothing)
         await trio.sleep(LEASE_S / 2)
         assert pool.released == []
+
+
+async def test_no_file_is_looked_at_for_a_shard_that_the_worker_has_already(autojump_clock):
+    async with serving() as (service, pool):
+        for counter in (1, 2):
+            await service.prepare(prepare(counter=counter, model="m.gguf"), nothing)
+        assert [(each.epoch[0], each.model) for _, each in pool.prepared] == [(n, "prepared/m.gguf") for n in (1, 2)]
+        assert pool.inspected == ["m.gguf"]
+        await service.prepare(prepare(counter=3, model="m.gguf", memory=500), nothing)
+        assert len(pool.inspected) == 2
+
+
+async def test_a_shard_that_comes_with_its_neighbours_is_connected_once_the_owner_listens_to_that_epoch(autojump_clock):
+    async with serving() as (service, pool), trio.open_nursery() as nursery:
+        both = peer_pb2.ConnectRequest(job="j", epoch=epoch(2), device="cpu0", shard=prepare(counter=2).assignment)
+        async with service.events(peer_pb2.EventsRequest(job="j", epoch=epoch(1))):
+            await service.prepare(prepare(), nothing)
+            nursery.start_soon(service.connect, both)
+            await trio.sleep(1)
+            assert ([each.epoch[0] for _, each in pool.prepared], pool.asked) == ([1, 2], [])
+        async with service.events(peer_pb2.EventsRequest(job="j", epoch=epoch(2))):
+            await trio.sleep(0.001)
+            assert pool.asked == ["owner/j"]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from contextlib import asynccontextmanager, suppress
+from contextlib import aclosing, asynccontextmanager, suppress
 from pathlib import Path
 
 import msgpack
@@ -72,6 +72,10 @@ class FakePeer:
         self.ping_errors: list[Exception | None] = []
         #: Its worker says nothing, although the peer does.
         self.worker_silent = False
+        #: What came with a shard to prepare, and the error for such a call; the roles of neighbours in each epoch.
+        self.at_once: list[peer_pb2.ConnectRequest] = []
+        self.at_once_error = None
+        self.roles: list[tuple[int, str, str]] = []
 
     async def _answer(self):
         await trio.sleep(0.001)
@@ -95,7 +99,12 @@ class FakePeer:
 
     async def connect(self, request):
         await self._answer()
+        if request.shard:
+            self.at_once.append(request)
+            if self.at_once_error:
+                raise self.at_once_error
         for neighbour in request.neighbours:
+            self.roles.append((request.epoch.counter, neighbour.name, neighbour.role))
             self.neighbours.append((request.epoch.counter, neighbour.name.split("/")[0], neighbour.via))
             if neighbour.address:
                 self.dialled.append(neighbour.name.split("/")[0])
@@ -167,7 +176,8 @@ class FakePeer:
             raise PeerUnreachable(f"the connection to {self.site} broke")
 
         try:
-            yield iterate()
+            async with aclosing(iterate()) as events:
+                yield events
         finally:
             if send in self.listeners:
                 self.listeners.remove(send)

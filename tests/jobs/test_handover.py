@@ -6,6 +6,7 @@ import trio
 from test_coordinator import MEMORY, expected, request, running, tokens_of
 from test_recovery_account import plan, shard
 
+from mesh.jobs.deployment.deploy import shard_channels
 from mesh.jobs.deployment.halfway import halfway
 from mesh.jobs.deployment.handover import beside, by_device, in_place
 
@@ -78,6 +79,19 @@ async def test_a_stream_goes_on_elsewhere_when_its_site_is_drained(tmp_path, aut
         assert (told.failed, told.noticed.how) == (f"{victim} is drained", "drain")
         for shard_ in job.plan.shards:
             assert 1 in world.peers[shard_.site].prepared  # loaded under the epoch that still served
+
+
+async def test_the_channels_of_the_next_ring_are_opened_while_the_present_one_serves(tmp_path, autojump_clock):
+    async with running(tmp_path, names=("a", "b", "c", "d")) as world:
+        job = world.coordinator.job
+        await job.ready()
+        before = job.plan
+        world.drained.add(before.ring[-1])
+        await tokens_of(world, request(200))
+        new = set(shard_channels(job.plan)) - set(shard_channels(before))
+        assert new
+        for channel in new:
+            assert (1, channel.acceptor.key, "spare") in world.peers[channel.connector.site].roles
 
 
 async def test_a_job_stays_while_there_is_no_other_place(tmp_path, autojump_clock):

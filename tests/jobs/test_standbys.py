@@ -3,23 +3,26 @@
 import pytest
 import trio
 from job_fakes import World, coordinator, write_tokenizer
+from test_coordinator import expected, request, tokens_of
 
+from mesh.errors import WorkerError
 from mesh.jobs.deployment import standbys
 from mesh.jobs.job import Job
 from mesh.jobs.planning.changes import STEADY_S
+from mesh.wire.v1 import peer_pb2
 
 MEMORY = 2_250_000
 
 
-async def run(tmp_path, during):
+async def run(tmp_path, during, **constraints):
     async with trio.open_nursery() as nursery:
         world = World(("a", "b", "c", "d", "e", "f"), nursery, write_tokenizer(tmp_path), MEMORY)
-        job = Job("j", "toy", "auto", {"standbys": 1}, owner="a")
+        job = Job("j", "toy", "auto", {"standbys": 1, **constraints}, owner="a")
         world.coordinator = coordinator(job, world)
         nursery.start_soon(world.coordinator.run)
         with trio.fail_after(30):
             await job.ready()
-            await trio.sleep(2)
+            await trio.sleep(5 if constraints else 2)
         with trio.fail_after(3 * STEADY_S):
             result = await during(world, job)
         nursery.cancel_scope.cancel()
@@ -151,3 +154,69 @@ async def test_a_job_gets_a_standby_again_although_the_planner_would_not_keep_th
         assert (job.state, len(job.standing_by)) == ("ready", 1)
 
     await run(tmp_path, during)
+
+
+async def lose_the_mirrored_stage(world, job, *, standby_tells=True):
+    """In the middle of an answer, soon after all workers have said what they hold. Returns the standby."""
+    (standby,) = job.plan.standbys
+    lost = job.plan.stages[standby.stage].rank0.site
+
+    def at(count):
+        if count == 5:
+            held = peer_pb2.Held(request="j.1", number=9, positions=4, outputs=4, epoch=1)
+            for site in (*job.plan.sites, standby.site):
+                holds = peer_pb2.HoldsEvent(held=[held] if standby_tells or site != standby.site else [])
+                world.peers[site].report(peer_pb2.WorkerEvent(device="cpu0", epoch=world.epoch(job), holds=holds))
+        elif count == 10:
+            world.peers[lost].ping_errors = [AssertionError("it was asked whether it lives")]
+            world.peers[lost].kill()
+
+    assert (await tokens_of(world, request(30), at))[0] == expected(30)
+    assert job.recoveries == 1
+    assert job.plan.stages[standby.stage].rank0.key == standby.key
+    return standby
+
+
+async def test_a_standby_that_follows_takes_over_with_one_call_to_each_peer(tmp_path, autojump_clock):
+    async def during(world, job):
+        standby = await lose_the_mirrored_stage(world, job)
+        for site in job.plan.sites:
+            (call,) = world.peers[site].at_once
+            assert (call.epoch.counter, world.peers[site].prepared) == (2, [1])
+        assert [(each.number, each.starts[standby.stage]) for each in call.resumed] == [(9, 4)]
+
+    await run(tmp_path, during, mirror=True)
+
+
+async def test_workers_are_asked_what_they_hold_if_one_no_longer_holds_what_it_said(tmp_path, autojump_clock):
+    async def during(world, job):
+        world.peers[job.plan.standbys[0].site].at_once_error = WorkerError("0 are held here")
+        await lose_the_mirrored_stage(world, job)
+        assert {tuple(world.peers[site].prepared) for site in job.plan.sites} == {(1, 3)}
+
+    await run(tmp_path, during, mirror=True)
+
+
+async def test_workers_are_asked_what_they_hold_if_one_has_not_told_of_a_request(tmp_path, autojump_clock):
+    async def during(world, job):
+        await lose_the_mirrored_stage(world, job, standby_tells=False)
+        assert not any(peer.at_once for peer in world.peers.values())
+
+    await run(tmp_path, during, mirror=True)
+
+
+async def test_a_standby_that_notices_the_loss_of_its_stage_first_takes_over(tmp_path, autojump_clock):
+    async def during(world, job):
+        async def never(info):
+            await trio.sleep_forever()
+
+        world.coordinator.planning.following = never
+        (standby,) = job.plan.standbys
+        dead = job.plan.stages[standby.stage].rank0
+        world.fail(standby.site, "the channel broke", neighbour=dead.key)
+        await trio.sleep(0.1)
+        world.fail(dead.site, "killed")
+        await trio.sleep(1)
+        assert (job.state, job.plan.stages[standby.stage].rank0.key) == ("ready", standby.key)
+
+    await run(tmp_path, during, mirror=True)

@@ -12,7 +12,8 @@ import msgpack
 import numpy as np
 import torch
 
-from mesh.jobs.deployment.resumption import resume
+from mesh.host.worker_messages import to_resumed
+from mesh.jobs.deployment.resumption import followed, resume
 from mesh.runtime.assignment import Assignment
 from mesh.runtime.contract import Output
 from mesh.runtime.inbox import Inbox
@@ -319,16 +320,22 @@ class Cast:
             ends[b.name].append(Neighbour(role_b, a.a.rank, a.name, a.backend, b"", key, hello))
         return ends
 
-    def connect(self, texts=None) -> list[Resumed]:
-        """Under the present epoch. `texts` of requests, by name: what is held of them since an earlier one is kept."""
+    def connect(self, texts=None, known=None) -> list[Resumed]:
+        """Under the present epoch. `texts` of requests, by name: what is held of them since an earlier one is kept.
+
+        With `known`, by seat, nobody looks at what the workers answer when they are prepared.
+        """
         addresses = self.prepare()
+        if known is not None:
+            self.held = {name: each.held for name, each in known.items()}
+            self.channels = {name: set(each.channels) for name, each in known.items()}
         ends = self.neighbours(addresses)
         stages = [
             SimpleNamespace(shards=[SimpleNamespace(key=seat.name) for seat in self.seats if seat.a.stage == stage])
             for stage in range(self.last.a.stages)
         ]
         kept = resume(SimpleNamespace(stages=stages), self.held, texts or {})
-        resumed = tuple(Resumed(each.request, each.number, tuple(each.starts), tuple(each.partial)) for each in kept)
+        resumed = tuple(map(to_resumed, kept))
         ids = [(seat, seat.tell(Connect, self.epoch, tuple(ends[seat.name]), 5.0, resumed)) for seat in self.seats]
         for seat, id in ids:
             self.told(seat, id).check()
@@ -352,10 +359,10 @@ class Cast:
             vocabulary = (0, VOCAB if last else 0)
             seat.a = replace(seat.a, stage=stage, stages=len(self.seats), vocabulary=vocabulary)
 
-    def stand_by(self, stage: int) -> Seat:
-        """A standby that follows a stage. It turns with the others."""
+    def stand_by(self, stage: int, standby: Seat | None = None, resumed=()) -> Seat:
+        """A standby that follows a stage: a new one, or one of before the ring `resumed`. It turns with the others."""
         source = self.rank0s[max(0, stage - 1)]
-        standby = Seat(replace(self.rank0s[stage].a, epoch=self.epoch), source.backend, source.sample)
+        standby = standby or Seat(replace(self.rank0s[stage].a, epoch=self.epoch), source.backend, source.sample)
         standby.name = f"standby{stage}"
         self.standbys.append(standby)
         address = self.prepare([standby])[standby.name]
@@ -371,7 +378,8 @@ class Cast:
             here = Neighbour(ours, 0, seat.name, source.backend, b"", key, hello)
             for end, neighbour in ((seat, there), (standby, here)):
                 ends.setdefault(end.name, (end, []))[1].append(neighbour)
-        ids = [(seat, seat.tell(Connect, self.epoch, tuple(told), 5.0)) for seat, told in ends.values()]
+        kept = tuple(map(to_resumed, followed(self.held[standby.name], resumed, self.epoch[0])))
+        ids = [(seat, seat.tell(Connect, self.epoch, tuple(told), 5.0, kept)) for seat, told in ends.values()]
         for seat, id in ids:
             self.told(seat, id).check()
         return standby

@@ -28,10 +28,10 @@ PROMPT = [5, 17, 3, 60, 2] * 20
 class Ring:
     """A cast, and what its owner knows of each request: `wanted` tokens after `prompts`, of which some are there."""
 
-    def __init__(self, sizes, prompts, wanted, layers=1) -> None:
+    def __init__(self, sizes, prompts, wanted, layers=1, tells_held=False) -> None:
         self.cast = Cast(sizes)
         for seat in self.cast.seats:
-            seat.a = replace(seat.a, start=seat.a.start * layers, end=seat.a.end * layers)
+            seat.a = replace(seat.a, start=seat.a.start * layers, end=seat.a.end * layers, tells_held=tells_held)
         self.cast.connect()
         self.prompts, self.wanted = prompts, wanted
         self.tokens: dict[str, list[int]] = {name: [] for name in prompts}
@@ -52,7 +52,7 @@ class Ring:
         for name, known in self.tokens.items():
             known += [event.token for event in self.cast.last.tokens(name) if event.index >= len(known)]
 
-    def recover(self, lost, gone: str = "") -> None:
+    def recover(self, lost, gone: str = "", known=None) -> None:
         """Without the lost stages' workers. What the others hold is kept. The client of the request `gone` leaves."""
         for stage in lost:
             self.cast.lose(stage)
@@ -61,7 +61,7 @@ class Ring:
             if seat.model is not None:
                 seat.model.chunks.clear()
         self.cast.epoch = (self.cast.epoch[0] + 1, "owner")
-        self.resumed = self.cast.connect({n: [*self.prompts[n], *tokens] for n, tokens in self.tokens.items()})
+        self.resumed = self.cast.connect({n: [*self.prompts[n], *tokens] for n, tokens in self.tokens.items()}, known)
         self.start(gone)
 
     def finish(self) -> None:

@@ -1,7 +1,8 @@
 """Turns a plan into running workers: first weights, then channels, and with them the requests that wait.
 
 The owner subscribes to the peers' events at the same time, because that keeps the workers alive. When every shard has
-its weights, all channels open at once, because each end waits for the other.
+its weights, all channels open at once, because each end waits for the other. That takes two calls to each peer, or one
+where it is known what the first would answer (`mesh.jobs.deployment.holdings`).
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from mesh.errors import DeadlineExceeded, MeshError
 from mesh.jobs.deployment.resumption import Kept, kept, resume
 from mesh.jobs.deployment.routes import Route, Routes, carries
 from mesh.jobs.job import wire_epoch
-from mesh.jobs.peers import Progress, View, load_shard
+from mesh.jobs.peers import Prepared, Progress, View, load_shard
 from mesh.runtime.assignment import Assignment, assignments
 from mesh.wire.v1 import peer_pb2
 from topology.plan import Plan, Shard, Standby
@@ -73,6 +74,7 @@ class Deployment(NamedTuple):
 
     addresses: Mapping[str, Mapping[str, bytes]] = {}
     kept: Kept = Kept()
+    resumed: Sequence[peer_pb2.Resumed] = ()
 
 
 class End(Protocol):
@@ -129,6 +131,8 @@ async def deploy(
     texts: Callable[[], Mapping[str, Sequence[int]]] = dict,
     requests: Callable[[Kept], Sequence[peer_pb2.StartRequest]] = lambda kept: (),
     trusts_channels: bool = False,
+    tells_held: bool = False,
+    known: Mapping[str, Prepared] | None = None,
     listening: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
 ) -> Deployment:
     """Start every shard of `plan` under `epoch` and open its channels over `routes`, each within `connect_s`.
@@ -138,12 +142,14 @@ async def deploy(
     `draft` is the model that drafts beside the first stage; `drafts`: whether anything does. `texts` are the tokens of
     live requests: those of which shards hold something since earlier epochs go on from there. `requests(kept)` begin as
     soon as the first stage is connected. `trusts_channels`: those that are open since earlier epochs are used again.
-    `listening` returns when the events of all peers are read.
+    `listening` returns when the events of all peers are read. `tells_held`: see `Assignment`. `known` is what all
+    workers have said that they hold: then they are not asked for it.
 
     Raises ShardFailed for the first shard that cannot be brought up.
     """
     parts = assignments(plan, job=job, epoch=epoch, model=model, content=content)
-    snapshot = view.snapshot()
+    parts = {key: replace(part, tells_held=tells_held) for key, part in parts.items()}
+    snapshot = view.recent() if known else view.snapshot()
     for stage, following in zip(plan.stages, (*plan.stages[1:], plan.stages[0]), strict=True):
         key = stage.rank0.key
         bytes_per_s, onward_s = carries(snapshot, stage.rank0.site, following.rank0.site)
@@ -153,9 +159,7 @@ async def deploy(
     first = plan.stages[0].rank0.key
     parts[first] = replace(parts[first], draft=draft, drafts=drafts)
     shards = {shard.key: shard for stage in plan.stages for shard in stage.shards}
-    addresses: dict[str, Mapping[str, bytes]] = {}
-    held: dict[str, Sequence[peer_pb2.Held]] = {}
-    channels: dict[str, Sequence[bytes]] = {}
+    prepared = dict(known or {})
     loaded = dict.fromkeys(shards, (0, 0, False))
 
     def report(key: str, done: int, total: int, verifying: bool = False) -> None:
@@ -167,10 +171,7 @@ async def deploy(
         request = peer_pb2.PrepareRequest(
             job=job, epoch=wire_epoch(epoch), device=shards[key].device, assignment=pack(parts[key])
         )
-        site = shards[key].site
-        addresses[key], held[key], channels[key] = await load_shard(
-            view, site, request, parts[key], partial(report, key)
-        )
+        prepared[key] = await load_shard(view, shards[key].site, request, parts[key], partial(report, key))
 
     async def connect(key: str) -> None:
         request = peer_pb2.ConnectRequest(
@@ -180,20 +181,23 @@ async def deploy(
             neighbours=neighbours[key],
             resumed=resumed,
             requests=waiting if key == first else (),
+            shard=pack(parts[key]) if known else b"",
         )
         await view.peer(shards[key].site).connect(request)
 
-    await on_all(shards, prepare, PREPARE_DEADLINE_S, "loading its weights")
-    await listening()
+    if not known:
+        await on_all(shards, prepare, PREPARE_DEADLINE_S, "loading its weights")
+        await listening()
     done("loaded")
-    still_open = OpenChannels(channels if trusts_channels else {})
+    addresses = {key: each.addresses for key, each in prepared.items()}
+    still_open = OpenChannels({key: each.channels for key, each in prepared.items()} if trusts_channels else {})
     neighbours = await neighbours_of(shard_channels(plan), job, epoch, addresses, routes, still_open=still_open)
-    resumed = resume(plan, held, texts())
+    resumed = resume(plan, {key: each.held for key, each in prepared.items()}, texts())
     going_on = kept(plan, resumed)
     waiting = requests(going_on)
     await on_all(shards, connect, connect_s, "connecting to its neighbours")
     done("connected")
-    return Deployment(addresses, going_on)
+    return Deployment(addresses, going_on, resumed)
 
 
 async def release(

@@ -2,24 +2,26 @@
 
 What is new in the next plan is loaded beside the ring that serves: by its own workers if they keep the layers that they
 have (`mesh.jobs.deployment.growth`), else by others that stand by (`mesh.jobs.deployment.standbys`). The new layers
-follow the ring, until their KV caches are filled. Only then it ends, and the next one begins with what is there. So
-requests wait for channels and for their last positions.
+follow the ring, until their KV caches are filled. The next ring's channels are opened too. Only then this one ends,
+and the next one begins with what is there. So requests wait for the owner's calls and for their last positions.
 """
 
 from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from functools import partial
+from typing import cast
 
 import trio
 
 from mesh.errors import MeshError
+from mesh.jobs.deployment.deploy import shard_channels
 from mesh.jobs.deployment.growth import grow
 from mesh.jobs.deployment.halfway import halfway
-from mesh.jobs.deployment.standbys import Standbys
+from mesh.jobs.deployment.standbys import Addresses, Standbys, spare
 from topology import Plan
 from topology.plan import SLOT, Shard, Stage, Standby, device_of
 
@@ -34,17 +36,19 @@ async def load_ahead(present: Standbys, following: Plan, nursery: trio.Nursery, 
     """
     plan = present.plan
     late: list[str] = []
+    addresses = dict(present.addresses)
     grown = await grow(present, following)
     beside_it = beside(following, plan, grown)
     coming = present.of(beside_it)
 
     async def one(standby: Standby) -> None:
         twin = _twin(beside_it.stages[standby.stage], plan)
+        if twin is None:
+            hold = partial(coming.hold, standby)
+        else:
+            hold = partial(present.hold, replace(standby, stage=twin), follow=True)
         try:
-            if twin is None:
-                await nursery.start(coming.hold, standby)
-            else:
-                await nursery.start(partial(present.hold, replace(standby, stage=twin), follow=True))
+            addresses[standby.key] = cast(Mapping[str, bytes], await nursery.start(hold))
         except (MeshError, trio.TooSlowError) as error:
             logger.info("%s is not loaded yet: %s", standby.key, error)
             late.append(standby.key)
@@ -58,10 +62,27 @@ async def load_ahead(present: Standbys, following: Plan, nursery: trio.Nursery, 
     if not must and any(device_of(key) not in plan.memory_bytes for key in late):
         return plan
     ready = [stage.rank0.key for stage in beside_it.stages if not any(shard.key in late for shard in stage.shards)]
-    if late and in_steps and (step := halfway(plan, beside_it, ready)) is not None:
-        return step
+    step = halfway(plan, beside_it, ready) if late and in_steps else None
     here = dict(zip((s.key for s in beside_it.shards), following.shards, strict=True))
-    return _with_slots(beside_it, lambda shard: here[shard.key].device if shard.key in late else shard.device)
+    step = step or _with_slots(beside_it, lambda shard: here[shard.key].device if shard.key in late else shard.device)
+    await _connect_ahead(present, step, addresses)
+    return step
+
+
+async def _connect_ahead(present: Standbys, following: Plan, addresses: Addresses) -> None:
+    """Open the channels between the stages of `following` that the present ring has not. Each takes two round trips."""
+    had = {(each.connector.key, each.acceptor.key) for each in shard_channels(present.plan)}
+    channels = [
+        spare(each)
+        for each in shard_channels(following)
+        if each.connector_role == "next"
+        and (ends := (each.connector.key, each.acceptor.key)) not in had
+        and all(end in addresses for end in ends)
+    ]
+    try:
+        await present.meet(channels, addresses, "next")
+    except MeshError as error:
+        logger.info("job %s opens its channels when it moves: %s", present.job.id, error)
 
 
 def _twin(stage: Stage, plan: Plan) -> int | None:

@@ -3,7 +3,7 @@
 Each epoch has its own channel for reported losses, so late errors of an older epoch do not affect it. Whoever speaks
 first makes it suspicious: a channel that broke, a token or a report that is late, or gossip. Before it declares a peer
 lost, it asks: a peer that answers, or whose reports arrive, is not lost because one call failed, came late or was
-refused for load.
+refused for load. Only where standbys are ready for all that a peer has, a broken connection is enough.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import trio
 from mesh.errors import DeadlineExceeded, MeshError, PeerBusy, PeerUnreachable
 from mesh.jobs.deployment.deadlines import TICK_S, AnswerTimeout, TokenDeadline
 from mesh.jobs.deployment.deploy import ShardFailed
+from mesh.jobs.deployment.holdings import Holdings
 from mesh.jobs.deployment.watch import LOOK_S, STALL_S, UNHEARD_S, Watch
 from mesh.jobs.job import Job, wire_epoch
 from mesh.jobs.peers import View
@@ -60,6 +61,7 @@ class LiveEpoch:
         self.epoch = job.epoch
         self.plan = plan
         self.ready_at = math.inf
+        self.holdings = Holdings(plan)
         self._job = job
         self._view = view
         self._serving = serving
@@ -230,6 +232,8 @@ class LiveEpoch:
                     self._take(site, event)
         except MeshError as error:
             reason = str(error)
+            if isinstance(error, PeerUnreachable) and self._is_covered(site):
+                self._gone.add(site)  # asking would take as long as going on without it
         if not started:
             task_status.started()
         self._hung_up.add(site)
@@ -249,6 +253,8 @@ class LiveEpoch:
             case "alive":
                 if self._workers.stepped(worker, event.alive.steps + event.alive.layers, now):
                     self._serving.worked_s = now
+            case "holds":
+                self.holdings.take(worker, event.holds)
             case "failure" if event.failure.request:
                 self._serving.fail(event.failure.request, f"{worker}: {event.failure.reason}")
             case "failure" if not self._stands_by(worker):
@@ -259,6 +265,11 @@ class LiveEpoch:
     async def _ask_about_rumours(self, nursery: trio.Nursery) -> None:
         async for site in self._to_ask_about:
             nursery.start_soon(self.doubt, site, f"{site} fell silent, and gossip misses it too", "gossip")
+
+    def _is_covered(self, site: str) -> bool:
+        """Whether standbys at other sites are ready for all shards of a site."""
+        there = (shard.key for shard in self.plan.shards if shard.site == site)
+        return all(map(self._job.covers, there)) and self._job.working(self.plan).promoted({site}) is not None
 
     def _stands_by(self, worker: str) -> bool:
         """Whether the worker is only a standby, whose failure is no loss."""

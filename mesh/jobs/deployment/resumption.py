@@ -68,6 +68,21 @@ def begin(positions: Sequence[int], outputs: Sequence[int]) -> list[int]:
     return starts
 
 
+def followed(
+    held: Sequence[peer_pb2.Held], resumed: Sequence[peer_pb2.Resumed], counter: int
+) -> list[peer_pb2.Resumed]:
+    """What a standby keeps of what it has `held`, in the epoch of that counter, whose ring has `resumed` so much.
+
+    It must have followed in the epoch before. It keeps no more than the ring did: from there on texts may differ.
+    """
+    positions = {each.number: each.positions for each in held if each.epoch == counter - 1}
+    return [
+        peer_pb2.Resumed(request=each.request, number=each.number, starts=[start] * len(each.starts))
+        for each in resumed
+        if (start := min(positions.get(each.number, 0), max(each.starts)))
+    ]
+
+
 def kept(plan: Plan, resumed: Sequence[peer_pb2.Resumed]) -> Kept:
     """The totals of `resumed`."""
     lacking = [[max(each.starts) - start for start in each.starts] for each in resumed]

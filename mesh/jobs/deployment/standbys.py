@@ -5,7 +5,7 @@ A standby is loaded like a shard and not connected. The next plan may move the s
 slices. Nothing waits for a standby, and losing one is no loss to the job; it is started again later.
 
 With the constraint `mirror` a standby also follows its stage: it is sent the same inputs, and fills its own KV caches
-(`mesh.runtime.ring.mirror`).
+(`mesh.runtime.ring.mirror`). It keeps them from one epoch to the next.
 """
 
 from __future__ import annotations
@@ -28,9 +28,11 @@ from mesh.jobs.deployment.deploy import (
     pack,
     shard_channels,
 )
+from mesh.jobs.deployment.holdings import Holdings
+from mesh.jobs.deployment.resumption import followed
 from mesh.jobs.deployment.routes import Pair, Routes
 from mesh.jobs.job import Job, wire_epoch
-from mesh.jobs.peers import View, load_shard, unheard
+from mesh.jobs.peers import Prepared, View, load_shard, unheard
 from mesh.runtime.assignment import assignments
 from mesh.weights.locate import shown
 from mesh.wire.v1 import peer_pb2
@@ -47,6 +49,8 @@ IDLE_REPORTS = 3
 CATCH_UP_S = 60.0
 #: What arrives earlier was said before it began.
 SAID_S = 0.1
+#: A standby whose inputs stop still counts as ready for so long: it may be the first to notice that its stage is lost.
+SOURCE_LOST_S = 1.0
 
 
 #: Where each shard's worker listens, by transport backend.
@@ -54,19 +58,30 @@ Addresses = Mapping[str, Mapping[str, bytes]]
 
 
 class Standbys:
-    """Those of `plan`, under the job's present epoch. `addresses` are the ring's.
+    """Those of `plan`, under the job's present epoch. `addresses` are the ring's, which has `resumed` so much.
 
-    `dials` learns which site connects where a standby takes over (`Routes`), so that nobody has to try that then.
+    `holdings` learns what they hold. `dials` learns which site connects where a standby takes over (`Routes`),
+    so that nobody has to try that then.
     """
 
     def __init__(
-        self, view: View, plan: Plan, job: Job, addresses: Addresses, dials: dict[Pair, str] | None = None
+        self,
+        view: View,
+        plan: Plan,
+        job: Job,
+        addresses: Addresses,
+        dials: dict[Pair, str] | None = None,
+        *,
+        resumed: Sequence[peer_pb2.Resumed] = (),
+        holdings: Holdings | None = None,
     ) -> None:
         self.view = view
         self.plan = plan
         self.job = job
         self.addresses = addresses
         self._dials = dials
+        self._resumed = resumed
+        self._holdings = holdings or Holdings(plan)
         self._mirror = Constraints.parse(job.constraints).mirror
         self._meeting = trio.Lock()  # a worker meets one standby at a time
 
@@ -91,39 +106,67 @@ class Standbys:
                 self.job.update(failed_standbys=self.job.failed_standbys | {standby.key})
             finally:
                 self.job.update(standing_by=self.job.standing_by - {standby.key})
+            self._holdings.forget(standby.key)
             await trio.sleep(RETRY_S)
 
     async def hold(
-        self, standby: Standby, *, follow: bool = False, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+        self,
+        standby: Standby,
+        *,
+        follow: bool = False,
+        task_status: trio.TaskStatus[Mapping[str, bytes]] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Load the weights and keep the worker alive. Returns when something failed there.
 
         With `follow` it follows its stage, which it must be able to compute alone. It is started once it stands by and
-        has caught up. Raises MeshError before that only.
+        has caught up, with its addresses. Raises MeshError before that only.
         """
         peer, epoch = self.view.peer(standby.site), wire_epoch(self.job.epoch)
         async with peer.events(peer_pb2.EventsRequest(job=self.job.id, epoch=epoch)) as events:
             with trio.fail_after(PREPARE_DEADLINE_S):
-                offered = await self._load(standby)
-            await self._look_ahead(standby, offered)
+                loaded = await self._load(standby)
+            self._holdings.addresses[standby.key] = loaded.addresses
+            await self._look_ahead(standby, loaded.addresses)
             if follow:
                 async with self._meeting:
-                    await self._follow(standby, offered)
-                await _caught_up(events, standby.device)
-            task_status.started()
+                    await self._follow(standby, loaded)
+                await self._caught_up(events, standby)
+            task_status.started(loaded.addresses)
             with suppress(MeshError):
                 async for event in events:
-                    if event.device == standby.device and event.HasField("failure"):
+                    if event.device == standby.device and event.failure.neighbour:
+                        await trio.sleep(SOURCE_LOST_S)
+                    self._take(event, standby)
+
+    def _take(self, event: peer_pb2.WorkerEvent, standby: Standby) -> bool:
+        """Whether an event is the standby's. Notes what it holds, and raises WorkerError if it has failed."""
+        if event.device != standby.device:
+            return False
+        if event.HasField("failure"):
+            raise WorkerError(f"{standby.device}: {event.failure.reason}")
+        if event.HasField("holds") and event.epoch == wire_epoch(self.job.epoch):
+            self._holdings.take(standby.key, event.holds)
+        return True
+
+    async def _caught_up(self, events: AsyncIterator[peer_pb2.WorkerEvent], standby: Standby) -> None:
+        """Return when a standby says that it follows its stage closely, or had nothing to compute in some reports."""
+        layers, idle, since = -1, 0, trio.current_time() + SAID_S
+        with trio.move_on_after(CATCH_UP_S):
+            async for event in events:
+                if self._take(event, standby) and event.HasField("alive") and trio.current_time() > since:
+                    idle += event.alive.layers == layers
+                    layers = event.alive.layers
+                    if event.alive.caught_up or idle >= IDLE_REPORTS:
                         return
 
-    async def _load(self, standby: Standby) -> Mapping[str, bytes]:
+    async def _load(self, standby: Standby) -> Prepared:
         job, then = self.job, self.plan.taken_over_by(standby)
         parts = assignments(then, job=job.id, epoch=job.epoch, model=shown(job.model), content=job.content)
-        part = replace(parts[standby.key], memory_bytes=standby.memory_bytes)
+        part = replace(parts[standby.key], memory_bytes=standby.memory_bytes, tells_held=self._mirror)
         request = peer_pb2.PrepareRequest(
             job=job.id, epoch=wire_epoch(job.epoch), device=standby.device, assignment=pack(part)
         )
-        return (await load_shard(self.view, standby.site, request, part, unheard)).addresses
+        return await load_shard(self.view, standby.site, request, part, unheard)
 
     async def _look_ahead(self, standby: Standby, offered: Mapping[str, bytes]) -> None:
         if self._dials is None:
@@ -142,22 +185,23 @@ class Standbys:
             if standby.key in (ends := {each.connector.key, each.acceptor.key}) and ends <= addresses.keys()
         ]
 
-    async def _follow(self, standby: Standby, offered: Mapping[str, bytes]) -> None:
+    async def _follow(self, standby: Standby, loaded: Prepared) -> None:
         """Connect a standby to who has its stage's inputs: the stage before, or the first stage itself. Also to those
         that it would be next to, so that no channel has to be opened when it takes over.
         """
         source = self.plan.stages[max(0, standby.stage - 1)].rank0
-        addresses = {**self.addresses, standby.key: offered}
+        addresses = {**self.addresses, standby.key: loaded.addresses}
         channels = [ShardChannel(source, standby, "shadow", "previous", connector_rank=standby.stage)]
-        channels += (
-            replace(each, connector_role="spare", acceptor_role="spare")
-            for each in self._future(standby, addresses)
-            if each.connector.key != source.key  # the first one will do for that
-        )
-        await self.meet(channels, addresses, standby.key)
+        # The first one will do for that from the source.
+        channels += (spare(each) for each in self._future(standby, addresses) if each.connector.key != source.key)
+        await self.meet(channels, addresses, standby.key, followed(loaded.held, self._resumed, self.job.counter))
 
-    async def meet(self, channels: Sequence[ShardChannel], addresses: Addresses, name: str) -> None:
-        """Open channels beside those of the ring, which turns on. `name` tells them from others. Raises MeshError."""
+    async def meet(
+        self, channels: Sequence[ShardChannel], addresses: Addresses, name: str, kept: Sequence[peer_pb2.Resumed] = ()
+    ) -> None:
+        """Open channels beside those of the ring, which turns on. `name` tells them from others. `kept` is what a
+        standby that follows goes on from. Raises MeshError.
+        """
         job, routes = self.job, Routes(self.view, dials=self._dials)
         told: dict[str, list[peer_pb2.Neighbour]] = {}
         ends: dict[str, End] = {}
@@ -171,7 +215,7 @@ class Standbys:
 
         async def connect(key: str) -> None:
             request = peer_pb2.ConnectRequest(
-                job=job.id, epoch=wire_epoch(job.epoch), device=ends[key].device, neighbours=told[key]
+                job=job.id, epoch=wire_epoch(job.epoch), device=ends[key].device, neighbours=told[key], resumed=kept
             )
             await self.view.peer(ends[key].site).connect(request)
 
@@ -191,19 +235,6 @@ class _StandsBy:
         job.update(standing_by=job.standing_by | {self.worker}, failed_standbys=job.failed_standbys - {self.worker})
 
 
-async def _caught_up(events: AsyncIterator[peer_pb2.WorkerEvent], device: str) -> None:
-    """Return when a worker says that it follows its stage closely, or had nothing to compute in some reports. Raises
-    WorkerError if something failed there.
-    """
-    layers, idle, since = -1, 0, trio.current_time() + SAID_S
-    with trio.move_on_after(CATCH_UP_S):
-        async for event in events:
-            if event.device != device:
-                continue
-            if event.HasField("failure"):
-                raise WorkerError(f"{device}: {event.failure.reason}")
-            if event.HasField("alive") and trio.current_time() > since:
-                idle += event.alive.layers == layers
-                layers = event.alive.layers
-                if event.alive.caught_up or idle >= IDLE_REPORTS:
-                    return
+def spare(channel: ShardChannel) -> ShardChannel:
+    """The same channel, opened now for an epoch to come."""
+    return replace(channel, connector_role="spare", acceptor_role="spare")

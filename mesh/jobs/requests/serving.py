@@ -105,10 +105,11 @@ class Serving:
     @property
     def decoding(self) -> bool:
         """Whether a request has got a token in this epoch of the job, and waits for the next one."""
-        return any(
-            each.started_with is not None and len(each.tokens) > each.started_with and not each.over
-            for each in self.live
-        )
+        return any(map(_decodes, self.live))
+
+    def computed(self) -> dict[str, int]:
+        """Of those requests, how many positions every stage must have computed: all before the last token."""
+        return {each.name: len(each.prompt) + len(each.tokens) - 1 for each in self.live if _decodes(each)}
 
     @property
     def cache_share(self) -> float:
@@ -336,6 +337,10 @@ class Serving:
                 has_it = request.started_with is not None and not request.breaks
                 working = has_it and self.worked_s > began
                 return mesh_pb2.GenerateEvent(working=working, waiting_for=self._job.waiting)
+
+
+def _decodes(request: Request) -> bool:
+    return request.started_with is not None and len(request.tokens) > request.started_with and not request.over
 
 
 async def _reasons(text: TextStream, prompt: Sequence[int]) -> bool:

@@ -236,6 +236,12 @@ class Links:
         """Every channel of the ring and the stage that is there."""
         return [*(each.channel for each in (self.previous, self.next) if each is not None), *self.shards.values()]
 
+    @property
+    def names(self) -> tuple[bytes, ...]:
+        """Those of all channels to other stages and to standbys, in use or spare."""
+        used = (each.hello for each in (self.previous, self.next, *self._aside) if each is not None)
+        return (*used, *self._spare)
+
     def wait(self, timeout_s: float) -> None:
         """Until something may have arrived, `wake` was called, or the time is over."""
         if not self._fabric_list:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 import time
 from array import array
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, Protocol
 
 from mesh.runtime.assignment import Assignment
@@ -74,7 +74,7 @@ class Tokens:
 
 class Mirror:
     """The end that sends, `most` rows at a time. `caches` are those of the sending stage, which are ahead of the
-    standby's.
+    standby's. That one has `held` so many positions of some sequences since an earlier epoch.
     """
 
     def __init__(
@@ -84,6 +84,8 @@ class Mirror:
         inputs: Inputs,
         most: int = MOST,
         clock: Callable[[], float] = time.monotonic,
+        *,
+        held: Mapping[int, int] | None = None,
     ) -> None:
         self._channel = channel
         self._caches = caches
@@ -91,7 +93,7 @@ class Mirror:
         self._most = most
         self._clock = clock
         self._rests_until = math.inf
-        self._sent: dict[int, int] = {}
+        self._sent = dict(held or {})
         self._under_way = False
 
     def turn(self, least: int = LEAST, *, urgent: bool = False) -> bool:

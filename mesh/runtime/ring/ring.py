@@ -158,10 +158,13 @@ class Ring:
         if self._a.last and self._a.rank0 and self.steps:
             self._sampler.get_ready()
 
-    def mirror(self, stage: int) -> None:
-        """A standby follows the next stage, or this one if it is the first: send it the same inputs from now on."""
+    def mirror(self, stage: int, resumed: Sequence[Resumed] = ()) -> None:
+        """A standby follows the next stage, or this one if it is the first: send it the same inputs from now on. It has
+        kept `resumed` of an earlier epoch.
+        """
+        held = {each.number: min(each.starts, default=0) for each in resumed}
         inputs = Tokens(self._first().text) if stage == self._a.stage else self._caches.outputs
-        self._mirrors[stage] = Mirror(self._links.shadows[stage], self._caches, inputs)
+        self._mirrors[stage] = Mirror(self._links.shadows[stage], self._caches, inputs, held=held)
 
     def leave_standbys(self) -> None:
         """What this stage holds may be wrong: its standbys get nothing more."""

@@ -32,6 +32,7 @@ from mesh.runtime.protocol import (
     Emit,
     FailureEvent,
     GiveAnswers,
+    HoldsEvent,
     LoadDraft,
     Prepare,
     ProtocolError,
@@ -53,6 +54,8 @@ from transport import TransportError
 
 #: After so long with nothing to do a worker gets ready for requests that need more than others.
 REST_S = 1.0
+#: A worker says what it holds this often at most. A standby computes again what came since, if it takes over.
+HOLDS_S = 0.2
 
 
 class StepLoop(EpochLoop):
@@ -81,6 +84,8 @@ class StepLoop(EpochLoop):
         self._growing: Prepare | None = None
         self._steps_before = 0
         self._decoded_before = NOTHING_DECODED
+        self._holds: HoldsEvent | None = None
+        self._holds_at = -math.inf
 
     @property
     def steps(self) -> int:
@@ -134,6 +139,7 @@ class StepLoop(EpochLoop):
         try:
             self.links.guarded = True
             busy = ring.turn()
+            self._tell_held()
             return self._grow_on(busy) or busy
         except Interrupted:
             ring.broken = True  # a command waits that ends this ring anyway
@@ -144,6 +150,16 @@ class StepLoop(EpochLoop):
         finally:
             self.links.guarded = False
         return True
+
+    def _tell_held(self) -> None:
+        """See `HoldsEvent`."""
+        assert self._assignment is not None and self._model is not None
+        if not self._assignment.tells_held or not self._model.rewinds or self._clock() < self._holds_at + HOLDS_S:
+            return
+        before, self._holds = self._holds, HoldsEvent(self.epoch, self._caches.held_for_certain(), self.links.names)
+        if self._holds != before:
+            self._emit(self._holds)
+        self._holds_at = self._clock()
 
     # -- commands
 
@@ -288,7 +304,8 @@ class StepLoop(EpochLoop):
     def _begin_connecting(self, command: Connect) -> None:
         assignment = self._prepared()
         if is_aside(command):
-            self._open_ring()
+            if any(each.role != "spare" for each in command.neighbours):
+                self._open_ring()
             if self._connect is not None:
                 raise WorkerError("another standby is just being met")
             self._meet(command)
@@ -298,6 +315,8 @@ class StepLoop(EpochLoop):
         if any(len(each.starts) != assignment.stages for each in command.resumed):
             raise WorkerError(f"of each resumed request {assignment.stages} stages are to be told where they begin")
         assert self._model is not None
+        if assignment.rank0:
+            self._caches.check_outputs(command.resumed, assignment.stage)
         for number in self._caches.resume(command.resumed, assignment.stage, self.epoch[0]):
             self._model.drop(number)
         if isinstance(self._model, ExtendedStage):
@@ -319,7 +338,7 @@ class StepLoop(EpochLoop):
             self._ring = self._opened(command)
         elif isinstance(self._ring, Ring):
             for stage in shadows(command):
-                self._ring.mirror(stage)
+                self._ring.mirror(stage, command.resumed)
 
     def _opened(self, command: Connect) -> Ring | Shadow:
         """The work of a worker that has met its neighbours. One with none behind it stands by."""

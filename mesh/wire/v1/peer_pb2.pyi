@@ -718,8 +718,11 @@ class ConnectRequest(_message.Message):
     NEIGHBOURS_FIELD_NUMBER: _builtins.int
     RESUMED_FIELD_NUMBER: _builtins.int
     REQUESTS_FIELD_NUMBER: _builtins.int
+    SHARD_FIELD_NUMBER: _builtins.int
     job: _builtins.str
     device: _builtins.str
+    shard: _builtins.bytes
+    """an assignment to prepare first, of a worker that holds it already: saves the round trip of Prepare"""
     @_builtins.property
     def epoch(self) -> Global___Epoch: ...
     @_builtins.property
@@ -741,10 +744,11 @@ class ConnectRequest(_message.Message):
         neighbours: _abc.Iterable[Global___Neighbour] | None = ...,
         resumed: _abc.Iterable[Global___Resumed] | None = ...,
         requests: _abc.Iterable[Global___StartRequest] | None = ...,
+        shard: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["device", b"device", "epoch", b"epoch", "job", b"job", "neighbours", b"neighbours", "requests", b"requests", "resumed", b"resumed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["device", b"device", "epoch", b"epoch", "job", b"job", "neighbours", b"neighbours", "requests", b"requests", "resumed", b"resumed", "shard", b"shard"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -937,6 +941,7 @@ class WorkerEvent(_message.Message):
     FAILURE_FIELD_NUMBER: _builtins.int
     ALIVE_FIELD_NUMBER: _builtins.int
     REPORT_FIELD_NUMBER: _builtins.int
+    HOLDS_FIELD_NUMBER: _builtins.int
     device: _builtins.str
     @_builtins.property
     def epoch(self) -> Global___Epoch: ...
@@ -952,6 +957,10 @@ class WorkerEvent(_message.Message):
     def report(self) -> Global___ReportEvent:
         """of a workload other than serving"""
 
+    @_builtins.property
+    def holds(self) -> Global___HoldsEvent:
+        """where the assignment asks for them"""
+
     def __init__(
         self,
         *,
@@ -961,12 +970,13 @@ class WorkerEvent(_message.Message):
         failure: Global___FailureEvent | None = ...,
         alive: Global___AliveEvent | None = ...,
         report: Global___ReportEvent | None = ...,
+        holds: Global___HoldsEvent | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["alive", b"alive", "epoch", b"epoch", "event", b"event", "failure", b"failure", "report", b"report", "token", b"token"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["alive", b"alive", "epoch", b"epoch", "event", b"event", "failure", b"failure", "holds", b"holds", "report", b"report", "token", b"token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alive", b"alive", "device", b"device", "epoch", b"epoch", "event", b"event", "failure", b"failure", "report", b"report", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alive", b"alive", "device", b"device", "epoch", b"epoch", "event", b"event", "failure", b"failure", "holds", b"holds", "report", b"report", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["token", "failure", "alive", "report"]  # noqa: Y015
+    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["token", "failure", "alive", "report", "holds"]  # noqa: Y015
     _WhichOneofArgType_event: _TypeAlias = _typing.Literal["event", b"event"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_event) -> _WhichOneofReturnType_event | None: ...
 
@@ -1096,6 +1106,32 @@ class AliveEvent(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AliveEvent: _TypeAlias = AliveEvent  # noqa: Y015
+
+@_typing.final
+class HoldsEvent(_message.Message):
+    """What Prepare would answer now, without drafted positions."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HELD_FIELD_NUMBER: _builtins.int
+    CHANNELS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def held(self) -> _containers.RepeatedCompositeFieldContainer[Global___Held]: ...
+    @_builtins.property
+    def channels(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    def __init__(
+        self,
+        *,
+        held: _abc.Iterable[Global___Held] | None = ...,
+        channels: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["channels", b"channels", "held", b"held"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HoldsEvent: _TypeAlias = HoldsEvent  # noqa: Y015
 
 @_typing.final
 class ReportEvent(_message.Message):

@@ -9,6 +9,7 @@ from typing import Final
 
 import trio
 
+from mesh.runtime.protocol import Neighbour
 from mesh.training.checkpoint import State
 from simulations.peers.virtual.network import Network
 from simulations.peers.virtual.process import Process
@@ -35,7 +36,7 @@ class Floor:
         #: Who has said that a ring broke: the job's id, the worker, and the counter of its epoch.
         self.accusers: set[tuple[str, str, int]] = set()
         self.workers: dict[Worker, None] = {}
-        self.waiting: dict[bytes, Worker] = {}
+        self.waiting: dict[bytes, tuple[Worker, Neighbour]] = {}
         #: How many times as long as calibrated the devices of some sites take.
         self.slowdowns: dict[str, float] = {}
         #: Trainings: their rounds, and what lies on each site's disk.

@@ -1,6 +1,7 @@
 """A shard of a model that serves: tokens come from arithmetic instead of a model.
 
-It loads, and goes on from caches, as `mesh.runtime.ring.step_loop` does, and takes the time of the cost model.
+It loads, and goes on from caches, as `mesh.runtime.ring.step_loop` does, and takes the time of the cost model. A
+standby that follows holds what its source did a moment ago.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from mesh.runtime.protocol import (
     Epoch,
     FailureEvent,
     Held,
+    HoldsEvent,
     Prepare,
     Progress,
     Reply,
@@ -63,13 +65,18 @@ class Stage(Worker):
 
     def __init__(self, *arguments: Any) -> None:
         """See `Worker`."""
-        super().__init__(*arguments)
         self._assignment: Assignment | None = None
+        super().__init__(*arguments)
         self._grown: Assignment | None = None
         self._requests: dict[str, Turning] = {}
         #: What the KV caches hold, by the number of a sequence: how many positions of it.
         self._caches: dict[int, tuple[Turning, int]] = {}
         self._resumed: dict[str, Resumed] = {}
+        #: The counter of the last epoch in which it was connected, and what it last said that it holds.
+        self._cached_under = 0
+        self._holds: HoldsEvent | None = None
+        #: What came over a channel of an earlier epoch before this worker was connected for the next one.
+        self._early: list[tuple[Any, ...]] = []
         self._free_s = self._clock.now_s
         self._work = DecodingWork()
 
@@ -102,7 +109,7 @@ class Stage(Worker):
         if command.grows:
             self._grow(command, wanted)
             return
-        self._drop()
+        self._reset()
         before, self._assignment = self._assignment, None
         grown, self._grown = self._grown, None
         kept = any(
@@ -140,25 +147,47 @@ class Stage(Worker):
         self._work = work[0]
         self._say(Progress(command.id, assignment.memory_bytes, assignment.memory_bytes))
         addresses = {"tcp": f"{self.site}/{self.pid}".encode()}
-        held = [
-            Held(sequence.asked.request, number, filled)
+        self._say(Reply(command.id, body={"addresses": addresses, "held": self._held(), "channels": [*self._channels]}))
+
+    def _held(self) -> tuple[Held, ...]:
+        self._caches = {number: cached for number, cached in self._caches.items() if not cached[0].ended}
+        return tuple(
+            Held(sequence.asked.request, number, filled, outputs=filled, epoch=self._cached_under)
             for number, (sequence, filled) in self._caches.items()
-            if not sequence.ended
-        ]
-        self._say(Reply(command.id, body={"addresses": addresses, "held": held}))
+        )
+
+    def _say_alive(self) -> None:
+        """With that it also tells its owner and its standbys what it holds, where that has changed."""
+        super()._say_alive()
+        if self._assignment is None or not (self.acts or self.follows):
+            return
+        shadows = self._lines("shadow")
+        if not (shadows or self._assignment.tells_held):
+            return
+        before, self._holds = self._holds, HoldsEvent(self.epoch, self._held(), tuple(self._channels))
+        if self._holds != before:
+            if self._assignment.tells_held:
+                self._say(self._holds)
+            for line in shadows:
+                line.send(self.epoch, dict(self._caches))
 
     def _begin_epoch(self, command: Connect) -> None:
         if self._assignment is None or self._assignment.epoch != self.epoch:
             raise WorkerError(f"nothing is prepared under epoch {self.epoch[0]}")
-        self._drop()
+        self._reset()
         self._resume(command.resumed, self._assignment.stage)
 
     def _connected(self, command: Connect) -> None:
-        self._floor.check_alone(self)
+        if self.acts:
+            self._floor.check_alone(self)
+        early, self._early = self._early, []
+        for item in early:
+            self.arrive(*item)
 
     def _resume(self, resumed: Sequence[Resumed], stage: int) -> None:
         """Keep of earlier epochs what these requests go on from, as `mesh.runtime.ring.kept.caches` does."""
         before, self._caches = self._caches, {}
+        self._cached_under = self.epoch[0]
         self._resumed = {each.request: each for each in resumed}
         for each in resumed:
             sequence, filled = before.get(each.number, (None, 0))
@@ -188,10 +217,16 @@ class Stage(Worker):
         lacking = len(asked.tokens) - (0 if resumed is None else min(resumed.starts))
         self._compute(sequence, lacking)
 
-    def arrive(self, epoch: Epoch, sequence: Turning, rows: int) -> None:
-        """A request comes from the stage before. What was still on its way when an epoch ended is ignored."""
-        if epoch == self.epoch:
-            self._later(0.0, self._compute, sequence, rows)
+    def arrive(self, epoch: Epoch, *item: Any) -> None:
+        """A request and its rows come from the stage before, or what that holds if this is its standby. What was still
+        on its way when an epoch ended is ignored.
+        """
+        if epoch > self.epoch or (epoch == self.epoch and not (self.acts or self.follows)):
+            self._early.append((epoch, *item))
+        elif epoch == self.epoch and len(item) == 2:
+            self._later(0.0, self._compute, *item)
+        elif epoch == self.epoch and self.follows:
+            (self._caches,) = item
 
     def _compute(self, sequence: Turning, rows: int) -> None:
         if not self.acts or sequence.over:
@@ -214,11 +249,11 @@ class Stage(Worker):
             if not self._give_token(sequence):
                 return
             rows = 1
-        following = next((line for role, _, line in self._channels.values() if role == "next"), None)
-        if following is None:
+        following = self._lines("next")
+        if not following:
             self._compute(sequence, rows)
         else:
-            following.send(self.epoch, sequence, rows, size_bytes=rows * ROW_BYTES)
+            following[0].send(self.epoch, sequence, rows, size_bytes=rows * ROW_BYTES)
 
     def _cache(self, sequence: Turning) -> None:
         """All positions so far are in the cache. If what was there from an earlier epoch is wrong, so is the result."""
@@ -233,7 +268,7 @@ class Stage(Worker):
         if sequence.poison and index >= POISONED_AT:
             self._floor.breaks[asked.request] += 1
             if sequence.poison == BREAKS:
-                self._break("", self.epoch, "a step failed")
+                self._break("", "a step failed")
             elif sequence.poison == CRASHES:
                 self.exit(-signal.SIGSEGV)
             else:

@@ -218,7 +218,7 @@ class Trainer(Worker):
     # ---------------------------------------------------------------- messages
 
     def _send(self, to: str, kind: Kind, head: Sequence[Any], payload: bytes) -> None:
-        line = next(line for _, other, line in self._channels.values() if other.site == to)
+        line = next(each.line for each in self._channels.values() if each.other.site == to)
         line.send(self.epoch, self.site, msgpack.packb([kind, head]), payload, size_bytes=len(payload))
 
     def arrive(self, *item: Any) -> None:
@@ -252,7 +252,7 @@ class Trainer(Worker):
             try:
                 work()
             except Broken as error:
-                self._break(error.member, self.epoch, str(error))
+                self._break(error.member, str(error))
         self._save()
         if self._circle is not None and self._circle.learns and not self._learning:
             self._learning = True

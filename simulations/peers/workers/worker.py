@@ -8,7 +8,8 @@ from __future__ import annotations
 import math
 import signal
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -31,6 +32,7 @@ from mesh.runtime.protocol import (
     Release,
     Reply,
 )
+from mesh.runtime.ring.roles import is_aside, stands_by
 from mesh.runtime.serialization import Decoder, encode
 from simulations.peers.virtual.network import Line
 from simulations.peers.virtual.pipes import Input, Output
@@ -43,6 +45,15 @@ if TYPE_CHECKING:
 ALIVE_S = 0.5
 #: How long a channel may make no progress: `transport.tcp` ends when the other kernel is silent for so long.
 SILENCE_S: Final = 20.0
+
+
+@dataclass
+class Channel:
+    """One end of a channel. `role` is that of `Neighbour`: "spare" once its epoch is over."""
+
+    role: str
+    other: Worker
+    line: Line
 
 
 class Worker(ABC):
@@ -60,8 +71,8 @@ class Worker(ABC):
         self.name = f"{site}/{device}"
         self.site = site
         self.epoch: Epoch = (0, "")
-        #: Whether its channels work.
-        self.acts = False
+        #: Whether its channels work: as a part of the ring, or as a standby that follows one.
+        self.acts = self.follows = False
         self.job = job
         self._floor = floor
         self._network = floor.network
@@ -69,8 +80,8 @@ class Worker(ABC):
         self._daemon = daemon
         self._decoder = Decoder.commands()
         self._ended = trio.Event()
-        self._connecting: tuple[Connect, set[str]] | None = None
-        self._channels: dict[str, tuple[str, Worker, Line]] = {}
+        self._connecting: tuple[Connect, set[bytes]] | None = None
+        self._channels: dict[bytes, Channel] = {}
         self._stopped_until_s = -math.inf
         self._steps = 0
         self._decoded = NOTHING_DECODED
@@ -194,84 +205,123 @@ class Worker(ABC):
         if epoch < self.epoch:
             raise WorkerError(f"epoch {epoch[0]} of {epoch[1]} is over: this worker obeys epoch {self.epoch[0]}")
         if epoch > self.epoch:
-            self._drop()
+            self._reset()
             self.epoch = epoch
 
-    def _drop(self) -> None:
-        """Everything in flight ends, and the channels close."""
-        self.acts = False
+    def _reset(self) -> None:
+        """Everything in flight ends. Channels to other stages stay open."""
+        self.acts = self.follows = False
         if self._connecting is not None:
             command, self._connecting = self._connecting[0], None
             self._say(Reply.of_error(command.id, WorkerError("connecting was ended")))
         self._end_epoch()
-        channels, self._channels = self._channels, {}
-        for _, other, line in channels.values():
-            line.close()
-            end = partial(other.hung_up, self.name, self.epoch)
-            Line(self._network, (self.site, other.site), end, give_up_s=SILENCE_S).send()
+        self._close([hello for hello, channel in self._channels.items() if channel.role == "shard"])
+        for channel in self._channels.values():
+            channel.role = "spare"
+
+    def _drop(self) -> None:
+        """Everything in flight ends, and the channels close."""
+        self._reset()
+        self._close(list(self._channels))
 
     # ---------------------------------------------------------------- channels
 
+    def _close(self, hellos: Collection[bytes]) -> None:
+        for hello in hellos:
+            channel = self._channels.pop(hello)
+            channel.line.close()
+            end = partial(channel.other.hung_up, hello)
+            Line(self._network, (self.site, channel.other.site), end, give_up_s=SILENCE_S).send()
+
+    def _lines(self, role: str) -> list[Line]:
+        return [channel.line for channel in self._channels.values() if channel.role == role]
+
     def _connect(self, command: Connect) -> None:
-        roles = [neighbour.role for neighbour in command.neighbours]
-        if roles and [role for role in roles if role not in ASIDE] in ([], ["previous"]):
-            self._say(Reply(command.id))  # a standby and the ring that it follows: nothing more shows of that here
-            return
-        self._begin_epoch(command)
-        self._connecting = (command, {neighbour.name + neighbour.role for neighbour in command.neighbours})
-        for neighbour in command.neighbours:
-            other = self._floor.waiting.pop(neighbour.hello + neighbour.key, None)
-            if other is None:
-                self._floor.waiting[neighbour.hello + neighbour.key] = self
+        if not is_aside(command):
+            self._begin_epoch(command)
+            self._use_again([neighbour for neighbour in command.neighbours if neighbour.open])
+        elif self._connecting is not None:
+            raise WorkerError("another standby is just being met")
+        elif not self.acts and any(neighbour.role != "spare" for neighbour in command.neighbours):
+            raise WorkerError(f"the ring of epoch {self.epoch[0]} is broken or not connected")
+        new = [neighbour for neighbour in command.neighbours if not neighbour.open]
+        self._connecting = (command, {neighbour.hello for neighbour in new})
+        for neighbour in new:
+            waiting = self._floor.waiting.pop(neighbour.hello + neighbour.key, None)
+            if waiting is None:
+                self._floor.waiting[neighbour.hello + neighbour.key] = self, neighbour
             else:
-                self._meet(neighbour, other)
+                self._meet(neighbour, *waiting)
         self._later(command.timeout_s, self._give_up, command)
         self._open_if_all()
 
-    def _meet(self, neighbour: Neighbour, other: Worker) -> None:
+    def _use_again(self, neighbours: Sequence[Neighbour]) -> None:
+        """These channels are open since earlier epochs, and all others close."""
+        for neighbour in neighbours:
+            if neighbour.hello not in self._channels:
+                self._drop()
+                raise WorkerError(f"the channel to {neighbour.name} is not open any more")
+            self._channels[neighbour.hello].role = neighbour.role
+        used = {neighbour.hello for neighbour in neighbours}
+        self._close([hello for hello in self._channels if hello not in used])
+
+    def _meet(self, mine: Neighbour, other: Worker, theirs: Neighbour) -> None:
         """Both ends of a channel are there: it opens after a round trip, if anything gets through."""
-        there, back = self.epoch, other.epoch
-        mine = neighbour.role
-        theirs = {"next": "previous", "previous": "next"}.get(mine, mine)
 
         def met() -> None:
-            Line(self._network, (other.site, self.site), partial(self._opened, mine, other, there)).send()
-            other._opened(theirs, self, back)
+            Line(self._network, (other.site, self.site), partial(self._opened, mine, other)).send()
+            other._opened(theirs, self)
 
         Line(self._network, (self.site, other.site), met).send()
 
-    def _opened(self, role: str, other: Worker, epoch: Epoch) -> None:
-        if self._connecting is None or epoch != self.epoch or self.returncode is not None:
+    def _opened(self, neighbour: Neighbour, other: Worker) -> None:
+        hello = neighbour.hello
+        if self._connecting is None or neighbour not in self._connecting[0].neighbours or self.returncode is not None:
             return
-        line = Line(
-            self._network, (self.site, other.site), other.arrive, partial(self.hung_up, other.name, epoch), SILENCE_S
-        )
-        self._channels[other.name + role] = (role, other, line)
-        self._connecting[1].discard(other.name + role)
+        line = Line(self._network, (self.site, other.site), other.arrive, partial(self.hung_up, hello), SILENCE_S)
+        self._channels[hello] = Channel(neighbour.role, other, line)
+        self._connecting[1].discard(hello)
         self._open_if_all()
 
     def _open_if_all(self) -> None:
-        if self._connecting is not None and not self._connecting[1]:
-            command, self._connecting = self._connecting[0], None
-            self.acts = True
+        if self._connecting is None or self._connecting[1]:
+            return
+        command, self._connecting = self._connecting[0], None
+        if not is_aside(command):
+            self.follows = stands_by(command)
+            self.acts = not self.follows
             self._network.note(f"{self.name} is connected for {self.job} under {self.epoch[0]}")
             self._connected(command)
-            self._say(Reply(command.id))
+        self._say(Reply(command.id))
 
     def _give_up(self, command: Connect) -> None:
         if self._connecting is not None and self._connecting[0] is command:
-            missing = ", ".join(sorted(self._connecting[1]))
+            missing = ", ".join(each.name for each in command.neighbours if each.hello in self._connecting[1])
             self._connecting = None
-            self._drop()
+            if not is_aside(command):
+                self._drop()
             self._say(Reply.of_error(command.id, DeadlineExceeded(f"no answer from {missing}; is it reachable?")))
 
-    def hung_up(self, name: str, epoch: Epoch) -> None:
-        """A neighbour's end of a channel of that epoch is closed, or nothing reaches it."""
-        self._later(0.0, self._break, name, epoch, f"the channel to {name} broke")
+    def hung_up(self, hello: bytes) -> None:
+        """The other end of a channel is closed, or nothing reaches it."""
+        self._later(0.0, self._lose, hello)
 
-    def _break(self, accused: str, epoch: Epoch, reason: str) -> None:
-        if self.acts and epoch == self.epoch:
-            self.acts = False
+    def _lose(self, hello: bytes) -> None:
+        if (channel := self._channels.get(hello)) is None:
+            return
+        self._close([hello])
+        if channel.role in ASIDE:
+            return
+        name = channel.other.name
+        if self._connecting is not None and not is_aside(self._connecting[0]):
+            command, self._connecting = self._connecting[0], None
+            self._drop()
+            self._say(Reply.of_error(command.id, WorkerError(f"the channel to {name} broke")))
+        self._break(name, f"the channel to {name} broke")
+
+    def _break(self, accused: str, reason: str) -> None:
+        if self.acts or self.follows:
+            self.acts = self.follows = False
             self._network.note(f"{self.name} accuses {accused or 'nobody'}: {reason}")
-            self._floor.accusers.add((self.job.partition("/")[2], self.name, epoch[0]))
+            self._floor.accusers.add((self.job.partition("/")[2], self.name, self.epoch[0]))
             self._say(FailureEvent(self.epoch, accused, reason, fatal=False))

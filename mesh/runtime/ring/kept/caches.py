@@ -111,6 +111,10 @@ class Caches:
             if filled.get(number)
         ]
 
+    def held_for_certain(self) -> tuple[Held, ...]:
+        """The same without drafted positions: it stays true for as long as a sequence is held at all."""
+        return tuple(each._replace(positions=each.positions - len(each.drafted), drafted=()) for each in self.held())
+
     def resume(self, resumed: Collection[Resumed], stage: int, epoch: int) -> list[int]:
         """Go on as `stage` with `resumed` alone, under the epoch of that counter. The sequences that are to be dropped.
 
@@ -136,6 +140,13 @@ class Caches:
         self.outputs.want(lacking)
         self._epoch = epoch
         return spent
+
+    def check_outputs(self, resumed: Iterable[Resumed], stage: int) -> None:
+        """Raise WorkerError unless what `stage` sent on is still there, as far as the next one lacks it."""
+        for each in resumed:
+            start = each.starts[stage]
+            if min(each.starts[stage : stage + 2]) < start and self.outputs.positions(each.number) < start:
+                raise WorkerError(f"the next stage lacks inputs of request {each.request} that are not held here")
 
     def partial(self, *, last: bool) -> list[tuple[int, int, bytes]]:
         """The sequences that only some layers hold: how many positions of each, and what the stage sent on of them,
