@@ -444,5 +444,8 @@ class Coordinator(Workload):
             await ending(lost=lost)
 
     def _changed(self) -> None:
+        plan = self.job.plan
+        if plan is not None and not self.job.ended and (listed := self.replicas.listed(plan)) is not plan:
+            self.job.update(plan=listed)
         self.requests.wake()
         super()._changed()

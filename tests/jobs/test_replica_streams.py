@@ -123,3 +123,16 @@ async def test_a_loss_ends_no_more_replicas_than_it_takes_although_gossip_is_lat
         assert [each.ended for each in rings] == [False, True]
         world.coordinator.cancel()
         nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("moved", ["own", "replica"])
+async def test_the_plan_of_a_job_has_all_its_rings_where_they_are_after_a_move(tmp_path, autojump_clock, moved):
+    async with two_rings(tmp_path, "abcd") as (world, replica):
+        job = world.coordinator.job
+        before = job.plan
+        world.drained.update((job if moved == "own" else replica.job).plan.sites)
+        await trio.sleep(10)
+        assert [each.stages for each in job.plan.replicas] == [replica.job.plan.stages]
+        assert len(job.held_bytes) == 2
+        assert {key.partition("/")[0] for key in job.held_bytes}.isdisjoint(world.drained)
+        assert job.plan.predicted.saturated_tokens_per_s == pytest.approx(before.predicted.saturated_tokens_per_s)

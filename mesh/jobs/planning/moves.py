@@ -59,6 +59,7 @@ class Moves:
             assert plan is not None, "a job that serves has a plan"
             if (cause := self._cause(plan, asked)) is None:
                 continue
+            own = replace(plan, replicas=())  # they move by themselves
             try:
                 following = await self._planning.elsewhere(info, must=cause.how == DRAIN)
             except (TopologyError, MeshError) as error:
@@ -67,13 +68,14 @@ class Moves:
                 told = str(error)
                 await trio.sleep(AGAIN_S)
                 continue
-            if cause.how == DRAIN or (cause.how == CALIBRATION and following.index != plan.index):
+            if cause.how == DRAIN or (cause.how == CALIBRATION and following.index != own.index):
                 return following, cause
             if cause.how == REBALANCING and self._pays(plan, following, asked):
                 self._changes.note_move(trio.current_time())
                 return following, cause
             if cause.how == CALIBRATION:
-                job.update(plan=replace(plan, predicted=following.predicted, why=following.why))
+                renewed = replace(own, predicted=following.predicted, why=following.why)
+                job.update(plan=self._planning.with_replicas(renewed))
 
     def _cause(self, plan: Plan, asked: Constraints) -> Cause | None:
         snapshot, now = self._view.recent(), trio.current_time()

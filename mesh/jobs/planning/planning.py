@@ -146,13 +146,24 @@ class Planning:
                     raise
 
     async def elsewhere(self, info: ModelInfo, *, must: bool) -> Plan:
-        """A plan that the job may move to while it serves; to devices of its replicas only if it `must` move.
+        """A plan that the job may move to while it serves; to devices of its replicas only if it `must` move,
+        and no others will do.
 
         Raises TopologyError, and PlanError for a job that ends.
         """
         if self._serving.closing:
             raise PlanError("it ends with its last requests")
-        return await self.plan(info, taken=self._taken().union(() if must else self._replicas.taken(self._job)))
+        replicas = self._replicas.taken(self._job)
+        try:
+            return await self.plan(info, taken=self._taken() | replicas)
+        except TopologyError:
+            if not (must and replicas):
+                raise
+        return await self.plan(info, taken=self._taken())
+
+    def with_replicas(self, plan: Plan) -> Plan:
+        """See `Replicas.listed`."""
+        return self._replicas.listed(plan)
 
     def calibrated(self) -> list[str]:
         """The devices (`site/device`) that were calibrated since the last plan was made.
@@ -180,7 +191,7 @@ class Planning:
         parts = [assignments(each, job=self._job.id, epoch=(0, ""), model="") for each in (plan, now)]
         if parts[0] != parts[1]:
             return plan
-        return replace(plan, predicted=now.predicted, why=now.why, standbys=now.standbys)
+        return replace(plan, predicted=now.predicted, why=now.why, standbys=now.standbys, replicas=now.replicas)
 
     def compromised(self, plan: Plan, last: str, *, has_served: bool) -> Plan:
         """The plan, with a reason for each constraint that it does not meet after a recovery.

@@ -48,10 +48,11 @@ class ReplicaCoordinator(Protocol):
 
 
 class _Place:
-    """One replica: its share of the requests, and its present ring, if any."""
+    """One replica: its share of the requests, and its present ring, if any. That began with the plan `first`."""
 
     def __init__(self, share: float) -> None:
         self.share = share
+        self.first: Plan | None = None
         self.ring: ReplicaCoordinator | None = None
         self.closed = trio.Event()
 
@@ -95,8 +96,28 @@ class Replicas:
         self._started += 1
         name = f"{self._job.id}-r{self._started}"
         job = Job(name, self._job.model, self._job.strategy, asked, self._job.owner)
+        place.first = plan
         place.ring = self._make(job, plan, partial(self.taken, job))
         return place.ring
+
+    def listed(self, plan: Plan) -> Plan:
+        """A plan of the job's own ring, with the replicas that there are now: the same object if it has these.
+
+        Each ring is planned again by itself, but users, other jobs and successors know of all by this one plan.
+        """
+        if not self._started:
+            return plan
+        plans = ((place.share, place.ring.job.plan or place.first) for place in self._places if place.ring is not None)
+        replicas = tuple(
+            Replica(each.stages, share, each.predicted.token_ms, each.predicted.saturated_tokens_per_s)
+            for share, each in plans
+            if each is not None
+        )
+        if replicas == plan.replicas:
+            return plan
+        more = sum(each.tokens_per_s for each in replicas) - sum(each.tokens_per_s for each in plan.replicas)
+        predicted = replace(plan.predicted, saturated_tokens_per_s=plan.predicted.saturated_tokens_per_s + more)
+        return replace(plan, replicas=replicas, predicted=predicted)
 
     def taken(self, but: Job) -> frozenset[str]:
         """The devices of all rings except one."""
