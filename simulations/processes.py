@@ -51,8 +51,6 @@ MESH_IN_SPACE = (
     "import sys; from simulations.wide_area import enter; enter(sys.argv.pop(1));"
     "from mesh.cli import main; sys.exit(main())",
 )
-#: The port of every peer that has an address of its own.
-PORT = 7700
 #: Where free ports are looked for. Systems give higher ones to outgoing connections, and so may take one at any moment.
 _PORTS = 10_240, 32_768
 
@@ -127,9 +125,10 @@ class Fleet:
         self._settings = dict(settings or {})
         self._command = tuple(command)
         ports = free_ports(len(sites) * (2 if http else 1))
-        self._addresses = {site.name: f"127.0.0.1:{port}" for site, port in zip(sites, ports, strict=False)}
         self._places = dict(places or {})
-        self._addresses |= {name: f"{place.host}:{PORT}" for name, place in self._places.items()}
+        # Ports differ in namespaces too: a client finds a peer's token by its address, among all of the machine.
+        hosts = {site.name: "127.0.0.1" for site in sites} | {name: place.host for name, place in self._places.items()}
+        self._addresses = {site.name: f"{hosts[site.name]}:{port}" for site, port in zip(sites, ports, strict=False)}
         web = ports[len(sites) :]
         self._http = {site.name: f"127.0.0.1:{port}" for site, port in zip(sites, web, strict=False)}
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
