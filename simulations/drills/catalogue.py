@@ -53,17 +53,17 @@ DRILLS = {
         ),
         Drill(
             "kill-mirrored",
-            "kill -9 of the site with the last stage, which a standby mirrors",
-            (Step(Act.KILL, (Role.LAST,), UNDER_WAY),),
+            "kill -9 of a site with a stage that a standby mirrors",
+            (Step(Act.KILL, (Role.MIRRORED,), UNDER_WAY),),
             (left, mirrored),
-            constraints={"standbys": 2, "mirror": True},
+            constraints={"standbys": 1, "mirror": True},
         ),
         Drill(
             "kill-mirrored-workers",
-            "kill -9 of the workers of the last stage, which a standby mirrors; their daemon lives",
-            (Step(Act.KILL_WORKERS, (Role.LAST,), UNDER_WAY),),
+            "kill -9 of the workers of a stage that a standby mirrors; their daemon lives",
+            (Step(Act.KILL_WORKERS, (Role.MIRRORED,), UNDER_WAY),),
             (mirrored,),
-            constraints={"standbys": 2, "mirror": True},
+            constraints={"standbys": 1, "mirror": True},
         ),
         Drill(
             "kill-workers",

@@ -20,6 +20,8 @@ class Role(StrEnum):
     OWNER = "the owner of the job"
     LAST = "the last stage"
     OTHER = "another stage"
+    ANY = "any stage but the owner's"
+    MIRRORED = "a stage that a standby follows"
     STANDBY = "a standby"
 
 
@@ -74,7 +76,8 @@ class Drill:
     """A drill by its name. That no token is lost, changed or sent twice must hold in each; `holds` is the rest.
 
     `streams` answers of `tokens` tokens are generated at the same time, and again for as long as there are steps to
-    come. The client talks to the site with the role `entry`.
+    come. The client talks to the site with the role `entry`. With `enough` they go on until the job has left the sites
+    of the steps, and are broken off so many tokens later. `turn` says who has a role that several sites could have.
     """
 
     name: str
@@ -84,12 +87,19 @@ class Drill:
     streams: int = 1
     tokens: int = 64
     entry: Role = Role.OWNER
+    enough: int = 0
+    turn: int = 0
     constraints: Mapping[str, Any] = field(default_factory=dict, hash=False)
 
     @property
     def acts(self) -> frozenset[Act]:
         """Everything that is done."""
         return frozenset(step.act for step in self.steps)
+
+    @property
+    def harmed(self) -> frozenset[Role]:
+        """Everybody to whom something is done."""
+        return frozenset(role for step in self.steps for role in step.on)
 
     @property
     def lost(self) -> int:
@@ -103,7 +113,7 @@ class Drill:
     @property
     def ring(self) -> int:
         """How many sites the ring must have for everybody's role."""
-        return 3 if any(Role.OTHER in step.on for step in self.steps) else 2
+        return 3 if Role.OTHER in self.harmed else 2
 
     @property
     def standbys(self) -> int:
@@ -111,11 +121,17 @@ class Drill:
         return int(self.constraints.get("standbys", 0))
 
 
-def cast(plan: Plan, owner: str) -> dict[Role, str]:
-    """The sites for the roles. A role that nobody has is missing."""
+def cast(plan: Plan, owner: str, turn: int = 0) -> dict[Role, str]:
+    """The sites for the roles. A role that nobody has is missing. Those that several could have go round by `turn`."""
     others = [site for site in dict.fromkeys(reversed(plan.ring)) if site != owner]
-    standbys = {Role.STANDBY: plan.standbys[0].site} if plan.standbys else {}
-    return {Role.OWNER: owner, **dict(zip((Role.LAST, Role.OTHER), others, strict=False)), **standbys}
+    followed = {plan.ring[standby.stage] for standby in plan.standbys}
+    found = {Role.OWNER: owner, **dict(zip((Role.LAST, Role.OTHER), others, strict=False))}
+    for role, sites in (Role.ANY, others), (Role.MIRRORED, [site for site in others if site in followed]):
+        if sites:
+            found[role] = sites[turn % len(sites)]
+    if plan.standbys:
+        found[Role.STANDBY] = plan.standbys[0].site
+    return found
 
 
 def check_cast(drill: Drill, found: Mapping[Role, str], plan: Plan) -> None:

@@ -32,7 +32,7 @@ _ROOMY_BYTES: Final = 1 << 46
 _SPARE: Final = 1.08
 CONVERGE_S: Final = 90.0
 #: Sites rest if they use less than a fifth of a processor for so long.
-REST_S: Final = 1.0
+REST_S: Final = 0.5
 
 
 def model_folder(given: str | None) -> Path:
@@ -76,7 +76,7 @@ def _snapshot(model: ModelSpec, sites: int) -> Snapshot:
 
 
 class Ground:
-    """The running sites. Jobs are submitted at the first one, `owner`.
+    """The running sites. Jobs are submitted at `owner`, which is the first one until somebody changes that.
 
     `links` and `disk` are there if a drill harms them.
     """
@@ -85,6 +85,7 @@ class Ground:
         self.fleet, self._links, self._disk = fleet, links, disk
         self.owner = next(iter(fleet.sites))
         self.token = fleet.token
+        self._drained: set[str] = set()
 
     @property
     def network(self) -> str:
@@ -109,6 +110,7 @@ class Ground:
             case Act.DRAIN | Act.UNDRAIN:
                 with mesh.Mesh(self.fleet.address(site)) as client:
                     client.drain(act is Act.DRAIN)
+                self._drained = self._drained | {site} if act is Act.DRAIN else self._drained - {site}
             case Act.START:
                 self.fleet.start(site)
             case Act.FILL if self._disk is not None:
@@ -132,6 +134,8 @@ class Ground:
                 self._links.act(Act.HEAL, site)
             if self.fleet.alive(site):
                 self.fleet.resume(site)
+                if site in self._drained:
+                    self.act(Act.UNDRAIN, site)
             else:
                 self.fleet.start(site)
         deadline = time.monotonic() + CONVERGE_S
@@ -139,15 +143,14 @@ class Ground:
             if time.monotonic() > deadline:
                 raise DrillError(f"{held} still holds memory for jobs that have ended")
             time.sleep(POLL_S)
-        self._rest(deadline)
 
-    def _rest(self, deadline: float) -> None:
-        """Wait until no site imports torch any more, as it does once it is started: workers there would wait for it."""
-        used_s = self.fleet.cpu_s()
+    def rest(self) -> None:
+        """Wait until the sites have nothing to do. One that was started imports torch, and all share this machine."""
+        used_s, deadline = self.fleet.cpu_s(), time.monotonic() + CONVERGE_S
         while time.monotonic() < deadline:
             time.sleep(REST_S)
             before_s, used_s = used_s, self.fleet.cpu_s()
-            if used_s - before_s < REST_S / 5:
+            if 0 <= used_s - before_s < REST_S / 5:  # less than none: a process has ended, and its time is missing
                 return
 
     def told(self) -> Mapping[str, list[dict[str, Any]]]:

@@ -13,7 +13,8 @@ import trio
 from mesh.client import aio
 from mesh.client.options import Prompt
 from mesh.errors import MeshError
-from simulations.drills.drill import Act, Drill, Step, cast, check_cast
+from mesh.jobs.succession.successor import SETTLED_S
+from simulations.drills.drill import Act, Drill, Role, Step, cast, check_cast
 from simulations.drills.record import Answer, Event, Record, noticed
 from simulations.processes import DrillError
 
@@ -40,6 +41,9 @@ class World(Protocol):
     def settle(self) -> object:
         """Wait until all sites see each other. Blocks."""
 
+    def rest(self) -> None:
+        """Wait until the sites have nothing to do. Blocks."""
+
     def told(self) -> Mapping[str, list[dict[str, Any]]]:
         """The last events of every living peer, by site. Blocks."""
 
@@ -61,6 +65,8 @@ class _Scene:
     hear: Callable[[Answer, str], None]
     tell: Callable[[Event], None]
     over: bool = False
+    #: Whether the job is ready without the sites to which something was done.
+    moved: bool = False
     talking: list[Answer] = field(default_factory=list)
     heard: trio.Event = field(default_factory=trio.Event)
 
@@ -81,26 +87,56 @@ class _Scene:
         self.heard = trio.Event()
 
 
-async def perform(drill: Drill, world: World, model: str, constraints: Mapping[str, Any], request: Question) -> Record:
+async def perform(
+    drill: Drill, world: World, model: str, constraints: Mapping[str, Any], request: Question, *, timed: bool = False
+) -> Record:
     """Run `drill` on a job of its own. Without expected tokens the job first generates the undisturbed answer.
+
+    `timed`: the stall matters, so nothing else may use the machine.
 
     Raises DrillError as `play`, and the MeshError for which the job did not start.
     """
     async with contextlib.AsyncExitStack() as stack:
-        client = await stack.enter_async_context(aio.Mesh(world.address(world.owner), token=world.token))
-        handles = [await client.submit(model, "auto", {**constraints, **drill.constraints}, share=False)]
+        handles = [await _submit(drill, world, model, {**constraints, **drill.constraints}, stack)]
+        settled_at = trio.current_time() + SETTLED_S
         try:
             job = await handles[0].wait(LOADING_S)
             if not request.expected:
-                whole = await job.generate(request.prompt, max_tokens=request.max_tokens, ignore_eos=not request.ends)
+                whole = await job.generate(
+                    request.prompt, max_tokens=request.max_tokens, ignore_eos=not request.ends, draft="off"
+                )
                 request = replace(request, expected=whole.token_ids)
             await _standing_by(job, drill.standbys)
             address = world.address(_entry(drill, world, job))
             entry = await stack.enter_async_context(aio.Mesh(address, token=world.token))
             handles.append(await entry.job(job.id))
+            if timed:
+                await trio.sleep_until(settled_at)  # only then do the job's successors load what they would need
+                await trio.to_thread.run_sync(world.rest)
             return await play(drill, world, handles[-1], request)
         finally:
             await _cancel(reversed(handles))
+
+
+async def _submit(
+    drill: Drill, world: World, model: str, constraints: Mapping[str, Any], stack: contextlib.AsyncExitStack
+) -> aio.Job:
+    """A job with a plan. The planner chooses what a standby follows: if that is the owner's stage, which is another
+    drill, the standby's site becomes the owner.
+    """
+
+    async def submit() -> aio.Job:
+        client = await stack.enter_async_context(aio.Mesh(world.address(world.owner), token=world.token))
+        return await client.submit(model, "auto", constraints, share=False)
+
+    job = await submit()
+    if Role.MIRRORED not in drill.harmed or job.plan is None or not job.plan.standbys:
+        return job
+    if Role.MIRRORED in (found := cast(job.plan, world.owner)):
+        return job
+    await job.cancel()
+    world.owner = found[Role.STANDBY]
+    return await submit()
 
 
 async def _standing_by(job: aio.Job, standbys: int) -> None:
@@ -124,7 +160,7 @@ async def _cancel(handles: Iterable[aio.Job]) -> None:
 
 def _entry(drill: Drill, world: World, job: aio.Job) -> str:
     assert job.plan is not None, "a ready job has a plan"
-    found = cast(job.plan, world.owner)
+    found = cast(job.plan, world.owner, drill.turn)
     check_cast(drill, found, job.plan)
     return found[drill.entry]
 
@@ -144,7 +180,7 @@ async def play(
     """
     status = await job.refresh()
     assert status.plan is not None, "a ready job has a plan"
-    found = cast(status.plan, world.owner)
+    found = cast(status.plan, world.owner, drill.turn)
     check_cast(drill, found, status.plan)
     record = Record(drill, found, status.plan, status.epoch)
     scene = _Scene(record, request, hear, tell)
@@ -156,6 +192,8 @@ async def play(
                 streams.start_soon(_listen, job, scene, number)
             for step in drill.steps:
                 await _step(step, world, scene)
+            if drill.enough and await _has_enough(scene):
+                streams.cancel_scope.cancel()
             scene.over = True
         with contextlib.suppress(MeshError):  # its state says it
             await job.wait(READY_S)
@@ -180,6 +218,25 @@ async def _step(step: Step, world: World, scene: _Scene) -> None:
         scene.note("drill", "all sites see each other")
 
 
+async def _has_enough(scene: _Scene) -> bool:
+    """Wait until the job has moved, and enough tokens have come since. False if they do not."""
+    record = scene.record
+
+    async def until(holds: Callable[[], bool]) -> None:
+        while not holds() and not any(answer.error for answer in scene.talking):
+            await scene.heard.wait()
+
+    def tokens() -> int:
+        return sum(len(answer.tokens) for answer in record.answers)
+
+    with trio.move_on_after(IDLE_S):
+        await until(lambda: scene.moved)
+        enough = tokens() + record.drill.enough
+        await until(lambda: tokens() >= enough)
+        return tokens() >= enough
+    return False
+
+
 async def _blocking(scene: _Scene, do: Callable[..., object], *arguments: object) -> None:
     """Do something in a thread. Its failure is one of the drill."""
     try:
@@ -201,17 +258,22 @@ async def _listen(job: aio.Job, scene: _Scene, number: int) -> None:
 
 async def _ask(job: aio.Job, scene: _Scene, answer: Answer) -> None:
     request = scene.request
-    options = {"max_tokens": request.max_tokens, "ignore_eos": not request.ends}
+    options = {"max_tokens": request.max_tokens, "ignore_eos": not request.ends, "timings": True}
     try:
         async with job.stream(request.prompt, idle_timeout_s=IDLE_S, **options) as stream:  # type: ignore[arg-type]
             async for chunk in stream:
                 answer.tokens += chunk.token_ids
                 answer.arrivals += [time.time()] * len(chunk.token_ids)
                 answer.text += chunk.text
+                if chunk.timings:
+                    answer.turns.append((time.time(), chunk.timings))
                 scene.hear(answer, chunk.text)
                 scene.wake()
     except MeshError as error:
         answer.error = str(error)
+    except trio.Cancelled:
+        answer.broken_off = True
+        raise
     scene.wake()
 
 
@@ -223,5 +285,5 @@ async def _watch(job: aio.Job, scene: _Scene) -> None:
             async for status in job.watch():
                 if status.state == "ready" and status.epoch != last and (plan := status.plan) is not None:
                     scene.note(status.owner, f"epoch {status.epoch}: {' -> '.join(plan.ring)}")
-                    last = status.epoch
+                    last, scene.moved = status.epoch, scene.record.victims.isdisjoint(plan.sites)
         await trio.sleep(WATCH_AGAIN_S)

@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
+import random
 from typing import Final
 
 _TEXT: Final = "the mill by the old harbour stood still for many years while two travellers went along a wall to"
+_WHO: Final = ("miller", "doctor", "sailor", "baker", "teacher", "farmer", "painter")
+_DID: Final = ("walked to", "came from", "looked at", "waited near", "wrote about")
+_WHERE: Final = ("harbour", "old town", "bridge", "market", "river", "church", "garden", "station")
 
 
 def prompt_of(tokens: int) -> str:
     """About so many tokens: most tokenizers have one for each word.
 
-    The words repeat in no fixed order, so drafts that look for repetitions are now right and now wrong.
+    The words repeat after 19, and a model soon goes on with that: then every draft is right.
     """
     words = _TEXT.split()
     return " ".join(words[place * place % len(words)] for place in range(tokens))
+
+
+def diary(days: int) -> str:
+    """A numbered line for each day. They are alike, and no two the same: drafts are now right and now wrong."""
+    pick = random.Random(0).choice
+    return "".join(f"Day {day}: the {pick(_WHO)} {pick(_DID)} the {pick(_WHERE)}.\n" for day in range(1, days + 1))

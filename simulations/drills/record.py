@@ -26,13 +26,19 @@ class Event(NamedTuple):
 
 @dataclass(slots=True)
 class Answer:
-    """One request as its client saw it: its tokens, when each arrived, and what they should have been."""
+    """One request as its client saw it: its tokens, when each arrived, and what they should have been.
+
+    `turns` are the `timings` of its turns of the ring, each with the time when it ended. `broken_off`: the client did
+    not want the rest.
+    """
 
     expected: Sequence[int]
     tokens: list[int] = field(default_factory=list)
     arrivals: list[float] = field(default_factory=list)
     text: str = ""
     error: str = ""
+    broken_off: bool = False
+    turns: list[tuple[float, Mapping[str, Any]]] = field(default_factory=list)
 
     def gaps(self, since_s: float) -> list[tuple[float, int]]:
         """(seconds, number of the later token) of every wait that ended after `since_s`."""
@@ -46,7 +52,7 @@ class Answer:
         differing = next((i for i, (token, expected) in enumerate(pairs) if token != expected), None)
         if differing is not None:
             return f"token {differing} is {self.tokens[differing]}, not {self.expected[differing]}"
-        if len(self.tokens) != len(self.expected):
+        if len(self.tokens) > len(self.expected) or (len(self.tokens) < len(self.expected) and not self.broken_off):
             why = f": {self.error}" if self.error else ""
             return f"{len(self.tokens)} tokens of {len(self.expected)} came{why}"
         return self.error
@@ -68,6 +74,7 @@ class Record:
     struck_s: float = 0.0
     plan_after: Plan | None = None
     epoch_after: int = 0
+    owner_after: str = ""
     state: str = ""
     recoveries: tuple[dict[str, Any], ...] = ()
     problems: list[str] = field(default_factory=list)
@@ -75,7 +82,12 @@ class Record:
     def ended(self, status: JobStatus) -> None:
         """Take down the job as it is at the end."""
         self.plan_after, self.epoch_after, self.state = status.plan, status.epoch, status.state
-        self.recoveries = status.recoveries
+        self.owner_after, self.recoveries = status.owner, status.recoveries
+
+    @property
+    def victims(self) -> frozenset[str]:
+        """The sites to which something is done."""
+        return frozenset(self.cast[role] for role in self.drill.harmed)
 
     @property
     def stall_s(self) -> float:
@@ -97,6 +109,22 @@ class Record:
             if later > earlier
         ]
         return statistics.median(before) if before else 0.0
+
+    @property
+    def turn_s(self) -> float:
+        """The median turn of the ring before the first step, as the stages measured it. The prompt's does not count."""
+        turns = [
+            sum(stage[part] for stage in turn["stages"] for part in ("waiting_s", "compute_s", "network_s"))
+            + sum(link["seconds"] for link in turn["links"])
+            for answer in self.answers
+            for at_s, turn in answer.turns[1:]
+            if at_s <= self.struck_s
+        ]
+        return statistics.median(turns) if turns else 0.0
+
+    def counted(self, what: str) -> int:
+        """The tokens of all answers that were "drafted", "accepted", or found "cached"."""
+        return sum(turn.get(what, 0) for answer in self.answers for _, turn in answer.turns)
 
     @property
     def faults(self) -> list[str]:
@@ -155,8 +183,7 @@ def noticed(told: Mapping[str, Iterable[Mapping[str, Any]]], since_s: float) -> 
 
 def left(record: Record) -> str:
     """The job goes on without every site that was lost."""
-    gone = {record.cast[role] for step in record.drill.steps for role in step.on}
-    still = gone & set(record.plan_after.sites if record.plan_after else ())
+    still = record.victims & set(record.plan_after.sites if record.plan_after else ())
     return f"the job still uses {', '.join(sorted(still))}" if still else ""
 
 

@@ -92,9 +92,10 @@ def run(
         # The sites have no room to spare for a model that drafts.
         wanted = {"dtype": "float32", "context": context, "draft": "off", "recovery_timeout": IDLE_S, **constraints}
         prompt = prompt_of(text) if text else PROMPT
+        found.rest()
 
         def performed(drill: Drill, known: Sequence[int]) -> Awaitable[Record]:
-            return perform(drill, found, folder, wanted, Question(prompt, drill.tokens, known))
+            return perform(drill, found, folder, wanted, Question(prompt, drill.tokens, known), timed=True)
 
         runs = trio.run(_all, found, drills, repeats, performed, (lambda *_: None) if quiet else show_run)
     found_out = [summary(drill, *runs[drill.name]) for drill in drills]

@@ -55,8 +55,23 @@ def test_a_wrong_option_is_refused_before_any_site_starts(wrong, capsys):
 def test_every_drill_finds_its_sites_on_three():
     for drill in DRILLS.values():
         plan = partition(cluster(1 << 34, 0.0, 5), MODEL, {"stages": 3, **drill.constraints})
-        check_cast(drill, cast(plan, "a"), plan)
+        owner = plan.standbys[0].site if Role.MIRRORED in drill.harmed else "a"
+        check_cast(drill, cast(plan, owner), plan)
         assert drill.lost < 3
+
+
+def test_victims_go_round_and_are_never_the_owner():
+    plan = plan_of(5)
+    assert {cast(plan, "a", turn)[Role.ANY] for turn in range(4)} == set("bcde")
+    assert Role.MIRRORED not in cast(plan, "a")
+
+
+def test_three_sites_do_for_a_mirror_unless_it_follows_the_owner():
+    plan = partition(cluster(1 << 34, 0.0, 3), MODEL, {"stages": 2, **DRILLS["kill-mirrored"].constraints})
+    (standby,) = plan.standbys
+    followed = plan.ring[standby.stage]
+    assert cast(plan, standby.site)[Role.MIRRORED] == followed
+    assert Role.MIRRORED not in cast(plan, followed)
 
 
 def test_a_ring_that_is_too_small_for_a_drill_is_refused():
@@ -93,6 +108,21 @@ def test_the_stall_is_the_longest_wait_that_ended_after_the_first_step():
 def test_any_other_token_is_a_fault(tokens, error, fault):
     answer = Answer([1, 2, 3], tokens, [9.5 + n for n in range(len(tokens))], error=error)
     assert record(DRILLS["kill-stage"], [answer]).faults == ([fault] if fault else [])
+
+
+@pytest.mark.parametrize(("tokens", "sound"), [([1, 2], True), ([1, 3], False), ([1, 2, 3, 4], False)])
+def test_an_answer_that_is_broken_off_is_compared_as_far_as_it_came(tokens, sound):
+    assert (not Answer([1, 2, 3], tokens, broken_off=True).fault) == sound
+
+
+def test_a_turn_is_what_stages_and_links_took_before_the_first_step():
+    def turn(seconds, **counted):
+        stage = {"waiting_s": 0.0, "compute_s": seconds, "network_s": 0.0}
+        return {"stages": [stage, stage], "links": [{"seconds": 0.5}], **counted}
+
+    turns = [(5.0, turn(9.0)), (9.0, turn(0.25, drafted=3)), (12.0, turn(9.0, drafted=2))]
+    found = record(DRILLS["kill-stage"], [Answer([], turns=turns)])
+    assert (found.turn_s, found.counted("drafted")) == (1.0, 5)
 
 
 def test_the_page_escapes_what_sites_are_called():
