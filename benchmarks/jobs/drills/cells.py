@@ -1,0 +1,123 @@
+"""What is measured: the drills with their aims, the sites' distances, and whose turn it is. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from simulations.drills.catalogue import DRILLS, UNDER_WAY
+from simulations.drills.drill import Drill, Role, Step
+from simulations.drills.record import left
+from simulations.latency import Matrix
+
+SITES: Final = (3, 5)
+TEXTS: Final = (64, 3000)
+DRAFTS: Final = ("off", "on")
+#: Tokens of the undisturbed answer. A run takes what it needs of them: most in a drain, which fills caches first.
+TOKENS: Final = 192
+#: Tokens that are compared after the job has moved, at least. The first one already depends on every cache.
+ENOUGH: Final = 12
+
+#: Round trips in ms, roughly those of these cities. Three sites are the first three. Among three and among five, as
+#: many sites lie better than the first one, where the client is, as lie worse.
+_NAMES: Final = ("frankfurt", "london", "virginia", "dublin", "montreal")
+_RTT_MS: Final = (
+    (0, 10, 80, 22, 78),
+    (10, 0, 72, 12, 70),
+    (80, 72, 0, 66, 16),
+    (22, 12, 66, 0, 62),
+    (78, 70, 16, 62, 0),
+)
+
+
+class Aim(NamedTuple):
+    """The longest stall that is wanted: at the median, at worst, and at worst in turns of the ring."""
+
+    median_s: float | None = None
+    worst_s: float | None = None
+    worst_turns: float | None = None
+
+
+AIMS: Final = {
+    "kill-mirrored": Aim(0.25, 1.0),
+    "kill-stage": Aim(2.0),
+    "stop-stage": Aim(2.0),
+    "kill-owner": Aim(1.5),
+    "kill-entry": Aim(1.5),
+    "drain": Aim(worst_turns=2.0),
+}
+
+
+class Cell(NamedTuple):
+    """A drill on so many sites, with a prompt of `text` tokens, and drafts "on" or "off"."""
+
+    drill: str
+    sites: int
+    text: int
+    drafts: str
+
+    @property
+    def standbys(self) -> int:
+        """How many of the sites stand by. Of five sites two do, so that there is more than one victim."""
+        return self.sites // 2 if DRILLS[self.drill].standbys else 0
+
+
+def apart(sites: int) -> Matrix:
+    """The distances of so many sites."""
+    return Matrix(_NAMES[:sites], np.array(_RTT_MS, dtype=float)[:sites, :sites])
+
+
+def drill_of(cell: Cell, number: int) -> Drill:
+    """The drill for the run of a cell with this number: the catalogue's first step, on one stage after the other.
+
+    What the catalogue does later only undoes that, and is left until the run is over.
+    """
+    drill = DRILLS[cell.drill]
+    act = drill.steps[0].act
+    (role,) = drill.steps[0].on
+    role = Role.ANY if role is Role.LAST else role
+    return replace(
+        drill,
+        steps=(Step(act, (role,), UNDER_WAY),),
+        holds=drill.holds or (left,),
+        entry=Role.ANY if drill.entry is Role.LAST else drill.entry,
+        tokens=TOKENS,
+        enough=ENOUGH,
+        # Cells begin with different victims: there may be time for one run of each only.
+        turn=number + DRAFTS.index(cell.drafts) + len(DRAFTS) * TEXTS.index(cell.text),
+        constraints={
+            **drill.constraints,
+            "standbys": cell.standbys,
+            "draft": "off" if cell.drafts == "off" else "auto",
+        },
+    )
+
+
+def grouped(cells: Iterable[Cell]) -> list[list[Cell]]:
+    """The cells that can run on the same sites, which take a minute to start. Their memory depends on the ring."""
+    groups: dict[tuple[int, int], list[Cell]] = {}
+    for cell in cells:
+        groups.setdefault((cell.sites, cell.standbys), []).append(cell)
+    return list(groups.values())
+
+
+def following(cells: Sequence[Cell], runs: Mapping[Cell, int], repeats: int) -> Cell | None:
+    """The first of the cells with the fewest runs; None if all have enough."""
+    cell = min(cells, key=lambda cell: runs.get(cell, 0))
+    return cell if runs.get(cell, 0) < repeats else None
+
+
+def share(groups: Sequence[Sequence[Cell]], runs: Mapping[Cell, int], repeats: int, runs_left: float) -> float:
+    """Which part of the time the first group gets, if that is enough for about `runs_left` runs in all groups.
+
+    Those go to the cells with the fewest, so that a matrix that was interrupted catches up where it is behind.
+    """
+    cells, after = [cell for group in groups for cell in group], dict(runs)
+    given = 0
+    while given < runs_left and (cell := following(cells, after, repeats)) is not None:
+        after[cell] = after.get(cell, 0) + 1
+        given += 1
+    return sum(after.get(cell, 0) - runs.get(cell, 0) for cell in groups[0]) / max(given, 1)
