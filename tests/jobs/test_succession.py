@@ -15,7 +15,7 @@ from mesh.jobs.requests.streams import JobMoved
 from mesh.jobs.succession.appointments import Appointments
 from mesh.jobs.succession.claims import owned
 from mesh.jobs.succession.owner import Owner
-from mesh.jobs.succession.successor import EARLIER_S, SILENT_S, Successor
+from mesh.jobs.succession.successor import EARLIER_S, SETTLED_S, SILENT_S, TOUCH_S, Successor
 from mesh.jobs.users.rights import User
 from mesh.wire.v1 import mesh_pb2
 
@@ -36,6 +36,10 @@ class Side:
     def __getattr__(self, name):
         return getattr(self._world, name)
 
+    def peer(self, site):
+        self._world.called.add((self.site, site))
+        return self._world.peer(site)
+
     def alive(self, site):
         return self._world.alive(site) and frozenset((self.site, site)) not in self._world.cut
 
@@ -50,6 +54,8 @@ class Sites(World):
         self.silent: set[str] = set()
         #: Sites whose machines have vanished: connections to them still stand, and nothing comes.
         self.vanished: set[str] = set()
+        #: Who has a connection to whom.
+        self.called: set[tuple[str, str]] = set()
         self.owner_asked = "a"
         self.registries, self.owners, self.successors = {}, {}, {}
         for site in self.peers:
@@ -203,6 +209,15 @@ async def test_nothing_has_to_start_before_a_successor_replaces_the_stage_of_a_l
         await taken.ready()
         assert trio.current_time() - lost_at < PLANNER_S / 2
         assert promoted is None or taken.plan.stages == promoted.stages
+
+
+async def test_successors_have_connections_to_the_sites_of_the_workers_before_they_need_them(tmp_path, autojump_clock):
+    async with three_sites(tmp_path, stages=2) as (world, _):
+        await trio.sleep(SETTLED_S + 1)
+        assert {("b", "c"), ("c", "b")} <= world.called
+        world.called.clear()  # as after a restart, or a long silence
+        await trio.sleep(TOUCH_S)
+        assert {("b", "c"), ("c", "b")} <= world.called
 
 
 @pytest.mark.parametrize("state", ["loyal", "vacant"])

@@ -45,6 +45,8 @@ EARLIER_S: Final = 5.0
 RELEASED_S: Final = 1.0
 #: After a job has been followed for so long, its successors load its tokenizer. Shorter jobs are not worth that.
 SETTLED_S: Final = 3.0
+#: How often they call the sites with its workers. Plans change, peers restart, and gRPC closes what is not used.
+TOUCH_S: Final = 60.0
 #: For so long after a job was taken over, its lost owner's last claim may still be published: gossip waits up to a
 #: minute before it declares a site dead that was often lost and came back.
 CLAIMED_S: Final = 70.0
@@ -162,6 +164,7 @@ class Successor:
         record = Record()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._prepare, kept)
+            nursery.start_soon(self._keep_in_touch, kept)
             over = await self._read(kept, record)
             nursery.cancel_scope.cancel()
         return over
@@ -215,6 +218,17 @@ class Successor:
                 self._followed[kept.id, kept.owner].cancel()  # ask again, and for what the model is
             else:
                 logger.info("job %s of %s could not go on here: %s", kept.id, kept.owner, error)
+
+    async def _keep_in_touch(self, kept: _Kept) -> None:
+        """Have connections to the sites with the job's workers. To open one takes up to five round trips."""
+        await kept.known.wait()
+        await trio.sleep(SETTLED_S)
+        while kept.job is not None:
+            async with trio.open_nursery() as nursery:
+                for site in sorted(kept.job.job.sites - {kept.owner, self._site}):
+                    if self._view.alive(site):
+                        nursery.start_soon(self._answers, site)
+            await trio.sleep(TOUCH_S)
 
     async def _model(self, kept: _Kept) -> ModelInfo | None:
         """The model that the job serves, as it is here; None if it serves none."""
