@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from itertools import combinations
+
+import pytest
 from meshes import MIB, SMOL, assert_sound, cpu, mesh, site
 
 from topology import Plan, Snapshot, partition
@@ -98,3 +101,16 @@ def test_a_shard_lost_from_a_group_leaves_its_span_with_the_rest() -> None:
     again = partition(left, SMOL, strategy="tensor_parallelism", previous=plan)
     assert [shard.device for shard in again.stages[0].shards] == ["c1", "c2"]
     assert_sound(again, left)
+
+
+@pytest.mark.parametrize("lost", range(5))
+def test_what_a_neighbour_has_no_room_for_moves_along_the_ring_and_the_order_stays(lost: int) -> None:
+    names = "abcde"
+    sites = [site(name, cpu(memory=250 * MIB, reserve=0.25)) for name in names]
+    snapshot = mesh(sites, {f"{one}-{other}": 20.0 for one, other in combinations(names, 2)})
+    plan = partition(snapshot, SMOL)
+    assert len(plan.ring) == 5
+    again = partition(without(snapshot, plan.ring[lost]), SMOL, previous=plan)
+    assert again.ring == plan.ring[:lost] + plan.ring[lost + 1 :]
+    before = {key: range(start, end) for key, start, end in spans(plan)}
+    assert sum(layer in before[key] for key, start, end in spans(again) for layer in range(start, end)) >= 15

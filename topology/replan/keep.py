@@ -53,8 +53,11 @@ def kept(search: Search, previous: Plan, best: Candidate) -> list[Candidate]:
         found += _all(search, [group for group in groups if group], spans)
     elif any(groups):
         most = max(_STAGES // len(groups), _LEAST)
-        for counts in itertools.islice(_stretched(groups, spans), most):
-            found += _all(search, [group for group in groups if group], counts)
+        survivors = [group for group in groups if group]
+        room = search.assembler.capacities(survivors)
+        stretched = itertools.islice(_stretched(groups, spans), most)
+        for counts in dict.fromkeys(_within(each, room) for each in stretched):
+            found += _all(search, survivors, counts)
         filled = itertools.islice(_filled(search, groups, best), most)
         found += [c for choice in filled for c in _all(search, choice, spans)]
     limit = search.constraints.max_sites
@@ -189,6 +192,16 @@ def _stretched(groups: Sequence[Group | None], spans: Sequence[int]) -> Iterator
             counts[place] += left
             counts[place + 1] += lost - left
         yield counts
+
+
+def _within(counts: Sequence[int], room: Sequence[int]) -> tuple[int, ...]:
+    """The same layers, of which each stage passes to its neighbours those that it has no `room` for."""
+    layers, ends, behind = sum(counts), [0], sum(room)
+    for end, most in zip(itertools.accumulate(counts), room, strict=True):
+        behind -= most
+        ends.append(min(max(end, layers - behind), ends[-1] + most))
+    fitted = tuple(end - start for start, end in itertools.pairwise(ends))
+    return fitted if ends[-1] == layers else tuple(counts)
 
 
 def _filled(search: Search, groups: Sequence[Group | None], best: Candidate) -> Iterator[list[Group]]:

@@ -113,6 +113,11 @@ class Assembler:
             return None
         return self.priced(tuple(good), tuple(counts))
 
+    def capacities(self, groups: Sequence[Group]) -> list[int]:
+        """The most layers that each group can hold, at its place in a ring of this order."""
+        fits = (self._fit(group, "roomy", index == 0, index == len(groups) - 1) for index, group in enumerate(groups))
+        return [0 if each is None else each.capacity for each in fits]
+
     def _shared_out(self, fits: tuple[Fit, ...], capacity: Sequence[int]) -> Candidate | None:
         """The candidate with the best split of the layers among those tried for the objective and for missed limits."""
         objective = self.constraints.effective_objective
