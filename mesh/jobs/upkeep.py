@@ -65,7 +65,9 @@ class Upkeep:
         self._info = info
         self._job = job
         self._view = view
-        self._deployment = deployment
+        self._standbys = Standbys(
+            view, live.plan, job, deployment.addresses, job.dials, resumed=deployment.resumed, holdings=live.holdings
+        )
         self._serving = serving
         self._planning = planning
         self._moves = moves
@@ -98,18 +100,17 @@ class Upkeep:
         await self._look_around()
         if len(live.plan.standbys) < Constraints.parse(self._job.constraints).standbys:
             renewed = await self._planning.renewed(self._info, live.plan)
-            live.plan = self._planning.compromised(renewed, "", has_served=True)
+            live.plan = self._standbys.plan = self._planning.compromised(renewed, "", has_served=True)
             self._update(plan=live.plan)
             await release(self._view, former, live.plan, job=self._job.id, epoch=live.epoch, lost=())
-        await self._standbys().keep()
-
-    def _standbys(self) -> Standbys:
-        live, job, (addresses, _, resumed) = self._live, self._job, self._deployment
-        return Standbys(self._view, live.plan, job, addresses, job.dials, resumed=resumed, holdings=live.holdings)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._standbys.keep)
+            with suppress(MeshError):  # they are opened after a loss then
+                await self._standbys.bypass()
 
     async def _look_around(self) -> None:
         """Find out who connects to whom also where stages are no neighbours yet: a loss may make them such."""
-        offers, ends = self._deployment.addresses, [stage.rank0 for stage in self._live.plan.stages]
+        offers, ends = self._standbys.addresses, [stage.rank0 for stage in self._live.plan.stages]
         with suppress(MeshError):
             await Routes(self._view, dials=self._job.dials).look_ahead(
                 (one.site, other.site, offers[one.key], offers[other.key]) for one, other in combinations(ends, 2)
@@ -129,7 +130,7 @@ class Upkeep:
         steps = sum(each.failed == cause.why for each in self._job.recovered.last)
         must = cause.how == DRAIN
         in_steps = must and steps < len(self._live.plan.stages)
-        plan = await load_ahead(self._standbys(), following, nursery, in_steps=in_steps, must=must)
+        plan = await load_ahead(self._standbys, following, nursery, in_steps=in_steps, must=must)
         await self._at_a_token()
         moved = Recovery(self._job.counter + 1, cause.why, (), Noticed(cause.how, self._job.owner))
         self._job.recovered.begin(self._live.plan, moved, trio.current_time())

@@ -3,7 +3,7 @@
 import pytest
 import trio
 from job_fakes import World, coordinator, write_tokenizer
-from test_coordinator import expected, request, tokens_of
+from test_coordinator import expected, request, running, tokens_of
 
 from mesh.errors import WorkerError
 from mesh.jobs.deployment import standbys
@@ -220,3 +220,13 @@ async def test_a_standby_that_notices_the_loss_of_its_stage_first_takes_over(tmp
         assert (job.state, job.plan.stages[standby.stage].rank0.key) == ("ready", standby.key)
 
     await run(tmp_path, during, mirror=True)
+
+
+async def test_the_neighbours_of_a_stage_without_a_standby_are_connected_before_it_is_lost(tmp_path, autojump_clock):
+    async with running(tmp_path) as world:
+        await world.coordinator.job.ready()
+        await trio.sleep(1)
+        ends = [stage.rank0 for stage in world.coordinator.job.plan.stages]
+        assert len(ends) == 3
+        for before, behind in zip(ends, ends[2:] + ends[:2], strict=True):
+            assert (1, behind.key, "spare") in world.peers[before.site].roles

@@ -30,7 +30,7 @@ from mesh.jobs.deployment.deploy import (
 )
 from mesh.jobs.deployment.holdings import Holdings
 from mesh.jobs.deployment.resumption import followed
-from mesh.jobs.deployment.routes import Pair, Routes
+from mesh.jobs.deployment.routes import Pair, Routes, pair_of
 from mesh.jobs.job import Job, wire_epoch
 from mesh.jobs.peers import Prepared, View, load_shard, unheard
 from mesh.runtime.assignment import assignments
@@ -83,7 +83,7 @@ class Standbys:
         self._resumed = resumed
         self._holdings = holdings or Holdings(plan)
         self._mirror = Constraints.parse(job.constraints).mirror
-        self._meeting = trio.Lock()  # a worker meets one standby at a time
+        self._meeting = trio.Lock()  # a worker obeys one Connect at a time
 
     def of(self, plan: Plan) -> Standbys:
         """The same for another plan, whose workers do not listen yet."""
@@ -128,8 +128,7 @@ class Standbys:
             self._holdings.addresses[standby.key] = loaded.addresses
             await self._look_ahead(standby, loaded.addresses)
             if follow:
-                async with self._meeting:
-                    await self._follow(standby, loaded)
+                await self._follow(standby, loaded)
                 await self._caught_up(events, standby)
             task_status.started(loaded.addresses)
             with suppress(MeshError):
@@ -196,6 +195,19 @@ class Standbys:
         channels += (spare(each) for each in self._future(standby, addresses) if each.connector.key != source.key)
         await self.meet(channels, addresses, standby.key, followed(loaded.held, self._resumed, self.job.counter))
 
+    async def bypass(self) -> None:
+        """Connect the neighbours of each stage that has no standby: if it is lost, they are next to each other, and a
+        new channel would take two round trips. Only where it is known that they reach each other. Raises MeshError.
+        """
+        ends = [stage.rank0 for stage in self.plan.stages]
+        around = [(ends[i - 1], ends[(i + 1) % len(ends)]) for i in range(len(ends)) if self.plan.follower(i) is None]
+        channels = [
+            ShardChannel(one, other, "spare", "spare")
+            for one, other in around
+            if pair_of(one.site, other.site) in (self._dials or ()) and not self.view.via(one.site, other.site)
+        ]
+        await self.meet(channels, self.addresses, "bypass")
+
     async def meet(
         self, channels: Sequence[ShardChannel], addresses: Addresses, name: str, kept: Sequence[peer_pb2.Resumed] = ()
     ) -> None:
@@ -219,7 +231,8 @@ class Standbys:
             )
             await self.view.peer(ends[key].site).connect(request)
 
-        await on_all(ends, connect, CONNECT_DEADLINE_S, "connecting beside the ring")
+        async with self._meeting:
+            await on_all(ends, connect, CONNECT_DEADLINE_S, "connecting beside the ring")
 
 
 @dataclass(frozen=True, slots=True)
