@@ -217,6 +217,8 @@ class WorkerPool:
 
     async def load_draft(self, job: str, epoch: Epoch, device: str, path: str) -> None:
         """Let the model at `path` draft there, in the place of the one that does."""
+        if (worker := self._find(job, device)) is not None:
+            worker.shard = None  # if this fails, the next epoch reads the former one again
         await self._command_to(job, device, lambda id: LoadDraft(id, epoch, path), deadline_s=PREPARE_S)
 
     async def adopt(self, job: str, epoch: Epoch, device: str, path: str, why: str = "") -> None:

@@ -144,6 +144,8 @@ class Coordinator(Workload):
         #: What the workers of the last epoch hold; and from that, where standbys take over, those of the next one.
         self._holdings: Holdings | None = None
         self._prepared: dict[str, Prepared] | None = None
+        #: The counter of the last epoch that failed to begin from that.
+        self._refused = 0
         self._has_served = False
         self._now: LiveEpoch | None = None
 
@@ -335,7 +337,7 @@ class Coordinator(Workload):
                 loss = Loss(str(failure), await live.silent({failure.site} - {""}), shard=failure)
                 if known and not loss.sites:
                     logger.info("job %s asks its workers what they hold: %s", self.job.id, failure)
-                    loss, self._made = None, plan
+                    loss, self._made, self._refused = None, plan, self.job.counter
             # Where nobody is at fault, one of them may be.
             self._trusts_channels = loss is None or (
                 loss.shard is None and bool(loss.sites or loss.worker or loss.covered)
@@ -400,6 +402,7 @@ class Coordinator(Workload):
             trusts_channels=self._trusts_channels,
             tells_held=asked.mirror,
             known=known,
+            refused=self._refused if self._refused == self.job.counter - 1 else 0,
             listening=live.listening.wait,
         )
 

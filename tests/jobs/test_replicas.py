@@ -47,9 +47,9 @@ class Ring:
         pass
 
 
-def rings(*shares, ready=True):
+def rings(*shares, ready=True, missing=0):
     spawned = []
-    job = Job("j", "toy", "auto", {"replicas": 3, "context": 64}, "a", plan=plan(*shares))
+    job = Job("j", "toy", "auto", {"replicas": 1 + len(shares) + missing, "context": 64}, "a", plan=plan(*shares))
     replicas = Replicas(job, Ring, spawned.append)
     replicas.start_all(plan(*shares))
     for ring in replicas:
@@ -89,3 +89,8 @@ async def test_replicas_give_way_one_by_one_until_none_is_left():
     assert (first.job.state, second.job.state) == ("ready", "cancelled")
     assert await replicas.give_way() is not None
     assert await replicas.give_way() is None
+
+
+def test_a_successor_starts_the_replicas_that_had_no_ring_when_the_owner_was_lost():
+    replicas, _ = rings(0.25, missing=1)
+    assert [ring.plan is None for ring in replicas] == [False, True]

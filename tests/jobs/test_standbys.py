@@ -1,5 +1,7 @@
 """A standby loads what a shard holds, is nobody's loss, and serves at once when the shard's site is gone."""
 
+from dataclasses import replace
+
 import pytest
 import trio
 from job_fakes import World, coordinator, write_tokenizer
@@ -7,9 +9,11 @@ from test_coordinator import expected, request, running, tokens_of
 
 from mesh.errors import WorkerError
 from mesh.jobs.deployment import standbys
+from mesh.jobs.deployment.live_epoch import LiveEpoch
 from mesh.jobs.job import Job
 from mesh.jobs.planning.changes import STEADY_S
 from mesh.wire.v1 import peer_pb2
+from topology.plan import Standby
 
 MEMORY = 2_250_000
 
@@ -230,3 +234,18 @@ async def test_the_neighbours_of_a_stage_without_a_standby_are_connected_before_
         assert len(ends) == 3
         for before, behind in zip(ends, ends[2:] + ends[:2], strict=True):
             assert (1, behind.key, "spare") in world.peers[before.site].roles
+
+
+async def test_sites_that_stand_by_for_each_other_are_asked_if_both_connections_break(tmp_path, autojump_clock):
+    async def during(world, job):
+        one, other = (stage.rank0 for stage in job.plan.stages[:2])
+        crossed = Standby(other.site, "cpu1", 0, 0, 1), Standby(one.site, "cpu1", 1, 0, 1)
+        job.plan = replace(job.plan, standbys=crossed)
+        job.standing_by = frozenset(each.key for each in crossed)
+        live = LiveEpoch(job, job.plan, world, world.coordinator.serving, {})
+        live._broken = {one.site}
+        assert await live.silent({one.site}) == {one.site}
+        live._broken = {one.site, other.site}
+        assert not await live.silent({one.site, other.site})
+
+    await run(tmp_path, during)

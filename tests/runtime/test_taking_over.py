@@ -10,8 +10,11 @@ from test_resumption import PROMPT, Ring
 from mesh.errors import WorkerError
 from mesh.host.worker_messages import from_event
 from mesh.jobs.deployment.holdings import Holdings
-from mesh.runtime.protocol import Connect, HoldsEvent, Neighbour, Stop
+from mesh.jobs.deployment.resumption import followed, resume
+from mesh.runtime.protocol import Connect, FailureEvent, HoldsEvent, Neighbour, Stop
 from mesh.runtime.ring import step_loop
+from mesh.runtime.ring.frames import Kind
+from mesh.wire.v1 import peer_pb2
 from transport.place import LOOPBACK
 
 
@@ -139,3 +142,49 @@ def test_a_worker_that_is_in_no_ring_yet_opens_channels_for_the_next_one():
     assert b"next" in {*first.loop.links.names} & {*new.loop.links.names}
     ring.finish()
     new.loop.links.close()
+
+
+@pytest.mark.parametrize("stage", [1, 2])
+def test_frames_of_the_next_epoch_wait_for_a_worker_that_has_not_heard_of_it_yet(stage):
+    ring, standby = under_way(3, stage)
+    cast, source = ring.cast, ring.cast.seats[stage - 1]
+    old, later = source.loop.links.shadows[stage], cast.epoch[0] + 1
+    old.under(later).send(b"first", b"rows", kind=Kind.STEP)
+    old.under(later).send(b"second", kind=Kind.END)
+    for _ in range(5):
+        old.channel.fabric.progress()
+        standby.loop.turn()
+    assert not standby.of(FailureEvent)
+    there = standby.loop.links.previous.under(later)
+    first = there.poll()
+    assert (first.kind, first.meta, bytes(first.payload)) == (Kind.STEP, b"first", b"rows")
+    assert (there.poll().meta, there.poll()) == (b"second", None)
+    cast.close()
+
+
+def test_a_stage_that_becomes_a_standby_keeps_no_drafts_and_nothing_that_only_some_layers_hold():
+    resumed = [peer_pb2.Resumed(request=name, number=number, starts=[9, 8]) for number, name in enumerate("rst")]
+    held = [
+        peer_pb2.Held(request="r", number=0, positions=10, drafted=[1, 2, 3], epoch=1),
+        peer_pb2.Held(request="s", number=1, positions=10, epoch=1, partial=True),
+        peer_pb2.Held(request="t", number=2, positions=12, epoch=1),
+    ]
+    assert [(each.request, each.starts[0]) for each in followed(held, resumed, 2)] == [("r", 7), ("t", 9)]
+    assert not followed(held, resumed, 3)
+
+
+def test_a_worker_that_refused_an_epoch_loses_no_cache_by_that():
+    plan = SimpleNamespace(stages=[SimpleNamespace(shards=[SimpleNamespace(key=key)]) for key in "ab"])
+    held = {
+        key: [peer_pb2.Held(request="r", number=7, positions=50, outputs=50, epoch=e)]
+        for key, e in zip("ab", (2, 1), strict=True)
+    }
+    texts = {"r": [0] * 51}
+    assert [list(each.starts) for each in resume(plan, held, texts, refused=2)] == [[50, 50]]
+    assert [list(each.starts) for each in resume(plan, held, texts)] == [[50, 0]]
+
+
+def test_what_is_said_in_the_name_of_a_standby_that_is_not_loaded_counts_for_nothing():
+    holdings = Holdings(plan_of([]))
+    holdings.take("b/cpu0", peer_pb2.HoldsEvent())
+    assert holdings.known(plan_of([SimpleNamespace(name="b/cpu0")]), {}) is None

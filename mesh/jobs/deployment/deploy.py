@@ -133,6 +133,7 @@ async def deploy(
     trusts_channels: bool = False,
     tells_held: bool = False,
     known: Mapping[str, Prepared] | None = None,
+    refused: int = 0,
     listening: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
 ) -> Deployment:
     """Start every shard of `plan` under `epoch` and open its channels over `routes`, each within `connect_s`.
@@ -143,7 +144,7 @@ async def deploy(
     live requests: those of which shards hold something since earlier epochs go on from there. `requests(kept)` begin as
     soon as the first stage is connected. `trusts_channels`: those that are open since earlier epochs are used again.
     `listening` returns when the events of all peers are read. `tells_held`: see `Assignment`. `known` is what all
-    workers have said that they hold: then they are not asked for it.
+    workers have said that they hold: then they are not asked for it. `refused`: see `resume`.
 
     Raises ShardFailed for the first shard that cannot be brought up.
     """
@@ -192,7 +193,7 @@ async def deploy(
     addresses = {key: each.addresses for key, each in prepared.items()}
     still_open = OpenChannels({key: each.channels for key, each in prepared.items()} if trusts_channels else {})
     neighbours = await neighbours_of(shard_channels(plan), job, epoch, addresses, routes, still_open=still_open)
-    resumed = resume(plan, {key: each.held for key, each in prepared.items()}, texts())
+    resumed = resume(plan, {key: each.held for key, each in prepared.items()}, texts(), refused)
     going_on = kept(plan, resumed)
     waiting = requests(going_on)
     await on_all(shards, connect, connect_s, "connecting to its neighbours")

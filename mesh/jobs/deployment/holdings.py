@@ -22,8 +22,9 @@ class Holdings:
         self._said: dict[str, peer_pb2.HoldsEvent] = {}
 
     def take(self, worker: str, event: peer_pb2.HoldsEvent) -> None:
-        """A worker says what it holds."""
-        self._said[worker] = event
+        """A worker says what it holds. Ignored if it is none of the ring, and no standby that is loaded."""
+        if worker in self._ring or worker in self.addresses:
+            self._said[worker] = event
 
     def forget(self, worker: str) -> None:
         """A worker may be gone."""

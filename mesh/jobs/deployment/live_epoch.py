@@ -71,7 +71,9 @@ class LiveEpoch:
         self._send, self._suspicions = trio.open_memory_channel[Suspicion](math.inf)
         self._last = Suspicion("")
         self._gone: set[str] = set()
+        #: Sites whose reports have ended, and those of them whose connection broke.
         self._hung_up: set[str] = set()
+        self._broken: set[str] = set()
         self._hangs_up = trio.Event()
         self._asking: set[str] = set()
         self._rumours, self._to_ask_about = trio.open_memory_channel[str](math.inf)
@@ -167,7 +169,7 @@ class LiveEpoch:
         """
         heard = self._watch.fresh(trio.current_time()) - self._hung_up
         sites = {*accused, *(set(others) - heard)}
-        silent = sites & self._gone
+        silent = sites & (self._gone | self._replaceable())
 
         async def ask(site: str) -> None:
             if not await self._answers(site):
@@ -192,7 +194,7 @@ class LiveEpoch:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(ask, nursery.cancel_scope)
             while not timeout.over(trio.current_time()):
-                if self._watch.heard_since(site, asked):
+                if self._watch.heard_since(site, asked) or site in self._replaceable():
                     break
                 await trio.sleep(TICK_S)
             nursery.cancel_scope.cancel()
@@ -232,8 +234,8 @@ class LiveEpoch:
                     self._take(site, event)
         except MeshError as error:
             reason = str(error)
-            if isinstance(error, PeerUnreachable) and self._is_covered(site):
-                self._gone.add(site)  # asking would take as long as going on without it
+            if isinstance(error, PeerUnreachable):
+                self._broken.add(site)
         if not started:
             task_status.started()
         self._hung_up.add(site)
@@ -266,10 +268,13 @@ class LiveEpoch:
         async for site in self._to_ask_about:
             nursery.start_soon(self.doubt, site, f"{site} fell silent, and gossip misses it too", "gossip")
 
-    def _is_covered(self, site: str) -> bool:
-        """Whether standbys at other sites are ready for all shards of a site."""
-        there = (shard.key for shard in self.plan.shards if shard.site == site)
-        return all(map(self._job.covers, there)) and self._job.working(self.plan).promoted({site}) is not None
+    def _replaceable(self) -> set[str]:
+        """The sites whose connection broke, if standbys elsewhere are ready for all of their shards: asking those sites
+        would take as long as going on without them.
+        """
+        sites = self._broken
+        ready = sites and all(self._job.covers(shard.key) for shard in self.plan.shards if shard.site in sites)
+        return sites if ready and self._job.working(self.plan).promoted(sites) is not None else set()
 
     def _stands_by(self, worker: str) -> bool:
         """Whether the worker is only a standby, whose failure is no loss."""

@@ -16,7 +16,7 @@ from mesh.wire.v1 import peer_pb2
 from topology import Plan
 
 #: What each shard holds, by its key.
-Holdings = Mapping[str, Sequence[peer_pb2.Held]]
+HeldBy = Mapping[str, Sequence[peer_pb2.Held]]
 _NOTHING: Final = peer_pb2.Held()
 #: Numbers of sequences lie below this: whoever says otherwise holds nothing.
 _NUMBERS: Final = 2**63
@@ -34,11 +34,17 @@ class Kept(NamedTuple):
     replayed_bytes: int = 0
 
 
-def resume(plan: Plan, holdings: Holdings, texts: Mapping[str, Sequence[int]]) -> list[peer_pb2.Resumed]:
-    """Those requests of which something is held. `texts` are their prompts with all tokens so far."""
+def resume(
+    plan: Plan, holdings: HeldBy, texts: Mapping[str, Sequence[int]], refused: int = 0
+) -> list[peer_pb2.Resumed]:
+    """Those requests of which something is held. `texts` are their prompts with all tokens so far.
+
+    `refused` is the counter of an epoch that had the same workers, and failed to begin. A worker that missed it has
+    missed no token.
+    """
     resumed = []
     for request, text in texts.items():
-        stages = [[_lives(holdings[shard.key], request) for shard in stage.shards] for stage in plan.stages]
+        stages = [[_lives(holdings[shard.key], request, refused) for shard in stage.shards] for stage in plan.stages]
         # Its last life counts: it may have had to give way and come back, and a standby may have missed an epoch.
         last = max((life for stage in stages for shard in stage for life in shard), default=(0, 0))
         held = [[shard.get(last, _NOTHING) for shard in stage] for stage in stages]
@@ -73,9 +79,11 @@ def followed(
 ) -> list[peer_pb2.Resumed]:
     """What a standby keeps of what it has `held`, in the epoch of that counter, whose ring has `resumed` so much.
 
-    It must have followed in the epoch before. It keeps no more than the ring did: from there on texts may differ.
+    It must have been connected in the epoch before, and may have been a stage then, with drafts in its caches.
+    It keeps no more than the ring did: from there on texts may differ.
     """
-    positions = {each.number: each.positions for each in held if each.epoch == counter - 1}
+    whole = (each for each in held if each.epoch == counter - 1 and not each.partial)
+    positions = {each.number: max(0, each.positions - len(each.drafted)) for each in whole}
     return [
         peer_pb2.Resumed(request=each.request, number=each.number, starts=[start] * len(each.starts))
         for each in resumed
@@ -95,9 +103,10 @@ def kept(plan: Plan, resumed: Sequence[peer_pb2.Resumed]) -> Kept:
     )
 
 
-def _lives(held: Sequence[peer_pb2.Held], request: str) -> dict[tuple[int, int], peer_pb2.Held]:
+def _lives(held: Sequence[peer_pb2.Held], request: str, refused: int) -> dict[tuple[int, int], peer_pb2.Held]:
     """The sequences of one request, by epoch and number."""
-    return {(each.epoch, each.number): each for each in held if each.request == request and each.number < _NUMBERS}
+    own = (each for each in held if each.request == request and each.number < _NUMBERS)
+    return {(each.epoch - (0 < refused == each.epoch), each.number): each for each in own}
 
 
 def _right(held: peer_pb2.Held, text: Sequence[int]) -> int:

@@ -83,10 +83,13 @@ class Replicas:
         return (place.ring for place in self._places if place.ring is not None)
 
     def start_all(self, plan: Plan) -> None:
-        """Start every replica of the job's first plan."""
-        for replica in plan.replicas:
-            place = _Place(replica.share)
-            self._begin(place, _alone(plan, replica))
+        """Start every replica of the job's first plan here. A former owner's may lack some that were asked for."""
+        rings: list[tuple[float, Plan | None]] = [(each.share, _alone(plan, each)) for each in plan.replicas]
+        if isinstance(asked := self._job.constraints.get("replicas"), int):
+            rings += [(1 / asked, None)] * (asked - 1 - len(rings))
+        for share, first in rings:
+            place = _Place(share)
+            self._begin(place, first)
             self._places.append(place)
             self._spawn(partial(self._keep, place))
 

@@ -1,7 +1,8 @@
 """A channel between two stages, as one epoch uses it. The channel may stay open for the next one.
 
 What was sent under an earlier epoch may still arrive, even behind newer frames, because those overtake bulk. So the
-kind of each frame also says to which epoch it belongs, and the frames of others are dropped.
+kind of each frame also says to which epoch it belongs, and the frames of earlier ones are dropped. The other end may
+begin the next epoch before this one hears of it: then its frames wait.
 """
 
 from __future__ import annotations
@@ -24,11 +25,15 @@ class EpochChannel:
         self.channel = channel
         self.hello = hello
         self._opened = counter if opened is None else opened
+        self._counter = counter
         self._first = counter % EPOCHS * _KINDS
+        self._early: Message | None = None
 
     def under(self, counter: int) -> EpochChannel:
         """The same channel, as a later epoch uses it."""
-        return EpochChannel(self.channel, self.hello, counter, self._opened)
+        later = EpochChannel(self.channel, self.hello, counter, self._opened)
+        later._early = self._early
+        return later
 
     def lasts(self, counter: int) -> bool:
         """Whether the epoch of that counter may use it: it is open, and nothing long is on its way."""
@@ -55,7 +60,13 @@ class EpochChannel:
 
     def poll(self) -> Message | None:
         """The next message of this epoch, or None. Raises as `Channel.poll`."""
-        while (message := self.channel.poll()) is not None:
-            if 0 <= message.kind - self._first < _KINDS:
-                return message._replace(kind=message.kind - self._first)
+        while (message := self._early or self.channel.poll()) is not None:
+            tag, kind = divmod(message.kind, _KINDS)
+            counter = self._opened + (tag - self._opened) % EPOCHS
+            if counter > self._counter:
+                self._early = message
+                return None
+            self._early = None
+            if counter == self._counter:
+                return message._replace(kind=kind)
         return None
