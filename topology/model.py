@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import MISSING, asdict, dataclass, fields
+from functools import lru_cache
 from typing import Any, Final
 
 #: Bytes of one element, by torch's dtype name.
@@ -220,6 +221,7 @@ class ModelSpec:
         return cls(**values)
 
 
+@lru_cache(maxsize=64)  # the planner asks for them in every sum of bytes
 def plain_extras(hidden: int, mlp_matrices: int = 3) -> Extras:
     """The usual extras, if only the shape is known: two norms a layer and one at the end, no biases."""
     return Extras(mlp_matrices, 0, 0, 0, 0, 2 * hidden, hidden)

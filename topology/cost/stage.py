@@ -16,6 +16,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from typing import Final
 
 from topology.cost import whole_stage
@@ -35,6 +36,8 @@ TOKEN_BYTES: Final = 62
 #: prefill (`topology.cost.stage_split`). "memory": in proportion to memory, for models that fit no other way. "roomy":
 #: as "memory", and the device with most memory is rank 0.
 POLICIES: Final = ("speed", "memory", "roomy")
+#: Fits that are kept from one plan to the next, of some kilobytes each.
+REMEMBERED: Final = 16_384
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +94,33 @@ def fit(
     worst = slowest_path(network, nodes)
     if count > model.heads or count > model.intermediate or not worst.reachable:
         return None
-    busy = beside(nodes)
+    # Equal devices get equal names, wherever they are. Others should not, because nodes are hashed by their names.
+    alike = tuple(replace(node, site="", name=f"{node.usable_bytes} {node.speed}") for node in beside(nodes))
+    found = _computed(model, context, alike, policy, first=first, last=last, requests=requests, layers=layers)
+    if found is None:
+        return None
+    return replace(
+        found,
+        nodes=nodes,
+        layer_network_s=2 * _all_reduce_s(worst, count, model.activation_bytes),
+        head_network_s=worst.transfer_s(model.vocab * LOGIT_BYTES) if last and count > 1 else 0.0,
+        prefill_layer_network_s=2 * _all_reduce_s(worst, count, min(PREFILL_TOKENS, context) * model.activation_bytes),
+    )
+
+
+@lru_cache(maxsize=REMEMBERED)
+def _computed(
+    model: ModelSpec,
+    context: int,
+    busy: tuple[Node, ...],
+    policy: str,
+    *,
+    first: bool,
+    last: bool,
+    requests: int,
+    layers: int,
+) -> Fit | None:
+    """`fit` without the network. Cached: links change from one plan to the next, and devices hardly do."""
     shares = stage_shares(model, context, busy, policy, first=first, last=last, requests=requests, layers=layers)
     if shares is None:
         return None
@@ -107,20 +136,19 @@ def fit(
         for rank, (rows, q, g, c) in enumerate(zip(vocabulary, heads, kv_heads, columns, strict=True))
     )
     capacity = min(
-        (node.usable_bytes - fixed) // layer for node, fixed, layer in zip(nodes, fixed_bytes, each_bytes, strict=True)
+        (node.usable_bytes - fixed) // layer for node, fixed, layer in zip(busy, fixed_bytes, each_bytes, strict=True)
     )
     if capacity < max(layers, 1):
         return None
-    ranks = range(count)
+    ranks = range(len(busy))
     cached = [kv_bytes(model, width(g), context) / 2 for g in kv_heads]
     read = [attention_bytes(model, width(g), width(q)) for g, q in zip(kv_heads, heads, strict=True)]
     attention_s = max((read[i] + cached[i]) / busy[i].speed for i in ranks)
     mlp_s = max(mlp_read_bytes(model, width(columns[i])) / busy[i].speed for i in ranks)
     head_s = max(width(vocabulary[i]) * busy[i].row_s for i in ranks) if last else 0.0
-    gather_s = worst.transfer_s(model.vocab * LOGIT_BYTES) if last and count > 1 else 0.0
     tokens = min(PREFILL_TOKENS, context)
     return Fit(
-        nodes=nodes,
+        nodes=busy,
         policy=policy,
         heads=heads,
         kv_heads=kv_heads,
@@ -130,13 +158,13 @@ def fit(
         fixed_bytes=fixed_bytes,
         capacity=capacity,
         layer_s=attention_s + mlp_s + overhead_s(busy),
-        layer_network_s=2 * _all_reduce_s(worst, count, model.activation_bytes),
+        layer_network_s=0.0,
         head_s=head_s,
-        head_network_s=gather_s,
+        head_network_s=0.0,
         prefill_layer_s=overhead_s(busy)
         + max(prefill_s(model, busy[i], width(kv_heads[i]), 0, tokens, heads=width(heads[i])) for i in ranks)
         + max(prefill_s(model, busy[i], 0, width(columns[i]), tokens) for i in ranks),
-        prefill_layer_network_s=2 * _all_reduce_s(worst, count, tokens * model.activation_bytes),
+        prefill_layer_network_s=0.0,
     )
 
 

@@ -190,7 +190,11 @@ class Exact:
         return self._bounds[vector] + (self.layers - 1) * least_s <= self._limit_s
 
     def _may(self, vector: Vector, *, first: bool, last: bool) -> bool:
+        if sum(vector) + (not first) + (not last) > sum(self.counts):
+            return False  # a stage before it and one after it need devices too
         nodes = self.group(vector, (0,) * len(vector), None)
+        if first and last and self.assembler.roughly(nodes)[0] < self.layers:
+            return False  # the only stage holds all layers
         if (first or last) and not self.assembler.trust.may_end(node.site for node in nodes):
             return False
         return slowest_path(self.network, nodes).reachable

@@ -101,10 +101,10 @@ class Run:
                 self._at(vector)[site, site] = np.minimum(self._at(vector)[site, site], seconds)
         rows = np.arange(layers + 1)
         shift = rows[:, None] - rows[None, :]
-        middle = [
-            (v, [(s, np.where(shift >= 0, each[np.maximum(shift, 0)], math.inf)) for s, _, each in rank0s])
+        middle = {
+            v: [(s, np.where(shift >= 0, each[np.maximum(shift, 0)], math.inf)) for s, _, each in rank0s]
             for v, rank0s in self._middle
-        ]
+        }
         ending = dict(self._last)
         for state in itertools.product(*(range(n + 1) for n in self.within)):
             here = self.best.get(state)
@@ -113,7 +113,7 @@ class Run:
             if most is not None and exact.breadth(state) > most:
                 continue
             reached = self._reached(here)
-            for vector, tables in middle:
+            for vector in ending | middle:
                 following = tuple(a + b for a, b in zip(state, vector, strict=True))
                 if any(a > b for a, b in zip(following, self.within, strict=True)):
                     continue
@@ -123,10 +123,10 @@ class Run:
                     total = self._end(reached, site, seconds).min()
                     if total < self.totals.get(following, math.inf):
                         self.totals[following] = float(total)
-                if following == self.within:
-                    continue  # nobody is left to be the last stage
+                if following == self.within or vector not in middle:
+                    continue  # nobody is left to be the last stage, or the group can be nothing else
                 target = self._at(following)
-                for site, table in tables:
+                for site, table in middle[vector]:
                     value = self.combine(reached[:, site, None, :], table[None]).min(axis=2)
                     np.minimum(target[:, site], value, out=target[:, site])
         self.totals = {state: total for state, total in self.totals.items() if math.isfinite(total)}
