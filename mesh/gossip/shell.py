@@ -59,7 +59,8 @@ class Gossip:
         self._alarm = alarm
         #: The time of the core's clock until which `_keep_time` sleeps.
         self._alarm_s = math.inf
-        self._subscribers: dict[trio.MemorySendChannel[Event], trio.MemoryReceiveChannel[Event]] = {}
+        #: Each reader of events, and the keys whose updates it wants: all, if there are none.
+        self._subscribers: dict[trio.MemorySendChannel[Event], tuple[str, ...]] = {}
         #: Whether the core has been in contact, has left, or has given up its name; and the event of a change of these.
         self._standing: tuple[bool, bool, bool] = (False, False, False)
         self._changed = trio.Event()
@@ -224,10 +225,10 @@ class Gossip:
         return self._core.left
 
     @contextmanager
-    def events(self) -> Iterator[trio.MemoryReceiveChannel[Event]]:
-        """All changes from now on. The channel ends when the gossip ends."""
+    def events(self, *keys: str) -> Iterator[trio.MemoryReceiveChannel[Event]]:
+        """All changes from now on; with `keys`, no updates of other entries. The channel ends when the gossip ends."""
         send, receive = trio.open_memory_channel[Event](math.inf)
-        self._subscribers[send] = receive
+        self._subscribers[send] = keys
         try:
             yield receive
         finally:
@@ -273,8 +274,9 @@ class Gossip:
             if self._nursery is not None:
                 self._nursery.start_soon(self._stream, request)
         for event in self._core.events():
-            for send in list(self._subscribers):
-                if event.kind != "updated" or send.statistics().current_buffer_used < EVENTS_BEHIND:
+            for send, keys in self._subscribers.items():
+                wanted = not keys or event.key in keys
+                if event.kind != "updated" or (wanted and send.statistics().current_buffer_used < EVENTS_BEHIND):
                     send.send_nowait(event)
         standing = (self._core.contacted, self._core.left, self._core.taken_by is not None)
         if standing != self._standing:

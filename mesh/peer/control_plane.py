@@ -9,6 +9,7 @@ import secrets
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 import trio
 
@@ -233,8 +234,8 @@ class ControlPlane:
         gossip = self._around.gossip
         nursery.start_soon(self.service.run)
         nursery.start_soon(self.owner.run)
-        nursery.start_soon(self.successor.run, gossip.events)
-        nursery.start_soon(self.any_job.run, gossip.events)
+        nursery.start_soon(self.successor.run, partial(gossip.events, "jobs"))
+        nursery.start_soon(self.any_job.run, partial(gossip.events, "jobs"))
         nursery.start_soon(watch_members, gossip, self.registry, self.view)
         nursery.start_soon(remember_members, gossip, data, self._around.config.site, cluster)
 

@@ -59,7 +59,7 @@ def ports_of(gossip: Gossip, site: str) -> str:
 
 async def watch_members(gossip: Gossip, registry: Registry, view: MeshView) -> None:
     """Tell the jobs which sites may be dead or have left, and the view whose links are new. Runs until cancelled."""
-    with gossip.events() as events:
+    with gossip.events(LINKS) as events:
         async for event in events:
             if (event.kind, event.key) == ("updated", LINKS):
                 view.told(event.site)

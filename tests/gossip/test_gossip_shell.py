@@ -68,6 +68,18 @@ async def test_a_peer_that_vanishes_is_reported_dead():
                         break
 
 
+async def test_a_reader_of_some_keys_hears_of_members_but_not_of_other_entries():
+    async with AsyncExitStack() as stack:
+        one = await stack.enter_async_context(open_gossip(GossipConfig("a")))
+        events = stack.enter_context(one.events("jobs"))
+        two = await stack.enter_async_context(open_gossip(GossipConfig("b", seeds=[one.address])))
+        for key in ("load", "jobs"):
+            two.publish(key, {"number": 1})
+            await until(lambda key=key: one.entry("b", key) is not None)
+        with trio.fail_after(30.0):
+            assert [await events.receive() for _ in range(2)] == [("joined", "b", ""), ("updated", "b", "jobs")]
+
+
 async def test_delays_lengthen_the_measured_round_trip():
     first, second = free_address(), free_address()
     async with (
