@@ -220,10 +220,14 @@ def test_a_standby_rests_between_small_pieces_and_gets_large_ones_at_once():
     assert mirror.turn()
     assert not mirror.turn()  # one is under way
     answers.append(answer)
-    assert not mirror.turn()  # eight rows: it rests for three times as long as it computed
+    assert mirror.turn()  # a prompt must not leave it behind for long
+    answers.append(answer)
+    caches.computed(Step([Part(1, 40, 2)]))
+    assert not mirror.turn()  # after eight rows it rests for three times as long as it computed
     now[0] = 0.31
     assert mirror.turn()
-    assert [(each.parts[0].position, each.parts[0].count, each.behind) for each in sent] == [(0, 32, 8), (32, 8, 0)]
+    pieces = [(each.parts[0].position, each.parts[0].count, each.behind) for each in sent]
+    assert pieces == [(0, 32, 8), (32, 8, 0), (40, 2, 0)]
 
 
 def mirrored(streams, rows):

@@ -29,7 +29,7 @@ from transport import Message
 #: Rows of a piece. A device that is bound by memory takes hardly longer for 16 rows than for one, and a piece of 128
 #: takes 2 MB for a 70B model in 16 bits.
 LEAST, MOST = 16, 128
-#: Fewer rows may go when the standby has rested for so many times as long as it took for the last piece.
+#: Fewer rows may go when the standby has rested for so many times as long as it took for the last such piece.
 REST: Final = 3
 #: A standby has caught up when it is fewer rows behind than this.
 NEAR: Final = 2 * LEAST
@@ -95,6 +95,7 @@ class Mirror:
         self._rests_until = math.inf
         self._sent = dict(held or {})
         self._under_way = False
+        self._rows = 0
 
     def turn(self, least: int = LEAST, *, urgent: bool = False) -> bool:
         """Send a piece where a sequence lacks `least` rows and none is under way; True if so. Raises TransportError
@@ -105,7 +106,8 @@ class Mirror:
         """
         if (answer := self._channel.poll()) is not None:
             self._under_way = False
-            self._rests_until = self._clock() + REST * Result.decode(answer.meta).slowest_s
+            rest_s = REST * Result.decode(answer.meta).slowest_s if self._rows < LEAST else 0.0
+            self._rests_until = self._clock() + rest_s
         if self._under_way:
             return False
         if self._clock() >= self._rests_until and not urgent:
@@ -163,6 +165,7 @@ class Mirror:
         self._sent |= {part.number: part.position + part.count for part in parts}
         behind = sum(max(0, self._lacks(last.number)) for last, _ in self._caches.sequences())
         step = Step(parts, named, forks=forks, behind=behind)
+        self._rows = step.rows
         self._channel.send(step.encode(), b"".join(map(self._inputs.of, parts)), kind=Kind.STEP, bulk=True)
 
     def _lacks(self, number: int) -> int:

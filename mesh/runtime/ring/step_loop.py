@@ -159,7 +159,7 @@ class StepLoop(EpochLoop):
         before, self._holds = self._holds, HoldsEvent(self.epoch, self._caches.held_for_certain(), self.links.names)
         if self._holds != before:
             self._emit(self._holds)
-        self._holds_at = self._clock()
+            self._holds_at = self._clock()
 
     # -- commands
 
