@@ -23,6 +23,7 @@ from mesh.devices.local import LocalDevice
 from mesh.errors import (
     JobNotFound,
     MeshError,
+    ModelMissing,
     NotAllowed,
     PeerUnreachable,
     RequestError,
@@ -222,7 +223,7 @@ class PeerService:
         self, job: HostedJob, slot: str, memory_bytes: int, *, serves: bool = False
     ) -> AsyncIterator[None]:
         """Memory of a device for a worker that is loaded in this block. If that fails, the worker ends, unless it
-        `serves`.
+        `serves`, or was not told anything because the owner has to say first where the model is.
 
         Raises PlanError if memory is short.
         """
@@ -236,9 +237,10 @@ class PeerService:
         try:
             await self._cleared(device_of(slot))
             yield
-        except MeshError:
+        except MeshError as error:
             # A worker of an earlier epoch may still be there. One that has begun since then has taken its place.
-            if job.begun[slot] == begun and serves and slot in job.reserved_bytes:
+            stays = serves or (isinstance(error, ModelMissing) and before_bytes > 0)
+            if job.begun[slot] == begun and stays and slot in job.reserved_bytes:
                 job.reserved_bytes[slot] = before_bytes
                 self._loads_changed()
             elif job.begun[slot] == begun:

@@ -11,7 +11,16 @@ import trio
 import trio.lowlevel
 
 from mesh.devices.local import LocalDevice
-from mesh.errors import JobNotFound, ModelError, NotAllowed, PeerUnreachable, PlanError, RequestError, WorkerError
+from mesh.errors import (
+    JobNotFound,
+    ModelError,
+    ModelMissing,
+    NotAllowed,
+    PeerUnreachable,
+    PlanError,
+    RequestError,
+    WorkerError,
+)
 from mesh.host.service import LEASE_S, PeerService
 from mesh.host.workers import PoolEvent
 from mesh.jobs.peers import Prepared
@@ -601,3 +610,12 @@ async def test_a_shard_that_comes_with_its_neighbours_is_connected_once_the_owne
         async with service.events(peer_pb2.EventsRequest(job="j", epoch=epoch(2))):
             await trio.sleep(0.001)
             assert pool.asked == ["owner/j"]
+
+
+async def test_a_worker_keeps_what_it_holds_while_the_owner_is_asked_where_a_model_is(autojump_clock):
+    async with serving() as (service, pool):
+        await service.prepare(prepare(), nothing)
+        pool.error = ModelMissing("which model drafts?")
+        with pytest.raises(ModelMissing):
+            await service.prepare(prepare(counter=2, memory=700), nothing)
+        assert (pool.released, service.free_bytes()["cpu0"]) == ([], 400)

@@ -106,7 +106,7 @@ def kept(plan: Plan, resumed: Sequence[peer_pb2.Resumed]) -> Kept:
 def _lives(held: Sequence[peer_pb2.Held], request: str, refused: int) -> dict[tuple[int, int], peer_pb2.Held]:
     """The sequences of one request, by epoch and number."""
     own = (each for each in held if each.request == request and each.number < _NUMBERS)
-    return {(each.epoch - (0 < refused == each.epoch), each.number): each for each in own}
+    return {(refused - 1 if each.epoch == refused else each.epoch, each.number): each for each in own}
 
 
 def _right(held: peer_pb2.Held, text: Sequence[int]) -> int:
