@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from benchmarks.jobs.honesty import WORLDS, Case, World
 from topology import Device, Link, ModelSpec, Plan, Site, Snapshot, partition
 
@@ -26,7 +28,7 @@ def _plan(world: World, case: Case) -> Plan:
     links = [Link(s, t, rtt / 1e3) for (a, b), rtt in pairs for s, t in ((a, b), (b, a))]
     constraints = {"context": 2 * case.prompt + 64, **case.constraints}
     dtype = str(constraints["dtype"])
-    model = ModelSpec(**{**SMOL.to_dict(), "dtype": dtype})
+    model = replace(SMOL, dtype=dtype)
     return partition(Snapshot(tuple(sites), tuple(links)), model, constraints, origin="a")
 
 
