@@ -142,8 +142,10 @@ class Recoveries:
         add_steps(self.step_s, {name: took_s})
 
     def first_token(self, now: float, computed_s: float) -> None:
-        """A request has its next token, for which the model took `computed_s`: the present recovery is over."""
-        if (recovery := self.present) is not None:
+        """A request has its next token, for which the model took `computed_s`: the present recovery is over. Not before
+        there is a plan: in a move the former ring still had that token under way.
+        """
+        if (recovery := self.present) is not None and "planned" in recovery.steps_ms:
             recovery.computed_ms = computed_s * 1e3
             self.step("first_token", now)
             self._former = None

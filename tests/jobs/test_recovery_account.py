@@ -47,6 +47,13 @@ def test_an_account_tells_what_was_kept_and_moved_and_how_long_each_step_took():
     assert sum(recoveries.step_s.values()) == pytest.approx(1.8)
 
 
+def test_a_token_that_the_former_ring_had_under_way_does_not_end_a_move():
+    recoveries = Recoveries()
+    recoveries.begin(THREE, Recovery(2, "b is drained", (), Noticed("drain", "a")), 10.0)
+    recoveries.first_token(10.0, 0.15)
+    assert recoveries.finished is None
+
+
 def test_without_requests_a_recovery_is_over_when_the_ring_is_connected():
     recoveries = Recoveries()
     recoveries.begin(THREE, Recovery(2, "b died", (), Noticed("worker", "b/cpu0")), 0.0)
