@@ -20,6 +20,7 @@ from mesh.runtime.ring.growth import Growth
 from mesh.runtime.ring.kept.caches import Caches
 from mesh.runtime.ring.kept.spill import Spill
 from mesh.runtime.ring.mirror import Mirror, Tokens
+from mesh.runtime.ring.scheduling.chunks import CHUNK
 from transport import Message
 
 PROMPT = [5, 17, 3, 60, 2] * 20
@@ -244,7 +245,7 @@ def mirrored(streams, rows):
     )
     answer = Message(Kind.RESULT, Result([Sampled(0)], 0.0).encode(), memoryview(b""))
     return (
-        Mirror(wire, caches, Tokens(lambda number: [0] * 1000), clock=lambda: 0.0),
+        Mirror(wire, caches, Tokens(lambda number: [0] * 4000), clock=lambda: 0.0),
         caches,
         sent,
         lambda: answers.append(answer),
@@ -261,6 +262,25 @@ def test_a_standby_keeps_up_with_many_streams_although_a_piece_takes_as_long_as_
     assert len(sent[-1].parts) == 40
 
 
+def test_a_standby_keeps_up_with_a_prompt_although_its_source_looks_only_between_chunks():
+    mirror, caches, sent, answer = mirrored(1, CHUNK)
+    assert mirror.turn()
+    for position in range(CHUNK, 6 * CHUNK, CHUNK):
+        answered = len(sent)
+        caches.computed(Step([Part(0, position, CHUNK)]))
+        assert mirror.turn()
+        assert sent[-1].behind == 0
+        for _ in range(len(sent) - answered):  # for the chunk before
+            answer()
+
+
+def test_a_standby_that_does_not_answer_is_sent_no_more_than_two_chunks():
+    mirror, _, sent, _ = mirrored(1, 6 * CHUNK)
+    assert mirror.turn()
+    assert not mirror.turn()
+    assert sum(step.rows for step in sent) == 2 * CHUNK
+
+
 def test_a_standby_that_catches_up_computes_a_shared_beginning_once():
     mirror, caches, sent, answer = mirrored(1, 300)
     for number in (1, 2, 3):
@@ -268,7 +288,8 @@ def test_a_standby_that_catches_up_computes_a_shared_beginning_once():
         caches.fork(Fork(number, 0, 290, takes=False))
         caches.enter(step)
         caches.computed(step)
-    while mirror.turn():
+    for _ in range(10):
+        mirror.turn()
         answer()
     assert sum(step.rows for step in sent) == 300 + 3 * 20
 
@@ -278,7 +299,7 @@ def test_a_standby_drops_what_ended_before_it_gets_what_takes_the_room():
     assert mirror.turn()
     answer()
     caches.drop(0)
-    caches.computed(Step([Part(1, 16, 500)]))
+    caches.computed(Step([Part(1, 16, 100)]))
     assert mirror.turn()
     assert [type(each) for each in sent] == [Step, About, Step]
 

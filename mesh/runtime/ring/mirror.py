@@ -1,11 +1,11 @@
 """A standby that follows a stage: it is sent the same inputs, and fills its own KV caches behind.
 
 The stage before sends on what it holds of its outputs, and the first stage the tokens that its own standby is to embed.
-They go as bulk, and only once no draft in them can prove wrong. One piece is under way at a time, a batch of all
-sequences, and the standby answers when it has computed that. It spends a quarter of its time on few rows, or computes
-many at once, which costs it little more than one. No cache crosses the wire, so a standby may have another backend, and
-follow a stage of several devices alone. It holds sequences as a stage that stays does
-(`mesh.runtime.ring.kept.caches`).
+They go as bulk, and only once no draft in them can prove wrong. A piece is a batch of all sequences, and the standby
+answers when it has computed that. Only the full pieces of a prompt do not wait for that answer. A standby spends a
+quarter of its time on few rows, or computes many at once, which costs it little more than one. No cache crosses the
+wire, so it may have another backend, and follow a stage of several devices alone. It holds sequences as a stage that
+stays does (`mesh.runtime.ring.kept.caches`).
 """
 
 from __future__ import annotations
@@ -23,12 +23,16 @@ from mesh.runtime.protocol import ProtocolError
 from mesh.runtime.ring.frames import About, Fork, Kind, Result, Sampled, Sampling, Step
 from mesh.runtime.ring.kept.caches import Caches
 from mesh.runtime.ring.links import Links
+from mesh.runtime.ring.scheduling.chunks import CHUNK
 from mesh.runtime.ring.stage import Computed, Stage
 from transport import Message
 
 #: Rows of a piece. A device that is bound by memory takes hardly longer for 16 rows than for one, and a piece of 128
 #: takes 2 MB for a 70B model in 16 bits.
 LEAST, MOST = 16, 128
+#: Pieces under way at most. The sender looks only between two chunks of a prompt: one chunk has to go each time, while
+#: the standby still computes the one before.
+WINDOW: Final = 2 * CHUNK // MOST
 #: Fewer rows may go when the standby has rested for so many times as long as it took for the last such piece.
 REST: Final = 3
 #: A standby has caught up when it is fewer rows behind than this.
@@ -94,27 +98,27 @@ class Mirror:
         self._clock = clock
         self._rests_until = math.inf
         self._sent = dict(held or {})
-        self._under_way = False
+        self._under_way = 0
         self._rows = 0
 
     def turn(self, least: int = LEAST, *, urgent: bool = False) -> bool:
-        """Send a piece where a sequence lacks `least` rows and none is under way; True if so. Raises TransportError
-        where the standby is gone.
+        """Send a piece where a sequence lacks `least` rows and none is under way, and full ones as far as the window
+        allows; True if any. Raises TransportError where the standby is gone.
 
         A standby that has rested gets fewer rows too, unless it is `urgent`: the ring is broken, and it may take over.
         Then it computes those with the next token, and a piece would only keep it from its commands.
         """
-        if (answer := self._channel.poll()) is not None:
-            self._under_way = False
+        while (answer := self._channel.poll()) is not None:
+            self._under_way = max(0, self._under_way - 1)
             rest_s = REST * Result.decode(answer.meta).slowest_s if self._rows < LEAST else 0.0
             self._rests_until = self._clock() + rest_s
-        if self._under_way:
-            return False
         if self._clock() >= self._rests_until and not urgent:
             least = 1
         self._end()
-        self._under_way = self._fork() or self._step(least)
-        return self._under_way
+        before = self._under_way
+        while self._under_way < WINDOW and (self._fork() or self._step(self._most if self._under_way else least)):
+            self._under_way += 1
+        return self._under_way > before
 
     def _end(self) -> None:
         """Let the standby drop what has ended here, and no sequence is to begin with: new rows may need the room."""
