@@ -67,6 +67,9 @@ class _StandIn:
     def narrow(self, a: Assignment) -> None:
         """It is loaded anew."""
 
+    def share_weights(self) -> None:
+        """It has none."""
+
     def forfeit(self) -> None:
         """It never fails."""
 

@@ -103,10 +103,14 @@ class Assignment:
 
         That depends neither on the epoch, nor on how many stages there are beside it.
         """
-        names: tuple[str, ...] = ("epoch", "stage", "stages", "memory_bytes", "onward_bytes_per_s", "onward_s")
-        names += ("draft", "drafts", "tells_held")
-        fits = self.memory_bytes <= other.memory_bytes
-        return fits and replace(self, **{name: getattr(other, name) for name in names}) == other
+        layers = (self.start, self.end, self.vocabulary) == (other.start, other.end, other.vocabulary)
+        return layers and self.memory_bytes <= other.memory_bytes and self.computes_like(other)
+
+    def computes_like(self, other: Assignment) -> bool:
+        """Whether the layers that both have are computed in the same way."""
+        names: tuple[str, ...] = ("epoch", "stage", "stages", "start", "end", "vocabulary", "memory_bytes")
+        names += ("onward_bytes_per_s", "onward_s", "draft", "drafts", "tells_held")
+        return replace(self, **{name: getattr(other, name) for name in names}) == other
 
     def to_dict(self) -> dict[str, Any]:
         """A msgpack-able document, the inverse of `from_dict`."""

@@ -119,6 +119,11 @@ class Backend(Protocol):
         None where that takes another load.
         """
 
+    def share_weights(self) -> Backend | None:
+        """Another one with the same weights in the same memory and no sequences, for a loader to spend while this one
+        serves on. None where weights cannot be shared.
+        """
+
     def forfeit(self) -> None:
         """Take part, with NaN, in the collectives that are left of a step whose `forward` raised."""
 

@@ -16,23 +16,24 @@ from mesh.runtime.assignment import Assignment
 from mesh.runtime.contract import Backend, Loader, Output, Part, Progress
 from mesh.runtime.measures.work import DecodingWork
 
-#: Of an assignment, what may differ between a stage and the same with more layers.
-_MAY_DIFFER = (
-    "epoch", "stage", "stages", "start", "end", "vocabulary", "memory_bytes", "onward_bytes_per_s", "onward_s",
-    "draft", "drafts", "tells_held",
-)  # fmt: skip
-
 
 def extends(before: Assignment, after: Assignment) -> bool:
     """Whether a stage keeps its last layer, so that it may keep the KV caches of all that stay. It knows what that
     layer made of former positions, and of no other.
-
-    Not with several shards, nor where hidden states travel in a lossy code: within a stage they must not.
     """
-    coded = before.code or before.code_in or after.code or after.code_in
-    stays = after.start < before.end <= after.end
-    same = replace(before, **{name: getattr(after, name) for name in _MAY_DIFFER}) == after
-    return stays and same and after.size == 1 and not coded
+    return after.start < before.end <= after.end and _may_change(before, after)
+
+
+def shortens(before: Assignment, after: Assignment) -> bool:
+    """Whether a stage gives its last layers away and keeps others. The next stage needs what these made of former
+    positions, so they have to compute all again.
+    """
+    return before.start < after.end < before.end and _may_change(before, after)
+
+
+def _may_change(before: Assignment, after: Assignment) -> bool:
+    """Not with several shards, nor where hidden states travel in a lossy code: within a stage they must not."""
+    return before.computes_like(after) and after.size == 1 and not (after.code or after.code_in)
 
 
 def without_first(former: Backend, before: Assignment, after: Assignment) -> tuple[Backend, Assignment] | None:
@@ -194,6 +195,11 @@ class ExtendedStage:
         first, left = found
         stages = [(left, first), *stays[1:]]
         return first if len(stages) == 1 else ExtendedStage(stages, first, ends=self.ends)
+
+    def share_weights(self) -> Backend | None:
+        """See `Backend`."""
+        shared = [(own, other) for own, part in self._stages if (other := part.share_weights()) is not None]
+        return ExtendedStage(shared, shared[0][1], ends=self.ends) if len(shared) == len(self._stages) else None
 
     def forfeit(self) -> None:
         """Nothing: there are no other shards."""

@@ -94,6 +94,9 @@ class WholeStage:
     def narrow(self, a: Assignment) -> None:
         """None: these libraries hold the caches of all layers together."""
 
+    def share_weights(self) -> None:
+        """None: these libraries hold the weights of all layers together."""
+
     def forfeit(self) -> None:
         """Nothing: there are no other shards."""
 

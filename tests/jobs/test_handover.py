@@ -1,14 +1,18 @@
 """A ring leaves a drained site, or a slow one, with its weights at the new places first, and loses no token."""
 
 from itertools import pairwise
+from types import SimpleNamespace
 
+import pytest
 import trio
 from test_coordinator import MEMORY, expected, request, running, tokens_of
 from test_recovery_account import plan, shard
 
 from mesh.jobs.deployment.deploy import shard_channels
-from mesh.jobs.deployment.halfway import halfway
+from mesh.jobs.deployment.growth import grow
+from mesh.jobs.deployment.halfway import halfway, making_room
 from mesh.jobs.deployment.handover import beside, by_device, in_place
+from mesh.jobs.job import Job
 
 NOW = plan((0, 3, shard("a")), (3, 6, shard("b")))
 
@@ -54,6 +58,53 @@ def test_a_ring_moves_at_once_where_a_step_would_cost_caches():
     assert halfway(now, plan((0, 2, shard("a")), (2, 6, shard("b"))), ["b/cpu0"]) is None  # a gives away its last
     quantised = plan((0, 2, shard("a")), (2, 6, shard("b", backend="ggml", format="q4_1")))
     assert halfway(quantised, plan((0, 3, shard("a")), (3, 6, shard("b", backend="ggml"))), ["a/cpu0"]) is None
+
+
+def test_stages_that_move_towards_a_drained_first_one_give_their_last_layers_away_first_and_from_the_back():
+    now = plan((0, 2, shard("a")), (2, 5, shard("b")), (5, 8, shard("c")), (8, 9, shard("d")))
+    after = plan((0, 3, shard("b")), (3, 6, shard("c")), (6, 9, shard("d")))
+    step = making_room(now, after)
+    assert [span[:2] for span in spans(step)] == [(0, 2), (2, 5), (5, 6), (6, 9)]
+    step = making_room(step, after)
+    assert [span[:2] for span in spans(step)] == [(0, 2), (2, 3), (3, 6), (6, 9)]
+    assert making_room(step, after) is None
+
+
+@pytest.fixture
+def growing(monkeypatch):
+    """Lets a ring grow whose workers answer after so many seconds, by site. Gives its channels, and who was asked."""
+
+    async def run(now, after, seconds):
+        channels, asked = [], []
+
+        async def meet(wanted, addresses, name):
+            channels.extend((each.connector.site, each.connector_role, each.acceptor.site) for each in wanted)
+
+        async def load_shard(view, site, request, part, progress):
+            asked.append((site, trio.current_time()))
+            await trio.sleep(seconds.get(site, 0))
+
+        monkeypatch.setattr("mesh.jobs.deployment.growth.load_shard", load_shard)
+        job = Job("a-1", "toy", "auto", {}, "a")
+        ready = await grow(SimpleNamespace(job=job, plan=now, view=None, addresses={}, meet=meet), after)
+        assert ready == {f"{site}/cpu0" for site, _ in asked}
+        return channels, asked
+
+    return run
+
+
+async def test_a_stage_that_gives_its_last_layers_away_gets_its_inputs_again_and_feeds_the_next(growing):
+    now = plan((0, 2, shard("a")), (2, 5, shard("b")), (5, 6, shard("c")))
+    channels, _ = await growing(now, plan((0, 2, shard("a")), (2, 3, shard("b")), (3, 6, shard("c"))), {})
+    assert channels == [("a", "shadow", "b"), ("b", "growth", "c")]
+    channels, _ = await growing(now, plan((0, 1, shard("a")), (1, 5, shard("b")), (5, 6, shard("c"))), {})
+    assert channels == [("a", "growth", "b")]  # the first stage has the tokens
+
+
+async def test_a_stage_that_is_ready_before_the_source_of_its_inputs_is_asked_again(growing, autojump_clock):
+    now = plan((0, 2, shard("a")), (2, 4, shard("b")), (4, 6, shard("c")))
+    _, asked = await growing(now, plan((0, 3, shard("a")), (3, 6, shard("c"))), {"a": 30, "c": 3})
+    assert [at_s for site, at_s in asked if site == "c"] == [0, 30]
 
 
 async def test_a_stream_goes_on_elsewhere_when_its_site_is_drained(tmp_path, autojump_clock):

@@ -138,6 +138,9 @@ class FakeBackend:
         self.a = a
         return self
 
+    def share_weights(self):
+        return FakeBackend(self.a)
+
     def forfeit(self):
         if self.left is not None:
             self.left.forfeit()
@@ -388,14 +391,22 @@ class Cast:
         """The stages beside `lost` take in its layers, up to layer `at` and from there on. The ring turns on."""
         before, gone, behind = (self.rank0s[stage] for stage in (lost - 1, lost, lost + 1))
         assert gone.a.start < at < gone.a.end
-        key, hello = bytes([98] * 32), f"{self.epoch[0]}/growth".encode()
-        address = behind.loop.links.listen((behind.backend,), LOOPBACK)[behind.backend]
+        self.move_boundary(before, behind, at)
+
+    def feed(self, source: Seat, role: str, seat: Seat) -> None:
+        """Open the channel over which new layers get their inputs."""
+        key, hello = bytes([98] * 32), f"{self.epoch[0]}/{role}".encode()
+        address = seat.loop.links.listen((seat.backend,), LOOPBACK)[seat.backend]
         met = [
-            (before, Neighbour("growth", 0, behind.name, before.backend, address, key, hello)),
-            (behind, Neighbour("inputs", 0, before.name, before.backend, b"", key, hello)),
+            (source, Neighbour(role, seat.a.stage, seat.name, source.backend, address, key, hello)),
+            (seat, Neighbour("inputs", 0, source.name, source.backend, b"", key, hello)),
         ]
-        for seat, id in [(seat, seat.tell(Connect, self.epoch, (neighbour,), 5.0)) for seat, neighbour in met]:
-            self.told(seat, id).check()
+        for end, id in [(end, end.tell(Connect, self.epoch, (neighbour,), 5.0)) for end, neighbour in met]:
+            self.told(end, id).check()
+
+    def move_boundary(self, before: Seat, behind: Seat, at: int) -> None:
+        """One stage gets ready to end at layer `at`, and another to begin there. The ring turns on."""
+        self.feed(before, "growth", behind)
         parts = [(before, replace(before.a, end=at)), (behind, replace(behind.a, start=at))]
         asked = [
             (seat, seat.tell(Prepare, self.epoch, part.to_dict(), (seat.backend,), LOOPBACK, True))

@@ -144,6 +144,37 @@ def test_stages_that_took_in_layers_while_they_served_begin_the_next_epoch_with_
     ring.finish()
 
 
+@pytest.mark.parametrize("giver", [0, 1])
+def test_a_stage_gives_its_last_layers_away_and_nobody_computes_the_text_again_after_the_move(giver):
+    ring = Ring([1, 1, 1], {"r": PROMPT, "s": PROMPT[::-1]}, 1000, layers=2)
+    ring.cast.until(lambda: all(len(ring.cast.last.tokens(name)) > 10 for name in ring.prompts))
+    gives, takes = ring.cast.seats[giver : giver + 2]
+    at = gives.a.end - 1
+    if giver:
+        ring.cast.feed(ring.cast.seats[giver - 1], "shadow", gives)
+    ring.cast.move_boundary(gives, takes, at)
+    ring.hear()
+    loaded = [len(seat.loaded) for seat in ring.cast.seats]
+    gives.a, takes.a = replace(gives.a, end=at), replace(takes.a, start=at)
+    ring.recover([])
+    assert [len(seat.loaded) for seat in ring.cast.seats] == loaded
+    texts = {name: len(ring.prompts[name]) + len(tokens) for name, tokens in ring.tokens.items()}
+    assert {each.request for each in ring.resumed} == {"r", "s"}
+    assert all(texts[each.request] - start < len(PROMPT) for each in ring.resumed for start in each.starts)
+    ring.finish()
+
+
+def test_a_stage_that_got_ready_to_give_layers_away_goes_on_as_it_is_if_the_plan_stays():
+    ring = Ring([1, 1], {"r": PROMPT}, 1000, layers=2)
+    ring.cast.until(lambda: len(ring.cast.last.tokens()) > 10)
+    ring.cast.move_boundary(*ring.cast.seats, 1)
+    ring.hear()
+    ring.recover([])
+    assert all(start >= len(PROMPT) for start in ring.resumed[0].starts)
+    ring.cast.until(lambda: ring.hear() or len(ring.tokens["r"]) > 200)
+    assert ring.tokens["r"] == expected(PROMPT, len(ring.tokens["r"]))
+
+
 def test_a_change_of_epoch_without_a_loss_computes_next_to_nothing_again():
     ring = Ring([1, 1], {"r": PROMPT}, 30)
     ring.cast.until(lambda: len(ring.cast.last.tokens()) > 10)

@@ -156,6 +156,24 @@ def test_a_stage_that_gave_its_first_layers_away_goes_on_from_the_caches_of_the_
     torch.testing.assert_close(torch.from_numpy(found).reshape(-1), expected.reshape(-1), atol=1e-5, rtol=1e-5)
 
 
+@pytest.mark.parametrize("in_parts", [False, True])
+def test_the_first_layers_of_a_stage_are_loaded_beside_it_without_reading_them(folder, reads, in_parts):
+    everything = whole(folder)
+    expected = step(StageModel.load(everything), 0, PROMPT)
+    one, first = (replace(everything, end=end, stages=2, vocabulary=(0, 0)) for end in (1, 3))
+    stage = StageModel.load(everything)
+    if in_parts:
+        stage = extend(StageModel.load(one), one, everything, load_stage, lambda *_: None)
+    step(stage, 0, PROMPT[:-1])
+    reads.clear()
+    beside = load_stage(first, stage.share_weights(), lambda *_: None)
+    assert not [name for name in reads if ".layers." in name]
+    rows = [Part(1, 0, len(PROMPT))]
+    sent, wanted = (bytes(each.forward(rows, tokens=PROMPT).states) for each in (beside, StageModel.load(first)))
+    assert sent == wanted
+    torch.testing.assert_close(step(stage, len(PROMPT) - 1, PROMPT[-1:]), expected, atol=1e-5, rtol=1e-5)
+
+
 def test_a_stage_in_parts_gives_its_first_layers_away_and_becomes_one_without_reading_layers(folder, reads):
     everything = whole(folder)
     expected = step(StageModel.load(everything), 0, PROMPT)

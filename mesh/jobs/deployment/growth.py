@@ -1,13 +1,15 @@
 """Stages take in, while they serve, the layers that they will have in the next epoch (`mesh.runtime.ring.growth`).
 
 That needs no second worker, and only the memory of what is new. Each worker says when it has loaded that, and when its
-KV caches are nearly full. Those that get layers before their own are sent the inputs of these.
+KV caches are nearly full. Those that get layers before their own are sent the inputs of these. So are those that give
+their last layers away: they compute the others again, in KV caches beside the present ones.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
+from dataclasses import replace
 
 import trio
 
@@ -16,8 +18,8 @@ from mesh.jobs.deployment.deploy import ShardChannel, pack
 from mesh.jobs.deployment.standbys import Standbys
 from mesh.jobs.job import wire_epoch
 from mesh.jobs.peers import load_shard, unheard
-from mesh.runtime.assignment import Assignment, assignments
-from mesh.runtime.extended_stage import extends, lacking
+from mesh.runtime.assignment import Assignment, assignments, cache_bytes
+from mesh.runtime.extended_stage import extends, lacking, shortens
 from mesh.weights.locate import shown
 from mesh.wire.v1 import peer_pb2
 from topology import Plan
@@ -35,8 +37,13 @@ async def grow(present: Standbys, following: Plan) -> frozenset[str]:
         for each in (plan, following)
     )
     growing = {
-        key: part for key, part in then.items() if key in now and extends(now[key], part) and lacking(now[key], part)
+        key: replace(part, memory_bytes=part.memory_bytes + _twice_bytes(plan, now[key], part))
+        for key, part in then.items()
+        if key in now and _can_grow(now[key], part)
     }
+    channels = inputs(plan, following, now, growing)
+    answered = {key: trio.Event() for key in growing}
+    sources = {each.acceptor.key: answered[each.connector.key] for each in channels if each.connector_role == "growth"}
     ready = set()
 
     async def one(key: str, part: Assignment) -> None:
@@ -46,12 +53,16 @@ async def grow(present: Standbys, following: Plan) -> frozenset[str]:
         )
         try:
             await load_shard(present.view, site, request, part, unheard)
+            if key in sources and not sources[key].is_set():  # it may have given up waiting for its inputs
+                await sources[key].wait()
+                await load_shard(present.view, site, request, part, unheard)
             ready.add(key)
         except MeshError as error:
             logger.info("%s takes in no layers while it serves: %s", key, error)
+        answered[key].set()
 
     try:
-        await present.meet(inputs(plan, following, now, growing), present.addresses, "growth")
+        await present.meet(channels, present.addresses, "growth")
     except MeshError as error:
         logger.info("job %s: new layers will have to compute its texts again: %s", job.id, error)
     async with trio.open_nursery() as nursery:
@@ -60,15 +71,28 @@ async def grow(present: Standbys, following: Plan) -> frozenset[str]:
     return frozenset(ready)
 
 
+def _can_grow(now: Assignment, then: Assignment) -> bool:
+    """Of the backends, PyTorch's alone can give layers away."""
+    return (extends(now, then) and bool(lacking(now, then))) or (shortens(now, then) and not now.backend)
+
+
+def _twice_bytes(plan: Plan, now: Assignment, then: Assignment) -> int:
+    """Bytes of the KV caches that a worker has twice until the next epoch."""
+    return cache_bytes(plan.model, replace(then, start=max(now.start, then.start))) if shortens(now, then) else 0
+
+
 def inputs(plan: Plan, following: Plan, now: Parts, growing: Parts) -> list[ShardChannel]:
-    """The channels to stages that get layers before their own, each from who has the inputs of these."""
+    """The channels to stages that lack the inputs of their first layer to come, each from who has these."""
     found = []
     for number, stage in enumerate(following.stages):
         end = stage.rank0
-        if end.key not in growing or stage.start >= now[end.key].start:
+        if end.key not in growing:
+            continue
+        had = now[end.key]
+        if stage.start >= had.start and (stage.end >= had.end or not stage.start):
             continue
         before = following.stages[number - 1].rank0
-        if stage.start and before.key in growing and growing[before.key].end > now[before.key].end:
+        if stage.start and before.key in growing and growing[before.key].end != now[before.key].end:
             found.append(ShardChannel(before, end, "growth", "inputs"))
             continue
         # A stage of the present ring that ends there, or the first one, which has the tokens.

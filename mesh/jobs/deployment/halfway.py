@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import replace
-from itertools import groupby
+from itertools import groupby, pairwise
 
 from topology.plan import Plan, Stage
 
@@ -32,6 +32,25 @@ def halfway(plan: Plan, following: Plan, ready: Collection[str]) -> Plan | None:
         seen.add(stage.rank0.key)
     # Its standbys hold other layers.
     return None if stages == plan.stages else replace(plan, stages=stages, standbys=())
+
+
+def making_room(plan: Plan, following: Plan) -> Plan | None:
+    """The first step from `plan` to `following`, if a stage is to give its last layers away and get others before its
+    own: only the last such boundary moves. Otherwise None.
+
+    To do both at once takes memory for all of these layers, and for some of their KV caches twice.
+    """
+    then = {stage.rank0.key: stage for stage in following.stages if len(stage.shards) == 1}
+    for number, (giver, taker) in reversed(list(enumerate(pairwise(plan.stages)))):
+        gives, takes = (then.get(each.rank0.key) if len(each.shards) == 1 else None for each in (giver, taker))
+        if gives is None or takes is None or giver.rank0.backend:
+            continue
+        if gives.start < giver.start < gives.end == takes.start < giver.end <= takes.end:
+            memory_bytes = giver.rank0.memory_bytes * (gives.end - giver.start) // (giver.end - giver.start)
+            less = replace(giver, end=gives.end, shards=(replace(giver.rank0, memory_bytes=memory_bytes),))
+            more = _stage(taker.rank0.key, takes.start, taker.end, plan, following)
+            return replace(plan, stages=(*plan.stages[:number], less, more, *plan.stages[number + 2 :]), standbys=())
+    return None
 
 
 def _stage(key: str, start: int, end: int, plan: Plan, following: Plan) -> Stage:

@@ -20,7 +20,7 @@ import trio
 from mesh.errors import MeshError
 from mesh.jobs.deployment.deploy import shard_channels
 from mesh.jobs.deployment.growth import grow
-from mesh.jobs.deployment.halfway import halfway
+from mesh.jobs.deployment.halfway import halfway, making_room
 from mesh.jobs.deployment.standbys import Addresses, Standbys, spare
 from topology import Plan
 from topology.plan import SLOT, Shard, Stage, Standby, device_of
@@ -35,6 +35,7 @@ async def load_ahead(present: Standbys, following: Plan, nursery: trio.Nursery, 
     that device loads them when the ring moves. Unless the ring `must` move, it stays if a new device fails to load.
     """
     plan = present.plan
+    following = (making_room(plan, following) if in_steps else None) or following
     late: list[str] = []
     addresses = dict(present.addresses)
     grown = await grow(present, following)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
@@ -84,6 +85,13 @@ class FusedModel:
     def pool(self) -> Pool | None:
         """The blocks of its sequences, if they lie in such."""
         return self._stack.pool
+
+    def share_weights(self) -> FusedModel:
+        """A copy for a reload to take apart, which leaves this one whole. It computes nothing."""
+        other = copy.copy(self)
+        other._stack = copy.copy(self._stack)
+        other._stack.layers = dict(self._stack.layers)
+        return other
 
     def join(self, other: FusedModel) -> None:
         """Have the layers of another shard too, for a reload to keep."""

@@ -127,6 +127,13 @@ class StageModel:
         stage._sequences.adopt(held, behind)
         return stage
 
+    def share_weights(self) -> StageModel | None:
+        """See `Backend`."""
+        if not isinstance(self._model, FusedModel):
+            return None
+        source = open_model(self.assignment.model)  # another thread reads through it
+        return StageModel(self.assignment, source, self._model.share_weights())
+
     def join(self, other: StageModel) -> None:
         """Have the weights of another stage too, for a reload to keep. That one is spent afterwards."""
         if isinstance(self._model, FusedModel) and isinstance(other._model, FusedModel):

@@ -5,6 +5,9 @@ nothing to do. So the next epoch begins with all layers there, and with their KV
 
 What lies behind the stage's own layers gets what those sent on. What lies before them gets its inputs from the stage
 that will be before this one then, over a channel that the next epoch uses as well.
+
+A stage that gives its last layers away has never sent on what the next one will need. So all of its next layers follow
+the ring as new ones, with KV caches of their own and the weights that are there.
 """
 
 from __future__ import annotations
@@ -18,15 +21,16 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from mesh.errors import WorkerError
 from mesh.runtime.assignment import Assignment
 from mesh.runtime.contract import Backend, Loader, Progress
-from mesh.runtime.extended_stage import lacking
+from mesh.runtime.extended_stage import lacking, shortens
 from mesh.runtime.inbox import Interrupted
 from mesh.runtime.measures.work import NOTHING_DECODED
 from mesh.runtime.ring.kept.caches import Caches
 from mesh.runtime.ring.kept.outputs import Outputs
 from mesh.runtime.ring.links import Links
-from mesh.runtime.ring.mirror import NEAR, Mirror, Shadow, Wire
+from mesh.runtime.ring.mirror import NEAR, Inputs, Mirror, Shadow, Wire
 from transport import Message, TransportError
 
 #: Rows of a piece. The ring waits for one at most, now and then.
@@ -55,31 +59,41 @@ class _End:
 
 
 class _New(NamedTuple):
-    """New layers. `behind`: those that follow the stage's own."""
+    """New layers. `last`: no others of the stage follow them. `inputs` are theirs, if this worker has them."""
 
     assignment: Assignment
     backend: Backend
     caches: Caches
-    behind: bool
+    last: bool
+    inputs: Inputs | None
 
 
 class Growth:
-    """What a stage with the layers `before` takes in to have those of `after`. `own` are its caches, and `links` its
-    worker's channels. It begins to `load` at once.
+    """What a stage with the layers `before` takes in to have those of `after`. `model` and `own` are its backend and
+    its caches, `links` its worker's channels, and `tokens` its inputs if it is the first. It begins to `load` at once.
+
+    Raises WorkerError where the backend cannot give its last layers away.
     """
 
     def __init__(
         self,
         before: Assignment,
         after: Assignment,
+        model: Backend,
         own: Caches,
         links: Links,
         *,
+        tokens: Inputs | None,
         load: Loader,
         progress: Progress,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._before, self._own, self._links, self._clock = before, own, links, clock
+        self.after = after
+        self._before, self._own, self._links, self._tokens, self._clock = before, own, links, tokens, clock
+        self._anew = shortens(before, after)
+        shared = model.share_weights() if self._anew else None
+        if self._anew and shared is None:
+            raise WorkerError(f"{model.numeric_class} cannot give the last layers of this model away while it serves")
         self._new: list[_New] = []
         self._taken: list[_New] = []
         self._missed = False
@@ -87,20 +101,21 @@ class Growth:
         self._stopped = False
         self._turns: list[Callable[[], bool]] | None = None
         self._began, self._busy = math.inf, -math.inf
-        self._thread = threading.Thread(target=self._run, args=(after, load, progress), name="growth", daemon=True)
+        self._thread = threading.Thread(target=self._run, args=(shared, load, progress), name="growth", daemon=True)
         self._thread.start()
 
-    def _run(self, after: Assignment, load: Loader, progress: Progress) -> None:
+    def _run(self, shared: Backend | None, load: Loader, progress: Progress) -> None:
         def report(done: int, total: int) -> None:
             if self._stopped:
                 raise Interrupted
             progress(done, total)
 
         try:
-            for part in lacking(self._before, after):
-                behind = part.start >= self._before.end
-                outputs = Outputs() if behind else Outputs(0)  # who needs the others' has them in this very worker
-                self._new.append(_New(part, load(part, None, report), Caches(outputs), behind))
+            for part in [self.after] if self._anew else lacking(self._before, self.after):
+                last = part.end == self.after.end
+                outputs = Outputs() if last else Outputs(0)  # who needs the others' has them in this very worker
+                inputs = self._own.outputs if part.start == self._before.end else self._tokens if part.first else None
+                self._new.append(_New(part, load(part, shared, report), Caches(outputs), last, inputs))
         except Exception as error:
             self._error = error
         self._links.wake()
@@ -114,7 +129,7 @@ class Growth:
         if self._error is not None:
             raise self._error
         if self._turns is None:
-            self._began = self._busy = self._clock()
+            self.wait_again()
             self._turns = [turn for new in self._new for turn in self._followers(new)]
         busy = False
         for turn in tuple(self._turns):
@@ -130,6 +145,10 @@ class Growth:
     def starves(self) -> bool:
         """Whether the new layers have waited for their turn long enough."""
         return self._clock() - self._busy > STARVES_S
+
+    def wait_again(self) -> None:
+        """Begin the waiting of `ready` anew: the stage that sends the inputs was later than this one."""
+        self._began = self._busy = self._clock()
 
     @property
     def ready(self) -> bool:
@@ -154,13 +173,16 @@ class Growth:
             standby = Shadow(new.assignment, new.backend, Links(), channel, caches=new.caches, decoded=NOTHING_DECODED)
             return standby.turn
 
-        if not new.behind:
-            return [] if self._links.inputs is None else [shadow(self._links.inputs)]
-        here, there = deque[Message](), deque[Message]()
-        mirrors = [Mirror(_End(there, here), self._own, self._own.outputs, MOST)]
-        if self._links.growth is not None:
+        mirrors: list[Mirror] = []
+        source: Wire | None = self._links.inputs
+        if new.inputs is not None:
+            here, there = deque[Message](), deque[Message]()
+            mirrors, source = [Mirror(_End(there, here), self._own, new.inputs, MOST)], _End(here, there)
+        if source is None:
+            return []
+        if new.last and self._links.growth is not None:
             mirrors.append(Mirror(self._links.growth, new.caches, new.caches.outputs, MOST))
-        return [*(partial(each.turn, 1) for each in mirrors), shadow(_End(here, there))]
+        return [*(partial(each.turn, 1) for each in mirrors), shadow(source)]
 
     # -- the next epoch
 
@@ -174,7 +196,7 @@ class Growth:
 
         def take(a: Assignment, former: Backend | None, progress: Progress) -> Backend:
             for new in self._new:
-                if new.assignment.same_shard(replace(a, memory_bytes=new.assignment.memory_bytes)):
+                if _fits(new, a):
                     self._new.remove(new)
                     self._taken.append(new)
                     return new.backend
@@ -183,10 +205,21 @@ class Growth:
 
         return take
 
+    def whole(self, after: Assignment) -> Backend | None:
+        """The backend of `after` if that was computed anew, with the stage's caches as its own. Otherwise None."""
+        if not (self._anew and self._new and _fits(self._new[0], after)):
+            return None
+        self._taken, self._new = self._new, []
+        (new,) = self._taken
+        for number in self._own.strangers(new.caches):
+            self._own.drop(number)
+        self.hand_over()
+        return new.backend
+
     def hand_over(self) -> None:
         """The stage has its new layers: its caches are those of all. What nobody took is closed."""
         new = [] if self._missed else self._taken
-        outputs = next((each.caches.outputs for each in new if each.behind), None)
+        outputs = next((each.caches.outputs for each in new if each.last), None)
         self._own.extend([each.caches for each in new], outputs)
         for each in self._taken:
             for number in each.caches.strangers(self._own):
@@ -198,3 +231,8 @@ class Growth:
         for new in self._new:
             new.backend.close()
         self._new = []
+
+
+def _fits(new: _New, a: Assignment) -> bool:
+    """Whether these are the layers of `a`. While they follow, they are granted more memory."""
+    return new.assignment.same_shard(replace(a, memory_bytes=new.assignment.memory_bytes))

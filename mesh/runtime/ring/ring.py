@@ -134,6 +134,11 @@ class Ring:
         """Decoding steps so far, with those of epochs before."""
         return self._stage.decoded
 
+    @property
+    def tokens(self) -> Tokens | None:
+        """The inputs of the first stage, if this is that."""
+        return None if self._scheduler is None else Tokens(self._scheduler.text)
+
     def close(self) -> None:
         """Let go of what the shards share. The channels are not the ring's to close."""
         self._stage.close()

@@ -21,7 +21,7 @@ from mesh.runtime.assignment import Assignment
 from mesh.runtime.blame import describe, device_died
 from mesh.runtime.contract import Backend, Loader, Progress
 from mesh.runtime.drafts.beside import DraftBeside
-from mesh.runtime.extended_stage import ExtendedStage, extend, extends, lacking, without_first
+from mesh.runtime.extended_stage import ExtendedStage, extend, extends, lacking, shortens, without_first
 from mesh.runtime.inbox import Inbox, Interrupted
 from mesh.runtime.loading import load_stage
 from mesh.runtime.measures.work import NOTHING_DECODED, Decoded
@@ -207,22 +207,27 @@ class StepLoop(EpochLoop):
     # -- more layers for the next epoch
 
     def _grow(self, command: Prepare) -> None:
-        """Begin to take in what the stage will have then. The reply comes when that is ready."""
-        self._open_ring()
+        """Begin to take in what the stage will have then, unless it has. The reply comes when that is ready."""
+        ring = self._open_ring()
         before, after = self._prepared(), Assignment.from_dict({**command.assignment, "epoch": list(command.epoch)})
-        if self._growing is not None or not extends(before, after):
+        if self._growing is not None or not (extends(before, after) or shortens(before, after)):
             had, wanted = (f"{a.start} to {a.end}" for a in (before, after))
             raise WorkerError(f"a worker that serves layers {had} cannot take in what it lacks of {wanted}")
-        self._stop_growing()
-        self._growth = Growth(
-            before.alone,
-            after.alone,
-            self._caches,
-            self.links,
-            load=self._load,
-            progress=self._progress_of(command),
-            clock=self._clock,
-        )
+        if self._growth is None or self._growth.after != after.alone:
+            assert self._model is not None
+            self._stop_growing()
+            self._growth = Growth(
+                before.alone,
+                after.alone,
+                self._model,
+                self._caches,
+                self.links,
+                tokens=ring.tokens,
+                load=self._load,
+                progress=self._progress_of(command),
+                clock=self._clock,
+            )
+        self._growth.wait_again()
         self._growing = command
 
     def _grow_on(self, busy: bool) -> bool:
@@ -288,6 +293,9 @@ class StepLoop(EpochLoop):
         """The backend of the next epoch, if it goes on from the KV caches of the present one."""
         if before.same_shard(after):
             return former
+        if growth is not None and (whole := growth.whole(after.alone)) is not None:
+            former.close()
+            return whole
         if not extends(before, after) or (growth is None and not self._caches.sequences()):
             return None
         stays = without_first(former, before, after)

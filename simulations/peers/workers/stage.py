@@ -13,7 +13,7 @@ from typing import Any
 
 from mesh.errors import WorkerError
 from mesh.runtime.assignment import Assignment
-from mesh.runtime.extended_stage import extends, lacking
+from mesh.runtime.extended_stage import extends, lacking, shortens
 from mesh.runtime.measures.work import DecodingWork, step_work
 from mesh.runtime.protocol import (
     Command,
@@ -125,9 +125,10 @@ class Stage(Worker):
 
     def _grow(self, command: Prepare, wanted: Assignment) -> None:
         """Take in layers for the next epoch, which follow the ring: see `mesh.runtime.ring.growth`."""
-        if self._assignment is None or not self.acts or not extends(self._assignment, wanted):
+        had = self._assignment
+        if had is None or not self.acts or not (extends(had, wanted) or shortens(had, wanted)):
             raise WorkerError("these layers cannot be taken in now")
-        share = sum(new.end - new.start for new in lacking(self._assignment, wanted)) / (wanted.end - wanted.start)
+        share = sum(new.end - new.start for new in lacking(had, wanted)) / (wanted.end - wanted.start)
         self._later(KEEP_S + share * wanted.memory_bytes / LOAD_BYTES_PER_S, self._has_grown, command, wanted)
 
     def _has_grown(self, command: Prepare, wanted: Assignment) -> None:
