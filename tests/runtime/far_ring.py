@@ -13,6 +13,7 @@ from mesh.runtime.contract import Output
 from mesh.runtime.drafts.model import DraftModel
 from mesh.runtime.protocol import WorkerRequest
 from mesh.runtime.ring.frames import Result, Step
+from mesh.runtime.ring.kept.caches import Caches
 from mesh.runtime.ring.sampler import Sampler, Token
 from mesh.runtime.ring.sampling import sample
 from mesh.runtime.ring.scheduling.scheduler import Scheduler
@@ -109,6 +110,9 @@ class FarRing:
         #: Rows that the last stage computed, and that came too late for it to be of use.
         self.rows = self.spared = 0
         self.windows: list[int] = []
+        #: The most positions of a sequence that the first stage held and was not certain of.
+        self.uncertain = 0
+        self._caches, self._cached = Caches(), dict[int, list[int]]()
         self._held: dict[int, list[int]] = {}
         self._results: deque[tuple[float, Result]] = deque()
         #: When the last stage began its last step, and when it ends.
@@ -152,6 +156,7 @@ class FarRing:
             self.scheduler.ended = []
             if work is not None:
                 self.clock.now += self._took_s(work.step) + self._lost_s(self._took_s(work.step))
+                self._cache(work.step, work.tokens)
                 self._arrive(work.step, work.tokens)
             elif not self.scheduler.guess():
                 due = [each[0][0] for each in (self._results, self.later) if each]
@@ -179,6 +184,18 @@ class FarRing:
             for times in self.times.values():
                 times[:] = [at + lost_s * (at > now) for at in times]
         return lost_s
+
+    def _cache(self, step: Step, tokens: Sequence[int]) -> None:
+        """What the first stage is certain of must be the text: standbys and later epochs go on from it."""
+        self._caches.enter(step)
+        self._caches.computed(step)
+        for part in step.parts:
+            text = list(self.scheduler.text(part.number))
+            cached = self._cached.setdefault(part.number, text[: part.position])
+            cached[part.position :], tokens = tokens[: part.count], tokens[part.count :]
+            certain = self._caches.certain(part.number)
+            assert cached[:certain] == text[:certain]
+            self.uncertain = max(self.uncertain, len(cached) - certain)
 
     def _arrive(self, step: Step, tokens: Sequence[int]) -> None:
         """The last stage's part, which depends on nothing that the first does later."""

@@ -126,6 +126,13 @@ def test_windows_follow_each_other_where_the_ring_has_room_and_those_behind_a_wr
     assert far.spared > 50
 
 
+def test_a_long_run_of_right_drafts_leaves_only_those_in_the_ring_uncertain():
+    far = FarRing(right=1.0, step_s=0.005, draft_s=0.002)
+    far.start("r", PROMPT, 500)
+    far.run()
+    assert 0 < far.uncertain < 100
+
+
 @settings(max_examples=60, deadline=None)
 @given(
     st.lists(

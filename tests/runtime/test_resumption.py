@@ -237,6 +237,16 @@ def test_a_standby_that_follows_lacks_only_the_last_positions(stage):
     assert sum(standby.model.chunks) <= 2 * 300 - so_far + 2 * 70
 
 
+def test_drafts_that_are_right_one_step_after_the_other_become_certain():
+    caches = Caches()
+    caches.computed(Step([Part(1, 0, 12)], drafts=[[10, 11]]))
+    certain = []
+    for position, confirmed in (12, 9), (14, 11), (16, 16):
+        caches.computed(Step([Part(1, position, 2)], drafts=[[position, position + 1]], confirmed=confirmed))
+        certain.append(caches.certain(1))
+    assert certain == [10, 11, 16]
+
+
 def test_a_standby_rests_between_small_pieces_and_gets_large_ones_at_once():
     now, sent, answers = [0.0], [], []
     caches = Caches()

@@ -71,6 +71,7 @@ class Step(NamedTuple):
     seconds that it waited for this step at the first stage, and `spent` what the step took at each stage so far. It was
     sent at `sent_s`, by the sender's clock. `code_rms` and `code_worst` are the largest errors that lossy codes were
     last seen to make there (`mesh.runtime.codes.CodeError`). A standby is told how many rows it is `behind` after it.
+    A step of drafts alone says how many positions of its sequence were `confirmed` when it entered the ring.
     """
 
     parts: list[Part]
@@ -83,6 +84,7 @@ class Step(NamedTuple):
     code_rms: float = 0.0
     code_worst: float = 0.0
     behind: int = 0
+    confirmed: int = 0
 
     @property
     def rows(self) -> int:
@@ -137,7 +139,7 @@ class Step(NamedTuple):
             spent=[_entry(Spent, each) for each in step.spent],
         )
         figures = (*step[6:9], *step.waits, *(value for each in step.spent for value in each))
-        right = all(map(_finite, figures)) and _natural(step.behind)
+        right = all(map(_finite, figures)) and _natural(step.behind) and _natural(step.confirmed)
         if not right or len(step.waits) not in (0, len(step.parts)):
             raise ProtocolError("step frame with malformed figures")
         if step.rows > MAX_ROWS:

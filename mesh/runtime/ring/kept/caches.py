@@ -1,7 +1,7 @@
 """What a shard holds of each sequence, so that the next epoch can go on from there. Pure.
 
-Positions that were drafted may hold wrong tokens. Later steps show which: they begin behind the last right one. Until
-then their tokens are noted, and the job's owner compares them with the text.
+Positions that were drafted may hold wrong tokens. Later steps show which: they begin behind the last right one, or say
+how many are confirmed. Until then their tokens are noted, and the job's owner compares them with the text.
 """
 
 from __future__ import annotations
@@ -58,8 +58,10 @@ class Caches:
         """All rows of a step are cached."""
         for place, part in enumerate(step.parts):
             drafts = step.drafts[place] if step.drafts else []
-            follows = len(drafts) == part.count  # drafts alone: whether what is before them was right is still open
-            self._drafted[part.number] = [*self._drafted.get(part.number, ()), *drafts] if follows else drafts
+            if len(drafts) == part.count:  # drafts alone: of those before them some may still prove wrong
+                before = self._drafted.get(part.number, [])
+                drafts = [*before[max(0, len(before) - (part.position - step.confirmed)) :], *drafts]
+            self._drafted[part.number] = drafts
             self._filled[part.number] = part.position + part.count
 
     def fork(self, fork: Fork) -> None:

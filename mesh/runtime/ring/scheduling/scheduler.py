@@ -277,7 +277,7 @@ class Scheduler:
             drafted = self._speculation.another(entry, len(self._streams))
             if drafted and self._cache.take(entry, entry.position + drafted):
                 drafts = entry.drafter.guesses[entry.sent : entry.sent + drafted]
-                step = Step([self._part(entry, drafted, wanted=drafted)], drafts=[drafts])
+                step = Step([self._part(entry, drafted, wanted=drafted)], drafts=[drafts], confirmed=entry.through)
                 entry.position += drafted
                 self._turns.begin([entry.number], self._clock(), self._speculation.rows_s([drafts]), behind=True)
                 return PlannedStep(step, drafts)
