@@ -9,16 +9,17 @@ from unittest.mock import Mock
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from ring_fakes import VOCAB, Cast, expected
+from ring_fakes import VOCAB, Cast, FakeBackend, assignment, expected
 
 from mesh.jobs.deployment.resumption import begin
 from mesh.runtime.contract import Part
 from mesh.runtime.inbox import Interrupted
 from mesh.runtime.protocol import FailureEvent, Stop
 from mesh.runtime.ring.frames import About, Fork, Kind, Result, Sampled, Sampling, Step
-from mesh.runtime.ring.growth import Growth
+from mesh.runtime.ring.growth import MOST, Growth
 from mesh.runtime.ring.kept.caches import Caches
 from mesh.runtime.ring.kept.spill import Spill
+from mesh.runtime.ring.links import Links
 from mesh.runtime.ring.mirror import Mirror, Tokens
 from mesh.runtime.ring.scheduling.chunks import CHUNK
 from transport import Message
@@ -173,6 +174,31 @@ def test_a_stage_that_got_ready_to_give_layers_away_goes_on_as_it_is_if_the_plan
     assert all(start >= len(PROMPT) for start in ring.resumed[0].starts)
     ring.cast.until(lambda: ring.hear() or len(ring.tokens["r"]) > 200)
     assert ring.tokens["r"] == expected(PROMPT, len(ring.tokens["r"]))
+
+
+@pytest.mark.parametrize(("new_rows", "caught_up"), [(0, True), (MOST, False)])
+def test_a_move_waits_for_new_layers_for_as_long_as_they_gain_on_the_ring(new_rows, caught_up, capsys):
+    now, caches, a = [0.0], Caches(), assignment(0, 2)
+    first = Step([Part(1, 0, 3000, room=4096)], [Sampling(1, "r", 0, 9, b"", [])])
+    caches.enter(first)
+    caches.computed(first)
+    growth = Growth(
+        replace(a, end=2),
+        a,
+        FakeBackend(a),
+        caches,
+        Links(),
+        tokens=Tokens(lambda number: [1] * 4096),
+        load=lambda part, *_: FakeBackend(part),
+        progress=lambda *_: None,
+        clock=lambda: now[0],
+    )
+    growth.stop()  # waits until it has loaded
+    while not (growth.turn() and growth.ready()):
+        now[0] += 4.0
+        caches.computed(Step([Part(1, caches.filled(1), new_rows)]))
+    assert now[0] > 300 if caught_up else now[0] == 60
+    assert ("they do not catch up" in capsys.readouterr().err) != caught_up
 
 
 def test_a_change_of_epoch_without_a_loss_computes_next_to_nothing_again():

@@ -26,6 +26,7 @@ from mesh.runtime.assignment import Assignment
 from mesh.runtime.contract import Backend, Loader, Progress
 from mesh.runtime.extended_stage import lacking, shortens
 from mesh.runtime.inbox import Interrupted
+from mesh.runtime.log import tell
 from mesh.runtime.measures.work import NOTHING_DECODED
 from mesh.runtime.ring.kept.caches import Caches
 from mesh.runtime.ring.kept.outputs import Outputs
@@ -37,10 +38,10 @@ from transport import Message, TransportError
 MOST: Final = 32
 #: A ring that always has something to do lets the new layers have a piece after so long.
 STARVES_S: Final = 0.1
-#: Nobody waits for new layers that got no inputs for so long, nor for longer than this in all: they may be slower than
-#: the ring.
+#: Nobody waits for new layers that got no inputs for so long.
 IDLE_S: Final = 2.0
-CATCH_UP_S: Final = 60.0
+#: Nor for those that take longer than this to make up for such a share of what they lack: the ring may be faster.
+CATCH_UP_S, GAIN = 60.0, 0.1
 
 
 class _End:
@@ -100,7 +101,9 @@ class Growth:
         self._error: Exception | None = None
         self._stopped = False
         self._turns: list[Callable[[], bool]] | None = None
-        self._began, self._busy = math.inf, -math.inf
+        self._busy = -math.inf
+        #: The fewest rows that the new layers lacked, and when.
+        self._lacked, self._lacked_at = math.inf, math.inf
         self._thread = threading.Thread(target=self._run, args=(shared, load, progress), name="growth", daemon=True)
         self._thread.start()
 
@@ -148,23 +151,22 @@ class Growth:
 
     def wait_again(self) -> None:
         """Begin the waiting of `ready` anew: the stage that sends the inputs was later than this one."""
-        self._began = self._busy = self._clock()
+        self._lacked, self._busy = math.inf, self._clock()
 
-    @property
     def ready(self) -> bool:
-        """Whether the next epoch may begin."""
+        """Whether the next epoch may begin. Ask after each turn."""
         if self._turns is None:
             return False
-        now = self._clock()
-        return (
-            now - self._busy > IDLE_S
-            or now - self._began > CATCH_UP_S
-            or all(
-                self._own.certain(part.number) - new.caches.filled(part.number) < NEAR
-                for new in self._new
-                for part, _ in self._own.sequences()
-            )
-        )
+        now, numbers = self._clock(), [part.number for part, _ in self._own.sequences()]
+        lacking = [max(0, self._own.certain(each) - new.caches.filled(each)) for new in self._new for each in numbers]
+        if max(lacking, default=0) < NEAR:
+            return True
+        if sum(lacking) < (1 - GAIN) * self._lacked:
+            self._lacked, self._lacked_at = sum(lacking), now
+        if now - self._busy < IDLE_S and now - self._lacked_at < CATCH_UP_S:
+            return False
+        tell(f"the move goes ahead although the new layers lack {sum(lacking)} positions: they do not catch up")
+        return True
 
     def _followers(self, new: _New) -> list[Callable[[], bool]]:
         """What has to turn so that new layers follow: nothing where nobody sends their inputs."""

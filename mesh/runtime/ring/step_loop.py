@@ -245,7 +245,7 @@ class StepLoop(EpochLoop):
                 raise
             self._refuse(command, error)
             return True
-        if self._growing is not None and self._growth.ready:
+        if self._growing is not None and self._growth.ready():
             command, self._growing = self._growing, None
             addresses = self.links.listen(command.backends, command.place)
             self._emit(Reply(command.id, body={"addresses": addresses}))
