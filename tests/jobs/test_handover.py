@@ -145,6 +145,30 @@ async def test_the_channels_of_the_next_ring_are_opened_while_the_present_one_se
             assert (1, channel.acceptor.key, "spare") in world.peers[channel.connector.site].roles
 
 
+@pytest.mark.parametrize("drained_too", [False, True])
+async def test_a_drain_in_steps_keeps_its_goal_while_that_can_be_reached(
+    tmp_path, autojump_clock, monkeypatch, drained_too
+):
+    goals = []
+
+    async def in_two_steps(present, following, nursery, **_):
+        goals.append(following)
+        if len(goals) > 1:
+            return following
+        chosen = following.sites[0]
+        world.bandwidths[chosen] = 1e6  # the planner would go elsewhere now
+        world.drained |= {chosen} if drained_too else set()
+        return present.plan
+
+    monkeypatch.setattr("mesh.jobs.upkeep.load_ahead", in_two_steps)
+    async with running(tmp_path, memory_bytes=2 * MEMORY) as world:
+        await world.coordinator.job.ready()
+        world.drained |= set(world.coordinator.job.plan.sites)
+        await trio.sleep(10)
+        first, second = goals
+        assert (second.sites != first.sites) == drained_too
+
+
 async def test_a_job_stays_while_there_is_no_other_place(tmp_path, autojump_clock):
     async with running(tmp_path, memory_bytes=1_500_000) as world:
         await world.coordinator.job.ready()

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 import trio
 
 from mesh.errors import MeshError
+from mesh.jobs.deployment.handover import by_device, in_place
 from mesh.jobs.job import Job
 from mesh.jobs.model import ModelInfo
 from mesh.jobs.peers import View
@@ -49,6 +50,8 @@ class Moves:
         self._planning = planning
         self._losses = losses
         self._changes = Changes()
+        #: Where the last drain leads, and the counter of the epoch that begins it.
+        self._goal: tuple[Plan, int] | None = None
 
     async def wait(self, info: ModelInfo) -> tuple[Plan, Cause]:
         """Wait until the ring should move. Returns the next plan, and why."""
@@ -59,6 +62,9 @@ class Moves:
             assert plan is not None, "a job that serves has a plan"
             if (cause := self._cause(plan, asked)) is None:
                 continue
+            if cause.how == DRAIN and (following := self._on_the_way(plan)) is not None:
+                self._goal = following, job.counter + 1
+                return following, cause
             own = replace(plan, replicas=())  # they move by themselves
             try:
                 following = await self._planning.elsewhere(info, must=cause.how == DRAIN)
@@ -68,7 +74,10 @@ class Moves:
                 told = str(error)
                 await trio.sleep(AGAIN_S)
                 continue
-            if cause.how == DRAIN or (cause.how == CALIBRATION and following.index != own.index):
+            if cause.how == DRAIN:
+                self._goal = following, job.counter + 1
+                return following, cause
+            if cause.how == CALIBRATION and following.index != own.index:
                 return following, cause
             if cause.how == REBALANCING and self._pays(plan, following, asked):
                 self._changes.note_move(trio.current_time())
@@ -76,6 +85,18 @@ class Moves:
             if cause.how == CALIBRATION:
                 renewed = replace(own, predicted=following.predicted, why=following.why)
                 job.update(plan=self._planning.with_replicas(renewed))
+
+    def _on_the_way(self, plan: Plan) -> Plan | None:
+        """Where the ring was going, if `plan` is a step there and all sites of that still take work.
+
+        Asked again, the planner might choose another place, for which the step was in vain.
+        """
+        if self._goal is None or self._goal[1] != self._job.counter:
+            return None
+        goal = in_place(by_device(self._goal[0]), plan)
+        there = {site.name for site in self._view.recent().sites if not site.drained}
+        used = {each.site for each in (*goal.shards, *goal.standbys)}
+        return goal if goal.stages != plan.stages and used <= there - self._losses.sites(trio.current_time()) else None
 
     def _cause(self, plan: Plan, asked: Constraints) -> Cause | None:
         snapshot, now = self._view.recent(), trio.current_time()
