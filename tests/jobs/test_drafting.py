@@ -75,22 +75,25 @@ async def test_one_that_was_found_gives_way_where_nothing_fits_with_it(info, tmp
         nursery.cancel_scope.cancel()
 
 
-async def test_one_that_was_found_gives_way_where_a_loss_would_make_the_job_slower_with_it(info, tmp_path, monkeypatch):
+@pytest.mark.parametrize(("drafted", "worth"), [(1.6, False), (8.5, False), (9.0, True)])
+async def test_one_that_was_found_gives_way_where_it_gains_little_after_a_loss(
+    info, tmp_path, monkeypatch, drafted, worth
+):
     with_draft = replace(info, draft=replace(info, path=str(tmp_path), named="small"))
     async with trio.open_nursery() as nursery:
         world = World(("a", "b", "c"), nursery, tmp_path, 2_250_000)
-        for constraints, drafts in (({}, False), ({"draft": "small"}, True)):
+        for constraints, drafts in (({}, worth), ({"draft": "small"}, True)):
             planning = coordinator(Job("j", "toy", "auto", constraints, owner="a"), world).planning
             plan = await planning.plan(info)
-            planning._job.update(plan=replace(plan, predicted=replace(plan.predicted, tokens_per_s=8.0)))
+            planning._job.update(plan=replace(plan, stages=plan.stages[::-1]))
 
             async def make(found, avoid, taken, freed, plan=plan):
-                rate = 7.0 if found.draft is None else 1.6
+                rate = 7.0 if found.draft is None else drafted
                 return replace(plan, predicted=replace(plan.predicted, drafted_tokens_per_s=rate))
 
             monkeypatch.setattr(planning, "_plan", make)
             found = await planning.plan(with_draft)
-            assert found.predicted.drafted_tokens_per_s == (1.6 if drafts else 7.0)
+            assert found.predicted.drafted_tokens_per_s == (drafted if drafts else 7.0)
         nursery.cancel_scope.cancel()
 
 

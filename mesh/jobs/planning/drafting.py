@@ -30,7 +30,7 @@ _GGML: Final = "float16"
 #: guesses cost nobody anything.
 _FAR: Final = 1 / 3
 #: It is taken where one stream is expected to be so many times as fast.
-_WORTH: Final = 1.25
+WORTH: Final = 1.25
 #: So many are looked at, the most alike by name first: each takes a few seconds.
 _MOST: Final = 2
 
@@ -80,7 +80,7 @@ async def with_own_draft(
             logger.info("%s does not draft for %s: %s", shown(path), info.spec.name, error)
             continue
         gain = better.predicted.drafted_tokens_per_s / plan.predicted.tokens_per_s
-        if gain >= _WORTH and better.ring[0] == plan.ring[0]:
+        if gain >= WORTH and better.ring[0] == plan.ring[0]:
             return found, better
     return info, plan
 

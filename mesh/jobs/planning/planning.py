@@ -17,7 +17,7 @@ from mesh.jobs.helpers import Helpers
 from mesh.jobs.job import Job
 from mesh.jobs.model import Inspector, ModelInfo
 from mesh.jobs.peers import View
-from mesh.jobs.planning.drafting import Drafters, planned, with_own_draft
+from mesh.jobs.planning.drafting import WORTH, Drafters, planned, with_own_draft
 from mesh.jobs.planning.dropped import dropped
 from mesh.jobs.planning.losses import Losses
 from mesh.jobs.requests.replicas import Replicas
@@ -73,7 +73,7 @@ class Planning:
         freed: Mapping[str, int] = MappingProxyType({}),
     ) -> Plan:
         """A plan without lost sites, sites to avoid, and devices in use. A draft model that nobody asked for gives way
-        where nothing fits with it, or where a job would become slower and is quicker without.
+        where nothing fits with it, or where the job has to move and it is not worth its memory then.
 
         `freed` is memory by `site/device` that is free, although gossip does not say so yet.
 
@@ -87,10 +87,10 @@ class Planning:
                 raise
             return await self._plan(replace(info, draft=None), avoid, taken, freed)
         former = self._job.plan
-        if spare and former is not None and found.predicted.drafted_tokens_per_s < former.predicted.tokens_per_s:
-            alone = await self._plan(replace(info, draft=None), avoid, taken, freed)
-            return max(found, alone, key=lambda plan: plan.predicted.drafted_tokens_per_s)
-        return found
+        if not spare or former is None or found.stages == former.stages:
+            return found
+        alone = await self._plan(replace(info, draft=None), avoid, taken, freed)
+        return found if found.predicted.drafted_tokens_per_s >= WORTH * alone.predicted.drafted_tokens_per_s else alone
 
     async def _plan(
         self, info: ModelInfo, avoid: frozenset[str], taken: frozenset[str], freed: Mapping[str, int]
