@@ -1,5 +1,6 @@
 """The owner of a training keeps sites together, in virtual time: who comes, who is lost, and what ends it."""
 
+from contextlib import asynccontextmanager
 from dataclasses import replace
 
 import msgpack
@@ -30,6 +31,22 @@ class Site(FakePeer):
         self.together = []
         self.error = None
         self.resumed = False
+        #: How long a subscription is under way. Its caller does not wait for that.
+        self.subscribing_s = 0.0
+
+    @asynccontextmanager
+    async def events(self, request):
+        async def subscribed(listener):
+            await trio.sleep(self.subscribing_s)
+            self.listeners.append(listener)
+            listener.send_nowait(peer_pb2.WorkerEvent(alive=peer_pb2.AliveEvent()))
+
+        async with super().events(request) as events:
+            if self.subscribing_s:
+                self.world.nursery.start_soon(subscribed, self.listeners.pop())
+            else:
+                self.listeners[-1].send_nowait(peer_pb2.WorkerEvent(alive=peer_pb2.AliveEvent()))
+            yield events
 
     async def prepare(self, request, progress):
         await self._answer()
@@ -114,6 +131,13 @@ async def test_sites_are_connected_once_all_have_loaded_and_the_job_ends_when_th
         await trio.sleep(0.1)
     assert mesh.job.state == "finished"
     await mesh.until(lambda: all(mesh[name].released for name in "abc"))
+
+
+async def test_a_training_begins_although_the_subscription_to_a_site_is_late(make, autojump_clock):
+    mesh = make()
+    mesh["b"].subscribing_s = 3.0
+    await mesh.ready()
+    assert mesh["a"].together == [(1, ["b/cpu0", "c/cpu0"])]
 
 
 async def test_the_strategy_is_chosen_once_all_sites_have_measured_their_steps(make, autojump_clock):

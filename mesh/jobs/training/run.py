@@ -199,6 +199,9 @@ class TrainingRun(Workload):
             with self._invited[site]:
                 request = peer_pb2.EventsRequest(job=self.job.id, epoch=wire_epoch(self.job.epoch))
                 async with self._view.peer(site).events(request) as events:
+                    # The call to prepare may overtake this one, and the first plan needs what the worker reports then.
+                    if not self._began and (first := await anext(events, None)) is not None:
+                        self._take(site, first)
                     asked = None
                     while asked is not self._asked:  # the strategy may be chosen meanwhile
                         asked = self._asked
