@@ -112,3 +112,13 @@ def test_a_client_whose_peer_vanishes_without_a_word_is_served_by_another_one_wi
     assert visitor.site == "s3" and not visitor.errors
     meanwhile = [answer.ended_s - answer.began_s for answer in visitor.answers if 14 < answer.began_s < 23]
     assert meanwhile and max(meanwhile) < 5
+
+
+@pytest.mark.parametrize("other", ["s1", "s2"])
+def test_a_successor_does_not_wait_for_an_earlier_one_that_has_restarted_with_the_owner(other):
+    both = Fault("crash", 10, 0, ("s0", other))
+    simulation = Simulation(Scenario(1, dict.fromkeys(("s0", "s1", "s2"), 6.0), (both,), users=1, faulty_s=14.0))
+    left, has = simulation.sites["s2" if other == "s1" else "s1"], []
+    simulation.clock.at(13.5, lambda: has.extend(left.registry))
+    assert not simulation.run().wrongs
+    assert has

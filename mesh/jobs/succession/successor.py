@@ -9,6 +9,7 @@ A successor that only lost its own connection finds the workers in use, and foll
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from itertools import takewhile
@@ -91,6 +92,8 @@ class Successor:
         self._followed: dict[tuple[str, str], trio.CancelScope] = {}
         #: By job, the last epoch of the owner whose place this site took, and until when that is no claim.
         self._taken: dict[str, tuple[tuple[int, str], float]] = {}
+        #: When each site was last found to have restarted, which makes it forget all records.
+        self._restarted_at: dict[str, float] = {}
 
     async def run(self, changes: Callable[[], AbstractContextManager[AsyncIterator[Any]]]) -> None:
         """Follow gossip, whose events `changes()` gives. Runs until cancelled."""
@@ -101,6 +104,8 @@ class Successor:
                     if (event.kind, event.key) == ("updated", "jobs"):
                         self.look(nursery)
                     elif event.kind in ("dead", "restarted"):
+                        if event.kind == "restarted":
+                            self._restarted_at[event.site] = trio.current_time()
                         self.lost(event.site)
 
     async def _look_again(self, nursery: trio.Nursery) -> None:
@@ -151,9 +156,10 @@ class Successor:
                 with scope:
                     if await self._follow(kept):
                         return
-                scope = self._followed[place] = trio.CancelScope()
                 if kept.job is None or not await self._is_followed_on(kept):
                     return
+                # Only now: news of a restart that came meanwhile must not end the call that asks the new peer.
+                scope = self._followed[place] = trio.CancelScope()
         except Exception:
             logger.exception("job %s of %s is not followed any more", kept.id, kept.owner)
         finally:
@@ -244,7 +250,7 @@ class Successor:
         earlier = tuple(takewhile(self._site.__ne__, named))
         while kept.id not in self._withdrawn():
             too_late = trio.current_time() >= earlier_until
-            lost = {site for site in earlier if too_late or await self._is_lost(site)}
+            lost = {site for site in earlier if too_late or await self._is_lost(site, kept)}
             is_sure = kept.is_given or (self._view.alive(kept.owner) and await self._refuses(kept.owner))
             is_gone = is_sure or not self._view.alive(kept.owner)
             if is_gone or self._is_silent(kept):
@@ -283,8 +289,10 @@ class Successor:
             return False
         return kept.is_cut or (kept.misses >= 2 and trio.current_time() >= kept.heard_at + SILENT_S)
 
-    async def _is_lost(self, site: str) -> bool:
-        return not self._view.alive(site) or await self._refuses(site)
+    async def _is_lost(self, site: str, kept: _Kept) -> bool:
+        """Whether an earlier successor will not go on: it is gone, or has restarted since the owner's last word."""
+        has_forgotten = self._restarted_at.get(site, -math.inf) > kept.heard_at
+        return has_forgotten or not self._view.alive(site) or await self._refuses(site)
 
     async def _answers(self, site: str) -> bool:
         try:
