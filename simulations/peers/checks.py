@@ -221,6 +221,11 @@ def messages_are_bounded(simulation: Simulation) -> Iterator[str]:
         yield f"{rate:.0f} messages a second for each site"
 
 
+def sites_are_back(simulation: Simulation) -> Iterator[str]:
+    """A peer that was still leaving when the faults ended has done so, and runs again."""
+    yield from (f"{site.name} is not back" for site in simulation.sites.values() if not site.stays)
+
+
 def views_agree(simulation: Simulation) -> Iterator[str]:
     """Everybody knows who is there, and what each publishes."""
     names = {site.name for site in simulation.sites.values() if site.runs}
@@ -319,5 +324,5 @@ ALWAYS: tuple[Check, ...] = (
     failures_are_of_their_epoch,
     messages_are_bounded,
 )
-HEALED: tuple[Check, ...] = (views_agree, one_owner_a_job, users_are_served, workers_are_those_of_plans)
+HEALED: tuple[Check, ...] = (sites_are_back, views_agree, one_owner_a_job, users_are_served, workers_are_those_of_plans)
 AT_THE_END: tuple[Check, ...] = (nothing_is_left,)

@@ -97,6 +97,11 @@ class Site:
         """Whether its peer runs."""
         return self.process is not None and self.process.alive
 
+    @property
+    def stays(self) -> bool:
+        """Whether its peer runs, and was not asked to leave."""
+        return self.runs and not self._leave.is_set()
+
     def start(self, *, rate: float = 1.0) -> None:
         """Start the peer."""
         self.starts += 1

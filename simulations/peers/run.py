@@ -172,6 +172,7 @@ class Simulation:
             if self.clock.now_s >= until_s:
                 self._look(checks)
                 return False
+            self.restart(tuple(self.sites))  # those that were still leaving when the faults ended
             if not self._passes(self.clock.now_s + LOOK_S):
                 return False
         return True

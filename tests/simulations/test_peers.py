@@ -122,3 +122,10 @@ def test_a_successor_does_not_wait_for_an_earlier_one_that_has_restarted_with_th
     simulation.clock.at(13.5, lambda: has.extend(left.registry))
     assert not simulation.run().wrongs
     assert has
+
+
+def test_users_leave_only_when_a_peer_that_was_still_leaving_is_back():
+    late = Fault("leave", 9.9, 0.1, ("s0",))
+    simulation = Simulation(Scenario(1, dict.fromkeys(("s0", "s1", "s2"), 6.0), (late,), users=1, faulty_s=10.0))
+    assert not simulation.run().wrongs
+    assert simulation.sites["s0"].starts == 2 and simulation.clock.now_s < late.ends_s
