@@ -1,5 +1,7 @@
 """A ring leaves a drained site, or a slow one, with its weights at the new places first, and loses no token."""
 
+from contextlib import nullcontext
+from dataclasses import replace
 from itertools import pairwise
 from types import SimpleNamespace
 
@@ -11,7 +13,7 @@ from test_recovery_account import plan, shard
 from mesh.jobs.deployment.deploy import shard_channels
 from mesh.jobs.deployment.growth import grow
 from mesh.jobs.deployment.halfway import halfway, making_room
-from mesh.jobs.deployment.handover import beside, by_device, in_place
+from mesh.jobs.deployment.handover import beside, by_device, in_place, load_ahead
 from mesh.jobs.job import Job
 
 NOW = plan((0, 3, shard("a")), (3, 6, shard("b")))
@@ -68,6 +70,34 @@ def test_stages_that_move_towards_a_drained_first_one_give_their_last_layers_awa
     step = making_room(step, after)
     assert [span[:2] for span in spans(step)] == [(0, 2), (2, 3), (3, 6), (6, 9)]
     assert making_room(step, after) is None
+
+
+def test_no_step_leaves_a_ring_without_its_head_or_a_device_with_more_than_it_has_or_will_have():
+    def last(site):
+        return replace(shard(site), vocabulary=(0, 128))
+
+    now = plan((0, 2, shard("a")), (2, 5, shard("b")), (5, 8, last("c")))
+    assert making_room(now, plan((0, 3, shard("b")), (3, 6, shard("c")), (6, 8, last("d")))) is None
+    step = halfway(now, plan((0, 2, shard("a")), (2, 6, shard("c")), (6, 8, last("d"))), ["c/cpu0"])
+    assert (spans(step)[-1], step.stages[-1].rank0.vocabulary) == ((2, 8, "c/cpu0"), (0, 128))
+
+
+@pytest.mark.parametrize("ready", [{"b/cpu0", "c/cpu0"}, {"c/cpu0"}])
+async def test_no_step_is_taken_to_make_room_if_it_would_cost_caches(ready, monkeypatch):
+    class Direct(Exception):
+        pass
+
+    async def grow(present, following, name=""):
+        if following is after:
+            raise Direct
+        return ready
+
+    monkeypatch.setattr("mesh.jobs.deployment.handover.grow", grow)
+    now = plan((0, 2, shard("a")), (2, 5, shard("b")), (5, 6, shard("c")))
+    after = plan((0, 3, shard("b")), (3, 6, shard("c")))
+    with nullcontext() if len(ready) == 2 else pytest.raises(Direct):
+        step = await load_ahead(SimpleNamespace(plan=now, addresses={}), after, None, in_steps=True, must=True)
+        assert [span[:2] for span in spans(step)] == [(0, 2), (2, 3), (3, 6)]
 
 
 @pytest.fixture

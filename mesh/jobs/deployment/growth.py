@@ -29,8 +29,11 @@ logger = logging.getLogger(__name__)
 Parts = Mapping[str, Assignment]
 
 
-async def grow(present: Standbys, following: Plan) -> frozenset[str]:
-    """Let workers of the present ring take in what they lack of `following`. Which shards are ready then, by key."""
+async def grow(present: Standbys, following: Plan, name: str = "growth") -> frozenset[str]:
+    """Let workers of the present ring take in what they lack of `following`. Which shards are ready then, by key.
+
+    `name` tells the channels for that from others of the epoch.
+    """
     job, plan = present.job, present.plan
     now, then = (
         assignments(each, job=job.id, epoch=job.epoch, model=shown(job.model), content=job.content)
@@ -62,7 +65,7 @@ async def grow(present: Standbys, following: Plan) -> frozenset[str]:
         answered[key].set()
 
     try:
-        await present.meet(channels, present.addresses, "growth")
+        await present.meet(channels, present.addresses, name)
     except MeshError as error:
         logger.info("job %s: new layers will have to compute its texts again: %s", job.id, error)
     async with trio.open_nursery() as nursery:

@@ -10,6 +10,8 @@ from collections.abc import Collection
 from dataclasses import replace
 from itertools import groupby, pairwise
 
+from mesh.runtime.assignment import assignments, cache_bytes, weight_bytes
+from mesh.runtime.extended_stage import extends, shortens
 from topology.plan import Plan, Stage
 
 
@@ -40,14 +42,15 @@ def making_room(plan: Plan, following: Plan) -> Plan | None:
 
     To do both at once takes memory for all of these layers, and for some of their KV caches twice.
     """
-    then = {stage.rank0.key: stage for stage in following.stages if len(stage.shards) == 1}
+    now, then = (assignments(each, job="", epoch=(0, ""), model="") for each in (plan, following))
     for number, (giver, taker) in reversed(list(enumerate(pairwise(plan.stages)))):
-        gives, takes = (then.get(each.rank0.key) if len(each.shards) == 1 else None for each in (giver, taker))
-        if gives is None or takes is None or giver.rank0.backend:
+        has, gives, takes = now[giver.rank0.key], then.get(giver.rank0.key), then.get(taker.rank0.key)
+        if gives is None or takes is None or has.backend or not shortens(has, gives):
             continue
-        if gives.start < giver.start < gives.end == takes.start < giver.end <= takes.end:
-            memory_bytes = giver.rank0.memory_bytes * (gives.end - giver.start) // (giver.end - giver.start)
-            less = replace(giver, end=gives.end, shards=(replace(giver.rank0, memory_bytes=memory_bytes),))
+        if gives.start < has.start and takes.start == gives.end and extends(now[taker.rank0.key], takes):
+            model, left = replace(plan.model, dtype=has.dtype), replace(has, end=gives.end)
+            freed = sum(size(model, has) - size(model, left) for size in (weight_bytes, cache_bytes))
+            less = replace(giver, end=left.end, shards=(replace(giver.rank0, memory_bytes=has.memory_bytes - freed),))
             more = _stage(taker.rank0.key, takes.start, taker.end, plan, following)
             return replace(plan, stages=(*plan.stages[:number], less, more, *plan.stages[number + 2 :]), standbys=())
     return None
@@ -63,4 +66,6 @@ def _stage(key: str, start: int, end: int, plan: Plan, following: Plan) -> Stage
     if old is not None:  # some that it will give away later: their share of its present memory comes on top
         more = old.rank0.memory_bytes * max(0, end - start - new.end + new.start) // (old.end - old.start)
     shards = tuple(replace(shard, memory_bytes=shard.memory_bytes + more) for shard in new.shards)
+    if old is not None and end == old.end and len(old.shards) == len(shards) == 1:  # it may be the last one still
+        return replace(old, start=start, shards=(replace(shards[0], vocabulary=old.rank0.vocabulary),))
     return replace(new, start=start, end=end, shards=shards)

@@ -35,7 +35,9 @@ async def load_ahead(present: Standbys, following: Plan, nursery: trio.Nursery, 
     that device loads them when the ring moves. Unless the ring `must` move, it stays if a new device fails to load.
     """
     plan = present.plan
-    following = (making_room(plan, following) if in_steps else None) or following
+    room = making_room(plan, following) if in_steps else None
+    if room is not None and len(await grow(present, room, "room")) == 2:  # who gives layers, and who takes them
+        return room
     late: list[str] = []
     addresses = dict(present.addresses)
     grown = await grow(present, following)

@@ -95,7 +95,7 @@ class Moves:
             return None
         goal = in_place(by_device(self._goal[0]), plan)
         there = {site.name for site in self._view.recent().sites if not site.drained}
-        used = {each.site for each in (*goal.shards, *goal.standbys)}
+        used = {*goal.sites, *(standby.site for standby in goal.standbys)}
         return goal if goal.stages != plan.stages and used <= there - self._losses.sites(trio.current_time()) else None
 
     def _cause(self, plan: Plan, asked: Constraints) -> Cause | None:
