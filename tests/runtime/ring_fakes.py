@@ -412,6 +412,10 @@ class Cast:
             (seat, seat.tell(Prepare, self.epoch, part.to_dict(), (seat.backend,), LOOPBACK, True))
             for seat, part in parts
         ]
+        for seat, _ in asked:  # or the ring would be through with its answers before the threads have their turn
+            seat.loop.turn()
+            if seat.loop._growth is not None:
+                seat.loop._growth._thread.join()
         for seat, id in asked:
             self.told(seat, id).check()
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+import weakref
 from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -146,23 +148,40 @@ def test_stages_that_took_in_layers_while_they_served_begin_the_next_epoch_with_
 
 
 @pytest.mark.parametrize("giver", [0, 1])
-def test_a_stage_gives_its_last_layers_away_and_nobody_computes_the_text_again_after_the_move(giver):
+def test_a_stage_gives_its_last_layers_away_and_nobody_computes_the_text_again_after_the_move(giver, monkeypatch):
+    monkeypatch.setattr("mesh.runtime.ring.growth.STARVES_S", -1.0)  # whatever the clock says
     ring = Ring([1, 1, 1], {"r": PROMPT, "s": PROMPT[::-1]}, 1000, layers=2)
     ring.cast.until(lambda: all(len(ring.cast.last.tokens(name)) > 10 for name in ring.prompts))
     gives, takes = ring.cast.seats[giver : giver + 2]
-    at = gives.a.end - 1
+    at, former = gives.a.end - 1, weakref.ref(gives.model)
     if giver:
         ring.cast.feed(ring.cast.seats[giver - 1], "shadow", gives)
     ring.cast.move_boundary(gives, takes, at)
     ring.hear()
     loaded = [len(seat.loaded) for seat in ring.cast.seats]
     gives.a, takes.a = replace(gives.a, end=at), replace(takes.a, start=at)
-    ring.recover([])
+    assert all(len(tokens) < 500 for tokens in ring.tokens.values())
+    gc.disable()
+    try:
+        ring.recover([])
+        assert former() is None  # its peer counts that memory as free now
+    finally:
+        gc.enable()
     assert [len(seat.loaded) for seat in ring.cast.seats] == loaded
     texts = {name: len(ring.prompts[name]) + len(tokens) for name, tokens in ring.tokens.items()}
     assert {each.request for each in ring.resumed} == {"r", "s"}
     assert all(texts[each.request] - start < len(PROMPT) for each in ring.resumed for start in each.starts)
     ring.finish()
+
+
+def test_a_standby_goes_on_following_a_stage_that_gets_ready_to_give_layers_away():
+    ring = Ring([1, 1, 1], {"r": PROMPT}, 1000, layers=2)
+    standby = ring.cast.stand_by(1)
+    first, gives, takes = ring.cast.seats
+    ring.cast.feed(first, "shadow", gives)
+    ring.cast.move_boundary(gives, takes, 3)
+    ring.cast.until(lambda: len(ring.cast.last.tokens()) > 500)
+    assert sum(map(len, standby.model.held.values())) > len(PROMPT) + 400
 
 
 def test_a_stage_that_got_ready_to_give_layers_away_goes_on_as_it_is_if_the_plan_stays():
@@ -195,7 +214,10 @@ def test_a_move_waits_for_new_layers_for_as_long_as_they_gain_on_the_ring(new_ro
     )
     growth.stop()  # waits until it has loaded
     while not (growth.turn() and growth.ready()):
-        now[0] += 4.0
+        assert not growth.starves
+        now[0] += 1 / 64
+        assert growth.starves  # pieces that take no time hold nothing up
+        now[0] += 4 - 1 / 64
         caches.computed(Step([Part(1, caches.filled(1), new_rows)]))
     assert now[0] > 300 if caught_up else now[0] == 60
     assert ("they do not catch up" in capsys.readouterr().err) != caught_up

@@ -148,7 +148,7 @@ def test_a_worker_that_is_in_no_ring_yet_opens_channels_for_the_next_one():
 def test_frames_of_the_next_epoch_wait_for_a_worker_that_has_not_heard_of_it_yet(stage):
     ring, standby = under_way(3, stage)
     cast, source = ring.cast, ring.cast.seats[stage - 1]
-    old, later = source.loop.links.shadows[stage], cast.epoch[0] + 1
+    old, later = source.loop.links.shadows[stage, standby.name], cast.epoch[0] + 1
     old.under(later).send(b"first", b"rows", kind=Kind.STEP)
     old.under(later).send(b"second", kind=Kind.END)
     for _ in range(5):

@@ -31,12 +31,12 @@ from mesh.runtime.measures.work import NOTHING_DECODED
 from mesh.runtime.ring.kept.caches import Caches
 from mesh.runtime.ring.kept.outputs import Outputs
 from mesh.runtime.ring.links import Links
-from mesh.runtime.ring.mirror import NEAR, Inputs, Mirror, Shadow, Wire
+from mesh.runtime.ring.mirror import NEAR, REST, Inputs, Mirror, Shadow, Wire
 from transport import Message, TransportError
 
 #: Rows of a piece. The ring waits for one at most, now and then.
 MOST: Final = 32
-#: A ring that always has something to do lets the new layers have a piece after so long.
+#: A ring that always has something to do gives the new layers a quarter of the time, and a piece after so long at most.
 STARVES_S: Final = 0.1
 #: Nobody waits for new layers that got no inputs for so long.
 IDLE_S: Final = 2.0
@@ -101,7 +101,8 @@ class Growth:
         self._error: Exception | None = None
         self._stopped = False
         self._turns: list[Callable[[], bool]] | None = None
-        self._busy = -math.inf
+        #: When the new layers last had something to do, and how long that took.
+        self._busy, self._took_s = -math.inf, 0.0
         #: The fewest rows that the new layers lacked, and when.
         self._lacked, self._lacked_at = math.inf, math.inf
         self._thread = threading.Thread(target=self._run, args=(shared, load, progress), name="growth", daemon=True)
@@ -134,7 +135,7 @@ class Growth:
         if self._turns is None:
             self.wait_again()
             self._turns = [turn for new in self._new for turn in self._followers(new)]
-        busy = False
+        busy, began = False, self._clock()
         for turn in tuple(self._turns):
             try:
                 busy = turn() or busy
@@ -142,12 +143,13 @@ class Growth:
                 self._turns.remove(turn)
         if busy:
             self._busy = self._clock()
+            self._took_s = self._busy - began
         return busy
 
     @property
     def starves(self) -> bool:
         """Whether the new layers have waited for their turn long enough."""
-        return self._clock() - self._busy > STARVES_S
+        return self._clock() - self._busy > min(STARVES_S, REST * self._took_s)
 
     def wait_again(self) -> None:
         """Begin the waiting of `ready` anew: the stage that sends the inputs was later than this one."""
@@ -232,7 +234,7 @@ class Growth:
         """Let go of the layers that nobody has taken."""
         for new in self._new:
             new.backend.close()
-        self._new = []
+        self._new, self._turns, self._error = [], None, None  # the last two refer to weights as well
 
 
 def _fits(new: _New, a: Assignment) -> bool:

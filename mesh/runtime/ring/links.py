@@ -9,6 +9,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterable
+from typing import NamedTuple
 
 from mesh.errors import WorkerError
 from mesh.runtime.inbox import Interrupted
@@ -31,6 +32,13 @@ from transport.place import LOOPBACK, Place
 
 #: How long goodbyes may take to leave when the worker ends.
 _FLUSH_S = 0.2
+
+
+class Follower(NamedTuple):
+    """The worker of that `name`, which is sent the inputs of a `stage`."""
+
+    stage: int
+    name: str
 
 
 class GuardedFabric:
@@ -74,8 +82,8 @@ class GuardedFabric:
 class Links:
     """A worker's channels by role: `next` and `previous` in the ring, `shards` by rank within the stage.
 
-    `shadows` are those to standbys, by the stage that they follow. They open and end while the ring turns, and so do
-    `growth` and `inputs` (`mesh.runtime.ring.growth`).
+    `shadows` are those to standbys, and to others that follow a stage. They open and end while the ring turns, and so
+    do `growth` and `inputs` (`mesh.runtime.ring.growth`).
 
     `interrupted` is asked whenever a channel waits while `guarded` is set (the step thread sets it around a step).
     """
@@ -91,7 +99,7 @@ class Links:
         self.next: EpochChannel | None = None
         self.previous: EpochChannel | None = None
         self.shards: dict[int, Channel] = {}
-        self.shadows: dict[int, EpochChannel] = {}
+        self.shadows: dict[Follower, EpochChannel] = {}
         self.growth: EpochChannel | None = None
         self.inputs: EpochChannel | None = None
         #: Channels that no stage uses at present, by name.
@@ -216,12 +224,21 @@ class Links:
         elif neighbour.role == "previous":
             self.previous = channel
         elif neighbour.role == "shadow":
-            self.shadows[neighbour.rank] = channel
+            follower = Follower(neighbour.rank, neighbour.name)
+            self._set_aside(self.shadows.get(follower))
+            self.shadows[follower] = channel
         elif neighbour.role == "growth":
+            self._set_aside(self.growth)
             self.growth = channel
         elif neighbour.role == "inputs":
+            self._set_aside(self.inputs)
             self.inputs = channel
         else:
+            self._set_aside(channel)
+
+    def _set_aside(self, channel: EpochChannel | None) -> None:
+        """It is spare: the next epoch uses it or ends it."""
+        if channel is not None:
             self._spare[channel.hello] = channel
 
     # -- using
@@ -275,9 +292,9 @@ class Links:
 
     # -- ending
 
-    def drop_shadow(self, stage: int) -> None:
-        """Say goodbye to the standby of a stage."""
-        shadow = self.shadows.pop(stage, None)
+    def drop_shadow(self, follower: Follower) -> None:
+        """Say goodbye to one that follows a stage."""
+        shadow = self.shadows.pop(follower, None)
         if shadow is not None:
             shadow.channel.close()
 
@@ -296,8 +313,7 @@ class Links:
         for channel in self.shards.values():
             channel.close()
         for each in (self.previous, self.next, *self._aside):
-            if each is not None:
-                self._spare[each.hello] = each
+            self._set_aside(each)
         self.next = self.previous = self.growth = self.inputs = None
         self.shards, self.shadows = {}, {}
         self._progress()

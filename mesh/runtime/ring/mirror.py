@@ -2,10 +2,10 @@
 
 The stage before sends on what it holds of its outputs, and the first stage the tokens that its own standby is to embed.
 They go as bulk, and only once no draft in them can prove wrong. A piece is a batch of all sequences, and the standby
-answers when it has computed that. Only the full pieces of a prompt do not wait for that answer. A standby spends a
-quarter of its time on few rows, or computes many at once, which costs it little more than one. No cache crosses the
-wire, so it may have another backend, and follow a stage of several devices alone. It holds sequences as a stage that
-stays does (`mesh.runtime.ring.kept.caches`).
+answers when it has computed that. Only full pieces and forks do not wait for that answer. A standby spends a quarter of
+its time on few rows, or computes many at once, which costs it little more than one. No cache crosses the wire, so it
+may have another backend, and follow a stage of several devices alone. It holds sequences as a stage that stays does
+(`mesh.runtime.ring.kept.caches`).
 """
 
 from __future__ import annotations
@@ -102,8 +102,8 @@ class Mirror:
         self._rows = 0
 
     def turn(self, least: int = LEAST, *, urgent: bool = False) -> bool:
-        """Send a piece where a sequence lacks `least` rows and none is under way, and full ones as far as the window
-        allows; True if any. Raises TransportError where the standby is gone.
+        """Send a piece where a sequence lacks `least` rows and none is under way, and full ones and forks as far as the
+        window allows; True if any. Raises TransportError where the standby is gone.
 
         A standby that has rested gets fewer rows too, unless it is `urgent`: the ring is broken, and it may take over.
         Then it computes those with the next token, and a piece would only keep it from its commands.

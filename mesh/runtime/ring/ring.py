@@ -27,7 +27,7 @@ from mesh.runtime.protocol import Emit, Epoch, FailureEvent, ProtocolError, Resu
 from mesh.runtime.ring.epoch_channel import EpochChannel
 from mesh.runtime.ring.frames import About, Failed, Kind, Result, Sampled, Step
 from mesh.runtime.ring.kept.caches import Caches, Resumption
-from mesh.runtime.ring.links import Links
+from mesh.runtime.ring.links import Follower, Links
 from mesh.runtime.ring.mirror import Mirror, Tokens
 from mesh.runtime.ring.sampler import Sample, Sampler
 from mesh.runtime.ring.scheduling.priorities import Priorities
@@ -82,7 +82,7 @@ class Ring:
         self._priorities = Priorities(assignment.onward_bytes_per_s)
         #: Requests that are over, of which the stage before has more on its way.
         self._ended: set[int] = set()
-        self._mirrors: dict[int, Mirror] = {}
+        self._mirrors: dict[Follower, Mirror] = {}
         self._scheduler: Scheduler | None = None
         self._drafts = self._draft_model(drafts, sample, clock)
         if assignment.rank0 and assignment.first:
@@ -142,6 +142,7 @@ class Ring:
     def close(self) -> None:
         """Let go of what the shards share. The channels are not the ring's to close."""
         self._stage.close()
+        self._inlets = []  # a cycle: it would keep the weights that the stage gives away until garbage is collected
 
     def enqueue(self, request: WorkerRequest) -> None:
         """Begin or resume a request. Raises RequestError; ProtocolError where this is not rank 0 of the first stage."""
@@ -163,13 +164,13 @@ class Ring:
         if self._a.last and self._a.rank0 and self.steps:
             self._sampler.get_ready()
 
-    def mirror(self, stage: int, resumed: Sequence[Resumed] = ()) -> None:
+    def mirror(self, follower: Follower, resumed: Sequence[Resumed] = ()) -> None:
         """A standby follows the next stage, or this one if it is the first: send it the same inputs from now on. It has
         kept `resumed` of an earlier epoch.
         """
         held = {each.number: min(each.starts, default=0) for each in resumed}
-        inputs = Tokens(self._first().text) if stage == self._a.stage else self._caches.outputs
-        self._mirrors[stage] = Mirror(self._links.shadows[stage], self._caches, inputs, held=held)
+        inputs = Tokens(self._first().text) if follower.stage == self._a.stage else self._caches.outputs
+        self._mirrors[follower] = Mirror(self._links.shadows[follower], self._caches, inputs, held=held)
 
     def leave_standbys(self) -> None:
         """What this stage holds may be wrong: its standbys get nothing more."""
@@ -178,12 +179,12 @@ class Ring:
     def feed_standbys(self, *, urgent: bool = False) -> bool:
         """Send standbys what they lack: see `Mirror.turn`. True if anything was sent."""
         fed = False
-        for stage, mirror in tuple(self._mirrors.items()):
+        for follower, mirror in tuple(self._mirrors.items()):
             try:
                 fed = mirror.turn(urgent=urgent) or fed
             except TransportError:  # it is no part of the ring
-                del self._mirrors[stage]
-                self._links.drop_shadow(stage)
+                del self._mirrors[follower]
+                self._links.drop_shadow(follower)
         return fed
 
     def turn(self) -> bool:

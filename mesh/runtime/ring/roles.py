@@ -5,6 +5,7 @@ from __future__ import annotations
 from mesh.errors import WorkerError
 from mesh.runtime.assignment import Assignment
 from mesh.runtime.protocol import ASIDE, Connect
+from mesh.runtime.ring.links import Follower
 
 
 def is_aside(command: Connect) -> bool:
@@ -12,9 +13,9 @@ def is_aside(command: Connect) -> bool:
     return any(command.neighbours) and all(each.role in ASIDE for each in command.neighbours)
 
 
-def shadows(command: Connect) -> list[int]:
-    """The stages whose standbys are to be met because they follow them."""
-    return [each.rank for each in command.neighbours if each.role == "shadow"]
+def shadows(command: Connect) -> list[Follower]:
+    """Those that are to be met because they follow a stage."""
+    return [Follower(each.rank, each.name) for each in command.neighbours if each.role == "shadow"]
 
 
 def stands_by(command: Connect) -> bool:

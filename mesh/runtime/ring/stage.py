@@ -163,7 +163,7 @@ class Stage:
             self._group.spent_s = 0.0
         first = self._a.rank0 and self._a.first
         onward = self._links.next if self._a.rank0 and not self._a.last else None
-        mirrored = self._a.stage + 1 in self._links.shadows  # its standby needs a copy
+        mirrored = any(each.stage == self._a.stage + 1 for each in self._links.shadows)  # they need a copy
         on_device = onward is not None and onward.takes_device and not mirrored
         self.caches.enter(step)
         began = self._clock()

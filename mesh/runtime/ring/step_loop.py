@@ -338,15 +338,17 @@ class StepLoop(EpochLoop):
             return
         self._connect = None
         self.links.forget()
-        for stage in shadows(command):
-            self.links.drop_shadow(stage)
+        for follower in shadows(command):
+            self.links.drop_shadow(follower)
 
     def _met(self, command: Connect) -> None:
         if not is_aside(command):
             self._ring = self._opened(command)
         elif isinstance(self._ring, Ring):
-            for stage in shadows(command):
-                self._ring.mirror(stage, command.resumed)
+            for follower in shadows(command):
+                self._ring.mirror(follower, command.resumed)
+            if self._growing is None and any(each.role in ("growth", "inputs") for each in command.neighbours):
+                self._stop_growing()  # of an earlier attempt, with other channels
 
     def _opened(self, command: Connect) -> Ring | Shadow:
         """The work of a worker that has met its neighbours. One with none behind it stands by."""
