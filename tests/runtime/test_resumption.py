@@ -218,6 +218,8 @@ def test_a_move_waits_for_new_layers_for_as_long_as_they_gain_on_the_ring(new_ro
         now[0] += 1 / 64
         assert growth.starves  # pieces that take no time hold nothing up
         now[0] += 4 - 1 / 64
+        if caught_up:
+            assert not growth.ready()  # nothing for seconds, but more is to come
         caches.computed(Step([Part(1, caches.filled(1), new_rows)]))
     assert now[0] > 300 if caught_up else now[0] == 60
     assert ("they do not catch up" in capsys.readouterr().err) != caught_up

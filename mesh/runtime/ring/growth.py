@@ -38,7 +38,7 @@ from transport import Message, TransportError
 MOST: Final = 32
 #: A ring that always has something to do gives the new layers a quarter of the time, and a piece after so long at most.
 STARVES_S: Final = 0.1
-#: Nobody waits for new layers that got no inputs for so long.
+#: Nobody waits for new layers that got no inputs for so long, unless the last ones said that more will come.
 IDLE_S: Final = 2.0
 #: Nor for those that take longer than this to make up for such a share of what they lack: the ring may be faster.
 CATCH_UP_S, GAIN = 60.0, 0.1
@@ -101,6 +101,7 @@ class Growth:
         self._error: Exception | None = None
         self._stopped = False
         self._turns: list[Callable[[], bool]] | None = None
+        self._shadows: list[Shadow] = []
         #: When the new layers last had something to do, and how long that took.
         self._busy, self._took_s = -math.inf, 0.0
         #: The fewest rows that the new layers lacked, and when.
@@ -165,18 +166,14 @@ class Growth:
             return True
         if sum(lacking) < (1 - GAIN) * self._lacked:
             self._lacked, self._lacked_at = sum(lacking), now
-        if now - self._busy < IDLE_S and now - self._lacked_at < CATCH_UP_S:
+        coming = now - self._busy < IDLE_S or any(each.steps and not each.caught_up for each in self._shadows)
+        if coming and now - self._lacked_at < CATCH_UP_S:
             return False
         tell(f"the move goes ahead although the new layers lack {sum(lacking)} positions: they do not catch up")
         return True
 
     def _followers(self, new: _New) -> list[Callable[[], bool]]:
         """What has to turn so that new layers follow: nothing where nobody sends their inputs."""
-
-        def shadow(channel: Wire) -> Callable[[], bool]:
-            standby = Shadow(new.assignment, new.backend, Links(), channel, caches=new.caches, decoded=NOTHING_DECODED)
-            return standby.turn
-
         mirrors: list[Mirror] = []
         source: Wire | None = self._links.inputs
         if new.inputs is not None:
@@ -186,7 +183,9 @@ class Growth:
             return []
         if new.last and self._links.growth is not None:
             mirrors.append(Mirror(self._links.growth, new.caches, new.caches.outputs, MOST))
-        return [*(partial(each.turn, 1) for each in mirrors), shadow(source)]
+        shadow = Shadow(new.assignment, new.backend, Links(), source, caches=new.caches, decoded=NOTHING_DECODED)
+        self._shadows.append(shadow)
+        return [*(partial(each.turn, 1) for each in mirrors), shadow.turn]
 
     # -- the next epoch
 
@@ -234,7 +233,7 @@ class Growth:
         """Let go of the layers that nobody has taken."""
         for new in self._new:
             new.backend.close()
-        self._new, self._turns, self._error = [], None, None  # the last two refer to weights as well
+        self._new, self._shadows, self._turns, self._error = [], [], None, None  # all of these refer to weights
 
 
 def _fits(new: _New, a: Assignment) -> bool:
