@@ -105,6 +105,8 @@ class User:
         self._poisons = poisons
         self._tokens = tokens
         self._job = ""
+        #: All that it has had.
+        self._jobs: set[str] = set()
         self._closing = trio.Event()
 
     def close(self) -> None:
@@ -140,6 +142,7 @@ class User:
     async def _use(self, client: Client) -> None:
         job = await self._find(client) or await self._submit(client)
         self._job = job.id
+        self._jobs.add(job.id)
         await job.wait(WAIT_S)
         while not self._closing.is_set():
             await self._ask_at_once(job)
@@ -152,14 +155,19 @@ class User:
         return await client.submit(MODEL_NAME, "auto", {"concurrency": 4})
 
     async def _find(self, client: Client) -> aio.Job | None:
-        """The job from before, which may have another owner by now."""
-        known = [status.id for status in await client.jobs() if status.id == self._job and status.state not in ENDED]
-        return await client.job(known[0]) if known else None
+        """The job from before, which may have another owner by now.
+
+        An earlier one is ended if it is back: for a moment after its owner has restarted, that one does not list it.
+        """
+        running = {status.id for status in await client.jobs() if status.state not in ENDED}
+        for former in sorted(running & self._jobs - {self._job}):
+            await (await client.job(former)).cancel()
+        return await client.job(self._job) if self._job in running else None
 
     async def _clean_up(self, client: Client) -> None:
-        """Cancel what is left of this user's jobs, also where the answer to a submission was lost."""
+        """Cancel what is left of this user's jobs, also of one at another peer, or whose submission got no answer."""
         for status in await client.jobs():
-            if status.submitter == f"local@{self.site}" and status.state not in ENDED:
+            if (status.id in self._jobs or status.submitter == f"local@{self.site}") and status.state not in ENDED:
                 await (await client.job(status.id)).cancel()
 
     async def _pause(self, mean_s: float) -> None:
