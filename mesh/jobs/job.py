@@ -65,6 +65,7 @@ class Job:
     `standing_by` are the workers that would take a lost shard over at once, by `site/device`, and `failed_standbys`
     those whose last attempt failed.
     `asked` are the ids that clients drew for their last submissions: who asks again with one gets this job.
+    `breaks` says how often in a row the ring broke under a request, and how many tokens that had (`requests.trial`).
     `dials` says which of two sites connects to the other one's workers, the lesser name first (`deployment.routes`).
     `loss` is why it last had to recover. `successors` keep its record (`mesh.jobs.succession`); `informed` says of
     which epoch each has it. `appointments` prove that a job which began at another site is the owner's.
@@ -93,6 +94,7 @@ class Job:
     error: MeshError | None = None
     withdrawn: bool = False
     asked: tuple[str, ...] = ()
+    breaks: dict[str, tuple[int, int]] = field(default_factory=dict)
     recoveries: int = 0
     loss: str = ""
     waiting: str = ""

@@ -7,14 +7,16 @@ from functools import partial
 import pytest
 import trio
 from job_fakes import World, helpers_here, write_tokenizer
-from test_coordinator import expected
+from test_coordinator import expected, running
 
 from mesh.errors import JobNotFound, NotAllowed, PeerUnreachable
 from mesh.jobs.registry import Registry
 from mesh.jobs.requests.streams import JobMoved
+from mesh.jobs.requests.trial import PROOF_TOKENS
 from mesh.jobs.succession.appointments import Appointments
 from mesh.jobs.succession.claims import owned
 from mesh.jobs.succession.owner import Owner
+from mesh.jobs.succession.record import KeptJob, pack_job
 from mesh.jobs.succession.successor import EARLIER_S, SETTLED_S, SILENT_S, TOUCH_S, Successor
 from mesh.jobs.users.rights import User
 from mesh.wire.v1 import mesh_pb2
@@ -429,3 +431,19 @@ def test_after_a_partition_the_owner_whose_ring_works_has_the_job():
     assert owned(told, lambda job, site, chain: True, lambda site: site != "large")["j"][0] == "liar"
     told["large"]["j"]["state"] = "recovering"
     assert owned(told, lambda job, site, chain: True, lambda site: site != "liar")["j"][0] == "small"
+
+
+@pytest.mark.parametrize(("received", "breaks"), [(0, 2), (PROOF_TOKENS, 0)])
+async def test_the_next_owner_knows_how_often_a_request_broke_the_ring_unless_it_went_on_since(
+    tmp_path, autojump_clock, received, breaks
+):
+    async with running(tmp_path) as world:
+        job, serving = world.coordinator.job, world.coordinator.serving
+        await job.ready()
+        suspect = serving._requests["any"] = await serving.request(request(job))
+        suspect.started_with = 0
+        for _ in range(2):
+            serving.lost("a step failed", blameless=False)
+        del serving._requests["any"]
+        job.breaks = KeptJob.read(pack_job(job, world.coordinator.info, b""), job.id, "b").job.breaks
+        assert (await serving.request(request(job, received=expected(received)))).breaks == breaks

@@ -23,7 +23,7 @@ from mesh.jobs.peers import View
 from mesh.jobs.requests.counters import Guesses, RequestTotals
 from mesh.jobs.requests.request import Options, Request, whose
 from mesh.jobs.requests.starting import Starts, running
-from mesh.jobs.requests.trial import MAX_BREAKS, judge
+from mesh.jobs.requests.trial import MAX_BREAKS, PROOF_TOKENS, judge
 from mesh.runtime.contract import HEADROOM
 from mesh.wire.v1 import mesh_pb2, peer_pb2
 
@@ -185,6 +185,8 @@ class Serving:
         whom = whose(user, message.user)
         request = Request(name, prompt, options, text, self._info.eos, user=whom, reasoning=reasoning)
         request.resume(message.received, context)
+        breaks, tokens = self._job.breaks.get(name, (0, 0))  # under a former owner
+        request.breaks = breaks if len(request.tokens) < tokens + PROOF_TOKENS else 0
         return request
 
     async def tokenize(self, message: mesh_pb2.GenerateRequest) -> mesh_pb2.Tokenized:
@@ -295,6 +297,7 @@ class Serving:
         their number.
         """
         guilty = [] if blameless else judge(self.live)
+        self._job.update(breaks={each.name: (each.breaks, len(each.tokens)) for each in self.live if each.breaks})
         for request in self.live:
             if request.started_with is not None:
                 request.recoveries += 1

@@ -112,7 +112,8 @@ def _said(job: Job) -> tuple[object, ...]:
     rights = job.rights
     submissions = frozenset(rights.submissions.items())
     names, dials = tuple(job.names), frozenset(job.dials.items())
-    return (job.counter, id(job.plan), job.successors, names, dials, frozenset(rights.granted), submissions, job.asked)
+    granted, breaks = frozenset(rights.granted), frozenset(job.breaks.items())
+    return (job.counter, id(job.plan), job.successors, names, dials, granted, submissions, job.asked, breaks)
 
 
 @contextmanager

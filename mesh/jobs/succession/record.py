@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from itertools import islice
 from pathlib import Path
 from typing import Any, Final, Protocol
 
@@ -74,6 +75,7 @@ def pack_job(job: Job, info: ModelInfo | None, appointment: bytes, weights: byte
             "workers": job.workers,
             "report": job.report,
             "asked": job.asked,
+            "breaks": dict(islice(job.breaks.items(), MAX_REQUESTS)),
             "appointments": [*job.appointments, appointment],
             "weights": weights,
         }
@@ -142,6 +144,7 @@ class KeptJob:
                 workers={str(worker): int(size) for worker, size in said["workers"].items()},
                 report=dict(said["report"]),
                 asked=tuple(map(str, said["asked"]))[:MAX_ASKED],
+                breaks={str(name): (int(times), int(tokens)) for name, (times, tokens) in said["breaks"].items()},
             )
             if (info is None) == (not kept.workload) or not kept.sites:
                 raise ValueError("a job that neither serves nor does anything else")
