@@ -226,7 +226,7 @@ class Visitor(User):
         try:
             served = [status for status in await client.jobs() if status.state not in ENDED and not status.workload]
             if served:
-                await self._ask(aio.Job(client, served[0]))
+                await self._ask(aio.Job(client, max(served, key=lambda status: status.state == "ready")))
             elif self.answers:
                 raise JobNotFound(f"the peer of {self.site} lists no job any more")
         except MeshError as error:
