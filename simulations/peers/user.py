@@ -6,6 +6,7 @@ import random
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import trio
@@ -14,6 +15,7 @@ from mesh.client import aio
 from mesh.client.calls.channel import Connection
 from mesh.client.calls.home import R
 from mesh.client.options import Options
+from mesh.client.values import JobStatus
 from mesh.errors import JobNotFound, MeshError, PlanError, RequestError
 from mesh.job_states import ENDED
 from simulations.peers.tokens import BREAKS, CRASHES, FAILS, FIRST_TOKEN, VOCABULARY, tokens_of
@@ -25,6 +27,8 @@ from simulations.peers.virtual.process import Process
 MODEL_NAME = "toy"
 #: How long they wait for a token, and for a job to be ready.
 IDLE_S, WAIT_S = 30.0, 60.0
+#: How often one who has had several jobs looks whether an earlier one is back.
+LOOK_S = 10.0
 
 
 @dataclass
@@ -122,11 +126,21 @@ class User:
 
     async def _run(self) -> None:
         await trio.sleep(3 + 3 * self._chance.random())
-        while not self._closing.is_set():
-            await self._try(self._use)
-            await self._pause(1.0)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._keep_one_job)
+            while not self._closing.is_set():
+                await self._try(self._use)
+                await self._pause(1.0)
+            nursery.cancel_scope.cancel()
         while not await self._try(self._clean_up):  # noqa: ASYNC110 - it tries again, and waits for nothing
             await trio.sleep(2.0)
+
+    async def _keep_one_job(self) -> None:
+        """End an earlier job that is back, and takes the room: an owner that has just restarted does not list it."""
+        while True:
+            await trio.sleep(LOOK_S)
+            if len(self._jobs) > 1:
+                await self._try(partial(self._cancel, lambda status: status.id in self._jobs - {self._job}))
 
     async def _try(self, work: Callable[[Client], Awaitable[None]]) -> bool:
         client = Client(self._network, self.process, f"{self.site}:7700", self._chance)
@@ -155,19 +169,17 @@ class User:
         return await client.submit(MODEL_NAME, "auto", {"concurrency": 4})
 
     async def _find(self, client: Client) -> aio.Job | None:
-        """The job from before, which may have another owner by now.
-
-        An earlier one is ended if it is back: for a moment after its owner has restarted, that one does not list it.
-        """
-        running = {status.id for status in await client.jobs() if status.state not in ENDED}
-        for former in sorted(running & self._jobs - {self._job}):
-            await (await client.job(former)).cancel()
-        return await client.job(self._job) if self._job in running else None
+        """The job from before, which may have another owner by now."""
+        known = [status.id for status in await client.jobs() if status.id == self._job and status.state not in ENDED]
+        return await client.job(known[0]) if known else None
 
     async def _clean_up(self, client: Client) -> None:
         """Cancel what is left of this user's jobs, also of one at another peer, or whose submission got no answer."""
+        await self._cancel(lambda status: status.id in self._jobs or status.submitter == f"local@{self.site}", client)
+
+    async def _cancel(self, which: Callable[[JobStatus], bool], client: Client) -> None:
         for status in await client.jobs():
-            if (status.id in self._jobs or status.submitter == f"local@{self.site}") and status.state not in ENDED:
+            if which(status) and status.state not in ENDED:
                 await (await client.job(status.id)).cancel()
 
     async def _pause(self, mean_s: float) -> None:
