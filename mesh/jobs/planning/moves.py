@@ -62,12 +62,10 @@ class Moves:
             assert plan is not None, "a job that serves has a plan"
             if (cause := self._cause(plan, asked)) is None:
                 continue
-            if cause.how == DRAIN and (following := self._on_the_way(plan)) is not None:
-                self._goal = following, job.counter + 1
-                return following, cause
             own = replace(plan, replicas=())  # they move by themselves
+            goal = self._on_the_way(plan) if cause.how == DRAIN else None
             try:
-                following = await self._planning.elsewhere(info, must=cause.how == DRAIN)
+                following = goal or await self._planning.elsewhere(info, must=cause.how == DRAIN)
             except (TopologyError, MeshError) as error:
                 if told != str(error):
                     logger.warning("job %s stays for now although %s: %s", job.id, cause.why, error)
