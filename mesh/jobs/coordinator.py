@@ -206,6 +206,11 @@ class Coordinator(Workload):
         """The job's model; None until it was looked at."""
         return self._info
 
+    @property
+    def breaks(self) -> dict[str, tuple[int, int]]:
+        """`Job.breaks` of its own ring and of the replicas."""
+        return self.job.breaks | {name: count for ring in self.replicas for name, count in ring.job.breaks.items()}
+
     def generate(
         self, message: mesh_pb2.GenerateRequest, spend: Spend = lambda tokens: None, user: str = ""
     ) -> AsyncGenerator[mesh_pb2.GenerateEvent, None]:

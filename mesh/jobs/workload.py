@@ -62,6 +62,11 @@ class Workload(ABC):
         """The model that the job serves; None until it was looked at, and for a job that serves none."""
         return None
 
+    @property
+    def breaks(self) -> dict[str, tuple[int, int]]:
+        """`Job.breaks` of all the job's rings."""
+        return self.job.breaks
+
     async def run(self) -> None:
         """Run the job until it has ended. Never raises a MeshError: the job stores it."""
         try:

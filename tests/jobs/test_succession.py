@@ -19,7 +19,7 @@ from mesh.jobs.succession.owner import Owner
 from mesh.jobs.succession.record import KeptJob, pack_job
 from mesh.jobs.succession.successor import EARLIER_S, SETTLED_S, SILENT_S, TOUCH_S, Successor
 from mesh.jobs.users.rights import User
-from mesh.wire.v1 import mesh_pb2
+from mesh.wire.v1 import mesh_pb2, peer_pb2
 
 MEMORY = 20_000_000
 ADA = User("ada")
@@ -447,3 +447,18 @@ async def test_the_next_owner_knows_how_often_a_request_broke_the_ring_unless_it
         del serving._requests["any"]
         job.breaks = KeptJob.read(pack_job(job, world.coordinator.info, b""), job.id, "b").job.breaks
         assert (await serving.request(request(job, received=expected(received)))).breaks == breaks
+
+
+async def test_successors_are_told_how_often_a_request_broke_a_replica(tmp_path, autojump_clock):
+    async with three_sites(tmp_path, replicas=2) as (world, job):
+        coordinator = world.registries["a"].get(job.id)
+        (replica,) = coordinator.replicas
+        suspect = replica.serving._requests["any"] = await coordinator.serving.request(request(job))
+        suspect.started_with = 0
+        site = job.successors[0]
+        async with world.follow(Side(world, site), "a", peer_pb2.FollowRequest(job=job.id)) as records:
+            assert not KeptJob.read((await anext(records)).job, job.id, site).job.breaks
+            replica.serving.lost("a step failed", blameless=False)
+            while not (news := await anext(records)).job:
+                pass
+        assert KeptJob.read(news.job, job.id, site).job.breaks == {suspect.name: (1, 0)}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import Final
 
 import trio
@@ -85,7 +86,7 @@ class Owner:
                 packed = b""
                 while site in job.successors and not job.ended and job.id in self._registry:
                     counter = job.counter
-                    if known != (known := _said(job)):
+                    if known != (known := _said(coordinator)):
                         packed = self._packed(coordinator, weights)
                     news = told.news(packed, self._registry.requests.streams.of(job.id))
                     await send(news or peer_pb2.JobRecord())
@@ -101,18 +102,18 @@ class Owner:
 
     def _packed(self, coordinator: Workload, weights: bytes) -> bytes:
         """Empty until there are workers: before that there is nothing to go on with."""
-        job, info = coordinator.job, coordinator.info
+        job, info = replace(coordinator.job, breaks=coordinator.breaks), coordinator.info
         if not job.sites:
             return b""
         return pack_job(job, info, self._appointments.make(job.id, job.successors), weights)
 
 
-def _said(job: Job) -> tuple[object, ...]:
+def _said(coordinator: Workload) -> tuple[object, ...]:
     """If this differs, the record has to be written again, which takes a signature and the whole plan."""
-    rights = job.rights
+    job, rights = coordinator.job, coordinator.job.rights
     submissions = frozenset(rights.submissions.items())
     names, dials = tuple(job.names), frozenset(job.dials.items())
-    granted, breaks = frozenset(rights.granted), frozenset(job.breaks.items())
+    granted, breaks = frozenset(rights.granted), frozenset(coordinator.breaks.items())
     return (job.counter, id(job.plan), job.successors, names, dials, granted, submissions, job.asked, breaks)
 
 
