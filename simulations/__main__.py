@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import os
 import sys
 import time
@@ -48,10 +49,7 @@ def main() -> int:
     parser.add_argument("--record", type=Path, metavar="FILE", help="write a recording that the page replays")
     parser.add_argument("--json", action="store_true", help="a JSON document for each seed")
     options = parser.parse_args()
-    if options.tokens < 4:
-        parser.error("--tokens: every answer has three tokens or more, so this is at least 4")
-    if options.record and options.seed is None:
-        parser.error("--record: a recording is of one run, so give --seed")
+    _check(parser, options)
     quiet()
     source = Source(options.scenario, options.sites, options.seconds, options.faults, options.tokens)
     if options.seeds is not None:
@@ -66,6 +64,21 @@ def main() -> int:
                 outcome = simulation.run()
     _tell(outcome, time.process_time() - began_s, as_json=options.json)
     return 1 if outcome.wrongs else 0
+
+
+def _check(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
+    """Exit with a message for options that cannot be met."""
+    if options.tokens < 4:
+        parser.error("--tokens: every answer has three tokens or more, so this is at least 4")
+    if options.sites < 2:
+        parser.error("--sites: faults lie between sites, so this is at least 2")
+    if not 0 < options.seconds < math.inf:
+        parser.error("--seconds: this is a time greater than 0")
+    if options.processes is not None and options.processes < 1:
+        parser.error("--processes: this is at least 1")
+    for name in ("trace", "record"):
+        if getattr(options, name) and options.seed is None:
+            parser.error(f"--{name}: the file is of one run, so give --seed")
 
 
 def _run_many(source: Source, seeds: range, processes: int | None, *, as_json: bool) -> int:
@@ -98,6 +111,8 @@ def _tell(outcome: Outcome, took_s: float, *, as_json: bool) -> None:
 
 def _seeds(text: str) -> range:
     first, _, end = text.partition(":")
+    if not (first.isdecimal() and end.isdecimal() and int(first) < int(end)):
+        raise argparse.ArgumentTypeError(f"{text!r:.40} has no seeds: write 0:100 for the first hundred")
     return range(int(first), int(end))
 
 

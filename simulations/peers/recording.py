@@ -7,14 +7,13 @@ one when that is lost.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from copy import copy
 from functools import partial
 from pathlib import Path
-from typing import IO, Any
+from typing import Any
 
-from mesh.errors import ConfigError
 from mesh.jobs import figures
 from mesh.network.view import MeshView
 from mesh.page.documents import Documents
@@ -22,6 +21,7 @@ from mesh.page.feed import PERIOD_S
 from mesh.page.journal import Journal
 from simulations.peers.faults import Fault
 from simulations.peers.identities import START_S
+from simulations.peers.output import lines_to
 from simulations.peers.peer import CLUSTER, Site
 from simulations.peers.run import Simulation
 
@@ -31,13 +31,9 @@ DETAIL_S = 5.0
 
 @contextmanager
 def recorded(simulation: Simulation, path: Path) -> Iterator[None]:
-    """Record a simulation that runs within the block, a document a line. Raises ConfigError for a bad path."""
-    try:
-        file = path.open("w", encoding="utf-8")
-    except OSError as error:
-        raise ConfigError(f"--record {path}: {error.strerror}") from None
-    with file:
-        recorder = _Recorder(simulation, file)
+    """Record a simulation that runs within the block, a document a line. Raises ConfigError."""
+    with lines_to(path, "--record") as write:
+        recorder = _Recorder(simulation, write)
         simulation.after(PERIOD_S, recorder.look)
         for fault in simulation.scenario.faults:
             simulation.clock.at(fault.at_s, recorder.note, fault)
@@ -47,9 +43,9 @@ def recorded(simulation: Simulation, path: Path) -> Iterator[None]:
 class _Recorder:
     """Writes the documents that have changed."""
 
-    def __init__(self, simulation: Simulation, file: IO[str]) -> None:
+    def __init__(self, simulation: Simulation, write_line: Callable[[str], None]) -> None:
         self._simulation = simulation
-        self._file = file
+        self._write_line = write_line
         self._journal = Journal(self._wall_s)
         self._followed: Site | None = None
         self._written: dict[str, Any] = {}
@@ -108,7 +104,7 @@ class _Recorder:
 
     def _write(self, topic: str, document: Any) -> None:
         self._written[topic] = document
-        self._file.write(json.dumps([self._wall_s(), topic, document], separators=(",", ":")) + "\n")
+        self._write_line(json.dumps([self._wall_s(), topic, document], separators=(",", ":")))
 
     def _wall_s(self) -> float:
         return START_S + self._simulation.clock.now_s

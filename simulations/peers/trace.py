@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from simulations.peers.output import lines_to
 from simulations.peers.virtual.process import running
 
 #: Takes a time and what happened.
@@ -15,23 +16,23 @@ Note = Callable[[float, str], None]
 
 @contextmanager
 def written(path: Path) -> Iterator[Note]:
-    """A trace in a file for the length of the block, with the logs of all peers."""
+    """A trace in a file for the length of the block, with the logs of all peers. Raises ConfigError."""
     now_s = 0.0
     root = logging.getLogger()
     disabled, level = root.manager.disable, root.level
-    with path.open("w") as file:
+    with lines_to(path, "--trace") as write:
 
         def note(when_s: float, what: str) -> None:
             nonlocal now_s
             now_s = when_s
-            file.write(f"{when_s:10.4f}  {what}\n")
+            write(f"{when_s:10.4f}  {what}")
 
         class Handler(logging.Handler):
             def emit(self, record: logging.LogRecord) -> None:
                 who, when_s = running(), now_s
                 if who is not None:
                     when_s = who.world_s
-                file.write(f"{when_s:10.4f}  {'' if who is None else who.name}: {self.format(record)}\n")
+                write(f"{when_s:10.4f}  {'' if who is None else who.name}: {self.format(record)}")
 
         handler = Handler()
         logging.disable(logging.NOTSET)
