@@ -374,11 +374,16 @@ class Registry:
         admit: Callable[[Plan], None] = lambda plan: None,
         served: RequestTotals | None = None,
     ) -> Coordinator:
-        return Coordinator(
+        def changed() -> None:
+            if suspects := coordinator.requests.suspects:
+                self.requests.streams.end_unclaimed(job.id, suspects)
+            self._on_change()
+
+        coordinator = Coordinator(
             job,
             self._view,
             inspector,
-            self._on_change,
+            changed,
             spawn=self._nursery.start_soon,
             helpers=self._helpers,
             served=served or self.metrics.count_for(shown(job.model)),
@@ -387,6 +392,7 @@ class Registry:
             drafters=self._drafters,
             fetch=self._fetch,
         )
+        return coordinator
 
     @property
     def closing(self) -> bool:

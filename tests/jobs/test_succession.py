@@ -462,3 +462,16 @@ async def test_successors_are_told_how_often_a_request_broke_a_replica(tmp_path,
             while not (news := await anext(records)).job:
                 pass
         assert KeptJob.read(news.job, job.id, site).job.breaks == {suspect.name: (1, 0)}
+
+
+async def test_a_request_of_the_record_breaks_the_ring_once_at_most_unless_its_client_is_back(tmp_path, autojump_clock):
+    async with three_sites(tmp_path) as (world, job):
+        heir, message = world.registries[job.successors[0]], request(job)
+        had = await read(world.registries["a"], message, 20)
+        world.poison[1, 2, 3] = 22
+        world.lose("a")
+        await trio.sleep(10)
+        assert heir.get(job.id).job.recoveries == 1
+        assert heir.requests.streams.get(message.request) is None
+        world.poison.clear()
+        assert had + await read(heir, request(job, received=had)) == expected(TOKENS)

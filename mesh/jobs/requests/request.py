@@ -69,6 +69,11 @@ class Options:
         )
 
 
+def request_name(job: str, request: str) -> str:
+    """What workers call a request. By its client's id they know it again from whoever owns the job."""
+    return f"{job}.{request}"
+
+
 def whose(user: str, asked: str) -> str:
     """The name under which a request takes its turn: the caller's, and that of the caller's own user if it is told."""
     return f"{user}/{hashlib.blake2b(asked.encode(), digest_size=8).hexdigest()}" if asked else user

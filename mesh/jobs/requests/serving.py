@@ -21,7 +21,7 @@ from mesh.jobs.job import Job
 from mesh.jobs.model import ModelInfo
 from mesh.jobs.peers import View
 from mesh.jobs.requests.counters import Guesses, RequestTotals
-from mesh.jobs.requests.request import Options, Request, whose
+from mesh.jobs.requests.request import Options, Request, request_name, whose
 from mesh.jobs.requests.starting import Starts, running
 from mesh.jobs.requests.trial import MAX_BREAKS, PROOF_TOKENS, judge
 from mesh.runtime.contract import HEADROOM
@@ -176,8 +176,7 @@ class Serving:
         context = running(self._job).context
         prompt = await self._helpers.encode(self._info.tokenizer, message, context)
         self._serial += 1
-        # By the client's id, if it gave one, workers know the request again from whoever owns the job.
-        name = f"{self._job.id}.{message.request or self._serial}"
+        name = request_name(self._job.id, message.request or str(self._serial))
         text = self._helpers.text(self._info.tokenizer, name, prompt)
         reasoning = message.WhichOneof("prompt") == "chat" and not message.chat.begin and await _reasons(text, prompt)
         if reasoning and options.sampling.constrained:

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Container, Iterator, Sequence
 from contextlib import aclosing, contextmanager
 from copy import copy
 from functools import partial
@@ -26,6 +26,7 @@ from typing import Final
 import trio
 
 from mesh.errors import JobCancelled, MeshError, PeerUnreachable, RequestError
+from mesh.jobs.requests.request import request_name
 from mesh.wire.v1 import mesh_pb2
 
 logger = logging.getLogger(__name__)
@@ -107,6 +108,11 @@ class Stream:
     def ends(self) -> bool:
         """Whether it was ended, or left without a client for too long."""
         return self._scope.cancel_called
+
+    @property
+    def claimed(self) -> bool:
+        """Whether its client is here, or has been."""
+        return bool(self._readers) or self.abandoned
 
     @property
     def complete(self) -> bool:
@@ -233,6 +239,15 @@ class Streams:
         for stream in found:
             stream.end()
         return found
+
+    def end_unclaimed(self, job: str, suspects: Container[str]) -> None:
+        """End those of the `suspects` of a job (see `JobRequests.suspects`) whose clients have never been here.
+
+        They come from a former owner's record, which may be old: that owner may have ended them for breaking the ring.
+        """
+        for stream in self.of(job):
+            if not stream.claimed and request_name(job, stream.message.request) in suspects:
+                stream.end()
 
     def get(self, request: str) -> Stream | None:
         """The request with this id."""

@@ -61,6 +61,11 @@ class JobRequests:
         return sum(len(serving.live) for serving in self._servings())
 
     @property
+    def suspects(self) -> set[str]:
+        """The names of the live requests under which a ring broke before they got on: see `trial`."""
+        return {request.name for serving in self._servings() for request in serving.live if request.breaks}
+
+    @property
     def waiting(self) -> int:
         """How many requests wait for room."""
         return sum(serving.waiting for serving in self._servings())
