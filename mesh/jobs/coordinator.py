@@ -293,7 +293,7 @@ class Coordinator(Workload):
         logger.warning("job %s continues%s: %s", self.job.id, gone, loss.reason)
         now = trio.current_time()
         self._spent = loss.worker
-        excused = loss.shard is None and self.serving.lost(loss.reason, blameless=bool(loss.sites)) > 0
+        excused = loss.shard is None and self.serving.lost(loss.reason, blameless=loss.blameless) > 0
         pause_s = self._losses.note(loss, now, excused=excused)
         self.planning.refused = loss.shard is not None and isinstance(loss.shard.error, WorkerError | PlanError)
         if loss.shard is not None and isinstance(loss.shard.error, PlanError):
@@ -384,7 +384,9 @@ class Coordinator(Workload):
         silent = await live.silent({suspicion.site} - {""}, live.plan.sites)
         accused = suspicion.accused or suspicion.worker
         covered = accused if self.job.covers(accused) else ""
-        return Loss(suspicion.reason, silent, served_s=live.served_s, worker=suspicion.worker, covered=covered)
+        return Loss(
+            suspicion.reason, silent, live.served_s, suspicion.worker, covered=covered, unheard=suspicion.unheard
+        )
 
     async def _deploy(self, live: LiveEpoch, routes: Routes, known: dict[str, Prepared] | None) -> None:
         assert self._info is not None

@@ -114,6 +114,28 @@ async def test_a_request_that_always_breaks_the_ring_is_ended_and_the_others_los
         assert world.coordinator.serving.recoveries == {said[0]: 2}
 
 
+async def test_connections_that_break_between_the_owner_and_a_site_count_against_no_request(tmp_path, autojump_clock):
+    async with running(tmp_path) as world:
+        job = world.coordinator.job
+        await job.ready()
+        world.first_token_s = 1.0
+
+        async def cut():
+            for _ in range(MAX_BREAKS):
+                await trio.sleep(0.5)
+                for listener in world.peers[job.plan.sites[0]].listeners:
+                    listener.close()
+                while job.state == "ready":
+                    await job.changed()
+                await job.ready()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(cut)
+            tokens, _, last = await tokens_of(world, request(20))
+        assert tokens == expected(20)
+        assert json.loads(last.timings_json)["recoveries"] == MAX_BREAKS
+
+
 async def test_a_ring_that_keeps_breaking_fails_its_job_with_the_last_reason(tmp_path, autojump_clock):
     async with running(tmp_path) as world:
         await world.coordinator.job.ready()

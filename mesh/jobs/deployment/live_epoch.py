@@ -51,6 +51,11 @@ class Suspicion:
     by: str = ""
     accused: str = ""
 
+    @property
+    def unheard(self) -> bool:
+        """Whether it is only that a site's reports do not reach the owner, which says nothing about the workers."""
+        return self.how in ("connection", "late report") and not self.worker
+
 
 class LiveEpoch:
     """One epoch of `job` on `plan`. Begin with `listen`."""

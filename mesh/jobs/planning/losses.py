@@ -23,6 +23,7 @@ class Loss:
 
     `served_s` is how long it had served. `worker` is one that said nothing; `shard` the one that was not brought up.
     `covered` is one that failed, or whose channel did, and for which a standby is ready.
+    `unheard`: a site's reports did not reach the owner.
     """
 
     reason: str
@@ -31,6 +32,12 @@ class Loss:
     worker: str = ""
     shard: ShardFailed | None = None
     covered: str = ""
+    unheard: bool = False
+
+    @property
+    def blameless(self) -> bool:
+        """Whether a site or a connection explains it, so that it counts against no request."""
+        return bool(self.sites) or self.unheard
 
 
 class Losses:

@@ -292,8 +292,8 @@ class Serving:
         return self.starts.begin_epoch()
 
     def lost(self, reason: str, *, blameless: bool) -> int:
-        """The epoch is lost. Unless a lost site explains that, end the requests that always break the ring. Returns
-        their number.
+        """The epoch is lost. Unless a lost site or connection explains that, end the requests that always break the
+        ring. Returns their number.
         """
         guilty = [] if blameless else judge(self.live)
         self._job.update(breaks={each.name: (each.breaks, len(each.tokens)) for each in self.live if each.breaks})

@@ -51,7 +51,7 @@ def unproven(request: Tried) -> bool:
 
 
 def judge(requests: Sequence[R]) -> list[R]:
-    """The ring broke, and no lost site explains it. Returns the requests that have to end."""
+    """The ring broke, and no lost site or connection explains it. Returns the requests that have to end."""
     for request in requests:
         if request.started_with is not None:
             request.breaks = request.breaks + 1 if unproven(request) else 0
