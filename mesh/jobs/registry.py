@@ -375,8 +375,8 @@ class Registry:
         served: RequestTotals | None = None,
     ) -> Coordinator:
         def changed() -> None:
-            if suspects := coordinator.requests.suspects:
-                self.requests.streams.end_unclaimed(job.id, suspects)
+            if names := coordinator.requests.with_breaks:
+                self.requests.streams.end_unclaimed(job.id, names)
             self._on_change()
 
         coordinator = Coordinator(

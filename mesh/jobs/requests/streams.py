@@ -240,13 +240,13 @@ class Streams:
             stream.end()
         return found
 
-    def end_unclaimed(self, job: str, suspects: Container[str]) -> None:
-        """End those of the `suspects` of a job (see `JobRequests.suspects`) whose clients have never been here.
+    def end_unclaimed(self, job: str, names: Container[str]) -> None:
+        """Of the named requests (`JobRequests.with_breaks`), end those whose clients have never been here.
 
         They come from a former owner's record, which may be old: that owner may have ended them for breaking the ring.
         """
         for stream in self.of(job):
-            if not stream.claimed and request_name(job, stream.message.request) in suspects:
+            if not stream.claimed and request_name(job, stream.message.request) in names:
                 stream.end()
 
     def get(self, request: str) -> Stream | None:

@@ -61,7 +61,7 @@ class JobRequests:
         return sum(len(serving.live) for serving in self._servings())
 
     @property
-    def suspects(self) -> set[str]:
+    def with_breaks(self) -> set[str]:
         """The names of the live requests under which a ring broke before they got on: see `trial`."""
         return {request.name for serving in self._servings() for request in serving.live if request.breaks}
 
