@@ -3,6 +3,9 @@
 Python turns the signal into an exception, which may get lost (in a destructor, in a callback). While it propagates,
 connections are closed, and gRPC was seen to wait there for ever. So the first Ctrl-C also starts a timer, the second
 one ends the process at once, and the process then ends without destructors.
+
+Python handles a signal that comes just before a blocking call only after that call. So a command must wait in short
+steps, as gRPC does, or in trio.
 """
 
 from __future__ import annotations

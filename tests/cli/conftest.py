@@ -1,6 +1,8 @@
-"""The clients' fake peer, and a way to run a command in this process."""
+"""The clients' fake peer, and processes that end with their test."""
 
-from collections.abc import Iterator
+import subprocess
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 
 import pytest
 from fake_peer import FakePeer
@@ -13,3 +15,16 @@ def peer(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakePeer]:
     monkeypatch.setenv("MESH_PEER", fake.address)
     yield fake
     fake.stop()
+
+
+@pytest.fixture
+def spawn() -> Iterator[Callable[..., subprocess.Popen]]:
+    """`subprocess.Popen`. A process that a failed test leaves behind would fail a later test, with a warning."""
+    with ExitStack() as stack:
+
+        def popen(*arguments, **options):
+            process = stack.enter_context(subprocess.Popen(*arguments, **options))
+            stack.callback(process.kill)
+            return process
+
+        yield popen

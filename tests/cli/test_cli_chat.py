@@ -68,10 +68,10 @@ def test_chat_takes_the_only_job_and_begins_none(peer, capsys):
     assert len(peer.generated) == 2 and peer.jobs["job-1"].state == "ready"
 
 
-def test_a_conversation_remembers_until_it_is_told_to_forget(peer):
+def test_a_conversation_remembers_until_it_is_told_to_forget(spawn, peer):
     main(["submit", "org/model"])
     ours, theirs = pty.openpty()
-    process = subprocess.Popen(
+    process = spawn(
         [*MESH, "chat"], stdin=theirs, stdout=theirs, stderr=subprocess.PIPE, env={**os.environ, "TERM": "dumb"}
     )
     os.close(theirs)
@@ -84,8 +84,8 @@ def test_a_conversation_remembers_until_it_is_told_to_forget(peer):
     assert said == [["One"], ["One", ANSWER, "Two"], ["Three"]]
 
 
-def test_serve_says_where_tools_find_the_model_and_ends_it_with_ctrl_c(peer):
-    process = subprocess.Popen([*MESH, "serve", "slow/watch", "--name", "gpt-4o"], stdout=subprocess.PIPE, text=True)
+def test_serve_says_where_tools_find_the_model_and_ends_it_with_ctrl_c(spawn, peer):
+    process = spawn([*MESH, "serve", "slow/watch", "--name", "gpt-4o"], stdout=subprocess.PIPE, text=True)
     assert process.stdout is not None
     lines = [process.stdout.readline().strip() for _ in range(3)]
     assert lines == [

@@ -259,13 +259,13 @@ def test_the_log_is_read_from_afar(run, peer):
 
 
 @pytest.mark.parametrize(("verb", "last"), [("logs", "line 0"), ("events", "rome is lost")])
-def test_what_is_followed_comes_through_a_pipe_at_once_until_ctrl_c(peer, verb, last):
+def test_what_is_followed_comes_through_a_pipe_at_once_until_ctrl_c(spawn, peer, verb, last):
     command = [sys.executable, "-m", "mesh.cli", verb, "-n", "1", "-f"]
     buffered = {**os.environ, "PYTHONUNBUFFERED": ""}
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=buffered) as process:
-        assert process.stdout.readline().endswith(f" {last}\n")
-        process.send_signal(signal.SIGINT)
-        assert process.wait(20) == 130
+    process = spawn(command, stdout=subprocess.PIPE, text=True, env=buffered)
+    assert process.stdout.readline().endswith(f" {last}\n")
+    process.send_signal(signal.SIGINT)
+    assert process.wait(20) == 130
 
 
 def test_top_shows_the_jobs_that_come(run, peer, monkeypatch):

@@ -68,8 +68,8 @@ command()
 """
 
 
-def test_sigterm_ends_a_drill_without_a_trace():
-    process = subprocess.Popen([sys.executable, "-c", SLEEPING], stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+def test_sigterm_ends_a_drill_without_a_trace(spawn):
+    process = spawn([sys.executable, "-c", SLEEPING], stdout=subprocess.PIPE, stderr=subprocess.PIPE)
     assert process.stdout is not None and process.stdout.readline() == b"ready\n"
     process.terminate()
     assert process.communicate(timeout=20) == (b"", b"")
@@ -84,9 +84,9 @@ def test_a_full_disk_behind_the_output_is_one_line():
     assert "cannot write the output: No space left on device" in done.stderr
 
 
-def test_ctrl_c_ends_a_stream_with_130_and_cancels_the_request(peer):
+def test_ctrl_c_ends_a_stream_with_130_and_cancels_the_request(spawn, peer):
     assert main(["submit", "mute/after3", "--no-wait"]) == 0
-    process = subprocess.Popen([*MESH, "generate", "job-1", "x"], stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+    process = spawn([*MESH, "generate", "job-1", "x"], stdout=subprocess.PIPE, stderr=subprocess.PIPE)
     assert process.stdout is not None
     assert process.stdout.read(len("The sea is")) == b"The sea is"
     process.send_signal(signal.SIGINT)
@@ -95,9 +95,9 @@ def test_ctrl_c_ends_a_stream_with_130_and_cancels_the_request(peer):
     assert peer.cancelled.wait(5)
 
 
-def test_ctrl_c_while_loading_says_that_the_job_goes_on_and_waits_for_no_connection(peer):
+def test_ctrl_c_while_loading_says_that_the_job_goes_on_and_waits_for_no_connection(spawn, peer):
     stuck = "import time; from mesh.client.calls import channel; channel.Connection.close = lambda _: time.sleep(60); "
-    process = subprocess.Popen(
+    process = spawn(
         [sys.executable, "-c", stuck + MESH[-1], "submit", "slow/load"], stdout=subprocess.PIPE, stderr=subprocess.PIPE
     )
     assert peer.watched.wait(20)  # so it knows the job's id
@@ -108,15 +108,18 @@ def test_ctrl_c_while_loading_says_that_the_job_goes_on_and_waits_for_no_connect
 
 
 @pytest.mark.parametrize(("signals", "end_s", "code"), [(1, 0.2, 130), (2, 60.0, -signal.SIGINT)])
-def test_ctrl_c_ends_what_does_not_heed_it_after_a_while_and_a_second_one_at_once(signals, end_s, code):
+def test_ctrl_c_ends_what_does_not_heed_it_after_a_while_and_a_second_one_at_once(spawn, signals, end_s, code):
+    # Short sleeps: Python handles a signal that comes just before a sleep only after that.
     deaf = (
         "import time; from mesh.cli import interrupt; interrupt.END_S = float(__import__('sys').argv[1])\n"
         "interrupt.INTERRUPT.install()\n"
         "while True:\n"
-        "    try: print(flush=True), time.sleep(60)\n"
+        "    try:\n"
+        "        print(flush=True)\n"
+        "        while True: time.sleep(0.05)\n"
         "    except KeyboardInterrupt: pass\n"
     )
-    process = subprocess.Popen([sys.executable, "-c", deaf, str(end_s)], stdout=subprocess.PIPE)
+    process = spawn([sys.executable, "-c", deaf, str(end_s)], stdout=subprocess.PIPE)
     assert process.stdout is not None
     for _ in range(signals):
         process.stdout.readline()
@@ -125,10 +128,10 @@ def test_ctrl_c_ends_what_does_not_heed_it_after_a_while_and_a_second_one_at_onc
     assert process.returncode == code
 
 
-def test_a_closed_pipe_is_quiet(peer):
+def test_a_closed_pipe_is_quiet(spawn, peer):
     read, write = os.pipe()
     os.close(read)
-    process = subprocess.Popen([*MESH, "status"], stdout=write, stderr=subprocess.PIPE)
+    process = spawn([*MESH, "status"], stdout=write, stderr=subprocess.PIPE)
     os.close(write)
     _, err = process.communicate(timeout=20)
     assert (process.returncode, err) == (141, b"")
