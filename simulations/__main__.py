@@ -20,11 +20,11 @@ from pathlib import Path
 from mesh.errors import ConfigError
 from mesh.interpreter import python_module
 from simulations.peers.faults import KINDS
-from simulations.peers.recording import recorded
+from simulations.peers.records.recording import recorded
+from simulations.peers.records.trace import written
 from simulations.peers.run import Outcome, Simulation, shrink
 from simulations.peers.scenario import FAULTY_S, TOKENS
 from simulations.peers.seeds import Source, quiet, run_all
-from simulations.peers.trace import written
 
 
 def main() -> int:

@@ -19,9 +19,9 @@ from mesh.client.calls.credentials import Credentials
 from mesh.client.calls.errors import ConnectionLost
 from mesh.control.search import LOST, Search
 from mesh.errors import MeshError, NotAllowed, RequestError
-from mesh.jobs.figures import described
 from mesh.jobs.job import MAX_NAMES, mark
 from mesh.jobs.registry import Registry
+from mesh.jobs.reports.figures import described
 from mesh.jobs.requests.streams import JobMoved
 from mesh.jobs.succession.claims import claim_of, named
 from mesh.jobs.training.run import TrainingRun
@@ -209,7 +209,7 @@ class AnyJob:
                 yield status
 
     async def describe(self, request: mesh_pb2.JobRef, caller: Caller, proof: str) -> mesh_pb2.Document:
-        """A job's plan, and what it generates: see `mesh.jobs.figures`."""
+        """A job's plan, and what it generates: see `mesh.jobs.reports.figures`."""
 
         async def call(owner: Connection | None) -> mesh_pb2.Document:
             if owner is None:

@@ -11,8 +11,8 @@ from typing import Any
 import trio
 
 from mesh.errors import DeadlineExceeded, MeshError, WorkerError
-from mesh.host import liveness
-from mesh.host.child import EXIT_S, Child
+from mesh.host.children import liveness
+from mesh.host.children.child import EXIT_S, Child
 from mesh.host.worker_messages import News
 from mesh.processes.forking import OpenProcess
 from mesh.runtime.assignment import Assignment
@@ -176,7 +176,7 @@ class WorkerProcess:
             self._forget(self._dead or self._child.why)
 
     async def _watch(self) -> None:
-        """Kill the worker if it is dead although its process exists: see `mesh.host.liveness`."""
+        """Kill the worker if it is dead although its process exists: see `mesh.host.children.liveness`."""
         while True:
             await trio.sleep(liveness.LOOK_S)
             now = trio.current_time()

@@ -234,7 +234,7 @@ class WorkerPool:
         return await self._command_to(job, device, Ping)
 
     def doubt(self) -> None:
-        """Somebody waits for workers here: those that are stopped end sooner. See `mesh.host.liveness`."""
+        """Somebody waits for workers here: those that are stopped end sooner. See `mesh.host.children.liveness`."""
         for worker in self._all:
             worker.doubt()
 

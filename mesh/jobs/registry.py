@@ -19,11 +19,11 @@ from mesh.jobs.helpers import Helpers
 from mesh.jobs.idle import end_when_idle
 from mesh.jobs.job import MAX_ASKED, MAX_KEEP_ALIVE_S, Job, new_id
 from mesh.jobs.leaving import let_go
-from mesh.jobs.metrics import JobMetrics
 from mesh.jobs.model import Inspector, ModelInfo
 from mesh.jobs.peers import View
 from mesh.jobs.planning.drafting import Drafters, with_draft
 from mesh.jobs.planning.holders import held_up
+from mesh.jobs.reports.metrics import JobMetrics
 from mesh.jobs.requests.counters import RequestTotals
 from mesh.jobs.user_requests import UserRequests
 from mesh.jobs.users.precedence import counted

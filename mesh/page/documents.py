@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from mesh.config_values import location
-from mesh.jobs import figures
 from mesh.jobs.job import Job
+from mesh.jobs.reports import figures
 from mesh.page.journal import Journal, Seen
 from mesh.weights.locate import shown
 

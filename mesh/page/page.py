@@ -47,7 +47,7 @@ class Page:
         return self._feed.stream
 
     async def job(self, call: AuthenticatedRequest) -> ASGIApp:
-        """Any job of the mesh in full, as its owner tells it: see `mesh.jobs.figures`."""
+        """Any job of the mesh in full, as its owner tells it: see `mesh.jobs.reports.figures`."""
         request = mesh_pb2.JobRef(job=call.request.path_params["job"])
         found = await self._jobs.describe(request, call.caller, call.proof)
         return Response(found.json, media_type="application/json")

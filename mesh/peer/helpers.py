@@ -16,7 +16,7 @@ import trio
 
 from mesh.errors import DeadlineExceeded, MeshError, PeerBusy, WorkerError
 from mesh.fair_limiter import FairLimiter
-from mesh.host.pipe_calls import PipeCalls
+from mesh.host.children.pipe_calls import PipeCalls
 from mesh.interpreter import python_module
 from mesh.jobs.helpers import Body
 

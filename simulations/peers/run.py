@@ -18,10 +18,10 @@ from simulations.peers.checks import ALWAYS, AT_THE_END, HEALED, Check
 from simulations.peers.faults import SEALED, Fault
 from simulations.peers.identities import make_identities
 from simulations.peers.peer import CLUSTER, GIB, Site, World
+from simulations.peers.records.trace import Note
 from simulations.peers.scenario import TOKENS, Scenario
 from simulations.peers.stand_ins import Planner
 from simulations.peers.tasks import Tasks, TaskUser
-from simulations.peers.trace import Note
 from simulations.peers.training import TrainingUser
 from simulations.peers.user import Answer, User, Visitor
 from simulations.peers.virtual.network import Network

@@ -15,7 +15,7 @@ import mesh
 from simulations.drills.recording import recording
 from simulations.peers.faults import Fault
 from simulations.peers.identities import START_S
-from simulations.peers.recording import recorded
+from simulations.peers.records.recording import recorded
 from simulations.peers.run import Simulation
 from simulations.peers.scenario import Scenario
 from simulations.processes import MESH, Fleet, SiteSpec, wait_converged

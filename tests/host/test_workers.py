@@ -16,7 +16,8 @@ import trio
 
 from mesh.engines.contract import Machine
 from mesh.errors import DeadlineExceeded, ModelError, WorkerError
-from mesh.host import liveness, worker_process, workers
+from mesh.host import worker_process, workers
+from mesh.host.children import liveness
 from mesh.host.worker_process import WorkerProcess
 from mesh.host.workers import WorkerPool
 from mesh.runtime.assignment import Assignment

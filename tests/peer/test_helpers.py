@@ -14,8 +14,8 @@ from tokenizers.pre_tokenizers import WhitespaceSplit
 from mesh.errors import DeadlineExceeded, RequestError, WorkerError
 from mesh.fair_limiter import working_for
 from mesh.helper.operations import Operations
-from mesh.host.child import Child
-from mesh.host.pipe_calls import PipeCalls
+from mesh.host.children.child import Child
+from mesh.host.children.pipe_calls import PipeCalls
 from mesh.jobs.helpers import Helpers
 from mesh.peer.helpers import SIZES, HelperCalls, HelperPool
 from mesh.wire.v1 import mesh_pb2
@@ -77,7 +77,7 @@ async def test_a_process_that_is_being_started_while_the_peer_stops_does_not_sta
 
 
 async def test_an_answer_that_is_too_long_fails_its_call_and_not_the_daemon(monkeypatch, nursery):
-    monkeypatch.setattr("mesh.host.pipe_calls.MAX_MESSAGE_BYTES", 1 << 20)
+    monkeypatch.setattr("mesh.host.children.pipe_calls.MAX_MESSAGE_BYTES", 1 << 20)
     calls = PipeCalls(["cat"], "the helper")  # it answers with what it was asked
     await nursery.start(calls.run)
     with pytest.raises(WorkerError, match=r"an answer of more than 1 MiB"):
@@ -114,8 +114,8 @@ async def test_a_helper_that_runs_too_long_or_dies_costs_that_call_alone_and_is_
 
 
 async def test_a_helper_that_is_stopped_is_replaced_long_before_its_time_is_over(folder, monkeypatch):
-    monkeypatch.setattr("mesh.host.liveness.SILENCE_S", 0.1)
-    monkeypatch.setattr("mesh.host.liveness.LOOK_S", 0.1)
+    monkeypatch.setattr("mesh.host.children.liveness.SILENCE_S", 0.1)
+    monkeypatch.setattr("mesh.host.children.liveness.LOOK_S", 0.1)
     async with pool() as helpers:
         assert (await helpers.call("encode", prompt(folder, "w1"), 30.0))["ok"] == [1]
         (helper,) = helpers._helpers

@@ -7,7 +7,7 @@ import pytest
 
 from mesh.errors import ConfigError
 from simulations.__main__ import main
-from simulations.peers.output import lines_to
+from simulations.peers.records.output import lines_to
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,7 @@
 import json
 
 from simulations.peers.faults import Fault
-from simulations.peers.recording import recorded
+from simulations.peers.records.recording import recorded
 from simulations.peers.run import Simulation
 from simulations.peers.scenario import Scenario
 

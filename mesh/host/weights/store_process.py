@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from mesh.errors import DeadlineExceeded, ModelError, ModelMissing, WorkerError
-from mesh.host.pipe_calls import Message, PipeCalls
+from mesh.host.children.pipe_calls import Message, PipeCalls
 
 
 class StoreProcess(PipeCalls):

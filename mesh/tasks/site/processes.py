@@ -16,7 +16,7 @@ import trio
 from mesh.client.calls.channel import Connection
 from mesh.devices.local import LocalDevice
 from mesh.errors import WorkerError
-from mesh.host.child import Child
+from mesh.host.children.child import Child
 from mesh.interpreter import python_module
 from mesh.processes.forking import OpenProcess, end_all
 from mesh.tasks.accelerators import part_of

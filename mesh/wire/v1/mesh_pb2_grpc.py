@@ -179,7 +179,7 @@ class MeshServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Describe(self, request, context):
-        """{"plan", "serving", "requests"}: see mesh.jobs.figures
+        """{"plan", "serving", "requests"}: see mesh.jobs.reports.figures
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -48,7 +48,7 @@ class MeshStub:
     Watch: _grpc.UnaryStreamMultiCallable[_mesh_pb2.JobRef, _mesh_pb2.JobStatus]
     """every change, starting with the present state"""
     Describe: _grpc.UnaryUnaryMultiCallable[_mesh_pb2.JobRef, _mesh_pb2.Document]
-    """{"plan", "serving", "requests"}: see mesh.jobs.figures"""
+    """{"plan", "serving", "requests"}: see mesh.jobs.reports.figures"""
     Jobs: _grpc.UnaryUnaryMultiCallable[_mesh_pb2.JobsRequest, _mesh_pb2.JobsReply]
     Cancel: _grpc.UnaryUnaryMultiCallable[_mesh_pb2.JobRef, _mesh_pb2.JobStatus]
     Grant: _grpc.UnaryUnaryMultiCallable[_mesh_pb2.GrantRequest, _mesh_pb2.JobStatus]
@@ -86,7 +86,7 @@ class MeshAsyncStub(MeshStub):
     Watch: _aio.UnaryStreamMultiCallable[_mesh_pb2.JobRef, _mesh_pb2.JobStatus]  # type: ignore[assignment]
     """every change, starting with the present state"""
     Describe: _aio.UnaryUnaryMultiCallable[_mesh_pb2.JobRef, _mesh_pb2.Document]  # type: ignore[assignment]
-    """{"plan", "serving", "requests"}: see mesh.jobs.figures"""
+    """{"plan", "serving", "requests"}: see mesh.jobs.reports.figures"""
     Jobs: _aio.UnaryUnaryMultiCallable[_mesh_pb2.JobsRequest, _mesh_pb2.JobsReply]  # type: ignore[assignment]
     Cancel: _aio.UnaryUnaryMultiCallable[_mesh_pb2.JobRef, _mesh_pb2.JobStatus]  # type: ignore[assignment]
     Grant: _aio.UnaryUnaryMultiCallable[_mesh_pb2.GrantRequest, _mesh_pb2.JobStatus]  # type: ignore[assignment]
@@ -169,7 +169,7 @@ class MeshServicer(metaclass=_abc_1.ABCMeta):
         request: _mesh_pb2.JobRef,
         context: _ServicerContext,
     ) -> _typing.Union[_mesh_pb2.Document, _abc.Awaitable[_mesh_pb2.Document]]:
-        """{"plan", "serving", "requests"}: see mesh.jobs.figures"""
+        """{"plan", "serving", "requests"}: see mesh.jobs.reports.figures"""
 
     @_abc_1.abstractmethod
     def Jobs(

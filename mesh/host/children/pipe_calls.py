@@ -17,8 +17,8 @@ import msgpack
 import trio
 
 from mesh.errors import DeadlineExceeded, WorkerError
-from mesh.host import liveness
-from mesh.host.child import Child
+from mesh.host.children import liveness
+from mesh.host.children.child import Child
 from topology.units import format_bytes
 
 logger = logging.getLogger(__name__)

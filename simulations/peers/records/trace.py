@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from simulations.peers.output import lines_to
+from simulations.peers.records.output import lines_to
 from simulations.peers.virtual.process import running
 
 #: Takes a time and what happened.

@@ -14,15 +14,15 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from mesh.jobs import figures
+from mesh.jobs.reports import figures
 from mesh.network.view import MeshView
 from mesh.page.documents import Documents
 from mesh.page.feed import PERIOD_S
 from mesh.page.journal import Journal
 from simulations.peers.faults import Fault
 from simulations.peers.identities import START_S
-from simulations.peers.output import lines_to
 from simulations.peers.peer import CLUSTER, Site
+from simulations.peers.records.output import lines_to
 from simulations.peers.run import Simulation
 
 #: How often a job is written in full while its state and epoch stay: as often as the page asks for it.

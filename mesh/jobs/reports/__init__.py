@@ -1,0 +1,1 @@
+"""What an owner reports of its jobs: the figures of each, and the metrics of all."""

@@ -1,0 +1,1 @@
+"""What is written while a simulation runs: its trace, and a recording for the page."""
