@@ -420,7 +420,7 @@ class JobStatus(_message.Message):
     submitter: _builtins.str
     """the user whose job it is"""
     recoveries_json: _builtins.str
-    """the last ones, oldest first: a list of mesh.jobs.reports.recovery.Recovery; empty without any"""
+    """the last ones, oldest first: a list of mesh.jobs.recovery.Recovery; empty without any"""
     waiting_for: _builtins.str
     """where no plan is left after a loss: what is missing"""
     keep_alive_s: _builtins.float
