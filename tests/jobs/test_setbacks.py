@@ -17,6 +17,7 @@ from mesh.jobs.backoff import (
     Quarantine,
     Setbacks,
 )
+from mesh.jobs.requests.starting import START_AGAIN_S
 from mesh.jobs.requests.trial import MAX_BREAKS, PROOF_TOKENS, due, judge
 
 POISON = "w9 w8"
@@ -114,6 +115,23 @@ async def test_a_request_that_always_breaks_the_ring_is_ended_and_the_others_los
         assert world.coordinator.serving.recoveries == {said[0]: 2}
 
 
+async def recovered(job):
+    while job.state == "ready":
+        await job.changed()
+    await job.ready()
+
+
+async def cut_connection(world):
+    for listener in world.peers[world.coordinator.job.plan.sites[0]].listeners:
+        listener.close()
+    await recovered(world.coordinator.job)
+
+
+async def fail_step(world):
+    world.fail(world.coordinator.job.plan.sites[0], "a step failed")
+    await recovered(world.coordinator.job)
+
+
 async def test_connections_that_break_between_the_owner_and_a_site_count_against_no_request(tmp_path, autojump_clock):
     async with running(tmp_path) as world:
         job = world.coordinator.job
@@ -123,17 +141,48 @@ async def test_connections_that_break_between_the_owner_and_a_site_count_against
         async def cut():
             for _ in range(MAX_BREAKS):
                 await trio.sleep(0.5)
-                for listener in world.peers[job.plan.sites[0]].listeners:
-                    listener.close()
-                while job.state == "ready":
-                    await job.changed()
-                await job.ready()
+                await cut_connection(world)
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cut)
             tokens, _, last = await tokens_of(world, request(20))
         assert tokens == expected(20)
         assert json.loads(last.timings_json)["recoveries"] == MAX_BREAKS
+
+
+async def test_breaks_do_not_count_against_a_request_that_has_gone_on_since(tmp_path, autojump_clock):
+    async with running(tmp_path) as world:
+        await world.coordinator.job.ready()
+        world.first_token_s = 1.0
+
+        async def disturb():
+            for _ in range(MAX_BREAKS - 1):
+                await trio.sleep(0.5)
+                await fail_step(world)
+            await trio.sleep(world.first_token_s + 2 * PROOF_TOKENS * world.step_s)
+            await cut_connection(world)  # no request is judged at this loss
+            await trio.sleep(0.5)
+            await fail_step(world)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(disturb)
+            tokens, _, last = await tokens_of(world, request(100))
+        assert tokens == expected(100)
+        assert json.loads(last.timings_json)["recoveries"] == MAX_BREAKS + 1
+
+
+async def test_a_request_whose_client_leaves_just_after_a_recovery_is_not_started_again(tmp_path, autojump_clock):
+    async with running(tmp_path) as world:
+        job = world.coordinator.job
+        await job.ready()
+        world.first_token_s = 1.0
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(tokens_of, world, request(20))
+            await trio.sleep(0.5)
+            await cut_connection(world)
+            nursery.cancel_scope.cancel()
+        await trio.sleep(2 * START_AGAIN_S)
+        assert [start.epoch.counter for peer in world.peers.values() for start in peer.started] == [1, 2]
 
 
 async def test_a_ring_that_keeps_breaking_fails_its_job_with_the_last_reason(tmp_path, autojump_clock):

@@ -23,7 +23,7 @@ from mesh.jobs.peers import View
 from mesh.jobs.requests.counters import Guesses, RequestTotals
 from mesh.jobs.requests.request import Options, Request, request_name, whose
 from mesh.jobs.requests.starting import Starts, running
-from mesh.jobs.requests.trial import MAX_BREAKS, PROOF_TOKENS, judge
+from mesh.jobs.requests.trial import MAX_BREAKS, PROOF_TOKENS, judge, unproven
 from mesh.runtime.contract import HEADROOM
 from mesh.wire.v1 import mesh_pb2, peer_pb2
 
@@ -150,6 +150,8 @@ class Serving:
             if self._job.recovered.present is not None:
                 self._job.recovered.first_token(request.progress_at, request.timeline.computed_s)
                 self._job.update()
+            if request.breaks and not unproven(request):
+                request.breaks = 0
             self.starts.token()
             self.code_rms = max(self.code_rms, request.timeline.code_rms)
 

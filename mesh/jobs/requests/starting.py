@@ -122,7 +122,7 @@ class Starts:
         await trio.sleep(after_s)
         rank0 = running(self._job).stages[0].rank0
         unreached = 0
-        while not request.over and len(request.tokens) == request.started_with:
+        while self._is_live(request) and len(request.tokens) == request.started_with:
             try:
                 await self._view.peer(rank0.site).start_request(message)
                 break
@@ -138,6 +138,10 @@ class Starts:
                 await trio.sleep(START_AGAIN_S)
         if request.name not in self._requests:
             await self._stop(request)  # its client has gone meanwhile
+
+    def _is_live(self, request: Request) -> bool:
+        """A client that has left and come back has another request of the same name."""
+        return self._requests.get(request.name) is request and not request.over
 
     async def _stop(self, request: Request) -> None:
         """Free the request's resources at the workers, unless they did that themselves."""
