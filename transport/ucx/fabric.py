@@ -25,9 +25,10 @@ with FIN and its answer, or with RST. UCX notices a killed process (measured: 1 
 endpoint's close callback.
 
 Two properties of UCX shape `UcxPipe._release`: `UCXEndpoint.close()` on an endpoint that failed crashes the process (so
-only `close_blocking()`, 60 us, which also ends what is being sent); and a receive belongs to the worker, not to the
-endpoint, so it stays posted until it is cancelled, and one that has begun to arrive goes on. Every request is kept with
-its buffer until it has completed.
+only `close_blocking()`, 60 us); and a receive belongs to the worker, not to the endpoint, so it stays posted until it
+is cancelled, and one that has begun to arrive goes on. Every request is kept with its buffer until it has completed.
+Long sends through shared memory to a process that was killed may never complete. So a broken pipe can keep a window's
+worth of buffers until the fabric is closed, and UCX then warns that they were "not returned to mpool".
 """
 
 from __future__ import annotations
