@@ -2,6 +2,7 @@
 
 import os
 import socket
+import subprocess
 
 import pytest
 
@@ -68,11 +69,9 @@ def test_without_a_runtime_folder_the_data_folder_will_do(leave):
 
 
 def test_of_two_peers_that_used_an_address_the_one_that_runs_is_meant(leave):
-    ended = os.fork()
-    if not ended:
-        os._exit(0)
-    os.waitpid(ended, 0)
-    leave("127.0.0.1:7700", pid=ended, data_dir="/srv/old")
+    with subprocess.Popen(["true"]) as ended:
+        pass
+    leave("127.0.0.1:7700", pid=ended.pid, data_dir="/srv/old")
     assert running_at("127.0.0.1:7700") is None
     leave("127.0.0.1:7700", host="another-machine", data_dir="/srv/shared-home")
     assert running_at("127.0.0.1:7700") is None

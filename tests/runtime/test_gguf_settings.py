@@ -1,8 +1,10 @@
 """A GGUF file whose settings lie is refused by the name of the key, or computed. It never ends a worker."""
 
-import faulthandler
 import os
 import random
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 from gguf import constants
@@ -57,28 +59,32 @@ def compute(model):
             stage.close()
 
 
-@pytest.mark.parametrize("architecture", ARCHITECTURES)
-def test_no_setting_ends_the_process(model_of, tmp_path, architecture):
-    model, chance, told = model_of(architecture), random.Random(architecture), tmp_path / "case"
-    good = dict(model.settings)
-    child = os.fork()
-    if not child:
-        code = 1
-        faulthandler.disable()
-        try:
-            for _ in range(ROUNDS // len(ARCHITECTURES)):
-                key, value = f"{architecture}.{chance.choice(KEYS)}", chance.choice(STRANGE)
-                told.write_text(f"{key} = {value}")
-                model.settings = {**good, key: value}
-                try:
-                    compute(model)
-                except (MeshError, MemoryError) as error:
-                    assert "\n" not in str(error)
-            code = 0
-        finally:
-            os._exit(code)
-    _, status = os.waitpid(child, 0)
-    assert status == 0, told.read_text()
+def fuzz(folder):
+    """Compute with one strange setting after the other. Each is printed first."""
+    for architecture in ARCHITECTURES:
+        path, chance = Path(folder) / f"{architecture}.gguf", random.Random(architecture)
+        write(architecture, path, [1, 2, 3], 1)
+        model = GGUFModel(parts(path), "")
+        good = dict(model.settings)
+        for _ in range(ROUNDS // len(ARCHITECTURES)):
+            key, value = f"{architecture}.{chance.choice(KEYS)}", chance.choice(STRANGE)
+            print(f"{key} = {value}", flush=True)
+            model.settings = {**good, key: value}
+            try:
+                compute(model)
+            except (MeshError, MemoryError) as error:
+                assert "\n" not in str(error)
+
+
+def test_no_setting_ends_the_process(tmp_path):
+    # Not a fork: threads that other tests have left in this process may abort one.
+    code = "import runpy, sys; runpy.run_path(sys.argv[1])['fuzz'](sys.argv[2])"
+    command = [sys.executable, "-W", "error", "-c", code, __file__, tmp_path]
+    root = Path(__file__).parents[2]
+    done = subprocess.run(command, cwd=root, capture_output=True, text=True, check=False, timeout=600)
+    tried = done.stdout.splitlines()
+    assert done.returncode == 0, (tried[-1:], done.stderr[-2000:])
+    assert len(tried) == ROUNDS - ROUNDS % len(ARCHITECTURES)
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,9 @@
 """Loopback peers without an identity know their own account by a secret that is never sent."""
 
-import multiprocessing
+import secrets
 import stat
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -116,20 +118,18 @@ def test_a_datagram_of_the_account_is_opened_and_any_other_is_counted_as_what_it
 # -- the secret
 
 
-def _made(results):
-    results.put(account_secret())
+def test_peers_that_start_at_once_share_one_secret(folder, monkeypatch):
+    peers, secret_bytes = 8, secrets.token_bytes
+    none_found = threading.Barrier(peers, timeout=60)
 
+    def together(count):
+        none_found.wait()
+        return secret_bytes(count)
 
-def test_peers_that_start_at_once_share_one_secret(folder):
-    fork = multiprocessing.get_context("fork")
-    results = fork.Queue()
-    processes = [fork.Process(target=_made, args=(results,)) for _ in range(8)]
-    for process in processes:
-        process.start()
-    secrets = {results.get(timeout=60) for _ in processes}
-    for process in processes:
-        process.join()
-    assert secrets == {find()}
+    monkeypatch.setattr(secrets, "token_bytes", together)
+    with ThreadPoolExecutor(peers) as pool:
+        made = set(pool.map(lambda _: account_secret(), range(peers)))
+    assert made == {find()}
     assert [path.name for path in folder.iterdir()] == [account.FILE]
     assert stat.S_IMODE((folder / account.FILE).stat().st_mode) == 0o600
     assert stat.S_IMODE(folder.stat().st_mode) == 0o700
