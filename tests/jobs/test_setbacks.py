@@ -132,6 +132,15 @@ async def fail_step(world):
     await recovered(world.coordinator.job)
 
 
+async def recoveries_of_answer(world, count, *, beside):
+    """Ask for `count` tokens while `beside` runs. All of them must be right."""
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(beside)
+        tokens, _, last = await tokens_of(world, request(count))
+    assert tokens == expected(count)
+    return json.loads(last.timings_json)["recoveries"]
+
+
 async def test_connections_that_break_between_the_owner_and_a_site_count_against_no_request(tmp_path, autojump_clock):
     async with running(tmp_path) as world:
         job = world.coordinator.job
@@ -143,11 +152,7 @@ async def test_connections_that_break_between_the_owner_and_a_site_count_against
                 await trio.sleep(0.5)
                 await cut_connection(world)
 
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(cut)
-            tokens, _, last = await tokens_of(world, request(20))
-        assert tokens == expected(20)
-        assert json.loads(last.timings_json)["recoveries"] == MAX_BREAKS
+        assert await recoveries_of_answer(world, 20, beside=cut) == MAX_BREAKS
 
 
 async def test_breaks_do_not_count_against_a_request_that_has_gone_on_since(tmp_path, autojump_clock):
@@ -164,11 +169,7 @@ async def test_breaks_do_not_count_against_a_request_that_has_gone_on_since(tmp_
             await trio.sleep(0.5)
             await fail_step(world)
 
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(disturb)
-            tokens, _, last = await tokens_of(world, request(100))
-        assert tokens == expected(100)
-        assert json.loads(last.timings_json)["recoveries"] == MAX_BREAKS + 1
+        assert await recoveries_of_answer(world, 100, beside=disturb) == MAX_BREAKS + 1
 
 
 async def test_a_request_whose_client_leaves_just_after_a_recovery_is_not_started_again(tmp_path, autojump_clock):

@@ -34,16 +34,15 @@ STRANGE = (
 )  # fmt: skip
 
 
+def tiny_model(architecture, path):
+    """A model of an architecture, whose settings may be changed."""
+    write(architecture, path, [1, 2, 3], 1)
+    return GGUFModel(parts(path), "")
+
+
 @pytest.fixture(scope="module")
 def model_of(tmp_path_factory):
-    """A tiny model of an architecture, whose settings may be changed."""
-
-    def make(architecture):
-        path = tmp_path_factory.mktemp("gguf") / "model.gguf"
-        write(architecture, path, [1, 2, 3], 1)
-        return GGUFModel(parts(path), "")
-
-    return make
+    return lambda architecture: tiny_model(architecture, tmp_path_factory.mktemp("gguf") / "model.gguf")
 
 
 def compute(model):
@@ -62,9 +61,7 @@ def compute(model):
 def fuzz(folder):
     """Compute with one strange setting after the other. Each is printed first."""
     for architecture in ARCHITECTURES:
-        path, chance = Path(folder) / f"{architecture}.gguf", random.Random(architecture)
-        write(architecture, path, [1, 2, 3], 1)
-        model = GGUFModel(parts(path), "")
+        model, chance = tiny_model(architecture, Path(folder) / f"{architecture}.gguf"), random.Random(architecture)
         good = dict(model.settings)
         for _ in range(ROUNDS // len(ARCHITECTURES)):
             key, value = f"{architecture}.{chance.choice(KEYS)}", chance.choice(STRANGE)
