@@ -44,7 +44,7 @@ HEAD_CHANCE: Final = 0.7
 TAP_BYTES: Final = 2
 #: Bytes of one logit: sampling happens in float32.
 LOGIT_BYTES: Final = 4
-#: Backends that hold only whole layers. Their names prefix a weight format, as in "ggml q4_1".
+#: The backends beside PyTorch. Their names prefix a weight format, as in "ggml q4_1".
 GGML, JAX = "ggml", "jax"
 #: The display names of these backends.
 CALLED: Final = {GGML: "llama.cpp", JAX: "JAX"}
@@ -91,8 +91,29 @@ class Extras:
 
 
 @dataclass(frozen=True, slots=True)
+class Sharding:
+    """How llama.cpp splits the layers of a weight format over the shards of a stage.
+
+    A shard's `kv_heads` and `columns` are ranges of the totals given here, with borders at multiples of the units: a
+    quantised matrix can be cut only between its blocks. Every shard holds and computes the rest of a layer.
+    """
+
+    #: Attention is replicated if there are more shards than units. Each shard then has all KV heads.
+    kv_heads: int
+    kv_head_unit: int
+    #: The width of the MLP that has the fewest blocks. The model's other MLPs are split in the same proportion.
+    columns: int
+    column_unit: int
+    #: The parts of `Format.layer_bytes` that are split by KV heads, and by columns. The latter has the routed experts.
+    attention_bytes: int
+    mlp_bytes: int
+    #: Why attention is replicated for any number of shards; empty if it can be split.
+    why_replicated: str = ""
+
+
+@dataclass(frozen=True, slots=True)
 class Format:
-    """A weight format of llama.cpp or JAX, with the model's sizes in bytes. These backends hold whole layers."""
+    """A weight format of llama.cpp or JAX, with the model's sizes in bytes."""
 
     #: The type of most tensors, such as "q4_1".
     name: str
@@ -115,6 +136,9 @@ class Format:
     quantised_cache: bool = False
     #: Whether workers of release 0.1.0 refuse the model in this format, although they may run it in another.
     new: bool = False
+    #: None if a stage in this format is on one device. `no_sharding` may then say why.
+    sharding: Sharding | None = None
+    no_sharding: str = ""
 
     @property
     def held(self) -> str:
@@ -123,7 +147,7 @@ class Format:
 
 
 #: Release 0.1.0 rejects these fields in a format, so documents carry them separately, in `format_details`.
-_LATER_FIELDS: Final = ("expert_bytes", "dense_bytes", "quantised_cache", "new")
+_LATER_FIELDS: Final = ("expert_bytes", "dense_bytes", "quantised_cache", "new", "sharding", "no_sharding")
 
 
 @dataclass(frozen=True, slots=True)
@@ -403,10 +427,17 @@ class ModelSpec:
         values["group_starts"] = tuple(values.get("group_starts", ()))
         formats = values.get("formats", ())
         pairs = zip(formats, document.get("format_details") or [{}] * len(formats), strict=True)
-        values["formats"] = tuple(Format(**known_fields(Format, {**each, **details})) for each, details in pairs)
+        values["formats"] = tuple(_format({**each, **details}) for each, details in pairs)
         if values.get("packing") is not None:
             values["packing"] = Packing(**known_fields(Packing, values["packing"]))
         return cls(**values)
+
+
+def _format(document: dict[str, Any]) -> Format:
+    values = known_fields(Format, document)
+    if values.get("sharding") is not None:
+        values["sharding"] = Sharding(**known_fields(Sharding, values["sharding"]))
+    return Format(**values)
 
 
 @lru_cache(maxsize=64)  # the planner calls this for every size that it computes
