@@ -35,6 +35,7 @@ nav:
   - Ten minutes: index.md
   - Using:
       - Jobs: jobs.md
+      - Strategies: strategies.md
       - Constraints: constraints.md
       - Models: models.md
       - Names of models: names.md

@@ -11,7 +11,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import MISSING, asdict, dataclass, fields, replace
 from functools import lru_cache
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from topology.documents import known_fields
 
@@ -54,6 +54,8 @@ CACHED_BYTES: Final = 2
 QUANTISED_CACHE, QUANTISED_CACHE_BYTES = "q8_0", 34 / 32
 #: The llama.cpp formats in which devices are calibrated, with bytes per weight. Other formats use the closest one.
 CALIBRATED: Final = {"float32": 4.0, "bfloat16": 2.0, "q8_0": 34 / 32, "q4_k": 144 / 256}
+#: The shards of llama.cpp cut the embedding and the LM head at multiples of so many rows.
+VOCABULARY_UNIT: Final = 32
 #: The `format` of a shard of PyTorch that keeps a quantised checkpoint's weights packed.
 PACKED: Final = "packed"
 #: The group sizes that PyTorch's int4 kernel supports.
@@ -90,6 +92,18 @@ class Extras:
     start: int = 0
 
 
+class Fractions(NamedTuple):
+    """How much a shard of llama.cpp holds of attention with its KV cache, of the MLP, and of embedding and LM head."""
+
+    attention: float
+    mlp: float
+    vocabulary: float
+
+
+#: The fractions of a stage on one device.
+WHOLE: Final = Fractions(1.0, 1.0, 1.0)
+
+
 @dataclass(frozen=True, slots=True)
 class Sharding:
     """How llama.cpp splits the layers of a weight format over the shards of a stage.
@@ -109,6 +123,20 @@ class Sharding:
     mlp_bytes: int
     #: Why attention is replicated for any number of shards; empty if it can be split.
     why_replicated: str = ""
+
+    @property
+    def max_shards(self) -> int:
+        """The most shards of a stage: each needs a unit of columns."""
+        return self.columns // self.column_unit
+
+    def splits_attention(self, shards: int) -> bool:
+        """Whether so many shards can split attention, and so need not replicate it."""
+        return shards <= self.kv_heads // self.kv_head_unit
+
+    def fractions(self, spans: Sequence[tuple[int, int]], vocab: int) -> Fractions:
+        """The fractions of a shard whose `spans` are its KV heads, its columns, and its rows out of `vocab`."""
+        totals = self.kv_heads, self.columns, vocab
+        return Fractions(*((stop - start) / total for (start, stop), total in zip(spans, totals, strict=True)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,8 +233,8 @@ class DraftHeadSpec:
 class ModelSpec:
     """The shape of a decoder-only model.
 
-    A model whose layers cannot be sharded is described with one head, and a model that cannot be split between layers
-    with one layer.
+    A model whose layers PyTorch cannot shard is described with one head, and a model that cannot be split between
+    layers with one layer.
     """
 
     name: str
@@ -275,6 +303,12 @@ class ModelSpec:
     def vision_bytes(self) -> int:
         """The memory of the vision encoder."""
         return self.vision_elements * self.element_bytes
+
+    @property
+    def max_shards(self) -> int:
+        """The most shards that a stage can have with any backend. PyTorch needs a query head and a column for each."""
+        in_ggml = (form.sharding.max_shards for form in self.formats if form.sharding is not None)
+        return max([min(self.heads, self.intermediate), *in_ggml])
 
     @property
     def needs_protocol_2(self) -> bool:

@@ -11,8 +11,9 @@ from hashlib import sha256
 from typing import Any
 
 from topology.cost.heads import whole_groups
+from topology.cost.weights import Spans, rescaled
 from topology.documents import known_fields
-from topology.model import ModelSpec
+from topology.model import GGML, WHOLE, Fractions, ModelSpec, Sharding
 from topology.versions import DOCUMENT_VERSION, check_version
 
 #: Separates a device's name from the slot number when one job has a second shard on the device: "cpu0#1".
@@ -30,6 +31,9 @@ class Shard:
 
     Ranges are half open, and the shards of a stage together cover each range exactly once. The exception is a KV head
     whose query heads are split between shards: each of those shards holds a copy of it.
+
+    Shards of llama.cpp count KV heads and columns as their format's `Sharding` does, and have no `heads`. If attention
+    is replicated, each has all KV heads.
     """
 
     site: str
@@ -38,7 +42,8 @@ class Shard:
     kv_heads: tuple[int, int]
     #: The range of MLP columns.
     columns: tuple[int, int]
-    #: The range of LM head rows; empty except in the last stage.
+    #: The range of LM head rows; empty except in the last stage. Shards of llama.cpp split the embedding by it too, so
+    #: they also have one in the first stage.
     vocabulary: tuple[int, int]
     memory_bytes: int
     #: The dtype of this shard's weights; empty for the model's own.
@@ -71,6 +76,22 @@ class Shard:
     def query_heads(self, model: ModelSpec) -> tuple[int, int]:
         """The range of query heads, even if it is not given explicitly."""
         return whole_groups(self.kv_heads, model.heads // model.kv_heads) if self.heads is None else self.heads
+
+    def sharding(self, model: ModelSpec) -> Sharding | None:
+        """How its stage is split, for one of several shards of llama.cpp; None for any other shard."""
+        form = model.format(self.held) if self.heads is None else None
+        return None if form is None else form.sharding
+
+    def fractions(self, model: ModelSpec) -> Fractions:
+        """How much of its stage a shard of llama.cpp or JAX holds."""
+        sharding, spans = self.sharding(model), (self.kv_heads, self.columns, self.vocabulary)
+        return WHOLE if sharding is None else sharding.fractions(spans, model.vocab)
+
+    def spans(self, model: ModelSpec) -> Spans:
+        """Its KV heads, query heads and columns as `model` counts them, so that any two shards can be compared."""
+        if (sharding := self.sharding(model)) is None:
+            return self.kv_heads, self.query_heads(model), self.columns
+        return rescaled(model, sharding, self.kv_heads, self.columns)
 
 
 @dataclass(frozen=True, slots=True)
@@ -244,6 +265,12 @@ class Plan:
     def shards(self) -> tuple[Shard, ...]:
         """Every shard of every stage, in ring order. Standbys and replicas do not count."""
         return tuple(shard for stage in self.stages for shard in stage.shards)
+
+    @property
+    def has_ggml_shards(self) -> bool:
+        """Whether llama.cpp runs a stage of any ring on several devices."""
+        rings = (self.stages, *(replica.stages for replica in self.replicas))
+        return any(len(stage.shards) > 1 and stage.rank0.backend == GGML for stages in rings for stage in stages)
 
     @property
     def index(self) -> str:

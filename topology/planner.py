@@ -218,7 +218,12 @@ def _possible(model: ModelSpec, requested: Constraints, context: int) -> None:
         ("stages", requested.stages or 1, model.layers, "layers"),
         ("trusted_layers", requested.trusted_layers or 1, model.layers, "layers"),
         # Layers that cannot be sharded are described with a single head (`mesh.worker.loader`).
-        ("shards", max(_widths(requested)), model.heads, "query heads" if model.heads > 1 else "shards"),
+        (
+            "shards",
+            max(_widths(requested)),
+            model.max_shards,
+            "query heads" if model.max_shards == model.heads > 1 else "shards",
+        ),
     ]
     missing = tuple(Shortfall(name, want, have, want - have, unit) for name, want, have, unit in limits if want > have)
     if missing:

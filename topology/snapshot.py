@@ -149,6 +149,8 @@ class Site:
     drained: bool = False
     #: Whether the site runs release 0.1.0, whose workers dequantise every quantised checkpoint.
     widens: bool = False
+    #: Whether its release runs tensor-parallel shards of llama.cpp, and can own a job that has some.
+    ggml_shards: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from topology.cache_size import smallest
 from topology.constraints import Constraints
-from topology.cost.weights import attention_bytes, mlp_bytes
+from topology.cost.weights import spanned_bytes
 from topology.errors import TopologyError
 from topology.network.eligible import allowed_sites
 from topology.plan import Plan, Replica, Shard, Stage, device_of
@@ -304,9 +304,7 @@ def _loads(before: Plan, after: Plan) -> dict[str, int]:
     for stage in after.stages:
         for shard in stage.shards:
             layers = stage.end - stage.start - _common(held.get(shard.key), stage, shard)
-            heads, columns = shard.query_heads(after.model), shard.columns
-            layer = attention_bytes(after.model, shard.kv_heads[1] - shard.kv_heads[0], heads[1] - heads[0])
-            layer += mlp_bytes(after.model, columns[1] - columns[0])
+            layer = spanned_bytes(after.model, shard.spans(after.model))
             loads[shard.key] = loads.get(shard.key, 0) + layers * layer
     return loads
 

@@ -173,7 +173,7 @@ def show_layout(plan: Plan) -> None:
                 _range((model.file_layer(stage.start), model.file_layer(stage.end))) if rank == 0 else "",
                 shard.site,
                 shard.device,
-                _range(shard.query_heads(model)),
+                _range((0, 0) if shard.sharding(model) else shard.query_heads(model)),
                 _range(shard.kv_heads),
                 _range(shard.columns),
                 _range(shard.vocabulary),

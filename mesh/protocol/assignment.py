@@ -212,6 +212,7 @@ def assignments(
     for index, stage in enumerate(plan.stages):
         own_head = head if index + 1 == len(plan.stages) else None
         start, end = plan.model.file_layer(stage.start), plan.model.file_layer(stage.end)
+        on_gpus = len(stage.shards) > 1 and all(each.kind in ("cuda", "rocm") for each in stage.shards)
         for rank, shard in enumerate(stage.shards):
             result[shard.key] = Assignment(
                 job=job,
@@ -240,7 +241,7 @@ def assignments(
                 content=content,
                 backend=shard.backend,
                 format=_requested_format(plan.model, shard),
-                all_on_gpus=len(stage.shards) > 1 and all(each.kind in ("cuda", "rocm") for each in stage.shards),
+                all_on_gpus=on_gpus and shard.backend != GGML,
                 host_experts=plan.model.file_layer(min(stage.start + shard.host_experts, stage.end)) - start,
                 host_bytes=shard.host_bytes,
                 cache_format=plan.model.kv_cache if shard.backend == GGML else "",

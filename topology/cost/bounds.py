@@ -90,6 +90,8 @@ def _ring_s(network: NetworkModel, model: ModelSpec, read_bytes: float, tokens: 
 
 def _across_s(network: NetworkModel, model: ModelSpec, name: str) -> float:
     """The minimum seconds for one layer's all-reduces in a group that spans this site and another."""
+    if any(node.sharding for node in network.nodes[name]):  # llama.cpp may get by with one, and without the jitter
+        return min((network.path(name, other).rtt_s / 2 for other in network.nodes if other != name), default=math.inf)
     size = model.hidden_bytes
     return 2 * min(
         (
@@ -132,7 +134,10 @@ def _token_s(network: NetworkModel, model: ModelSpec) -> float:
     hops_s = [path.one_way_s for (a, b), path in network.paths.items() if a != b]
     nearest_s = min(hops_s, default=0.0)
     min_s = model.layers * min(overhead_s([node]) for nodes in network.nodes.values() for node in nodes)
-    if 2 * nearest_s < read / -sites[0][0]:
+    in_ggml = [
+        _across_s(network, model, name) for name, nodes in network.nodes.items() if any(n.sharding for n in nodes)
+    ]
+    if min([2 * nearest_s, *in_ggml]) < read / -sites[0][0]:
         return model.layers * read / every + min_s
     total_s, left = min_s, model.layers
     for speed, capacity in sites:

@@ -9,6 +9,9 @@ group too many cannot make up for it with fewer MLP columns. `speed` is the roof
 bandwidth, FLOP/s * bytes of a weight / 2). An all-reduce is a one-shot exchange: the slowest one-way latency in the
 group, plus n-1 vectors through the narrowest path. The KV cache is read at half of the planned context, its mean while
 it fills. Prefill uses the same roofline, for `PREFILL_TOKENS` tokens.
+
+Shards of llama.cpp (`topology.cost.ggml_shards`) sum in float32, and have one all-reduce a layer if they replicate
+attention.
 """
 
 from __future__ import annotations
@@ -22,11 +25,22 @@ from typing import Final
 
 from topology.cost import whole_stage
 from topology.cost.computing import PREFILL_TOKENS, overhead_s, prefill_s, sampling_s
+from topology.cost.ggml_shards import ShardedStage, whole_prefill_s
 from topology.cost.memory import activation_bytes, copies_bytes, ends_bytes
+from topology.cost.prefill import overlap_s
 from topology.cost.shares import width
 from topology.cost.stage_shares import stage_shares
-from topology.cost.weights import attention_bytes, head_kv_bytes, kv_bytes, layer_bytes, mlp_read_bytes, states_bytes
-from topology.model import LOGIT_BYTES, Format, ModelSpec
+from topology.cost.weights import (
+    Spans,
+    attention_bytes,
+    head_kv_bytes,
+    kv_bytes,
+    layer_bytes,
+    mlp_read_bytes,
+    rescaled,
+    states_bytes,
+)
+from topology.model import DTYPE_BYTES, LOGIT_BYTES, Format, ModelSpec, Sharding
 from topology.network.network_model import NetworkModel, Node, Path
 
 #: Bytes that the last stage sends to the first: a token id, not a hidden state. Measured with framing and encryption,
@@ -39,6 +53,12 @@ TOKEN_BYTES: Final = 62
 POLICIES: Final = ("speed", "memory", "roomy")
 #: The size of the cache of `Fit` results, which take a few kilobytes each.
 REMEMBERED: Final = 16_384
+#: Unless the user asks for them, shards of llama.cpp may take at most this many times as long for a prompt as their
+#: devices would without shards.
+MAX_PREFILL_SLOWDOWN: Final = 1.05
+#: A link with a shorter round trip is a cable. Its jitter is that of the peers' event loops, which answer the probes
+#: and which an all-reduce does not pass.
+WIRED_RTT_S: Final = 1e-3
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +70,7 @@ class Fit:
 
     nodes: tuple[Node, ...]
     policy: str
+    #: Empty for shards of llama.cpp.
     heads: tuple[tuple[int, int], ...]
     kv_heads: tuple[tuple[int, int], ...]
     columns: tuple[tuple[int, int], ...]
@@ -63,12 +84,24 @@ class Fit:
     #: Compute time per layer and token; `layer_network_s` is the time of its all-reduces.
     layer_s: float
     layer_network_s: float
-    #: Compute time of the LM head, once per token on the last stage; `head_network_s` is its network time.
+    #: Compute time of the LM head, once per token on the last stage; `head_network_s` is the time of the
+    #: collectives outside the layers.
     head_s: float
     head_network_s: float
     #: Like `layer_s`, for a prefill of `PREFILL_TOKENS` tokens.
     prefill_layer_s: float
     prefill_layer_network_s: float
+
+    @property
+    def sharding(self) -> Sharding | None:
+        """How the stage is split if it has shards of llama.cpp; otherwise None."""
+        return _sharding(self.nodes)
+
+    def spans(self, model: ModelSpec, rank: int) -> Spans:
+        """A shard's ranges, as `topology.plan.Shard.spans` gives them."""
+        if (sharding := self.sharding) is None:
+            return self.kv_heads[rank], self.heads[rank], self.columns[rank]
+        return rescaled(model, sharding, self.kv_heads[rank], self.columns[rank])
 
 
 def fit(
@@ -85,13 +118,16 @@ def fit(
 ) -> Fit | None:
     """Split a stage's work over a group of devices and compute its cost.
 
-    Returns None if there are more devices than query heads, the devices cannot reach each other, or fewer than `layers`
-    layers (at least one) fit. A llama.cpp or JAX device cannot be grouped with others. Memory includes `requests` KV
-    caches of `context` tokens.
+    Returns None if there are too many devices, they cannot reach each other, or fewer than `layers` layers (at least
+    one) fit. A llama.cpp device can be grouped only with others of its format, and a JAX device with none. Memory
+    includes `requests` KV caches of `context` tokens.
     """
     nodes = tuple(sorted(group, key=lambda node: (-node.usable_bytes, node.rank))) if policy == "roomy" else group
     count = len(nodes)
     form = next((node.format for node in nodes if node.format is not None), None)
+    if form is not None and (sharding := _sharding(nodes)) is not None:
+        stage = ShardedStage(model, form, sharding, beside(nodes), context, requests, first, last)
+        return _sharded(network, stage, nodes, policy, layers)
     if form is not None:
         whole = _whole(model, form, context, nodes[0], policy, first=first, last=last, requests=requests)
         return whole if count == 1 and whole.capacity >= max(layers, 1) else None
@@ -199,7 +235,6 @@ def _whole(
     bandwidth = node.speed * form.layer_bytes / model.layer_bytes  # of real bytes
     read = form.layer_bytes * model.read_bytes / model.layer_bytes
     layer_s = (read + whole_stage.cached_bytes(model, form, context) / 2) / bandwidth
-    tokens = min(PREFILL_TOKENS, context)
     return Fit(
         nodes=(node,),
         policy=policy,
@@ -215,11 +250,68 @@ def _whole(
         head_s=model.vocab * node.row_s + sampling_s(model, node) if last else 0.0,
         head_network_s=0.0,
         prefill_layer_s=overhead_s((node,))
-        + prefill_s(model, node, model.kv_heads, 0, tokens)
-        + prefill_s(model, node, 0, model.intermediate, tokens)
+        + whole_prefill_s(model, node, context)
         + (node.offload.prefill_s if node.offload else 0.0),
         prefill_layer_network_s=0.0,
     )
+
+
+def _sharding(nodes: Sequence[Node]) -> Sharding | None:
+    """How llama.cpp splits a stage over these devices; None unless they are several that all take its shards."""
+    are_alike = len(nodes) > 1 and all(node.sharding and node.dtype == nodes[0].dtype for node in nodes)
+    return nodes[0].sharding if are_alike else None
+
+
+def _sharded(
+    network: NetworkModel, stage: ShardedStage, nodes: tuple[Node, ...], policy: str, layers: int
+) -> Fit | None:
+    """Compute the cost of a stage that llama.cpp runs on several devices; None if they cannot hold it together."""
+    model, busy, path = stage.model, stage.nodes, _ggml_path(network, nodes)
+    if not path.reachable or shares_memory(nodes) or (found := stage.split(policy, layers)) is None:
+        return None
+    kv_heads, columns, vocabulary = found
+    parts = [stage.sharding.fractions(spans, model.vocab) for spans in zip(*found, strict=True)]
+    scale = nodes[0].scale
+    each = tuple(math.ceil(stage.layer_bytes(part) / scale) for part in parts)
+    fixed = tuple(math.ceil(stage.fixed_bytes(part, rank) / scale) for rank, part in enumerate(parts))
+    capacity = min((node.usable_bytes - fixed[rank]) // each[rank] for rank, node in enumerate(nodes))
+    if capacity < max(layers, 1):
+        return None
+    rows_s = max(width(rows) * node.row_s for rows, node in zip(vocabulary, busy, strict=True))
+    # A step begins with a small all-reduce, and then one of the embedding or a broadcast of the input.
+    start_s = path.one_way_s + _all_reduce_s(path, len(nodes), model.hidden * DTYPE_BYTES["float32"])
+    gather_s = path.transfer_s((model.vocab - width(vocabulary[0])) * LOGIT_BYTES) if stage.last else 0.0
+    return Fit(
+        nodes=nodes,
+        policy=policy,
+        heads=(),
+        kv_heads=kv_heads,
+        columns=columns,
+        vocabulary=vocabulary,
+        layer_bytes=each,
+        fixed_bytes=fixed,
+        capacity=capacity,
+        layer_s=stage.layer_s(parts) + overhead_s(busy),
+        layer_network_s=all_reduces_s(network, model, nodes),
+        head_s=rows_s + sampling_s(model, busy[0]) if stage.last else 0.0,
+        head_network_s=start_s + gather_s,
+        prefill_layer_s=stage.layer_s(parts, prefill=True) + overhead_s(busy),
+        prefill_layer_network_s=all_reduces_s(network, model, nodes, min(PREFILL_TOKENS, stage.context)),
+    )
+
+
+def prefill_slowdown(model: ModelSpec, context: int, requests: int, sharded: Fit) -> float:
+    """How many times as long shards of llama.cpp take for a prompt as the same devices without shards.
+
+    That is the fastest device that holds the whole model or, if none does, an even pipeline of them all.
+    """
+    form = sharded.nodes[0].format
+    assert form is not None, "the shards are llama.cpp's"
+    alone = [_whole(model, form, context, n, "speed", first=True, last=True, requests=requests) for n in sharded.nodes]
+    stages_s = [model.layers / math.fsum(1 / each.prefill_layer_s for each in alone)] * len(alone)
+    pipeline_s = math.fsum(stages_s) - overlap_s(stages_s, min(PREFILL_TOKENS, context), computing_s=stages_s[0])
+    whole_s = (each.prefill_layer_s for each in alone if each.capacity >= model.layers)
+    return (sharded.prefill_layer_s + sharded.prefill_layer_network_s) / min(whole_s, default=pipeline_s / model.layers)
 
 
 def shares_memory(nodes: Sequence[Node]) -> bool:
@@ -254,8 +346,24 @@ def slowest_path(network: NetworkModel, nodes: tuple[Node, ...]) -> Path:
     )
 
 
+def _ggml_path(network: NetworkModel, nodes: tuple[Node, ...]) -> Path:
+    """The path of a collective among shards of llama.cpp.
+
+    A site's local latency is that of an all-reduce between two busy workers (`mesh.devices.exchange`): mostly the call,
+    and the wait for the later shard. A group across sites pays that on top of its link.
+    """
+    worst, sites = slowest_path(network, nodes), {node.site for node in nodes}
+    if len(sites) == 1:
+        return worst
+    link_s = min(worst.one_way_s, worst.rtt_s) if worst.rtt_s < WIRED_RTT_S else worst.one_way_s
+    return replace(worst, one_way_s=link_s + max(network.path(site, site).one_way_s for site in sites))
+
+
 def all_reduces_s(network: NetworkModel, model: ModelSpec, nodes: tuple[Node, ...], tokens: int = 1) -> float:
-    """Seconds of both all-reduces of one layer over a group."""
+    """Seconds of the all-reduces of one layer over a group."""
+    if (sharding := _sharding(nodes)) is not None:
+        each_s = _all_reduce_s(_ggml_path(network, nodes), len(nodes), tokens * model.hidden * DTYPE_BYTES["float32"])
+        return (2 if sharding.splits_attention(len(nodes)) else 1) * each_s
     return 2 * _all_reduce_s(slowest_path(network, nodes), len(nodes), tokens * model.hidden_bytes)
 
 

@@ -7,10 +7,13 @@ from __future__ import annotations
 
 import math
 
-from topology.model import HEAD_POSITIONS, ModelSpec, state_slots
+from topology.model import HEAD_POSITIONS, ModelSpec, Sharding, state_slots
+
+#: A shard's ranges of the model's KV heads, query heads and MLP columns. Those of llama.cpp may be fractional.
+Spans = tuple[tuple[float, float], ...]
 
 
-def attention_bytes(model: ModelSpec, kv_heads: int, heads: int | None = None) -> int:
+def attention_bytes(model: ModelSpec, kv_heads: float, heads: float | None = None) -> int:
     """Weight bytes of one layer's q, k, v and o for `kv_heads` and `heads` (None: all their query heads)."""
     count = kv_heads * model.heads // model.kv_heads if heads is None else heads
     matrices, more = 2 * model.hidden * model.head_dim, model.besides
@@ -18,10 +21,31 @@ def attention_bytes(model: ModelSpec, kv_heads: int, heads: int | None = None) -
     return math.ceil(elements * model.weight_bytes)
 
 
-def mlp_bytes(model: ModelSpec, columns: int) -> int:
+def mlp_bytes(model: ModelSpec, columns: float) -> int:
     """Weight bytes of one layer's gate, up and down projections for `columns` MLP columns."""
     more = model.besides
     return math.ceil((more.mlp_matrices * model.hidden + more.by_column) * columns * model.weight_bytes)
+
+
+def rescaled(model: ModelSpec, sharding: Sharding, kv_heads: tuple[int, int], columns: tuple[int, int]) -> Spans:
+    """Convert the ranges of a shard of llama.cpp from the totals of `sharding` to those of the model."""
+    scales = (
+        (kv_heads, model.kv_heads / sharding.kv_heads),
+        (kv_heads, model.heads / sharding.kv_heads),
+        (columns, model.intermediate / sharding.columns),
+    )
+    return tuple((start * scale, stop * scale) for (start, stop), scale in scales)
+
+
+def common_spans(one: Spans, other: Spans) -> Spans:
+    """The ranges that two shards both hold. An empty one may end before it starts."""
+    return tuple((max(a[0], b[0]), min(a[1], b[1])) for a, b in zip(one, other, strict=True))
+
+
+def spanned_bytes(model: ModelSpec, spans: Spans) -> int:
+    """Weight bytes of one layer within these ranges."""
+    kv_heads, heads, columns = (max(stop - start, 0) for start, stop in spans)
+    return attention_bytes(model, kv_heads, heads) + mlp_bytes(model, columns)
 
 
 def mlp_read_bytes(model: ModelSpec, columns: int) -> int:

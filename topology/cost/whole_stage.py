@@ -1,4 +1,4 @@
-"""What a stage of llama.cpp or JAX costs: whole layers on one device, counted as its worker counts them."""
+"""The memory of a stage of llama.cpp or JAX, or of a shard that has a `part` of one, as its worker counts it."""
 
 from __future__ import annotations
 
@@ -6,20 +6,36 @@ import math
 from typing import Final
 
 from topology.cost.weights import states_bytes
-from topology.model import HEAD_POSITIONS, LOGIT_BYTES, PREFILL_CHUNK, Format, ModelSpec
+from topology.model import HEAD_POSITIONS, LOGIT_BYTES, PREFILL_CHUNK, WHOLE, Format, Fractions, ModelSpec
 
 #: The worker reserves two logits buffers of this many rows (`mesh.worker.backends.contract.MAX_SEQUENCES`).
 LOGIT_ROWS: Final = 128
 
 
-def cached_bytes(model: ModelSpec, form: Format, tokens: int) -> int:
+def cached_bytes(model: ModelSpec, form: Format, tokens: int, part: Fractions = WHOLE) -> int:
     """Bytes of the KV cache of one layer."""
-    return math.ceil(2 * model.kv_heads * model.head_dim * model.cached_bytes(form)) * tokens
+    whole = math.ceil(2 * model.kv_heads * model.head_dim * model.cached_bytes(form)) * tokens
+    return math.ceil(whole * part.attention)
 
 
-def layer_bytes(model: ModelSpec, form: Format, context: int, requests: int = 1) -> int:
+def layer_weight_bytes(form: Format, part: Fractions) -> int:
+    """Bytes of the weights of one layer."""
+    if form.sharding is None:
+        return form.layer_bytes
+    elsewhere = form.sharding.attention_bytes * (1 - part.attention) + form.sharding.mlp_bytes * (1 - part.mlp)
+    return form.layer_bytes - math.floor(elsewhere)
+
+
+def layer_bytes(model: ModelSpec, form: Format, context: int, requests: int = 1, part: Fractions = WHOLE) -> int:
     """Bytes of one layer with its KV cache and recurrent states."""
-    return form.layer_bytes + cached_bytes(model, form, context * requests) + states_bytes(model, requests)
+    caches = cached_bytes(model, form, context * requests, part) + states_bytes(model, requests)
+    return layer_weight_bytes(form, part) + caches
+
+
+def end_weight_bytes(model: ModelSpec, form: Format, part: Fractions, *, first: bool, last: bool) -> int:
+    """Bytes of the embedding and the LM head. A stage that has both holds tied ones once."""
+    has_head = last and not (first and model.tied_embeddings)
+    return math.ceil((first * form.embedding_bytes + has_head * form.head_bytes) * part.vocabulary)
 
 
 def offload_bytes(form: Format, *, first: bool) -> int:
@@ -46,15 +62,24 @@ def head_weight_bytes(model: ModelSpec, form: Format, *, first: bool) -> int:
     return model.head.weight_bytes + lacks_embedding * form.embedding_bytes
 
 
-def fixed_bytes(model: ModelSpec, form: Format, *, first: bool, last: bool, tokens: int = 0) -> int:
+def fixed_bytes(
+    model: ModelSpec,
+    form: Format,
+    *,
+    first: bool,
+    last: bool,
+    tokens: int = 0,
+    part: Fractions = WHOLE,
+    rank0: bool = True,
+) -> int:
     """A stage's bytes besides its layers: embedding, LM head, logits, working memory for a prefill chunk, and the
     model's draft head with a KV cache for `tokens`.
     """
-    size = form.stage_bytes + (form.embedding_bytes + model.beside_bytes if first else 0)
-    if last and not (first and model.tied_embeddings):
-        size += form.head_bytes
+    size = form.stage_bytes + end_weight_bytes(model, form, part, first=first, last=last)
+    size += model.beside_bytes if first and rank0 else 0
     width = 4 * model.hidden + 2 * (model.heads + 2 * model.kv_heads) * model.head_dim + 3 * model.intermediate
-    working = PREFILL_CHUNK * 4 * width + (2 * LOGIT_ROWS * LOGIT_BYTES * model.vocab if last else 0)
+    logits = math.ceil(2 * LOGIT_ROWS * LOGIT_BYTES * model.vocab * (1 if rank0 else part.vocabulary))
+    working = PREFILL_CHUNK * 4 * width + (logits if last else 0)
     if last and model.head is not None:  # it has working memory and logits of its own
         size += head_weight_bytes(model, form, first=first) + head_cache_bytes(model, form, tokens) + working
     return size + working

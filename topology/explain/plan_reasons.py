@@ -13,6 +13,7 @@ from topology.cost.stage import TOKEN_BYTES, slowest_path
 from topology.cost.weights import attention_bytes, kv_bytes
 from topology.errors import ms
 from topology.explain.comparisons import besides, bottleneck, weighed
+from topology.explain.ggml_shards import shard_reasons
 from topology.explain.weights import weight_reasons
 from topology.model import ModelSpec
 from topology.network.network_model import NetworkModel
@@ -58,6 +59,7 @@ def why(request: PlanRequest, solution: Solution, displaces: tuple[str, ...] = (
     if search.strategy == "tensor_parallelism":
         lines += _tensor_parallelism(search, chosen)
     lines += _groups(chosen, network, model, request.context * constraints.requests)
+    lines += shard_reasons(search, chosen)
     if len(chosen.fits) > 1:
         lines.append(_ring(search, chosen))
     lines.append(bottleneck(chosen, network, model))
@@ -188,7 +190,7 @@ def _no_single(search: SiteSearch) -> str:
 def _tensor_parallelism(search: SiteSearch, chosen: Candidate) -> list[str]:
     lines: list[str] = []
     only = sorted(name for name in chosen.sites if len(search.network.nodes[name]) == 1)
-    if only:
+    if only and chosen.strategy != "tensor_parallelism":
         lines.append(f"one device, so nothing to split inside: {', '.join(only)}")
     for each in chosen.fits:
         site = each.nodes[0].site
@@ -203,7 +205,7 @@ def _tensor_parallelism(search: SiteSearch, chosen: Candidate) -> list[str]:
 def _groups(chosen: Candidate, network: NetworkModel, model: ModelSpec, context: int) -> list[str]:
     lines = []
     for each, layers in zip(chosen.fits, chosen.counts, strict=True):
-        if len(each.nodes) < 2:
+        if len(each.nodes) < 2 or each.sharding:
             continue
         copies = sum(width(span) for span in each.kv_heads) - model.kv_heads
         cut = each.kv_heads if len(each.nodes) <= model.kv_heads else each.heads

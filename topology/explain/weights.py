@@ -59,6 +59,7 @@ def widened(nodes: Iterable[Node], model: ModelSpec, asked: Constraints) -> list
         instead = _GGUF
     elif _is_requested(asked):
         instead = f"llama.cpp would keep them in {own.name}: leave out backend, dtype, formats and shards"
+        instead += f" (it cannot shard this file: {own.no_sharding})" if asked.shards and own.no_sharding else ""
     else:
         instead = f"llama.cpp would keep them in {own.name}: `mesh doctor` there names the library to install"
     factor = _bytes_per_weight(wide[0], model) / file_bytes

@@ -158,6 +158,7 @@ class SiteEntry(Document):
     relays: bool = Field(False, description="Relays between sites that cannot reach each other directly")
     drained: bool = Field(False, description="Takes no new shards")
     widens: bool = Field(False, description="Runs release 0.1.0, which widens every quantised checkpoint")
+    ggml_shards: bool = Field(False, description="Its release runs tensor-parallel shards of llama.cpp")
 
     def site(self) -> Site:
         """Convert this cluster file entry to the planner's `Site`."""
@@ -172,6 +173,7 @@ class SiteEntry(Document):
             relays=self.relays,
             drained=self.drained,
             widens=self.widens,
+            ggml_shards=self.ggml_shards,
         )
 
 

@@ -11,7 +11,7 @@ from typing import Final
 
 from topology.constraints import Constraints
 from topology.errors import TopologyError
-from topology.model import CALIBRATED, DTYPE_BYTES, GGML, Format, ModelSpec, in_float32
+from topology.model import CALIBRATED, DTYPE_BYTES, GGML, Format, ModelSpec, Sharding, in_float32
 from topology.network.eligible import allowed_device
 from topology.snapshot import Decoding, Device, Site
 
@@ -38,6 +38,9 @@ _INT4_KINDS: Final = ("cuda", "rocm", "mps")
 #: Kinds of device whose layers are calibrated as captured graphs, and `Decoding.launch_s` where it was not measured:
 #: the host's time for a tiny fused Qwen3 layer, on one core of an AMD EPYC.
 GRAPH_KINDS, LAUNCH_S = ("cuda", "rocm"), 470e-6
+#: The seconds that a layer takes longer in a shard of llama.cpp on an accelerator, whose graph stops at each all-reduce
+#: to copy the rows to the host and back. Assumed, not measured.
+GRAPH_SPLITS_S: Final = 150e-6
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +86,7 @@ class Node:
     scale: float = 1.0
     #: Added after scaling, for buffers that are float32 in every dtype.
     extra_bytes: int = 0
-    #: Set if llama.cpp or JAX holds the weights. The device then takes only whole stages.
+    #: Set if llama.cpp or JAX holds the weights.
     format: Format | None = None
     kind: str = ""
     #: Fixed seconds per layer in a tensor-parallel group, which runs without captured graphs.
@@ -91,6 +94,8 @@ class Node:
     #: See `topology.snapshot.Device.shared_memory`.
     shared_memory: bool = False
     offload: Offload | None = None
+    #: See `topology.snapshot.Site.ggml_shards`.
+    ggml_shards: bool = False
     _hash: int = field(init=False, repr=False, compare=False, default=0)
 
     def __post_init__(self) -> None:
@@ -105,6 +110,11 @@ class Node:
         """The device's identifier, `site/device`, in the same form as `topology.plan.Shard.key`."""
         return f"{self.site}/{self.name}"
 
+    @property
+    def sharding(self) -> Sharding | None:
+        """How llama.cpp splits a stage that this device shares with others; None if it takes no such shard."""
+        return self.format.sharding if self.format and self.ggml_shards and self.offload is None else None
+
     def real_bytes(self, counted: int) -> int:
         """Convert a size that was `counted` in the model's dtype to real bytes on this device."""
         return counted if self.scale == 1 else math.ceil(counted * self.scale) + self.extra_bytes
@@ -112,7 +122,8 @@ class Node:
     @property
     def step_times(self) -> tuple[object, ...]:
         """The decode characteristics other than `speed`, as a key for recognising equal devices."""
-        return self.layer_s, self.row_s, self.together, self.dtype, self.launch_s, self.shared_memory, self.offload
+        times = self.layer_s, self.row_s, self.together, self.launch_s
+        return *times, self.dtype, self.shared_memory, self.offload, self.ggml_shards
 
     @property
     def rank(self) -> tuple[float, str, str]:
@@ -211,7 +222,8 @@ def _in_format(site: Site, device: Device, model: ModelSpec, reserve: bool, form
         dtype=form.held,
         scale=scale,
         format=form,
-        launch_s=0.0,
+        launch_s=measured.layer_s / idle + GRAPH_SPLITS_S if form.sharding and device.kind != "cpu" else 0.0,
+        ggml_shards=site.ggml_shards,
     )
 
 

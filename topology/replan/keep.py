@@ -221,7 +221,7 @@ def _filled(search: SiteSearch, groups: Sequence[Group | None], best: Candidate)
     for name in search.network.sites:
         if name not in used:
             nodes = search.network.nodes[name]
-            spare += [nodes[:1], nodes[: search.model.heads]]
+            spare += [nodes[:1], nodes[: search.model.max_shards]]
     spare = list(dict.fromkeys(tuple(sorted(group, key=lambda node: node.rank)) for group in spare))
     lost = [index for index, group in enumerate(groups) if not group]
     for choice in itertools.islice(itertools.permutations(spare, len(lost)), 256):

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from topology.cost.shares import width
-from topology.cost.weights import attention_bytes, mlp_bytes
+from topology.cost.weights import Spans, attention_bytes, common_spans, mlp_bytes
 from topology.network.paths import UNMEASURED_BANDWIDTH
 from topology.plan import Plan
 from topology.search.rings.candidate import Candidate
 from topology.search.site_search import SiteSearch
-
-Span = tuple[int, int]
 
 
 class LoadedWeights:
@@ -20,27 +17,27 @@ class LoadedWeights:
         self._search, self._sites = search, previous.sites
         self._head_bytes, self._kv_bytes = attention_bytes(model, 0, 1), attention_bytes(model, 1, 0)
         self._column_bytes = mlp_bytes(model, model.intermediate) / model.intermediate
-        self.whole_bytes = model.layers * self._layer((0, model.kv_heads), (0, model.heads), (0, model.intermediate))
+        self.whole_bytes = model.layers * self._layer(((0, model.kv_heads), (0, model.heads), (0, model.intermediate)))
         #: By `site/device`: layers, KV heads, query heads and columns, of shards and of standbys.
-        self._spans: dict[str, tuple[Span, tuple[Span, Span, Span]]] = {}
+        self._spans: dict[str, tuple[tuple[int, int], Spans]] = {}
         self._held_in: dict[str, str] = {}
         self.bytes_by_device: dict[str, float] = {}
         for stage in previous.stages:
             for shard in stage.shards:
-                spans = (shard.kv_heads, shard.query_heads(model), shard.columns)
+                spans = shard.spans(model)
                 self._spans[shard.key], self._held_in[shard.key] = ((stage.start, stage.end), spans), shard.held
-                layer = self._layer(*spans)
+                layer = self._layer(spans)
                 self.bytes_by_device[shard.key] = (stage.end - stage.start) * layer
         for standby in previous.standbys:
             stage, shard = previous.stages[standby.stage], previous.held_by(standby)
-            spans = (shard.kv_heads, shard.query_heads(model), shard.columns)
+            spans = shard.spans(model)
             self._spans[standby.key], self._held_in[standby.key] = ((stage.start, stage.end), spans), shard.held
         self._kept: dict[tuple[object, ...], dict[str, float]] = {}
         self._widest: dict[str, float] = {}
 
-    def _layer(self, kv_heads: Span, heads: Span, columns: Span) -> float:
-        each = ((self._kv_bytes, kv_heads), (self._head_bytes, heads), (self._column_bytes, columns))
-        return sum(size * max(width(span), 0) for size, span in each)
+    def _layer(self, spans: Spans) -> float:
+        sizes = self._kv_bytes, self._head_bytes, self._column_bytes
+        return sum(size * max(stop - start, 0) for size, (start, stop) in zip(sizes, spans, strict=True))
 
     def kept_by_device(self, candidate: Candidate) -> dict[str, float]:
         """Weight bytes that the candidate would reuse in place, by `site/device`."""
@@ -55,8 +52,7 @@ class LoadedWeights:
                     (old_start, old_end), spans = self._spans[node.key]
                     common = min(start + layers, old_end) - max(start, old_start)
                     if common > 0:
-                        wanted = (each.kv_heads[rank], each.heads[rank], each.columns[rank])
-                        layer = self._layer(*(_common(a, b) for a, b in zip(wanted, spans, strict=True)))
+                        layer = self._layer(common_spans(each.spans(self._search.model, rank), spans))
                         total[node.key] = common * layer
             start += layers
         self._kept[candidate.identity] = total
@@ -72,7 +68,7 @@ class LoadedWeights:
         took_s = 0.0
         for each, layers in zip(candidate.fits, candidate.counts, strict=True):
             for rank, node in enumerate(each.nodes):
-                size = layers * self._layer(each.kv_heads[rank], each.heads[rank], each.columns[rank])
+                size = layers * self._layer(each.spans(self._search.model, rank))
                 took_s += (size - kept.get(node.key, 0.0)) / self._bandwidth(node.site)
         return took_s
 
@@ -84,7 +80,3 @@ class LoadedWeights:
             paths = [network.path(name, site) for name in sources]
             self._widest[site] = max((p.bandwidth for p in paths if p.reachable), default=UNMEASURED_BANDWIDTH)
         return self._widest[site]
-
-
-def _common(a: Span, b: Span) -> Span:
-    return max(a[0], b[0]), min(a[1], b[1])

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from topology.cost.heads import whole_groups
-from topology.cost.weights import attention_bytes, mlp_bytes
+from topology.cost.weights import attention_bytes, common_spans, mlp_bytes, spanned_bytes
 from topology.network.paths import UNMEASURED_BANDWIDTH
 from topology.replan.cached import Layers, following
 from topology.replan.keep import HORIZON_S, STAY, TOLERANCE
@@ -103,11 +103,9 @@ def _present(search: SiteSearch, candidate: Candidate, held: dict[str, tuple[Hel
             for entry in held.get(node.key, ()):
                 if entry.model == model.name and entry.dtype in ("", node.dtype or model.dtype):
                     common = _overlap((start, start + layers), (entry.start, entry.end))
-                    groups = _overlap(each.kv_heads[rank], entry.kv_heads)
-                    columns = _overlap(each.columns[rank], entry.columns)
                     there = entry.heads or whole_groups(entry.kv_heads, model.heads // model.kv_heads)
-                    heads = _overlap(each.heads[rank], there)
-                    total += common * (attention_bytes(model, groups, heads) + mlp_bytes(model, columns))
+                    spans = common_spans(each.spans(model, rank), (entry.kv_heads, there, entry.columns))
+                    total += common * spanned_bytes(model, spans)
         start += layers
     return total
 

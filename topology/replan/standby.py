@@ -106,6 +106,8 @@ class _Covered:
             return None
         if node.offload or served.offload:  # how many experts lie in host memory depends on the device
             return None
+        if group.sharding and not node.sharding:
+            return None
         others = [each.site for each in group.nodes if each is not served]
         cost_s = layers * group.layer_s * max(served.speed / node.speed - 1, 0.0)
         cost_s += sum(2 * layers * self.network.path(other, node.site).one_way_s for other in others)
@@ -115,6 +117,7 @@ class _Covered:
     def _whole(self, node: Node) -> _Option | None:
         group, layers, requested = self.ring.fits[self.index], self.ring.counts[self.index], self.assembler.constraints
         copies = node.format == group.nodes[0].format and not (node.offload or group.nodes[0].offload)
+        copies = copies and group.sharding in (None, node.sharding)
         if self.rank > 0 or (copies and not (requested.mirror and len(group.nodes) > 1)):
             return None
         ends = {"first": self.index == 0, "last": self.index == len(self.ring.fits) - 1}

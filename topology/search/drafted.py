@@ -51,7 +51,7 @@ def expected(candidate: Candidate, model: ModelSpec) -> Window:
     drafting = model.drafting
     first = candidate.fits[0].nodes[0]
     stages = list(zip(candidate.fits, candidate.counts, strict=True))
-    rows_s = [n * each.prefill_layer_s / PREFILL_TOKENS for each, n in stages]
+    rows_s = [n * (each.prefill_layer_s + each.prefill_layer_network_s) / PREFILL_TOKENS for each, n in stages]
     if drafting is None:
         return _with_head(candidate, model, math.fsum(rows_s))
     costs = DraftCosts(

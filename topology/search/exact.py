@@ -61,7 +61,7 @@ class Exact:
         self.sites = self.network.sites
         self.kinds = _kinds(self.network.nodes[name] for name in self.sites)
         self.counts = tuple(len(kind) for kind in self.kinds)
-        self.widest = min(widest, assembler.model.heads, assembler.model.intermediate)
+        self.widest = min(widest, assembler.model.max_shards)
         self._choices: dict[tuple[str, bool, bool], dict[Vector, GroupOption]] = {}
         self._bounds = {vector: self._bound(vector) for vector in self._vectors()} if self.affordable else {}
         self._limit_s, self._few = math.inf, False

@@ -3,7 +3,7 @@
 For a float32 model PyTorch computes in float32 throughout, and every plan gives the same tokens as transformers.
 llama.cpp keeps its KV cache in float16 whatever the weights, so it runs a float32 model only on request. A quantised
 file goes to llama.cpp. PyTorch would need up to eight times the memory, so it runs such layers only on devices without
-llama.cpp, or if `shards` or `dtype` require it.
+llama.cpp, if `dtype` requires it, or if `shards` asks for a split that llama.cpp cannot make.
 
 JAX computes in the model's dtype throughout, as PyTorch does. CPUs use it only on request.
 """

@@ -6,7 +6,7 @@ A *layout* is what one site, or several near ones, could contribute to a plan: a
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -15,12 +15,14 @@ import networkx as nx
 from topology.constraints import Constraints
 from topology.cost.computing import decode_s
 from topology.cost.shares import left_out
-from topology.cost.stage import shares_memory, slowest_path
+from topology.cost.stage import all_reduces_s, shares_memory, slowest_path
 from topology.model import ModelSpec
 from topology.network.network_model import Group, NetworkModel, Node
 
 #: Sets of near sites that are tried at most; the ones with the shortest round trip come first.
 MAX_NEAR_SETS: Final = 64
+#: The most devices from which `widening_groups` starts.
+MAX_WIDENED: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +56,7 @@ def site_layouts(nodes: Sequence[Node], model: ModelSpec, strategy: str) -> list
         widest = tensor_group(nodes, model)
         layouts.append(GroupLayout((widest,), widest=True))
         for order in orders:
-            for count in range(2, min(len(order), model.heads) + 1):
+            for count in range(2, min(len(order), model.max_shards) + 1):
                 layouts.append(GroupLayout((tensor_group(order[:count], model),)))
                 several = _chunks(order, count, model)
                 layouts += [GroupLayout(several[:many]) for many in range(2, len(several) + 1)]
@@ -75,23 +77,29 @@ def near_layouts(members: Sequence[Sequence[Node]], model: ModelSpec) -> list[Gr
 
 
 def tensor_group(nodes: Iterable[Node], model: ModelSpec) -> Group:
-    """Form a tensor-parallel group, fastest first, dropping nodes too slow to get one KV-head group or query head.
+    """Form a tensor-parallel group, fastest first, dropping nodes too slow to get one unit of the work.
 
-    llama.cpp and JAX devices cannot be sharded and are dropped; if no others remain, the fastest forms the group alone.
-    A CPU is dropped if an accelerator of the group reads the same memory.
+    A group has devices of PyTorch, or devices that take shards of llama.cpp, whichever are faster together. If there
+    are none of either, the fastest forms the group alone. A CPU is dropped if an accelerator reads the same memory.
     """
     ranked = sorted(nodes, key=lambda node: node.rank)
     if shares_memory(ranked):
         ranked = [node for node in ranked if node.kind != "cpu"]
-    group = [node for node in ranked if node.format is None][: model.heads] or ranked[:1]
-    while len(group) > 1 and left_out(_units(model, len(group)), [node.speed for node in group]):
-        group.pop()  # drop the slowest; the next slowest may then get a share
-    return tuple(group)
+    groups = [[node for node in ranked if node.format is None][: model.heads] or ranked[:1]]
+    if in_ggml := [node for node in ranked if node.sharding]:
+        groups.append(in_ggml[: _units(model, in_ggml)])
+    for group in groups:
+        while len(group) > 1 and left_out(_units(model, group), [node.speed for node in group]):
+            group.pop()  # drop the slowest; the next slowest may then get a share
+    fastest = max(groups, key=lambda group: (len(group) > 1, sum(node.speed for node in group)))
+    return tuple(fastest)
 
 
-def _units(model: ModelSpec, count: int) -> int:
-    """How many attention units `count` shards split: KV-head groups if there are enough, else query heads."""
-    return model.kv_heads if count <= model.kv_heads else model.heads
+def _units(model: ModelSpec, group: Sequence[Node]) -> int:
+    """How many units a group splits: blocks of columns in llama.cpp, else KV-head groups or query heads."""
+    if (sharding := group[0].sharding) is not None:
+        return sharding.max_shards
+    return model.kv_heads if len(group) <= model.kv_heads else model.heads
 
 
 def near_sets(network: NetworkModel, model: ModelSpec) -> list[frozenset[str]]:
@@ -103,7 +111,7 @@ def near_sets(network: NetworkModel, model: ModelSpec) -> list[frozenset[str]]:
     graph: nx.Graph[str] = nx.Graph()
     graph.add_nodes_from(network.sites)
     max_s = {name: decode_s(model, network.nodes[name][-1].speed) / model.layers for name in network.sites}
-    for a, b in itertools.combinations(network.sites, 2) if model.heads > 1 else ():
+    for a, b in itertools.combinations(network.sites, 2) if model.max_shards > 1 else ():
         there, back = network.path(a, b), network.path(b, a)
         rtt_s = max(there.rtt_s, back.rtt_s)
         if rtt_s < max(max_s[a], max_s[b]) and there.reachable and back.reachable and there.measured:
@@ -111,7 +119,7 @@ def near_sets(network: NetworkModel, model: ModelSpec) -> list[frozenset[str]]:
     found: set[frozenset[str]] = set()
     # A dense mesh has too many cliques: take a bounded number, in a fixed order.
     for clique in itertools.islice(nx.find_cliques(graph), MAX_NEAR_SETS):
-        for size in range(2, min(len(clique), model.heads, 4) + 1):
+        for size in range(2, min(len(clique), model.max_shards, 4) + 1):
             chosen = itertools.islice(itertools.combinations(sorted(clique), size), 4 * MAX_NEAR_SETS)
             found.update(frozenset(sites) for sites in chosen)
     nearest = sorted(
@@ -125,6 +133,27 @@ def near_sets(network: NetworkModel, model: ModelSpec) -> list[frozenset[str]]:
     # A large mesh has thousands of sets, so evaluate them lazily until there are enough.
     paying = (sites for sites in nearest if _pays(network, model, sites))
     return list(itertools.islice(paying, MAX_NEAR_SETS))
+
+
+def widening_groups(network: NetworkModel, model: ModelSpec) -> Iterator[Group]:
+    """Yield groups of llama.cpp that grow from each of the fastest devices, by adding the nearest one while it pays.
+
+    `near_sets` lists all small sets of sites, so it never gets to the eight machines of one switch.
+    """
+    nodes = sorted((n for each in network.nodes.values() for n in each if n.sharding), key=lambda node: node.rank)
+
+    def layer_s(group: Group) -> float:
+        return model.read_bytes / sum(node.speed for node in group) + all_reduces_s(network, model, group)
+
+    covered: set[Node] = set()
+    for start in itertools.islice((node for node in nodes if node not in covered), MAX_WIDENED):
+        group: Group = (start,)
+        for node in sorted(nodes, key=lambda node: network.path(start.site, node.site).rtt_s)[:MAX_NEAR_SETS]:
+            wider = tensor_group({*group, node}, model)
+            if layer_s(wider) < layer_s(group):
+                group = wider
+                yield group
+        covered.update(group)
 
 
 def tensor_parallel_rtt_s(model: ModelSpec, speed: float, count: int) -> float:
@@ -149,7 +178,7 @@ def _pays(network: NetworkModel, model: ModelSpec, sites: frozenset[str]) -> boo
 
 def forced_layouts(nodes: Sequence[Node], model: ModelSpec, constraints: Constraints) -> list[GroupLayout]:
     """List a site's device layouts when the user fixed `stages` or `shards`: every choice of group sizes that fits."""
-    widths = _widths(constraints, min(len(nodes), model.heads))
+    widths = _widths(constraints, min(len(nodes), model.max_shards))
     maximum = constraints.stages or len(nodes)
     layouts = []
     for order in _orders(nodes):
@@ -173,7 +202,7 @@ def forced_near_sets(
     wanted = {requested} if isinstance(requested, int) else set(requested or ())
     maximum = max((len(nodes) for nodes in network.nodes.values()), default=0)
     result: dict[frozenset[str], list[GroupLayout]] = {}
-    for size in sorted(width for width in wanted if maximum < width <= model.heads):
+    for size in sorted(width for width in wanted if maximum < width <= model.max_shards):
         groups = []
         for count in range(2, min(size, len(network.sites)) + 1):
             for names in itertools.islice(itertools.combinations(network.sites, count), 4 * MAX_NEAR_SETS):

@@ -179,7 +179,7 @@ class Packer:
     def _ways_of(self, name: str, single: bool) -> Iterator[tuple[Group, ...]]:
         """Yield partitions of a site's devices, fastest first, into 1, 2, ... groups of nearly equal size."""
         nodes = self.assembler.network.nodes[name]
-        widest = min(self.assembler.model.heads, self.assembler.model.intermediate)
+        widest = self.assembler.model.max_shards
         counts = [len(nodes)] if single else range(1, len(nodes) + 1)
         sizes: set[int] = set()
         for count in counts:

@@ -18,7 +18,7 @@ from topology.model import ModelSpec
 from topology.network.network_model import NetworkModel
 from topology.search.blocks import Block, SiteBlocks
 from topology.search.exact import Exact
-from topology.search.groups import GroupLayout
+from topology.search.groups import GroupLayout, widening_groups
 from topology.search.pack import Packer
 from topology.search.rings.assembler import Assembler
 from topology.search.rings.candidate import Candidate
@@ -108,7 +108,7 @@ class SiteSearch:
             return SearchOutcome(
                 best, fastest, False
             )  # with standbys the search goes on, because the best plan may leave no devices for them
-        for broad in self._broad():
+        for broad in itertools.chain(self._broad(), self._widened()):
             if self.meets(broad) and (best is None or sort_key(broad, objective) < sort_key(best, objective)):
                 best = broad
         if (
@@ -152,6 +152,16 @@ class SiteSearch:
         periods = (1.0,) if requested.effective_objective == "throughput" else PERIODS[::4] if quick else PERIODS
         yield from self.packer.rings_of(self.network.sites, periods=periods)
 
+    def _widened(self) -> Iterator[Candidate]:
+        """Yield plans of one stage of llama.cpp over more and more near devices, if the objective is latency."""
+        requested = self.constraints
+        if requested.effective_objective != "latency" or requested.forced or self.strategy == "pipeline":
+            return
+        for group in widening_groups(self.network, self.model):
+            is_allowed = len({node.site for node in group}) <= (requested.max_sites or math.inf)
+            if is_allowed and (found := self.assembler.best([group])) is not None:
+                yield found
+
     @cached_property
     def packer(self) -> Packer:
         """The `Packer` that builds high-throughput rings on this network."""
@@ -169,7 +179,7 @@ class SiteSearch:
             return []  # the exact solver models neither devices that hold both ends nor encoded hops
         if not self.network.sites:
             return []
-        widest = 1 if self.strategy == "pipeline" else self.model.heads
+        widest = 1 if self.strategy == "pipeline" else self.model.max_shards
         exact = Exact(self.assembler, widest=widest, near=self._blocks.near_sets, max_s=self._max_work * WORK_S / 4)
         found = exact.candidates() if exact.affordable else []
         if found and requested.effective_objective == "fewest_sites":

@@ -17,7 +17,7 @@ from mesh.models.gguf_names import is_gguf
 
 if TYPE_CHECKING:
     from topology.model import ModelSpec
-    from topology.plan import Plan, Shard, Stage
+    from topology.plan import Plan, Stage
     from topology.snapshot import Snapshot
 
 #: The file formats for `--schema`.
@@ -176,18 +176,11 @@ def document(plan: Plan, seconds: float) -> dict[str, Any]:
 
 
 def _stages(plan: Plan, stages: tuple[Stage, ...]) -> list[dict[str, Any]]:
-    from topology.cost.shares import width
-    from topology.cost.weights import attention_bytes, mlp_bytes
-
-    model = plan.model
-
-    def weight(shard: Shard) -> int:
-        heads = width(shard.query_heads(model))
-        return attention_bytes(model, width(shard.kv_heads), heads) + mlp_bytes(model, width(shard.columns))
+    from topology.cost.weights import spanned_bytes
 
     answer = []
     for stage in stages:
-        held = [weight(shard) for shard in stage.shards]
+        held = [spanned_bytes(plan.model, shard.spans(plan.model)) for shard in stage.shards]
         shards = [{**asdict(shard), "share": part / sum(held)} for shard, part in zip(stage.shards, held, strict=True)]
         extra = {key: value for key, value in asdict(stage).items() if key not in ("start", "end", "shards")}
         answer.append({"layers": [stage.start, stage.end], "shards": shards, **extra})

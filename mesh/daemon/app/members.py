@@ -49,7 +49,7 @@ def capabilities(config: PeerConfig, devices: list[LocalDevice]) -> dict[str, An
     rtts_s = [local.local_rtt_s for local in devices if local.local_rtt_s is not None]
     between = {"local_rtt_s": max(rtts_s)} if rtts_s else {}
     entries = device_entries([local.device for local in devices])
-    entry = {"region": config.region, "devices": entries, "relays": config.relay_mbps > 0}
+    entry = {"region": config.region, "devices": entries, "relays": config.relay_mbps > 0, "ggml_shards": True}
     if config.location is not None:
         entry["location"] = list(config.location)
     if config.serve:

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from topology.cost.shares import width
 from topology.cost.weights import end_bytes, layer_bytes
-from topology.cost.whole_stage import head_weight_bytes
+from topology.cost.whole_stage import end_weight_bytes, head_weight_bytes, layer_weight_bytes
 from topology.plan import Plan, Shard, Stage
 from topology.units import format_bytes
 
@@ -136,9 +136,9 @@ def _weight_bytes(plan: Plan, stage: Stage, shard: Shard) -> int:
     model, layers = plan.model, stage.end - stage.start
     first, last, rank0 = stage.start == 0, stage.end == model.layers, shard is stage.rank0
     if (held := model.format(shard.held)) is not None:
-        head = last and not (first and model.tied_embeddings)
-        ends = first * held.embedding_bytes + head * held.head_bytes
-        return layers * held.layer_bytes + ends + last * head_weight_bytes(model, held, first=first)
+        part = shard.fractions(model)
+        ends = end_weight_bytes(model, held, part, first=first, last=last)
+        return layers * layer_weight_bytes(held, part) + ends + last * head_weight_bytes(model, held, first=first)
     heads, kv_heads, columns = width(shard.query_heads(model)), width(shard.kv_heads), width(shard.columns)
     layer = layer_bytes(model, heads=heads, kv_heads=kv_heads, columns=columns, rank0=rank0)
     ends = end_bytes(model, width(shard.vocabulary), rank0=rank0, first=first, last=last)

@@ -446,6 +446,7 @@ def _site(name: str, entry: Mapping[str, Any], load: Mapping[str, Any], held: tu
         raise ValueError("two devices have one name")  # no plan could be made of a mesh with such a site
     drained = isinstance(load, Mapping) and load.get("drained") is True
     site = Site(name, str(entry["region"]), found, relays=entry.get("relays") is True, drained=drained)
+    site = replace(site, ggml_shards=entry.get("ggml_shards") is True)
     if entry.get("local_rtt_s") is None:
         return site
     return replace(site, local_rtt_s=_number(entry["local_rtt_s"], MAX_LOCAL_RTT_S))

@@ -13,7 +13,7 @@ from topology.cost.computing import PREFILL_TOKENS, overhead_s
 from topology.cost.layer_balance import balance
 from topology.cost.memory import least_bytes
 from topology.cost.prefill import overlap_s
-from topology.cost.stage import POLICIES, TOKEN_BYTES, Fit, all_reduces_s, fit
+from topology.cost.stage import MAX_PREFILL_SLOWDOWN, POLICIES, TOKEN_BYTES, Fit, all_reduces_s, fit, prefill_slowdown
 from topology.cost.weights import kv_bytes, states_bytes
 from topology.model import ModelSpec
 from topology.network.network_model import Group, NetworkModel, Path
@@ -178,7 +178,7 @@ class Assembler:
                 known = self._like[like, *key[1:]]
                 self._fits[key] = known and replace(known, nodes=group)
                 return self._fits[key]
-            self._fits[key] = fit(
+            found = fit(
                 self.network,
                 self.model,
                 self.context,
@@ -189,9 +189,19 @@ class Assembler:
                 requests=self.constraints.requests,
                 layers=layers,
             )
+            self._fits[key] = None if found is None or self.objection(found, last=last) else found
             if like is not None:
                 self._like[like, *key[1:]] = self._fits[key]
         return self._fits[key]
+
+    def objection(self, stage: Fit, *, last: bool) -> str:
+        """Why no plan gets these shards of llama.cpp, however fast they decode; empty if it may, or has to."""
+        if stage.sharding is None or self.constraints.shards is not None:
+            return ""
+        if self.model.head is not None and (last or self.model.head.taps):
+            return "the draft head cannot run on shards"
+        slowdown = prefill_slowdown(self.model, self.context, self.constraints.requests, stage)
+        return f"a prompt would take {slowdown:.3g} times as long" if slowdown > MAX_PREFILL_SLOWDOWN else ""
 
     def _likeness(self, group: Group) -> object:
         """A cache key that is equal for single-site groups with the same devices and local link; None for a group

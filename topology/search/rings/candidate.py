@@ -138,7 +138,7 @@ def shards_of(fit: Fit, layers: int) -> tuple[Shard, ...]:
             vocabulary=fit.vocabulary[rank],
             memory_bytes=node.real_bytes(fit.fixed_bytes[rank] + layers * fit.layer_bytes[rank]),
             dtype="" if node.format else node.dtype,
-            heads=fit.heads[rank],
+            heads=fit.heads[rank] if fit.heads else None,
             backend=node.format.backend if node.format else "",
             format=node.format.name if node.format else "",
             kind=node.kind,

@@ -50,7 +50,7 @@ def successors(
     """Choose a job's successors (backup owners), in takeover order.
 
     Successors see prompts and answers. So a `private` job has none, and with `trusted_sites` they are among those.
-    Sites of protocol 1 are left out if they could not continue the job.
+    Sites of earlier releases are left out if they could not continue the job.
     """
     constraints = Constraints.parse(submitted)
     if constraints.private:
@@ -60,4 +60,6 @@ def successors(
         may &= frozenset(constraints.trusted_sites)
     if needs_protocol_2(submitted, plan):
         may -= {site.name for site in snapshot.sites if site.widens}  # set for the sites of protocol 1
+    if plan is not None and plan.has_ggml_shards:
+        may &= {site.name for site in snapshot.sites if site.ggml_shards}
     return first(job, may)

@@ -1,0 +1,214 @@
+"""Tensor parallelism on a GGUF file: where the planner chooses shards of llama.cpp, and how it cuts them."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import combinations
+from typing import Any
+
+import pytest
+from meshes import MIB, assert_covers, cpu, mesh, site
+
+from mesh.daemon.jobs.progress import weight_sizes
+from mesh.daemon.owner.succession.order import successors
+from mesh.protocol.assignment import assignments
+from topology import ModelSpec, NoFeasiblePlan, Plan, Site, Snapshot, partition
+from topology.cache_size import CacheSize, resized
+from topology.model import DraftHeadSpec, Format, Sharding, uncut_extras
+from topology.replan.measured import MeasuredRing, StageStep, corrected
+from topology.snapshot import Decoding
+
+#: SmolLM2-1.7B in Q4_0.
+SHARDING = Sharding(32, 1, 8192, 32, 9437184, 28311552)
+Q4 = Format("q4_0", True, 37765120, 82575360, 82575360, 8192, sharding=SHARDING)
+MODEL = ModelSpec("smol", 24, 2048, 32, 32, 64, 8192, 49152, True, "float32", 8192, formats=(Q4,))
+#: The same as a model that only llama.cpp runs.
+UNCUT = replace(
+    MODEL,
+    heads=1,
+    kv_heads=1,
+    head_dim=2048,
+    intermediate=4096,
+    extras=uncut_extras(MODEL.layer_parameters, 2048, 2048, 4096),
+    no_pytorch="it is unknown",
+)
+GBIT = 125e6
+
+
+def peer(name: str, speed: float = 1.0, memory: int = 16384 * MIB, flops: float = 60e9) -> Site:
+    decoding = {"ggml q4_k": Decoding(5e-5, 0.0, 7e9 * speed, flops=flops * speed)}
+    return site(name, cpu(memory=memory, decoding=decoding, reserve=0.0), ggml_shards=True)
+
+
+def near(*sites: Site, rtt_ms: float = 0.1, **link: float) -> Snapshot:
+    rtts = {f"{a.name}-{b.name}": rtt_ms for a, b in combinations(sites, 2)}
+    return mesh(list(sites), rtts, **{"bandwidth": 10 * GBIT, **link})
+
+
+TWO, THREE = near(*map(peer, "ab")), near(*map(peer, "abc"))
+
+
+def planned(snapshot: Snapshot, model: ModelSpec = MODEL, previous: Plan | None = None, **asked: Any) -> Plan:
+    """Plan for low latency, and check all that workers require of shards."""
+    plan = partition(snapshot, model, {"min_latency": "low", **asked}, strategy="tensor_parallelism", previous=previous)
+    sharding = model.formats[0].sharding
+    memory = {f"{each.name}/{device.name}": device.free_bytes for each in snapshot.sites for device in each.devices}
+    assert all(shard.held == Q4.held for shard in plan.shards)
+    assert all(size <= memory[key] for key, size in plan.memory_bytes.items())
+    for stage in (each for each in plan.stages if len(each.shards) > 1):
+        shards = stage.shards
+        assert_covers([each.columns for each in shards], sharding.columns)
+        if {each.kv_heads for each in shards} != {(0, sharding.kv_heads)}:
+            assert_covers([each.kv_heads for each in shards], sharding.kv_heads)
+        if stage in (plan.stages[0], plan.stages[-1]):
+            assert_covers([each.vocabulary for each in shards], model.vocab)
+        else:
+            assert {each.vocabulary for each in shards} == {(0, 0)}
+        for each in shards:
+            assert each.kv_heads[0] % sharding.kv_head_unit == each.columns[0] % sharding.column_unit == 0
+            assert (each.vocabulary[0] % 32, each.heads) == (0, None)
+    assert Plan.from_dict(plan.to_dict()) == plan
+    return plan
+
+
+def cut_in(**changes: Any) -> ModelSpec:
+    return replace(MODEL, formats=(replace(Q4, sharding=replace(SHARDING, **changes)),))
+
+
+def widths(plan: Plan) -> list[int]:
+    return [len(stage.shards) for stage in plan.stages]
+
+
+@pytest.mark.parametrize("model", [MODEL, UNCUT])
+def test_two_near_sites_each_hold_half_of_the_file_and_nearly_double_its_rate(model: ModelSpec) -> None:
+    plan, alone = planned(TWO, model), planned(near(peer("a")), model)
+    assert [(each.kv_heads, each.columns) for each in plan.shards] == [((0, 16), (0, 4096)), ((16, 32), (4096, 8192))]
+    assert plan.predicted.tokens_per_s > 1.8 * alone.predicted.tokens_per_s
+    assert weight_sizes(plan)["b/cpu"] == pytest.approx(weight_sizes(alone)["a/cpu"] / 2, rel=0.001)
+    assert plan.memory_bytes["a/cpu"] < 1.15 * alone.memory_bytes["a/cpu"] / 2
+    assert "16 + 16 KV heads, 4096 + 4096 MLP columns" in str(plan.why)
+
+
+@pytest.mark.parametrize("memory", [1000 * MIB, 16384 * MIB])
+@pytest.mark.parametrize("gbits", [1, 10])
+@pytest.mark.parametrize(("rtt_ms", "pays"), [(0.1, True), (0.5, True), (2.0, True), (10.0, False)])
+def test_shards_are_chosen_only_on_links_where_they_pay(rtt_ms: float, pays: bool, gbits: int, memory: int) -> None:
+    snapshot = near(peer("a", memory=memory), peer("b", memory=memory), rtt_ms=rtt_ms, bandwidth=gbits * GBIT)
+    plan, plain = planned(snapshot), partition(snapshot, MODEL, {"min_latency": "low"}, strategy="pipeline")
+    assert plan.has_ggml_shards == pays
+    assert plan.predicted.token_ms <= plain.predicted.token_ms
+    assert plan.predicted.first_token_ms <= 1.05 * plain.predicted.first_token_ms
+    assert pays or "no tensor parallelism over" in str(plan.why)
+
+
+def test_shards_that_would_slow_prompts_down_have_to_be_asked_for() -> None:
+    snapshot = near(peer("a", flops=2e12), peer("b", flops=2e12), bandwidth=GBIT)
+    plan = planned(snapshot)
+    assert widths(plan) == [1]
+    assert "a prompt would take" in str(plan.why)
+    assert widths(planned(snapshot, shards=2)) == [2]
+
+
+def test_jitter_rules_out_a_wireless_link_but_not_a_cable_between_busy_peers() -> None:
+    assert widths(planned(near(*TWO.sites, rtt_ms=0.4, jitter_s=0.008))) == [2]
+    assert widths(planned(near(*TWO.sites, rtt_ms=2.0, jitter_s=0.008))) == [1]
+
+
+def test_shares_follow_speed_in_whole_blocks() -> None:
+    plan = planned(near(peer("a"), peer("b", 0.5), peer("c", 0.5)), cut_in(kv_head_unit=4, column_unit=256))
+    assert {each.site: each.fractions(plan.model) for each in plan.shards} == {
+        "a": (0.5,) * 3,
+        "b": (0.25,) * 3,
+        "c": (0.25,) * 3,
+    }
+
+
+@pytest.mark.parametrize("asked", [{}, {"shards": 2}])
+def test_a_device_with_little_memory_takes_what_it_can_hold(asked: dict[str, int]) -> None:
+    plan = planned(near(peer("a"), peer("b", memory=500 * MIB)), **asked)
+    assert widths(plan) == [2]
+    assert plan.memory_bytes["b/cpu"] > 450 * MIB
+
+
+@pytest.mark.parametrize(
+    ("model", "why"),
+    [(cut_in(kv_head_unit=16), "at most 2 shards"), (cut_in(kv_head_unit=32, why_replicated="it is latent"), "latent")],
+)
+def test_attention_that_cannot_be_split_is_replicated_and_the_plan_says_why(model: ModelSpec, why: str) -> None:
+    plan = planned(THREE, model, shards=3)
+    assert [each.kv_heads for each in plan.shards] == [(0, 32)] * 3
+    assert any("replicated" in line and why in line for line in plan.why)
+    assert plan.predicted.network_ms < 0.6 * planned(THREE).predicted.network_ms
+
+
+def test_a_file_that_cannot_be_split_is_not_widened_and_the_plan_says_why() -> None:
+    plan = planned(TWO, replace(MODEL, formats=(replace(Q4, sharding=None, no_sharding="a norm spans the MLP"),)))
+    assert widths(plan) == [1]
+    assert "without tensor parallelism: a norm spans the MLP" in str(plan.why)
+
+
+def test_more_shards_than_blocks_are_refused() -> None:
+    with pytest.raises(NoFeasiblePlan, match="shards"):
+        planned(THREE, replace(UNCUT, formats=cut_in(column_unit=4096).formats), shards=3)
+
+
+def test_devices_of_different_makes_share_the_stages_of_a_pipeline_over_far_sites() -> None:
+    (device,) = peer("a", memory=420 * MIB).devices
+    cards = tuple(replace(device, name=kind, kind=kind) for kind in ("cuda", "rocm"))
+    plan = planned(near(*(replace(peer(name), devices=cards) for name in "abc"), rtt_ms=30.0))
+    assert widths(plan) == [2, 2, 2]
+    assert not any(each.all_on_gpus for each in assignments(plan, job="j", epoch=(1, "a"), model="m").values())
+
+
+@pytest.mark.parametrize("model", [MODEL, UNCUT])
+def test_a_mesh_too_large_to_solve_exactly_gets_shards_too(model: ModelSpec) -> None:
+    assert widths(planned(near(*map(peer, "abcdefgh")), model)) == [8]
+
+
+def test_a_site_of_an_earlier_release_neither_holds_shards_nor_succeeds_their_owner() -> None:
+    snapshot = near(*TWO.sites, replace(peer("c"), ggml_shards=False))
+    plan = planned(snapshot, standbys=1)
+    assert plan.sites == ("a", "b")
+    assert plan.standbys[0].whole is not None
+    assert successors("job", "a", {}, snapshot, plan) == ("b",)
+    assert "upgrade c" in str(planned(snapshot.without({"b"})).why)
+    assert Snapshot.from_dict(snapshot.to_dict()) == snapshot
+
+
+@pytest.mark.parametrize("model", [MODEL, UNCUT])
+@pytest.mark.parametrize("asked", [{}, {"shards": 3}])
+def test_the_survivors_of_a_lost_rank_go_on_in_the_same_format(model: ModelSpec, asked: dict[str, int]) -> None:
+    first = planned(THREE, model, **asked)
+    again = planned(THREE, model, first, **asked)
+    assert again.stages == first.stages
+    assert "100% of the layer weights stay" in str(again.why)
+    second = planned(THREE.without({"a"}), model, first, **asked)
+    assert widths(second) == [2]
+    assert widths(planned(THREE.without({"a", "b"}), model, second, **asked)) == [1]
+
+
+@pytest.mark.parametrize(("mirror", "expected"), [(False, [2]), (True, [1])])
+def test_a_standby_copies_a_shard_and_a_mirror_holds_the_whole_stage(mirror: bool, expected: list[int]) -> None:
+    plan = planned(THREE, standbys=1, mirror=mirror)
+    assert widths(plan) == [2]
+    assert widths(plan.promoted({plan.ring[0]})) == expected
+
+
+@pytest.mark.parametrize("model", [MODEL, UNCUT, cut_in(kv_head_unit=32)])
+def test_a_larger_kv_cache_costs_each_shard_what_a_plan_for_it_counts(model: ModelSpec) -> None:
+    larger = resized(planned(TWO, model), CacheSize(4096, 2))
+    assert larger.memory_bytes == pytest.approx(planned(TWO, model, context=4096, concurrency=2).memory_bytes, abs=100)
+
+
+def test_measured_steps_correct_the_speed_of_every_shard() -> None:
+    plan = planned(TWO)
+    slower = corrected(TWO, MeasuredRing(plan, [StageStep(2 * plan.predicted.compute_ms / 1e3)]))
+    assert planned(slower).predicted.compute_ms == pytest.approx(2 * plan.predicted.compute_ms, rel=0.01)
+
+
+@pytest.mark.parametrize(("chance", "expected"), [(0.95, [1]), (0.2, [2])])
+def test_a_draft_head_on_one_device_is_weighed_against_shards_without_it(chance: float, expected: list[int]) -> None:
+    head = DraftHeadSpec(Q4.layer_bytes, Q4.layer_bytes, 4096, True, chance=chance)
+    plan = planned(near(peer("a", flops=5e11), peer("b", flops=5e11)), replace(MODEL, head=head))
+    assert widths(plan) == expected
+    assert (plan.model.head is None) == plan.has_ggml_shards

@@ -1,0 +1,138 @@
+"""Splits a stage of llama.cpp over several devices, and counts the bytes and the compute time of each shard.
+
+Shares are cut in the units of the weight format (`topology.model.Sharding`). Every shard holds and computes the parts
+of a layer that are not split.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from topology.cost import whole_stage
+from topology.cost.computing import PREFILL_TOKENS, prefill_s
+from topology.cost.shares import ranges
+from topology.cost.stage_split import StageDemand, share
+from topology.model import VOCABULARY_UNIT, Format, Fractions, ModelSpec, Sharding
+from topology.network.nodes import Node
+
+#: The least part of the MLP that a token is taken to read. `ModelSpec.active` counts weights, not quantised bytes.
+_MIN_ACTIVE: Final = 0.01
+#: What rounding up may add to the bytes of a layer, and to those of the rest of a shard.
+_ROUNDING_BYTES: Final = 8
+
+Spans = tuple[tuple[int, int], ...]
+
+
+class LayerTimes(NamedTuple):
+    """The seconds that one device takes for the parts of a whole layer."""
+
+    attention_s: float
+    mlp_s: float
+    rest_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class ShardedStage:
+    """A stage in the format `form` on the devices `nodes`, with KV caches for `requests` times `context` tokens."""
+
+    model: ModelSpec
+    form: Format
+    sharding: Sharding
+    nodes: Sequence[Node]
+    context: int
+    requests: int
+    first: bool
+    last: bool
+
+    def split(self, policy: str, layers: int) -> tuple[Spans, Spans, Spans] | None:
+        """The ranges of KV heads, MLP columns and vocabulary by shard; None if `layers` layers do not fit.
+
+        The policies that go by memory give the fastest split that holds as many of the model's layers as any.
+        """
+        if policy not in ("speed", "prefill"):
+            counts = range(1, self.model.layers + 1)
+            layers = max(layers, bisect_left(counts, True, key=lambda n: share(self._demand(policy, n)) is None))
+        found = share(self._demand(policy, layers))
+        if found is None:
+            return None
+        sharding, count = self.sharding, len(self.nodes)
+        kv_heads = ranges(found[0], sharding.kv_head_unit, sharding.kv_heads)
+        return (
+            kv_heads if sharding.splits_attention(count) else ((0, sharding.kv_heads),) * count,
+            ranges(found[1], sharding.column_unit, sharding.columns),
+            ranges(found[2], VOCABULARY_UNIT, self.model.vocab),
+        )
+
+    def layer_bytes(self, part: Fractions) -> int:
+        """A shard's bytes for each layer."""
+        return whole_stage.layer_bytes(self.model, self.form, self.context, self.requests, part)
+
+    def fixed_bytes(self, part: Fractions, rank: int) -> int:
+        """A shard's bytes besides its layers."""
+        return whole_stage.fixed_bytes(
+            self.model, self.form, first=self.first, last=self.last, part=part, rank0=rank == 0
+        )
+
+    def layer_s(self, parts: Sequence[Fractions], *, prefill: bool = False) -> float:
+        """The compute seconds of a layer, in which every shard waits for the slowest at each all-reduce."""
+        pairs = [(self._times(node, prefill=prefill), part) for node, part in zip(self.nodes, parts, strict=True)]
+        before = [times.rest_s + times.attention_s * part.attention for times, part in pairs]
+        after = [times.mlp_s * part.mlp for times, part in pairs]
+        if self.sharding.splits_attention(len(self.nodes)):
+            return max(before) + max(after)
+        return max(a + b for a, b in zip(before, after, strict=True))
+
+    def _times(self, node: Node, *, prefill: bool) -> LayerTimes:
+        """Divide the time of an unsharded layer among its parts, by the bytes that a token reads of each."""
+        model, form, sharding = self.model, self.form, self.sharding
+        idle = form.layer_bytes * (1 - model.read_bytes / model.layer_bytes)
+        mlp = max(sharding.mlp_bytes - idle, _MIN_ACTIVE * sharding.mlp_bytes, 1.0)
+        rest = max(form.layer_bytes - sharding.attention_bytes - sharding.mlp_bytes, 0)
+        if prefill:
+            whole_s, cache_s = whole_prefill_s(model, node, self.context), 0.0
+        else:
+            bandwidth = node.speed * form.layer_bytes / model.layer_bytes
+            whole_s = model.read_bytes / node.speed
+            cache_s = whole_stage.cached_bytes(model, form, self.context) / 2 / bandwidth
+        attention = max(sharding.attention_bytes, 1)
+        byte_s = whole_s / (attention + mlp + rest)
+        return LayerTimes(attention * byte_s + cache_s, mlp * byte_s, rest * byte_s)
+
+    def _demand(self, policy: str, layers: int) -> StageDemand:
+        """Describe the stage for `topology.cost.stage_split`. Replicated attention is an empty group a shard."""
+        sharding, nodes = self.sharding, self.nodes
+        splits = sharding.splits_attention(len(nodes))
+        groups = sharding.kv_heads // sharding.kv_head_unit if splits else len(nodes)
+        columns = sharding.columns // sharding.column_unit
+        least = Fractions(0.0 if splits else 1.0, 0.0, 0.0)
+        layer = self.layer_bytes(least)
+        fixed = [self.fixed_bytes(least, rank) for rank in range(len(nodes))]
+        room = [
+            node.usable_bytes * node.scale - size - layers * layer - (layers + 1) * _ROUNDING_BYTES
+            for node, size in zip(nodes, fixed, strict=True)
+        ]
+        times = [self._times(node, prefill=policy == "prefill") for node in nodes]
+        row = least._replace(vocabulary=VOCABULARY_UNIT / self.model.vocab)
+        return StageDemand(
+            layers=layers,
+            groups=groups,
+            columns=columns,
+            rows=-(-self.model.vocab // VOCABULARY_UNIT) if self.first or self.last else 0,
+            group_s=[each.attention_s / groups for each in times],
+            column_s=[each.mlp_s / columns for each in times],
+            # A token looks up a single row of the embedding, so its rows may go wherever there is memory.
+            row_s=[node.row_s * VOCABULARY_UNIT / (1 if self.last else self.model.vocab) for node in nodes],
+            room=room,
+            group_bytes=layers * (self.layer_bytes(least._replace(attention=1.0)) - layer) / groups,
+            column_bytes=layers * max(sharding.mlp_bytes, 1) / columns,
+            row_bytes=[self.fixed_bytes(row, rank) - size for rank, size in enumerate(fixed)],
+        )
+
+
+def whole_prefill_s(model: ModelSpec, node: Node, context: int) -> float:
+    """The seconds that one device takes to prefill through a whole layer, without the layer's fixed overhead."""
+    tokens = min(PREFILL_TOKENS, context)
+    return prefill_s(model, node, model.kv_heads, 0, tokens) + prefill_s(model, node, 0, model.intermediate, tokens)
