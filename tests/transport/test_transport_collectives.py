@@ -106,6 +106,24 @@ def test_every_algorithm_gives_the_same_bits_on_every_rank(algorithm, size, dtyp
             assert torch.equal(found, summed(size, shape, dtype))
 
 
+@pytest.mark.parametrize("algorithm", [*ALGORITHMS, pytest.param(None, id="shared memory")])
+def test_ranks_with_arrays_get_the_bits_of_ranks_with_tensors(algorithm):
+    shapes = [(1,), (7, 3), (300_001,)]
+
+    def work(group):
+        tensors = [noise(group.rank, shape, torch.float32) for shape in (*shapes, (5, 2))]
+        *terms, sent = [each if group.rank == 1 else each.numpy() for each in tensors]
+        for each in terms:
+            group.all_reduce_(each, 20, algorithm=algorithm)
+        group.broadcast_(sent, 0, 20)
+        group.close()
+        return tensors
+
+    expected = [*(summed(3, shape, torch.float32) for shape in shapes), noise(0, (5, 2), torch.float32)]
+    for result in run(3, work, beside=algorithm is None):
+        assert all(map(torch.equal, result, expected))
+
+
 def test_a_ring_passes_on_many_pieces(monkeypatch):
     monkeypatch.setattr("transport.collectives.algorithms.PIECE_BYTES", 4000)
 

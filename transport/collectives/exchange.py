@@ -9,18 +9,21 @@ from __future__ import annotations
 import struct
 import time
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 from transport.base import Fabric, Ticket
 from transport.channels.channel import Channel
 from transport.channels.messages import Message
-from transport.collectives.tensors import as_bytes, as_tensor, dtype_code
+from transport.collectives.tensors import (
+    Dtype,
+    Tensor,
+    as_bytes,
+    as_tensor,
+    dtype_code,
+)
 from transport.errors import ChannelBroken, TransportError, TransportTimeout
 from transport.waiting import Waitable, wait_any
 from transport.wire.frames import FIRST_LANE_KIND
-
-if TYPE_CHECKING:
-    import torch
 
 Result = TypeVar("Result")
 
@@ -53,7 +56,7 @@ class Exchange:
         self._tickets: list[Ticket] = []
         self._allowed: dict[int, float] = {}
 
-    def run(self, operation: int, tensor: torch.Tensor, timeout_s: float | None, work: Callable[[], Result]) -> Result:
+    def run(self, operation: int, tensor: Tensor, timeout_s: float | None, work: Callable[[], Result]) -> Result:
         """Run `work` as one collective operation. Afterwards no send is pending, or all ranks have been notified of a
         failure.
 
@@ -63,7 +66,7 @@ class Exchange:
         self._operation = operation
         self._dtype = dtype_code(tensor.dtype)
         if timeout_s is None:
-            timeout_s = self.allowed_s(tensor.numel() * tensor.element_size())
+            timeout_s = self.allowed_s(tensor.nbytes)
         self._deadline = time.monotonic() + timeout_s
         try:
             result = work()
@@ -95,7 +98,7 @@ class Exchange:
         """Encode the metadata of a collective's message: its sequence number, operation, dtype and `part`."""
         return _META.pack(self._sequence, self._operation, self._dtype, part)
 
-    def send(self, rank: int, tensor: torch.Tensor, part: int = 0) -> None:
+    def send(self, rank: int, tensor: Tensor, part: int = 0) -> None:
         """Send a flat tensor to another rank. The tensor must not change until `sent` returns."""
         self.send_bytes(rank, self.meta(part), as_bytes(tensor))
 
@@ -105,7 +108,7 @@ class Exchange:
         if not ticket.done:
             self._tickets.append(ticket)
 
-    def receive(self, rank: int, dtype: torch.dtype, count: int | None, part: int = 0) -> torch.Tensor:
+    def receive(self, rank: int, dtype: Dtype, count: int | None, part: int = 0) -> Tensor:
         """Receive the next message from `rank` as a flat tensor of `count` elements (None: any number)."""
         return as_tensor(self.take(rank, (part,))[1], dtype, count)
 

@@ -19,7 +19,8 @@ from __future__ import annotations
 import functools
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING
+
+import numpy as np
 
 from transport.channels.channel import Channel
 from transport.collectives.algorithms import ALGORITHMS as _ALGORITHMS
@@ -27,12 +28,9 @@ from transport.collectives.algorithms import down
 from transport.collectives.choice import MessageCosts, choose
 from transport.collectives.exchange import SUM, Exchange
 from transport.collectives.shared_memory import SharedMemory, SharedMemoryUnavailable
-from transport.collectives.tensors import host
+from transport.collectives.tensors import Tensor, host, write_back
 from transport.collectives.vendor import Look, NoVendorLibrary, VendorSums, backend_for
 from transport.errors import ChannelBroken, TransportError
-
-if TYPE_CHECKING:
-    import torch
 
 ALGORITHMS = tuple(_ALGORITHMS)
 
@@ -87,7 +85,7 @@ class Group:
         self._shared_memory: SharedMemory | None = None
         self._timeout_s: float | None = None
         self._deadline = 0.0
-        self._over: torch.Tensor | None = None
+        self._over: Tensor | None = None
         self._device, self._vendor = device, vendor
         self._stream_ordered = stream_ordered
         self._sums: VendorSums | None = None
@@ -113,14 +111,12 @@ class Group:
 
     # -- operations
 
-    def all_reduce_(
-        self, tensor: torch.Tensor, timeout_s: float | None = None, *, algorithm: str | None = None
-    ) -> torch.Tensor:
+    def all_reduce_(self, tensor: Tensor, timeout_s: float | None = None, *, algorithm: str | None = None) -> Tensor:
         """Replace `tensor` by its sum over all ranks, bit-identical on each. Any shape, dtype and device.
 
         algorithm: one of `ALGORITHMS`, the same at every rank; None chooses automatically.
         """
-        if self._shared_memory is not None and algorithm is None and tensor.is_cpu:
+        if self._shared_memory is not None and algorithm is None and getattr(tensor, "is_cpu", False):
             self._over_memory(tensor, timeout_s)
             return tensor
         if self.size == 1:
@@ -136,14 +132,13 @@ class Group:
         if self._shared_memory is not None and algorithm is None:
             self._over_memory(flat, timeout_s)
         else:
-            name = self._choose(flat.numel() * flat.element_size()) if algorithm is None else algorithm
+            name = self._choose(flat.nbytes) if algorithm is None else algorithm
             number, work = _ALGORITHMS[name]
             self._x.run(number, flat, timeout_s, lambda: work(self._x, flat, self._near_ranks))
-        if flat.data_ptr() != tensor.data_ptr():
-            tensor.copy_(flat.view(tensor.shape))
+        write_back(tensor, flat)
         return tensor
 
-    def broadcast_(self, tensor: torch.Tensor, root: int, timeout_s: float | None = None) -> torch.Tensor:
+    def broadcast_(self, tensor: Tensor, root: int, timeout_s: float | None = None) -> Tensor:
         """Replace `tensor` by the root's; shape and dtype must be the same on all ranks."""
         if self.size == 1:
             return tensor
@@ -158,22 +153,22 @@ class Group:
             self._over_memory(flat, timeout_s, root)
         else:
             self._x.run(_BROADCAST, flat, timeout_s, lambda: down(self._x, flat, root))
-        if self.rank != root and flat.data_ptr() != tensor.data_ptr():
-            tensor.copy_(flat.view(tensor.shape))
+        if self.rank != root:
+            write_back(tensor, flat)
         return tensor
 
-    def gather(self, tensor: torch.Tensor, root: int, timeout_s: float | None = None) -> list[torch.Tensor] | None:
+    def gather(self, tensor: Tensor, root: int, timeout_s: float | None = None) -> list[Tensor] | None:
         """At the root, the flattened tensors of all ranks in order (sizes may differ); elsewhere None.
 
         The root's own is `tensor` flattened; the others are on the CPU. One dtype for all.
         """
         flat = host(tensor)
-        found: list[torch.Tensor] | None = [flat]
+        found: list[Tensor] | None = [flat]
         if self.size > 1:
             found = self._x.run(_GATHER, flat, timeout_s, lambda: self._gathered(flat, (root,)))
         return found if self.rank == root else None
 
-    def all_gather(self, tensor: torch.Tensor, timeout_s: float | None = None) -> list[torch.Tensor]:
+    def all_gather(self, tensor: Tensor, timeout_s: float | None = None) -> list[Tensor]:
         """Like `gather`, but every rank gets the flattened tensors of all ranks, in order."""
         flat = host(tensor)
         if self.size == 1:
@@ -181,8 +176,8 @@ class Group:
         return self._x.run(_ALL_GATHER, flat, timeout_s, lambda: self._gathered(flat, range(self.size)))
 
     def scatter(
-        self, tensors: Sequence[torch.Tensor] | None, like: torch.Tensor, root: int, timeout_s: float | None = None
-    ) -> torch.Tensor:
+        self, tensors: Sequence[Tensor] | None, like: Tensor, root: int, timeout_s: float | None = None
+    ) -> Tensor:
         """Distribute the root's `tensors`, one per rank, and return this rank's, flattened. Sizes may differ.
 
         tensors: None except at the root. like: any tensor of the same dtype. Raises ValueError for a wrong number of
@@ -194,7 +189,7 @@ class Group:
             return self._x.run(_SCATTER, like, timeout_s, lambda: self._x.receive(root, like.dtype, None))
         parts = [host(part) for part in tensors]
 
-        def give() -> torch.Tensor:
+        def give() -> Tensor:
             for rank in self._x.others:
                 self._x.send(rank, parts[rank])
             return parts[root]
@@ -207,12 +202,10 @@ class Group:
 
         Rank 0 exchanges short and long messages with each other rank in turn; the worst median is used.
         """
-        import torch
-
         if self.size == 1:
             return self.costs
         deadline = time.monotonic() + timeout_s
-        short, long = torch.zeros(2), torch.zeros(_LONG_BYTES // 4)
+        short, long = np.zeros(2, np.float32), np.zeros(_LONG_BYTES // 4, np.float32)
         found = [0.0, 0.0]
         for rank in range(1, self.size):
             for index, tensor in enumerate((short, long)):
@@ -224,7 +217,7 @@ class Group:
                     )
                     times.append((time.perf_counter() - began) / 2)
                 found[index] = max(found[index], sorted(times)[len(times) // 2])
-        agreed = torch.tensor(found, dtype=torch.float64)
+        agreed = np.array(found)
         self.broadcast_(agreed, 0, max(0.001, deadline - time.monotonic()))
         one_way_s, long_s = agreed.tolist()
         work_s = min(MessageCosts().work_s, one_way_s / 4)
@@ -308,16 +301,14 @@ class Group:
 
     def _all_gather_bytes(self, operation: int, word: bytes, timeout_s: float | None) -> list[bytes]:
         """All-gather a byte string: send `word` to all ranks, and return every rank's bytes in rank order."""
-        import torch
-
-        own = torch.frombuffer(bytearray(word), dtype=torch.uint8) if word else torch.empty(0, dtype=torch.uint8)
+        own = np.frombuffer(bytearray(word), np.uint8)
         gathered = self._x.run(operation, own, timeout_s, lambda: self._gathered(own, range(self.size)))
-        return [bytes(each.numpy()) for each in gathered]
+        return [each.tobytes() for each in gathered]
 
-    def _over_memory(self, tensor: torch.Tensor, timeout_s: float | None, root: int | None = None) -> None:
+    def _over_memory(self, tensor: Tensor, timeout_s: float | None, root: int | None = None) -> None:
         assert self._shared_memory is not None
         self._timeout_s, self._deadline, self._over = timeout_s, 0.0, tensor
-        if tensor.requires_grad:
+        if getattr(tensor, "requires_grad", False):
             tensor = tensor.detach()
         try:
             if root is None:
@@ -351,7 +342,7 @@ class Group:
             algorithm = self._chosen[nbytes] = choose(nbytes, self.size, self.costs, self._near_ranks)
         return algorithm
 
-    def _gathered(self, flat: torch.Tensor, roots: Iterable[int]) -> list[torch.Tensor]:
+    def _gathered(self, flat: Tensor, roots: Iterable[int]) -> list[Tensor]:
         for root in roots:
             if root != self.rank:
                 self._x.send(root, flat)
@@ -359,10 +350,10 @@ class Group:
             return []
         return [flat if rank == self.rank else self._x.receive(rank, flat.dtype, None) for rank in range(self.size)]
 
-    def _ping(self, tensor: torch.Tensor, rank: int) -> None:
+    def _ping(self, tensor: Tensor, rank: int) -> None:
         """Send `tensor` from rank 0 to `rank` and back, for timing a round trip. The other ranks do nothing."""
         if self.rank == 0:
             self._x.send(rank, tensor)
-            self._x.receive(rank, tensor.dtype, tensor.numel(), SUM)
+            self._x.receive(rank, tensor.dtype, len(tensor), SUM)
         elif self.rank == rank:
-            self._x.send(0, self._x.receive(0, tensor.dtype, tensor.numel()), SUM)
+            self._x.send(0, self._x.receive(0, tensor.dtype, len(tensor)), SUM)

@@ -18,20 +18,28 @@ import os
 import struct
 import warnings
 import zlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import Any
 
 from cryptography.exceptions import InvalidTag
 
 from transport.collectives.barrier import Barrier, Pause
 from transport.collectives.segment import DATA_AT, RemoteSegment, Segment, available, pack, unpack
-from transport.collectives.tensors import add_in_order, as_bytes, wide
+from transport.collectives.tensors import (
+    Dtype,
+    Tensor,
+    add_in_order,
+    as_bytes,
+    dtype_name,
+    host,
+    library_of,
+    split,
+    wide,
+    write_back,
+)
 from transport.errors import ChannelBroken
 from transport.wire.seal import KEY_BYTES, TAG_BYTES, Seal
-
-if TYPE_CHECKING:
-    import torch
 
 #: The size of a long tensor's pieces. Measured for 2 to 4 ranks on two cores: with a quarter of it an operation takes
 #: twice as long, because each piece costs some 50 us of Python and of waiting. With four times as much the segments do
@@ -54,8 +62,8 @@ class SharedMemoryUnavailable(Exception):
 class _Side:
     """Views of a short tensor on one side of the double buffer: `own` to write this rank's, `parts` to read all."""
 
-    own: torch.Tensor
-    parts: list[torch.Tensor]
+    own: Tensor
+    parts: list[Tensor]
     sealed: tuple[memoryview, memoryview] | None
     opened: list[tuple[Seal, memoryview, memoryview]]
 
@@ -66,8 +74,8 @@ class _Short:
 
     code: int
     header: bytes
-    #: Whether the dtype is added without conversion to a wider one.
-    plain: bool
+    #: The library's `add`; None if the dtype is added in a wider one.
+    add: Callable[..., object] | None
     sides: list[_Side]
 
 
@@ -95,8 +103,8 @@ class SharedMemory:
         self._others: dict[int, RemoteSegment] = {}
         self._barrier = Barrier(self.segment, {}, spin_s)
         self._keys: dict[int, bytes] = {}
-        self._short: dict[tuple[torch.dtype, torch.Size], _Short] = {}
-        self._slots: list[list[torch.Tensor]] = []
+        self._short: dict[tuple[Dtype, tuple[int, ...]], _Short] = {}
+        self._slots: dict[object, list[list[Tensor]]] = {}
         self._memories: list[list[memoryview]] = []
 
     # -- set-up
@@ -110,9 +118,6 @@ class SharedMemory:
 
     def join(self, offers: Sequence[bytes]) -> None:
         """Attach to the segments of all ranks, given their offers in order. Raises SharedMemoryUnavailable."""
-        import torch
-
-        self._add_two = torch.add
         attached: dict[int, RemoteSegment] = {}
         try:
             for rank, data in enumerate(offers):
@@ -131,17 +136,6 @@ class SharedMemory:
         self._others = attached
         self._barrier = Barrier(self.segment, attached, self._spin_s)
         memories = [self.segment.memory if rank == self.rank else attached[rank].memory for rank in range(self.size)]
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # others cannot write to our segment, by intention
-            self._slots = [
-                [
-                    torch.frombuffer(memory, dtype=torch.uint8, offset=DATA_AT + side * self._side_bytes)[
-                        : self._side_bytes
-                    ]
-                    for memory in memories
-                ]
-                for side in range(2)
-            ]
         self._memories = [
             [memory[DATA_AT + side * self._side_bytes :][: self._side_bytes] for memory in memories]
             for side in range(2)
@@ -166,42 +160,42 @@ class SharedMemory:
             other.close()
         # A mapping keeps a descriptor of its file for as long as there is a view of it.
         self._barrier.release()
-        self._others, self._slots, self._memories = {}, [], []
+        self._others, self._slots, self._memories = {}, {}, []
         self._short.clear()
 
     # -- operations
 
-    def all_reduce_(self, tensor: torch.Tensor, pause: Pause) -> None:
+    def all_reduce_(self, tensor: Tensor, pause: Pause) -> None:
         """Replace `tensor`, on the CPU, by the sum over all ranks. Raises ChannelBroken, and what `pause` raises."""
         kept = self._short.get((tensor.dtype, tensor.shape))
         if kept is None:
-            nbytes = tensor.numel() * tensor.element_size()
+            nbytes = tensor.nbytes
             if nbytes > SHORT_BYTES:
                 self._long(tensor, nbytes, pause)
                 return
             kept = self._remember(tensor, nbytes)
         side = kept.sides[self._barrier.next & 1]
-        side.own.copy_(tensor)
+        side.own[...] = tensor
         if side.sealed is not None:
             self._to_all.seal_into(side.sealed[0], kept.header, side.sealed[1])
         self._barrier.wait(kept.code, pause)
         for seal, slot, plain in side.opened:
             _open(seal, slot, kept.header, plain)
         parts = side.parts
-        if not kept.plain:
+        if kept.add is None:
             add_in_order(parts, tensor)
             return
-        self._add_two(parts[0], parts[1], out=tensor)
+        kept.add(parts[0], parts[1], out=tensor)
         for part in parts[2:]:
-            tensor.add_(part)
+            tensor += part
 
-    def broadcast_(self, tensor: torch.Tensor, root: int, pause: Pause) -> None:
+    def broadcast_(self, tensor: Tensor, root: int, pause: Pause) -> None:
         """Replace `tensor`, contiguous and on the CPU, by the root's. Raises as `all_reduce_`."""
-        flat = tensor.view(-1)
-        step = self._piece // tensor.element_size()
-        for at in range(0, max(1, flat.numel()), step):
+        flat = host(tensor)
+        step = self._piece // tensor.itemsize
+        for at in range(0, max(1, len(flat)), step):
             piece = flat[at : at + step]
-            nbytes = piece.numel() * piece.element_size()
+            nbytes = piece.nbytes
             code = _code(2 + root, tensor, nbytes)
             slot = self._memories[self._barrier.next & 1][root][: nbytes + (TAG_BYTES if self._key else 0)]
             data = as_bytes(piece)
@@ -219,43 +213,40 @@ class SharedMemory:
 
     # -- short and long tensors
 
-    def _remember(self, tensor: torch.Tensor, nbytes: int) -> _Short:
+    def _remember(self, tensor: Tensor, nbytes: int) -> _Short:
         """Create and cache the views for tensors of this shape and dtype, which every decode step reuses."""
-        import torch
-
         if len(self._short) >= 64:
             self._short.clear()
-        sides = []
-        for slots, memories in zip(self._slots, self._memories, strict=True):
+        library, sides = library_of(tensor.dtype), []
+        for slots, memories in zip(self._slots_in(library), self._memories, strict=True):
 
-            def seen(slot: torch.Tensor) -> torch.Tensor:
-                return slot[:nbytes].view(tensor.dtype).view(tensor.shape)
+            def seen(slot: Tensor) -> Tensor:
+                return slot[:nbytes].view(tensor.dtype).reshape(tensor.shape)
 
             if self._key is None:
                 parts = [seen(slot) for slot in slots]
                 sides.append(_Side(parts[self.rank], parts, None, []))
                 continue
-            plains = [torch.empty(nbytes, dtype=torch.uint8) for _ in range(self.size)]
+            plains = [library.empty(nbytes, dtype=library.uint8) for _ in range(self.size)]
             parts = [seen(plain) for plain in plains]
             views = [as_bytes(plain) for plain in plains]
             sealed = [memory[: nbytes + TAG_BYTES] for memory in memories]
             opened = [(self._from_all[rank], sealed[rank], views[rank]) for rank in self._others]
             sides.append(_Side(parts[self.rank], parts, (views[self.rank], sealed[self.rank]), opened))
         code = _code(1, tensor, nbytes)
-        kept = _Short(code, _CODE.pack(code), wide(tensor.dtype) == tensor.dtype, sides)
+        kept = _Short(code, _CODE.pack(code), library.add if wide(tensor.dtype) == tensor.dtype else None, sides)
         self._short[tensor.dtype, tensor.shape] = kept
         return kept
 
-    def _long(self, tensor: torch.Tensor, nbytes: int, pause: Pause) -> None:
-        import torch
-
-        flat = tensor.view(-1) if tensor.is_contiguous() else tensor.contiguous().view(-1)
+    def _long(self, tensor: Tensor, nbytes: int, pause: Pause) -> None:
+        flat = host(tensor)
         code = _code(0, tensor, nbytes)
-        pieces = torch.split(flat, self._piece // tensor.element_size())
-        before: Sequence[torch.Tensor] = ()
+        step = self._piece // tensor.itemsize
+        pieces = [flat[at : at + step] for at in range(0, len(flat), step)]
+        before: Sequence[Tensor] = ()
         for piece in (*pieces, None):
             side = self._barrier.next & 1
-            slices = () if piece is None else torch.tensor_split(piece, self.size)
+            slices = () if piece is None else split(piece, self.size)
             if piece is not None:
                 self._write(side, slices, code)
             if before:
@@ -264,36 +255,33 @@ class SharedMemory:
             if before:
                 self._collect(side, before, code)
             before = slices
-        if flat.data_ptr() != tensor.data_ptr():
-            tensor.copy_(flat.view(tensor.shape))
+        write_back(tensor, flat)
 
-    def _write(self, side: int, slices: Sequence[torch.Tensor], code: int) -> None:
+    def _write(self, side: int, slices: Sequence[Tensor], code: int) -> None:
         """Write the slices that the other ranks will sum to this rank's shared memory, encrypted if there is a key."""
         at = 0
         for rank, part in enumerate(slices):
-            nbytes = part.numel() * part.element_size()
+            nbytes = part.nbytes
             if rank == self.rank:
                 pass  # nobody else reads it
             elif self._key is None:
-                self._place(side, self.rank, at, part).copy_(part)
+                self._place(side, self.rank, at, part)[...] = part
             else:
                 slot = self._memories[side][self.rank][at : at + nbytes + TAG_BYTES]
                 self._to[rank].seal_into(as_bytes(part), _CODE.pack(code), slot)
             at = _after(at, nbytes)
 
-    def _add(self, side: int, slices: Sequence[torch.Tensor], code: int) -> None:
+    def _add(self, side: int, slices: Sequence[Tensor], code: int) -> None:
         """Sum this rank's slice of the previous piece over all ranks, in place, and publish the sum in this rank's
         segment.
 
         The other ranks' contributions are on the opposite side of the double buffer.
         """
-        import torch
-
         at = 0
         for part in slices[: self.rank]:
-            at = _after(at, part.numel() * part.element_size())
+            at = _after(at, part.nbytes)
         own = slices[self.rank]
-        nbytes = own.numel() * own.element_size()
+        nbytes = own.nbytes
         parts = []
         for rank in range(self.size):
             if rank == self.rank:
@@ -301,31 +289,41 @@ class SharedMemory:
             elif self._key is None:
                 parts.append(self._place(side ^ 1, rank, at, own))
             else:
-                plain = torch.empty_like(own)
+                plain = library_of(own.dtype).empty_like(own)
                 slot = self._memories[side ^ 1][rank][at : at + nbytes + TAG_BYTES]
                 _open(self._from[rank], slot, _CODE.pack(code), as_bytes(plain))
                 parts.append(plain)
         add_in_order(parts, own)
         if self._key is None:
-            self._place(side, self.rank, self._sums_at, own).copy_(own)
+            self._place(side, self.rank, self._sums_at, own)[...] = own
         else:
             slot = self._memories[side][self.rank][self._sums_at : self._sums_at + nbytes + TAG_BYTES]
             self._to_all.seal_into(as_bytes(own), _CODE.pack(code), slot)
 
-    def _collect(self, side: int, slices: Sequence[torch.Tensor], code: int) -> None:
+    def _collect(self, side: int, slices: Sequence[Tensor], code: int) -> None:
         """Copy the other ranks' summed slices from their segments into `slices`."""
         for rank in self._others:
             part = slices[rank]
             if self._key is None:
-                part.copy_(self._place(side, rank, self._sums_at, part))
+                part[...] = self._place(side, rank, self._sums_at, part)
             else:
-                nbytes = part.numel() * part.element_size()
+                nbytes = part.nbytes
                 slot = self._memories[side][rank][self._sums_at : self._sums_at + nbytes + TAG_BYTES]
                 _open(self._from_all[rank], slot, _CODE.pack(code), as_bytes(part))
 
-    def _place(self, side: int, rank: int, at: int, like: torch.Tensor) -> torch.Tensor:
+    def _slots_in(self, library: Any) -> list[list[Tensor]]:
+        """The ranks' segments as uint8 tensors of torch or numpy, by side and rank."""
+        if library not in self._slots:
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore")  # others cannot write to our segment, by intention
+                self._slots[library] = [
+                    [library.frombuffer(memory, dtype=library.uint8) for memory in side] for side in self._memories
+                ]
+        return self._slots[library]
+
+    def _place(self, side: int, rank: int, at: int, like: Tensor) -> Tensor:
         """View a rank's segment from offset `at` as a flat tensor with the size and dtype of `like`."""
-        return self._slots[side][rank][at : at + like.numel() * like.element_size()].view(like.dtype)
+        return self._slots_in(library_of(like.dtype))[side][rank][at : at + like.nbytes].view(like.dtype)
 
 
 def _open(seal: Seal, slot: memoryview, header: bytes, plain: memoryview) -> None:
@@ -335,9 +333,9 @@ def _open(seal: Seal, slot: memoryview, header: bytes, plain: memoryview) -> Non
         raise ChannelBroken("another rank's segment cannot be decrypted: tampered with, or out of step") from None
 
 
-def _code(operation: int, tensor: torch.Tensor, nbytes: int) -> int:
+def _code(operation: int, tensor: Tensor, nbytes: int) -> int:
     """A 64-bit fingerprint of an operation, its dtype and its size, to check that the ranks agree."""
-    return (nbytes & 0xFFFFFFFF) << 32 | zlib.crc32(f"{operation} {tensor.dtype} {nbytes}".encode())
+    return (nbytes & 0xFFFFFFFF) << 32 | zlib.crc32(f"{operation} {dtype_name(tensor.dtype)} {nbytes}".encode())
 
 
 def _after(at: int, nbytes: int) -> int:

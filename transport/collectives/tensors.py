@@ -1,81 +1,122 @@
-"""Tensors as bytes, and sums whose order does not depend on arrival. Imports torch only inside functions."""
+"""Tensors as bytes, and sums whose order does not depend on arrival.
+
+Collectives take torch's tensors and numpy's arrays alike, through the operations that both libraries have. Ranks that
+pass only arrays never import torch.
+"""
 
 from __future__ import annotations
 
 import functools
+import importlib
 import zlib
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from itertools import pairwise
+from typing import Any, TypeAlias
 
 from transport.errors import ChannelBroken
 
-if TYPE_CHECKING:
-    import torch
+#: A `torch.Tensor`, or a contiguous `numpy.ndarray`.
+Tensor: TypeAlias = Any
+#: A `torch.dtype` or a `numpy.dtype`.
+Dtype: TypeAlias = Any
 
 
 @functools.cache
-def dtype_code(dtype: torch.dtype) -> int:
+def library_of(dtype: Dtype) -> Any:
+    """The module that a dtype belongs to: torch or numpy."""
+    return importlib.import_module(type(dtype).__module__.partition(".")[0])
+
+
+@functools.cache
+def dtype_code(dtype: Dtype) -> int:
     """A one-byte hash of the dtype, the same in every process, by which ranks detect a mismatch."""
-    return zlib.crc32(str(dtype).encode()) & 0xFF
+    return zlib.crc32(dtype_name(dtype).encode()) & 0xFF
+
+
+def dtype_name(dtype: Dtype) -> str:
+    """torch's name of a dtype of either library."""
+    return f"torch.{str(dtype).removeprefix('torch.')}"
 
 
 @functools.cache
-def wide(dtype: torch.dtype) -> torch.dtype:
+def wide(dtype: Dtype) -> Dtype:
     """The dtype in which to sum: float32 for 16-bit floats, which are then rounded once."""
-    import torch
+    library = library_of(dtype)
+    return library.promote_types(dtype, library.float32) if str(dtype).endswith("float16") else dtype
 
-    return torch.float32 if dtype in (torch.bfloat16, torch.float16) else dtype
+
+def converted(tensor: Tensor, dtype: Dtype, *, copy: bool | None = None) -> Tensor:
+    """Return a tensor in another dtype. Copies only if necessary, or with `copy`."""
+    return library_of(dtype).asarray(tensor, dtype=dtype, copy=copy)
 
 
-def host(tensor: torch.Tensor) -> torch.Tensor:
-    """Return the tensor flat, contiguous and on the CPU. Copies only if necessary."""
+def is_array(tensor: Tensor) -> bool:
+    """Whether a tensor is numpy's."""
+    return not hasattr(tensor, "is_cpu")
+
+
+def host(tensor: Tensor) -> Tensor:
+    """Return the tensor flat, contiguous and on the CPU. Copies only if necessary, and never an array."""
+    if is_array(tensor):
+        if not tensor.flags.c_contiguous:
+            raise ValueError("collectives take only contiguous arrays")
+        return tensor.reshape(-1)
     tensor = tensor.detach()
     if tensor.device.type != "cpu":
         tensor = tensor.cpu()  # waits for the device's stream: UCX is not ordered with it
     return tensor.reshape(-1) if tensor.is_contiguous() else tensor.contiguous().reshape(-1)
 
 
-def as_bytes(tensor: torch.Tensor) -> memoryview:
+def write_back(tensor: Tensor, flat: Tensor) -> None:
+    """Copy `flat` to the tensor that `host` made it of, unless both have the same memory."""
+    if not is_array(tensor) and flat.data_ptr() != tensor.data_ptr():
+        tensor.copy_(flat.view(tensor.shape))
+
+
+def split(flat: Tensor, count: int) -> list[Tensor]:
+    """Cut a flat tensor into `count` views, of which the first ones may be an element longer."""
+    each, longer = divmod(len(flat), count)
+    return [flat[a:b] for a, b in pairwise(index * each + min(index, longer) for index in range(count + 1))]
+
+
+def as_bytes(tensor: Tensor) -> memoryview:
     """The memory of a flat CPU tensor. Uses uint8 because numpy has no bfloat16."""
-    import torch
+    if not tensor.nbytes:
+        return memoryview(bytearray())
+    raw = tensor.view(library_of(tensor.dtype).uint8)
+    return memoryview(raw if is_array(raw) else raw.numpy())
 
-    return tensor.view(torch.uint8).numpy().data if tensor.numel() else memoryview(bytearray())
 
-
-def as_tensor(data: memoryview, dtype: torch.dtype, count: int | None) -> torch.Tensor:
+def as_tensor(data: memoryview, dtype: Dtype, count: int | None) -> Tensor:
     """A received payload as a flat tensor of `count` elements (None: any number), without a copy where possible.
 
     Raises ChannelBroken for another size.
     """
-    import torch
-
     due = data.nbytes - data.nbytes % dtype.itemsize if count is None else count * dtype.itemsize
     if data.nbytes != due:
         raise ChannelBroken(f"a rank sent {data.nbytes} bytes where {due} were due; the shards run different code")
     if not data.nbytes:
-        return torch.empty(0, dtype=dtype)
+        return library_of(dtype).empty(0, dtype=dtype)
     # frombuffer warns about read-only memory, and needs the element's alignment.
     if data.readonly:
         data = memoryview(bytearray(data))
-    return torch.frombuffer(data, dtype=dtype)
+    return library_of(dtype).frombuffer(data, dtype=dtype)
 
 
-def add_in_order(parts: Sequence[torch.Tensor], out: torch.Tensor) -> None:
+def add_in_order(parts: Sequence[Tensor], out: Tensor) -> None:
     """Add `parts` in the given order into `out`, which may be one of the parts but must overlap no other.
 
     16-bit floats are summed in float32: see `wide`.
     """
-    import torch
-
     carried = wide(out.dtype)
     if len(parts) == 1:
-        out.copy_(parts[0])
+        out[...] = parts[0]
     elif carried == out.dtype == parts[0].dtype and not any(part is out for part in parts[2:]):
-        torch.add(parts[0], parts[1], out=out)
+        library_of(carried).add(parts[0], parts[1], out=out)
         for part in parts[2:]:
-            out.add_(part)
+            out += part
     else:
-        total = torch.add(parts[0].to(carried), parts[1].to(carried))
+        total = converted(parts[0], carried) + converted(parts[1], carried)
         for part in parts[2:]:
-            total.add_(part if part.dtype == carried else part.to(carried))
-        out.copy_(total)
+            total += converted(part, carried)
+        out[...] = total
