@@ -52,9 +52,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("types", nargs="*", metavar="TYPE", help="all where none is named")
     parser.add_argument("--json", action="store_true", help="rows as JSON, one a line")
     parser.add_argument("--markdown", action="store_true", help="the table of docs/models.md")
-    parser.add_argument("--gguf", action="store_true", help="llama.cpp's architectures, whole and as two stages")
+    parser.add_argument("--gguf", action="store_true", help="llama.cpp's architectures, whole, in stages and in shards")
     options = parser.parse_args(arguments)
-    layouts = (*LAYOUTS[:2], CHAT) if options.gguf else (*LAYOUTS, BATCH, CHAT)
+    layouts = (*LAYOUTS[:3], CHAT) if options.gguf else (*LAYOUTS, BATCH, CHAT)
     rows = []
     for row in (
         architectures(options.types) if options.gguf else measure(options.types or sorted({*causal(), *MULTIMODAL}))
@@ -74,7 +74,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def summary(rows: list[dict[str, Any]]) -> str:
     """How many types are equal in each layout."""
     layouts = [layout for layout in LAYOUTS if layout in rows[0]]
-    counts = (f"{sum(row[layout] == EQUAL for row in rows)} as {layout}" for layout in layouts)
+    counts = (f"{sum(row[layout].startswith(EQUAL) for row in rows)} as {layout}" for layout in layouts)
     return f"of {len(rows)} types equal: {', '.join(counts)}; a chat works with {sum(map(_chats, rows))}"
 
 
@@ -93,7 +93,7 @@ def markdown(rows: list[dict[str, Any]]) -> str:
     for row in rows:
         found = [row[layout] for layout in layouts]
         reasons = list(dict.fromkeys(each.partition(": ")[2] for each in found if each != EQUAL))
-        marks = ["yes" if each == EQUAL and _chats(row) else each.partition(":")[0] for each in found]
+        marks = ["yes" if each.startswith(EQUAL) and _chats(row) else each.partition(":")[0] for each in found]
         marks += [row[BATCH].partition(":")[0]] if BATCH in row else []
         marks.append(row[CHAT].removeprefix("yes: "))
         lines.append(f"| {row['type']} | {' | '.join(marks)} | {'; '.join(reasons)} |")
@@ -141,7 +141,7 @@ def architectures(names: Sequence[str]) -> Iterator[dict[str, Any]]:
 
     known = all_names()  # loads the library once for all forks
     for name in names or known:
-        yield _apart(name, lambda name, folder: row(name, folder, PROMPT, COUNT), LAYOUTS[:2])
+        yield _apart(name, lambda name, folder: row(name, folder, PROMPT, COUNT), LAYOUTS[:3])
 
 
 def _apart(

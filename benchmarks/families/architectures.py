@@ -1,4 +1,4 @@
-"""Whether llama.cpp's architectures give llama.cpp's own tokens here, whole and cut wherever they can be."""
+"""Whether llama.cpp's architectures give llama.cpp's own tokens here, whole, in stages and in shards."""
 
 from __future__ import annotations
 
@@ -6,27 +6,36 @@ import ctypes
 import functools
 import itertools
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 
+from benchmarks.families.local_shards import LocalShards, shards_of
 from benchmarks.families.tiny_gguf import write
 from mesh.errors import ModelError
 from mesh.models.gguf_header import Header
 from mesh.models.gguf_parts import parts
+from mesh.protocol.assignment import Assignment
 from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.backends.ggml.context import Context
-from mesh.worker.backends.ggml.files.slices import GGUFModel, cut
+from mesh.worker.backends.ggml.files.shards import Unsplittable
+from mesh.worker.backends.ggml.files.slices import EMBEDDING, GGUFModel, cut, without_weights
 from mesh.worker.backends.ggml.library import library
 from mesh.worker.backends.ggml.outline import GraphOutline, plain_outline
+from mesh.worker.backends.ggml.sharded_stage import GgmlShard
+from mesh.worker.backends.ggml.sharding import sharding_of
 from mesh.worker.backends.ggml.sizes import layers_of
 from mesh.worker.backends.ggml.stage import GgmlStage
 from mesh.worker.backends.ggml.support import is_plain, refusal
 from mesh.worker.backends.ggml.survey import survey
+from topology.model import Sharding
 
 #: The tolerance for logits, relative to the largest: only the order of the arithmetic may differ.
 CLOSE = 1e-4
+#: Shards add in another order. A last bit may then round the other way in llama.cpp's attention, which has float16.
+SHARDS_CLOSE = 5e-3
 
 
 def names() -> list[str]:
@@ -44,6 +53,7 @@ def row(architecture: str, folder: Path, prompt: list[int], count: int) -> Itera
     """Yield each layout with its result: "equal", refused with the reason, or wrong.
 
     With "stages" the model is cut wherever it can be, into at most six stages, so each kind of layer runs alone.
+    With "shards" one of two shards has two thirds of each MLP.
     """
     why = refusal({"general.architecture": architecture})
     path = folder / "tiny.gguf"
@@ -51,23 +61,33 @@ def row(architecture: str, folder: Path, prompt: list[int], count: int) -> Itera
         expected, logits = ([], np.empty(0)) if why else write(architecture, path, prompt, count)
     except ModelError as error:
         why = f"llama.cpp does not run it by itself ({error})"
-    for layout in ("whole", "stages"):
+    for layout in ("whole", "stages", "shards"):
         if why:
             yield layout, f"refused: {why}"
             continue
+        note = ""
         try:
             cuts = cuts_of(path)
             cuts = sorted({*cuts[:4], *cuts[-3:]})  # a few architectures need dozens of layers
             if layout == "stages" and len(cuts) == 2:
                 yield layout, "refused: its layers share weights or caches, or all read the token ids"
                 continue
-            found, after = _tokens_of(load(path, cuts if layout == "stages" else (0, cuts[-1])), prompt, count)
+            if layout == "shards":
+                sharding = _sharding(path)
+                note = f": attention is replicated, as {sharding.why_replicated}" if sharding.why_replicated else ""
+                with closing(load_shards(path, (0, cuts[-1]), (1, 2))[0]) as shards:
+                    found, after = _tokens_of([shards], prompt, count)
+            else:
+                found, after = _tokens_of(load(path, cuts if layout == "stages" else (0, cuts[-1])), prompt, count)
+        except Unsplittable as error:
+            yield layout, f"refused: {error}"
+            continue
         except Exception as error:
             yield layout, f"wrong: {type(error).__name__}: {error}"
             continue
         apart = float(np.abs(after - logits).max() / np.abs(logits).max())
-        equal = found == expected and apart < CLOSE
-        yield layout, "equal" if equal else f"wrong: {found} instead of {expected}, logits {apart:.1g} apart"
+        equal = found == expected and apart < (SHARDS_CLOSE if layout == "shards" else CLOSE)
+        yield layout, f"equal{note}" if equal else f"wrong: {found} instead of {expected}, logits {apart:.1g} apart"
 
 
 def cuts_of(path: Path) -> list[int]:
@@ -78,13 +98,30 @@ def cuts_of(path: Path) -> list[int]:
 
 def load(path: Path, cuts: Sequence[int], requests: int = 1) -> list[GgmlStage]:
     """Load a stage between each two of `cuts`. They share one reading of the file's header and graph."""
-    (model, outline), spans, stages = _surveyed(path), list(itertools.pairwise(cuts)), []
-    for stage, span in enumerate(spans):
-        a = replace(layers_of(str(path), *span, stage=stage, stages=len(spans)), context=64, requests=requests)
+    (model, outline), stages = _surveyed(path), []
+    for a in _assignments(path, cuts, requests):
         held = cut(model, a, outline)
         stages.append(GgmlStage(a, held, Context(library(), held, a, lambda done, total: None)))
     model.close()
     return stages
+
+
+def load_shards(path: Path, cuts: Sequence[int], shares: Sequence[float], requests: int = 1) -> list[LocalShards]:
+    """Like `load`, with a shard for each of `shares` in every stage. Raises Unsplittable."""
+    sharding, vocab = _sharding(path), _surveyed(path)[0].shapes[EMBEDDING][0]
+    return [
+        LocalShards([GgmlShard.load(each) for each in shards_of(a, sharding, vocab, shares)])
+        for a in _assignments(path, cuts, requests)
+    ]
+
+
+def _assignments(path: Path, cuts: Sequence[int], requests: int) -> Iterator[Assignment]:
+    for stage, span in enumerate(itertools.pairwise(cuts)):
+        yield replace(layers_of(str(path), *span, stage=stage, stages=len(cuts) - 1), context=64, requests=requests)
+
+
+def _sharding(path: Path) -> Sharding:
+    return sharding_of(without_weights(_surveyed(path)[0], path.name), path.name, 0)
 
 
 def _surveyed(path: Path) -> tuple[GGUFModel, GraphOutline]:
@@ -102,7 +139,9 @@ def _read(path: Path, _version: int) -> tuple[list[Header], GraphOutline]:
     return headers, outline
 
 
-def _tokens_of(stages: Sequence[GgmlStage], prompt: list[int], count: int) -> tuple[list[int], np.ndarray]:
+def _tokens_of(
+    stages: Sequence[GgmlStage | LocalShards], prompt: list[int], count: int
+) -> tuple[list[int], np.ndarray]:
     """Greedy tokens over the stages, and the logits after the prompt."""
     found: list[int] = []
     position, given, after = 0, prompt, np.empty(0)

@@ -40,9 +40,10 @@ def _loader(assignment: Assignment, former: Backend | None) -> Callable[[Assignm
     if assignment.taps and assignment.backend != "ggml":
         raise WorkerError("only llama.cpp hands on the states that the draft head reads: plan again")
     if assignment.backend == "ggml":
+        from mesh.worker.backends.ggml.sharded_stage import GgmlShard
         from mesh.worker.backends.ggml.stage import GgmlStage
 
-        load = GgmlStage.load
+        load = GgmlShard.load if assignment.size > 1 else GgmlStage.load
     elif assignment.backend == "jax":
         from mesh.worker.backends.jax.stage import JaxStage
 

@@ -12,7 +12,7 @@ from small_models import GGUF, LLAMA3, REAL, build, whole, whole_real
 from test_smollm import GGUF_GOLDEN
 
 from benchmarks.families.tiny import write
-from mesh.errors import ModelError, WorkerError
+from mesh.errors import ModelError
 from mesh.models.files import read_config
 from mesh.models.gguf_header import read_header
 from mesh.models.gguf_parts import parts
@@ -202,11 +202,6 @@ def test_a_format_that_does_not_fit_the_rows_is_refused(tmp_path):
     path = write_gguf(tmp_path / "tiny.gguf")  # rows of 48 elements
     with pytest.raises(ModelError, match="cannot be stored as q8_0"):
         GgmlStage.load(whole(path, format="q8_0"))
-
-
-def test_shards_of_a_stage_are_left_to_pytorch(tmp_path):
-    with pytest.raises(WorkerError, match="2 shards of a stage"):
-        GgmlStage.load(whole(tmp_path, size=2))
 
 
 def test_memory_that_a_cache_cannot_get_is_an_error_of_the_stage_and_the_process_lives(tmp_path):

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from mesh.protocol.assignment import Assignment
 from mesh.version import PROTOCOL
 from mesh.worker.log import tell
 from mesh.worker.ring.links import RingChannels
-
-if TYPE_CHECKING:
-    import torch
+from topology.model import GGML
+from transport.collectives.tensors import Tensor
 
 #: How long a shard waits for the others of its stage to open their channels, and for NCCL to set itself up.
 MEET_S: Final = 120.0
@@ -52,24 +51,24 @@ class TimedGroup:
         """Release the resources that the shards share."""
         self._inner.close()
 
-    def all_reduce_(self, tensor: torch.Tensor, timeout_s: float | None) -> object:
+    def all_reduce_(self, tensor: Tensor, timeout_s: float | None) -> object:
         """Run the wrapped group's in-place all-reduce and time it."""
         began = self._clock()
         result: object = self._inner.all_reduce_(tensor, timeout_s)
         self.spent_s += self._clock() - began
         return result
 
-    def broadcast_(self, tensor: torch.Tensor, root: int, timeout_s: float | None) -> object:
+    def broadcast_(self, tensor: Tensor, root: int, timeout_s: float | None) -> object:
         """Run the wrapped group's in-place broadcast and time it."""
         began = self._clock()
         result: object = self._inner.broadcast_(tensor, root, timeout_s)
         self.spent_s += self._clock() - began
         return result
 
-    def gather(self, tensor: torch.Tensor, root: int, timeout_s: float | None) -> list[torch.Tensor] | None:
+    def gather(self, tensor: Tensor, root: int, timeout_s: float | None) -> list[Tensor] | None:
         """Run the wrapped group's gather and time it."""
         began = self._clock()
-        result: list[torch.Tensor] | None = self._inner.gather(tensor, root, timeout_s)
+        result: list[Tensor] | None = self._inner.gather(tensor, root, timeout_s)
         self.spent_s += self._clock() - began
         return result
 
@@ -86,6 +85,7 @@ def open_group(assignment: Assignment, links: RingChannels, clock: Callable[[], 
 
     # Name the device as tensors report it: torch reads "cuda" as the first GPU.
     device = "cuda:0" if assignment.device == "cuda" else assignment.device
+    device = "cpu" if assignment.backend == GGML else device  # llama.cpp's shards sum in host memory
     group = Group(
         assignment.rank, assignment.size, links.shards, beside=links.beside, device=device, stream_ordered=True
     )

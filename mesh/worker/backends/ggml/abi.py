@@ -113,6 +113,10 @@ class LlamaBatch(ctypes.Structure):
 
 #: The most operands of a node (GGML_MAX_SRC).
 MAX_SOURCES: Final = 10
+#: `GgmlTensor.kind` of float32.
+F32: Final = 0
+#: Values of `ggml_backend_dev_type`.
+DEVICE_CPU, DEVICE_ACCELERATOR = 0, 3
 #: Bits of `GgmlTensor.flags`.
 FLAG_INPUT, FLAG_OUTPUT, FLAG_COMPUTE = 1, 2, 16
 
@@ -199,6 +203,9 @@ LOG = ctypes.CFUNCTYPE(None, c_int, c_char_p, c_void_p)
 #: `llama_progress_callback`: takes the loaded fraction of a model, and returns whether to go on.
 PROGRESS = ctypes.CFUNCTYPE(c_bool, c_float, c_void_p)
 GET_FEATURES = ctypes.CFUNCTYPE(c_void_p, c_void_p)
+GET_EXTRA_BUFFER_TYPES = ctypes.CFUNCTYPE(POINTER(c_void_p), c_void_p)
+#: `ggml_custom1_op_t`: takes the result, the operand, the thread's index, the number of threads, and the user's data.
+CUSTOM_OPERATOR = ctypes.CFUNCTYPE(None, c_void_p, c_void_p, c_int, c_int, c_void_p)
 SAMPLER_NAME = ctypes.CFUNCTYPE(c_void_p, c_void_p)
 #: Later releases pass a third argument, which a C function may ignore.
 SAMPLER_INIT = ctypes.CFUNCTYPE(c_bool, c_void_p, c_void_p)
@@ -253,10 +260,13 @@ FUNCTIONS: Final[Mapping[str, tuple[Any, tuple[Any, ...]]]] = {
     "ggml_get_rows": (c_void_p, (c_void_p, c_void_p, c_void_p)),
     "ggml_graph_get_tensor": (c_void_p, (c_void_p, c_char_p)),
     "ggml_init": (c_void_p, (GgmlInitParams,)),
+    "ggml_is_contiguous": (c_bool, (c_void_p,)),
+    "ggml_map_custom1": (c_void_p, (c_void_p, c_void_p, CUSTOM_OPERATOR, c_int, c_void_p)),
     "ggml_nbytes": (c_size_t, (c_void_p,)),
     "ggml_new_tensor_2d": (c_void_p, (c_void_p, c_int, c_int64, c_int64)),
     "ggml_op_name": (c_char_p, (c_int,)),
     "ggml_tensor_overhead": (c_size_t, ()),
+    "ggml_used_mem": (c_size_t, (c_void_p,)),
     "ggml_version": (c_char_p, ()),
     "ggml_view_tensor": (c_void_p, (c_void_p, c_void_p)),
     "llama_backend_init": (None, ()),
@@ -274,6 +284,8 @@ FUNCTIONS: Final[Mapping[str, tuple[Any, tuple[Any, ...]]]] = {
     "llama_model_is_hybrid": (c_bool, (c_void_p,)),
     "llama_model_is_recurrent": (c_bool, (c_void_p,)),
     "llama_model_n_embd_out": (c_int32, (c_void_p,)),
+    "llama_model_n_head": (c_int32, (c_void_p,)),
+    "llama_model_n_head_kv": (c_int32, (c_void_p,)),
     "llama_sampler_chain_add": (None, (c_void_p, c_void_p)),
     "llama_sampler_chain_init": (c_void_p, (SamplerChainParams,)),
     "llama_sampler_free": (None, (c_void_p,)),

@@ -15,12 +15,14 @@ from mesh.errors import RequestError
 from mesh.protocol.assignment import Assignment
 from mesh.worker.backends.contract import MAX_SEQUENCES, HeadRows
 from mesh.worker.backends.ggml.abi import set_present
+from mesh.worker.backends.ggml.all_reduce import GraphSums
 from mesh.worker.backends.ggml.batch import BatchArrays
 from mesh.worker.backends.ggml.draft_head import GgmlHead, MtpHead, nextn_functions
 from mesh.worker.backends.ggml.files.draft_head import HeadSlice
 from mesh.worker.backends.ggml.files.slices import GgufSlice
 from mesh.worker.backends.ggml.graph_cut import BatchRules, GraphCut, host_buffer_type
 from mesh.worker.backends.ggml.library import Library
+from mesh.worker.backends.ggml.narrowing import narrow_heads
 from mesh.worker.backends.ggml.placeholders import untouched_outputs
 from mesh.worker.backends.ggml.support import CACHE_FORMATS, attends_by_place
 from mesh.worker.backends.ggml.tapping_heads import tapping_head
@@ -71,6 +73,8 @@ class Context:
         self._a, self._hidden = a, held.hidden
         self._context: int | None = None
         self._cut: GraphCut | None = None
+        #: The all-reduces of a stage that has several shards.
+        self.sums = GraphSums(held, a) if a.size > 1 else None
         self._gives_final_states = False
         self.head: GgmlHead | None = None
         self._head_model: int | None = None
@@ -85,15 +89,16 @@ class Context:
         with lib.allocations() as self.buffers:
             self._model: int | None = load_weights(lib, held, a.model, placement, progress)
             try:
+                narrow_heads(lib, self._model, held)
                 hybrid = self.call.llama_model_is_hybrid(self._model)
                 self.recurrent: bool = hybrid or self.call.llama_model_is_recurrent(self._model)
-                self._batching = BatchRules(
+                self.batching = BatchRules(
                     equal_lengths=self.recurrent or self.separate_caches,
                     consecutive_ids=(self.recurrent and not hybrid) or self.separate_caches,
                     one_output=not hasattr(self.call.llama_context_default_params(), "n_outputs_max_per_seq"),
                 )
-                if tapped or not (a.first and a.last):
-                    self._cut = GraphCut(lib, a, held.outline, max_rows, self._taps)
+                if tapped or a.size > 1 or not (a.first and a.last):
+                    self._cut = GraphCut(lib, a, held.outline, max_rows, self._taps, sums=self.sums)
                 if held.has_head:
                     params = self._params(a, held, max_rows)
                     self.head = MtpHead(lib, self._model, params, positions=self.cells, vocab=held.vocab)
@@ -123,7 +128,8 @@ class Context:
         width = self.head.width if self.head is not None and self._reads_final_states else self._taps.width
         self.head_states = np.empty((len(given), width), np.float32)
         for span in self._spans(sequences, outputs):
-            self._rows.fill(tokens[span], positions[span], sequences[span], outputs[span])
+            ids = self.sums.own_tokens(tokens[span]) if self.sums is not None and self._a.first else tokens[span]
+            self._rows.fill(ids, positions[span], sequences[span], outputs[span])
             if self._cut is not None and not self._a.first:
                 self._cut.write(given[span])
             count = int(wanted[span].sum())
@@ -140,7 +146,7 @@ class Context:
             raise RequestError("llama.cpp gives no final hidden states of this model")
         if final_states != self._gives_final_states:
             self._gives_final_states = final_states
-            self._batching = self._batching._replace(one_sequence=final_states and self.recurrent)
+            self.batching = self.batching._replace(one_sequence=final_states and self.recurrent)
             self.call.llama_set_embeddings(self._context, final_states)
 
     def zero_free_cells(self) -> None:
@@ -168,7 +174,7 @@ class Context:
     def _spans(self, sequences: np.ndarray, outputs: np.ndarray) -> Iterator[slice]:
         """Split a step's rows into batches. Each must run as one graph if the graph is cut."""
         for span in self._rows.spans(outputs):
-            ends = [] if self._cut is None else self._batching.breaks(sequences[span], outputs[span])
+            ends = [] if self._cut is None else self.batching.breaks(sequences[span], outputs[span])
             yield from (slice(span.start + a, span.start + b) for a, b in pairwise([0, *ends, span.stop - span.start]))
 
     def _params(self, a: Assignment, held: GgufSlice, max_rows: int) -> Any:
@@ -223,6 +229,8 @@ class Context:
 
     def _decode(self, out: np.ndarray) -> None:
         code = self.call.llama_decode(self._context, self._rows.batch)
+        if self.sums is not None:
+            self.sums.check()
         if code == _NO_SLOT:
             raise MemoryError(f"all {self.cells} positions of the KV cache are in use")
         if code:

@@ -1,4 +1,4 @@
-"""Reads and prunes the compute graph that llama.cpp has just built, with a few array operations for the whole graph.
+"""Reads and edits the compute graph that llama.cpp has just built, with a few array operations for the whole graph.
 
 llama.cpp creates a graph's tensors one after the other in one arena, layer by layer. So a tensor's address tells which
 layer made it: a cut is the address of a layer's result, and what crosses it are the tensors up to that address that
@@ -8,7 +8,7 @@ later ones read. Weights and caches lie outside the arena.
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final
 
 import numpy as np
@@ -39,10 +39,10 @@ class ComputeGraph:
         self._lib, self._arena, self._graph = lib, arena, abi.GgmlGraph.from_address(graph)
         self._base, size = lib.call.ggml_get_mem_buffer(arena), lib.call.ggml_get_mem_size(arena)
         self._end = self._base + size
-        self._words = _array(self._base, size // 8)
+        self._words = array_at(self._base, size // 8)
         self._fed: list[int] = []
         #: The operations, in the order in which they run.
-        self.nodes = _array(self._graph.nodes, self._graph.num_nodes).copy()
+        self.nodes = array_at(self._graph.nodes, self._graph.num_nodes).copy()
         #: The operands of each node, int64 [nodes, MAX_SOURCES], with 0 for none.
         self.sources = self._sources(self.nodes)
 
@@ -65,6 +65,24 @@ class ComputeGraph:
         """Whether a tensor, or each of an array, is a weight or a cache, which outlive the graph."""
         return (tensors != 0) & ((tensors < self._base) | (tensors >= self._end))
 
+    def stored(self) -> dict[int, str]:
+        """The names of the weights and caches that the graph reads."""
+        found = set(self.sources[self.is_stored(self.sources)].tolist())
+        return {tensor: GgmlTensor.from_address(tensor).name.decode() for tensor in found}
+
+    def operation(self, node: int) -> str:
+        """The name of a node's operation, such as "MUL_MAT"."""
+        return str(self._lib.call.ggml_op_name(GgmlTensor.from_address(node).operation).decode())
+
+    def is_dense_float32(self, tensor: int) -> bool:
+        """Whether a tensor's elements are float32, and follow each other in memory."""
+        return GgmlTensor.from_address(tensor).kind == abi.F32 and bool(self._lib.call.ggml_is_contiguous(tensor))
+
+    def applying(self, weights: Collection[int]) -> list[int]:
+        """The nodes whose first operand is one of `weights`."""
+        wanted, firsts = set(weights), self.sources[:, 0].tolist()
+        return [node for node, first in zip(self.nodes.tolist(), firsts, strict=True) if first in wanted]
+
     def crossing(self, cut: int) -> list[int]:
         """The results up to `cut` that later nodes read, and that cannot be recomputed without the earlier weights."""
         read = self.sources[self.nodes > cut]
@@ -82,6 +100,30 @@ class ComputeGraph:
         """Make a view, or an operation in place, a mere view of the tensor whose memory it shares."""
         self._redefine(tensor, "VIEW", [storage_of(tensor)])
 
+    def bypass(self, node: int) -> None:
+        """Make a node a copy of its first operand."""
+        self._redefine(node, "DUP", GgmlTensor.from_address(node).sources[:1])
+
+    def interpose(self, operator: Any, readers: Mapping[int, Sequence[int]], data: Mapping[int, int]) -> None:
+        """Put a custom operator between each tensor and its `readers`, which are ascending indices of nodes.
+
+        `data` has the operator's last argument for some of the tensors. Raises MemoryError if the graph is full.
+        """
+        call, added = self._lib.call, []
+        room = (self._end - self._base - call.ggml_used_mem(self._arena)) // abi.TENSOR_OVERHEAD
+        if len(readers) > min(room, self._graph.capacity - len(self.nodes)):
+            raise MemoryError("llama.cpp's graph has no room for the all-reduces")
+        owners = self._words[(self.nodes - self._base + GgmlTensor.view_of.offset) // 8]
+        for tensor, indices in readers.items():
+            added.append(result := call.ggml_map_custom1(self._arena, tensor, operator, 1, data.get(tensor)))
+            GgmlTensor.from_address(result).flags |= GgmlTensor.from_address(tensor).flags & abi.FLAG_COMPUTE
+            for index in indices:
+                reader = GgmlTensor.from_address(int(self.nodes[index]))
+                reader.sources[:] = [result if source == tensor else source for source in reader.sources[:]]
+            for view in self.nodes[indices[0] :][owners[indices[0] :] == tensor].tolist():
+                GgmlTensor.from_address(view).view_of = result
+        self._set_nodes(np.insert(self.nodes, [indices[0] for indices in readers.values()], added))
+
     def keep(self, first: Sequence[int], after: int, until: int) -> None:
         """Drop all nodes but `first`, those in the range (`after`, `until`], and what they read."""
         leading = np.array(first, np.int64)
@@ -95,7 +137,7 @@ class ComputeGraph:
             made = sources[~outside]
             found = made[~needed[self._index(made)]]
         needed[self._index(leading)] = False  # they have their place already
-        made = _array(self._graph.leaves, self._graph.num_leaves)
+        made = array_at(self._graph.leaves, self._graph.num_leaves)
         made = np.concatenate([made[~self.is_stored(made)], np.array(self._fed, np.int64)])
         read = needed[self._index(made)]
         # llama.cpp fills in every input that it made, and ggml finds room for them only by the nodes that read them.
@@ -105,9 +147,13 @@ class ComputeGraph:
         nodes = np.concatenate([np.array(readers, np.int64), leading, self.nodes[needed[self._index(self.nodes)]]])
         # The order of the leaves must not depend on addresses: ggml's allocator compares graphs place by place.
         leaves = [*made[read].tolist(), *unread, *dict.fromkeys(stored)]
-        self._graph.num_nodes, self._graph.num_leaves = len(nodes), len(leaves)
-        _array(self._graph.nodes, len(nodes))[:] = nodes
-        _array(self._graph.leaves, len(leaves))[:] = leaves
+        self._graph.num_leaves = len(leaves)
+        array_at(self._graph.leaves, len(leaves))[:] = leaves
+        self._set_nodes(nodes)
+
+    def _set_nodes(self, nodes: np.ndarray) -> None:
+        self.nodes, self.sources, self._graph.num_nodes = nodes, self._sources(nodes), len(nodes)
+        array_at(self._graph.nodes, len(nodes))[:] = nodes
 
     def _reader(self, inputs: Sequence[int]) -> int:
         """Make a node that has `inputs` as operands and computes nothing."""
@@ -200,5 +246,6 @@ def storage_of(tensor: int) -> int:
     return GgmlTensor.from_address(tensor).view_of or tensor
 
 
-def _array(address: int, count: int) -> np.ndarray:
-    return np.frombuffer(memoryview(_Memory.from_address(address)), np.int64, count)
+def array_at(address: int, count: int, dtype: type[np.generic] = np.int64) -> np.ndarray:
+    """The memory at `address` as a flat array, without a copy."""
+    return np.frombuffer(memoryview(_Memory.from_address(address)), dtype, count)

@@ -17,6 +17,7 @@ import numpy as np
 from mesh.errors import WorkerError
 from mesh.protocol.assignment import Assignment
 from mesh.worker.backends.ggml.abi import FLAG_OUTPUT, GgmlTensor
+from mesh.worker.backends.ggml.all_reduce import GraphSums
 from mesh.worker.backends.ggml.files.slices import layer_of
 from mesh.worker.backends.ggml.graph import ComputeGraph, GraphHook, storage_of
 from mesh.worker.backends.ggml.library import Library, advice
@@ -57,8 +58,17 @@ class GraphCut:
     Each call of `llama_decode` must be one graph, with the rows in the order of the batch (`BatchRules`).
     """
 
-    def __init__(self, lib: Library, a: Assignment, outline: GraphOutline, max_rows: int, taps: GraphTaps) -> None:
-        self._lib, self._a, self._taps = lib, a, taps
+    def __init__(
+        self,
+        lib: Library,
+        a: Assignment,
+        outline: GraphOutline,
+        max_rows: int,
+        taps: GraphTaps,
+        *,
+        sums: GraphSums | None,
+    ) -> None:
+        self._lib, self._a, self._taps, self._sums = lib, a, taps, sums
         self._incoming, self._outgoing = outline.cuts.get(a.start, ()), outline.cuts.get(a.end, ())
         self._hook = GraphHook(lib, self._edit)
         self._context: int | None = None
@@ -138,6 +148,8 @@ class GraphCut:
         self._rows = graph.rows
         after, incoming = (0, []) if self._a.first else self._crossing(graph, self._a.start, self._incoming)
         until, outgoing = (sys.maxsize, []) if self._a.last else self._crossing(graph, self._a.end, self._outgoing)
+        if self._sums is not None:
+            self._sums.inspect(graph)
         if self._context is None:
             return
         self._taps.mark(graph)
@@ -150,6 +162,8 @@ class GraphCut:
         for tensor in self._results:
             GgmlTensor.from_address(tensor).flags |= FLAG_OUTPUT  # so that no later node overwrites it
         graph.keep([*fed, *views], after, until)
+        if self._sums is not None:
+            self._sums.insert(graph)
 
     def _crossing(self, graph: ComputeGraph, layer: int, states: Sequence[CrossingState]) -> tuple[int, list[int]]:
         """Find the cut before `layer` and the tensors that cross it. Raises WorkerError unless they are `states`."""

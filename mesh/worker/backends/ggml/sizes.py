@@ -15,6 +15,7 @@ from mesh.models.gguf_header import Header
 from mesh.protocol.assignment import Assignment
 from mesh.worker.backends.ggml import support
 from mesh.worker.backends.ggml.files.checkpoint import Checkpoint
+from mesh.worker.backends.ggml.files.shards import Unsplittable
 from mesh.worker.backends.ggml.files.slices import (
     EMBEDDING,
     GGUFModel,
@@ -26,6 +27,7 @@ from mesh.worker.backends.ggml.files.slices import (
     without_weights,
 )
 from mesh.worker.backends.ggml.files.tensors import row_bytes
+from mesh.worker.backends.ggml.sharding import sharding_of
 from topology.model import QUANTISED_CACHE, Format
 
 #: Layers count as unequal if they take less than this share of as many times the largest.
@@ -82,7 +84,13 @@ def _format(model: Model, name: str, where: str, starts: Sequence[int]) -> Forma
         dense_bytes=sum(dense) if any(experts) else 0,
         new=support.is_new(model.settings),
     )
-    return _evened(form, layers) if form.new else form
+    form = _evened(form, layers) if form.new else form
+    if not form.own or not isinstance(model, GGUFModel):
+        return form
+    try:
+        return replace(form, sharding=sharding_of(held, where, form.layer_bytes))
+    except Unsplittable as error:
+        return replace(form, no_sharding=str(error))
 
 
 def _evened(form: Format, layers: Sequence[int]) -> Format:

@@ -26,6 +26,7 @@ from mesh.worker.backends.ggml.context import Context, sequence_slots
 from mesh.worker.backends.ggml.draft_head import nextn_functions
 from mesh.worker.backends.ggml.files.checkpoint import Checkpoint
 from mesh.worker.backends.ggml.files.draft_head import head_slice, with_embedding, with_head
+from mesh.worker.backends.ggml.files.shards import shard_of
 from mesh.worker.backends.ggml.files.slices import EMBEDDING, GGUFModel, GgufSlice, Model, cut
 from mesh.worker.backends.ggml.library import Buffers, Library, library
 from mesh.worker.backends.ggml.recurrent_cache import RecurrentCache
@@ -54,6 +55,7 @@ class GgmlStage(WholeStage):
         self._taps = CarriedTaps(a, held.hidden)
         self.can_rewind, self.max_sequences = not context.recurrent, context.sequences
         self.prefix_ttl_rows = _WORTH_ROWS * held.hidden
+        self._checks_rows = bool(context.backend) or context.recurrent
         self.takes_snapshots = context.recurrent
         self.shares_forks = not (context.recurrent or context.separate_caches)
         self._cache = RecurrentCache(context) if context.recurrent else SequenceCache(context)
@@ -73,18 +75,17 @@ class GgmlStage(WholeStage):
 
         Raises ModelError, and WorkerError where llama.cpp or memory is missing.
         """
-        if a.size > 1:
-            raise WorkerError(f"llama.cpp computes whole stages, not {a.size} shards of a stage: plan with pytorch")
         if a.device != "cpu" and not a.ggml_device:
             raise WorkerError(f"this site's llama.cpp does not reach {a.device}: `mesh doctor` names a build that does")
         lib = library()
         model, head = _opened(a)
         try:
             held = cut(model, a, None if is_plain(model.settings) else survey(lib, model, a.model))
+            held = shard_of(held, a) if a.size > 1 else held
             if wrong := cache_refusal(model.settings, a.cache_format):
                 raise ModelError(f"{a.model}: {wrong}")
             _check_memory(lib, held, a)
-            loaded = _loaded_with_head(lib, held, head, a, progress) if a.head and a.last else None
+            loaded = _loaded_with_head(lib, held, head, a, progress) if a.head and a.last and a.size == 1 else None
             held, context = loaded or (held, Context(lib, held, a, progress))
             progress(held.weight_bytes, held.weight_bytes)  # llama.cpp reads in any order
             if context.backend:
@@ -110,11 +111,18 @@ class GgmlStage(WholeStage):
         self._context.give_final_states(rows.pooled)
         states, taps = self._taps.split(states, len(rows.owners))
         given = self._given(tokens, states, len(rows.owners))
-        if self._context.backend or self._context.recurrent:
+        return self._with_taps(self._run(parts, rows, given), parts, rows, taps)
+
+    def _run(self, parts: Sequence[BatchSlice], rows: BatchRows, given: np.ndarray) -> BatchOutput:
+        if self._checks_rows:
             output = self._forward_checked(parts, rows, given)
         else:
             output = self._output(self._compute(parts, rows, given), rows)
         self.layers_computed += self._a.end - self._a.start
+        return output
+
+    def _with_taps(self, output: BatchOutput, parts: Sequence[BatchSlice], rows: BatchRows, taps: Any) -> BatchOutput:
+        """Add what a draft head reads to a step's output. `taps` are those that came from earlier stages."""
         states_for_head = self._context.head_states
         if not self._a.last:
             return output._replace(states=self._taps.joined(output.states, taps, states_for_head))

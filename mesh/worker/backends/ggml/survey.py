@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import ctypes
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 import numpy as np
 
 from mesh.errors import ModelError
-from mesh.worker.backends.ggml.abi import GgmlTensor, set_present
+from mesh.worker.backends.ggml.abi import F32, GgmlTensor, set_present
 from mesh.worker.backends.ggml.draft_head import MTP_CONTEXT
 from mesh.worker.backends.ggml.files.slices import (
     EMBEDDING,
@@ -33,7 +33,7 @@ from mesh.worker.backends.ggml.placeholders import leaving_out
 from mesh.worker.backends.ggml.support import attends_by_place
 from mesh.worker.backends.ggml.weights import WeightPlacement, load_weights
 
-_F32: Final = 0
+_Found = TypeVar("_Found")
 _CACHE_ELEMENT_BYTES: Final = 2
 
 
@@ -77,6 +77,15 @@ def survey(lib: Library, model: Model, where: str) -> GraphOutline:
     found = {layer: _states(shapes, large.cuts.get(layer, [])) for layer, shapes in small.cuts.items()}
     cuts = {layer: crossing for layer, crossing in found.items() if crossing}
     return GraphOutline(_without_wide_start(cuts, layers), tuple(widths), tuple(states), separate)
+
+
+def read_graph(lib: Library, held: GgufSlice, where: str, read: Callable[[ComputeGraph], _Found]) -> _Found:
+    """Return what `read` finds in the graph of a slice without weights. Raises ModelError, and what `read` raises."""
+    loaded = load_weights(lib, held, where, WeightPlacement(), lambda done, total: None)
+    try:
+        return _build(lib, loaded, _SMALL, held, where, read=read)[0]
+    finally:
+        lib.call.llama_model_free(loaded)
 
 
 def check_loadable(lib: Library, held: GgufSlice, where: str) -> None:
@@ -124,14 +133,24 @@ def _caches(small: _Findings, large: _Findings, layers: int) -> tuple[list[int],
 
 
 def _look(lib: Library, model: int, probe: _Probe, held: GgufSlice, where: str) -> _Findings:
+    def read(graph: ComputeGraph) -> dict[int, list[_Shape]]:
+        return _cuts(graph, held.layers) if graph.rows else {}
+
+    return _Findings(*_build(lib, model, probe, held, where, read=read))
+
+
+def _build(
+    lib: Library, model: int, probe: _Probe, held: GgufSlice, where: str, *, read: Callable[[ComputeGraph], _Found]
+) -> tuple[_Found, list[tuple[int, int]]]:
+    """Have llama.cpp build the probe's graph. Returns what `read` finds in it, and `_Findings.caches`."""
     layers = held.layers
-    cuts: list[Mapping[int, list[_Shape]]] = []
+    found: list[_Found] = []
     caches: list[tuple[int, int]] = []
 
     def on_graph(graph: ComputeGraph) -> None:
         allocating.close()  # the caches exist by now
-        if not cuts and graph.rows in (0, probe.rows):
-            cuts.append(_cuts(graph, layers) if graph.rows else {})
+        if not found and graph.rows in (0, probe.rows):
+            found.append(read(graph))
 
     def record(tensor: GgmlTensor) -> bool:
         if (layer := layer_of(tensor.name.decode())) is None:
@@ -157,9 +176,9 @@ def _look(lib: Library, model: int, probe: _Probe, held: GgufSlice, where: str) 
     hook.check()
     if not context:
         raise ModelError(f"llama.cpp does not take {where}: {lib.last_errors()}")
-    if not remembers or not cuts:
+    if not remembers or not found:
         raise ModelError(f"{where}: llama.cpp does not generate text with this model, one token after the other")
-    return _Findings(cuts[0], caches)
+    return found[0], caches
 
 
 def _cuts(graph: ComputeGraph, layers: int) -> dict[int, list[_Shape]]:
@@ -176,7 +195,7 @@ def _cuts(graph: ComputeGraph, layers: int) -> dict[int, list[_Shape]]:
     for layer, cut in marks.items():
         storage = sorted({storage_of(tensor) for tensor in graph.crossing(cut)})
         tensors = [GgmlTensor.from_address(each) for each in storage if not graph.is_stored(each)]
-        if len(tensors) == len(storage) and all(tensor.kind == _F32 for tensor in tensors):
+        if len(tensors) == len(storage) and all(tensor.kind == F32 for tensor in tensors):
             found[layer] = [tuple(tensor.lengths) for tensor in tensors]
     return found
 

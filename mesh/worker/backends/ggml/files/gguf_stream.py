@@ -31,7 +31,8 @@ class GGUFStream:
         self.settings, self.tensors, self.placeholders = settings, tuple(tensors), tuple(placeholders)
         tensors = (*tensors, *placeholders)
         self._sizes = [tensor.nbytes for tensor in tensors]
-        offsets = list(accumulate(map(_aligned, self._sizes), initial=0))
+        tensors = [tensor._replace(shape=tensor.declared) if tensor.declared else tensor for tensor in tensors]
+        offsets = list(accumulate((_aligned(tensor.nbytes) for tensor in tensors), initial=0))
         table = [
             _string(tensor.name)
             + struct.pack(
@@ -48,6 +49,8 @@ class GGUFStream:
         self._head = head.ljust(_aligned(len(head)), b"\0")
         self._starts = [len(self._head) + offset for offset in offsets]
         self.size = self._starts[-1]
+        #: The offset at which the placeholders begin.
+        self.tensors_end = self._starts[len(self.tensors)]
 
     def read(self, offset: int, into: memoryview) -> None:
         """Fill `into` with the bytes from `offset` on. Raises what reading a tensor raises."""
@@ -61,7 +64,7 @@ class GGUFStream:
         """
         if offset < len(self._head):
             part = self._head[offset : offset + len(into)]
-        elif offset >= self._starts[len(self.tensors)]:
+        elif offset >= self.tensors_end:
             part = bytes(len(into))
         else:
             place = bisect_right(self._starts, offset) - 1
@@ -70,7 +73,7 @@ class GGUFStream:
                 count = min(len(into), size - at)
                 self.tensors[place].read(at, into[:count])
                 return count
-            part = bytes(min(len(into), _aligned(size) - at))  # up to where the next one begins
+            part = bytes(min(len(into), self._starts[place + 1] - offset))  # up to where the next one begins
         into[: len(part)] = part
         return len(part)
 

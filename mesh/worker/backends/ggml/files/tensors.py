@@ -28,6 +28,8 @@ class Tensor(NamedTuple):
     shape: tuple[int, ...]
     kind: str
     read: Callable[[int, memoryview], None]
+    #: For a shard's part of a tensor, the whole shape, which its file declares (`mesh.worker.backends.ggml.narrowing`).
+    declared: tuple[int, ...] = ()
 
     @property
     def nbytes(self) -> int:

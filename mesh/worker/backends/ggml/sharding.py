@@ -1,0 +1,54 @@
+"""Tells the planner how llama.cpp can split a model's layers over the shards of a stage."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from mesh.errors import ModelError, WorkerError
+from mesh.worker.backends.ggml.dataflow import check_split
+from mesh.worker.backends.ggml.files.shards import (
+    BlockSplit,
+    Unsplittable,
+    attention_split,
+    is_by_token,
+    kv_head_count,
+    mlp_split,
+)
+from mesh.worker.backends.ggml.files.slices import GgufSlice, layer_of
+from mesh.worker.backends.ggml.graph import ComputeGraph
+from mesh.worker.backends.ggml.library import library
+from mesh.worker.backends.ggml.survey import read_graph
+from topology.model import Sharding
+
+#: Architectures for which llama.cpp takes the hidden size for the width of all heads. The graph does not show that.
+_FIXED_HEADS: Final = frozenset({"cogvlm", "deepseek2-ocr"})
+
+
+def sharding_of(held: GgufSlice, where: str, layer_bytes: int) -> Sharding:
+    """Describe the split of a model, given as a slice without weights. Raises Unsplittable.
+
+    `layer_bytes` is what the planner counts for a layer. Attention and MLP get their mean shares of it.
+    """
+    if any(is_by_token(each.name) and each.shape[0] != held.vocab for each in held.stream.placeholders):
+        raise Unsplittable("it has an embedding whose rows are not tokens")
+    mlp = mlp_split(held)
+    sizes = {each.name: each.nbytes for each in held.stream.placeholders if layer_of(each.name) is not None}
+
+    def size(block: BlockSplit) -> int:
+        return layer_bytes * sum(sizes[name] for name in block.tensors) // sum(sizes.values())
+
+    def check(graph: ComputeGraph) -> Sharding:
+        check_split(graph, mlp.axes, heads=False)
+        try:
+            attention, why = attention_split(held), ""
+            check_split(graph, attention.axes, heads=True)
+            if held.stream.settings["general.architecture"] in _FIXED_HEADS:
+                raise Unsplittable("llama.cpp builds its graph only with all heads")
+        except Unsplittable as error:
+            attention, why = BlockSplit(kv_head_count(held), kv_head_count(held), {}), str(error)
+        return Sharding(attention.total, attention.unit, mlp.total, mlp.unit, size(attention), size(mlp), why)
+
+    try:
+        return read_graph(library(), held, where, check)
+    except (ModelError, WorkerError) as error:
+        raise Unsplittable(str(error)) from None
