@@ -21,10 +21,8 @@ import argparse
 import contextlib
 import itertools
 import json
-import math
 import statistics
 import sys
-import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -34,18 +32,14 @@ from benchmarks.command import command
 from benchmarks.compute.llama_cpp import DEFAULT_MODEL
 from benchmarks.jobs import chats, rpc
 from benchmarks.jobs.chats import ChatServer, TimedAnswer
+from benchmarks.jobs.linked_sites import FIRST, LOADING, TIMEOUT_S, connect, namespaces, peers, wait_measured
 from mesh.cli.tables import table
-from simulations.processes import Fleet, Place, SiteSpec, ending_on_signals, wait_calibrated
-from simulations.wide_area import Line, Sites, WideAreaUnavailable, enter, host
+from simulations.processes import Fleet, Place, ending_on_signals
+from simulations.wide_area import Line, host
 
-DEVICE: Final = "cpu,threads=1,memory=6GiB"
-TIMEOUT_S: Final = 600.0
-#: The links while llama.cpp sends its weights, which takes round trips for each tensor.
-LOADING: Final = Line(1e10, 0.0, queue_bytes=1 << 24)
 #: llama.cpp's windows of drafts: their greatest length, and the probability below which they end.
 WINDOWS: Final = ((3, 0.0), (8, 0.5))
 WARM_UP: Final = "Count from one to twenty in words."
-FIRST: Final = "site0"
 DEFAULT, UNDRAFTED = "Isthmus", "Isthmus, draft=off"
 PEER, ONE_DEVICE = "llama.cpp RPC", "llama.cpp on one device"
 COLUMNS: Final = ("sites", "rtt_ms", "loss", "streams", "server", "tokens_per_s", "ratio", "per_pass", "ttft_s")
@@ -62,36 +56,19 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except ValueError as error:
         raise SystemExit(str(error)) from None
     rows: list[dict[str, Any]] = []
-    with ending_on_signals(), _namespaces(max(options.sites)) as spaces:
+    with ending_on_signals(), namespaces(max(options.sites)) as spaces:
         for count, line in itertools.product(options.sites, lines):
             places = [Place(host(site), spaces.spaces[site]) for site in range(count)]
-            _connect(spaces, LOADING)
+            connect(spaces, LOADING)
             with _llama_cpp(options, places) as theirs:
-                _connect(spaces, line)
-                with _peers(options, places) as fleet, _isthmus(fleet, options.model, line) as ours:
+                connect(spaces, line)
+                with peers(places, options.llama_library) as fleet, _isthmus(fleet, options.model, line) as ours:
                     rows += _race(options, [*ours, *theirs], prompts, count, line)
     if options.json:
         print(json.dumps(rows, indent=2))
     else:
         table(list(COLUMNS), [[_shown(row.get(name)) for name in COLUMNS] for row in rows])
     return 0
-
-
-@contextlib.contextmanager
-def _namespaces(count: int) -> Iterator[Sites]:
-    """Make the sites' namespaces. This process enters the first one for good."""
-    with contextlib.ExitStack() as stack:
-        try:
-            spaces = stack.enter_context(Sites(count))
-            enter(spaces.spaces[0])
-        except (WideAreaUnavailable, OSError) as error:
-            raise SystemExit(f"no links can be emulated: {error}") from None
-        yield spaces
-
-
-def _connect(spaces: Sites, line: Line) -> None:
-    for one, other in itertools.permutations(range(len(spaces.spaces)), 2):
-        spaces.set(one, other, line)
 
 
 @contextlib.contextmanager
@@ -113,17 +90,10 @@ def _llama_cpp(options: argparse.Namespace, places: Sequence[Place]) -> Iterator
         ]
 
 
-def _peers(options: argparse.Namespace, places: Sequence[Place]) -> Fleet:
-    """A peer for each place, not yet started."""
-    named = {f"site{number}": place for number, place in enumerate(places)}
-    settings = {} if options.llama_library is None else {"llama_library": str(options.llama_library.resolve())}
-    return Fleet([SiteSpec(name, (DEVICE,)) for name in named], settings=settings, places=named, http=True)
-
-
 @contextlib.contextmanager
 def _isthmus(fleet: Fleet, model: Path, line: Line) -> Iterator[list[ChatServer]]:
     """Serve the model over all sites, once they know their links: by default, and without drafts."""
-    _wait_measured(fleet, line)
+    wait_measured(fleet, line)
     headers, servers = {"Authorization": f"Bearer {fleet.token}"}, []
     with mesh.connect(fleet.address(FIRST)) as client, contextlib.ExitStack() as jobs:
         for name, constraints in ((DEFAULT, {}), (UNDRAFTED, {"draft": "off"})):
@@ -132,19 +102,6 @@ def _isthmus(fleet: Fleet, model: Path, line: Line) -> Iterator[list[ChatServer]
             job.wait(TIMEOUT_S)
             servers.append(ChatServer(name, fleet.http_address(FIRST), job.id, headers))
         yield servers
-
-
-def _wait_measured(fleet: Fleet, line: Line) -> None:
-    """Wait until the peers have calibrated, as they would during llama.cpp's turns, and measured `line`. Exits if they
-    do not.
-    """
-    deadline = time.monotonic() + TIMEOUT_S
-    while (left_s := deadline - time.monotonic()) > 0:
-        links = wait_calibrated(fleet, FIRST, left_s).links
-        if all(math.isclose(link.rtt_s, line.rtt_s, rel_tol=0.25, abs_tol=0.005) for link in links):
-            return
-        time.sleep(1)
-    raise SystemExit(f"the peers did not measure round trips of {line.rtt_s * 1e3:g} ms")
 
 
 def _race(

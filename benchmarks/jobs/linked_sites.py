@@ -1,0 +1,58 @@
+"""Peers with identities in network namespaces, with one thread each and emulated links between them."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import math
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+from simulations.processes import Fleet, Place, SiteSpec, wait_calibrated
+from simulations.wide_area import Line, Sites, WideAreaUnavailable, enter
+
+DEVICE: Final = "cpu,threads=1,memory=6GiB"
+TIMEOUT_S: Final = 600.0
+#: The links while llama.cpp sends its weights, which takes round trips for each tensor.
+LOADING: Final = Line(1e10, 0.0, queue_bytes=1 << 24)
+FIRST: Final = "site0"
+
+
+@contextlib.contextmanager
+def namespaces(count: int) -> Iterator[Sites]:
+    """Make the sites' namespaces. This process enters the first one for good."""
+    with contextlib.ExitStack() as stack:
+        try:
+            spaces = stack.enter_context(Sites(count))
+            enter(spaces.spaces[0])
+        except (WideAreaUnavailable, OSError) as error:
+            raise SystemExit(f"no links can be emulated: {error}") from None
+        yield spaces
+
+
+def connect(spaces: Sites, line: Line) -> None:
+    """Give all links the same `line`."""
+    for one, other in itertools.permutations(range(len(spaces.spaces)), 2):
+        spaces.set(one, other, line)
+
+
+def peers(places: Sequence[Place], llama_library: Path | None) -> Fleet:
+    """A peer for each place, not yet started."""
+    named = {f"site{number}": place for number, place in enumerate(places)}
+    settings = {} if llama_library is None else {"llama_library": str(llama_library.resolve())}
+    return Fleet([SiteSpec(name, (DEVICE,)) for name in named], settings=settings, places=named, http=True)
+
+
+def wait_measured(fleet: Fleet, line: Line) -> None:
+    """Wait until the peers have calibrated, as they would during llama.cpp's turns, and measured `line`. Exits if they
+    do not.
+    """
+    deadline = time.monotonic() + TIMEOUT_S
+    while (left_s := deadline - time.monotonic()) > 0:
+        links = wait_calibrated(fleet, FIRST, left_s).links
+        if all(math.isclose(link.rtt_s, line.rtt_s, rel_tol=0.25, abs_tol=0.005) for link in links):
+            return
+        time.sleep(1)
+    raise SystemExit(f"the peers did not measure round trips of {line.rtt_s * 1e3:g} ms")
