@@ -35,7 +35,7 @@ _TIMEOUT_S = 300
 _stages = []
 
 
-def write_model(path, *, kind=None, experts=0, tied=False, overflowing=None):
+def write_model(path, *, kind=None, experts=0, tied=False, overflowing=None, kv_heads=1):
     """A GGUF file of the llama family with random weights.
 
     `kind` quantises the matrices. `overflowing` is a token whose embedding is infinite.
@@ -47,14 +47,14 @@ def write_model(path, *, kind=None, experts=0, tied=False, overflowing=None):
     writer.add_block_count(LAYERS)
     writer.add_feed_forward_length(COLUMNS)
     writer.add_head_count(HIDDEN // HEAD_DIM)
-    writer.add_head_count_kv(1)
+    writer.add_head_count_kv(kv_heads)
     writer.add_layer_norm_rms_eps(1e-5)
     writer.add_tokenizer_model("gpt2")
     writer.add_tokenizer_pre("gpt-2")
     writer.add_token_list(["t", *"0123456789", *(f"t{index}" for index in range(VOCAB - 11))])
     writer.add_token_merges(["t 1"])
     layer = {"attn_q": (HIDDEN, HIDDEN), "attn_output": (HIDDEN, HIDDEN), "attn_norm": (HIDDEN,), "ffn_norm": (HIDDEN,)}
-    layer |= {"attn_k": (HEAD_DIM, HIDDEN), "attn_v": (HEAD_DIM, HIDDEN)}
+    layer |= {"attn_k": (kv_heads * HEAD_DIM, HIDDEN), "attn_v": (kv_heads * HEAD_DIM, HIDDEN)}
     mlp = {"ffn_gate": (COLUMNS, HIDDEN), "ffn_up": (COLUMNS, HIDDEN), "ffn_down": (HIDDEN, COLUMNS)}
     if experts:
         writer.add_expert_count(experts)

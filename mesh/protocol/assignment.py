@@ -97,6 +97,8 @@ class Assignment:
     head_content: str = ""
     #: The layers, ascending, whose inputs the head reads. Each row carries those behind it to the last stage.
     taps: tuple[int, ...] = ()
+    #: For one of llama.cpp's shards: the totals of which `kv_heads` and `columns` are ranges. Otherwise empty.
+    totals: tuple[int, ...] = ()
 
     def query_heads(self, group: int) -> tuple[int, int]:
         """The shard's range of query heads, where `group` query heads share each KV head.
@@ -174,8 +176,13 @@ class Assignment:
 def _without_unset(items: list[tuple[str, Any]]) -> dict[str, Any]:
     """Build an assignment's dict, omitting fields that later releases added if they have their default values."""
     later: tuple[str, ...] = ("ggml_device", "host_experts", "host_bytes", "cache_format", "images", "head")
-    later += ("head_model", "head_content", "taps")
+    later += ("head_model", "head_content", "taps", "totals")
     return {name: value for name, value in items if value or name not in later}
+
+
+def _totals(model: ModelSpec, shard: Shard) -> tuple[int, ...]:
+    form = model.format(shard.held)
+    return () if form is None or form.sharding is None else (form.sharding.kv_heads, form.sharding.columns)
 
 
 def _requested_format(model: ModelSpec, shard: Shard) -> str:
@@ -240,6 +247,7 @@ def assignments(
                 code_in=plan.stages[index - 1].code if index else "",
                 content=content,
                 backend=shard.backend,
+                totals=_totals(plan.model, shard) if len(stage.shards) > 1 else (),
                 format=_requested_format(plan.model, shard),
                 all_on_gpus=on_gpus and shard.backend != GGML,
                 host_experts=plan.model.file_layer(min(stage.start + shard.host_experts, stage.end)) - start,

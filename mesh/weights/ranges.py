@@ -11,12 +11,13 @@ import re
 from collections.abc import Callable, Iterator
 from typing import Protocol
 
-from mesh.models.blocks.manifest import SETTINGS, Manifest, TensorRange
+from mesh.models.blocks.manifest import BLOCK_BYTES, SETTINGS, Manifest, TensorRange
 from mesh.models.files import IMAGE_FILES
 
 _LAYER = re.compile(r"(?:^|\.)(?:layers|blk|h|blocks)\.(\d+)\.")
 _BY_HEADS = re.compile(r"\.(?:self_attn\.|attn_)([qkv])(?:_proj)?\.(?:weight|bias)$")
 _BY_COLUMNS = re.compile(r"\.(?:mlp\.(?:gate|up)_proj|ffn_(?:gate|up))\.(?:weight|bias)$")
+_STACKED = re.compile(r"(blk\.\d+\.ffn_)(?:gate|up)_exps\.weight")
 _PLAIN = re.compile(
     r"norm|\.(?:self_attn\.[qkvo]_proj|attn_(?:[qkv]|output)|(?:mlp\.|ffn_)(?:gate|up|down)(?:_proj)?)\."
 )
@@ -61,6 +62,8 @@ class ShardRanges(Protocol):
     def head(self) -> bool: ...
     @property
     def head_model(self) -> str: ...
+    @property
+    def totals(self) -> tuple[int, ...]: ...
 
 
 def layer_of(name: str) -> int | None:
@@ -103,6 +106,9 @@ def suits(own: Manifest, part: ShardRanges | None, theirs: Manifest) -> bool:
 def spans(manifest: Manifest, part: ShardRanges, *, cut: bool = True) -> Iterator[tuple[int, int, int]]:
     """Yield (file index, start, end) for each byte range of tensor data that the shard `part` reads."""
     tied = not any(_HEAD.search(tensor.name) for tensor in manifest.tensors)
+    if cut and part.totals:
+        yield from _ggml_shard_spans(manifest, part, tied)
+        return
     head = _draft_head(manifest, part)
     cuts_layers = cut and part.size > 1 and _is_plain(manifest)
     for tensor in manifest.tensors:
@@ -116,6 +122,39 @@ def spans(manifest: Manifest, part: ShardRanges, *, cut: bool = True) -> Iterato
         if rows is not None:
             first, end = (tensor.offset + row * tensor.size // tensor.rows for row in rows)
             yield tensor.file, first, end
+
+
+def _ggml_shard_spans(manifest: Manifest, part: ShardRanges, tied: bool) -> Iterator[tuple[int, int, int]]:
+    """`spans` for one of llama.cpp's shards: see `mesh.worker.backends.ggml.files.shards`."""
+    (kv_heads, columns), names = part.totals, {tensor.name for tensor in manifest.tensors}
+    for tensor in manifest.tensors:
+        name, matrices, total = tensor.name, 1, tensor.rows
+        share = _uncut(tensor, part)
+        if share is None:
+            continue
+        if name.endswith(".bias"):
+            pass  # it is read whole
+        elif _HEAD.search(name):
+            share = part.vocabulary if part.last else None
+        elif name in ("token_embd.weight", "per_layer_token_embd.weight"):
+            share = part.vocabulary if part.first or (part.last and tied and _EMBEDDING.search(name)) else None
+        elif _BY_HEADS.search(name):
+            share, total = part.kv_heads, kv_heads
+        elif _BY_COLUMNS.search(name) and tensor.rows == columns:
+            share = part.columns
+        elif _has_large_experts(tensor, names):
+            share, total, matrices = part.columns, columns, tensor.rows
+        if share is not None:
+            size = tensor.size // matrices
+            first, end = (size * min(border, total) // max(total, 1) for border in share)
+            for start in range(tensor.offset, tensor.offset + tensor.size, size or 1):
+                yield tensor.file, start + first, start + end
+
+
+def _has_large_experts(tensor: TensorRange, names: set[str]) -> bool:
+    """Whether a tensor stacks the experts' gate or up projections, unfused, and each is larger than a block."""
+    found = _STACKED.fullmatch(tensor.name)
+    return found is not None and f"{found[1]}gate_exps.weight" in names and tensor.size > tensor.rows * BLOCK_BYTES
 
 
 def _is_plain(manifest: Manifest) -> bool:

@@ -11,9 +11,12 @@ import vulkan
 from gguf import GGML_QUANT_SIZES, GGMLQuantizationType, dequantize
 
 from benchmarks.families.architectures import SHARDS_CLOSE, load, load_shards
-from benchmarks.families.tiny_gguf import LAYERS, write
+from benchmarks.families.local_shards import shards_of
+from benchmarks.families.tiny_gguf import LAYERS, VOCAB, write
 from mesh.errors import ModelError, RequestError
+from mesh.models.blocks.manifest import Manifest, TensorRange
 from mesh.models.gguf_parts import parts
+from mesh.weights import ranges
 from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.backends.ggml.files.gguf_stream import GGUFStream
 from mesh.worker.backends.ggml.files.slices import GGUFModel
@@ -21,6 +24,7 @@ from mesh.worker.backends.ggml.files.tensors import from_rows
 from mesh.worker.backends.ggml.graph import ComputeGraph
 from mesh.worker.backends.ggml.model_spec import spec_of
 from mesh.worker.backends.ggml.sharded_stage import GgmlShard
+from mesh.worker.backends.ggml.sizes import layers_of
 from topology import ModelSpec
 from transport import TransportError
 
@@ -172,6 +176,30 @@ def test_shards_hold_their_share_of_the_files_own_blocks(model_of, loaded, tmp_p
     held = [sum(size for (_, use), size in each.buffer_uses.items() if use == "model") for each in shards[0].shards]
     assert held == pytest.approx([path.stat().st_size / 3, 2 * path.stat().st_size / 3], rel=0.15)
     assert {each.numeric_class for each in shards[0].shards} == {f"ggml {kind.lower()}"}
+
+
+@pytest.mark.parametrize("architecture", ["qwen2", "qwen3moe", "glm4moe", "phi3", "qwen35moe"])
+def test_a_site_fetches_all_that_its_shard_reads_and_not_the_whole_stage(model_of, monkeypatch, architecture):
+    monkeypatch.setattr(ranges, "BLOCK_BYTES", 1)
+    path = model_of(architecture)
+    stored = parts(path)[0].tensors.items()
+    manifest = Manifest("", (), tuple(TensorRange(name, 0, t.offset, t.nbytes, t.shape[0]) for name, t in stored))
+    read = np.zeros(path.stat().st_size, bool)
+    monkeypatch.setattr(GGUFModel, "_read", lambda _, t, at, into: read[t.offset + at :][: len(into)].fill(True))
+    sharding = own_format(path).sharding
+    for stage, layers in enumerate([(0, 2), (2, LAYERS)]):
+        whole = layers_of(str(path), *layers, stage=stage, stages=2)
+        for a in shards_of(whole, sharding, VOCAB, (1, 2)):
+            GgmlShard.load(a).close()
+            assert read.any()
+            fetched = list(ranges.spans(manifest, a))
+            for _, first, end in fetched:
+                read[first:end] = False
+            assert not read.any()
+            sizes = [
+                sum(end - first for _, first, end in each) for each in (fetched, ranges.spans(manifest, a, cut=False))
+            ]
+            assert sizes[0] < sizes[1]
 
 
 def test_a_border_inside_a_block_is_refused(tmp_path):

@@ -13,6 +13,8 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import Any, TypeAlias
 
+import numpy as np
+
 from transport.errors import ChannelBroken
 
 #: A `torch.Tensor`, or a contiguous `numpy.ndarray`.
@@ -52,7 +54,7 @@ def converted(tensor: Tensor, dtype: Dtype, *, copy: bool | None = None) -> Tens
 
 def is_array(tensor: Tensor) -> bool:
     """Whether a tensor is numpy's."""
-    return not hasattr(tensor, "is_cpu")
+    return type(tensor) is np.ndarray
 
 
 def host(tensor: Tensor) -> Tensor:
@@ -60,7 +62,7 @@ def host(tensor: Tensor) -> Tensor:
     if is_array(tensor):
         if not tensor.flags.c_contiguous:
             raise ValueError("collectives take only contiguous arrays")
-        return tensor.reshape(-1)
+        return tensor if tensor.ndim == 1 else tensor.reshape(-1)
     tensor = tensor.detach()
     if tensor.device.type != "cpu":
         tensor = tensor.cpu()  # waits for the device's stream: UCX is not ordered with it
@@ -83,8 +85,7 @@ def as_bytes(tensor: Tensor) -> memoryview:
     """The memory of a flat CPU tensor. Uses uint8 because numpy has no bfloat16."""
     if not tensor.nbytes:
         return memoryview(bytearray())
-    raw = tensor.view(library_of(tensor.dtype).uint8)
-    return memoryview(raw if is_array(raw) else raw.numpy())
+    return memoryview(tensor if is_array(tensor) else tensor.view(library_of(tensor.dtype).uint8).numpy()).cast("B")
 
 
 def as_tensor(data: memoryview, dtype: Dtype, count: int | None) -> Tensor:
@@ -111,7 +112,7 @@ def add_in_order(parts: Sequence[Tensor], out: Tensor) -> None:
     carried = wide(out.dtype)
     if len(parts) == 1:
         out[...] = parts[0]
-    elif carried == out.dtype == parts[0].dtype and not any(part is out for part in parts[2:]):
+    elif carried == out.dtype == parts[0].dtype and id(out) not in map(id, parts[2:]):
         library_of(carried).add(parts[0], parts[1], out=out)
         for part in parts[2:]:
             out += part

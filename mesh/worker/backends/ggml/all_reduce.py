@@ -6,6 +6,7 @@ exchange the same float32 rows.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
 import numpy as np
@@ -31,6 +32,8 @@ class GraphSums:
         self._axes, self._a = held.split_axes, a
         self._weights: list[int] = []
         self._tables: list[int] = []
+        # Kept while llama.cpp reuses its graph: the weights have emptied the CPU's caches, so each call is slow.
+        self._views: dict[int, tuple[np.ndarray, memoryview, memoryview]] = {}
         self._foreign = np.zeros(0, bool)
         self._error: BaseException | None = None
         self._operator = abi.CUSTOM_OPERATOR(self._sum)
@@ -45,6 +48,7 @@ class GraphSums:
 
     def insert(self, graph: ComputeGraph) -> None:
         """Add the all-reduces to the stage's graph."""
+        self._views.clear()
         readers, biases = sum_points(graph, products(graph, self._weights))
         lookups = [node for node in graph.applying(self._tables) if graph.operation(node) == "GET_ROWS"]
         for node in () if self._a.rank0 else biases:
@@ -68,13 +72,18 @@ class GraphSums:
         if thread:
             return  # thread 0 is the caller of llama.cpp, which owns the channels
         try:
-            tensor = GgmlTensor.from_address(result)
-            count = tensor.strides[3] * tensor.lengths[3] // 4
-            values = array_at(tensor.data, count, np.float32)
-            values[:] = array_at(GgmlTensor.from_address(term).data, count, np.float32)
+            values, target, source = self._views.get(result) or self._view(result, term)
+            target[:] = source
             if is_lookup:
                 values.reshape(len(self._foreign), -1)[self._foreign] = 0
             if self._error is None:
                 self.reduce(values)
         except BaseException as error:
             self._error = error
+
+    def _view(self, result: int, term: int) -> tuple[np.ndarray, memoryview, memoryview]:
+        """Return an operator's result as an array, and the memory of that and of its operand."""
+        tensors = [GgmlTensor.from_address(each) for each in (result, term)]
+        values, given = (array_at(each.data, math.prod(each.lengths), np.float32) for each in tensors)
+        self._views[result] = values, values.data, given.data
+        return self._views[result]
