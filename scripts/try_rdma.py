@@ -28,6 +28,8 @@ TESTS = (
     "tests/transport/test_transport_collectives.py::test_all_reduce_works_across_processes_and_a_killed_rank_breaks_it",
     *("-k", "ucx", "-vv", "-rP", "--maxfail=3", "--tb=short", "--assert=plain"),
 )
+#: An old processor, which is quicker to emulate, with what the wheel of llama.cpp needs.
+CPU = "Nehalem,+xsave,+avx,+avx2,+bmi1,+bmi2,+f16c,+fma"
 EXIT_MARK = "pytest ended with "
 
 INIT = """\
@@ -89,7 +91,7 @@ def boot(folder: Path, number: int, command: str) -> subprocess.Popen[str]:
     cable = f"stream,id=cable,server={'on' if number else 'off'},addr.type=unix,addr.path={folder / 'cable'}"
     return subprocess.Popen(
         [
-            *("qemu-system-x86_64", "-accel", "tcg", "-cpu", "Nehalem", "-m", "3G", "-nographic", "-no-reboot"),
+            *("qemu-system-x86_64", "-accel", "tcg", "-cpu", CPU, "-m", "3G", "-nographic", "-no-reboot"),
             *("-kernel", kernel, "-initrd", write_initramfs(folder, HOSTS[number], command)),
             *("-append", f"console=ttyS0 quiet panic=-1 mitigations=off {clock}"),
             *("-virtfs", "local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap"),

@@ -51,6 +51,18 @@ def running(client, model, constraints, strategy="auto"):
             job.cancel()
 
 
+def interrupted(job, prompt, tokens, fault):
+    """An answer in which `fault()` is called after four tokens, and causes one recovery."""
+    with job.stream(prompt, max_tokens=tokens, ignore_eos=True, idle_timeout_s=120.0) as stream:
+        pieces = iter(stream)
+        while len(stream.generation.token_ids) < 4:
+            next(pieces)
+        fault()
+        list(pieces)
+        assert stream.generation.timings["recoveries"] == 1
+        return stream.generation
+
+
 def device(memory="1500MiB", count=1):
     """So many equal one-thread devices."""
     return tuple(f"cpu,threads=1,memory={memory},{SPEED}" for _ in range(count))

@@ -5,7 +5,7 @@ import re
 
 import pytest
 import vulkan
-from drills import READY_TIMEOUT_S, converged, site
+from drills import READY_TIMEOUT_S, converged, interrupted, site
 
 from simulations.processes import SiteSpec
 
@@ -61,20 +61,23 @@ def test_a_peer_finds_the_gpu_by_itself_and_computes_a_gguf_file_there(gpu_site,
 
 
 def test_a_ring_of_a_gpu_and_a_cpu_loses_either_in_mid_answer_and_no_token(gpu_site, gguf, on_the_cpu):
-    def interrupted(job, kill):
-        with job.stream(PROMPT, max_tokens=TOKENS, ignore_eos=True, idle_timeout_s=120.0) as stream:
-            pieces = iter(stream)
-            while len(stream.generation.token_ids) < 4:
-                next(pieces)
-            kill()
-            list(pieces)
-            assert stream.generation.timings["recoveries"] == 1
-            return stream.generation.token_ids
+    def tokens_despite(kill):
+        return interrupted(job, PROMPT, TOKENS, kill).token_ids
 
     sites = [gpu_site("vulkan:0"), site("cpu"), site("spare")]
     with converged(sites, rtts_ms=DISTANCES) as (fleet, client), ready(client, gguf, stages=2) as job:
         assert devices(job) == {"gpu/vulkan0", "cpu/cpu0"} and offloads(fleet) == 1
-        assert interrupted(job, lambda: [worker.kill() for worker in fleet.workers("gpu")]) == on_the_cpu
+        assert tokens_despite(lambda: [worker.kill() for worker in fleet.workers("gpu")]) == on_the_cpu
         assert devices(job) == {"gpu/vulkan0", "cpu/cpu0"} and offloads(fleet) == 2
-        assert interrupted(job, lambda: fleet.kill("cpu")) == on_the_cpu
+        assert tokens_despite(lambda: fleet.kill("cpu")) == on_the_cpu
         assert devices(job) == {"gpu/vulkan0", "spare/cpu0"}
+
+
+def test_a_gpu_and_a_cpu_with_two_releases_of_llama_cpp_share_a_stage(gpu_site, tmp_path):
+    path, prompt = vulkan.write_model(tmp_path / "tiny.gguf", kv_heads=2), list(range(30, 42))
+    with converged([gpu_site("vulkan:0"), site("cpu")]) as (fleet, client), ready(client, path, shards=[2]) as job:
+        [stage] = job.plan.stages
+        assert {each.kv_heads for each in stage.shards} == {(0, 1), (1, 2)}
+        assert devices(job) == {"gpu/vulkan0", "cpu/cpu0"} and offloads(fleet) == 1
+        answer = job.generate(prompt, max_tokens=TOKENS, ignore_eos=True)
+        assert answer.token_ids == vulkan.cpu_tokens(path, prompt, TOKENS)

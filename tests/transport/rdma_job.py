@@ -1,4 +1,4 @@
-"""`python rdma_job.py FOLDER` writes a tiny model, and the tokens that transformers continues a prompt with."""
+"""`python rdma_job.py FOLDER` writes two tiny models, and the tokens with which each continues a prompt when whole."""
 
 import json
 import sys
@@ -9,6 +9,8 @@ PROMPT, TOKENS = [5, 17, 99, 3, 42, 8], 12
 
 def write(folder):
     import torch
+    import vulkan
+    from gguf import GGMLQuantizationType
     from tokenizers import Tokenizer, models
     from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 
@@ -20,8 +22,11 @@ def write(folder):
     words = Tokenizer(models.WordLevel({f"w{id}": id for id in range(128)}, unk_token="w0"))
     PreTrainedTokenizerFast(tokenizer_object=words).save_pretrained(folder / "model")
     tokens = model.generate(torch.tensor([PROMPT]), max_new_tokens=TOKENS, do_sample=False)[0, len(PROMPT) :]
-    (folder / "tokens.json").write_text(json.dumps(tokens.tolist()))
+    quantised = vulkan.write_model(folder / "model.gguf", kind=GGMLQuantizationType.Q4_0, kv_heads=2)
+    answers = {"model": tokens.tolist(), quantised.name: vulkan.cpu_tokens(quantised, PROMPT, TOKENS)}
+    (folder / "tokens.json").write_text(json.dumps(answers))
 
 
 if __name__ == "__main__":
+    sys.path.append(str(Path(__file__).parents[1]))
     write(Path(sys.argv[1]))

@@ -106,17 +106,19 @@ def output_of(*arguments):
     return subprocess.run([*MESH, *arguments], stdout=subprocess.PIPE, text=True, check=False).stdout
 
 
-def run_job_of_two_shards(client):
+def run_job_of_two_shards(client, model="model"):
     """Checks its tokens. Returns its shards, and the packets that each guest's adapter received meanwhile."""
     folder = Path(os.environ["ISTHMUS_TEST_JOB"])
-    job = client.submit(model=str(folder / "model"), constraints={"shards": [2], "draft": "off"})
+    job = client.submit(model=str(folder / model), constraints={"shards": [2], "draft": "off"})
     job.wait()
     before = packets()
     answer = job.generate(rdma_job.PROMPT, max_tokens=rdma_job.TOKENS, temperature=0)
     received = [after - was for was, after in zip(before, packets(), strict=True)]
     print(f"the adapters received {received} packets")
-    assert list(answer.token_ids) == json.loads((folder / "tokens.json").read_text())
-    return job.plan.stages[0].shards, received
+    assert list(answer.token_ids) == json.loads((folder / "tokens.json").read_text())[model]
+    shards = job.plan.stages[0].shards
+    job.cancel()
+    return shards, received
 
 
 @pytest.fixture(name="slow_tcp")
@@ -132,7 +134,7 @@ def _slow_tcp():
 
 
 @in_guests
-def test_sites_choose_ucx_by_themselves_and_a_tensor_parallel_job_gives_the_tokens_of_transformers(slow_tcp):
+def test_sites_choose_ucx_by_themselves_and_tensor_parallel_jobs_give_the_tokens_of_the_whole_models(slow_tcp):
     subprocess.run([*MESH, "cluster", "create", "--site", "a"], check=True)
     with ExitStack() as stack:
         stack.callback(stack.enter_context(subprocess.Popen(up("a", HOSTS[0], trusted_fabric="b"))).kill)
@@ -142,9 +144,11 @@ def test_sites_choose_ucx_by_themselves_and_a_tensor_parallel_job_gives_the_toke
         stack.callback(stack.enter_context(RemoteProcess(second)).kill)
         client = stack.enter_context(mesh.connect())
         poll(lambda: any(link.measured for link in client.topology().links))
-        shards, received = run_job_of_two_shards(client)
+        for model, backend in (("model.gguf", "ggml"), ("model", "")):
+            shards, received = run_job_of_two_shards(client, model)
+            assert {(shard.site, shard.backend) for shard in shards} == {("a", backend), ("b", backend)}
+            assert min(received) >= ALL_REDUCES
         print(topology := output_of("topology"))
-        assert {shard.site for shard in shards} == {"a", "b"} and min(received) >= ALL_REDUCES
         assert " ucx " in topology
 
 
