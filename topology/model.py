@@ -133,6 +133,10 @@ class Sharding:
         """Whether so many shards can split attention, and so need not replicate it."""
         return shards <= self.kv_heads // self.kv_head_unit
 
+    def all_reduces(self, shards: int) -> int:
+        """The number of all-reduces in a layer: one after the MLP, and one after attention if that is split."""
+        return 2 if self.splits_attention(shards) else 1
+
     def fractions(self, spans: Sequence[tuple[int, int]], vocab: int) -> Fractions:
         """The fractions of a shard whose `spans` are its KV heads, its columns, and its rows out of `vocab`."""
         totals = self.kv_heads, self.columns, vocab

@@ -10,6 +10,7 @@ import pytest
 from meshes import MIB, assert_covers, cpu, mesh, site
 
 from mesh.daemon.jobs.progress import weight_sizes
+from mesh.daemon.owner.requests.pass_log import PassLog
 from mesh.daemon.owner.succession.order import successors
 from mesh.protocol.assignment import assignments
 from topology import ModelSpec, NoFeasiblePlan, Plan, Site, Snapshot, partition
@@ -204,6 +205,20 @@ def test_measured_steps_correct_the_speed_of_every_shard() -> None:
     plan = planned(TWO)
     slower = corrected(TWO, MeasuredRing(plan, [StageStep(2 * plan.predicted.compute_ms / 1e3)]))
     assert planned(slower).predicted.compute_ms == pytest.approx(2 * plan.predicted.compute_ms, rel=0.01)
+
+
+def test_all_reduces_that_were_measured_to_be_slow_count_in_the_next_plan() -> None:
+    plan = planned(TWO)
+
+    def after(network_s: float) -> Plan:
+        passes, stage = PassLog(1), {"compute_s": plan.predicted.compute_ms / 1e3, "network_s": network_s}
+        for _ in range(300):
+            passes.add(sum(stage.values()), 1, {"stages": [stage]}, may_draft=False)
+        measured = MeasuredRing.from_dict(MeasuredRing(plan, passes.steps).to_dict())
+        return planned(corrected(TWO, measured), previous=plan)
+
+    assert after(0.03).predicted.network_ms == pytest.approx(30)
+    assert widths(after(0.2)) == [1]
 
 
 @pytest.mark.parametrize(("chance", "expected"), [(0.95, [1]), (0.2, [2])])

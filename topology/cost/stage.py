@@ -363,7 +363,7 @@ def all_reduces_s(network: NetworkModel, model: ModelSpec, nodes: tuple[Node, ..
     """Seconds of the all-reduces of one layer over a group."""
     if (sharding := _sharding(nodes)) is not None:
         each_s = _all_reduce_s(_ggml_path(network, nodes), len(nodes), tokens * model.hidden * DTYPE_BYTES["float32"])
-        return (2 if sharding.splits_attention(len(nodes)) else 1) * each_s
+        return sharding.all_reduces(len(nodes)) * each_s
     return 2 * _all_reduce_s(slowest_path(network, nodes), len(nodes), tokens * model.hidden_bytes)
 
 

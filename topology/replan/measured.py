@@ -6,7 +6,7 @@ this model costs on this device now.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from statistics import median
@@ -14,9 +14,9 @@ from typing import Any, Final, NamedTuple
 
 from topology.constraints import Constraints
 from topology.cost.computing import PREFILL_TOKENS
-from topology.cost.stage import fit
+from topology.cost.stage import Fit, fit
 from topology.network.network_model import build_network_model
-from topology.plan import Plan, device_of
+from topology.plan import Plan, Stage, device_of
 from topology.search.formats import held_by
 from topology.snapshot import Device, Snapshot
 
@@ -26,6 +26,8 @@ MIN_FACTOR, MAX_FACTOR = 0.1, 20.0
 ALIKE: Final = 1.25
 #: Memory that holds any stage. A running ring's own memory does not show as free.
 _AMPLE_BYTES: Final = 2**50
+#: The collectives of a step besides those of its layers: two at its start, and one for the logits.
+_OUTSIDE_LAYERS: Final = 3
 
 
 class StageStep(NamedTuple):
@@ -33,6 +35,8 @@ class StageStep(NamedTuple):
 
     seconds: float
     drafts: float = 0.0
+    #: The seconds that rank 0 spent in collectives.
+    network_s: float = 0.0
 
 
 class MeasuredRing(NamedTuple):
@@ -55,9 +59,14 @@ def corrected(snapshot: Snapshot, measured: MeasuredRing) -> Snapshot:
     """The snapshot with each measured device as fast as its stage was.
 
     The other devices of a measured kind get the median correction: most of an error is the cost model's, and would
-    otherwise make every device look better than those that were tried.
+    otherwise make every device look better than those that were tried. Sites with shards of llama.cpp also get the
+    latency that their all-reduces had.
     """
-    own = _factors(snapshot, measured)
+    own, delays_s = dict[str, float](), dict[str, float]()
+    for stage, step, cost in _predictions(snapshot, measured):
+        own |= dict.fromkeys((node.key for node in cost.nodes), _factor(measured.plan, stage, step, cost))
+        if delay_s := _delay_s(stage, step, cost):
+            delays_s |= dict.fromkeys((node.site for node in cost.nodes), delay_s)
     kinds = {device_of(shard.key): shard.kind for shard in measured.plan.shards}
     usual = {kind: median(own[key] for key in own if kinds[key] == kind) for kind in {kinds[key] for key in own}}
 
@@ -67,15 +76,19 @@ def corrected(snapshot: Snapshot, measured: MeasuredRing) -> Snapshot:
         return common if common / ALIKE <= found <= common * ALIKE else found
 
     sites = (
-        replace(site, devices=tuple(_slower(d, factor(f"{site.name}/{d.name}", d.kind)) for d in site.devices))
+        replace(
+            site,
+            devices=tuple(_slower(d, factor(f"{site.name}/{d.name}", d.kind)) for d in site.devices),
+            local_rtt_s=site.local_rtt_s + 2 * delays_s.get(site.name, 0.0),
+        )
         for site in snapshot.sites
     )
     return replace(snapshot, sites=tuple(sites))
 
 
-def _factors(snapshot: Snapshot, measured: MeasuredRing) -> dict[str, float]:
-    """Measured over predicted step time, by `site/device`, for the stages whose devices are still there."""
-    plan, found = measured.plan, dict[str, float]()
+def _predictions(snapshot: Snapshot, measured: MeasuredRing) -> Iterator[tuple[Stage, StageStep, Fit]]:
+    """Yield each stage whose devices are still there, with its measured step and its predicted cost."""
+    plan = measured.plan
     near = snapshot.without(frozenset(site.name for site in snapshot.sites) - set(plan.sites))
     ample = partial(replace, memory_bytes=_AMPLE_BYTES, free_bytes=_AMPLE_BYTES)
     sites = tuple(replace(site, drained=False, devices=tuple(map(ample, site.devices))) for site in near.sites)
@@ -100,11 +113,25 @@ def _factors(snapshot: Snapshot, measured: MeasuredRing) -> dict[str, float]:
             layers=0,
         )
         if cost is not None:
-            layer_s = cost.layer_s + step.drafts * cost.prefill_layer_s / PREFILL_TOKENS
-            waking_s = group[0].waking_s if len(plan.stages) > 1 else 0.0
-            predicted_s = (stage.end - stage.start) * layer_s + cost.head_s + waking_s
-            found |= dict.fromkeys(keys, min(max(step.seconds / predicted_s, MIN_FACTOR), MAX_FACTOR))
-    return found
+            yield stage, step, cost
+
+
+def _factor(plan: Plan, stage: Stage, step: StageStep, cost: Fit) -> float:
+    """A stage's measured compute time over its predicted one."""
+    layer_s = cost.layer_s + step.drafts * cost.prefill_layer_s / PREFILL_TOKENS
+    waking_s = cost.nodes[0].waking_s if len(plan.stages) > 1 else 0.0
+    predicted_s = (stage.end - stage.start) * layer_s + cost.head_s + waking_s
+    return min(max(step.seconds / predicted_s, MIN_FACTOR), MAX_FACTOR)
+
+
+def _delay_s(stage: Stage, step: StageStep, cost: Fit) -> float:
+    """How much longer than predicted each collective among shards of llama.cpp took; 0 for any other stage."""
+    if cost.sharding is None:
+        return 0.0
+    layers = stage.end - stage.start
+    layer_s = cost.layer_network_s + step.drafts * cost.prefill_layer_network_s / PREFILL_TOKENS
+    collectives = layers * cost.sharding.all_reduces(len(cost.nodes)) + _OUTSIDE_LAYERS
+    return max(step.network_s - layers * layer_s - cost.head_network_s, 0.0) / collectives
 
 
 def _slower(device: Device, factor: float) -> Device:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median
 from typing import Any, Final
@@ -32,20 +32,27 @@ class _Sums:
     tokens: float = 0.0
     drafts: float = 0.0
     accepted: float = 0.0
-    #: Compute seconds by stage.
+    #: Compute seconds by stage, and seconds in collectives.
     stages_s: list[float] = field(default_factory=list)
+    collectives_s: list[float] = field(default_factory=list)
 
     def fade(self, kept: float) -> None:
         self.passes, self.seconds, self.tokens = kept * self.passes, kept * self.seconds, kept * self.tokens
         self.drafts, self.accepted = kept * self.drafts, kept * self.accepted
         self.stages_s = [kept * each for each in self.stages_s]
+        self.collectives_s = [kept * each for each in self.collectives_s]
 
-    def add(self, seconds: float, tokens: int, drafts: int, stages_s: list[float]) -> None:
+    def add(self, seconds: float, tokens: int, drafts: int, stages: Sequence[Mapping[str, float]]) -> None:
         self.passes += 1
         self.seconds += seconds
         self.tokens += tokens
         self.drafts += drafts
-        self.stages_s = [a + b for a, b in zip(self.stages_s or [0.0] * len(stages_s), stages_s, strict=True)]
+        self.stages_s = _added(self.stages_s, [each["compute_s"] for each in stages])
+        self.collectives_s = _added(self.collectives_s, [each.get("network_s", 0.0) for each in stages])
+
+
+def _added(sums: list[float], values: list[float]) -> list[float]:
+    return [a + b for a, b in zip(sums, values, strict=True)] if sums else values
 
 
 class PassLog:
@@ -64,8 +71,8 @@ class PassLog:
 
         `timings` is what `Timeline.add` returned for them: empty for a further token of the same pass.
         """
-        stages_s = [each["compute_s"] for each in timings.get("stages", ())]
-        if len(stages_s) != self._stages:
+        stages = timings.get("stages", ())
+        if len(stages) != self._stages:
             if may_draft:
                 self._drafted.seconds += gap_s
                 self._drafted.tokens += tokens
@@ -75,12 +82,12 @@ class PassLog:
             sums.fade(math.exp(-gap_s / MEMORY_S))
         drafts = max(0, timings.get("drafted", 0))
         if may_draft:
-            self._drafted.add(gap_s, tokens, drafts, stages_s)
+            self._drafted.add(gap_s, tokens, drafts, stages)
             self._drafted.accepted += max(0, timings.get("accepted", 0))
         # A step that followed drafts may have been under way before their result. So may one with accepted tokens.
         is_plain = not drafts and not timings.get("accepted", 0)
         if is_plain and self._was_plain:
-            self._plain.add(gap_s, tokens, 0, stages_s)
+            self._plain.add(gap_s, tokens, 0, stages)
         self._was_plain = is_plain
 
     def add_prefill(self, tokens: int, seconds: float) -> None:
@@ -98,7 +105,10 @@ class PassLog:
     def steps(self) -> list[StageStep]:
         """The mean step of each stage; empty until enough passes were seen."""
         sums = next((each for each in (self._plain, self._drafted) if self._counts(each)), None)
-        return [] if sums is None else [StageStep(s / sums.passes, sums.drafts / sums.passes) for s in sums.stages_s]
+        if sums is None:
+            return []
+        stages = zip(sums.stages_s, sums.collectives_s, strict=True)
+        return [StageStep(s / sums.passes, sums.drafts / sums.passes, wait_s / sums.passes) for s, wait_s in stages]
 
     def applied(self, plan: Plan) -> Plan:
         """The plan with the measured figures in place of the predicted ones, as far as they are known."""
