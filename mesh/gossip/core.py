@@ -359,9 +359,9 @@ class GossipCore:
         """Record that the transfer requested by `bandwidth_probe` failed."""
         self._distances.links.probe_failed(site, now)
 
-    def chose(self, site: str, transport: str | None) -> None:
-        """Store which transport was fastest to `site`."""
-        self._distances.links.chose(site, transport)
+    def chose(self, site: str, transport: str | None, rtt_s: float | None = None) -> None:
+        """Store which transport was fastest to `site`, and its round trip."""
+        self._distances.links.chose(site, transport, rtt_s)
 
     # ---------------------------------------------------------------- anti-entropy
 

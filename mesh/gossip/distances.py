@@ -76,7 +76,8 @@ class Distances:
         links, reach = self.links, peer.reach
         age_s = max(0.0, now - reach.answered_s) if reach.answered_s > float("-inf") else None
         bandwidth, transport = links.bandwidth(peer.site), links.transport(peer.site)
-        return LinkReport.of(peer.rtt.summary(), reach.out, reach.into, bandwidth, age_s=age_s, transport=transport)
+        rtt = links.refined(peer.site, peer.rtt.summary())
+        return LinkReport.of(rtt, reach.out, reach.into, bandwidth, age_s=age_s, transport=transport)
 
     def look_gap_s(self, others: int, min_s: float) -> float:
         """Return the seconds until the next check for measurements to publish, jittered in a large mesh.

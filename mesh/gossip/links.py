@@ -30,6 +30,8 @@ WHOLE_MATRIX: Final = 64
 NEAREST, SAMPLE, BROKEN = 16, 8, 8
 #: Below this a change of RTT or jitter is scheduling noise.
 NOISE_S: Final = 0.5e-3
+#: The most that two peers' event loops add to the minimum RTT, and the RTT below which that matters.
+EVENT_LOOPS_S, NEAR_S = 2e-3, 5e-3
 #: The traffic that all sites' link entries together may cause per peer: the sustained rate, and the burst in a new
 #: mesh. An idle mesh may use 2 KB/s, of which the probes of 490 sites take 0.3. Coordinates have their own budget.
 BUDGET_BYTES_S, BURST_BYTES = 300.0, 400_000
@@ -230,6 +232,7 @@ class _Transfers:
     last_s: float = -math.inf
     failures: int = 0
     after_s: float = -math.inf
+    rtt_s: float | None = None
     transport: str | None = None
 
 
@@ -258,9 +261,21 @@ class LinkPublisher:
             del self._transfers[next(iter(self._transfers))]
         return self._transfers.setdefault(site, _Transfers())
 
-    def chose(self, site: str, transport: str | None) -> None:
-        """Store which transport was fastest to `site`, if several were measured."""
-        self._of(site).transport = transport
+    def chose(self, site: str, transport: str | None, rtt_s: float | None = None) -> None:
+        """Store which transport was fastest to `site`, if several were measured, and its median round trip."""
+        transfers = self._of(site)
+        transfers.transport, transfers.rtt_s = transport, rtt_s
+
+    def refined(self, site: str, rtt: Rtt | None) -> Rtt | None:
+        """Gossip's round trip to a near site, with the minimum lowered to what the workers' transport measured.
+
+        Gossip's probes pass two event loops, which take longer than a local network does. The transport is measured
+        only every few hours, so its figure counts only while gossip's agrees with it.
+        """
+        own_s = self._transfers[site].rtt_s if site in self._transfers else None
+        if rtt is None or own_s is None or not own_s < rtt.min_s < min(own_s + EVENT_LOOPS_S, NEAR_S):
+            return rtt
+        return rtt._replace(min_s=own_s)
 
     def probe_failed(self, site: str, now: float) -> None:
         """Record that the bandwidth probe requested by `to_probe` failed, and back off from `site`."""

@@ -131,9 +131,9 @@ class Gossip:
         """Record that the transfer requested by `bandwidth_probe` failed, and back off from `site`."""
         self._core.probe_failed(site, self._clock())
 
-    def chose(self, site: str, transport: str | None) -> None:
-        """Store which transport was fastest to `site`; None clears it."""
-        self._core.chose(site, transport)
+    def chose(self, site: str, transport: str | None, rtt_s: float | None = None) -> None:
+        """Store which transport was fastest to `site`, and its round trip; None clears either."""
+        self._core.chose(site, transport, rtt_s)
 
     def counters(self) -> Mapping[str, int]:
         """Return the counters for metrics.

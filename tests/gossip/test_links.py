@@ -206,3 +206,10 @@ def test_a_large_mesh_that_starts_together_does_not_publish_together():
 def test_a_newcomer_to_a_large_mesh_publishes_at_once():
     limit = PublishLimit(500.0, "new")
     assert next(now for now in range(1000) if limit.pay(1000, 490, float(now), fellows=1)) <= 2
+
+
+def test_a_near_link_has_the_round_trip_of_its_transport_while_gossip_agrees() -> None:
+    links = LinkPublisher("own")
+    for own_s, gossip_s, expected_s in ((1e-4, 1e-3, 1e-4), (1e-4, 4e-3, 4e-3), (3e-3, 1e-3, 1e-3), (None, 1e-3, 1e-3)):
+        links.chose("a", None, own_s)
+        assert links.refined("a", Rtt(gossip_s, 0.01, 0.0, 9)) == Rtt(expected_s, 0.01, 0.0, 9)

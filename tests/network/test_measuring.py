@@ -36,8 +36,8 @@ class FakeGossip:
     def transferred(self, site, size_bytes, seconds):
         self.moved.append((site, size_bytes, seconds))
 
-    def chose(self, site, transport):
-        self.best[site] = transport
+    def chose(self, site, transport, rtt_s):
+        self.best[site], self.measured_rtt_s = transport, rtt_s
 
     def rtts(self):
         return {"b": Rtt(self._rtt_s, self._rtt_s, 0.0, 9)}
@@ -74,7 +74,7 @@ async def test_a_link_that_is_due_is_measured_by_whoever_can_connect_and_told(re
     monkeypatch.setattr("mesh.daemon.network.measuring.refusal", refusal)
     gossip = FakeGossip(["b"])
     other = measuring(FakeGossip())
-    own = measuring(gossip, lambda site: other.answer)
+    own = measuring(gossip, lambda site: other.answer, delay_s=lambda site: 10.0)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(other.run)
         nursery.start_soon(own.run)
@@ -84,6 +84,7 @@ async def test_a_link_that_is_due_is_measured_by_whoever_can_connect_and_told(re
         nursery.cancel_scope.cancel()
     assert [site for site, _, _ in gossip.moved] == ["b"]
     assert gossip.best == {"b": None}
+    assert gossip.measured_rtt_s > 20.0
     assert not refusals
 
 

@@ -10,12 +10,14 @@ import pytest
 from meshes import MIB, assert_covers, cpu, mesh, site
 
 from mesh.daemon.jobs.progress import weight_sizes
+from mesh.daemon.owner.planning.changes import STEADY_S, Changes
 from mesh.daemon.owner.requests.pass_log import PassLog
 from mesh.daemon.owner.succession.order import successors
 from mesh.protocol.assignment import assignments
 from topology import ModelSpec, NoFeasiblePlan, Plan, Site, Snapshot, partition
 from topology.cache_size import CacheSize, resized
 from topology.model import DraftHeadSpec, Format, Sharding, uncut_extras
+from topology.replan.keep import STAY
 from topology.replan.measured import MeasuredRing, StageStep, corrected
 from topology.snapshot import Decoding
 
@@ -113,6 +115,14 @@ def test_shards_that_would_slow_prompts_down_have_to_be_asked_for() -> None:
 def test_jitter_rules_out_a_wireless_link_but_not_a_cable_between_busy_peers() -> None:
     assert widths(planned(near(*TWO.sites, rtt_ms=0.4, jitter_s=0.008))) == [2]
     assert widths(planned(near(*TWO.sites, rtt_ms=2.0, jitter_s=0.008))) == [1]
+
+
+def test_a_job_planned_before_its_link_was_known_to_be_short_is_planned_again_once() -> None:
+    plan, changes = planned(near(*TWO.sites, rtt_ms=10.0)), Changes()
+    assert [bool(changes.look(TWO, plan, (), n * STEADY_S)) for n in range(4)] == [False, True, False, False]
+    following = planned(TWO, previous=plan)
+    assert widths(following) == [2]
+    assert following.predicted.gain > STAY
 
 
 def test_shares_follow_speed_in_whole_blocks() -> None:

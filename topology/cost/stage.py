@@ -58,7 +58,7 @@ REMEMBERED: Final = 16_384
 MAX_PREFILL_SLOWDOWN: Final = 1.05
 #: A link with a shorter round trip is a cable. Its jitter is that of the peers' event loops, which answer the probes
 #: and which an all-reduce does not pass.
-WIRED_RTT_S: Final = 1e-3
+WIRED_RTT_S: Final = 1.5e-3
 
 
 @dataclass(frozen=True, slots=True)
@@ -355,7 +355,7 @@ def _ggml_path(network: NetworkModel, nodes: tuple[Node, ...]) -> Path:
     worst, sites = slowest_path(network, nodes), {node.site for node in nodes}
     if len(sites) == 1:
         return worst
-    link_s = min(worst.one_way_s, worst.rtt_s) if worst.rtt_s < WIRED_RTT_S else worst.one_way_s
+    link_s = worst.rtt_s / 2 if worst.rtt_s < WIRED_RTT_S else worst.one_way_s
     return replace(worst, one_way_s=link_s + max(network.path(site, site).one_way_s for site in sites))
 
 

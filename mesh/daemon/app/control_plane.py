@@ -177,6 +177,7 @@ class ControlPlane:
             enabled=config.probes,
             on_nodes=config.engine != "local",
             listener=s.listener,
+            delay_s=reaching.delay_s,
         )
         self.helpers = Helpers(s.call_helper)
         self.registry = Registry(

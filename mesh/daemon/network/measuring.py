@@ -94,7 +94,7 @@ class MeasurementGossip(Protocol):
     def bandwidth_probe(self) -> str | None: ...
     def probe_failed(self, site: str) -> None: ...
     def transferred(self, site: str, size_bytes: int, seconds: float) -> None: ...
-    def chose(self, site: str, transport: str | None) -> None: ...
+    def chose(self, site: str, transport: str | None, rtt_s: float) -> None: ...
     def rtts(self) -> Mapping[str, Rtt]: ...
 
 
@@ -103,7 +103,7 @@ class LinkMeasurer:
 
     Workers here listen with `backends` at `place`. `answerer(site)` returns the call that starts the far end of a
     measurement at that site. With `on_nodes` the workers run on a cluster's nodes, so a probe on this machine says
-    nothing about the links between them.
+    nothing about the links between them. `delay_s` gives the emulated one-way delay to a site, which probes bypass.
     """
 
     def __init__(
@@ -118,6 +118,7 @@ class LinkMeasurer:
         enabled: bool = True,
         on_nodes: bool = False,
         listener: Listener = anywhere,
+        delay_s: Callable[[str], float] = lambda site: 0.0,
         command: Sequence[str] = COMMAND,
         rng: Callable[[], float] = random.random,
     ) -> None:
@@ -129,6 +130,7 @@ class LinkMeasurer:
         self._busy = busy
         self._enabled = enabled
         self._listener = listener
+        self._delay_s = delay_s
         self._command = tuple(command)
         self._rng = rng
         self._chosen: dict[str, tuple[float, frozenset[str], str]] = {}
@@ -213,7 +215,7 @@ class LinkMeasurer:
             raise WorkerError(f"no transport works between {self._site} and {site}")
         if site != self._site:
             self._gossip.transferred(site, found[best].size_bytes, found[best].seconds)
-            self._gossip.chose(site, best if len(found) > 1 else None)
+            self._gossip.chose(site, best if len(found) > 1 else None, found[best].rtt_s + 2 * self._delay_s(site))
         # One failure may be that of a busy moment, so the next job compares again. A second one stands.
         compared = frozenset(backends if site in self._failed_once else found)
         if len(found) < len(backends):

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator
 from typing import Final, NamedTuple
 
 from topology import Plan
+from topology.cost.stage import WIRED_RTT_S
 from topology.snapshot import Snapshot
 
 #: A metric has changed when it rises or falls by this factor. Noise stays below that (`mesh.daemon.host.slowdown`).
@@ -73,7 +74,10 @@ def _figures(snapshot: Snapshot, plan: Plan, lost: Collection[str]) -> Iterator[
             yield _Figure(f"{key} has become slower", f"{key} has become faster"), device.slowdown, 1.0
             available_bytes = min(device.memory_bytes, device.free_bytes + held_bytes.get(key, 0))
             yield _Figure(f"{key} is available", ""), available_bytes, 0
+    may_shard = plan.objective == "latency" and any(form.sharding for form in plan.model.formats)
     for link in snapshot.links:
         if link.source in used and link.target in usable and link.reachable:
             path, rtt_s = f"the path from {link.source} to {link.target}", max(link.rtt_s, MIN_RTT_S)
             yield _Figure(f"{path} has become slower", f"{path} has become faster"), rtt_s, rtt_s
+            if may_shard and not plan.has_ggml_shards:  # a peer that has just started seemed far when the plan was made
+                yield _Figure("", f"{path} is short enough for shards"), link.rtt_s >= WIRED_RTT_S, True
