@@ -48,6 +48,16 @@ def test_a_neighbour_that_takes_nothing_is_an_exception_at_both_ends(pair, backe
         until(lambda: far.poll() is far, near.fabric)
 
 
+def test_a_neighbour_that_was_busy_during_an_abort_learns_of_it(fabrics):
+    near, far = connect_pair(*fabrics, key=KEY)
+    for _ in range(2000):
+        near.send(b"", bytes(70_000))
+    near.abort()
+    busy_until = time.monotonic() + 0.5
+    until(lambda: time.monotonic() > busy_until, near.fabric)
+    assert "connector" in broken(far, near.fabric)
+
+
 def test_a_message_of_which_the_rest_never_comes_is_an_exception_at_both_ends(pair, backend):
     near, far = pair
     size = 300_000 if backend == "ucx" else 64 << 20  # UCX shows no progress within a message, so the size counts

@@ -17,6 +17,7 @@ from typing import Any, Protocol
 from transport.base import FIRST_MESSAGE_BYTES, MAX_MESSAGE_BYTES, Buffer, BulkSource, Ticket
 from transport.buffers import ReceiveBuffers
 from transport.bulk import BulkQueue
+from transport.deadlines import STALL_TIMEOUT_S
 from transport.device_buffers import DeviceBuffer, DeviceMessage
 from transport.errors import ChannelBroken, ChannelClosed, TransportError
 from transport.tickets import again, size_bytes
@@ -87,6 +88,8 @@ class UcxPipe:
         self._fin_arrived = self._fin_answered = False
         self._ended: TransportError | None = None
         self._release_by: float | None = None
+        #: The RST, while it waits for room in a busy neighbour's queue. Closing the endpoint would drop it.
+        self._reset: Transfer | None = None
         self._released = False
         worker = fabric.worker.handle
         self._endpoints = UcxEndpoints(fabric.worker, address, life, streams=fabric.streams, lost=self.lost)
@@ -235,8 +238,8 @@ class UcxPipe:
             self._ended = ChannelBroken(f"{self._name}: aborted at this end")
             if not self._failed:
                 self._out.drop_held()
-                self._out.control(RST)
-                self._release_by = time.monotonic() + ANSWER_S
+                self._reset = self._out.control(RST)
+                self._release_by = time.monotonic() + (ANSWER_S if self._reset is None else STALL_TIMEOUT_S)
                 self._fabric.dirty = True
                 return
         if self._release_by is None:
@@ -364,6 +367,8 @@ class UcxPipe:
         if self._answered_by is not None and now >= self._answered_by and self._ended is None:
             self._break(f"no answer within {CONNECT_S:g} s")
         elif self._release_by is not None:
+            if self._reset is not None and self._reset.completed:
+                self._reset, self._release_by = None, now + ANSWER_S
             aborted = isinstance(self._ended, ChannelBroken) and not self._out.sending
             if now >= self._release_by or aborted:
                 self.release()

@@ -89,15 +89,17 @@ class UcxSender:
         self._send_long(parts, length, ticket)
         return ticket
 
-    def control(self, kind: int, value: int = 0) -> None:
-        """Send a control message of `kind`, such as FIN or RST, bypassing flow control."""
-        self.post(CONTROL.pack(kind, 0, 0, 0, value), self._tag)
+    def control(self, kind: int, value: int = 0) -> Transfer | None:
+        """Send a control message of `kind`, such as FIN or RST, as `post` does."""
+        return self.post(CONTROL.pack(kind, 0, 0, 0, value), self._tag)
 
-    def post(self, data: bytes, tag: int) -> None:
-        """Send raw bytes to `tag`, bypassing flow control."""
+    def post(self, data: bytes, tag: int) -> Transfer | None:
+        """Send raw bytes to `tag`, bypassing flow control. Returns their transfer, unless they have left at once."""
         request = tag_send(self.endpoint, data, len(data), tag, HOST)
-        if request is not None:
-            self._keep(Transfer(request, data, len(data)), request)
+        if request is None:
+            return None
+        self._keep(transfer := Transfer(request, data, len(data)), request)
+        return transfer
 
     def credit(self, taken_bytes: int) -> bool:
         """Advance the window, given that the neighbour has consumed `taken_bytes` in total. False for an
