@@ -436,6 +436,18 @@ async def test_a_body_that_nobody_reads_holds_no_connection(path: str, monkeypat
                 await trio.sleep(0.01)
 
 
+async def test_only_a_response_that_comes_before_the_body_announces_the_end_of_the_connection() -> None:
+    async def echo(request: Request) -> Response:
+        return Response(await request.body())
+
+    async with _served([Route("/echo", echo, methods=["POST"])]) as (address, _):
+        host, _, port = address.rpartition(":")
+        for path, body in (("/echo", "{}"), ("/nothing", "")):
+            async with await trio.open_tcp_stream(host, int(port)) as stream:
+                await stream.send_all(f"POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{body}".encode())
+                assert (b"connection: close" in (await stream.receive_some()).lower()) == (not body)
+
+
 async def test_a_client_that_takes_nothing_is_hung_up_on(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("mesh.daemon.http.connection._STALLED_S", 0.3)
 

@@ -175,7 +175,9 @@ async def _serve_connections(
 def _reading_all(app: ASGIApp) -> ASGIApp:
     """Wrap `app`, so that the unread rest of each request body is discarded after the response.
 
-    hypercorn passes bodies through a short queue, and would wait for ever for a reader.
+    hypercorn passes bodies through a short queue, and would wait for ever for a reader. It also closes the connection
+    if the response ends before the body has arrived. Such a response says so, or the client would send its next request
+    on that connection.
     """
 
     async def throw_away(receive: Receive) -> None:
@@ -191,10 +193,12 @@ def _reading_all(app: ASGIApp) -> ASGIApp:
                 await answer(scope, receive, send, client.chunks)
 
     async def answer(scope: Scope, receive: Receive, send: Send, chunks: ChunkedWriter | None) -> None:
-        answered = False
+        answered, unread = False, _has_body(scope)
 
         async def receiving() -> Message:
+            nonlocal unread
             message = await receive()
+            unread = unread and message.get("more_body", False)
             if answered and message["type"] == "http.disconnect":
                 # hypercorn reports the disconnect before it has finished the request. An application that returned now
                 # would cancel that clean-up, and the connection would never be closed.
@@ -206,6 +210,8 @@ def _reading_all(app: ASGIApp) -> ASGIApp:
             async def sending(message: Message) -> None:
                 nonlocal answered, chunks
                 body, more = message["type"] == "http.response.body", message.get("more_body")
+                if message["type"] == "http.response.start" and unread:
+                    message = {**message, "headers": [*message.get("headers", ()), (b"connection", b"close")]}
                 if message["type"] == "http.response.start" and not are_chunked(scope, message):
                     chunks = None
                 elif body and more and chunks is not None and message["body"]:
@@ -224,6 +230,13 @@ def _reading_all(app: ASGIApp) -> ASGIApp:
             nursery.cancel_scope.cancel()
 
     return serve
+
+
+def _has_body(scope: Scope) -> bool:
+    """Whether a request is one of HTTP/1.1 that announces a body."""
+    headers = dict(scope.get("headers", ()))
+    announced = b"transfer-encoding" in headers or headers.get(b"content-length", b"0") != b"0"
+    return announced and scope.get("http_version") == "1.1"
 
 
 async def _bound(bind: str) -> socket.socket:
