@@ -55,8 +55,11 @@ class Interrupt:
                     signal.signal(number, self._first)
 
     def end(self, code: int) -> None:
-        """Exit the process at once with `code`, but only if the handler is installed."""
-        if self.installed:
+        """Exit the process at once with `code`, unless the command was called from another program.
+
+        That holds where SIGINT is ignored too: after SIGTERM, the interpreter's shutdown may wait for gRPC for ever.
+        """
+        if self._is_own_process:
             end_now(code)
 
     def _first(self, number: int, frame: FrameType | None) -> NoReturn:
