@@ -2,14 +2,16 @@
 #
 #   make setup    .venv with the pinned dependencies, and the small model in .models/
 #   make demo     three sites on this machine, a real model over them, one of them killed in mid-stream
-#   make test     all tests, several files at once
-#   make quick    those that start no daemon and load no real model, in five minutes
+#   make quick    the tests of the files that take seconds
+#   make test     those, and the main job on real daemons: a chat over three sites, a killed site, the APIs, a task
+#   make test-all those and all other tests, but for `make long`; then `make durations` records how long each file took
 #   make long     the proofs that take minutes: an upgrade from the last release, and 1.7B parameters over three sites
 #   make rdma     the transport and a tensor-parallel job over soft-RoCE, between two QEMU guests (Debian, as root)
 #   make nat      sites behind routers, each kind against each, in network namespaces (Linux, as root)
 #   make check    ruff, mypy, import-linter
 #   make wheel    install the wheel outside the checkout with the newest dependencies, and serve over two sites
 #   make lowest   the same with the lowest dependencies that pyproject.toml allows
+#   make slim     the same with the distribution that has no PyTorch
 #   make bench    measured figures; `make bench ARGS="--json FILE"` writes them down
 #   make docs     the documentation as a site, in build/docs
 #   make browser  install a Chromium for the tests of the page, where there is none (Debian, as root)
@@ -33,12 +35,14 @@ ARGS ?=
 # One more than there are cores: tests of real daemons often wait.
 WORKERS ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 1)))
 PYTHON ?= $(shell scripts/find_python)
+# With bytecode, pytest rewrites the assertions of each file once, and not in each worker of each run.
+PYTEST = PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 
 # Tests read the small model from its folder: no library may look for a hub.
 export HF_HUB_OFFLINE := 1
 export TOKENIZERS_PARALLELISM := false
 
-.PHONY: setup demo test quick long rdma nat check wheel lowest bench docs browser nftables kube vulkan format proto clean distclean
+.PHONY: setup demo test test-all durations quick long rdma nat check wheel slim lowest bench docs browser nftables kube vulkan format proto clean distclean
 
 # pip compiles what it installs, but not a checkout. Where Python writes no bytecode itself, as in many containers, each
 # daemon, worker and command would compile the project anew, which takes it a second.
@@ -70,11 +74,17 @@ $(GEMMA): | $(VENV)/.installed
 demo: setup
 	$(BIN)/mesh demo $(ARGS)
 
-test: setup $(GEMMA)
-	$(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(ARGS)
+quick: setup $(GEMMA)
+	$(PYTEST) -m "not (slow or e2e or long)" $(ARGS)
 
-quick: setup
-	$(BIN)/python -m pytest -n auto --dist loadfile -m "not (slow or e2e or long)" $(ARGS)
+test: setup $(GEMMA)
+	$(PYTEST) -m "main or not (slow or e2e or long)" $(ARGS)
+
+test-all: setup $(GEMMA)
+	$(PYTEST) $(ARGS)
+
+durations:
+	$(BIN)/python tests/durations.py
 
 long: setup
 	$(BIN)/python -m pytest -m long --ignore tests/nat $(ARGS)
@@ -96,6 +106,9 @@ check: setup
 
 wheel: setup
 	$(BIN)/python scripts/try_installation.py --torch "$(TORCH)" $(ARGS)
+
+slim: setup
+	$(BIN)/python scripts/try_installation.py --slim $(ARGS)
 
 lowest: setup
 	$(BIN)/python scripts/try_installation.py --lowest $(ARGS)
@@ -126,7 +139,7 @@ proto: setup
 	PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python scripts/generate_wire.py
 
 clean:
-	rm -rf build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
+	rm -rf build dist *.egg-info slim/build slim/*.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find mesh transport topology simulations benchmarks tests scripts -name __pycache__ -prune -exec rm -rf {} +
 
 distclean: clean

@@ -1,47 +1,65 @@
-"""For every test: hypothesis judges what an example does and not how long a busy machine took for it, and files that
-take long are marked, and run first, so that no core is idle at the end.
+"""What holds for every test: default signals, a deadline, a tier, and hypothesis's settings.
+
+The longest files run first, so that no core is idle at the end.
 """
 
 import gc
 import os
+import signal
 import time
-from fnmatch import fnmatch
 from pathlib import Path
 
 import pytest
+from durations import SLOW_S, Stopwatch, recorded
 from hypothesis import HealthCheck, settings
 
 #: Assertions in the modules that tests share are to say what differed, as those in tests do.
 pytest.register_assert_rewrite(*{path.stem for path in Path(__file__).parent.glob("*/*.py")} - {"conftest"})
 #: Tests run what XLA compiles a few times only, so it is to compile fast instead of well.
 os.environ.setdefault("XLA_FLAGS", "--xla_backend_optimization_level=0")
+#: Tests share the cores, where a thread that spins takes the time of the one that it waits for: small operations of
+#: PyTorch then cost twenty times as much. OpenBLAS's threads spin at the start of every process that imports numpy.
+os.environ.setdefault("OMP_WAIT_POLICY", "passive")
+os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")
 #: The same examples in every run, so that a test fails for what was changed.
 #: `--hypothesis-profile=explore` draws others.
 settings.register_profile("explore", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.register_profile("isthmus", settings.get_profile("explore"), derandomize=True)
 settings.load_profile("isthmus")
 
+#: The deadline of a test that is marked `long`. pyproject.toml has that of the others.
+LONG_TIMEOUT_S = 3 * 3600
 
-#: What `make quick` leaves out, by pattern of paths below this folder: whatever starts daemons, loads a real model,
-#: builds many models, or takes over twenty seconds. `--durations` shows what else belongs here.
-SLOW = (
-    *("e2e/*", "simulations/*", "benchmarks/*", "launchers/*", "nat/*"),
-    *("test_docs.py", "test_pinned_versions.py", "test_strangers_fuzz.py", "test_wheel.py"),
-    *(
-        "gossip/test_membership_faults.py",
-        "gossip/test_membership.py",
-        "http/test_markup.py",
-        "topology/test_partition_promises.py",
-    ),
-    *(f"transport/test_transport_{name}.py" for name in ("faults", "deadlines")),
-    *(f"weights/test_weights_{name}.py" for name in ("transfer", "room")),
-    *(f"worker/test_{name}.py" for name in ("smollm", "backend_contract", "worker_process", "planned_bytes")),
-    *(f"worker/test_{name}.py" for name in ("*families", "like_transformers", "ggml*", "jax", "gguf_settings")),
-    "worker/test_other_device.py",
-    "worker/test_images.py",
-    "worker/test_draft_heads*.py",
-    "worker/test_head_files.py",
-)
+
+class FailurePrinter:
+    """A plugin that prints each failure when it happens, because a run may be stopped before its summary."""
+
+    def __init__(self, config):
+        self._config = config
+
+    def pytest_runtest_logreport(self, report):
+        terminal = self._config.pluginmanager.get_plugin("terminalreporter")
+        if report.failed and terminal is not None:
+            terminal.write_line(f"\nFAILED in {report.when}: {report.nodeid}\n{report.longreprtext}")
+            terminal.flush()
+
+
+def pytest_configure(config):
+    if not hasattr(config, "workerinput"):  # xdist's workers send their reports to this process
+        config.pluginmanager.register(Stopwatch())
+        config.pluginmanager.register(FailurePrinter(config))
+
+
+@pytest.fixture(scope="session", autouse=True)
+def default_signals():
+    """Children get default signals, although `nohup` ignores SIGHUP, and a script's `&` SIGINT and SIGQUIT.
+
+    An ignored signal is inherited and a handler is not. So with a handler that does nothing, pytest survives a hang-up.
+    """
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    for number in (signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGTERM):
+        if signal.getsignal(number) == signal.SIG_IGN:
+            signal.signal(number, signal.default_int_handler if number == signal.SIGINT else lambda *_: None)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -61,16 +79,22 @@ def frozen_heap():
     gc.freeze()
 
 
+def file_seconds(item):
+    """The recorded duration of a test's file; 0 for a new file."""
+    return recorded().get(item.nodeid.partition("::")[0], 0)
+
+
 def pytest_itemcollected(item):
-    path = item.path.relative_to(Path(__file__).parent).as_posix()
-    if any(fnmatch(path, pattern) for pattern in SLOW):
+    if file_seconds(item) > SLOW_S:
         item.add_marker("slow")
+    if item.get_closest_marker("long"):
+        item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_S))
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items):
-    """`--no-loadscope-reorder` keeps this order."""
-    items.sort(key=lambda item: (item.get_closest_marker("e2e") is None, item.get_closest_marker("slow") is None))
+    """`--no-loadscope-reorder` keeps this order. A new file with real daemons counts as slow."""
+    items.sort(key=lambda item: -(file_seconds(item) or SLOW_S * (item.path.parent.name == "e2e")))
 
 
 @pytest.fixture

@@ -11,11 +11,25 @@ from small import write_model
 
 from simulations.reference import reference_tokens
 
+FAILED = pytest.StashKey[bool]()
+
 
 def pytest_collection_modifyitems(items):
     for item in items:
         if Path(__file__).parent in item.path.parents:
             item.add_marker(pytest.mark.e2e)
+
+
+def pytest_runtest_makereport(item, call):
+    if call.when == "call" and call.excinfo is not None and not call.excinfo.errisinstance(pytest.skip.Exception):
+        item.stash[FAILED] = True
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_runtest_teardown(item):
+    """After a failure the module's fixtures end, so the next test gets a new fleet and not this one's leftovers."""
+    if FAILED in item.stash:
+        item.session._setupstate.teardown_exact(item.getparent(pytest.Module).parent)  # pytest has no public way
 
 
 @pytest.fixture(scope="session")
