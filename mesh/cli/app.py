@@ -25,7 +25,7 @@ def application(verb: str = "") -> typer.Typer:
     app = typer.Typer(
         name="mesh",
         cls=Sections,
-        help="Run one language model on devices at several sites that are far apart.",
+        help="Run one language model on devices at several sites that are far apart.\n\nTry: mesh run smollm2:135m",
         add_completion=False,
         pretty_exceptions_enable=False,
         rich_markup_mode=None,
@@ -57,6 +57,8 @@ def _version(*, asked: bool) -> None:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code. `arguments` defaults to the process's command line."""
     argv = list(sys.argv[1:] if arguments is None else arguments) or ["--help"]
+    if argv[0] == "help":
+        argv = [*argv[1:], "--help"]
     argv[0] = ALIASES.get(argv[0], argv[0])
     REPORTER.configure(argv)
     write_anything()

@@ -44,6 +44,10 @@ def parse(options: list[str], named: Mapping[str, Any] | None = None) -> dict[st
             raise RequestError(f"--constraint: {key} is given twice")
         elif key in ONE_OR_SOME and "," in text:
             result[key] = [_number(part) for part in split(text)]
+        elif key == "context" and text[-1] in "kK" and text[:-1].isdecimal():
+            result[key] = int(text[:-1]) * 1024
+        elif key == "objective" and text.lower() in ("fast", "fastest"):
+            result[key] = "latency"
         else:
             result[key] = _number(text)
         repeatable.add(key)

@@ -26,13 +26,18 @@ class VerbGroup(dict[str, Place]):
 
 
 SECTIONS: Final[dict[str, dict[str, Place | VerbGroup]]] = {
-    "Models": {
+    "Start here": {
         "run": "models.chat:run",
+        "list": "models.library:list_",
+        "ps": "models.jobs:ps",
+        "stop": "models.library:stop",
+        "up": "site.up:up",
+    },
+    "Models": {
         "chat": "models.chat:chat",
         "serve": "models.chat:serve",
         "submit": "models.jobs:submit",
         "generate": "models.jobs:generate",
-        "ps": "models.jobs:ps",
         "explain": "models.explain:explain",
         "jobs": VerbGroup(
             "List jobs, or show one with its recoveries: the same as ps and explain.",
@@ -41,8 +46,6 @@ SECTIONS: Final[dict[str, dict[str, Place | VerbGroup]]] = {
             show="models.explain:explain",
         ),
         "cancel": "models.jobs:cancel",
-        "stop": "models.library:stop",
-        "list": "models.library:list_",
         "pull": "models.pull:pull",
         "rm": "models.library:remove",
         "grant": "models.jobs:grant",
@@ -71,7 +74,6 @@ SECTIONS: Final[dict[str, dict[str, Place | VerbGroup]]] = {
         "reach": "view.links:reach",
     },
     "This site": {
-        "up": "site.up:up",
         "down": "site.down:down",
         "doctor": "site.doctor:doctor",
         "logs": "site.logs:logs",
@@ -109,16 +111,31 @@ SECTIONS: Final[dict[str, dict[str, Place | VerbGroup]]] = {
 }
 
 #: Other spellings of verbs, as in ollama and docker.
-ALIASES: Final = {"ls": "list", "remove": "rm"}
+ALIASES: Final = {"ls": "list", "remove": "rm", "version": "--version"}
+#: Verbs that `mesh --help` leaves out, because `run`, `ps` and `list` do their everyday work.
+SYNONYMS: Final = frozenset({"chat", "jobs", "models"})
+#: What to type in place of the verbs of other tools.
+HINTS: Final = {
+    "show": "`mesh plan MODEL` shows where a model would run, and `mesh explain JOB` how one is served",
+    "join": "`mesh up --join HOST:PORT` joins a mesh, and `mesh up --help` says how to use an invitation",
+    "start": "`mesh up` starts this site's peer, and `mesh run MODEL` a model",
+    "pause": "`mesh drain SITE` moves jobs off a site until `mesh undrain SITE`",
+}
 
 
 class Sections(TyperGroup):
     """A typer group that lists its commands by section in `--help`."""
 
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        """Find the subcommand, or fail with a hint if it is another tool's verb. Called by click."""
+        if args[0] in HINTS and self.get_command(ctx, args[0]) is None and not ctx.resilient_parsing:
+            ctx.fail(f"No such command {args[0]!r}: {HINTS[args[0]]}")
+        return super().resolve_command(ctx, args)
+
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         """Write the command list of `mesh --help`, grouped into titled sections. Called by click."""
         for title, verbs in SECTIONS.items():
-            commands = ((verb, self.get_command(ctx, verb)) for verb in verbs)
+            commands = ((verb, self.get_command(ctx, verb)) for verb in verbs if verb not in SYNONYMS)
             lines = [(verb, command.get_short_help_str(90)) for verb, command in commands if command is not None]
             with formatter.section(title):
                 formatter.write_dl(lines)

@@ -68,27 +68,60 @@ def test_chat_takes_the_only_job_and_begins_none(peer, capsys):
     assert len(peer.generated) == 2 and peer.jobs["job-1"].state == "ready"
 
 
-def test_a_conversation_remembers_until_it_is_told_to_forget(spawn, peer):
+def converse(spawn, peer, *lines):
+    """Type the lines into a chat. Returns the messages of each request, and what the chat wrote to stderr."""
     main(["submit", "org/model"])
     ours, theirs = pty.openpty()
     process = spawn(
         [*MESH, "chat"], stdin=theirs, stdout=theirs, stderr=subprocess.PIPE, env={**os.environ, "TERM": "dumb"}
     )
     os.close(theirs)
-    for line in ("One", "Two", "/clear", "Three", "/bye"):
+    for line in lines:
         os.write(ours, f"{line}\n".encode())
     _, err = process.communicate(timeout=30)
     os.close(ours)
     assert process.returncode == 0, err
-    said = [[message.content for message in request.chat.messages] for request in peer.generated]
+    return [[message.content for message in request.chat.messages] for request in peer.generated], err.decode()
+
+
+def test_a_conversation_remembers_until_it_is_told_to_forget(spawn, peer):
+    said, _ = converse(spawn, peer, "One", "Two", "/clear", "Three", "/bye")
     assert said == [["One"], ["One", ANSWER, "Two"], ["Three"]]
+
+
+def test_a_paste_and_a_quoted_block_are_one_message_each(spawn, peer):
+    paste = "\x1b[200~  Summarise:\n/bye\nThe dog ran.\x1b[201~"
+    said, _ = converse(spawn, peer, paste, '"""', "One", "", "/clear", '"""', '"""/help"""', "/bye")
+    assert [messages[-1] for messages in said] == ["  Summarise:\n/bye\nThe dog ran.", "One\n\n/clear", "/help"]
+
+
+def test_commands_never_reach_the_model_and_paths_do(spawn, peer):
+    said, err = converse(spawn, peer, "/?", "/help", "/load x", "/set system Be brief", "/clear", "/etc/hosts", "/exit")
+    assert said == [["Be brief", "/etc/hosts"]]
+    assert err.count("forget the conversation") == 2 and "unknown command '/load x'" in err
+
+
+def test_an_answer_that_is_cut_off_says_so(peer, capsys):
+    assert main(["run", "org/model", "Hello"]) == 0
+    assert "cut off" not in capsys.readouterr().err
+    assert main(["run", "org/model", "Hello", "--max-tokens", "2"]) == 0
+    assert "cut off after 2 tokens" in capsys.readouterr().err
+
+
+def test_a_background_command_ends_without_the_interpreters_shutdown(spawn, peer):
+    code = (
+        "import atexit, signal; from mesh.cli import main; "
+        "signal.signal(signal.SIGINT, signal.SIG_IGN); atexit.register(print, 'shutdown'); main()"
+    )
+    process = spawn([sys.executable, "-c", code, "serve", "slow/load"], stdout=subprocess.PIPE)
+    assert peer.watched.wait(20)
+    process.terminate()
+    assert (process.communicate(timeout=20)[0], process.returncode) == (b"", 143)
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 def test_serve_says_where_tools_find_the_model_and_ends_it_when_it_is_stopped(spawn, peer, number):
-    before = signal.signal(number, lambda *_: None)  # a child would inherit that it is ignored, as under nohup
     process = spawn([*MESH, "serve", "slow/watch", "--name", "gpt-4o"], stdout=subprocess.PIPE, text=True)
-    signal.signal(number, before)
     assert process.stdout is not None
     lines = [process.stdout.readline().strip() for _ in range(3)]
     assert lines == [

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from mesh.cli import main
+from mesh.cli.constraints import parse
 from mesh.cli.verbs import SECTIONS, VerbGroup
 from mesh.errors import ConfigError
 
@@ -27,6 +28,24 @@ def test_help_needs_no_network_library():
     assert done.stderr.strip() == ""
     for verb in ("up", "status", "topology", "plan", "submit", "generate", "ps", "cancel", "demo"):
         assert f"\n  {verb} " in done.stdout
+
+
+def test_help_begins_with_five_commands_and_hides_synonyms(capsys):
+    assert main(["help"]) == 0
+    text = capsys.readouterr().out
+    first = text.partition("Start here:\n")[2].partition("\n\n")[0]
+    assert [line.split()[0] for line in first.splitlines() if line[2] != " "] == ["run", "list", "ps", "stop", "up"]
+    assert "\n  jobs " not in text and main(["help", "jobs"]) == main(["version"]) == 0
+
+
+@pytest.mark.parametrize(("verb", "hint"), [("show", "mesh plan MODEL"), ("join", "mesh up --join")])
+def test_a_verb_of_another_tool_gets_a_hint(verb, hint, capsys):
+    assert main([verb, "x"]) == 2
+    assert hint in capsys.readouterr().err
+
+
+def test_constraints_take_everyday_spellings():
+    assert parse(["context=4k", "objective=fast"]) == {"context": 4096, "objective": "latency"}
 
 
 @pytest.mark.parametrize("verb", ["status", "topology", "plan", "submit", "generate", "ps", "cancel"])

@@ -29,8 +29,6 @@ if TYPE_CHECKING:
     from mesh.protocol.options import Prompt
     from mesh.protocol.values import JobStatus
 
-#: The commands that end a chat and clear its history, as in ollama.
-BYE, CLEAR = "/bye", "/clear"
 #: The timeout of one watch call on a served job; the watch is then restarted.
 WATCH_S = 3600.0
 
@@ -65,7 +63,7 @@ def run(
     It stays loaded for a while, so that the next run answers at once. `mesh cancel` unloads it. MODEL may also be the
     name of a model that is served, or one that `mesh serve --name` gave.
 
-    Example: mesh run .models/SmolLM2-135M-Instruct "Why is the sky blue?"
+    Example: mesh run smollm2:135m "Why is the sky blue?"
     """
     from mesh.cli.constraints import parse
     from mesh.cli.site.background import ensure_peer
@@ -149,7 +147,7 @@ def serve(
 
     `mesh submit` serves it in the background.
 
-    Example: mesh serve .models/SmolLM2-135M-Instruct --name gpt-4o
+    Example: mesh serve smollm2:135m --name gpt-4o
     """
     from mesh.cli.constraints import parse
     from mesh.cli.site.background import ensure_peer
@@ -255,38 +253,17 @@ def _talk(job: Job, message: str | None, system: str, options: dict[str, Any]) -
         _answer(job, [*history, {"role": "user", "content": message}], options)
         return
     INTERRUPT.hand_over()  # Ctrl-C ends an answer here, not the command
-    note(f"chat with {job.model}: {CLEAR} forgets what was said, {BYE} or Ctrl-D ends; Ctrl-C stops an answer")
-    first = len(history)
-    for line in _lines():
-        if line == CLEAR:
-            del history[first:]
-            continue
-        messages = [*history, {"role": "user", "content": line}]
+    from mesh.cli.models.chat_input import typed_messages  # prompt_toolkit takes a tenth of a second to import
+
+    note(f"chat with {job.model}\n/help lists the commands, /bye or Ctrl-D ends")
+    for typed in typed_messages(history):
+        messages = [*history, {"role": "user", "content": typed}]
         try:
             text = _answer(job, messages, options)
         except RequestError as error:
-            note(f"error: {error}; {CLEAR} begins anew")
+            note(f"error: {error}; /clear begins anew")
             continue
-        history = [*messages, {"role": "assistant", "content": text}]
-
-
-def _lines() -> Iterator[str]:
-    """Yield the non-empty lines that the user types, until `/bye` or EOF."""
-    import readline  # noqa: F401  (gives `input` its keys and its history)
-
-    while True:
-        try:
-            line = input(">>> ").strip()
-        except EOFError:
-            print()
-            return
-        except KeyboardInterrupt:
-            print()
-            continue
-        if line == BYE:
-            return
-        if line:
-            yield line
+        history[:] = [*messages, {"role": "assistant", "content": text}]
 
 
 def _answer(job: Job, messages: list[dict[str, str]], options: dict[str, Any]) -> str:
@@ -310,6 +287,8 @@ def _stream(job: Job, prompt: Prompt, options: dict[str, Any]) -> str:
             sys.stdout.flush()
         print(flush=True)
     full_context(stream.generation)
+    if len(stream.generation.token_ids) >= options["max_tokens"] and stream.generation.finish_reason == "length":
+        note(f"the answer was cut off after {options['max_tokens']} tokens; --max-tokens allows more")
     if options["timings"]:
         show_timings(stream.generation)
     return stream.generation.text

@@ -59,7 +59,7 @@ def submit(
 ) -> None:
     """Start a job that serves a model, and print its id.
 
-    Example: mesh submit .models/SmolLM2-135M-Instruct --constraint max_sites=2
+    Example: mesh submit smollm2:135m --constraint max_sites=2
     """
     from mesh.cli.constraints import parse
     from mesh.client.blocking import Mesh

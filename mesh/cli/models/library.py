@@ -68,7 +68,7 @@ def stop(model: ModelName, *, peer: Peer = None, json: Json = False, debug: Debu
 
 
 def _show(found: Mapping[str, Any], *, everything: bool) -> None:
-    from mesh.cli.tables import say, size_of, table
+    from mesh.cli.tables import columns, say, size_of, table
 
     rows = [
         [
@@ -92,8 +92,9 @@ def _show(found: Mapping[str, Any], *, everything: bool) -> None:
         rows = [[each["name"], each["model"], size_of(each["bytes"]), _fit(each)] for each in found["catalog"]]
         table(["name", "model", "size", f"fits {free}"], rows, right=[2])
     elif found["hub"]:
-        fitting = ", ".join(each["fits_as"] for each in found["catalog"] if each["fits_as"])
-        say(f"`mesh run NAME` downloads these, which fit the free {free}: {fitting or 'none'}")
+        fitting = [f"{each['fits_as']} ({size_of(each['fits_bytes'])})" for each in found["catalog"] if each["fits_as"]]
+        say(f"`mesh run NAME` downloads these, which fit the free {free}:{'' if fitting else ' none'}")
+        columns(fitting)
         say("`mesh list --all` shows every short name")
     if everything and not found["hub"]:
         say("this site downloads nothing, because `models` names a folder: it takes a name whose files are there")
