@@ -3,10 +3,12 @@
 The environment gets the newest versions that pyproject.toml allows, or the lowest. constraints.txt plays no part.
 One command must answer a question; then two sites must serve safetensors and a GGUF file, also over HTTP.
 
+With --slim, the distribution without PyTorch serves the GGUF file alone and over two sites.
+
 With --large, SmolLM2-1.7B-Instruct then comes from the hub to three sites of which none can hold it. It must survive
 kill -9 of one in mid-answer, and be served again by itself after all three restart. That takes 10 GB of disk.
 
-Usage: .venv/bin/python scripts/try_installation.py [--lowest] [--git] [--large] [--torch REQUIREMENT] [--keep FOLDER]
+Usage: python scripts/try_installation.py [--slim] [--lowest] [--git] [--large] [--torch REQUIREMENT] [--keep FOLDER]
 """
 
 from __future__ import annotations
@@ -83,27 +85,28 @@ class Installation:
             raise SystemExit(f"{done.stdout}{done.stderr}that command ended with code {done.returncode}")
         return done.stdout
 
-    def install(self, *, lowest: bool, git: bool, torch: str) -> None:
+    def install(self, *, lowest: bool, git: bool, torch: str, slim: bool) -> None:
         """Install the wheel, or the last commit by its git URL. `torch` is installed first unless it is empty."""
         venv.create(self.folder / "venv", with_pip=True)
-        source = f"git+{ROOT.as_uri()}" if git else self._wheel()
+        project = "slim" if slim else "."
+        source = f"git+{ROOT.as_uri()}{'#subdirectory=slim' if slim else ''}" if git else self._wheel(project)
         pip = ("python", "-m", "pip", "install", "--no-compile")
         if torch:
             self.run(*pip, *shlex.split(torch))
         if lowest:
             uv = (sys.executable, "-m", "uv", "pip", "install", "--python", "venv", "--only-binary", ":all:")
-            self.run(*uv, "--resolution", "lowest-direct", "--requirements", ROOT / "pyproject.toml")
+            self.run(*uv, "--resolution", "lowest-direct", "--requirements", ROOT / project / "pyproject.toml")
         self.run(*pip, source)
         print(" ".join(self.run("python", "-m", "pip", "list", "--format", "freeze").split()))
 
-    def _wheel(self) -> Path:
+    def _wheel(self, project: str) -> Path:
         # Built from a copy: setuptools would pack what an earlier build left in the checkout's `build`.
         tree = self.folder / "tree"
         for name in self.run("git", "-C", ROOT, "ls-files", "--cached", "--others", "--exclude-standard").splitlines():
-            if (ROOT / name).is_file():
+            if (ROOT / name).is_file() or (ROOT / name).is_symlink():
                 (tree / name).parent.mkdir(parents=True, exist_ok=True)
-                shutil.copy(ROOT / name, tree / name)
-        self.run("python", "-m", "pip", "wheel", "--no-deps", "--wheel-dir", "dist", tree)
+                shutil.copy(ROOT / name, tree / name, follow_symlinks=False)
+        self.run("python", "-m", "pip", "wheel", "--no-deps", "--wheel-dir", "dist", tree / project)
         shutil.rmtree(tree)
         return next((self.folder / "dist").glob("*.whl"))
 
@@ -113,13 +116,26 @@ class Installation:
         self.run("python", "-c", WRITE_GPT2, MODEL, "gpt2", shown="write a tiny GPT-2")
         _expect(self.run("mesh", "run", MODEL, QUESTION, "--max-tokens", "12", "--keep-alive", "0"))
         self.run("mesh", "doctor")
-        second = ("--site", "second", "--listen", self.second, "--join", self.listen, "--http", "off")
-        self.run("mesh", "up", "-d", *second, "--device", "cpu,threads=1,memory=2GiB")
-        over_both = ("--peer", self.listen, "-c", "stages=2", "-c", "context=512", "--max-tokens", "12")
+        over_both = self._join_second()
         self.run("mesh", "run", "./gpt2", QUESTION, *over_both)
         self.run("mesh", "run", f"{MODEL}.Q4_1.gguf", QUESTION, *over_both)  # in four bits it does not know the answer
         _expect(self.run("mesh", "run", MODEL, QUESTION, *over_both))
-        _expect(self._ask_for_json())
+        _expect(self._ask_for_json(MODEL.name))
+
+    def serve_slim(self) -> None:
+        """Without PyTorch, answer from a GGUF file with one command, then over two sites."""
+        self.run("python", "-c", "import importlib.util; assert not importlib.util.find_spec('torch')")
+        ask = ("mesh", "run", f"{MODEL}.Q4_1.gguf", "Why is the sky blue?")
+        _expect(self.run(*ask, "--max-tokens", "12", "--keep-alive", "0"), "The ")
+        self.run("mesh", "doctor")
+        _expect(self.run(*ask, *self._join_second()), "The ")
+        _expect(self._ask_for_json(f"{MODEL.name}.Q4_1.gguf"))
+
+    def _join_second(self) -> tuple[str, ...]:
+        """Start a second site. Returns the options of `mesh run` for an answer over both."""
+        second = ("--site", "second", "--listen", self.second, "--join", self.listen, "--http", "off")
+        self.run("mesh", "up", "-d", *second, "--device", "cpu,threads=1,memory=2GiB")
+        return ("--peer", self.listen, "-c", "stages=2", "-c", "context=512", "--max-tokens", "12")
 
     def serve_large(self) -> None:
         """Serve a model that no site can hold, through the loss of one site and a restart of all."""
@@ -155,10 +171,10 @@ class Installation:
     def _kill(self, site: str) -> None:
         os.kill(int((self.folder / "data" / "isthmus" / site / "peer.lock").read_text()), signal.SIGKILL)
 
-    def _ask_for_json(self) -> str:
+    def _ask_for_json(self, model: str) -> str:
         schema = {"type": "object", "properties": {"city": {"const": ANSWER}}, "required": ["city"]}
         body = {
-            "model": MODEL.name,
+            "model": model,
             "messages": [{"role": "user", "content": QUESTION}],
             "response_format": {"type": "json_schema", "json_schema": {"name": "capital", "schema": schema}},
             "max_tokens": 12,
@@ -169,15 +185,16 @@ class Installation:
             return str(json.load(response)["choices"][0]["message"]["content"])
 
 
-def _expect(text: str) -> None:
+def _expect(text: str, word: str = ANSWER) -> None:
     print(f"{'':10}{text.strip()}", flush=True)
-    if ANSWER not in text:
-        raise SystemExit(f"that answer does not say {ANSWER}")
+    if word not in text:
+        raise SystemExit(f"that answer does not say {word}")
 
 
 def main() -> None:
     """Exit with 0 if everything works."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--slim", action="store_true", help="the distribution without PyTorch")
     parser.add_argument("--lowest", action="store_true", help="the lowest versions of the direct dependencies")
     parser.add_argument("--git", action="store_true", help="install the last commit by its git URL, not the wheel")
     parser.add_argument("--large", action="store_true", help="then lose and restart sites under a model of 1.7B")
@@ -186,9 +203,12 @@ def main() -> None:
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:
         installation = Installation((options.keep or Path(scratch)).resolve())
-        installation.install(lowest=options.lowest, git=options.git, torch=options.torch)
+        installation.install(lowest=options.lowest, git=options.git, torch=options.torch, slim=options.slim)
         try:
-            installation.serve()
+            if options.slim:
+                installation.serve_slim()
+            else:
+                installation.serve()
             if options.large:
                 installation.serve_large()
         finally:

@@ -132,9 +132,9 @@ class PeerConfig(BaseSettings):
     transport: Literal["auto", "tcp", "ucx"] = "auto"
     #: Whether short bursts may measure the bandwidth of this site's links.
     probes: bool = True
-    #: Whether to import torch and transformers before there is a job. That takes 400 MB, and the first job starts 7 s
-    #: earlier.
-    preload: bool = True
+    #: What to import before there is a job. "auto" is what GGUF models need. True adds torch and transformers, which
+    #: take 400 MB and let the first job in PyTorch start 7 s earlier.
+    preload: bool | Literal["auto"] = "auto"
     #: The bandwidth that this peer may relay for sites that cannot reach each other; 0 disables relaying.
     relay_mbps: float = Field(default=1000.0, ge=0.0, le=1e6)
     #: Whether a peer that listens beyond loopback announces itself in its local networks, and looks for members there.

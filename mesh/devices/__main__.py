@@ -40,6 +40,7 @@ from mesh.devices.vendors import cpu, label_of
 from mesh.devices.vendors.driver_files import may_have_accelerator
 from mesh.devices.vendors.hardware import DeviceNotice, Hardware
 from mesh.errors import MeshError, WorkerError
+from mesh.processes.libraries import has_pytorch
 from mesh.processes.orphans import end_with_parent
 from mesh.worker.backends.ggml.library import identity
 from mesh.worker.backends.jax.support import installed
@@ -74,6 +75,9 @@ def run(
     `broken` accelerators. Raises MeshError.
     """
     cache, processor = SpeedCache(cache_folder), cpu.find()
+    with_torch = has_pytorch()
+    if not with_torch:
+        processor = replace(processor, dtypes=())
     if cores:
         processor = replace(processor, threads=min(cores, processor.threads))
     with contextlib.ExitStack() as alone:
@@ -92,7 +96,7 @@ def run(
                 notices.append(
                     DeviceNotice("PyTorch", "it ended the process that listed the GPUs", "install torch again")
                 )
-            if _LISTING in broken or not may_have_accelerator():
+            if _LISTING in broken or not with_torch or not may_have_accelerator():
                 return survey(None, notices, has_driver=may_have_accelerator())
             with _trying(_LISTING):
                 return survey(load_torch, notices, has_driver=True)
@@ -106,7 +110,7 @@ def run(
                 return speed_of(found, threads)
 
         def speed_of(found: Hardware, threads: int) -> Speed:
-            key = f"{found.kind} {found.model} threads={threads} torch={version('torch')}"
+            key = f"{found.kind} {found.model} threads={threads} torch={version('torch') if with_torch else 'none'}"
             if found.kind == "cpu" or found.ggml_device:
                 key += f" llama={identity()}"
             if found.kind != "cpu":

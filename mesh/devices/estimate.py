@@ -16,6 +16,7 @@ from mesh.devices.calibration import RunTimer, Speed, calibrate
 from mesh.devices.ggml_process import measured
 from mesh.devices.vendors.hardware import Hardware
 from mesh.errors import WorkerError
+from mesh.processes.libraries import has_pytorch
 from mesh.worker.backends.ggml.library import VARIABLE, identity, library
 from mesh.worker.backends.jax.support import DTYPES, installed
 from topology.model import CALIBRATED, GGML, JAX
@@ -82,7 +83,8 @@ def other_formats(found: Hardware) -> list[str]:
     """List the weight formats, such as "ggml q8_0", that the installed llama.cpp and JAX can run on a device."""
     has_ggml = found.ggml_device or (found.kind == "cpu" and identity() != "none")
     names = [f"{GGML} {name}" for name in CALIBRATED] if has_ggml else []
-    return names + ([f"{JAX} {name}" for name in DTYPES] if found.kind in ("cpu", "tpu") and installed() else [])
+    has_jax = found.kind in ("cpu", "tpu") and installed() and has_pytorch()  # PyTorch reads its weights
+    return names + ([f"{JAX} {name}" for name in DTYPES] if has_jax else [])
 
 
 def _of_cpu(found: Hardware, threads: int) -> Speed:
@@ -105,6 +107,12 @@ def _of_cpu(found: Hardware, threads: int) -> Speed:
 
     with ThreadPoolExecutor(threads) as cores:
         speed, read = (sum(cores.map(figure, range(threads))) for figure in (flops, bandwidth))
+    if not found.dtypes:
+        if not os.environ.get(VARIABLE):
+            library()  # raises why it does not load: there is no other backend
+        costs = {name: _layer_costs(name, read, speed) for name in other_formats(found)}
+        layers = {name: replace(each, flops=each.flops or speed) for name, each in costs.items()}
+        return Speed({}, read, steady=False, decoding=layers)
     names = ["float32", *(name for name in other_formats(found) if _loads(name))]
     layers = {name: _layer_costs(name, read, speed) for name in names}
     return Speed({"float32": speed}, read, steady=False, decoding=layers)

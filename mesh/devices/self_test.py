@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 from mesh.devices.device import LocalDevice
 from mesh.errors import WorkerError
 from mesh.processes.interpreter import python_module
+from mesh.processes.libraries import has_pytorch, needs_pytorch
 from topology.constraints import PYTORCH
 from topology.model import GGML, JAX
 
@@ -70,6 +71,8 @@ def self_test(
     devices: Sequence[LocalDevice], probe: Callable[[ProbeRequest], dict[str, Any]] = _probe
 ) -> Iterator[ProbeResult]:
     """Test every backend on every device and yield the results. Raises WorkerError if the CPU reference fails."""
+    if not has_pytorch():
+        raise WorkerError(needs_pytorch("the self-test's reference"))
     with tempfile.TemporaryDirectory(prefix="isthmus-self-test-") as folder:
         reference = probe(ProbeRequest(folder, PYTORCH, "float32"))
         if "error" in reference:

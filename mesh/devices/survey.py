@@ -16,6 +16,7 @@ from mesh.devices.vendors.driver_files import cards
 from mesh.devices.vendors.hardware import DeviceNotice, Hardware
 from mesh.devices.vendors.rocm import vram_bytes
 from mesh.errors import WorkerError
+from mesh.processes.libraries import has_pytorch
 from mesh.worker.backends.ggml.library import VARIABLE
 
 
@@ -35,7 +36,9 @@ def survey(load_torch: Callable[[], Any] | None, notices: list[DeviceNotice], *,
         except WorkerError as error:
             notices.append(DeviceNotice(LLAMA_CPP, str(error)))
     found = merged(of_torch, inventory.devices if inventory else ())
-    notices += hidden_from_torch(built_in, found, reasons, os.environ)
+    # Where PyTorch is not installed, only a missing driver is worth a notice.
+    expected = [card for card in built_in if has_pytorch() or not card.has_driver]
+    notices += hidden_from_torch(expected, found, reasons, os.environ)
     notices += hidden_from_ggml(built_in, inventory)
     notices += [DeviceNotice(kind, why) for kind, why in reasons.items() if not VENDORS[kind].torch_type]
     return [

@@ -27,17 +27,18 @@ import trio
 from mesh.processes import accounts
 from mesh.processes.fork_server import MESSAGE_BYTES
 from mesh.processes.interpreter import python_module
+from mesh.processes.libraries import NO_PYTORCH
 from mesh.processes.orphans import end_session
 
 logger = logging.getLogger(__name__)
 
-#: The modules to preload for each entry point. Llama's module pulls in what all of transformers' models import.
+_RING = ("mesh.worker.ring.step_loop", "mesh.worker.ring.sampling")
+#: The modules to preload for each entry point, alone or with its first argument. Llama's module pulls in what all of
+#: transformers' models import.
 IMPORTS = {
-    "mesh.worker.process": (
-        "mesh.worker.ring.step_loop",
-        "mesh.worker.ring.sampling",
-        "mesh.worker.backends.pytorch.stage",
-    ),
+    "mesh.worker.process": (*_RING, "mesh.worker.backends.pytorch.stage"),
+    f"mesh.worker.process {NO_PYTORCH}": (*_RING, "mesh.worker.backends.ggml.stage"),
+    f"mesh.worker.inspect {NO_PYTORCH}": ("mesh.worker.inspect", "topology.model", "numpy"),
     "mesh.tasks.worker": ("mesh.tasks.worker",),
     "mesh.training.worker": ("mesh.training.loop",),
     "mesh.training.sharded.worker": ("mesh.training.sharded.loop",),
@@ -207,15 +208,15 @@ class ForkServer:
             list(command), stdin=stdin, stdout=stdout, stderr=stderr, env=self._environment
         )
 
-    async def preload(self, *modules: str) -> None:
+    async def preload(self, *modules: str, pytorch: bool = True) -> None:
         """Have the fork server import what these entry points need, so that the first child starts as fast as later
-        ones.
+        ones. Without `pytorch`, that is what they need for GGUF models.
         """
         if FORKS:
             with suppress(OSError):  # starting the first child will report the error
                 connection = await self._connected()
                 for module in modules:
-                    await connection.send(_request(0, module, ()))
+                    await connection.send(_request(0, module, () if pytorch else (NO_PYTORCH,)))
 
     async def run_process(self, command: Sequence[str]) -> subprocess.CompletedProcess[bytes]:
         """Run a command to completion through the fork server, and capture its stdout."""
@@ -316,7 +317,8 @@ async def _silent(connection: trio.socket.SocketType) -> None:
 
 def _request(number: int, module: str, arguments: Sequence[str]) -> bytes:
     """Encode a request to the fork server: its number, the module to run, its arguments, and the modules to preload."""
-    packed: bytes = msgpack.packb([number, module, arguments, IMPORTS.get(module, ())])
+    imports = IMPORTS.get(" ".join((module, *arguments[:1])), IMPORTS.get(module, ()))
+    packed: bytes = msgpack.packb([number, module, arguments, imports])
     return packed
 
 

@@ -1,9 +1,14 @@
-"""Environment settings that Hugging Face's libraries read when they are first imported."""
+"""Whether PyTorch is installed, and the settings that Hugging Face's libraries read when they are first imported."""
 
 from __future__ import annotations
 
 import os
+from importlib.util import find_spec
 
+#: The argument of a worker or an inspector for which the fork server preloads neither torch nor transformers.
+NO_PYTORCH = "--no-pytorch"
+#: The exit code with which such an inspector asks to be run again without it (sysexits' EX_TEMPFAIL).
+EXIT_NEEDS_PYTORCH = 75
 #: How long to wait for the hub before falling back to the local cache.
 HUB_DEADLINE_S = 3
 _SETTINGS = {
@@ -22,3 +27,13 @@ def set_up_libraries() -> None:
     """
     for name, value in _SETTINGS.items():
         os.environ.setdefault(name, value)
+
+
+def has_pytorch() -> bool:
+    """Whether torch and transformers are installed. Imports neither."""
+    return all(find_spec(name) is not None for name in ("torch", "transformers"))
+
+
+def needs_pytorch(what: str) -> str:
+    """The error message for `what` in an installation without PyTorch."""
+    return f"{what} needs PyTorch, which is not installed: run `pip install torch 'transformers<6'`"

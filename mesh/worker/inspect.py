@@ -41,7 +41,7 @@ from mesh.models.text.tokenizer_class import check_there, write_as_loaded
 from mesh.models.text.tokenizer_files import PROCESSOR_TEMPLATE
 from mesh.models.vision.families import SmolVision
 from mesh.models.vision.settings import read_vision
-from mesh.processes.libraries import set_up_libraries
+from mesh.processes.libraries import EXIT_NEEDS_PYTORCH, NO_PYTORCH, has_pytorch, needs_pytorch, set_up_libraries
 from mesh.processes.limits import limit_memory, limit_time
 
 if TYPE_CHECKING:
@@ -56,16 +56,23 @@ MEMORY_BYTES = 3 << 30
 TIME_S = 180.0
 
 
+class _PyTorchWanted(Exception):
+    """An inspection that may not import PyTorch has come to where it needs it."""
+
+
 def main(arguments: list[str] | None = None) -> int:
     """Print the inspection result as JSON and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m mesh.worker.inspect", description="What a model is, as JSON")
     parser.add_argument("model", help="a folder, a .gguf file or a Hugging Face id")
     parser.add_argument("--cache", type=Path, required=True, help="folder for what is worth keeping")
+    parser.add_argument(NO_PYTORCH, action="store_true", help=f"exit with {EXIT_NEEDS_PYTORCH} instead of importing it")
     options = parser.parse_args(arguments)
     # Libraries below may print; the answer must stay the only line on the real stdout.
     out, sys.stdout = sys.stdout, sys.stderr
     try:
-        answer, code = inspect_model(options.model, options.cache), 0
+        answer, code = inspect_model(options.model, options.cache, pytorch=not options.no_pytorch), 0
+    except _PyTorchWanted:
+        return EXIT_NEEDS_PYTORCH
     except MeshError as error:
         answer, code = _refusal(error), error.exit_code
     except MemoryError:
@@ -86,17 +93,17 @@ def _refusal(error: MeshError) -> dict[str, Any]:
     return {"error": error.code, "message": str(error)}
 
 
-def inspect_model(model: str, cache: Path) -> dict[str, Any]:
+def inspect_model(model: str, cache: Path, *, pytorch: bool = True) -> dict[str, Any]:
     """Inspect `model`, or return the cached result if the model has not changed. Raises ModelError."""
     cache = cache.expanduser().absolute()
     found = resolve_outline(model, cache / OUTLINES)
     if not isinstance(found, Outline):
-        answer = _answer(found, cache)
+        answer = _answer(found, cache, pytorch=pytorch)
         if not Path(model).expanduser().exists():
             answer["spec"]["name"] = model  # a Hugging Face id says more than the folder it is cached in
         return answer
     try:
-        answer = _answer(found.path, cache)
+        answer = _answer(found.path, cache, pytorch=pytorch)
     except ModelError as error:
         if not found.hashes.is_dir():
             remove_outline(model, cache / OUTLINES)
@@ -105,7 +112,7 @@ def inspect_model(model: str, cache: Path) -> dict[str, Any]:
     return {**answer, "outline": str(found.home), "content": found.content}
 
 
-def _answer(path: Path, cache: Path) -> dict[str, Any]:
+def _answer(path: Path, cache: Path, *, pytorch: bool) -> dict[str, Any]:
     kept = cache / _key(path)
     answer = kept / "answer.json"
     remade = {}
@@ -120,7 +127,7 @@ def _answer(path: Path, cache: Path) -> dict[str, Any]:
     with tempfile.TemporaryDirectory(dir=cache) as scratch:
         part = Path(scratch) / "part"
         part.mkdir()
-        found = _inspect(path, part, kept)
+        found = _inspect_gguf(path, part, kept) if path.is_file() else _inspect(path, part, kept, pytorch=pytorch)
         (part / "answer.json").write_text(json.dumps(found))
         part.chmod(0o755)
         if kept.exists():
@@ -133,48 +140,58 @@ def _answer(path: Path, cache: Path) -> dict[str, Any]:
     return found | remade
 
 
-def _inspect(path: Path, part: Path, kept: Path) -> dict[str, Any]:
-    """Inspect the model. Files to cache with the result go to the folder `part`, which is later renamed to `kept`."""
-    headers, head = parts_and_head(path) if path.is_file() else ([], None)
-    if not headers and is_encoder(read_config(path)):
-        return _inspect_encoder(path, part, kept)
-    if headers and is_head_file(headers, head):
-        return _inspect_head(headers, head, path, part, kept)
-    if headers and untranslated(headers[0]):
-        return _inspect_untranslated(headers, head, path, part, kept)
-    if headers:  # what is not served is refused before torch is imported
-        config_of(headers)
-        check_tokenizer(headers[0])
-    else:
-        _check_folder(path)
+def _inspect(path: Path, part: Path, kept: Path, *, pytorch: bool) -> dict[str, Any]:
+    """Inspect a folder. Files to cache with the result go to the folder `part`, which is later renamed to `kept`."""
+    check_served(config := read_config(path), path)
+    if not is_encoder(config):
+        _check_folder(path, config)
+    if not has_pytorch():
+        raise ModelError(f"{needs_pytorch(f'{path} is no GGUF file, and')}, or name a GGUF model")
+    if not pytorch:
+        raise _PyTorchWanted
     set_up_libraries()
+    if is_encoder(config):
+        return _inspect_encoder(path, part, kept)
     from mesh.worker.loader.source import open_model
 
     source = open_model(str(path))
     try:
         check_served(source.config, path)
-        spec = _with_formats(_with_vision(_spec(source, path), source), source.config, path)
+        headers = parts(file) if (file := gguf_of(path)) else []
+        spec = _with_formats(_with_vision(_spec(source, path), source), source.config, path, headers)
     finally:
         source.close()
-    served = tokenizer = path
-    if headers:
-        served = tokenizer = kept
-        _keep_gguf(headers, source.config, part)
-    else:
-        tokenizer = _tokenizer(path, part, kept)
+    tokenizer = _tokenizer(path, part, kept)
     return {
         "spec": spec.to_dict(),
         "tokenizer": str(tokenizer),
-        "path": str(served),
+        "path": str(path),
         # If transformers adds an EOS token to a vocabulary without one, the model never generates it.
         "eos": _eos(path if (path / "tokenizer.json").is_file() else part),
     }
 
 
+def _inspect_gguf(path: Path, part: Path, kept: Path) -> dict[str, Any]:
+    """Inspect a model's GGUF files, as `_inspect` does a folder. Needs neither torch nor transformers."""
+    headers, head = parts_and_head(path)
+    if is_head_file(headers, head):
+        return _inspect_head(headers, head, path, part, kept)
+    if untranslated(headers[0]):
+        return _inspect_untranslated(headers, head, path, part, kept)
+    config = config_of(headers)
+    check_tokenizer(headers[0])
+    check_served(config, path)
+    from mesh.worker.loader.gguf_spec import gguf_spec
+
+    spec = _with_formats(gguf_spec(headers, config, path.stem), config, path, headers)
+    _keep_gguf(headers, config, part)
+    return {"spec": spec.to_dict(), "tokenizer": str(kept), "path": str(kept), "eos": _eos(part)}
+
+
 def _inspect_untranslated(
     headers: Sequence[Header], head: Header | None, path: Path, part: Path, kept: Path
 ) -> dict[str, Any]:
-    """Inspect GGUF files that only llama.cpp can run. Needs neither torch nor transformers."""
+    """Inspect GGUF files that only llama.cpp can run."""
     from mesh.worker.backends.ggml.head_spec import with_draft_head
     from mesh.worker.backends.ggml.model_spec import settings_of, spec_of
 
@@ -197,16 +214,12 @@ def _inspect_encoder(path: Path, part: Path, kept: Path) -> dict[str, Any]:
     """Inspect an encoder, which has no EOS tokens."""
     from mesh.worker.loader.encoder_spec import encoder_spec
 
-    check_served(config := read_config(path), path)
-    spec = encoder_spec(config, path)
-    set_up_libraries()
+    spec = encoder_spec(read_config(path), path)
     return {"spec": spec.to_dict(), "tokenizer": str(_tokenizer(path, part, kept)), "path": str(path), "eos": []}
 
 
-def _check_folder(path: Path) -> None:
+def _check_folder(path: Path, config: dict[str, Any]) -> None:
     """Raise ModelError for problems visible in config.json and the file headers, before torch is imported."""
-    config = read_config(path)
-    check_served(config, path)
     if gguf_of(path) is None:
         tensors = {name: entry for file in weight_files(path) for name, entry in read_header(file).items()}
         check_headers(tensors, config, path)
@@ -250,14 +263,12 @@ def _with_vision(spec: ModelSpec, source: ModelSource) -> ModelSpec:
         return replace(spec, no_vision=str(error).replace(str(source.path), spec.name))
 
 
-def _with_formats(spec: ModelSpec, config: dict[str, Any], path: Path) -> ModelSpec:
+def _with_formats(spec: ModelSpec, config: dict[str, Any], path: Path, headers: Sequence[Header]) -> ModelSpec:
     """Return the spec with the formats in which llama.cpp and JAX can run the model."""
     from mesh.worker.backends.ggml.sizes import formats
     from mesh.worker.backends.jax import support
     from mesh.worker.loader.llama import shape_of
 
-    file = path if path.is_file() else gguf_of(path)
-    headers = parts(file) if file is not None else []
     found, why = formats(headers[0].fields if headers else config, headers, path)
     return replace(
         spec, formats=(*found, *support.formats(spec, config)), no_ggml=why, graphs=shape_of(config) is not None

@@ -94,7 +94,7 @@ class EventQueue:
 
 
 class Control:
-    """The control thread: reads commands, answers pings and sends heartbeats. `loop` is None until torch is
+    """The control thread: reads commands, answers pings and sends heartbeats. `loop` is None until it is
     imported.
     """
 
@@ -177,7 +177,7 @@ def main() -> None:
 def serve(make: Callable[[CommandQueue, Emit], Loop]) -> NoReturn:
     """Take over stdin and stdout, start the control thread, then run the loop that `make` returns in this one.
 
-    `make` is called late, because it imports torch.
+    `make` is called late, because it may import torch.
     """
     parent = os.getppid()
     commands, events = _take_pipes()

@@ -12,11 +12,13 @@ from mock_hub import MockHub, files_of
 from small_models import LLAMA3, VOCAB, YARN, Ring, build, step, whole
 
 from mesh.errors import ModelError
+from mesh.models.gguf_parts import parts
 from mesh.models.resolve import resolve
 from mesh.models.text.tokenizer import Text
 from mesh.weights.scan import scan
 from mesh.worker.backends.pytorch.stage import StageModel
-from mesh.worker.inspect import inspect_model
+from mesh.worker.inspect import _spec, inspect_model
+from mesh.worker.loader.gguf_spec import gguf_spec
 from mesh.worker.loader.source import open_model
 
 PROMPT = [3, 14, 15, 9, 26, 5, 35, 8, 9, 79, 32, 38]
@@ -64,6 +66,18 @@ def test_tensors_are_what_transformers_makes_of_them(tmp_path, family, kind):
 
 ROPE = {"original_max_position_embeddings": 16}
 YARN_KEYS = {"{arch}.rope.scaling.type": "yarn", "{arch}.rope.scaling.factor": 4.0}
+
+
+@pytest.mark.parametrize(
+    "name", ["llama with biases", "llama, yarn rotary", "qwen2", "qwen3", "gemma", "gemma2", "gemma3"]
+)
+def test_the_header_gives_the_spec_that_transformers_modules_give(tmp_path, name):
+    family, keys = "llama" if "llama" in name else name, YARN_KEYS if name in ("qwen2", "gemma3") else {}
+    path = write_gguf(tmp_path / "model.gguf", family, model=None if name == "qwen3" else build(name), keys=keys)
+    source = open_model(str(path))
+    assert gguf_spec(parts(path), source.config, "model") == _spec(source, path)
+
+
 #: A model as transformers has it, and what llama.cpp's converter says of it.
 MODELS = {
     "as it is": ("llama, yarn rotary", {"rope_parameters": {"rope_type": "default", "rope_theta": 500.0}}, {}),

@@ -58,7 +58,7 @@ def test_an_answer_is_kept_until_the_model_changes(folder, tmp_path, monkeypatch
     assert (tmp_path / "cache").stat().st_mode & 0o777 == 0o700
     calls = []
     look = inspection._inspect
-    monkeypatch.setattr(inspection, "_inspect", lambda *given: calls.append(1) or look(*given))
+    monkeypatch.setattr(inspection, "_inspect", lambda *given, **options: calls.append(1) or look(*given, **options))
     assert inspect_model(str(folder), tmp_path / "cache") == first
     assert not calls
     os.utime(folder / "config.json", ns=(1, 1))

@@ -298,7 +298,8 @@ def _run_beside(config: PeerConfig, base: Bootstrap, control: ControlPlane, docu
     if base.nodes is not None:
         nursery.start_soon(_keep_nodes, config, base.nodes, base, control)
     elif config.preload and config.has_devices:
-        nursery.start_soon(base.forks.preload, "mesh.worker.process", "mesh.worker.inspect")
+        preload = partial(base.forks.preload, pytorch=config.preload != "auto")
+        nursery.start_soon(preload, "mesh.worker.inspect", "mesh.worker.process")
     if config.join:
         nursery.start_soon(
             complain_while_alone, base.gossip.joined, config.join, base.cluster, base.gossip.incompatible, config.proxy

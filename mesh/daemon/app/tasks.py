@@ -105,8 +105,14 @@ def _offer(
         name=name,
         cores=cores,
         memory_bytes=int(sum(local.device.memory_bytes for local in processors) * MEMORY_SHARE),
-        speed=sum(local.device.flops.get("float32", 0.0) for local in processors) / cores,
+        speed=sum(_flops(local) for local in processors) / cores,
         confined=not unconfined,
         devices=accelerators(devices),
         open_process=open_process,
     )
+
+
+def _flops(local: LocalDevice) -> float:
+    """A processor's FLOP/s in float32, or without PyTorch the most that llama.cpp reaches."""
+    in_ggml = (each.flops for each in local.device.decoding.values())
+    return local.device.flops.get("float32") or max(in_ggml, default=0.0)

@@ -27,6 +27,7 @@ from mesh.daemon.launchers.contract import Machine
 from mesh.errors import MeshError, WorkerError
 from mesh.processes.forking import OpenProcess
 from mesh.processes.interpreter import python_module
+from mesh.processes.libraries import NO_PYTORCH
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.work import DecodeTotals
 from mesh.protocol.worker import (
@@ -47,6 +48,7 @@ from mesh.protocol.worker import (
 )
 from mesh.wire.v1 import peer_pb2
 from topology.documents import known_items
+from topology.model import GGML
 from topology.plan import device_of
 from transport.place import BindAddress
 
@@ -160,6 +162,8 @@ class WorkerPool:
         device = assignment.device if name is None else name
         if grows and self._find(assignment.job, device) is None:
             raise WorkerError(f"{device}: no worker serves job {assignment.job}")
+        if not command and isinstance(assignment, Assignment) and not _uses_pytorch(assignment):
+            command = (*self._command, NO_PYTORCH)
         worker = await self._worker_for(assignment.job, device, command or self._command)
         if assignment.epoch < worker.epoch:
             raise WorkerError(_over(assignment.epoch, worker.epoch))
@@ -332,6 +336,11 @@ class WorkerPool:
             for worker in tuple(self._all):
                 nursery.start_soon(worker.end)
         self._events.close()
+
+
+def _uses_pytorch(shard: Assignment) -> bool:
+    """Whether a shard's worker is going to import torch. After a wrong answer it only starts more slowly."""
+    return shard.backend != GGML or (shard.draft is not None and shard.draft.backend != GGML)
 
 
 def _over(old: Epoch, new: Epoch) -> str:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping
 from functools import cache
-from importlib.metadata import PackageNotFoundError, version
 from typing import Any, get_type_hints
 
 import trio
@@ -16,6 +15,7 @@ from starlette.responses import JSONResponse, Response
 
 from mesh.protocol.options import Options
 from mesh.sampling import SamplingOptions
+from mesh.version import VERSION
 
 _SCHEMAS = "#/components/schemas/"
 #: A line of a docstring with an option, and those that continue it.
@@ -92,7 +92,7 @@ def document() -> dict[str, Any]:
     }
     return {
         "openapi": "3.1.0",
-        "info": {"title": "Isthmus: the HTTP API for the jobs of a mesh", "version": _version()},
+        "info": {"title": "Isthmus: the HTTP API for the jobs of a mesh", "version": VERSION},
         "paths": paths,
         "components": {"schemas": defined.get("$defs", {}), "securitySchemes": {"key": key}},
         "security": [{"key": []}],
@@ -114,10 +114,3 @@ def _operation(path: str) -> dict[str, Any]:
         "summary": _SUMMARIES[path],
         "responses": {"200": {"description": "the answer"}, "4XX": refused, "5XX": refused},
     }
-
-
-def _version() -> str:
-    try:
-        return version("isthmus")
-    except PackageNotFoundError:
-        return "unknown"

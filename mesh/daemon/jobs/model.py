@@ -16,6 +16,7 @@ from mesh.errors import BY_CODE, DeadlineExceeded, ModelError, PeerBusy
 from mesh.names.forms import without_snapshots
 from mesh.processes.forking import RunProcess, run_process
 from mesh.processes.interpreter import python_module
+from mesh.processes.libraries import EXIT_NEEDS_PYTORCH, NO_PYTORCH
 from mesh.weights.locate import shown
 from topology.model import ModelSpec
 
@@ -79,14 +80,17 @@ class SubprocessInspector:
     async def __call__(self, model: str) -> ModelInfo:
         """Inspect `model`; raises ModelError, or DeadlineExceeded after `INSPECT_DEADLINE_S`."""
         # After "--" a name that begins like an option is still a name.
-        command = python_module("mesh.worker.inspect", "--cache", str(self._cache), "--", model)
+        arguments = ("--cache", str(self._cache), "--", model)
         with trio.move_on_after(INSPECT_QUEUE_S) as queue:
             caller = await self._capacity.acquire()
         if queue.cancelled_caught:
             raise PeerBusy(f"reading the model {model!r} has waited for others for {INSPECT_QUEUE_S:.0f} s: try again")
         try:
             with trio.move_on_after(INSPECT_DEADLINE_S) as scope:
-                done = await self._run_process(command)
+                # GGUF models, cached results and most refusals need not wait seconds for torch and transformers.
+                done = await self._run_process(python_module("mesh.worker.inspect", NO_PYTORCH, *arguments))
+                if done.returncode == EXIT_NEEDS_PYTORCH:
+                    done = await self._run_process(python_module("mesh.worker.inspect", *arguments))
         finally:
             self._capacity.release(caller)
         if scope.cancelled_caught:

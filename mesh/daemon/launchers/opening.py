@@ -19,7 +19,7 @@ def nodes_of(config: PeerConfig) -> Nodes | None:
         device=config.device,
         reserve=config.reserve,
         ports=config.worker_port_range,
-        preload=config.preload,
+        preload=bool(config.preload),
     )
     return Nodes(_engine(config), config.nodes, entry)
 

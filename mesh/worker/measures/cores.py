@@ -97,7 +97,7 @@ class IdleTeam:
 
 
 class CoreWatch:
-    """Samples scheduler statistics and turns OpenMP spinning off or on. Not thread-safe; torch must be loaded.
+    """Samples scheduler statistics and turns OpenMP spinning off or on. Not thread-safe; the backend must be loaded.
 
     `noticed` is whether the cores were ever found shared.
     """

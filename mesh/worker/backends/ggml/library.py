@@ -35,6 +35,11 @@ _FILE_NAME: Final = "libllama.dylib" if platform.system() == "Darwin" else "libl
 _SUBFOLDERS: Final = ("", "lib", "lib64", "bin", "build/bin")
 #: Packages that bring shared libraries which builds of llama.cpp need: OpenMP, CUDA's runtime and cuBLAS, ROCm's.
 _DEPENDENCY_FOLDERS: Final = (("torch", "lib"), ("nvidia", "*/lib"))
+#: How to get those libraries where PyTorch is not installed, by the beginning of their names.
+_REMEDIES: Final = {
+    ("libgomp",): "run `apt install libgomp1` or `dnf install libgomp`",
+    ("libcudart", "libcublas"): "install NVIDIA's CUDA toolkit, or run `pip install torch`, which brings it",
+}
 _MISSING_DEPENDENCY: Final = re.compile(r"([\w.+-]+): cannot open shared object file")
 _BUFFER_LINE: Final = re.compile(r"(\S+) +(model|KV|RS|compute) buffer size = +([\d.]+) MiB")
 _LOG_ERROR: Final = 4
@@ -81,7 +86,8 @@ class Library:
         try:
             self.call: Any = _load(path)
         except OSError as error:
-            raise WorkerError(f"{path} cannot be loaded as llama.cpp's library: {error}; {advice()}") from None
+            remedy = next((how for name, how in _REMEDIES.items() if str(error).startswith(name)), advice())
+            raise WorkerError(f"{path} cannot be loaded as llama.cpp's library: {error}; {remedy}") from None
         self._declare()
         self.call.llama_log_set(_LOG.callback, None)
         # A build may keep its backends in files of their own. llama.cpp would look beside the Python interpreter.

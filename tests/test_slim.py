@@ -1,0 +1,49 @@
+"""The slim distribution is the full one without PyTorch, and a site works without it."""
+
+import json
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+from mesh.devices.device import LocalDevice
+from mesh.processes.libraries import EXIT_NEEDS_PYTORCH, NO_PYTORCH
+
+ROOT = Path(__file__).resolve().parent.parent
+MODEL = ROOT / ".models" / "SmolLM2-135M-Instruct"
+
+
+def run(module, *arguments, hidden=("torch", "transformers")):
+    """Run a module as if the `hidden` packages were not installed."""
+    code = f"import runpy, sys; sys.modules.update(dict.fromkeys({hidden})); "
+    code += f"runpy.run_module({module!r}, {{}}, '__main__')"
+    return subprocess.run([sys.executable, "-c", code, *arguments], capture_output=True, timeout=120, check=False)
+
+
+def test_the_slim_distribution_differs_only_by_pytorch():
+    full, slim = (tomllib.loads((folder / "pyproject.toml").read_text()) for folder in (ROOT, ROOT / "slim"))
+    project = {key: value for key, value in full["project"].items() if key not in ("readme", "optional-dependencies")}
+    needed = [each for each in project["dependencies"] if not each.startswith(("torch>", "transformers>"))]
+    assert slim["project"] == {**project, "name": "isthmus-slim", "dependencies": needed}
+    assert (slim["build-system"], slim["tool"]["setuptools"]) == (full["build-system"], full["tool"]["setuptools"])
+
+
+def test_a_processor_without_pytorch_offers_llama_cpp_alone(tmp_path):
+    (found,) = json.loads(run("mesh.devices", "--cache", tmp_path, "--device", "cpu,threads=1").stdout)
+    device = LocalDevice.from_dict(found).device
+    assert not device.flops and device.decoding
+    assert all(name.startswith("ggml ") and each.flops for name, each in device.decoding.items())
+
+
+def test_a_gguf_model_is_inspected_without_pytorch(tmp_path):
+    answer = json.loads(run("mesh.worker.inspect", "--cache", tmp_path, f"{MODEL}.Q4_1.gguf").stdout)
+    assert (answer["spec"]["layers"], answer["spec"]["heads"]) == (30, 9)
+
+
+def test_safetensors_are_refused_with_the_command_that_installs_pytorch(tmp_path):
+    assert "pip install torch" in json.loads(run("mesh.worker.inspect", "--cache", tmp_path, MODEL).stdout)["message"]
+
+
+def test_an_inspector_that_may_not_import_pytorch_asks_for_one_that_may(tmp_path):
+    done = run("mesh.worker.inspect", NO_PYTORCH, "--cache", tmp_path, MODEL, hidden=())
+    assert done.returncode == EXIT_NEEDS_PYTORCH
