@@ -35,6 +35,16 @@ def test_a_processor_without_pytorch_offers_llama_cpp_alone(tmp_path):
     assert all(name.startswith("ggml ") and each.flops for name, each in device.decoding.items())
 
 
+def test_calibration_imports_no_pytorch_where_only_llama_cpp_computes():
+    code = """
+import dataclasses, sys, mesh.devices.ggml, mesh.devices.__main__ as devices
+devices.only_in_ggml = lambda found, threads: None
+devices._measured(None, dataclasses.replace(devices.cpu.find(), dtypes=()), 1)
+assert "torch" not in sys.modules
+"""
+    subprocess.run([sys.executable, "-c", code], timeout=120, check=True)
+
+
 def test_a_gguf_model_is_inspected_without_pytorch(tmp_path):
     answer = json.loads(run("mesh.worker.inspect", "--cache", tmp_path, f"{MODEL}.Q4_1.gguf").stdout)
     assert (answer["spec"]["layers"], answer["spec"]["heads"]) == (30, 9)

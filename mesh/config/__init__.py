@@ -56,6 +56,7 @@ from mesh.config.values import (
 from mesh.devices.spec import DeviceSpec, parse_specs
 from mesh.devices.units import parse_bytes, parse_rate
 from mesh.errors import ConfigError, IdentityRequired
+from mesh.processes.libraries import has_pytorch, needs_pytorch
 
 
 def is_loopback(host: str) -> bool:
@@ -192,6 +193,13 @@ class PeerConfig(BaseSettings):
     def _choices_in_any_case(cls, value: object, info: ValidationInfo) -> object:
         is_choice = get_origin(cls.model_fields[str(info.field_name)].annotation) is Literal
         return choice(value) if is_choice else value
+
+    @field_validator("training")
+    @classmethod
+    def _training_has_pytorch(cls, value: str) -> str:
+        if value != "off" and not has_pytorch():
+            raise ValueError(needs_pytorch("training"))
+        return value
 
     @field_serializer("proxy")
     def _without_login(self, url: str) -> str:

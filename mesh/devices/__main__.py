@@ -27,6 +27,7 @@ from pathlib import Path
 from typing import Any
 
 import platformdirs
+import psutil
 
 from mesh.common.logs import log_for_parent
 from mesh.devices.cache import SpeedCache, undisturbed
@@ -54,6 +55,8 @@ _WAIT_FOR_OTHERS_S = 600.0
 _FRESH_S = 600.0
 #: Calibration runs at the lowest CPU priority.
 _NICE = 19
+#: Other processes disturb a measurement if they keep more than this many cores busy.
+_DISTURBING_CORES = 0.5
 #: The `trying` label for the step in which PyTorch lists the accelerators.
 _LISTING = "torch"
 
@@ -153,13 +156,13 @@ def _trying(label: str) -> Iterator[None]:
 
 def _measured(load_torch: Callable[[], Any], found: Hardware, threads: int) -> Speed:
     """Measure a device, and an all-reduce with another process of this machine."""
+    if not found.dtypes and found.kind != "tpu":
+        return _measured_in_ggml(found, threads)
     from mesh.devices import ggml_process, jax, layers
     from mesh.devices.exchange import Partner
 
     if found.kind == "tpu":
         return jax.alone(found)
-    if not found.dtypes:
-        return only_in_ggml(found, threads)
     alone = found.kind == "cpu" and threads == 1
     with Partner() as partner:
         torch = load_torch()
@@ -198,6 +201,20 @@ def _measured(load_torch: Callable[[], Any], found: Hardware, threads: int) -> S
     like = decoding.get("float32", Decoding(0.0, 0.0, 1.0))
     decoding |= {name: replace(each, together=like.together, waking_s=like.waking_s) for name, each in others.items()}
     return replace(speed, decoding=decoding, exchange_s=exchange_s, no_ggml=no_ggml)
+
+
+def _measured_in_ggml(found: Hardware, threads: int) -> Speed:
+    """Measure a device without PyTorch. On several CPU threads the result is `steady` only if no other work ran."""
+    began, before_s = time.monotonic(), _others_cpu_s()
+    speed = only_in_ggml(found, threads)
+    disturbed = _others_cpu_s() - before_s > _DISTURBING_CORES * (time.monotonic() - began)
+    return replace(speed, steady=False) if disturbed and found.kind == "cpu" and threads > 1 else speed
+
+
+def _others_cpu_s() -> float:
+    """The CPU seconds of this machine, without those of this process and its finished children."""
+    machine = psutil.cpu_times()
+    return machine.user + machine.nice + machine.system - sum(os.times()[:4])
 
 
 def _load_torch() -> Any:

@@ -167,12 +167,13 @@ def identity(config: PeerConfig, status: Mapping[str, Any] | None) -> Finding:
 
 def libraries() -> Finding:
     """Check that the installed libraries meet this release's version requirements. pip only warns if they do not."""
-    from importlib.metadata import PackageNotFoundError, requires, version
+    from importlib.metadata import PackageNotFoundError, distributions, requires, version
 
     from packaging.requirements import Requirement
 
+    is_slim = any(distributions(name="isthmus-slim"))
     try:
-        needed = [Requirement(line) for line in requires("isthmus") or ()]
+        needed = [Requirement(line) for line in requires("isthmus-slim" if is_slim else "isthmus") or ()]
         needed = [each for each in needed if each.marker is None or each.marker.evaluate({"extra": ""})]
         installed = {each: version(each.name) for each in needed}
     except PackageNotFoundError as error:
