@@ -6,6 +6,7 @@ A *layout* is what one site, or several near ones, could contribute to a plan: a
 from __future__ import annotations
 
 import itertools
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -194,15 +195,15 @@ def forced_layouts(nodes: Sequence[Node], model: ModelSpec, constraints: Constra
 def forced_near_sets(
     network: NetworkModel, model: ModelSpec, constraints: Constraints
 ) -> dict[frozenset[str], list[GroupLayout]]:
-    """Form tensor-parallel groups across sites when `shards` requires more devices than any single site has.
+    """Form tensor-parallel groups across sites when `shards` requires more groups of a size than single sites have.
 
     The nearest sites are preferred.
     """
     requested = constraints.shards
-    wanted = {requested} if isinstance(requested, int) else set(requested or ())
-    maximum = max((len(nodes) for nodes in network.nodes.values()), default=0)
+    wanted = Counter([requested] * (constraints.stages or 1) if isinstance(requested, int) else requested or ())
+    within = Counter({width: sum(len(nodes) // width for nodes in network.nodes.values()) for width in wanted})
     result: dict[frozenset[str], list[GroupLayout]] = {}
-    for size in sorted(width for width in wanted if maximum < width <= model.max_shards):
+    for size in sorted(width for width in wanted - within if width <= model.max_shards):
         groups = []
         for count in range(2, min(size, len(network.sites)) + 1):
             for names in itertools.islice(itertools.combinations(network.sites, count), 4 * MAX_NEAR_SETS):
