@@ -52,7 +52,10 @@ def wait_measured(fleet: Fleet, line: Line) -> None:
     deadline = time.monotonic() + TIMEOUT_S
     while (left_s := deadline - time.monotonic()) > 0:
         links = wait_calibrated(fleet, FIRST, left_s).links
-        if all(math.isclose(link.rtt_s, line.rtt_s, rel_tol=0.25, abs_tol=0.005) for link in links):
+        if all(
+            link.bandwidth_measured and math.isclose(link.rtt_s, line.rtt_s, rel_tol=0.25, abs_tol=0.005)
+            for link in links
+        ):
             return
         time.sleep(1)
     raise SystemExit(f"the peers did not measure round trips of {line.rtt_s * 1e3:g} ms")

@@ -11,7 +11,7 @@ import vulkan
 from gguf import GGML_QUANT_SIZES, GGMLQuantizationType, dequantize
 
 from benchmarks.families.architectures import SHARDS_CLOSE, load, load_shards
-from benchmarks.families.local_shards import shards_of
+from benchmarks.families.local_shards import LocalShards, shards_of
 from benchmarks.families.tiny_gguf import LAYERS, VOCAB, write
 from mesh.errors import ModelError, RequestError
 from mesh.models.blocks.manifest import Manifest, TensorRange
@@ -25,6 +25,7 @@ from mesh.worker.backends.ggml.graph import ComputeGraph
 from mesh.worker.backends.ggml.model_spec import spec_of
 from mesh.worker.backends.ggml.sharded_stage import GgmlShard
 from mesh.worker.backends.ggml.sizes import layers_of
+from mesh.worker.ring.cache.rewinding import RewindingStage
 from topology import ModelSpec
 from transport import TransportError
 
@@ -143,6 +144,27 @@ def test_shards_fork_a_prefix_and_give_final_states(model_of, loaded):
         logits = step(stages, [BatchSlice(2, 9, 1, 1)], [4]).logits
         found.append((logits, step(stages, [BatchSlice(3, 0, 4, pooled=True)], PROMPT[:4]).final_states[0]))
     assert max(itertools.starmap(apart, zip(*found, strict=True))) < SHARDS_CLOSE
+
+
+def test_shards_of_a_hybrid_model_go_back_behind_rejected_drafts(model_of, loaded):
+    path = model_of("qwen35moe")
+    [stage], whole = loaded(path, (1, 1)), loaded(path)
+    stage.shards = [RewindingStage(each, each._a) for each in stage.shards]
+    step([stage], [FIRST], PROMPT)
+    step([stage], [BatchSlice(1, len(PROMPT), 4, 4, num_drafts=3)], [1, 2, 3, 4])
+    found = step([stage], [BatchSlice(1, len(PROMPT) + 2, 1, 1)], [9]).logits
+    assert apart(found, step(whole, [BatchSlice(1, 0, len(PROMPT) + 3, 1)], [*PROMPT, 1, 2, 9]).logits) < SHARDS_CLOSE
+
+
+def test_a_shard_with_several_threads_makes_the_same_sums_as_a_shard_with_one(model_of, loaded):
+    path = model_of("qwen3")
+    whole = replace(layers_of(str(path), 0, LAYERS, stage=0, stages=1), context=64)
+    shards = [
+        GgmlShard.load(replace(a, threads=1 + 2 * a.rank))
+        for a in shards_of(whole, own_format(path).sharding, VOCAB, (1, 1))
+    ]
+    with closing(LocalShards(shards)) as stage:
+        assert apart(conversation([stage]), conversation(loaded(path))) < SHARDS_CLOSE
 
 
 def with_random_blocks(source, target, kind):

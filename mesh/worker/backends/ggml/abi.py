@@ -206,6 +206,8 @@ GET_FEATURES = ctypes.CFUNCTYPE(c_void_p, c_void_p)
 GET_EXTRA_BUFFER_TYPES = ctypes.CFUNCTYPE(POINTER(c_void_p), c_void_p)
 #: `ggml_custom1_op_t`: takes the result, the operand, the thread's index, the number of threads, and the user's data.
 CUSTOM_OPERATOR = ctypes.CFUNCTYPE(None, c_void_p, c_void_p, c_int, c_int, c_void_p)
+#: `ggml_backend_sched_eval_callback`: takes a node, whether it only asks to be called after that node, and user's data.
+EVALUATION = ctypes.CFUNCTYPE(c_bool, c_void_p, c_bool, c_void_p)
 SAMPLER_NAME = ctypes.CFUNCTYPE(c_void_p, c_void_p)
 #: Later releases pass a third argument, which a C function may ignore.
 SAMPLER_INIT = ctypes.CFUNCTYPE(c_bool, c_void_p, c_void_p)

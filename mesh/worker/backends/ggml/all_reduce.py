@@ -6,8 +6,10 @@ exchange the same float32 rows.
 
 from __future__ import annotations
 
+import ctypes
 import math
 from collections.abc import Callable
+from typing import Any
 
 import numpy as np
 
@@ -17,6 +19,7 @@ from mesh.worker.backends.ggml.abi import GgmlTensor
 from mesh.worker.backends.ggml.dataflow import check_fused_views, partial_weights, products, sum_points
 from mesh.worker.backends.ggml.files.slices import GgufSlice, is_lookup_table
 from mesh.worker.backends.ggml.graph import ComputeGraph, array_at
+from mesh.worker.backends.ggml.library import Library
 
 
 class GraphSums:
@@ -36,7 +39,17 @@ class GraphSums:
         self._views: dict[int, tuple[np.ndarray, memoryview, memoryview]] = {}
         self._foreign = np.zeros(0, bool)
         self._error: BaseException | None = None
-        self._operator = abi.CUSTOM_OPERATOR(self._sum)
+        #: The present graph's all-reduces, and whether each sums rows of an embedding.
+        self._nodes: dict[int, bool] = {}
+        self._operator, self._evaluation = abi.CUSTOM_OPERATOR(self._on_operator), abi.EVALUATION(self._on_node)
+
+    def sum_between_nodes(self, lib: Library, params: Any) -> None:
+        """Have the context of these `params` sum in ggml's evaluation callback, which only one thread calls.
+
+        Every thread of a CPU calls a custom operator, and they enter Python one by one, in 15 to 20 us each.
+        """
+        self._operator = ctypes.cast(lib.call.ggml_nbytes, abi.CUSTOM_OPERATOR)  # a C function without any effect
+        params.cb_eval = ctypes.cast(self._evaluation, ctypes.c_void_p)
 
     def inspect(self, graph: ComputeGraph) -> None:
         """Find the split weights in a graph of all layers. Raises ModelError."""
@@ -54,7 +67,8 @@ class GraphSums:
         for node in () if self._a.rank0 else biases:
             graph.bypass(node)
         readers |= {node: np.flatnonzero((graph.sources == node).any(axis=1)).tolist() for node in lookups}
-        graph.interpose(self._operator, readers, dict.fromkeys(lookups, 1))
+        added = zip(graph.interpose(self._operator, readers), readers, strict=True)
+        self._nodes = {node: term in lookups for node, term in added if _is_computed(node)}
 
     def own_tokens(self, tokens: np.ndarray) -> np.ndarray:
         """Translate the next batch's token ids to rows of this shard's embedding. Other shards' tokens add nothing."""
@@ -68,22 +82,37 @@ class GraphSums:
         if error is not None:
             raise error
 
-    def _sum(self, result: int, term: int, thread: int, _threads: int, is_lookup: int | None) -> None:
-        if thread:
-            return  # thread 0 is the caller of llama.cpp, which owns the channels
+    def _on_operator(self, node: int, _operand: int, thread: int, _threads: int, _data: object) -> None:
+        if not thread:  # thread 0 is the caller of llama.cpp, which owns the channels
+            self._sum(node)
+
+    def _on_node(self, node: int, asks: bool, _data: object) -> bool:
+        if asks:
+            return node in self._nodes
+        self._sum(node)
+        return True
+
+    def _sum(self, node: int) -> None:
         try:
-            values, target, source = self._views.get(result) or self._view(result, term)
+            values, target, source = self._views.get(node) or self._view(node)
             target[:] = source
-            if is_lookup:
+            if self._nodes[node]:
                 values.reshape(len(self._foreign), -1)[self._foreign] = 0
             if self._error is None:
                 self.reduce(values)
         except BaseException as error:
             self._error = error
 
-    def _view(self, result: int, term: int) -> tuple[np.ndarray, memoryview, memoryview]:
-        """Return an operator's result as an array, and the memory of that and of its operand."""
-        tensors = [GgmlTensor.from_address(each) for each in (result, term)]
+    def _view(self, node: int) -> tuple[np.ndarray, memoryview, memoryview]:
+        """Return a node's result as an array, and the memory of that result and of the node's operand."""
+        result = GgmlTensor.from_address(node)
+        tensors = result, GgmlTensor.from_address(result.sources[0])
         values, given = (array_at(each.data, math.prod(each.lengths), np.float32) for each in tensors)
-        self._views[result] = values, values.data, given.data
-        return self._views[result]
+        self._views[node] = values, values.data, given.data
+        return self._views[node]
+
+
+def _is_computed(node: int) -> bool:
+    """ggml skips empty nodes, and those of a branch that the batch does not take."""
+    tensor = GgmlTensor.from_address(node)
+    return bool(tensor.flags & abi.FLAG_COMPUTE) and all(tensor.lengths)

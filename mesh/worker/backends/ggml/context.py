@@ -195,6 +195,8 @@ class Context:
         return params
 
     def _start(self, held: GgufSlice, gpu: int | None, params: Any) -> None:
+        if self.sums is not None and gpu is None and params.n_threads > 1:
+            self.sums.sum_between_nodes(self._lib, params)
         with nullcontext() if self._cut is None else self._cut.creating(params, gpu):
             self._context = self.call.llama_init_from_model(self._model, params)
         if not self._context:

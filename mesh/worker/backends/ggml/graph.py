@@ -104,10 +104,10 @@ class ComputeGraph:
         """Make a node a copy of its first operand."""
         self._redefine(node, "DUP", GgmlTensor.from_address(node).sources[:1])
 
-    def interpose(self, operator: Any, readers: Mapping[int, Sequence[int]], data: Mapping[int, int]) -> None:
+    def interpose(self, operator: Any, readers: Mapping[int, Sequence[int]]) -> list[int]:
         """Put a custom operator between each tensor and its `readers`, which are ascending indices of nodes.
 
-        `data` has the operator's last argument for some of the tensors. Raises MemoryError if the graph is full.
+        Returns the new nodes, in the order of `readers`. Raises MemoryError if the graph is full.
         """
         call, added = self._lib.call, []
         room = (self._end - self._base - call.ggml_used_mem(self._arena)) // abi.TENSOR_OVERHEAD
@@ -115,7 +115,7 @@ class ComputeGraph:
             raise MemoryError("llama.cpp's graph has no room for the all-reduces")
         owners = self._words[(self.nodes - self._base + GgmlTensor.view_of.offset) // 8]
         for tensor, indices in readers.items():
-            added.append(result := call.ggml_map_custom1(self._arena, tensor, operator, 1, data.get(tensor)))
+            added.append(result := call.ggml_map_custom1(self._arena, tensor, operator, 1, None))
             GgmlTensor.from_address(result).flags |= GgmlTensor.from_address(tensor).flags & abi.FLAG_COMPUTE
             for index in indices:
                 reader = GgmlTensor.from_address(int(self.nodes[index]))
@@ -123,6 +123,7 @@ class ComputeGraph:
             for view in self.nodes[indices[0] :][owners[indices[0] :] == tensor].tolist():
                 GgmlTensor.from_address(view).view_of = result
         self._set_nodes(np.insert(self.nodes, [indices[0] for indices in readers.values()], added))
+        return added
 
     def keep(self, first: Sequence[int], after: int, until: int) -> None:
         """Drop all nodes but `first`, those in the range (`after`, `until`], and what they read."""

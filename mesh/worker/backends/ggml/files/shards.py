@@ -136,7 +136,8 @@ def attention_split(held: GgufSlice) -> BlockSplit:
 
 def mlp_split(held: GgufSlice) -> BlockSplit:
     """Split MLPs, shared experts and routed experts by columns. Raises Unsplittable."""
-    tensors, found, sizes = _by_name(held), {}, []
+    tensors, sizes = _by_name(held), []
+    found: dict[str, TensorSplit] = {}
     for output in filter(None, map(_MLP_OUTPUT.fullmatch, tensors)):
         width = tensors[output[0]].shape[-1]
         inputs = _inputs(tensors, [output[1] + each + output[2] for each in ("gate", "up", "gate_up")])
