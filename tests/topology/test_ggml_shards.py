@@ -158,6 +158,12 @@ def test_a_file_that_cannot_be_split_is_not_widened_and_the_plan_says_why() -> N
     assert "without tensor parallelism: a norm spans the MLP" in str(plan.why)
 
 
+def test_a_forced_shape_has_groups_within_a_site_and_across_others() -> None:
+    (device,) = peer("c").devices
+    double = replace(peer("c"), devices=(device, replace(device, name="other")))
+    assert widths(planned(near(*TWO.sites, double), shards=[2, 2])) == [2, 2]
+
+
 def test_more_shards_than_blocks_are_refused() -> None:
     with pytest.raises(NoFeasiblePlan, match="shards"):
         planned(THREE, replace(UNCUT, formats=cut_in(column_unit=4096).formats), shards=3)
