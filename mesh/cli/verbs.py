@@ -90,6 +90,8 @@ SECTIONS: Final[dict[str, dict[str, Place | VerbGroup]]] = {
         "cluster": VerbGroup(
             "Create a cluster, and back up its authority.",
             create="members.cluster:create",
+            open="members.cluster:open_",
+            close="members.cluster:close",
             backup="members.cluster:backup",
             restore="members.cluster:restore",
             audit="members.cluster:audit",

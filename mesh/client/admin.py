@@ -57,6 +57,10 @@ class Admin:
         """Rotate the shared key that encrypts gossip, and return the cluster's new state."""
         return self._decree(self._stub.Rotate, pb.RotateRequest(), "rotate")
 
+    def set_open(self, is_open: bool) -> bool:
+        """Decide whether sites' accounts may use each other's models, and return whether they may now."""
+        return bool(self._ask(self._stub.SetPolicy, pb.Policy(open=is_open), "policy").open)
+
     def _decree(self, method: Any, request: Any, what: str) -> pb.ClusterState:
         state: pb.ClusterState = self._ask(method, request, what)
         return state

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import json
+import re
 from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, field_validator, model_validator
 from pydantic_settings import NoDecode
-
-from mesh.config.values import Name
 
 #: The maximum number of entries per site: gossip publishes a key for each.
 MAX_SERVED = 64
@@ -23,7 +22,7 @@ class ServedModel(BaseModel):
     name: str = ""
     strategy: Literal["auto", "tensor_parallelism", "pipeline"] = "auto"
     constraints: dict[str, Any] = {}
-    users: tuple[Name, ...] = ()
+    users: tuple[str, ...] = ()
 
     @model_validator(mode="before")
     @classmethod
@@ -48,6 +47,13 @@ class ServedModel(BaseModel):
         if len(name) > 64 or " " in name or not name.isprintable():
             raise ValueError("a name has up to 64 printable characters, and no space")
         return name
+
+    @field_validator("users")
+    @classmethod
+    def _users(cls, users: tuple[str, ...]) -> tuple[str, ...]:
+        if not all(re.fullmatch(r"@members|(local@)?[A-Za-z0-9][A-Za-z0-9._-]{0,62}", user.strip()) for user in users):
+            raise ValueError("a user is the name in a token, local@SITE, or @members")
+        return tuple(user.strip() for user in users)
 
     @field_validator("constraints")
     @classmethod

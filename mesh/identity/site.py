@@ -4,6 +4,7 @@ key.pem           the private key, mode 0600; never leaves the site
 certificate.pem   signed by the authority
 authority.pem     the authority's certificate, the only one that this site trusts
 document          the newest cluster document
+policy            the newest cluster policy, if there is one
 ring              the gossip keys, mode 0600
 directory         other sites' certificates, so that a restart needs no handshakes
 """
@@ -39,6 +40,7 @@ from mesh.identity.keys import (
     write_private,
 )
 from mesh.identity.packing import blob, pack, unpack
+from mesh.identity.policy import POLICY, Policy
 from mesh.identity.sealing import gossip_keys
 from mesh.identity.sealing.gossip_keys import MAX_KEYRING_BYTES, Keyring
 from mesh.identity.sealing.prover import SiteProver
@@ -84,6 +86,7 @@ class SiteIdentity:
         self.document = document
         self.document_bytes = document_bytes
         self.keyring = keyring
+        self.policy = Policy()
         self.entropy = entropy
         self.files = SecretFiles(folder)
         self.directory = CertificateDirectory(anchor, own=certificate)
@@ -116,6 +119,11 @@ class SiteIdentity:
             keyring=keyring,
             entropy=entropy,
         )
+        if (folder / POLICY).exists():
+            try:
+                identity.policy = Policy.check(read_file(folder / POLICY), anchor)
+            except (ConfigError, Damaged) as error:
+                logger.warning("%s is fetched again from the other sites: %s", folder / POLICY, error)
         if now is not None and (folder / "directory").exists():
             try:
                 identity.directory.load(read_file(folder / "directory"), now)
@@ -238,6 +246,14 @@ class SiteIdentity:
         self.document, self.document_bytes = document, data
         self.directory.set_revoked(document.revoked)
         self.files.keep("document", data)
+        return True
+
+    def take_policy(self, data: bytes) -> bool:
+        """Verify a cluster policy and adopt it if it is newer than ours. Returns whether it was. Raises Damaged."""
+        if data == self.policy.signed or (policy := Policy.check(data, self.anchor)).order <= self.policy.order:
+            return False
+        self.policy = policy
+        self.files.keep(POLICY, data)
         return True
 
     @property

@@ -120,3 +120,30 @@ def test_a_local_account_withdraws_its_submission_at_a_successor_under_another_n
     for _ in range(2):
         assert not rights.take_back("job", User("local@b", administrator=True))
     assert +rights.submissions == {"bob": 1}
+
+
+@pytest.mark.parametrize(
+    ("submitter", "granted", "when_open", "when_closed"),
+    [
+        ("local@a", [], True, False),
+        ("local@a", ["kim"], False, False),
+        ("local@a", ["local@b"], True, True),
+        ("local@b", ["kim"], True, True),
+        ("ada", [], False, False),
+        ("ada", ["@members"], True, True),
+    ],
+)
+def test_members_may_use_what_an_account_serves_unless_it_names_its_users(submitter, granted, when_open, when_closed):
+    rights, account = Rights(submitter), User("local@b", through="b")
+    rights.grant(granted)
+    assert (rights.may_use(account, is_open=True), rights.may_use(account)) == (when_open, when_closed)
+    assert rights.owned_by(account) == (submitter == account.name)
+    assert not rights.may_use(BOB, is_open=True)
+
+
+def test_a_closed_cluster_names_the_command_that_opens_it_and_a_grant_locks_no_member_out():
+    rights, account = Rights("local@a"), User("local@b", through="b")
+    with pytest.raises(NotAllowed, match="`mesh cluster open`"):
+        rights.check_use("job", account)
+    rights.grant(["bob"], is_open=True)
+    rights.check_use("job", account, is_open=True)

@@ -14,8 +14,8 @@ from mesh.identity.authority.authority import Authority
 from mesh.identity.certificate import tls_name
 from mesh.identity.errors import ForeignCluster
 from mesh.identity.invitation import Invitation
-from mesh.identity.site import Joiner
-from mesh.identity.users.tokens import Principal
+from mesh.identity.site import Joiner, SiteIdentity
+from mesh.identity.users.tokens import LOCAL, Principal
 from mesh.rpc.channel import Connection
 from mesh.rpc.credentials import AUTHORIZATION, Credentials, for_user
 from mesh.wire.v1 import identity_pb2, identity_pb2_grpc, mesh_pb2, mesh_pb2_grpc, peer_pb2, peer_pb2_grpc
@@ -184,12 +184,39 @@ def member(tmp_path, ams):
     return cluster
 
 
+def test_a_site_vouches_for_its_own_account_only_and_not_after_its_revocation(world, tmp_path):
+    _, ams, _, _ = world
+    proof = member(tmp_path, ams).passing_on("ams", LOCAL, "").proof()
+    account = ams.authenticate(proof)
+    assert (user_of(account, "ams").name, user_of(account, "ams").administrator) == ("local@fra", False)
+    allowed = {method.rpartition("/")[2] for method in SERVES if served(method, account)}
+    assert allowed == {"Publish", "Watch", "Describe", "Cancel", "Grant", "Generate", "Abandon", "Tokenize", "Give"}
+    with pytest.raises(IdentityError):
+        ams.authenticate(f"{proof} ams")
+    ams.authority.revoke("fra", NOW)
+    ams.identity.take_document(ams.authority.document_bytes)
+    with pytest.raises(IdentityError, match="revoked"):
+        ams.authenticate(proof)
+
+
+def test_only_the_authoritys_newest_policy_counts_and_without_one_a_cluster_is_closed(world, tmp_path):
+    _, ams, _, _ = world
+    fra, first = member(tmp_path, ams).identity, ams.identity.policy
+    assert not fra.policy.is_open
+    assert fra.take_policy(first.signed) and SiteIdentity.load(tmp_path / "fra", NOW).policy.is_open
+    assert fra.take_policy(ams.authority.policy(first, NOW - 60, is_open=False))
+    assert not fra.take_policy(first.signed)
+    with pytest.raises(IdentityError, match="not signed by this cluster's authority"):
+        fra.take_policy(fra.policy.following(fra.key, int(NOW), NOW, is_open=True))
+    assert not fra.policy.is_open
+
+
 def test_a_member_is_no_operator(world, tmp_path):
     address, ams, _, _ = world
     joining = Joiner(tmp_path / "fra", Invitation.parse(ams.authority.invite(NOW, ["127.0.0.1:1"])), "fra")
     fra = Cluster(joining.finish(ams.authority.redeem(joining.request, NOW), NOW), None, wall=lambda: NOW)
     fra.identity.directory.learn(ams.identity.certificate.der, NOW)
-    for method in ("Invite", "CreateToken", "Revoke", "Rotate"):
+    for method in ("Invite", "CreateToken", "Revoke", "Rotate", "SetPolicy"):
         with pytest.raises(NotAllowed, match="needs the token of a user who may administer: fra is a site"):
             ask(address, fra.credentials("ams"), "Identity", method, identity_pb2.RotateRequest())
     assert list(ask(address, fra.credentials("ams"), "Identity", "Tokens", identity_pb2.TokensRequest()).tokens) == []

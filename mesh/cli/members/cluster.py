@@ -1,4 +1,4 @@
-"""`mesh cluster`: creates, backs up, restores and audits a cluster's certificate authority."""
+"""`mesh cluster`: creates, opens and closes a cluster, and backs up, restores and audits its authority."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from mesh.cli.answer import Watch, present
-from mesh.cli.frame import Debug, Json, note, print_json
+from mesh.cli.frame import Debug, Json, Peer, note, print_json
 from mesh.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -50,6 +50,35 @@ def create(
         f"its authority and site {identity.site} are in {config.data_dir}; keep a backup: "
         f"mesh cluster backup FILE --data-dir {config.data_dir}"
     )
+
+
+def open_(*, peer: Peer = None, json: Json = False, debug: Debug = False) -> None:
+    """Let all members use each other's models.
+
+    A new cluster is open. Jobs of token users, and jobs submitted with --for, keep their own users.
+
+    Example: mesh cluster open
+    """
+    _set_open(peer, is_open=True, json=json)
+
+
+def close(*, peer: Peer = None, json: Json = False, debug: Debug = False) -> None:
+    """Let members use only the models granted to them.
+
+    Example: mesh cluster close
+    """
+    _set_open(peer, is_open=False, json=json)
+
+
+def _set_open(peer: str | None, *, is_open: bool, json: bool) -> None:
+    from mesh.client.admin import Admin
+
+    with Admin(peer) as admin:
+        is_open = admin.set_open(is_open)
+    if json:
+        print_json({"open": is_open})
+    else:
+        note("members may use each other's models" if is_open else "members need a grant for each other's models")
 
 
 def backup(

@@ -46,7 +46,7 @@ def submit(
         bool, typer.Option("--share/--no-share", help="Use a job that already serves this model, or load it again.")
     ] = True,
     users: Annotated[
-        list[str] | None, typer.Option("--for", metavar="NAME", help="A user who may use the job too; repeatable.")
+        list[str] | None, typer.Option("--for", metavar="NAME", help="Only you and this user may use it; repeatable.")
     ] = None,
     name: Annotated[str, typer.Option(metavar="NAME", help="Another name for it, for tools that insist on one.")] = "",
     check_index: Annotated[
@@ -220,7 +220,7 @@ def cancel(job: JobArgument, *, peer: Peer = None, json: Json = False, debug: De
 
 def grant(
     job: JobArgument,
-    users: Annotated[list[str], typer.Argument(metavar="NAME...", help="Users, by the names in their tokens.")],
+    users: Annotated[list[str], typer.Argument(metavar="NAME...", help="Names in tokens, local@SITE, or @members.")],
     *,
     peer: Peer = None,
     json: Json = False,

@@ -195,6 +195,7 @@ class ControlPlane:
                 TRAINING: lambda job: TrainingRun(job, self.view, self._publish_jobs, s.inspect, self.helpers.plan)
             },
             token_hex=s.token_hex,
+            is_open=lambda: s.cluster is not None and s.cluster.identity.policy.is_open,
         )
         self.peer = Peer(
             config=config,

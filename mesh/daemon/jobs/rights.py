@@ -2,6 +2,9 @@
 
 A job belongs to the user who submitted it. That user may end it, use it and let others use it; administrators may do
 the same with every job. A user is a name in a token: two tokens with the same name belong to the same user.
+
+The OS account of a site is the user `local@SITE` at every peer. In an open cluster (`mesh.identity.policy`) all these
+accounts may use a job of one of them, unless it was submitted for named users.
 """
 
 from __future__ import annotations
@@ -18,6 +21,8 @@ from mesh.identity.users.quota import UNBOUNDED, Quota
 MAX_GRANTED = 256
 #: The prefix of `local@SITE`, the user name of the OS account that runs a site's peer.
 LOCAL = "local@"
+#: The name that stands for the accounts of all sites in a grant.
+MEMBERS = "@members"
 
 
 @dataclass(frozen=True)
@@ -54,14 +59,22 @@ class Rights:
         """Whether the user may end the job and give other users access to it."""
         return user.administrator or user.name == self.submitter
 
-    def may_use(self, user: User) -> bool:
-        """Whether the user may send requests to the job."""
-        return self.owned_by(user) or user.name in self.granted
+    @property
+    def _follows_policy(self) -> bool:
+        """Whether the cluster's policy decides if members may use the job: an account's job that names no users."""
+        return self.submitter.startswith(LOCAL) and not self.granted
 
-    def check_use(self, job: str, user: User) -> None:
+    def may_use(self, user: User, *, is_open: bool = False) -> bool:
+        """Whether the user may send requests to the job. `is_open` is the cluster's policy."""
+        for_members = MEMBERS in self.granted or (is_open and self._follows_policy)
+        return self.owned_by(user) or user.name in self.granted or (for_members and user.name.startswith(LOCAL))
+
+    def check_use(self, job: str, user: User, *, is_open: bool = False) -> None:
         """Raise NotAllowed if the user may not send requests to the job."""
-        if not self.may_use(user):
+        if not self.may_use(user, is_open=is_open):
             advice = f"ask {self.submitter} for `mesh grant {job} {user.name}`"
+            if self.may_use(user, is_open=True):
+                advice += ", or let all members use each other's models with `mesh cluster open` at the authority"
             raise NotAllowed(f"job {job} is {self.submitter}'s: {advice}{_direct(user)}")
 
     def check_own(self, job: str, user: User, what: str) -> None:
@@ -71,12 +84,17 @@ class Rights:
                 f"job {job} is {self.submitter}'s: ask {self.submitter} or an administrator to {what} it{_direct(user)}"
             )
 
-    def grant(self, users: Iterable[str]) -> None:
+    def grant(self, users: Iterable[str], *, is_open: bool = False) -> None:
         """Let other users send requests to the job too. Raises RequestError for an invalid user name."""
         named = set(users)
+        if named and is_open and self._follows_policy:
+            named.add(MEMBERS)  # a grant takes nobody's access away
         for name in named:
-            if not NAME.fullmatch(name):
-                raise RequestError(f"user {name!r:.80}: write the name that the user's token was created with")
+            if name != MEMBERS and not NAME.fullmatch(name.removeprefix(LOCAL)):
+                raise RequestError(
+                    f"user {name!r:.80}: write the name that the user's token was created with, "
+                    f"{LOCAL}SITE or {MEMBERS}"
+                )
         if len(self.granted | named) > MAX_GRANTED:
             raise RequestError(f"a job can be granted to {MAX_GRANTED} users at most")
         self.granted |= named
@@ -92,7 +110,7 @@ class Rights:
         """
         name = user.name
         if not self.submissions[name] and user.administrator and name.startswith(LOCAL):
-            # After a failover, the new peer knows the client's OS account by another user name.
+            # Without identities, the owner after a failover knows the client's OS account by another user name.
             name = next((each for each in +self.submissions if each.startswith(LOCAL)), name)
         if not self.submissions[name]:
             self.check_own(job, user, "end")
@@ -104,4 +122,6 @@ class Rights:
 
 def _direct(user: User) -> str:
     """An error message's suffix that tells administrators to call the job's own peer; empty if the call was direct."""
-    return f"; an administrator has to ask the job's own peer, not {user.through}" if user.through else ""
+    if not user.through or user.name.startswith(LOCAL):
+        return ""
+    return f"; an administrator has to ask the job's own peer, not {user.through}"

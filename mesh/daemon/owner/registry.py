@@ -77,8 +77,13 @@ class Registry:
         download: Download | None = None,
         workloads: Mapping[str, Begin] = MappingProxyType({}),
         token_hex: Callable[[int], str] = secrets.token_hex,
+        is_open: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`workloads` maps each kind of job other than serving, such as training, to a factory of its control loop."""
+        """`workloads` maps each kind of job other than serving, such as training, to a factory of its control loop.
+
+        `is_open()` says whether the cluster's policy lets members use each other's models.
+        """
+        self._is_open = is_open
         self._workloads = workloads
         self._token_hex = token_hex
         self._site = site
@@ -139,7 +144,7 @@ class Registry:
                     serves = await self._serves(model, job)
                     if serves and coordinator.may_be_shared and not self._closing:
                         job.add_name(name)
-                        job.rights.grant(others)
+                        job.rights.grant(others, is_open=self._is_open())
                         job.rights.submitted(user)  # last: whoever is refused does not hold the job
                         if not requested.auto_mirror:
                             job.forbid_mirrors()
@@ -278,7 +283,7 @@ class Registry:
         """Let other users use a job of the user. Raises JobNotFound, NotAllowed and RequestError."""
         found = self.get(job).job
         found.rights.check_own(job, user, "grant")
-        found.rights.grant(others)
+        found.rights.grant(others, is_open=self._is_open())
         found.notify()
         return found
 
@@ -288,7 +293,7 @@ class Registry:
         Raises JobNotFound, NotAllowed if the user has no access, and RequestError if the job serves no model.
         """
         coordinator = self.get(job)
-        coordinator.job.rights.check_use(job, user)
+        coordinator.job.rights.check_use(job, user, is_open=self._is_open())
         if not isinstance(coordinator, Coordinator):
             raise RequestError(f"job {job} answers no requests: it runs a {coordinator.job.workload}")
         return coordinator

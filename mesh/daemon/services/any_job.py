@@ -14,6 +14,7 @@ import grpc
 import trio
 
 from mesh.daemon.jobs.ids import mark
+from mesh.daemon.jobs.rights import LOCAL
 from mesh.daemon.network.view import MeshView
 from mesh.daemon.owner.figures import described
 from mesh.daemon.owner.job import MAX_NAMES
@@ -130,9 +131,8 @@ class AnyJob:
             listed = entry.get("names")
             names = (*(listed if isinstance(listed, list) else ())[:MAX_NAMES], entry.get("model", ""))
             mine = entry.get("user") == user.name
-            yield JobLocation(
-                job_id, tuple(map(str, names)), "", str(entry.get("state", "")), False, mine, mine or user.administrator
-            )
+            usable = str(entry.get("user")).startswith(LOCAL) if caller.kind == "local" else mine or user.administrator
+            yield JobLocation(job_id, tuple(map(str, names)), "", str(entry.get("state", "")), False, mine, usable)
 
     async def submitted(self, request: str) -> mesh_pb2.JobStatus | None:
         """The status of the job that was submitted earlier with the idempotency key `request`; None if there is none.
@@ -168,6 +168,8 @@ class AnyJob:
         """
         if (site := self.site_of(job)) is None:
             return None
+        if caller.kind == "account":  # only its own site can vouch for it, and that one looks for the owner again
+            raise JobMoved(f"job {job} is at {site} now")
         if not self._view.alive(site):
             raise ConnectionLost(f"{site}, which owned job {job}, is lost, and no other site goes on with it yet")
         await self._view.remote(site).check_place()

@@ -156,6 +156,14 @@ class IdentityServicer:
 
         return await self._decree(rotate)
 
+    @_audited
+    async def SetPolicy(self, request: pb.Policy, context: CallContext) -> pb.Policy:
+        """Decide whether sites' accounts may use each other's models."""
+        identity, now = self._cluster.identity, self._cluster.wall()
+        signed = await self._ask(lambda authority: authority.policy(identity.policy, now, is_open=request.open))
+        self._cluster.take_policy(signed, self._gossip)
+        return pb.Policy(open=identity.policy.is_open)
+
     async def _decree(self, act: Callable[[Authority], None]) -> pb.ClusterState:
         """Apply a change at the certificate authority, then adopt and publish the cluster's new signed document."""
         await self._ask(act)

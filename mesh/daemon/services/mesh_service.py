@@ -235,13 +235,21 @@ class MeshServicer:
     async def Grant(self, request: mesh_pb2.GrantRequest, context: CallContext) -> mesh_pb2.JobStatus:
         """Let other users send requests to a job.
 
-        The call is not forwarded to another owner, because the grant would outlive the forwarded credential.
+        A token's holder has to call the owner, because the grant would outlive the forwarded credential.
         """
-        if (site := self._jobs.site_of(request.job)) is not None:
+        caller, credential = self._authenticated(context)
+        if caller.kind != "local" and (site := self._jobs.site_of(request.job)) is not None:
             raise NotAllowed(
                 f"job {request.job} is at {site}: grant it there, with --peer {self._view.client_address(site)}"
             )
-        return self._registry.grant(self._user(context), request.job, request.users).status()
+
+        async def call(owner: Connection | None) -> mesh_pb2.JobStatus:
+            if owner is None:
+                return self._registry.grant(user_of(caller, self._view.site), request.job, request.users).status()
+            granted: mesh_pb2.JobStatus = await unary(owner, owner.stub.Grant, request, "grant", CANCEL_S)
+            return granted
+
+        return await self._jobs.ask(request.job, caller, credential, call)
 
     async def Forget(self, request: mesh_pb2.SiteRef, context: CallContext) -> mesh_pb2.Document:
         """Drop a lost site from this peer's members, and stop looking for it."""

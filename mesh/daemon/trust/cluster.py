@@ -18,6 +18,7 @@ from typing import Any, Protocol
 import grpc
 import trio
 
+from mesh.daemon.jobs.rights import LOCAL
 from mesh.daemon.trust.guard import OF_TASK, Caller
 from mesh.errors import ConfigError, IdentityError, MeshError, NotAllowed, PeerUnreachable
 from mesh.gossip.protocol.proof import CLUSTER, IDENTITY
@@ -25,9 +26,10 @@ from mesh.identity.authority.authority import Authority
 from mesh.identity.certificate import tls_name
 from mesh.identity.document import DOCUMENT
 from mesh.identity.keys import write_private
+from mesh.identity.policy import POLICY
 from mesh.identity.sealing import gossip_keys
 from mesh.identity.site import SiteIdentity
-from mesh.identity.users.access import BEARER, PEER, USER, peer_proof, read_key, read_proof
+from mesh.identity.users.access import ACCOUNT, BEARER, PEER, USER, peer_proof, read_key, read_proof
 from mesh.identity.users.clocks import Clocks, rounded
 from mesh.identity.users.tokens import Principal
 from mesh.rpc.credentials import Credentials
@@ -77,6 +79,8 @@ class Cluster:
         self._asserting = threading.Lock()
         self._recorded: set[bytes] = set()
         self._declined: dict[str, str] = {}
+        #: The sites whose release knows neither the policy nor other sites' accounts.
+        self._without_accounts: set[str] = set()
         #: A non-member's address from which datagrams under unknown gossip keys came, for `rejoin`; or empty.
         self.behind = ""
 
@@ -104,15 +108,15 @@ class Cluster:
     def passing_on(self, site: str, caller: Caller, user: str) -> Credentials:
         """Return credentials for forwarding a user's call to `site`. `user` is the caller's `authorization` header.
 
-        Raises NotAllowed for the peer's own OS account, which other sites do not know.
+        The site itself vouches for its own OS account. Raises NotAllowed if `site` is too old to accept that.
         """
-        if caller.kind == "local":
-            here = self.identity.site
+        if caller.kind == "local" and site in self._without_accounts:
             raise NotAllowed(
-                f"this job is at {site}, which does not know the account of {here}: ask there, or use a token"
+                f"this job is at {site}, whose release does not know the account of {self.identity.site}: "
+                f"upgrade {site}, ask there, or use a token"
             )
-        own = self.credentials(site)
-        return replace(own, proof=lambda: f"{own.proof()} {user.removeprefix(OF_TASK)}")
+        own, shown = self.credentials(site), ACCOUNT if caller.kind == "local" else user.removeprefix(OF_TASK)
+        return replace(own, proof=lambda: f"{own.proof()} {shown}")
 
     def as_task(self, address: str, shown: Callable[[], str]) -> Credentials:
         """Return credentials for a task's calls to this peer. `shown()` returns its user's `authorization` header."""
@@ -133,6 +137,8 @@ class Cluster:
             site = self.identity.verify_assertion(read_proof(assertion), now)
             if not user:
                 return site
+            if user == ACCOUNT:  # the name comes from the certificate, so no site can speak for another
+                return replace(site, kind="account", name=LOCAL + site.name, role="execute", through=site.name)
             shown, is_key = _shown(user)
             return self.identity.verify_behind(site, shown, now, is_key=is_key)
         shown, is_key = _shown(proof)
@@ -148,6 +154,7 @@ class Cluster:
             "document": document.version,
             "authority": self.authority is not None,
             "issuer": document.issuer,
+            "open": self.identity.policy.is_open,
             "revoked": sorted(self._revoked_sites()),
             "clocks_off_s": {site: round(ahead_s) for site, ahead_s in self.sealer.skewed.items()},
         }
@@ -205,12 +212,18 @@ class Cluster:
         self.identity.take(self.authority.handover(self.identity.certificate.der, self.wall()), self.wall())
         self._publish(gossip)
 
+    def take_policy(self, data: bytes, gossip: ClusterGossip) -> None:
+        """Adopt and gossip a cluster policy if it is newer than ours. Raises IdentityError."""
+        if self.identity.take_policy(data):
+            self._publish_entry(gossip)
+
     def _publish(self, gossip: ClusterGossip) -> None:
         self._publish_entry(gossip)
         gossip.publish_cluster(*self.identity.document_entry)
 
     def _publish_entry(self, gossip: ClusterGossip) -> None:
-        gossip.publish(IDENTITY, {**self.identity.entry(), "authority": self.authority is not None})
+        more = {"authority": self.authority is not None, POLICY: self.identity.policy.signed}
+        gossip.publish(IDENTITY, self.identity.entry() | more)
 
     async def _listen(self, gossip: ClusterGossip) -> None:
         with gossip.events() as events:
@@ -224,17 +237,24 @@ class Cluster:
                     self._obey(gossip)
 
     def _learn(self, gossip: ClusterGossip, site: str) -> None:
-        """Store the certificate that `site` publishes in gossip, unless the certificate authority did not sign it."""
-        der = (gossip.entry(site, IDENTITY) or {}).get("certificate")
+        """Store the certificate and the policy that `site` publishes, unless the authority did not sign them."""
+        entry = gossip.entry(site, IDENTITY) or {}
+        der, policy = entry.get("certificate"), entry.get(POLICY)
         if site == self.identity.site or not isinstance(der, bytes):
             return
+        if policy is None:
+            self._without_accounts.add(site)
+        else:
+            self._without_accounts.discard(site)
         try:
             certificate = self.identity.directory.learn(der, self.wall())
             if self.authority is not None and der not in self._recorded:
                 self.authority.record([certificate])
                 self._recorded.add(der)
+            if policy and isinstance(policy, bytes):
+                self.take_policy(policy, gossip)
         except MeshError as error:
-            logger.warning("the certificate that %s publishes is ignored: %s", site, error)
+            logger.warning("the certificate or policy that %s publishes is ignored: %s", site, error)
 
     def _obey(self, gossip: ClusterGossip) -> None:
         """Adopt the cluster document from gossip if it is newer, and log new revocations."""

@@ -2,7 +2,8 @@
 
 A peer authenticates with an assertion that it signed for this one server, a user with a token that has a role. Both are
 sent inside TLS, which authenticates the server (`mesh.rpc.credentials`). `SERVES` lists the kinds of callers allowed
-for each method. A member is not an administrator: a stolen site key allows peer-to-peer calls and nothing else.
+for each method. A member is not an administrator: a stolen site key allows peer-to-peer calls, and what that site's
+account may do with jobs.
 """
 
 from __future__ import annotations
@@ -93,6 +94,7 @@ SERVES: Mapping[str, frozenset[CallerKind]] = MappingProxyType(
             "Identity/CreateToken": _ADMINISTRATORS,
             "Identity/Revoke": _ADMINISTRATORS,
             "Identity/Rotate": _ADMINISTRATORS,
+            "Identity/SetPolicy": _ADMINISTRATORS,
             "Identity/Tokens": _ADMINISTRATORS | _MEMBERS,  # a peer asks the authority's peer for one of its users
         }.items()
     }
@@ -112,6 +114,9 @@ PASSED_ON = frozenset(
         "Tasks/Give",
     )
 )
+#: A site's account may also grant through its peer. A token's holder may not: the grant would outlive the credential
+#: that the forwarding site was shown.
+_PASSED_ON_FOR_ACCOUNTS = PASSED_ON | {"/mesh.wire.v1.Mesh/Grant"}
 #: The prefix of the `authorization` of a task's calls. A task gets at most the role `submit`, whatever its user has,
 #: because the data that a function reads may subvert it.
 OF_TASK = "Task "
@@ -205,7 +210,7 @@ def kind_of(caller: Caller) -> CallerKind:
 def check(method: str, caller: Caller) -> None:
     """Raise NotAllowed if `caller` may not call `method`, given by its full gRPC name."""
     kind, served, what = kind_of(caller), SERVES.get(method, frozenset()), method.rpartition("/")[2]
-    if caller.through and method not in PASSED_ON:
+    if caller.through and method not in (_PASSED_ON_FOR_ACCOUNTS if caller.kind == "account" else PASSED_ON):
         raise NotAllowed(
             f"{what} cannot be forwarded: {caller.name} has to call this peer directly, not {caller.through}"
         )

@@ -59,6 +59,7 @@ from mesh.identity.keys import (
     versioned_folder,
     write_private,
 )
+from mesh.identity.policy import Policy
 from mesh.identity.sealing import gossip_keys
 from mesh.identity.sealing.gossip_keys import Keyring
 from mesh.identity.site import SiteIdentity, make_handover
@@ -139,6 +140,7 @@ class Authority(AuthorityFiles):
             entropy=entropy,
         )
         identity.save()
+        identity.take_policy(authority.policy(identity.policy, now, is_open=True))
         return identity
 
     # ---------------------------------------------------------------- sites
@@ -305,6 +307,10 @@ class Authority(AuthorityFiles):
             if len(self.keyring(now).keys) >= MAX_KEYRING_KEYS:
                 raise IdentityError("gossip keys: earlier rotations are still under way; try again in two minutes")
             return self.publish(self.document, now, turn=True)
+
+    def policy(self, former: Policy, now: float, *, is_open: bool) -> bytes:
+        """Sign the cluster policy that replaces `former`; see `SiteIdentity.take_policy`."""
+        return former.following(self.key, self.document.issuer_since_s, now, is_open=is_open)
 
     def handover(self, certificate: bytes, now: float) -> bytes:
         """Pack the newest document and gossip keys for the site with this certificate; see `SiteIdentity.take`.

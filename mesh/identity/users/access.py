@@ -23,6 +23,8 @@ PREFIX = f"{MARK}2."
 MAX_ACCESS_BYTES = 4096
 #: The schemes of a call's `authorization` header: a user's proof, a site's assertion, an API key.
 USER, PEER, BEARER = "User ", "Peer ", "Bearer "
+#: Follows a site's assertion, in place of a user's credential, when the site calls for its own OS account.
+ACCOUNT = "Account"
 #: The prefix of every API key.
 KEY_PREFIX = "isthmus-key1."
 _WHAT = "access token"

@@ -51,8 +51,8 @@ _WHAT = "access token"
 class Principal:
     """An authenticated caller. `mesh.daemon.trust.guard` decides what it may do."""
 
-    #: "user" (has a token, with a role), "peer" (another site, with no role), or "local" (has the token that a running
-    #: peer writes for its own OS account).
+    #: "user" (has a token, with a role), "peer" (another site, with no role), "local" (has the token that a running
+    #: peer writes for its own OS account), or "account" (that account of another site, which vouches for it).
     kind: str
     #: The user's or the site's name.
     name: str

@@ -64,6 +64,11 @@ class IdentityStub:
                 request_serializer=mesh_dot_wire_dot_v1_dot_identity__pb2.RotateRequest.SerializeToString,
                 response_deserializer=mesh_dot_wire_dot_v1_dot_identity__pb2.ClusterState.FromString,
                 _registered_method=True)
+        self.SetPolicy = channel.unary_unary(
+                '/mesh.wire.v1.Identity/SetPolicy',
+                request_serializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Policy.SerializeToString,
+                response_deserializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Policy.FromString,
+                _registered_method=True)
         self.Renew = channel.unary_unary(
                 '/mesh.wire.v1.Identity/Renew',
                 request_serializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.SerializeToString,
@@ -114,6 +119,12 @@ class IdentityServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SetPolicy(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Renew(self, request, context):
         """of a member: a new certificate of the same key
         """
@@ -153,6 +164,11 @@ def add_IdentityServicer_to_server(servicer, server):
                     servicer.Rotate,
                     request_deserializer=mesh_dot_wire_dot_v1_dot_identity__pb2.RotateRequest.FromString,
                     response_serializer=mesh_dot_wire_dot_v1_dot_identity__pb2.ClusterState.SerializeToString,
+            ),
+            'SetPolicy': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetPolicy,
+                    request_deserializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Policy.FromString,
+                    response_serializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Policy.SerializeToString,
             ),
             'Renew': grpc.unary_unary_rpc_method_handler(
                     servicer.Renew,
@@ -322,6 +338,33 @@ class Identity:
             '/mesh.wire.v1.Identity/Rotate',
             mesh_dot_wire_dot_v1_dot_identity__pb2.RotateRequest.SerializeToString,
             mesh_dot_wire_dot_v1_dot_identity__pb2.ClusterState.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetPolicy(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mesh.wire.v1.Identity/SetPolicy',
+            mesh_dot_wire_dot_v1_dot_identity__pb2.Policy.SerializeToString,
+            mesh_dot_wire_dot_v1_dot_identity__pb2.Policy.FromString,
             options,
             channel_credentials,
             insecure,

@@ -41,6 +41,7 @@ class IdentityStub:
     """those given out; any peer asks the authority's"""
     Revoke: _grpc.UnaryUnaryMultiCallable[_identity_pb2.RevokeRequest, _identity_pb2.ClusterState]
     Rotate: _grpc.UnaryUnaryMultiCallable[_identity_pb2.RotateRequest, _identity_pb2.ClusterState]
+    SetPolicy: _grpc.UnaryUnaryMultiCallable[_identity_pb2.Policy, _identity_pb2.Policy]
     Renew: _grpc.UnaryUnaryMultiCallable[_identity_pb2.Packet, _identity_pb2.Packet]
     """of a member: a new certificate of the same key"""
 
@@ -57,6 +58,7 @@ class IdentityAsyncStub(IdentityStub):
     """those given out; any peer asks the authority's"""
     Revoke: _aio.UnaryUnaryMultiCallable[_identity_pb2.RevokeRequest, _identity_pb2.ClusterState]  # type: ignore[assignment]
     Rotate: _aio.UnaryUnaryMultiCallable[_identity_pb2.RotateRequest, _identity_pb2.ClusterState]  # type: ignore[assignment]
+    SetPolicy: _aio.UnaryUnaryMultiCallable[_identity_pb2.Policy, _identity_pb2.Policy]  # type: ignore[assignment]
     Renew: _aio.UnaryUnaryMultiCallable[_identity_pb2.Packet, _identity_pb2.Packet]  # type: ignore[assignment]
     """of a member: a new certificate of the same key"""
 
@@ -106,6 +108,13 @@ class IdentityServicer(metaclass=_abc_1.ABCMeta):
         request: _identity_pb2.RotateRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_identity_pb2.ClusterState, _abc.Awaitable[_identity_pb2.ClusterState]]: ...
+
+    @_abc_1.abstractmethod
+    def SetPolicy(
+        self,
+        request: _identity_pb2.Policy,
+        context: _ServicerContext,
+    ) -> _typing.Union[_identity_pb2.Policy, _abc.Awaitable[_identity_pb2.Policy]]: ...
 
     @_abc_1.abstractmethod
     def Renew(

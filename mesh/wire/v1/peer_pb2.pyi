@@ -371,9 +371,11 @@ class PrepareRequest(_message.Message):
     draft_weights: _builtins.bytes
     """the same of the model that drafts beside this shard"""
     workload: _builtins.str
-    """what is to run: empty for a shard of a model, or "training" (assignment: mesh.training.part)"""
+    """what is to run: empty for a shard of a model, or "training" (assignment: mesh.training.part);"""
     program: _builtins.bytes
-    """of a training: the user's file"""
+    """"files" only fetches the model of the assignment
+    of a training: the user's file
+    """
     grows: _builtins.bool
     """the worker serves on, and takes in what it lacks of this for an epoch to come"""
     @_builtins.property

@@ -1,0 +1,45 @@
+"""The cluster's policy: the authority's signed statement of whether members may use each other's models.
+
+It is apart from the cluster document, whose layout never grows. Every site keeps the newest policy that it has seen and
+publishes it beside its certificate, so it spreads while the authority is down. A cluster without one is closed.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from mesh.identity.certificate import Anchor
+from mesh.identity.errors import Damaged
+from mesh.identity.keys import SIGNATURE_BYTES, PrivateKey, sign, verified
+from mesh.identity.packing import blob, moment, pack, unpack
+
+#: The name of its file in `identity`, and its key in the gossip entry "identity".
+POLICY: Final = "policy"
+MAX_POLICY_BYTES: Final = 128
+_CONTEXT, _WHAT = "cluster policy 1", "cluster policy"
+
+
+@dataclass(frozen=True)
+class Policy:
+    """One version of the policy. The default is that of a cluster whose authority never signed one."""
+
+    #: When the signer took the authority over, and when it signed, in Unix time. The greatest wins.
+    order: tuple[int, int] = (0, 0)
+    is_open: bool = False
+    signed: bytes = b""
+
+    def following(self, key: PrivateKey, issuer_since_s: int, now: float, *, is_open: bool) -> bytes:
+        """Sign the policy that replaces this one, even if the clock was set back meanwhile."""
+        body = pack([issuer_since_s, max(int(now), self.order[1] + 1), int(is_open)])
+        return pack([body, sign(key, _CONTEXT, body)])
+
+    @classmethod
+    def check(cls, data: bytes, anchor: Anchor) -> Policy:
+        """Parse a policy and check the authority's signature. Raises Damaged."""
+        body, signature = unpack(data, 2, _WHAT, MAX_POLICY_BYTES)
+        blob(body, _WHAT, 1, MAX_POLICY_BYTES)
+        if not verified(anchor.public_key, _CONTEXT, body, blob(signature, _WHAT, SIGNATURE_BYTES)):
+            raise Damaged(f"{_WHAT}: not signed by this cluster's authority")
+        issuer_since_s, issued_s, is_open = unpack(body, 3, _WHAT, MAX_POLICY_BYTES)
+        return cls((moment(issuer_since_s, _WHAT), moment(issued_s, _WHAT)), is_open == 1, data)
