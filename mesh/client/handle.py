@@ -88,6 +88,8 @@ class Handle:
 
     def _waits_on(self, timeout_s: float | None, before: JobStatus) -> bool:
         """Whether to keep waiting after a watch timed out: only without a `timeout_s`, and if the job made progress."""
+        if self._last.state == "recovering" and self._last.waiting_for:
+            return False  # its attempts raise the epoch, and may go on for ever
         return timeout_s is None and self._last.failure is None and self._last.position != before.position
 
     def _unsettled(self, timeout_s: float) -> DeadlineExceeded:

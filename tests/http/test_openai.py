@@ -536,6 +536,15 @@ async def test_a_model_need_not_be_named_where_there_is_one():
     assert (await post(jobs, "/v1/completions", {"prompt": "Say"})).json()["model"] == "acme/tiny"
 
 
+@pytest.mark.parametrize("stream", [False, True])
+async def test_a_model_that_waits_for_capacity_says_for_what_and_when_to_ask_again(stream):
+    jobs = Jobs()
+    jobs.jobs = [JOBS[0]._replace(state="recovering", lacking="38 MiB on any site")]
+    answer = await post(jobs, "/v1/chat/completions", {**CHAT, "stream": stream})
+    assert (answer.status_code, answer.headers["retry-after"]) == (503, "5")
+    assert "waits for 38 MiB on any site" in answer.json()["error"]["message"]
+
+
 async def test_a_job_that_failed_says_why():
     jobs = Jobs()
     jobs.jobs = [JOBS[0]._replace(state="failed", error=JobFailed("no plan is left"))]

@@ -186,8 +186,8 @@ async def test_a_request_whose_client_leaves_just_after_a_recovery_is_not_starte
         assert [start.epoch.counter for peer in world.peers.values() for start in peer.started] == [1, 2]
 
 
-async def test_a_ring_that_keeps_breaking_fails_its_job_with_the_last_reason(tmp_path, autojump_clock):
-    async with running(tmp_path) as world:
+async def test_a_ring_that_keeps_breaking_fails_a_job_with_a_timeout_and_says_why(tmp_path, autojump_clock):
+    async with running(tmp_path, constraints={"recovery_timeout": 600}) as world:
         await world.coordinator.job.wait_ready()
 
         async def harm():
@@ -238,3 +238,20 @@ async def test_a_worker_that_dies_while_loading_is_started_again(tmp_path, autoj
             await world.coordinator.job.wait_ready()
         assert "c" in world.coordinator.job.plan.sites
         assert (await tokens_of(world, request(3)))[0] == [token_at(3 + i) for i in range(3)]
+
+
+@pytest.mark.parametrize("constraints", [{}, {"recovery_timeout": 100}])
+async def test_a_served_model_outlasts_workers_that_keep_dying_until_its_timeout(tmp_path, autojump_clock, constraints):
+    async with running(tmp_path, memory_bytes=ALL_NEEDED, constraints=constraints) as world:
+        job = world.coordinator.job
+        await job.wait_ready()
+        world.peers["c"].prepare_error = WorkerError("the worker was killed by SIGKILL")
+        world.fail("c", "the worker was killed by SIGKILL")
+        await trio.sleep(90)
+        assert "SIGKILL" in job.lacking
+        await trio.sleep(810)
+        assert job.ended == bool(constraints) and job.counter < 40
+        if not constraints:
+            world.peers["c"].prepare_error = None
+            await trio.sleep(40)
+            assert (await tokens_of(world, request(3)))[0] == expected(3)

@@ -5,15 +5,17 @@ from dataclasses import replace
 
 import pytest
 
+from mesh.daemon.owner.planning import capacity
 from mesh.daemon.owner.restart.stored import StoredJob
 from mesh.daemon.owner.succession.record import pack_job
-from mesh.errors import ModelError, PeerUnreachable
+from mesh.errors import ModelError, PeerUnreachable, PlanError
 from simulations.peers import peer
 from simulations.peers.checks import ALWAYS, HEALED
 from simulations.peers.run import Simulation
 from simulations.peers.scenario import Scenario
 from simulations.peers.tokens import tokens_of
 from simulations.peers.user import Client
+from simulations.peers.virtual.network import Trouble
 from simulations.peers.virtual.process import VirtualProcess, chance_of, deterministic
 
 SITES = ("a", "b", "c")
@@ -357,3 +359,37 @@ def test_a_model_that_is_listed_otherwise_is_served_otherwise(stopped):
         mesh.sites["a"].settings = {"serve": [{**LISTED, "name": "other"}]}
         mesh.start(stopped)
         assert mesh.served().names == ["other"]
+
+
+def test_a_served_model_outlasts_its_requests_and_returns_with_the_site_that_it_needs(monkeypatch):
+    monkeypatch.setattr(capacity, "RECOVERY_TIMEOUT_S", 15.0)
+    with running("ab") as mesh:
+        job = mesh.submit()
+        mesh.stop("b")
+        with pytest.raises(PlanError, match=r"waits for .* on any site"):
+            mesh.answers("a", job)
+        mesh.wait(40)
+        assert "b was lost" in job.lacking
+        mesh.start("b")
+        assert mesh.served() is job and mesh.answers("b", job)
+
+
+@pytest.mark.parametrize(
+    ("names", "gib", "constraints", "cut_off"),
+    [
+        ("abc", 6, {"stages": 3}, "b"),
+        ("abc", 4, {}, "c"),
+        ("abc", 6, {}, "c"),
+        ("abc", 12, {}, "c"),
+        ("ab", 12, {}, "b"),
+    ],
+)
+def test_a_site_that_was_cut_off_yields_to_the_owner_within_seconds(names, gib, constraints, cut_off):
+    with running(names, gib) as mesh:
+        job = mesh.submit(constraints)
+        mesh.simulation.network.trouble("router", Trouble(frozenset(cut_off), blocked=True))
+        mesh.wait(20)
+        assert {each.owner for each in mesh.jobs()} == {"a", cut_off}
+        mesh.simulation.network.heal()
+        mesh.until(lambda: len(mesh.jobs()) == 1, 12)
+        assert mesh.served() is job and mesh.answers(cut_off, job)

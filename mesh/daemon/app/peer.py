@@ -322,7 +322,7 @@ def _entry(job: OwnedJob) -> dict[str, Any]:
         "model": _shortened(job.model_name),
         **({"draft": _shortened(job.draft_name)} if job.draft_name else {}),
         "state": str(job.state),
-        **({"epoch": 0, "dormant": job.counter} if job.dormant else {"epoch": job.counter}),
+        **({"epoch": 0, "dormant": job.counter} if job.has_weak_claim else {"epoch": job.counter}),
         "priority": job.priority,
         "user": job.rights.submitter,
         "held": job.held_bytes,
@@ -332,5 +332,5 @@ def _entry(job: OwnedJob) -> dict[str, Any]:
         **({"asked": [mark(job.owner, request) for request in job.idempotency_keys]} if job.idempotency_keys else {}),
         **({"workload": job.workload} if job.workload else {}),
         **({"listed": job.listed} if job.listed else {}),
-        **({"waiting": job.waiting[:MAX_WAITING_CHARACTERS]} if job.dormant and job.waiting else {}),
+        **({"waiting": job.waiting[:MAX_WAITING_CHARACTERS]} if job.lacking or (job.dormant and job.waiting) else {}),
     }

@@ -23,7 +23,7 @@ from mesh.daemon.http.monitoring.traces import traced
 from mesh.daemon.http.tool_calls import ToolCalls
 from mesh.daemon.services.any_job import JobLocation
 from mesh.daemon.trust.guard import Caller
-from mesh.errors import JobNotFound, MeshError, RequestError
+from mesh.errors import JobNotFound, MeshError, PlanError, RequestError
 from mesh.models.text.reasoning import ReasoningParser
 from mesh.protocol.pooling import in_order
 from mesh.wire.v1 import mesh_pb2
@@ -270,8 +270,10 @@ class ApiHandlers:
         """Run all generation requests of one HTTP body concurrently.
 
         `on_event` gets each event with the index of its request. The first error cancels the other requests, and is
-        raised.
+        raised. A model that waits for capacity refuses new requests, because that may take all night.
         """
+        if routed.job.lacking and LAST_EVENT_ID not in call.request.headers:
+            raise PlanError(f"{routed.model} waits for {routed.job.lacking}")
 
         async def serve(index: int, request: mesh_pb2.GenerateRequest) -> None:
             events = self._jobs.generate(request, call.caller, call.credential)

@@ -48,11 +48,12 @@ from mesh.daemon.owner.next_action import (
     FailJob,
     NextAction,
     Recover,
+    RetryLater,
     StartEpoch,
     WaitForMemory,
     next_action,
 )
-from mesh.daemon.owner.planning.capacity import Shortage, turn_s
+from mesh.daemon.owner.planning.capacity import AGAIN_S, Shortage, missing, turn_s
 from mesh.daemon.owner.planning.drafting import assigned, with_draft, with_drafts_of
 from mesh.daemon.owner.planning.holders import held_up
 from mesh.daemon.owner.planning.losses import LossVerdict, RingLosses
@@ -318,6 +319,7 @@ class Coordinator(Workload):
             computed=self.serving.computed(),
             was_ready=live.was_ready,
             may_wait=self._may_wait,
+            is_desired=self.job.is_desired,
             lost_sites=self._losses.sites(trio.current_time()),
             verdict=verdict,
         )
@@ -344,7 +346,12 @@ class Coordinator(Workload):
                 self._losses.note_no_memory()
                 self._transition(JobState.RECOVERING)
                 await self._release_workers(self.job.plan)
-                await self._shortage.wait(error)
+                await self._wait_for_capacity(error)
+                return EpochSpec()
+            case RetryLater(cause):
+                self._transition(JobState.RECOVERING)
+                await self._release_workers(self.job.plan)
+                await self._wait_for_capacity(cause, AGAIN_S)
                 return EpochSpec()
             case FailJob(fatal):
                 raise fatal
@@ -389,16 +396,23 @@ class Coordinator(Workload):
         self._changed()
         await trio.sleep(FREED_S + turn_s(self.job.id, self.job.counter))
 
-    async def _wait_for_capacity(self, error: PlanError | TopologyError) -> None:
+    async def _wait_for_capacity(self, error: MeshError | TopologyError, pause_s: float = 0.0) -> None:
         """Wait for capacity (`Shortage.wait`).
 
-        At the deadline, requests that need more than the minimum context fail first. The job fails if there are none.
+        At the deadline, requests that need more than the minimum context fail first: a plan may fit without them. Then
+        the others fail, and so does the job unless it `is_desired`.
         """
         try:
-            await self._shortage.wait(error)
-        except (PlanError, TopologyError):
-            if not self.planning.sizing.fail_long_requests():
+            await self._shortage.wait(error, pause_s)
+        except (MeshError, TopologyError):
+            is_short = isinstance(error, PlanError | TopologyError)
+            if is_short and self.planning.sizing.fail_long_requests():
+                return
+            if not self.job.is_desired:
                 raise
+            self.job.overdue = PlanError(f"job {self.job.id} waits for {missing(error, {})}: try again later")
+            self._changed()
+            await self._shortage.wait(error, pause_s)
 
     def _may_retry_first_plan(self) -> bool:
         """Whether a job that never served may retry its first plan, because gossip still lists its lost sites as alive.

@@ -80,12 +80,16 @@ class OwnedJob:
     steps: tuple[SiteProgress, ...] = ()
     #: What the job waits for, in words for its users; empty if nothing holds it up.
     waiting: str = ""
+    #: The error for requests while the job has been waiting for capacity for longer than a request may.
+    overdue: MeshError | None = None
     #: Why the job has failed.
     error: MeshError | None = None
     #: Whether a user has ended the job, or it has done its work. That also ends it at every other site that owns it.
     withdrawn: bool = False
     #: Whether the job was read from the disk and is not deployed yet (`restart.revival`).
     dormant: bool = False
+    #: Whether this site took the job over while it reached nobody. Its owner may have gone on serving everybody else.
+    provisional: bool = False
     #: By worker: how many spare bytes its site lets the job keep, and when it last reported that (`planning.sizing`).
     reclaimed: dict[str, tuple[int, float]] = field(default_factory=dict, repr=False)
     #: By sorted pair of sites: which of the two opens the connections between their workers (`deployment.routes`).
@@ -153,6 +157,22 @@ class OwnedJob:
         set.
         """
         return not self.keep_alive_s or self.rights.submissions.total() > 0
+
+    @property
+    def is_desired(self) -> bool:
+        """Whether the job outlasts any lack of capacity: a submission holds it, and it has no `recovery_timeout`."""
+        return self.held and not self.constraints.get("recovery_timeout")
+
+    @property
+    def lacking(self) -> str:
+        """What a model that has served waits for while none of its rings can answer; otherwise empty."""
+        is_down = self.state == JobState.RECOVERING and (self.plan is None or not self.plan.replicas)
+        return self.waiting if is_down else ""
+
+    @property
+    def has_weak_claim(self) -> bool:
+        """Whether this site yields the job to any other that went on with it: see `claims.claim_of`."""
+        return self.dormant or self.provisional
 
     @property
     def priority(self) -> int:
@@ -247,7 +267,7 @@ class OwnedJob:
 
     def begin_epoch(self, plan: Plan) -> None:
         """Start the next epoch, on `plan`. Nothing of it is loaded yet."""
-        self.plan, self.counter, self.waiting = plan, self.counter + 1, ""
+        self.plan, self.counter, self.waiting, self.overdue = plan, self.counter + 1, "", None
         self.set_progress(0, 0)
 
     def begin_workload_epoch(self, workers: dict[str, int]) -> None:
@@ -375,6 +395,12 @@ class OwnedJob:
         while not self.is_ready:
             self.raise_if_ended()
             await self.changed()
+
+    def raise_if_unavailable(self) -> None:
+        """Raise the error for a request that is not to wait for the job: it has ended, or is `overdue`."""
+        self.raise_if_ended()
+        if self.overdue is not None:
+            raise type(self.overdue)(str(self.overdue))
 
     def raise_if_ended(self) -> None:
         """If the job has ended, raise its error as a new exception of the same class."""

@@ -7,7 +7,7 @@
 | `StaleHoldings` | `StartEpoch` | the same; this time the workers are asked what they hold |
 | `RingLoss` | `Recover` | the same with standbys promoted, where they replace all that is lost; else a new one |
 | `DeployFailure` | `Recover` | the same if only a new path has failed; else a new one |
-| one loss too many | `FailJob` | |
+| one loss too many | `RetryLater` if the job may wait and the cause may pass, else `FailJob` | a new one |
 | one lost race for memory too many | `WaitForMemory` if the job may wait, else `FailJob` | a new one |
 
 `mesh.daemon.owner.planning.losses` counts the losses, and says which is one too many.
@@ -31,7 +31,7 @@ from mesh.daemon.owner.deployment.outcomes import (
     StaleHoldings,
 )
 from mesh.daemon.owner.planning.capacity import turn_s
-from mesh.daemon.owner.planning.losses import LossVerdict
+from mesh.daemon.owner.planning.losses import LossVerdict, worth_another_try
 from mesh.errors import MeshError, PlanError
 from topology import Plan
 
@@ -54,6 +54,8 @@ class EndedEpoch:
     was_ready: bool = True
     #: Whether the job waits for capacity instead of failing: it has served before, and is no replica.
     may_wait: bool = True
+    #: See `OwnedJob.is_desired`.
+    is_desired: bool = False
     #: The sites that plans must not use now, those of this outcome included.
     lost_sites: frozenset[str] = frozenset()
     #: For a loss: whether it is fatal, and how long to back off.
@@ -86,21 +88,26 @@ class WaitForMemory:
 
 
 @dataclass(frozen=True, slots=True)
+class RetryLater:
+    """The action that releases the workers of a job that keeps failing, and plans again after a long pause."""
+
+    error: MeshError
+
+
+@dataclass(frozen=True, slots=True)
 class FailJob:
     """The action that ends the job with an error."""
 
     error: MeshError
 
 
-NextAction = StartEpoch | Recover | WaitForMemory | FailJob
+NextAction = StartEpoch | Recover | WaitForMemory | RetryLater | FailJob
 
 
 def next_action(outcome: EpochOutcome, epoch: EndedEpoch) -> NextAction:
     """Decide what a job does after an epoch with this outcome: start the next, recover, wait for memory, or fail."""
     if (fatal := epoch.verdict.fatal) is not None:
-        if isinstance(fatal, ShardFailed) and isinstance(fatal.error, PlanError) and epoch.may_wait:
-            return WaitForMemory(fatal.error)
-        return FailJob(fatal)
+        return _after_too_many(fatal, epoch)
     match outcome:
         case PlanChange(plan) if epoch.was_ready:
             return StartEpoch(EpochSpec(plan, reuse_channels=True))
@@ -121,6 +128,18 @@ def next_action(outcome: EpochOutcome, epoch: EndedEpoch) -> NextAction:
             return Recover(spec, outcome.reason, epoch.verdict.pause_s + jitter_s)
         case _:
             assert_never(outcome)
+
+
+def _after_too_many(fatal: MeshError, epoch: EndedEpoch) -> NextAction:
+    """The action when quick retries have not helped."""
+    if not epoch.may_wait:
+        return FailJob(fatal)
+    if not isinstance(fatal, ShardFailed):
+        # Such a ring comes up between its breaks, so a `recovery_timeout` would never run out.
+        return RetryLater(fatal) if epoch.is_desired else FailJob(fatal)
+    if isinstance(fatal.error, PlanError):
+        return WaitForMemory(fatal.error)
+    return RetryLater(fatal.error) if worth_another_try(fatal.error) else FailJob(fatal)
 
 
 def _failover(loss: RingLoss, epoch: EndedEpoch) -> EpochSpec:

@@ -492,6 +492,11 @@ class Registry:
             self._nursery.start_soon(end_when_idle, coordinator)
         self._on_change()
 
+    def confirm(self, job: OwnedJob) -> None:
+        """Let the claim to a job that was taken over provisionally count in full."""
+        job.provisional = False
+        self._on_change()
+
     def give_up(self, job: str, owner: str) -> None:
         """Drop a job that another site, `owner`, has taken over, and redirect its request streams to that site."""
         coordinator = self._coordinators[job]

@@ -22,7 +22,7 @@ from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.requests.streams import JobMoved
 from mesh.daemon.owner.succession.claims import claim_of, published_successors
 from mesh.daemon.owner.training.run import TrainingRun
-from mesh.daemon.services.search import LOST, OwnerSearch
+from mesh.daemon.services.search import LOST, NotForwarded, OwnerSearch
 from mesh.daemon.trust.guard import Caller, user_of
 from mesh.errors import MeshError, RequestError
 from mesh.rpc.channel import CANCEL_S, PLAN_S, PUBLISH_S, Connection
@@ -60,6 +60,8 @@ class JobLocation(NamedTuple):
     #: The context length; 0 if unknown.
     context: int = 0
     error: MeshError | None = None
+    #: See `OwnedJob.lacking`.
+    lacking: str = ""
 
 
 class AnyJob:
@@ -124,7 +126,9 @@ class AnyJob:
             context = 0 if job.plan is None else job.plan.context
             rights, names = job.rights, (*job.names, job.model_name)
             mine = rights.submitter == user.name
-            yield JobLocation(job.id, names, job.model, job.state, True, mine, rights.may_use(user), context, job.error)
+            yield JobLocation(
+                job.id, names, job.model, job.state, True, mine, rights.may_use(user), context, job.error, job.lacking
+            )
         for job_id, (_, entry) in self._elsewhere().items():
             if entry.get("workload"):
                 continue
@@ -132,7 +136,9 @@ class AnyJob:
             names = (*(listed if isinstance(listed, list) else ())[:MAX_NAMES], entry.get("model", ""))
             mine = entry.get("user") == user.name
             usable = str(entry.get("user")).startswith(LOCAL) if caller.kind == "local" else mine or user.administrator
-            yield JobLocation(job_id, tuple(map(str, names)), "", str(entry.get("state", "")), False, mine, usable)
+            state = str(entry.get("state", ""))
+            lacking = str(entry.get("waiting", "")) if state == "recovering" else ""
+            yield JobLocation(job_id, tuple(map(str, names)), "", state, False, mine, usable, lacking=lacking)
 
     async def submitted(self, request: str) -> mesh_pb2.JobStatus | None:
         """The status of the job that was submitted earlier with the idempotency key `request`; None if there is none.
@@ -168,10 +174,10 @@ class AnyJob:
         """
         if (site := self.site_of(job)) is None:
             return None
-        if caller.kind == "account":  # only its own site can vouch for it, and that one looks for the owner again
-            raise JobMoved(f"job {job} is at {site} now")
         if not self._view.alive(site):
             raise ConnectionLost(f"{site}, which owned job {job}, is lost, and no other site goes on with it yet")
+        if caller.kind == "account":  # only its own site can vouch for it
+            raise NotForwarded(f"job {job} is at {site} now")
         await self._view.remote(site).check_place()
         return Connection(self._view.address(site), self._forwarding_credentials(site, caller, credential))
 

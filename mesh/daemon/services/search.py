@@ -24,6 +24,10 @@ RETRY_S, MAX_RETRY_S = 0.1, 1.0
 LOST = (ConnectionLost, JobMoved, JobNotFound)
 
 
+class NotForwarded(JobNotFound):
+    """The job has moved, and the calling peer has to go there itself. It receives a JobNotFound, and so it searches."""
+
+
 class OwnerSearch:
     """The retry state of a call whose job has lost its owner.
 
@@ -47,6 +51,8 @@ class OwnerSearch:
 
     async def go_on(self, error: MeshError) -> None:
         """Wait before retrying after an error in `LOST`. Raises the first such error if no owner takes over in time."""
+        if isinstance(error, NotForwarded):
+            raise error
         if self._lost is None:
             wait_s = RESTARTED_S if isinstance(error, JobNotFound) else SUCCESSION_S
             self._lost, self._until = error, trio.current_time() + wait_s

@@ -1,4 +1,4 @@
-"""Waits for capacity when no plan is left after a loss, reports what is missing, and gives up at a deadline."""
+"""Waits for capacity when no plan is left after a loss, reports what is missing, and keeps the deadline."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ import trio
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.losses import RingLosses
-from mesh.errors import MeshError, PlanError
+from mesh.errors import MeshError, PlanError, WorkerError
 from topology import Constraints, TopologyError
 from topology.snapshot import Snapshot
 from topology.units import format_bytes
 
 logger = logging.getLogger(__name__)
 
-#: How long a job waits unless `recovery_timeout` says otherwise. A machine that is started again is back by then.
+#: How long requests, and a job that nobody holds, wait by default. A machine that is started again is back by then.
 RECOVERY_TIMEOUT_S: Final = 600.0
 #: How often to look for capacity, and how long a lost site may take to show that it is back.
 LOOK_S: Final = 1.0
@@ -52,23 +52,26 @@ class Shortage:
         """End the wait for capacity and reset its deadline, because the job has a plan again."""
         self._since = None
 
-    async def wait(self, error: TopologyError | MeshError) -> None:
+    async def wait(self, error: TopologyError | MeshError, pause_s: float = 0.0) -> None:
         """Wait until planning is worth retrying, such as when free memory changes or a lost site returns.
 
-        At the recovery deadline, raises `error`, which says what is missing.
+        It waits `pause_s` at least. At the recovery deadline it raises `error`, which says what is missing, unless the
+        job goes on as `overdue`.
         """
         if self._since is None:
             self._since, self._seen, self._lost_s = trio.current_time(), free_units(self._view.recent()), {}
         self._lost_s |= self._losses.lost_s(trio.current_time())
         timeout_s = Constraints.parse(self._job.constraints).recovery_timeout or RECOVERY_TIMEOUT_S
-        again_s = trio.current_time() + AGAIN_S
-        while trio.current_time() - self._since < timeout_s:
+        earliest_s, again_s = trio.current_time() + pause_s, trio.current_time() + AGAIN_S
+        while trio.current_time() - self._since < timeout_s or (self._job.overdue and self._job.is_desired):
             reason = missing(error, {site: trio.current_time() - at for site, at in self._lost_s.items()})
             if reason != self._job.waiting:
                 logger.warning("job %s waits for %s", self._job.id, reason)
                 self._job.set_waiting(reason)
                 self._on_change()
             await trio.sleep(LOOK_S)
+            if trio.current_time() < earliest_s:
+                continue
             free = free_units(self._view.recent())
             if free != self._seen or await self._somebody_is_back() or trio.current_time() > again_s:
                 self._seen = free
@@ -101,6 +104,10 @@ def missing(error: TopologyError | MeshError, lost_ago_s: Mapping[str, float]) -
     what = f"{format_bytes(lacks)} on any site" if lacks else "sites that its constraints allow"
     if isinstance(error, PlanError):  # of a site whose memory another job took first
         what = f"memory: {error}"
+    elif isinstance(error, WorkerError):
+        what = f"a worker that stays up (is its machine short of memory?): {error}"
+    elif isinstance(error, MeshError):
+        what = f"another attempt, after: {error}"
     return "; ".join([what, *(f"{site} was lost {_ago(seconds)} ago" for site, seconds in lost_ago_s.items())])
 
 
@@ -113,7 +120,9 @@ def turn_s(job: str, attempt: int) -> float:
 
 
 def _ago(seconds: float) -> str:
-    """Format an age coarsely (tens of seconds, then minutes), so that the published text rarely changes."""
+    """Format an age coarsely (tens of seconds, minutes, hours), so that the published text rarely changes."""
+    if seconds >= 7200:
+        return f"{seconds // 3600:.0f} h"
     return f"{seconds // 10 * 10:.0f} s" if seconds < 120 else f"{seconds // 60:.0f} min"
 
 

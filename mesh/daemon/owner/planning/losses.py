@@ -15,7 +15,7 @@ from mesh.daemon.owner.deployment.outcomes import (
 from mesh.daemon.owner.deployment.routes import NoWay
 from mesh.errors import JobFailed, MeshError, ModelError, PlanError, RequestError, WorkerError
 
-#: After this many failed deployments in a row the job fails.
+#: After this many failed deployments in a row a job fails, or pauses if it has served.
 MAX_ATTEMPTS = 5
 #: After this many workers in a row that fail to start at a site, a plan without it is tried.
 MAX_REFUSALS = 2
@@ -55,7 +55,7 @@ class RingLosses:
             self._failures += 1
             self.no_way = error if isinstance(error, NoWay) else None
             self._refusals[loss.shard.site] += isinstance(error, WorkerError | PlanError)
-            if self._failures >= MAX_ATTEMPTS or not _worth_another_try(error):
+            if self._failures >= MAX_ATTEMPTS or not worth_another_try(error):
                 return LossVerdict(fatal=loss.shard)
         else:
             self._failures = 0
@@ -110,7 +110,7 @@ class RingLosses:
         return self._failures >= MAX_ATTEMPTS - 1
 
 
-def _worth_another_try(error: MeshError) -> bool:
+def worth_another_try(error: MeshError) -> bool:
     """Whether the error may be temporary: a dead peer, a lost race for memory, a late answer. A bad model or request is
     not.
     """

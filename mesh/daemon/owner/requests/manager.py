@@ -328,7 +328,7 @@ class RequestManager:
             while not self._has_capacity(request):
                 if should_move():
                     return False
-                self._job.raise_if_ended()
+                self._job.raise_if_unavailable()
                 loads, steps = self._job.steps != steps, self._job.steps
                 emit(mesh_pb2.GenerateEvent(working=loads, waiting_for=self._job.waiting))
                 await self.changed()
@@ -379,7 +379,7 @@ class RequestManager:
                 return
             if should_move():
                 return
-            self._job.raise_if_ended()
+            self._job.raise_if_unavailable()
             if self._job.waiting != waiting_for:
                 waiting_for = self._job.waiting
                 emit(mesh_pb2.GenerateEvent(waiting_for=waiting_for))

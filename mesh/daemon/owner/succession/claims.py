@@ -69,7 +69,7 @@ def between_owners(
     }
 
 
-#: The job's rank (1 if its ring works, -1 if it is dormant, else 0), and its epoch.
+#: The job's rank (1 if its ring works, -1 if it is dormant or provisional, else 0), and its epoch.
 Claim = tuple[int, tuple[int, str]]
 
 
@@ -78,7 +78,8 @@ def claim_of(site: str, entry: Mapping[str, Any]) -> Claim:
 
     A ready ring outranks any epoch, because a partitioned owner has no ring but raises its epoch for each site that it
     loses. A dormant job, which was only read from disk, ranks lowest. It publishes its counter as `dormant` and 0 as
-    its `epoch`, so that peers that do not know dormant jobs do not yield to it either.
+    its `epoch`, so that peers that do not know dormant jobs do not yield to it either. A provisional job, which a site
+    took over while it reached nobody, is published in the same way: all releases must agree on who yields.
     """
     is_dormant = "dormant" in entry
     counter = entry.get("dormant" if is_dormant else "epoch")
@@ -88,7 +89,7 @@ def claim_of(site: str, entry: Mapping[str, Any]) -> Claim:
 
 def own_claim(job: OwnedJob) -> Claim:
     """The strength of this site's claim to own one of its jobs, as a tuple comparable with the result of `claim_of`."""
-    return -1 if job.dormant else int(job.is_ready), job.epoch
+    return -1 if job.has_weak_claim else int(job.is_ready), job.epoch
 
 
 def published_successors(entry: Mapping[str, Any]) -> tuple[str, ...]:

@@ -4,7 +4,9 @@ its owner is lost.
     follow ──(the owner falls silent)──> judge ──> take over: workers, then the job, then its requests
        ^─────────────────────────────────┘
 
-A successor that only lost its own connection finds the workers in use, and follows again.
+A successor that only lost its own connection finds the workers in use, and follows again. One that reaches nobody
+cannot tell whether it is cut off or the last survivor. It takes over provisionally: it serves, but yields to any owner
+that it meets.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
 from itertools import takewhile
 from typing import Any, Final
 
@@ -52,6 +54,12 @@ WARM_S: Final = 60.0
 #: How long after a takeover the lost owner's last claim may still be published: gossip waits up to a minute before it
 #: declares a flapping site dead.
 CLAIMED_S: Final = 70.0
+#: Within this time after two sites can talk again, gossip has brought each the other's present claim.
+REFRESHED_S: Final = 2.0
+#: A provisional owner that has been among other sites for this long, without meeting another owner, is the owner.
+UNCONTESTED_S: Final = 30.0
+#: How many sites a successor pings to learn whether it is cut off.
+WITNESSES: Final = 8
 #: How long the requests of a lost owner wait for their clients, who have to find the successor.
 CLIENTS_S: Final = 15.0
 
@@ -93,6 +101,10 @@ class Successor:
         self._scopes: dict[tuple[str, str], trio.CancelScope] = {}
         #: By job taken over: the lost owner's last epoch, and until when its claims count as stale.
         self._taken: dict[str, tuple[tuple[int, str], float]] = {}
+        #: The jobs whose former owner is being asked whether it still has them.
+        self._asking: set[str] = set()
+        #: When this site last knew of no other live one, or took a job over provisionally.
+        self._alone_at = -math.inf
         #: When each site was last found to have restarted, which makes it forget all records.
         self._restarted_at: dict[str, float] = {}
 
@@ -115,7 +127,21 @@ class Successor:
     async def _reconcile_periodically(self, nursery: trio.Nursery) -> None:
         while True:
             self.reconcile(nursery)
+            self._confirm_uncontested()
             await trio.sleep(COMPARE_S)
+
+    def _confirm_uncontested(self) -> None:
+        """End the provisional state of jobs that no other site claims, although there are other sites again."""
+        for job in (each.job for each in self._registry if each.job.provisional):
+            if not self._others():
+                self._alone_at = trio.current_time()
+            elif trio.current_time() > self._alone_at + UNCONTESTED_S and job.id not in self._jobs():
+                self._registry.confirm(job)
+
+    def _others(self) -> list[str]:
+        """The other sites that gossip considers alive."""
+        names = (site.name for site in self._view.recent().sites)
+        return [name for name in names if name != self._site and self._view.alive(name)]
 
     def reconcile(self, nursery: trio.Nursery) -> None:
         """Act on the jobs that other sites publish: follow those that appoint this site, and yield to better claims.
@@ -130,9 +156,13 @@ class Successor:
         for job, (owner, entry) in self._jobs().items():
             if job in self._registry:
                 own = self._registry.get(job).job
-                if own.withdrawn or self._is_stale_claim(job, claim_of(owner, entry)):
-                    continue  # the other site ends it as soon as it knows, or is the one that was lost
-                if own.ended or own_claim(own) < claim_of(owner, entry):
+                if own.withdrawn:
+                    continue  # the other site ends it as soon as it knows
+                if self._is_stale_claim(job, claim_of(owner, entry)):
+                    if job not in self._asking and own_claim(own) < claim_of(owner, entry):
+                        self._asking.add(job)
+                        nursery.start_soon(self._ask_former_owner, job, owner, nursery)
+                elif own.ended or own_claim(own) < claim_of(owner, entry):
                     logger.warning("job %s: %s has taken it over", job, owner)
                     self._registry.give_up(job, owner)
             elif self._site in published_successors(entry) and (job, owner) not in self._scopes:
@@ -146,6 +176,21 @@ class Successor:
         (counter, owner), until = self._taken.get(job, ((0, ""), 0.0))
         (_, (claimed, site)) = claim
         return site == owner and claimed <= counter and trio.current_time() < until
+
+    async def _ask_former_owner(self, job: str, owner: str, nursery: trio.Nursery) -> None:
+        """Let the claim of an owner that seemed lost count again, if it still sends the job's record.
+
+        A ping would not do: a peer that has restarted answers too, while gossip still has its former claim.
+        """
+        record = None
+        with trio.move_on_after(SILENT_S), suppress(MeshError):
+            async with self._follow_at(owner, peer_pb2.FollowRequest(job=job, preparing=True)) as records:
+                record = await anext(records, None)
+        await trio.sleep(REFRESHED_S)
+        self._asking.discard(job)
+        if record is not None and record.job:
+            self._taken.pop(job, None)
+        self.reconcile(nursery)
 
     def lost(self, site: str) -> None:
         """Stop reading job records from a site that is dead or has restarted, even if the connections look open."""
@@ -305,8 +350,9 @@ class Successor:
                             error,
                         )
                         return False
-                    if await self._claim_workers(followed, only_silent=not is_sure):
-                        self._take_over(followed, info)
+                    if (hosts := await self._claim_workers(followed, only_silent=not is_sure)) is not None:
+                        is_heard = is_sure or hosts - {self._site} or await self._reaches_others(followed.owner)
+                        self._take_over(followed, info, provisional=not is_heard)
                         return False
                     if not is_gone:  # other peers still hear the owner, so it may answer again
                         await trio.sleep(RETRY_S)
@@ -342,13 +388,27 @@ class Successor:
             return False
         return True
 
-    def _take_over(self, followed: _FollowedJob, info: ModelInfo | None) -> None:
+    async def _reaches_others(self, owner: str) -> bool:
+        """Whether any site beside the lost `owner` answers. Gossip takes longer to notice that none does."""
+
+        async def ask(site: str) -> None:
+            if await self._answers(site):
+                nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            for site in [each for each in self._others() if each != owner][:WITNESSES]:
+                nursery.start_soon(ask, site)
+        return nursery.cancel_scope.cancel_called
+
+    def _take_over(self, followed: _FollowedJob, info: ModelInfo | None, *, provisional: bool) -> None:
         """Become the job's owner, and resume its recorded requests."""
         assert followed.job is not None
         job = followed.job.job
         job.offer = followed.offer
         job.appointments = shortened(followed.job.appointments, self._site)
         now = trio.current_time()
+        if provisional and not job.workload:  # a training that yields loses its rounds
+            job.provisional, self._alone_at = True, now
         self._taken = {taken: (claim, until) for taken, (claim, until) in self._taken.items() if until > now}
         self._taken[job.id] = ((job.counter, followed.owner), now + CLAIMED_S)
         self._registry.inherit(job, info, followed.owner, now - followed.received_at)
@@ -362,9 +422,9 @@ class Successor:
         how = "hands it over" if followed.is_handed_over else "is lost"
         logger.warning("job %s: %s %s, and %s takes it over", job.id, followed.owner, how, self._site)
 
-    async def _claim_workers(self, followed: _FollowedJob, *, only_silent: bool) -> bool:
-        """Ask the peers that run the job's workers to accept this site as owner. False if one still hears from the
-        owner.
+    async def _claim_workers(self, followed: _FollowedJob, *, only_silent: bool) -> set[str] | None:
+        """Ask the peers that run the job's workers to accept this site as owner. Returns those that did, or None
+        if one still hears from the owner.
 
         If no peer has a worker, the job may have ended while this site was cut off. Then the claim succeeds only if the
         owner handed the job over or does not answer.
@@ -397,7 +457,8 @@ class Successor:
         async with trio.open_nursery() as nursery:
             for site in job.sites - {followed.owner}:
                 nursery.start_soon(ask, site)
-        return not used and (bool(held) or followed.is_handed_over or not await self._answers(followed.owner))
+        is_free = not used and (held or followed.is_handed_over or not await self._answers(followed.owner))
+        return set(held) if is_free else None
 
 
 class _FollowedJob:
