@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -104,11 +105,14 @@ class SiteIdentity:
         """
         folder = data_dir / IDENTITY
         check_folder(folder)
-        anchor = Anchor(from_pem(read_file(folder / "authority.pem")))
-        certificate = anchor.check(from_pem(read_file(folder / "certificate.pem")), now)
-        document_bytes = read_file(folder / "document")
-        document = ClusterDocument.check(document_bytes, anchor)
-        keyring = Keyring.check(read_file(folder / gossip_keys.NAME), anchor.cluster_id, None)
+        with _reading(folder / "authority.pem") as data:
+            anchor = Anchor(from_pem(data))
+        with _reading(folder / "certificate.pem", "restore it from a backup") as data:
+            certificate = anchor.check(from_pem(data), now)
+        with _reading(folder / "document") as document_bytes:
+            document = ClusterDocument.check(document_bytes, anchor)
+        with _reading(folder / gossip_keys.NAME) as data:
+            keyring = Keyring.check(data, anchor.cluster_id, None)
         identity = cls(
             folder=folder,
             key=load_key(folder / "key.pem"),
@@ -124,12 +128,17 @@ class SiteIdentity:
                 identity.policy = Policy.check(read_file(folder / POLICY), anchor)
             except (ConfigError, Damaged) as error:
                 logger.warning("%s is fetched again from the other sites: %s", folder / POLICY, error)
-        if now is not None and (folder / "directory").exists():
-            try:
-                identity.directory.load(read_file(folder / "directory"), now)
-            except (ConfigError, Damaged) as error:
-                logger.warning("%s is filled again by the other sites: %s", folder / "directory", error)
+        if now is not None:
+            identity.load_directory(now)
         return identity
+
+    def load_directory(self, now: float) -> None:
+        """Read the saved certificates of other sites that are still valid."""
+        if (path := self.folder / "directory").exists():
+            try:
+                self.directory.load(read_file(path), now)
+            except (ConfigError, Damaged) as error:
+                logger.warning("%s is filled again by the other sites: %s", path, error)
 
     def save(self) -> None:
         """Write the private key, certificates, gossip keys and cluster document to disk. Raises ConfigError."""
@@ -303,6 +312,15 @@ class SiteIdentity:
             return False
         self.files.keep(gossip_keys.NAME, self.keyring.to_bytes())
         return True
+
+
+@contextmanager
+def _reading(path: Path, remedy: str = "copy that file from another member, or from a backup") -> Iterator[bytes]:
+    """Yield a file's content. If the block finds it damaged, the error names the file and the remedy."""
+    try:
+        yield read_file(path)
+    except Damaged as error:
+        raise Damaged(f"{path} is damaged ({error}): {remedy}") from None
 
 
 def make_handover(document_bytes: bytes, keyring: Keyring, receiver: SiteCertificate, entropy: Entropy) -> bytes:

@@ -3,6 +3,7 @@
 import shutil
 import time
 from contextlib import ExitStack
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -11,11 +12,15 @@ from serving import serving
 from mesh.daemon.app.enrolment import ask_member, enrol
 from mesh.daemon.trust.cluster import Cluster
 from mesh.daemon.trust.guard import Guard
+from mesh.daemon.trust.opening import open_cluster
+from mesh.daemon.trust.reissue import reissued
 from mesh.errors import IdentityError, PeerUnreachable
 from mesh.identity.authority.authority import Authority
 from mesh.identity.authority.takeover import read_backup, restore
 from mesh.identity.errors import ForeignCluster
-from mesh.identity.site import SiteIdentity
+from mesh.identity.invitation import Invitation
+from mesh.identity.site import Joiner, SiteIdentity
+from mesh.rpc.diagnosis import look
 from mesh.wire.v1 import identity_pb2, identity_pb2_grpc, peer_pb2_grpc
 
 NOW = time.time()
@@ -27,13 +32,16 @@ def load(data_dir):
 
 
 class Member(identity_pb2_grpc.IdentityServicer, peer_pb2_grpc.PeerServicer):
-    """The two calls in question, answered as `mesh.daemon.app` does."""
+    """The calls in question, answered as `mesh.daemon.app` does."""
 
     def __init__(self, cluster, guard):
         self.cluster, self.guard = cluster, guard
 
     async def Enrol(self, request, context):
         return identity_pb2.Packet(data=self.cluster.authority.redeem(request.data, NOW))
+
+    async def Reissue(self, request, context):
+        return identity_pb2.Packet(data=self.cluster.authority.reissue(request.data, NOW))
 
     async def Keys(self, request, context):
         caller = self.guard.caller(context.invocation_metadata())
@@ -42,7 +50,10 @@ class Member(identity_pb2_grpc.IdentityServicer, peer_pb2_grpc.PeerServicer):
 
 
 def serve(data_dir, authority=None):
-    cluster = Cluster(load(data_dir), authority)
+    return serve_as(Cluster(load(data_dir), authority))
+
+
+def serve_as(cluster):
     guard = Guard(cluster.authenticate)
     member = Member(cluster, guard)
     services = [
@@ -99,3 +110,65 @@ def test_who_is_not_of_the_cluster_or_not_there_is_named(ams, tmp_path):
         enrol(tmp_path / "rom", "rom", token)
     with pytest.raises(PeerUnreachable, match=r"cannot resolve ams\.example\.invalid"):
         enrol(tmp_path / "rom2", "rom", authority.invite(NOW, ["ams.example.invalid:7700"]))
+
+
+def made_days_ago(folder, days):
+    """Makes a cluster of ams and fra, and returns its authority."""
+    then = NOW - days * 86400
+    Authority.create_cluster(folder / "ams", "demo", "ams", then)
+    authority = Authority.load(folder / "ams")
+    joiner = Joiner(folder / "fra", Invitation.parse(authority.invite(then, ["127.0.0.1:1"])), "fra")
+    joiner.finish(authority.redeem(joiner.request, then), then)
+    return authority
+
+
+def test_new_connections_get_the_renewed_certificate(tmp_path):
+    authority = made_days_ago(tmp_path, 300)
+    ams = load(tmp_path / "ams")
+    with serve_as(Cluster(ams, authority)) as address:
+        former = look(address).certificate
+        ams.renewed(authority.reissue(ams.csr(), NOW), NOW)
+        assert look(address).certificate == ams.certificate.der != former
+
+
+@pytest.mark.parametrize("is_revoked", [False, True])
+def test_sites_that_were_off_for_a_year_renew_as_they_start_unless_revoked(tmp_path, is_revoked):
+    authority = made_days_ago(tmp_path, 370)
+    with serve_as(open_cluster(tmp_path / "ams", "ams")) as address, ExitStack() as outcome:
+        if is_revoked:
+            authority.revoke("fra", NOW)
+            outcome.enter_context(pytest.raises(IdentityError, match=r"was revoked.*join with a new invitation"))
+        open_cluster(tmp_path / "fra", "fra", reissue=lambda own: reissued(own, [], [address]))
+        assert not load(tmp_path / "fra").certificate.wants_renewal(NOW)
+
+
+def test_an_authority_that_started_with_a_clock_years_ahead_starts_again_with_the_right_one(tmp_path):
+    made_days_ago(tmp_path, 1)
+    open_cluster(tmp_path / "ams", "ams", wall=lambda: NOW + 1e8)
+    open_cluster(tmp_path / "ams", "ams", wall=lambda: NOW).identity.certificate.check_time(NOW)
+
+
+async def test_a_member_renews_soon_after_the_authority_appears(tmp_path, autojump_clock):
+    authority = made_days_ago(tmp_path, 300)
+    fra, began = open_cluster(tmp_path / "fra", "fra"), trio.current_time()
+
+    async def renew(csr):
+        return authority.reissue(csr, NOW)
+
+    def entries(key):
+        return {"ams": {"authority": True}} if trio.current_time() > began + 5 else {}
+
+    gossip = SimpleNamespace(entries=entries, publish=lambda key, value: None)
+    with trio.move_on_after(10):
+        await fra._renew(gossip, lambda site: SimpleNamespace(renew=renew))
+    assert not fra.identity.certificate.wants_renewal(NOW)
+
+
+@pytest.mark.parametrize("name", ["ring", "document", "authority.pem"])
+def test_an_empty_file_of_an_identity_is_named_with_a_remedy_that_works(tmp_path, name):
+    made_days_ago(tmp_path, 1)
+    (path := tmp_path / "fra" / "identity" / name).write_bytes(b"")
+    with pytest.raises(IdentityError, match=f"{name} is damaged.*from another member"):
+        load(tmp_path / "fra")
+    shutil.copy(tmp_path / "ams" / "identity" / name, path)
+    assert load(tmp_path / "fra").site == "fra"

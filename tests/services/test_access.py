@@ -126,7 +126,7 @@ def test_the_table_names_every_method_and_no_other():
 
 def test_nobody_is_served_whom_the_work_does_not_need():
     of = {kind: {name.rpartition(".")[2] for name, kinds in SERVES.items() if kind in kinds} for kind in CallerKind}
-    assert of[CallerKind.STRANGER] == {"Identity/Enrol"}
+    assert of[CallerKind.STRANGER] == {"Identity/Enrol", "Identity/Reissue"}
     assert not any(
         name.startswith("Peer/") for kind in CallerKind if kind is not CallerKind.MEMBER for name in of[kind]
     )

@@ -146,7 +146,7 @@ def test_what_peers_ask_shares_no_slots_with_what_users_or_strangers_ask():
     assert set(kinds.values()) == set(SIZES)
     peers = {kind for method, kind in kinds.items() if method.startswith("Peer/")}
     assert not peers & {kind for method, kind in kinds.items() if method.startswith("Mesh/")}
-    assert [method for method, kind in kinds.items() if kind == "strangers"] == ["Identity/Enrol"]
+    assert [method for method, kind in kinds.items() if kind == "strangers"] == ["Identity/Enrol", "Identity/Reissue"]
     assert lane_of("/mesh.wire.v1.Peer/Ping") not in {lane_of("/mesh.wire.v1.Peer/Connect"), "owners"}
 
 

@@ -32,6 +32,7 @@ from mesh.daemon.tasks.host import TaskHost
 from mesh.daemon.trust.account import LocalPeers, account_secret
 from mesh.daemon.trust.cluster import Cluster
 from mesh.daemon.trust.opening import open_cluster
+from mesh.daemon.trust.reissue import reissued
 from mesh.devices.local import LocalDevice, discover, log_notices
 from mesh.gossip import Gossip, GossipConfig, open_gossip
 from mesh.gossip.shell import open_udp
@@ -94,7 +95,11 @@ async def open_foundation(config: PeerConfig, data: DataDir) -> AsyncIterator[Bo
     log_notices(found)
     devices = left_for_jobs(config, found)
     transports = backends(config, devices, rdma=bool(await trio.to_thread.run_sync(rdma.usable_devices)))
-    cluster = open_cluster(config.data_dir, config.site)
+    cluster = open_cluster(
+        config.data_dir,
+        config.site,
+        reissue=lambda own: reissued(own, data.known_peers(own.cluster), config.join, config.proxy),
+    )
     place = data_place(config, host, advertise)
     proofs = cluster or LocalPeers(account_secret(), config.site, (address, advertise))
     reaching = PeerDialer(config, proofs)

@@ -303,6 +303,10 @@ class Peer:
         counters = self._gossip.counters()
         return {kind: counters[kind] for kind in REFUSALS}
 
+    def certificate_expiry_s(self) -> float | None:
+        """When the site's certificate expires, in Unix time; None without an identity."""
+        return None if self._cluster is None else self._cluster.identity.certificate.not_after_s
+
     def calls_refused_total(self) -> Mapping[str, int]:
         """The number of incoming calls that this peer refused, by error code."""
         return {} if self._guard is None else dict(self._guard.refused)

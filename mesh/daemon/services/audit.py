@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 from google.protobuf.json_format import MessageToDict
@@ -44,8 +45,11 @@ def asked(request: Any) -> dict[str, Any]:
     """
     if not isinstance(request, pb.Packet):
         return dict(MessageToDict(request, preserving_proto_field_name=True))
+    csr = request.data
+    with suppress(MeshError):  # a renewal is the bare signing request
+        csr = read_request(csr)[1]
     try:
-        site, key = check_csr(read_request(request.data)[1])
+        site, key = check_csr(csr)
     except MeshError:
         return {}
     return {"site": site, "key": fingerprint(key).hex()}

@@ -43,7 +43,7 @@ def _audited(handler: Handler) -> Handler:
 
     @wraps(handler)
     async def noted(self: IdentityServicer, request: Any, context: CallContext) -> Any:
-        caller = None if handler.__name__ == "Enrol" else self._guard.caller(context.invocation_metadata())
+        caller = None if handler.__name__ in ("Enrol", "Reissue") else self._guard.caller(context.invocation_metadata())
         result = "ended without an answer"
         try:
             reply = await handler(self, request, context)
@@ -96,6 +96,11 @@ class IdentityServicer:
             return authority.renew(request.data, caller.name, caller.id, self._cluster.wall())
 
         return pb.Packet(data=await self._ask(renew))
+
+    @_audited
+    async def Reissue(self, request: pb.Packet, context: CallContext) -> pb.Packet:
+        """Issue a new certificate for a registered key whose certificate has expired."""
+        return pb.Packet(data=await self._ask(lambda authority: authority.reissue(request.data, self._cluster.wall())))
 
     @_audited
     async def Invite(self, request: pb.InviteRequest, context: CallContext) -> pb.Text:

@@ -50,7 +50,7 @@ _METHODS: Mapping[str, tuple[str, ...]] = {
     "shards": ("Peer/Prepare", "Peer/Connect"),
     "owners": ("Peer/HubFiles", "Peer/Publish", "Peer/Events", "Peer/Follow"),
     "control": ("Peer/Ping", "Peer/Gossip", "Peer/Keys", "Identity/Renew"),
-    "strangers": ("Identity/Enrol",),
+    "strangers": ("Identity/Enrol", "Identity/Reissue"),
 }
 _LANE_OF = {f"/mesh.wire.v1.{method}": lane for lane, methods in _METHODS.items() for method in methods}
 

@@ -18,6 +18,7 @@ from typing import Any, Protocol
 import grpc
 import trio
 
+from mesh.common.backoff import Backoff
 from mesh.daemon.jobs.rights import LOCAL
 from mesh.daemon.trust.guard import OF_TASK, Caller
 from mesh.errors import ConfigError, IdentityError, MeshError, NotAllowed, PeerUnreachable
@@ -38,9 +39,12 @@ from mesh.rpc.running import LOCAL_TOKEN
 logger = logging.getLogger(__name__)
 
 #: The intervals of keyring maintenance, of saving other sites' certificates, and of renewal attempts.
-TURN_S, SAVE_S, RENEW_S = 1.0, 60.0, 3600.0
+TURN_S, SAVE_S, RENEW_S = 1.0, 60.0, 60.0
 #: The timeout of a request for a keyring or a certificate.
 ASK_S = 5.0
+
+#: Fetches a certificate in place of an expired one, and blocks meanwhile: see `mesh.daemon.trust.reissue`.
+Reissue = Callable[[SiteIdentity], bytes]
 
 
 class ClusterGossip(Protocol):
@@ -68,12 +72,18 @@ class Cluster:
     """
 
     def __init__(
-        self, identity: SiteIdentity, authority: Authority | None, *, wall: Callable[[], float] = time.time
+        self,
+        identity: SiteIdentity,
+        authority: Authority | None,
+        *,
+        wall: Callable[[], float] = time.time,
+        reissue: Reissue | None = None,
     ) -> None:
         """Wrap this site's identity. `authority` is the certificate authority if this site hosts it, otherwise None."""
         self.identity = identity
         self.authority = authority
         self.wall = wall
+        self._reissue = reissue
         self.sealer = identity.sealer(wall)
         self.prover = identity.prover(wall)
         self._asserting = threading.Lock()
@@ -88,8 +98,18 @@ class Cluster:
 
     @property
     def server_credentials(self) -> grpc.ServerCredentials:
-        """The gRPC server's TLS credentials, with this site's certificate."""
-        return grpc.ssl_server_credentials([(self.identity.key_pem, self.identity.certificate.pem)])
+        """The gRPC server's TLS credentials. Each new connection gets the certificate that the site has by then."""
+        shown = self.identity.certificate
+
+        def configuration() -> grpc.ServerCertificateConfiguration:
+            return grpc.ssl_server_certificate_configuration([(self.identity.key_pem, shown.pem)])
+
+        def if_renewed() -> Any:
+            nonlocal shown
+            former, shown = shown, self.identity.certificate
+            return None if shown is former else configuration()
+
+        return grpc.dynamic_ssl_server_credentials(configuration(), if_renewed)
 
     def credentials(self, site: str) -> Credentials:
         """Return credentials for calls to the peer of `site`. Thread safe. Calls fail while its certificate is
@@ -338,6 +358,8 @@ class Cluster:
         return True
 
     async def _renew(self, gossip: ClusterGossip, peer: Callable[[str], Keeper]) -> None:
+        # The first attempt comes before the site has joined, and a laptop may not stay on for long.
+        retries, logged = Backoff(TURN_S, RENEW_S), ""
         while True:
             if self.identity.certificate.wants_renewal(self.wall()):
                 try:
@@ -345,13 +367,16 @@ class Cluster:
                     self._publish_entry(gossip)
                     logger.info("the certificate was renewed")
                 except (MeshError, trio.TooSlowError) as error:
-                    logger.warning("the certificate of this site was not renewed yet: %s", error)
-            await trio.sleep(RENEW_S)
+                    if logged != (logged := str(error) or "no answer"):
+                        logger.warning("the certificate of this site was not renewed yet: %s", logged)
+            await trio.sleep(retries.next_s())
 
     async def _renewal(self, gossip: ClusterGossip, peer: Callable[[str], Keeper]) -> bytes:
         identity = self.identity
         if self.authority is not None:
             return self.authority.renew(identity.csr(), identity.site, identity.certificate.fingerprint, self.wall())
+        if self._reissue is not None and self.wall() > identity.certificate.not_after_s:
+            return await trio.to_thread.run_sync(self._reissue, identity, abandon_on_cancel=True)
         with trio.fail_after(ASK_S):
             return await peer(self.authority_site(gossip)).renew(identity.csr())
 

@@ -89,6 +89,7 @@ SERVES: Mapping[str, frozenset[CallerKind]] = MappingProxyType(
             "Peer/Follow": _MEMBERS,
             "Peer/Inherit": _MEMBERS,
             "Identity/Enrol": frozenset(CallerKind),  # a new site has nothing but its invitation
+            "Identity/Reissue": frozenset(CallerKind),  # a site whose certificate has expired has only its key
             "Identity/Renew": _MEMBERS,
             "Identity/Invite": _ADMINISTRATORS,
             "Identity/CreateToken": _ADMINISTRATORS,

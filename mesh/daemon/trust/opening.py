@@ -8,24 +8,27 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from mesh.daemon.trust.cluster import Cluster
-from mesh.errors import ConfigError, IdentityError
+from mesh.daemon.trust.cluster import Cluster, Reissue
+from mesh.errors import ConfigError, IdentityError, MeshError
 from mesh.identity.authority.authority import Authority
+from mesh.identity.errors import Expired, NotYetValid
 from mesh.identity.folders import has_authority, has_identity
 from mesh.identity.site import SiteIdentity
 
 logger = logging.getLogger(__name__)
 
 
-def open_cluster(data_dir: Path, site: str, *, wall: Callable[[], float] = time.time) -> Cluster | None:
+def open_cluster(
+    data_dir: Path, site: str, *, wall: Callable[[], float] = time.time, reissue: Reissue | None = None
+) -> Cluster | None:
     """Load a data directory's identity as a `Cluster`. Returns None if it has no identity.
 
-    Raises ConfigError if the identity is another site's or its files are damaged, IdentityError if it is expired or
-    revoked.
+    An expired certificate is renewed first, by the authority here or by `reissue`. Raises ConfigError if the identity
+    is another site's or its files are damaged, IdentityError if it is revoked or cannot be renewed.
     """
     if not has_identity(data_dir):
         return None
-    identity = SiteIdentity.load(data_dir, wall(), os.urandom)
+    identity = SiteIdentity.load(data_dir, None, os.urandom)
     if identity.site != site:
         own = identity.site
         raise ConfigError(f"site {site!r}: {data_dir} holds the identity of {own!r}; give --site {own}")
@@ -34,7 +37,30 @@ def open_cluster(data_dir: Path, site: str, *, wall: Callable[[], float] = time.
             f"{identity.site} was revoked in cluster {identity.anchor.title}; to join again under a new key move "
             f"{identity.folder} away, or give another --data-dir, and start with --invite"
         )
-    return Cluster(identity, _authority_in(data_dir, identity, wall()), wall=wall)
+    identity.load_directory(wall())
+    authority = _authority_in(data_dir, identity, wall())
+    try:
+        identity.certificate.check_time(wall())
+    except (Expired, NotYetValid) as error:
+        if authority is not None and wall() >= identity.document.issued_s:  # else the clock is surely wrong
+            identity.renewed(authority.reissue(identity.csr(), wall()), wall())
+        elif reissue is not None and isinstance(error, Expired):
+            _renew_expired(identity, reissue, wall)
+        else:
+            raise
+        logger.warning("the certificate was not valid by the clock here, and was renewed")
+    return Cluster(identity, authority, wall=wall, reissue=reissue)
+
+
+def _renew_expired(identity: SiteIdentity, reissue: Reissue, wall: Callable[[], float]) -> None:
+    try:
+        identity.renewed(reissue(identity), wall())
+    except MeshError as error:
+        raise Expired(
+            f"certificate of {identity.site}: expired by the clock here, and not renewed ({error}). Start again when "
+            f"{identity.document.issuer} is up; or `mesh revoke {identity.site}` there, move {identity.folder} away, "
+            "and join with a new invitation"
+        ) from None
 
 
 def _authority_in(data_dir: Path, identity: SiteIdentity, now: float) -> Authority | None:

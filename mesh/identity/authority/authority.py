@@ -169,7 +169,9 @@ class Authority(AuthorityFiles):
         if held is not None:
             if not held["revoked"] and held["fingerprint"] != mark.hex():
                 raise NameTaken(f"site {site!r} belongs to another key; choose another --site, or: mesh revoke {site}")
-            begins_s = max(begins_s, held["not_before_s"] + 1)  # the later certificate for a name wins
+            # A certificate from the future was issued by a wrong clock, and must not hold up its key's next one.
+            if held["fingerprint"] != mark.hex() or held["not_before_s"] <= now:
+                begins_s = max(begins_s, held["not_before_s"] + 1)  # the later certificate for a name wins
         der = make_site_certificate(self.key, self.anchor, site, key, begins_s)
         register["sites"][site] = {"fingerprint": mark.hex(), "not_before_s": begins_s, "revoked": False}
         self.files.write("register.json", json.dumps(register).encode())
@@ -184,6 +186,11 @@ class Authority(AuthorityFiles):
             if held is None or csr_site != site or mark != fingerprint_ or held["fingerprint"] != mark.hex():
                 raise Damaged(f"renewal: site {site!r} has another key")
             return self._issue(key, site, now)
+
+    def reissue(self, csr: bytes, now: float) -> bytes:
+        """Renew the certificate of the registered key that signed `csr`, unless it is revoked. Raises IdentityError."""
+        site, key = check_csr(csr)
+        return self.renew(csr, site, fingerprint(key), now)
 
     def sites(self) -> list[IssuedCertificate]:
         """Return the certificate record of every site that ever had one, sorted by site name."""

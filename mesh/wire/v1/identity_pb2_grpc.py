@@ -74,6 +74,11 @@ class IdentityStub:
                 request_serializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.SerializeToString,
                 response_deserializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.FromString,
                 _registered_method=True)
+        self.Reissue = channel.unary_unary(
+                '/mesh.wire.v1.Identity/Reissue',
+                request_serializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.SerializeToString,
+                response_deserializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.FromString,
+                _registered_method=True)
 
 
 class IdentityServicer:
@@ -132,6 +137,13 @@ class IdentityServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Reissue(self, request, context):
+        """the same after the expiry: the signing request is the only proof
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_IdentityServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -172,6 +184,11 @@ def add_IdentityServicer_to_server(servicer, server):
             ),
             'Renew': grpc.unary_unary_rpc_method_handler(
                     servicer.Renew,
+                    request_deserializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.FromString,
+                    response_serializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.SerializeToString,
+            ),
+            'Reissue': grpc.unary_unary_rpc_method_handler(
+                    servicer.Reissue,
                     request_deserializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.FromString,
                     response_serializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.SerializeToString,
             ),
@@ -390,6 +407,33 @@ class Identity:
             request,
             target,
             '/mesh.wire.v1.Identity/Renew',
+            mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.SerializeToString,
+            mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Reissue(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mesh.wire.v1.Identity/Reissue',
             mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.SerializeToString,
             mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.FromString,
             options,

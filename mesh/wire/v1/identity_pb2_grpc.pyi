@@ -44,6 +44,8 @@ class IdentityStub:
     SetPolicy: _grpc.UnaryUnaryMultiCallable[_identity_pb2.Policy, _identity_pb2.Policy]
     Renew: _grpc.UnaryUnaryMultiCallable[_identity_pb2.Packet, _identity_pb2.Packet]
     """of a member: a new certificate of the same key"""
+    Reissue: _grpc.UnaryUnaryMultiCallable[_identity_pb2.Packet, _identity_pb2.Packet]
+    """the same after the expiry: the signing request is the only proof"""
 
 @_typing.type_check_only
 class IdentityAsyncStub(IdentityStub):
@@ -61,6 +63,8 @@ class IdentityAsyncStub(IdentityStub):
     SetPolicy: _aio.UnaryUnaryMultiCallable[_identity_pb2.Policy, _identity_pb2.Policy]  # type: ignore[assignment]
     Renew: _aio.UnaryUnaryMultiCallable[_identity_pb2.Packet, _identity_pb2.Packet]  # type: ignore[assignment]
     """of a member: a new certificate of the same key"""
+    Reissue: _aio.UnaryUnaryMultiCallable[_identity_pb2.Packet, _identity_pb2.Packet]  # type: ignore[assignment]
+    """the same after the expiry: the signing request is the only proof"""
 
 class IdentityServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -123,5 +127,13 @@ class IdentityServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_identity_pb2.Packet, _abc.Awaitable[_identity_pb2.Packet]]:
         """of a member: a new certificate of the same key"""
+
+    @_abc_1.abstractmethod
+    def Reissue(
+        self,
+        request: _identity_pb2.Packet,
+        context: _ServicerContext,
+    ) -> _typing.Union[_identity_pb2.Packet, _abc.Awaitable[_identity_pb2.Packet]]:
+        """the same after the expiry: the signing request is the only proof"""
 
 def add_IdentityServicer_to_server(servicer: IdentityServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

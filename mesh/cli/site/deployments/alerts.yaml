@@ -59,3 +59,10 @@ groups:
       severity: critical
     annotations:
       summary: '{{ $labels.site }} gets gossip that its sender has not signed. Somebody may have a key: see docs/security.md'
+  - alert: IsthmusCertificateExpires
+    expr: isthmus_certificate_expiry_timestamp_seconds - time() < 60 * 86400
+    for: 1h
+    labels:
+      severity: warning
+    annotations:
+      summary: 'The certificate of {{ $labels.site }} expires within 60 days. Why it is not renewed: mesh logs'

@@ -88,6 +88,10 @@ class Observer(Protocol):
         """Counts of rejected gossip by kind (`mesh.gossip.protocol.sealing.REFUSALS`), since the daemon started."""
         ...
 
+    def certificate_expiry_s(self) -> float | None:
+        """When the site's certificate expires, in Unix time; None without an identity."""
+        ...
+
     def calls_refused_total(self) -> Mapping[str, int]:
         """The number of incoming calls refused since the daemon started, by error code."""
         ...
@@ -153,6 +157,11 @@ class _PeerCollector(Collector):
         for code, count in sorted(observer.calls_refused_total().items()):
             calls.add_metric([code], count)
         yield calls
+        yield GaugeMetricFamily(
+            "isthmus_certificate_expiry_timestamp_seconds",
+            "When the site's certificate expires.",
+            value=observer.certificate_expiry_s(),
+        )
 
 
 def build_registry(observer: Observer, names: str = "") -> CollectorRegistry:

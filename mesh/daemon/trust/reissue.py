@@ -1,0 +1,40 @@
+"""Gets a site whose certificate has expired a new one for the same key.
+
+No member accepts the gossip or the calls of such a site. So it calls the authority's peer as a stranger, with a signing
+request that proves its key. The authority's register decides: only a revocation ends a membership.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from mesh.common.address import outbound_site
+from mesh.errors import MeshError, PeerUnreachable
+from mesh.gossip.membership.absent import KnownSite
+from mesh.identity.certificate import tls_name
+from mesh.identity.site import SiteIdentity
+from mesh.rpc.channel import Connection
+from mesh.rpc.credentials import Credentials
+from mesh.wire.v1 import identity_pb2, identity_pb2_grpc
+
+#: The timeout for each address.
+REISSUE_S: Final = 10.0
+
+
+def reissued(identity: SiteIdentity, known: Iterable[KnownSite], seeds: Iterable[str], proxy: str = "") -> bytes:
+    """Ask the authority for a certificate, at its last known address and at the `seeds`. Blocks. Raises MeshError."""
+    issuer = identity.document.issuer
+    addresses = [each.address for each in known if each.site == issuer and not outbound_site(each.address)]
+    credentials = Credentials(identity.anchor.pem, lambda: "", tls_name(issuer), issuer, proxy=proxy)
+    failures: list[MeshError] = []
+    for address in dict.fromkeys((*seeds, *addresses)):
+        connection = Connection(address, credentials)
+        try:
+            method = identity_pb2_grpc.IdentityStub(connection.transport).Reissue
+            return bytes(connection.call(method, identity_pb2.Packet(data=identity.csr()), "renewal", REISSUE_S).data)
+        except MeshError as error:
+            failures.append(error)
+        finally:
+            connection.close()
+    raise failures[-1] if failures else PeerUnreachable(f"no address of {issuer} is known: give it with --join")
