@@ -91,6 +91,46 @@ class CachedModel:
                 os.ftruncate(descriptor, file.size)
         self._have = HaveFile(home / HAVE_FILE, manifest.blocks)
         self.have = self._have.map
+        #: The blocks that this process has hashed, and the files' sizes and times of change at that point.
+        self._verified: set[int] = set()
+        self._verified_stamp: list[tuple[int, int]] = []
+
+    @property
+    def is_deleted(self) -> bool:
+        """Whether somebody has removed or replaced one of the model's files since they were opened."""
+        files = zip(self.manifest.files, self._descriptors, strict=False)
+        try:
+            same = all(os.path.samestat((self.folder / file.name).stat(), os.fstat(held)) for file, held in files)
+        except FileNotFoundError:
+            return True
+        return not (same and (self.home / HAVE_FILE).exists() and (self.home / MANIFEST_FILE).exists())
+
+    def unverified(self, blocks: Iterable[int]) -> list[int]:
+        """The present `blocks` that were not hashed since this process started, or since another changed a file."""
+        if self._stamp() != self._verified_stamp:
+            self._verified.clear()
+        return [block for block in blocks if block in self.have and block not in self._verified]
+
+    def note_verified(self, blocks: Iterable[int]) -> None:
+        """Record that these blocks have just been hashed, so that a recovery does not wait for that again."""
+        self._verified.update(blocks)
+        self._verified_stamp = self._stamp()
+
+    def _stamp(self) -> list[tuple[int, int]]:
+        return [(found.st_size, found.st_mtime_ns) for found in map(os.fstat, self._descriptors)]
+
+    def damaged(self, blocks: Iterable[int]) -> list[int]:
+        """Hash the `blocks`, and return those that are wrong. Safe in any thread."""
+        return [block for block in blocks if not self._good(block)]
+
+    def discard(self, blocks: Iterable[int]) -> None:
+        """Mark blocks as absent, and give files that were cut short their length back. Raises OSError."""
+        for block in blocks:
+            self.have.discard(block)
+        self._have.save()
+        for file, descriptor in zip(self.manifest.files, self._descriptors, strict=True):
+            if os.fstat(descriptor).st_size != file.size:
+                os.ftruncate(descriptor, file.size)
 
     @property
     def is_staged(self) -> bool:
@@ -117,11 +157,10 @@ class CachedModel:
         if self._have.trusted:
             return 0
         # Staged blocks are verified when they are adopted.
-        lost = [] if self.is_staged else [block for block in self.have if not self._good(block)]
-        for block in lost:
-            self.have.discard(block)
+        lost = [] if self.is_staged else self.damaged(self.have)
         self._have.trusted = True
-        self._have.save()
+        self.discard(lost)
+        self.note_verified(() if self.is_staged else self.have)
         return len(lost)
 
     def _good(self, block: int) -> bool:
@@ -230,9 +269,18 @@ class WeightsCache:
                     logger.warning("%s is damaged, and is fetched again when it is needed: %s", home, error)
                     shutil.rmtree(home, ignore_errors=True)
 
+    def find(self, root: bytes) -> CachedModel | None:
+        """Return the cached model with this root hash. One whose files were deleted is forgotten."""
+        model = self.models.get(root)
+        if model is None or model.is_staged or not model.is_deleted:  # staged files move to their model
+            return model
+        logger.warning("%s was deleted, and is fetched again", model.folder)
+        self.evict(root)
+        return None
+
     def open(self, manifest: Manifest) -> CachedModel:
         """Return the cached model with this manifest, creating an empty one if needed. Raises OSError."""
-        model = self.models.get(manifest.root)
+        model = self.find(manifest.root)
         if model is None:
             model = self.models[manifest.root] = CachedModel(self.path / manifest.root.hex(), manifest)
         model.touch()

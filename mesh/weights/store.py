@@ -15,7 +15,7 @@ from typing import Any
 import trio
 
 from mesh.errors import ModelError, ModelMissing
-from mesh.models.blocks.manifest import Manifest
+from mesh.models.blocks.manifest import BLOCK_BYTES, Manifest
 from mesh.models.remote.listing import Listing
 from mesh.protocol.assignment import Assignment
 from mesh.weights.cache import CachedModel, WeightsCache
@@ -39,6 +39,8 @@ PROGRESS_S = 0.2
 #: How long packets may accumulate so that they are read in one batch: a quarter of a megabyte at 1 Gbit/s. Disabled
 #: while the site serves tokens, because the sender takes late acknowledgements for queueing and slows down.
 REST_S = 2e-3
+#: How many cached blocks are hashed between two reports of progress.
+VERIFIED_AT_ONCE = 256
 
 
 class Store:
@@ -185,7 +187,8 @@ class Store:
 
         try:
             async with self._locks.setdefault(root, trio.Lock()):
-                cached = self._cache.models.get(root)
+                if (cached := self._cache.find(root)) is not None:
+                    await self._verify(number, cached, needs(cached.manifest))
                 if cached is not None and all(block in cached.have for block in needs(cached.manifest)):
                     cached.touch()
                     done = True
@@ -222,6 +225,7 @@ class Store:
                     if has_hub and hub is None:
                         fetch.lose_origin("its files at the hub are others")
                     await fetch.blocks(found, needed, hub)
+                    found.note_verified(needed)
 
                 try:
                     fetched = await self.run_fetch(number, body)
@@ -238,6 +242,20 @@ class Store:
         finally:
             if not done:
                 self._cache.unpin(root)
+
+    async def _verify(self, number: int, model: CachedModel, blocks: Sequence[int]) -> None:
+        """Hash the cached blocks that a worker is about to load, and drop the damaged ones, to be fetched again."""
+        if not (doubtful := model.unverified(blocks)):
+            return
+        damaged: list[int] = []
+        for start in range(0, len(doubtful), VERIFIED_AT_ONCE):
+            if start:
+                self._verifying(number)(start * BLOCK_BYTES, len(doubtful) * BLOCK_BYTES)
+            damaged += await trio.to_thread.run_sync(model.damaged, doubtful[start : start + VERIFIED_AT_ONCE])
+        if damaged:
+            logger.warning("%s: %d blocks are damaged, and are fetched again", model.folder, len(damaged))
+        model.discard(damaged)
+        model.note_verified(doubtful)
 
     async def _mine(self, number: int, root: bytes, own: Sequence[str], name: str) -> list[LocalModel]:
         """Hash the candidate folders `own` and return their models. If one has the hash `root`, return only

@@ -3,6 +3,7 @@
 import fcntl
 import hashlib
 import os
+import shutil
 
 import pytest
 from hypothesis import given, settings
@@ -185,3 +186,32 @@ def test_who_still_fetches_a_model_that_is_evicted_hears_that_it_is_gone(tmp_pat
     assert cached.read(0) == blocks[0]
     cache.evict(manifest.root)
     assert cached.read(0) is None
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize(("harm", "lost"), [("zeros", [1]), ("cut", [1, 2])])
+def test_damage_to_a_cached_file_is_found_and_an_untouched_one_is_hashed_once(tmp_path, restarts, harm, lost):
+    manifest, blocks = model("m", 3)
+    cached = WeightsCache(tmp_path, lambda used: 1 << 40).open(manifest)
+    for block, data in enumerate(blocks):
+        cached.write(block, data)
+    os.utime(cached.folder / "f0", (1, 1))  # the harm may come within one tick of the file system's clock
+    cached.note_verified(range(3))
+    assert not cached.unverified(range(3))
+    with (cached.folder / "f0").open("r+b") as file:
+        file.seek(BLOCK_BYTES)
+        file.write(bytes(10)) if harm == "zeros" else file.truncate()
+    if restarts:
+        cached = WeightsCache(tmp_path, lambda used: 1 << 40).open(manifest)
+    assert cached.damaged(cached.unverified(range(3))) == lost
+    cached.discard(lost)
+    assert len(cached.have) == 3 - len(lost) and (cached.folder / "f0").stat().st_size == manifest.total_bytes
+
+
+def test_a_cache_that_was_deleted_is_made_again(tmp_path):
+    manifest, blocks = model("m", 1)
+    cache = WeightsCache(tmp_path / "weights" / "models", lambda used: 1 << 40)
+    cache.open(manifest).write(0, blocks[0])
+    shutil.rmtree(tmp_path / "weights")
+    again = cache.open(manifest)
+    assert not len(again.have) and again.write(0, blocks[0]) and (again.folder / "f0").read_bytes() == blocks[0]

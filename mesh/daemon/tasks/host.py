@@ -57,6 +57,7 @@ class TaskHost:
         publish: Callable[..., None],
     ) -> None:
         self.objects = objects
+        self._folder_uid = objects.folder.lstat().st_uid
         #: False while the site is about to lose its machines. Clients then wait for the next ones.
         self.staying = True
         self._data = data
@@ -204,12 +205,25 @@ class TaskHost:
                 self._processes.end(process, TaskEnd.LATE)
             self._processes.turn()
             self._publish(OFFER, self._gossip_entry())
-            if free_bytes(self.objects.folder) < self.objects.limit_bytes * MIN_FREE:
+            if self._free_bytes() < self.objects.limit_bytes * MIN_FREE:
                 await self._processes.relieve()
             if trio.current_time() - swept_s > SWEEP_S:
                 swept_s = trio.current_time()
                 self.objects.sweep()
             await trio.sleep(LOOK_S)
+
+    def _free_bytes(self) -> int:
+        """The free space for tasks. Makes their folder again if a cleaner of temporary files has removed it.
+
+        Raises ConfigError if another account has taken its name meanwhile.
+        """
+        folder = self.objects.folder
+        with suppress(FileNotFoundError):
+            if folder.lstat().st_uid == self._folder_uid:
+                return free_bytes(folder)
+        open_folder(folder)
+        self._processes.end_all()  # they work in folders that are gone
+        return free_bytes(folder)
 
     def _gossip_entry(self) -> dict[str, Any]:
         """Build the gossip entry that advertises task capacity: the machine count and the min resources per machine.

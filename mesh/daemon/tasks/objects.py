@@ -66,16 +66,22 @@ class Objects:
 
         Other accounts cannot reach it by path: a task process opens it before it switches accounts.
         """
-        path = self.folder / "objects" / f"user-{hashlib.sha256(user.encode()).hexdigest()[:16]}"
+        path = self._path(user)
         if not path.exists():
             path.parent.mkdir(mode=0o700, exist_ok=True)
             path.mkdir()
             path.chmod(0o755)
         return path
 
+    def _path(self, user: str) -> Path:
+        return self.folder / "objects" / f"user-{hashlib.sha256(user.encode()).hexdigest()[:16]}"
+
     def has(self, user: str, digest: bytes) -> bool:
         """Whether the object is stored here. A hit refreshes its time of last use."""
         known = self._known.get((user, digest))
+        if known is not None and not (self._path(user) / digest.hex()).exists():  # a cleaner of temporary files
+            self._drop(user, digest)
+            return False
         if known is not None:
             known.used_s = self._clock()
             self._known.move_to_end((user, digest))
@@ -214,7 +220,7 @@ class Objects:
 
     def _drop(self, user: str, digest: bytes) -> None:
         self._held_bytes[user] -= self._known.pop((user, digest)).size
-        (self.of(user) / digest.hex()).unlink(missing_ok=True)
+        (self._path(user) / digest.hex()).unlink(missing_ok=True)
 
 
 def _count(written: Object | Upload, offset: int, *, stays: bool) -> None:

@@ -160,6 +160,11 @@ class Processes:
         if process.number in self._running:
             self._running[process.number].end(why)
 
+    def end_all(self) -> None:
+        """Kill every task process. Clients run the interrupted tasks again."""
+        for running in self._running.values():
+            running.end(TaskEnd.DIED)
+
     async def cleared(self, device: str) -> None:
         """Wait until all killed processes on an accelerator have exited."""
         while any(running.ending and running.process.device == device for running in self._running.values()):
