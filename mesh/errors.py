@@ -196,6 +196,15 @@ class QuotaExceeded(MeshError):
 EXIT_INTERRUPTED = 130
 
 
+class MachineNotReady(ConfigError):
+    """A peer cannot start for a reason that may pass: the network is not up yet, or the disk is full.
+
+    Its exit code is EX_TEMPFAIL, after which a service manager starts the peer again.
+    """
+
+    exit_code = 75
+
+
 class ModelMissing(ModelError):
     """The model, or a slice of it that is needed, is not at this site; other sites may have it.
 

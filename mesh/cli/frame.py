@@ -136,12 +136,15 @@ def secret(option: str, given: str | None, variable: str) -> str | None:
     Every user of a machine can read all command lines, so a secret passed directly as the value of `option` is refused.
     The variable holds either the secret or a file name. Raises ConfigError.
     """
+    from mesh.identity.packing import embedded
+
     if given is None:
         held = os.environ.pop(variable, "").strip()  # child processes must not inherit the secret
+        held = embedded(held) or held
         if not held or SECRET_PREFIX.match(held):
             return held or None
         option, given = variable, held
-    if SECRET_PREFIX.match(given):
+    if SECRET_PREFIX.match(given) or embedded(given):
         raise ConfigError(
             f"{option} takes a file, or - for standard input: all users of this machine can read a command line, and "
             f"may have read this one. Ask for a new secret, and give it in a file or in {variable}"
@@ -149,9 +152,11 @@ def secret(option: str, given: str | None, variable: str) -> str | None:
     try:
         if given == "-":
             stream = getattr(sys.stdin, "buffer", None) or io.BytesIO(sys.stdin.read(MAX_SECRET_CHARACTERS).encode())
-            return read_secret(stream, 2 * MAX_SECRET_CHARACTERS)
-        with Path(given).expanduser().open("rb") as file:
-            return read_secret(file, 2 * MAX_SECRET_CHARACTERS)
+            text = read_secret(stream, 2 * MAX_SECRET_CHARACTERS)
+        else:
+            with Path(given).expanduser().open("rb") as file:
+                text = read_secret(file, 2 * MAX_SECRET_CHARACTERS)
+        return embedded(text) or text
     except (OSError, ValueError) as error:
         raise ConfigError(f"{option}: {given} cannot be read ({getattr(error, 'strerror', None) or error})") from None
 

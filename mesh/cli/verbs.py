@@ -74,6 +74,7 @@ SECTIONS: Final[dict[str, dict[str, Place | VerbGroup]]] = {
         "reach": "view.links:reach",
     },
     "This site": {
+        "join": "site.up:join",
         "down": "site.down:down",
         "doctor": "site.doctor:doctor",
         "logs": "site.logs:logs",

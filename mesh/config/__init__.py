@@ -349,6 +349,12 @@ def _read_toml(path: Path, origin: str) -> dict[str, Any]:
     for key in document:
         if key not in KEYS:
             raise ConfigError(f"{key} in {path}: no such key{_nearest(key)}")
+    if isinstance(aliases := document.get("aliases"), dict):
+        for name, target in aliases.items():
+            if name in KEYS:
+                raise ConfigError(f"{name} in {path}: below [aliases] it would be an alias; move it above that line")
+            if isinstance(target, dict):
+                raise ConfigError(f'alias {name} in {path}: put a name with a dot in quotes, as in "llama3.1" = ...')
     return document
 
 

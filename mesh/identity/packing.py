@@ -21,6 +21,8 @@ MAX_TIME_S = 7_258_118_400
 _CHECK_BYTES = 4
 #: The prefix of a text: its kind, and the version of its format.
 _PREFIX = re.compile(r"([a-z-]+)([0-9]{1,9})\.")
+#: Longer than any likely name of a file.
+_EMBEDDED = re.compile(r"(isthmus(?:-[a-z]+)?[0-9]+\.)([A-Za-z0-9_-]{100,8192})")
 
 
 def pack(fields: list[Any]) -> bytes:
@@ -74,6 +76,22 @@ def to_text(prefix: str, data: bytes) -> str:
     """Encode bytes as one line for copy and paste: the prefix, then base64url of the bytes and a checksum."""
     check = hashlib.sha256(prefix.encode() + data).digest()[:_CHECK_BYTES]
     return prefix + base64.urlsafe_b64encode(data + check).rstrip(b"=").decode()
+
+
+def embedded(text: str) -> str | None:
+    """Find a line from `to_text` in a mail or a chat message, whatever quotes and line breaks that has added.
+
+    Its checksum says where it ends. A damaged one is returned too, for `from_text` to refuse: it is still a secret.
+    """
+    found = _EMBEDDED.search("".join(text.replace(">", "").split()))
+    if found is None:
+        return None
+    prefix, body = found.groups()
+    data = base64.urlsafe_b64decode(body + "A" * (-len(body) % 4))
+    for end in range(len(data) - _CHECK_BYTES, 0, -1):
+        if hashlib.sha256(prefix.encode() + data[:end]).digest()[:_CHECK_BYTES] == data[end : end + _CHECK_BYTES]:
+            return to_text(prefix, data[:end])
+    return found[0]
 
 
 def from_text(prefix: str, text: object, what: str, limit_bytes: int) -> bytes:

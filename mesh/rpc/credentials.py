@@ -163,9 +163,12 @@ def _given(token: str | None) -> list[tuple[str, str]]:
 
 def _text(key: str, text: str) -> str:
     """Return `text` if it is an access token; otherwise read the token from the file at that path."""
+    from mesh.identity.packing import embedded
     from mesh.identity.users.access import MARK
 
-    return text if text.startswith(MARK) else _read(key, Path(text).expanduser())
+    if not (text.startswith(MARK) or embedded(text)):
+        text = _read(key, Path(text).expanduser())
+    return embedded(text) or text
 
 
 def _of(text: str, address: str) -> Meeting:

@@ -13,7 +13,7 @@ from mesh.common.atomic_file import write_atomically
 from mesh.common.peer_lock import LOCK_FILE
 from mesh.daemon.app import datadir
 from mesh.daemon.app.datadir import INCARNATION_FILE, DataDir
-from mesh.errors import ConfigError, DataDirInUse
+from mesh.errors import ConfigError, DataDirInUse, MachineNotReady
 
 _HOLD = (
     "import sys, pathlib; from mesh.daemon.app.datadir import DataDir\n"
@@ -88,7 +88,7 @@ def test_a_full_disk_is_one_line_and_keeps_the_old_number(tmp_path: Path, monkey
         directory.next_incarnation()
         with monkeypatch.context() as patch:
             patch.setattr(datadir.os, "fsync", full)
-            with pytest.raises(ConfigError, match=r"no space left; free some, or give another with --data-dir$"):
+            with pytest.raises(MachineNotReady, match=r"no space left; free some, or give another with --data-dir$"):
                 directory.next_incarnation()
         assert directory.next_incarnation() == 2
     assert sorted(entry.name for entry in tmp_path.iterdir()) == [".format", INCARNATION_FILE, LOCK_FILE]

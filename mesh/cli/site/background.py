@@ -15,7 +15,7 @@ from typing import IO, Final
 
 from mesh.cli.frame import note
 from mesh.common.peer_lock import lock_holder
-from mesh.errors import BY_CODE, ConfigError, DataDirInUse, DeadlineExceeded, MeshError
+from mesh.errors import BY_CODE, ConfigError, DataDirInUse, DeadlineExceeded, MachineNotReady, MeshError
 from mesh.processes.interpreter import python_module
 from mesh.rpc.running import POLL_S, START_S, RunningPeer, running
 
@@ -121,7 +121,7 @@ def _greeting(process: subprocess.Popen[bytes], output: IO[bytes]) -> list[str] 
 
 def _start_error(exit_code: int, logged: str, data_dir: Path) -> MeshError:
     """Reconstruct the error of a peer that failed to start, from its exit code and its log output."""
-    kind = next((kind for kind in BY_CODE.values() if kind.exit_code == exit_code), MeshError)
+    kind = next((kind for kind in (*BY_CODE.values(), MachineNotReady) if kind.exit_code == exit_code), MeshError)
     errors = [line.removeprefix("error: ") for line in logged.splitlines() if line.startswith("error: ")]
     return kind(errors[-1] if errors else f"the peer ended with code {exit_code}: see {data_dir / LOG_FILE}")
 

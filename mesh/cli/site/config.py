@@ -43,10 +43,11 @@ def check(
 def loaded(given: Mapping[str, Any], file: Path | None) -> PeerConfig:
     """The configuration that `mesh up` would use with these options. Raises ConfigError and IdentityRequired."""
     from mesh.config import load
+    from mesh.config.remembered import recalled
     from mesh.identity.folders import has_identity
 
     options = {key: str(value) for key, value in given.items() if value is not None}
-    return load(options, dict(os.environ), file, has_identity=has_identity)
+    return load(recalled(options, os.environ, file) | options, dict(os.environ), file, has_identity=has_identity)
 
 
 def _shown(value: Any) -> str:

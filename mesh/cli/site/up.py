@@ -1,17 +1,18 @@
-"""`mesh up`: runs this site's peer until it is stopped."""
+"""`mesh up` and `mesh join`: run this site's peer until it is stopped."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
-from mesh.cli.frame import Debug, secret
+from mesh.cli.frame import Debug, note, secret
 from mesh.cli.interrupt import INTERRUPT
-from mesh.common.address import split_address
+from mesh.common.address import DEFAULT_ADDRESS, split_address
 from mesh.processes.heap import frozen_imports
 
 
@@ -73,15 +74,11 @@ def up(
 ) -> None:
     """Run this site's peer.
 
-    `mesh down`, SIGTERM or Ctrl-C stops it gracefully. It prints `ready` as soon as it serves.
+    `mesh down`, SIGTERM or Ctrl-C stops it gracefully. It prints `ready` as soon as it serves. A site of a
+    cluster remembers its name, addresses and devices for the next start.
 
     Example: mesh up --site ams --device cpu,threads=4
     """
-    from mesh.config import load
-    from mesh.daemon.trust.announce import announced
-    from mesh.identity.folders import has_identity
-    from mesh.rpc.running import STARTING
-
     given = {
         "site": site,
         "listen": listen,
@@ -97,21 +94,72 @@ def up(
         "task_data": task_data,
     }
     options = {key: value for key, value in given.items() if value is not None}
-    invitation = secret("--invite", invite, "MESH_INVITE")
+    _start(options, config, secret("--invite", invite, "MESH_INVITE"), must_enrol=invite is not None, detach=detach)
+
+
+def join(
+    invitation: Annotated[
+        str, typer.Argument(metavar="FILE", help="A file with what `mesh invite` printed, or - for stdin.")
+    ],
+    *,
+    site: Annotated[
+        str | None, typer.Option(metavar="NAME", help="This site's name [default: the invited one, or the machine's].")
+    ] = None,
+    device: Annotated[
+        list[str] | None, typer.Option(metavar="SPEC", help="What you lend, as for `mesh up`; repeatable.")
+    ] = None,
+    debug: Debug = False,
+) -> None:
+    """Join a cluster with an invitation.
+
+    The peer runs in the background and listens on all addresses. After a reboot, `mesh up -d` starts it again.
+
+    Example: mesh join invitation
+    """
+    from mesh.config import load
+    from mesh.identity.invitation import Invitation
+
+    text = secret("mesh join", invitation, "MESH_INVITE") or ""
+    given = {"site": site or Invitation.parse(text).site, "device": device}
+    if "listen" not in load(has_identity=lambda folder: True).model_fields_set:
+        given["listen"] = f"0.0.0.0:{split_address(DEFAULT_ADDRESS)[1]}"
+    _start({key: value for key, value in given.items() if value}, None, text, must_enrol=True, detach=True)
+
+
+def _start(
+    options: dict[str, Any], config: Path | None, invitation: str | None, *, must_enrol: bool, detach: bool
+) -> None:
+    """Enrol the site if it has an `invitation`, and run its peer. Raises MeshError."""
+    from mesh.config import load
+    from mesh.config.remembered import recalled, remember
+    from mesh.daemon.trust.announce import announced
+    from mesh.identity.folders import has_identity
+    from mesh.rpc.running import STARTING
+
+    # MESH_INVITE may still be set when an enrolled site restarts.
+    if invitation is not None and not must_enrol:
+        is_enrolled = has_identity(load(options, None, config, has_identity=lambda folder: True).data_dir)
+        invitation = None if is_enrolled else invitation
     will_have = invitation is not None
+    former = {} if will_have else recalled(options, os.environ, config)
+    options = former | options
     loaded = load(options, dict(os.environ), config, has_identity=lambda folder: will_have or has_identity(folder))
-    if invitation is not None and invite is None and has_identity(loaded.data_dir):
-        invitation = None  # MESH_INVITE may still be set when an enrolled site restarts
+    keep = partial(remember, loaded.data_dir, has_file=bool(config or os.environ.get("MESH_CONFIG")))
+    options["site"] = loaded.site
     if invitation is not None:
         from mesh.daemon.app.enrolment import enrol
 
         mdns_host = split_address(loaded.listen)[0] if loaded.mdns else ""
         _, addresses = enrol(loaded.data_dir, loaded.site, invitation, mdns_host=mdns_host, proxy=loaded.proxy)
         loaded = loaded.model_copy(update={"join": (*loaded.join, *addresses)})
+        options["join"] = loaded.join
+        keep(options)  # the invitation is used up, even if this start fails
     if detach:
         from mesh.cli.site.background import how_to_stop, start
 
-        flags = _flags({**options, "join": loaded.join, "config": config})
+        if former:
+            note(f"as before: {' '.join(_flags(former))}")
+        flags = _flags({**options, "config": config})
         print(*start(flags, loaded.data_dir), how_to_stop(loaded.data_dir), "ready", sep="\n")
         return
     # Before the daemon's imports, so that a command right after `mesh up &` waits for it.
@@ -120,7 +168,7 @@ def up(
             from mesh.daemon.app.daemon import run
 
         INTERRUPT.hand_over()  # the daemon handles Ctrl-C itself and leaves gracefully
-        run(loaded)
+        run(loaded, on_ready=partial(keep, options))
 
 
 def _flags(options: Mapping[str, object]) -> list[str]:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import os
 import signal
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
 from functools import partial
 
@@ -66,7 +66,7 @@ from mesh.wire.v1 import drill_pb2_grpc, identity_pb2_grpc, tasks_pb2_grpc
 logger = logging.getLogger(__name__)
 
 
-def run(config: PeerConfig) -> None:
+def run(config: PeerConfig, on_ready: Callable[[], None] = lambda: None) -> None:
     """Run a peer until SIGTERM or SIGINT. Raises the MeshError that prevented its start."""
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
     if config.llama_library is not None:
@@ -82,7 +82,7 @@ def run(config: PeerConfig) -> None:
     logging.getLogger("grpc._common").setLevel(logging.CRITICAL)
     with DataDir(config.data_dir) as data:
         try:
-            trio.run(_guarded, config, data)
+            trio.run(_guarded, config, data, on_ready)
         except BaseExceptionGroup as group:
             raise _bare(group) from None
 
@@ -95,13 +95,14 @@ def _bare(group: BaseExceptionGroup[BaseException]) -> BaseException:
     return found or group
 
 
-async def _guarded(config: PeerConfig, data: DataDir) -> None:
+async def _guarded(config: PeerConfig, data: DataDir, on_ready: Callable[[], None]) -> None:
     stop, up = trio.Event(), trio.Event()
     async with trio.open_nursery() as nursery:
         await nursery.start(_signals, stop, up, nursery.cancel_scope)
         try:
             async with open_peer(config, data) as peer:
                 up.set()
+                on_ready()
                 print(*greeting(peer), sep="\n", flush=True)
                 notify("READY=1")
                 nursery.start_soon(keep_alive)

@@ -19,7 +19,7 @@ from types import TracebackType
 from mesh.common.atomic_file import write_atomically
 from mesh.common.peer_lock import LOCK_FILE
 from mesh.common.stored_formats import check_folder, mark_folder, newer_format
-from mesh.errors import ConfigError, DataDirInUse
+from mesh.errors import ConfigError, DataDirInUse, MachineNotReady
 from mesh.gossip.membership.absent import KnownSite
 from mesh.gossip.membership.known_file import MAGIC, BadSnapshot, NewerKnownPeers, decode, encode
 
@@ -159,7 +159,7 @@ class DataDir:
         """Turn a file system error into a one-line ConfigError with advice."""
         where = f"data directory {self.path}"
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            return ConfigError(f"{where}: no space left; free some, or give another with --data-dir")
+            return MachineNotReady(f"{where}: no space left; free some, or give another with --data-dir")
         if error.errno in (errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOSYS):
             return ConfigError(f"{where}: its file system has no file locks; give a local one with --data-dir")
         reason = error.strerror or str(error)

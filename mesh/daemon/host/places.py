@@ -13,7 +13,7 @@ import trio
 
 from mesh.common.address import join_address, split_address, unresolved
 from mesh.config import PeerConfig, is_loopback
-from mesh.errors import AddressInUse, ConfigError, PeerUnreachable, RequestError
+from mesh.errors import AddressInUse, ConfigError, MachineNotReady, PeerUnreachable, RequestError
 from transport import TransportError
 from transport.place import BindAddress, family_of, way_out
 from transport.tcp.handover import BROKERED
@@ -143,7 +143,7 @@ async def own_host(config: PeerConfig) -> tuple[str, int]:
     try:
         candidates = await resolved(host)
     except PeerUnreachable as error:
-        raise ConfigError(f"listen={config.listen}: {error}") from None
+        raise MachineNotReady(f"listen={config.listen}: {error}") from None
     for candidate in candidates[:-1]:
         try:
             return free_port(candidate, port)
@@ -175,7 +175,7 @@ def reachable(host: str) -> str:
     try:
         return way_out(host)
     except OSError:
-        raise ConfigError(f"listen={host}: this machine has no default route; give --advertise HOST:PORT") from None
+        raise MachineNotReady(f"listen={host}: this machine has no default route; give --advertise HOST:PORT") from None
 
 
 def free_port(host: str, port: int) -> tuple[str, int]:
@@ -194,7 +194,8 @@ def free_port(host: str, port: int) -> tuple[str, int]:
                 udp.bind((host, number))
             except OSError as error:
                 if error.errno != errno.EADDRINUSE:
-                    raise ConfigError(f"listen={join_address(host, port)}: {error.strerror or error}") from None
+                    kind = MachineNotReady if error.errno == errno.EADDRNOTAVAIL else ConfigError
+                    raise kind(f"listen={join_address(host, port)}: {error.strerror or error}") from None
                 if port:
                     break
             else:

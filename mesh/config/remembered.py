@@ -1,0 +1,68 @@
+"""The options with which an enrolled site last started, so that `mesh up -d` is enough the second time.
+
+They come after every other source of the configuration. `tasks` and `task_data` are not among them: leaving out a flag
+that lets others run code here has to turn that off.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from mesh.common.atomic_file import write_atomically
+from mesh.common.stored_formats import newer_format
+from mesh.config import load
+from mesh.errors import ConfigError
+from mesh.identity.folders import has_site
+
+logger = logging.getLogger(__name__)
+
+FILE, VERSION = "options.json", 1
+KEYS: Final = ("site", "listen", "advertise", "join", "worker_ports", "http", "region", "location", "device")
+
+
+def remember(data_dir: Path, options: Mapping[str, Any], *, has_file: bool) -> None:
+    """Save an enrolled site's options. If it `has_file` for its configuration, only the addresses to join through."""
+    if has_site(data_dir):
+        kept = {key: options[key] for key in (("join",) if has_file else KEYS) if options.get(key)}
+        try:
+            write_atomically(data_dir / FILE, json.dumps({"version": VERSION, **kept}, indent=2).encode())
+        except OSError as error:
+            logger.warning("%s cannot be written, so the next start needs its options: %s", data_dir / FILE, error)
+
+
+def recalled(cli: Mapping[str, Any], env: Mapping[str, str], file: Path | None) -> dict[str, Any]:
+    """The remembered options that no other source sets. The arguments are those of `load`. Raises ConfigError.
+
+    If nothing names a site, they are those of this account's only enrolled one.
+    """
+    config = load(cli, env, file, has_identity=lambda data_dir: True)
+    given, options = set(config.model_fields_set), _read(config.data_dir)
+    if file is not None or env.get("MESH_CONFIG"):
+        given.update(set(KEYS) - {"join"})
+    elif not given & {"site", "data_dir"} and not has_site(config.data_dir):
+        others = [each for at in config.data_dir.parent.glob("*") if (each := _read(at)).get("site") == at.name]
+        options = others[0] if len(others) == 1 else {}
+    if "listen" in cli:
+        given.add("advertise")  # it belongs to the former address
+    return {key: options[key] for key in KEYS if key in options and key not in given}
+
+
+def _read(data_dir: Path) -> dict[str, Any]:
+    path, options = data_dir / FILE, None
+    try:
+        if not has_site(data_dir) or not path.exists():
+            return {}
+    except OSError:  # opening the data directory says what is wrong with it
+        return {}
+    with suppress(OSError, ValueError):
+        options = json.loads(path.read_bytes())
+    if not isinstance(options, dict) or type(options.get("version")) is not int:
+        raise ConfigError(f"{path} cannot be read: delete it, and give `mesh up` its options again")
+    if options["version"] > VERSION:
+        raise ConfigError(f"{path} {newer_format(options['version'], VERSION)}")
+    return options
