@@ -76,6 +76,8 @@ SECTIONS: Final[dict[str, dict[str, Place | VerbGroup]]] = {
     "This site": {
         "join": "site.up:join",
         "down": "site.down:down",
+        "pause": "site.pause:pause",
+        "resume": "site.pause:resume",
         "doctor": "site.doctor:doctor",
         "logs": "site.logs:logs",
         "debug": "site.bundle:debug",

@@ -164,6 +164,12 @@ class Mesh(ClientBase):
         reply = self._ask("Forget", pb.SiteRef(site=site), "forget", anywhere=False)
         return bool(document_from(reply.json)["forgotten"])
 
+    def pause(self, paused: bool = True) -> None:
+        """Free the devices of this peer's site within seconds, and keep them free through restarts. False ends that."""
+        if "paused" not in self.status():
+            raise RequestError(f"the peer at {self.address} is too old to pause: restart it, or use `mesh drain`")
+        self._ask("Drain", pb.DrainRequest(drained=paused, pause=True), "pause", anywhere=False)
+
     def drain(self, drained: bool = True) -> None:
         """Drain the peer's site: jobs migrate off it, and no new ones are placed there. `False` undoes that."""
         self._ask("Drain", pb.DrainRequest(drained=drained), "drain", anywhere=False)

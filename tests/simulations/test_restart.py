@@ -5,10 +5,12 @@ from dataclasses import replace
 
 import pytest
 
+from mesh.cli.view.links import lost
 from mesh.daemon.owner.planning import capacity
 from mesh.daemon.owner.restart.stored import StoredJob
 from mesh.daemon.owner.succession.record import pack_job
 from mesh.errors import ModelError, PeerUnreachable, PlanError
+from mesh.wire.v1.mesh_pb2 import DrainRequest
 from simulations.peers import peer
 from simulations.peers.checks import ALWAYS, HEALED
 from simulations.peers.run import Simulation
@@ -393,3 +395,29 @@ def test_a_site_that_was_cut_off_yields_to_the_owner_within_seconds(names, gib, 
         mesh.simulation.network.heal()
         mesh.until(lambda: len(mesh.jobs()) == 1, 12)
         assert mesh.served() is job and mesh.answers(cut_off, job)
+
+
+@pytest.mark.parametrize(("names", "state"), [("abc", "ready"), ("ab", "recovering")])
+def test_a_site_that_pauses_is_free_within_seconds_and_the_model_goes_on_or_returns(names, state):
+    def pause(paused):
+        mesh.ask(site, lambda client: client._ask("Drain", DrainRequest(drained=paused, pause=True), "pause"))
+
+    with running(names) as mesh:
+        job = mesh.submit()
+        site, began_s = max(job.plan.sites), mesh.simulation.clock.now_s
+        pause(True)
+        assert mesh.simulation.clock.now_s - began_s < 5
+        for wait_s in (0, 20):
+            mesh.wait(wait_s)
+            assert all(each.free_bytes == each.total_bytes for each in mesh.sites[site].peer.devices().values())
+        assert job.state == state
+        pause(False)
+        mesh.until(lambda: job.is_ready, 15)
+        assert mesh.answers(site, job)
+
+
+def test_a_site_that_starts_alone_names_the_members_that_should_be_there():
+    with running() as mesh:
+        mesh.stop("abc")
+        mesh.start("b", 2)
+        assert [gap[0] for gap in lost(mesh.ask("b", lambda client: client.status()))] == ["a", "c"]

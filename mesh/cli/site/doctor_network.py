@@ -12,6 +12,7 @@ if TYPE_CHECKING:
 
 def path_findings(data_dir: Path) -> Iterator[tuple[str, str, str, str]]:
     """Yield the `mesh doctor` results for the network paths from this site; nothing if no peer runs on `data_dir`."""
+    from mesh.cli.view.links import lost
     from mesh.client.blocking import Mesh
     from mesh.rpc.running import running
 
@@ -19,6 +20,8 @@ def path_findings(data_dir: Path) -> Iterator[tuple[str, str, str, str]]:
     if peer is not None:
         with Mesh(peer.called) as mesh:
             yield from findings_of(peer.site, mesh.topology())
+            for where, found, advice in lost(mesh.status()):
+                yield f"contact with {where}", "notice", found, advice
 
 
 def findings_of(site: str, snapshot: Snapshot) -> Iterator[tuple[str, str, str, str]]:

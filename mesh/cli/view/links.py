@@ -94,12 +94,17 @@ def reach(*, peer: Peer = None, watch: Watch = False, json: Json = False, debug:
 
 
 def lost(document: dict[str, Any]) -> Iterator[Gap]:
-    """Yield a `Gap` for each suspect or dead member in a peer's status document."""
-    for member in document.get("members") or ():
-        site, state = str(member.get("site")), member.get("state")
-        if state in ("suspect", "dead"):
-            advice = f"see if its peer runs and its port {member.get('address')} is open; if it is gone for good, "
-            yield Gap(site, "does not answer", f"{advice}`mesh forget {site}`")
+    """Yield a `Gap` for each site that should answer and does not, from a peer's status document."""
+    from mesh.common.address import outbound_site
+
+    silent = [each for each in document.get("members") or () if each.get("state") in ("suspect", "dead")]
+    for member in (*silent, *(document.get("absent") or ())):
+        site, address = str(member.get("site")), str(member.get("address"))
+        check = "its machine is awake and online" if outbound_site(address) else f"its port {address} is open"
+        advice = f"see if its peer runs and {check}; if it is gone for good, `mesh forget {site}`"
+        yield Gap(site, "does not answer", advice)
+    for seed in document.get("unanswered") or ():
+        yield Gap(str(seed.get("address")), str(seed.get("reason")), "this site is alone until that is mended")
 
 
 def apart(reports: Iterable[PairReport]) -> Iterator[Gap]:

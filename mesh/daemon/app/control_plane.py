@@ -91,6 +91,7 @@ class Surroundings:
     refuses: Callable[[str], Awaitable[bool]]
     #: Persists served jobs across a restart.
     store: JobStore
+    keep_paused: Callable[[bool], None] = lambda paused: None
     cluster: Cluster | None = None
     switch: Switching | None = None
     weights: SiteWeights | None = None
@@ -267,6 +268,7 @@ class ControlPlane:
             directory=self.directory,
             forget=s.gossip.forget,
             drain=self.peer.drain,
+            pause=self._pause,
             stored=self.keeper.flush,
             logs=logs,
             events=events,
@@ -344,6 +346,10 @@ class ControlPlane:
         self.peer.publish_jobs()
         self.keeper.note_change()
         self.any_job.refresh_owners()
+
+    async def _pause(self, paused: bool) -> None:
+        await self._around.in_thread(partial(self._around.keep_paused, paused))
+        await self.peer.pause(paused)
 
     async def _resolve(self, model: str) -> str:
         return model if self.directory is None else await self.directory.resolve(model, User("", administrator=True))

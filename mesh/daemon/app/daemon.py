@@ -142,7 +142,8 @@ async def open_peer(config: PeerConfig, data: DataDir) -> AsyncIterator[Peer]:
     async with open_foundation(config, data) as base:
         audit = Audit(base.cluster)
         guard = Guard(base.proofs.authenticate, audit.refused)
-        control = _control_plane(config, base, guard)
+        control = _control_plane(config, base, guard, data)
+        control.service.is_paused = data.is_paused
         if base.tasks is not None:
             control.on_load = base.tasks.leave
             control.service.spare.of_tasks = base.tasks.device_bytes
@@ -177,7 +178,7 @@ async def open_peer(config: PeerConfig, data: DataDir) -> AsyncIterator[Peer]:
             base.nursery.cancel_scope.cancel()
 
 
-def _control_plane(config: PeerConfig, base: Bootstrap, guard: Guard) -> ControlPlane:
+def _control_plane(config: PeerConfig, base: Bootstrap, guard: Guard, data: DataDir) -> ControlPlane:
     """Build the control plane on this machine's real processes and files."""
     reaching, weights, cluster = base.reaching, base.weights, base.cluster
     appointments = Appointments(config.site)
@@ -202,6 +203,7 @@ def _control_plane(config: PeerConfig, base: Bootstrap, guard: Guard) -> Control
             adopt=weights.adopt,
             refuses=reaching.refuses,
             store=JobFolder(config.data_dir / "served"),
+            keep_paused=data.keep_paused,
             cluster=cluster,
             switch=base.switch,
             weights=weights,
@@ -284,6 +286,9 @@ def _run_beside(config: PeerConfig, base: Bootstrap, control: ControlPlane, docu
     nursery.start_soon(documents.keep_journal)
     calibrating = trio.Lock()
 
+    def is_taken() -> bool:
+        return control.service.busy or control.service.is_paused
+
     async def measure() -> list[LocalDevice]:
         async with calibrating:
             return await calibrate(config, config.data_dir)
@@ -291,10 +296,10 @@ def _run_beside(config: PeerConfig, base: Bootstrap, control: ControlPlane, docu
     if base.nodes is None:
         nursery.start_soon(follow_free_memory, control.service, calibrating)
     if any(local.device.preliminary for local in base.devices):
-        nursery.start_soon(calibrate_when_idle, measure, lambda: control.service.busy, control.calibrated)
+        nursery.start_soon(calibrate_when_idle, measure, is_taken, control.calibrated)
     if config.learn_drafts:
         logger.info("learn_drafts is experimental: no gain in speed has been measured for it")
-        lessons = DraftDistiller(base.pool, control.service.learning, lambda: control.service.busy, config.data_dir)
+        lessons = DraftDistiller(base.pool, control.service.learning, is_taken, config.data_dir)
         nursery.start_soon(lessons.run)
     if base.nodes is not None:
         nursery.start_soon(_keep_nodes, config, base.nodes, base, control)
@@ -303,7 +308,12 @@ def _run_beside(config: PeerConfig, base: Bootstrap, control: ControlPlane, docu
         nursery.start_soon(preload, "mesh.worker.inspect", "mesh.worker.process")
     if config.join:
         nursery.start_soon(
-            complain_while_alone, base.gossip.joined, config.join, base.cluster, base.gossip.incompatible, config.proxy
+            partial(complain_while_alone, reasons=control.peer.unanswered),
+            base.gossip.joined,
+            config.join,
+            base.cluster,
+            base.gossip.incompatible,
+            config.proxy,
         )
 
 

@@ -27,6 +27,8 @@ logger = logging.getLogger(__name__)
 
 INCARNATION_FILE = "incarnation"
 KNOWN_FILE = "known_peers"
+#: An empty file that exists while the site is paused.
+PAUSED_FILE = "paused"
 #: The subfolders that are restricted to their owner (mode 0700), whoever created them.
 PRIVATE = ("identity", "authority", "texts", "weights", "models", "drafts", "served")
 _LARGEST_INCARNATION = 2**63 - 1
@@ -136,6 +138,21 @@ class DataDir:
             write_atomically(self.path / KNOWN_FILE, encode(cluster, known))
         except OSError as error:
             logger.warning("%s", self._refused(error))
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether `mesh pause` holds for this site."""
+        return (self.path / PAUSED_FILE).exists()
+
+    def keep_paused(self, paused: bool) -> None:
+        """Save whether the site is paused. Raises ConfigError."""
+        try:
+            if paused:
+                write_atomically(self.path / PAUSED_FILE, b"")
+            else:
+                (self.path / PAUSED_FILE).unlink(missing_ok=True)
+        except OSError as error:
+            raise self._refused(error) from None
 
     def _read(self) -> int:
         try:

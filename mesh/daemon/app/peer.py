@@ -38,6 +38,8 @@ SUCCEEDED_S = 10.0
 #: The published list of jobs must fit into one gossip entry (32 KiB): the newest jobs, with shortened names of models.
 MAX_JOBS_ENTRY_BYTES, MAX_MODEL_CHARACTERS = 30_000, 64
 MAX_WAITING_CHARACTERS = 200
+#: How long jobs have to move away from a site that pauses.
+PAUSE_S = 3.0
 
 
 class Peer:
@@ -72,6 +74,8 @@ class Peer:
         self._drained = False
         #: False while the machines of this site are about to go: jobs then move to other sites.
         self.staying = True
+        #: Why each address to join through does not answer, while this peer has met nobody.
+        self.unanswered: dict[str, str] = {}
         #: The base URL of the HTTP port; empty if there is none.
         self.http = ""
         #: Returns the jobs that ended here before the last restart, whose end other sites still have to learn.
@@ -93,6 +97,21 @@ class Peer:
             logger.info("drained: jobs move to other sites" if drained else "no longer drained")
         self._drained = drained
         self.publish_load()
+
+    async def pause(self, paused: bool) -> None:
+        """Start or end a pause: a drain that ends the workers which have not moved within `PAUSE_S`."""
+        logger.info("paused: the devices are not lent" if paused else "resumed")
+        self._service.is_paused = paused
+        self.publish_load()
+        with trio.move_on_after(PAUSE_S + GRACE_S, shield=True):  # the pause holds even if its caller has gone
+            with trio.move_on_after(PAUSE_S if paused else 0):
+                await self._service.idle()
+            if self._service.is_paused:
+                await self._service.vacate()
+
+    @property
+    def _is_drained(self) -> bool:
+        return self._drained or self._service.is_paused
 
     async def leave(self) -> None:
         """Finish the peer's own requests, let other owners move their jobs away, and announce that the peer leaves."""
@@ -117,7 +136,7 @@ class Peer:
             "lent": self._service.spare.lent_bytes(),
             "slowdown": self._service.slowdowns(),
         }
-        load |= {} if self.staying and not self._drained else {"drained": True}
+        load |= {} if self.staying and not self._is_drained else {"drained": True}
         try:
             self._gossip.publish("load", load)
         except ValueError:  # with hundreds of devices the site's entries may be too large together
@@ -188,7 +207,14 @@ class Peer:
             "address": self.address,
             "http": self.http,
             "region": self._config.region,
-            "state": "drained" if self._drained and self._state == "serving" else self._state,
+            "state": "drained" if self._is_drained and self._state == "serving" else self._state,
+            "paused": self._service.is_paused,
+            "absent": [
+                {"site": each.site, "address": each.address}
+                for each in self._gossip.known()
+                if each.state == "dead" and self._gossip.member(each.site) is None
+            ],
+            "unanswered": [{"address": address, "reason": why} for address, why in self.unanswered.items()],
             "members": [
                 {
                     "site": member.site,

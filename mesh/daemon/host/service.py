@@ -16,6 +16,7 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
+from itertools import product
 
 import trio
 
@@ -43,6 +44,7 @@ from mesh.errors import (
     ModelMissing,
     NotAllowed,
     PeerUnreachable,
+    PlanError,
     RequestError,
     WorkerError,
 )
@@ -143,6 +145,8 @@ class PeerService:
         self._switched = switched
         self._bridge = bridge
         self._loading = 0
+        #: Whether the machine's owner has taken the devices back. No worker starts meanwhile.
+        self.is_paused = False
         self._lease_s = LEASE_S
         self._load_changed = trio.Event()
 
@@ -205,6 +209,16 @@ class PeerService:
         self._lease_s = 0.0
         await self.idle()
 
+    async def vacate(self) -> None:
+        """End all workers for a pause. Their owners recover as from any lost worker."""
+        failure = peer_pb2.FailureEvent(reason=f"{self.site} is paused", fatal=True)
+        async with trio.open_nursery() as nursery:
+            for job in self._jobs:
+                epoch = peer_pb2.Epoch(counter=job.epoch[0], owner=job.epoch[1])
+                for device, listener in product(job.reserved_bytes, job.listeners):
+                    listener.send_nowait(peer_pb2.WorkerEvent(device=device, epoch=epoch, failure=failure))
+                nursery.start_soon(self._end, job, frozenset())
+
     async def idle(self) -> None:
         """Wait until this peer has no workers. The caller sets the timeout."""
         while any(job.reserved_bytes for job in self._jobs):
@@ -216,6 +230,8 @@ class PeerService:
         """
         if not self._lease_s:
             raise PeerUnreachable(f"{self.site} is leaving the mesh")
+        if self.is_paused:
+            raise PlanError(f"{self.site} is paused")
         job = self._admit(request, begins=True)
         if not job.listeners:
             job.orphaned_at = trio.current_time()  # the owner is alive, and is subscribing concurrently

@@ -39,12 +39,14 @@ async def complain_while_alone(
     cluster: Cluster | None,
     incompatible: Callable[[], Mapping[str, str]] = dict,
     proxy: str = "",
+    *,
+    reasons: dict[str, str] | None = None,
 ) -> None:
     """Log why the seeds do not answer, until the first contact with any member.
 
-    `joined` and `incompatible` are the methods of `Gossip` with these names.
+    `joined` and `incompatible` are the methods of `Gossip` with these names. `reasons` has the present ones by seed.
     """
-    logged: dict[str, str] = {}
+    logged = {} if reasons is None else reasons
     wait_s = COMPLAINT_S
     while not await joined(wait_s):
         wait_s = AGAIN_S
@@ -53,6 +55,7 @@ async def complain_while_alone(
             if logged.get(seed) != reason:
                 logged[seed] = reason
                 logger.warning("%s; still trying", reason)
+    logged.clear()
 
 
 async def reason_of(seed: str, cluster: Cluster | None, proxy: str = "") -> str:

@@ -62,6 +62,7 @@ class MeshServicer:
         directory: ModelDirectory | None = None,
         forget: Callable[[str], bool],
         drain: Callable[[bool], None] = lambda drained: None,
+        pause: Callable[[bool], Awaitable[None]] = lambda paused: trio.lowlevel.checkpoint(),
         stored: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
         logs: Read,
         events: Read,
@@ -75,7 +76,7 @@ class MeshServicer:
         - `directory` resolves model names; without it they are used as given.
         - `published` are the models that users have published here.
         - `forget(site)` drops a lost site, and returns whether there was one.
-        - `drain(drained)` stops or resumes accepting new shards at this site.
+        - `drain(drained)` stops or resumes accepting new shards at this site. `pause(paused)` also frees its devices.
         - `stored()` returns once the current state of this peer's jobs is on disk.
         - `logs` and `events` read the peer's recent messages.
         """
@@ -90,6 +91,7 @@ class MeshServicer:
         self._directory = directory
         self._forget = forget
         self._drain = drain
+        self._pause = pause
         self._stored = stored
         self._logs = logs
         self._events = events
@@ -256,9 +258,13 @@ class MeshServicer:
         return mesh_pb2.Document(json=json.dumps({"forgotten": self._forget(request.site)}))
 
     async def Drain(self, request: mesh_pb2.DrainRequest, context: CallContext) -> mesh_pb2.Document:
-        """Drain this site, so that jobs move to other sites, or end the drain."""
-        self._drain(request.drained)
-        return mesh_pb2.Document(json=json.dumps({"site": self._view.site, "drained": request.drained}))
+        """Drain or pause this site, so that jobs move to other sites, or end that."""
+        if request.pause:
+            await self._pause(request.drained)
+        else:
+            self._drain(request.drained)
+        done = {"site": self._view.site, "paused" if request.pause else "drained": request.drained}
+        return mesh_pb2.Document(json=json.dumps(done))
 
     async def Logs(self, request: mesh_pb2.LogsRequest, context: CallContext) -> None:
         """Stream this peer's recent log messages, and with `follow` every new one. A `level` sets the log level."""

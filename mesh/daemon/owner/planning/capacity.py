@@ -128,5 +128,6 @@ def _ago(seconds: float) -> str:
 
 def free_units(snapshot: Snapshot) -> dict[str, int]:
     """Free memory by device in units of `WORTH_BYTES`, so that smaller changes trigger no new plan."""
-    devices = ((f"{site.name}/{each.name}", each) for site in snapshot.sites for each in site.devices)
+    sites = (site for site in snapshot.sites if not site.drained)
+    devices = ((f"{site.name}/{each.name}", each) for site in sites for each in site.devices)
     return {key: device.free_bytes // WORTH_BYTES for key, device in devices}
