@@ -55,7 +55,8 @@ def model_name(model: str | Path) -> str:
     """The model's name for the peer: an absolute path for something on this machine, anything else unchanged.
 
     A name that exists here as a folder or file is a path, and so is one that can be nothing else (`./x`, `~/x`,
-    `x.gguf`). A URL becomes the name in it. The peer resolves what is left: a Hugging Face id or a short name.
+    `a/x.gguf`). A URL becomes the name in it. The peer resolves what is left: a Hugging Face id or a short name, such
+    as the `x.gguf` that another site serves.
     """
     text = str(model).strip()
     if not text:
@@ -73,7 +74,7 @@ def model_name(model: str | Path) -> str:
         text = without_url(text, os.environ.get("HF_ENDPOINT", ""))
     owner, *below = text.split("/")
     in_repository = len(below) > 1 and bool(repository_of(text)) and not Path(owner[:255]).is_dir()
-    is_file = is_gguf(text) and not in_repository and "://" not in text
+    is_file = is_gguf(text) and bool(below) and not in_repository and "://" not in text
     return _absolute(Path(text)) if is_file else text
 
 

@@ -34,6 +34,10 @@ def test_a_local_path_is_made_absolute_and_keeps_its_suffix(tmp_path, monkeypatc
     assert model_name("/data/on/the/peers") == "/data/on/the/peers"
 
 
+def test_the_listed_name_of_another_sites_gguf_file_is_no_path():
+    assert model_name("elsewhere.Q4_1.gguf") == "elsewhere.Q4_1.gguf"
+
+
 def test_an_empty_model_is_refused():
     with pytest.raises(RequestError, match="the model is empty"):
         job_spec(" ")

@@ -76,7 +76,7 @@ class Peer(Registry):
             remote=lambda site: SimpleNamespace(check_place=trio.lowlevel.checkpoint),
         )
         self.any_job = AnyJob(self, view, lambda: dict(elsewhere), lambda site, caller, proof: None)
-        nothing = {"forget": None, "logs": None, "events": None}
+        nothing = {"forget": None, "pause": None, "logs": None, "events": None}
         self.servicer = MeshServicer(self, view, None, dict, self.any_job, caller=lambda metadata: LOCAL, **nothing)
 
     def usable(self, user, job):

@@ -13,6 +13,7 @@ from mesh.errors import ModelError, PeerUnreachable, PlanError
 from mesh.wire.v1.mesh_pb2 import DrainRequest
 from simulations.peers import peer
 from simulations.peers.checks import ALWAYS, HEALED
+from simulations.peers.faults import Fault
 from simulations.peers.run import Simulation
 from simulations.peers.scenario import Scenario
 from simulations.peers.tokens import tokens_of
@@ -389,6 +390,8 @@ def test_a_served_model_outlasts_its_requests_and_returns_with_the_site_that_it_
 def test_a_site_that_was_cut_off_yields_to_the_owner_within_seconds(names, gib, constraints, cut_off):
     with running(names, gib) as mesh:
         job = mesh.submit(constraints)
+        fault = Fault("cut-off", mesh.simulation.clock.now_s, 20, (cut_off,))  # for the checks to know of it
+        mesh.simulation.scenario = replace(mesh.simulation.scenario, faults=(fault,))
         mesh.simulation.network.trouble("router", Trouble(frozenset(cut_off), blocked=True))
         mesh.wait(20)
         assert {each.owner for each in mesh.jobs()} == {"a", cut_off}

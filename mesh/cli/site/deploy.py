@@ -52,8 +52,11 @@ def deploy(
     Example: mesh deploy systemd > isthmus.service
     """
     from mesh.config import load
+    from mesh.config.remembered import recalled
     from mesh.protocol.options import nearest
 
+    if not site and target == "systemd":  # the unit is for this machine
+        site = recalled({}, {}, None).get("site", "")
     name = load({"site": site} if site else {}, {}).site
     pod = re.sub(r"[^a-z0-9]+", "-", f"isthmus-{name}".lower()).strip("-")
     wanted = {"memory": _quantity("memory", memory)} | ({"nvidia.com/gpu": str(gpus)} if gpus else {})

@@ -62,7 +62,7 @@ class MeshServicer:
         directory: ModelDirectory | None = None,
         forget: Callable[[str], bool],
         drain: Callable[[bool], None] = lambda drained: None,
-        pause: Callable[[bool], Awaitable[None]] = lambda paused: trio.lowlevel.checkpoint(),
+        pause: Callable[[bool], Awaitable[None]],
         stored: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
         logs: Read,
         events: Read,

@@ -65,6 +65,8 @@ class Shortage:
         earliest_s, again_s = trio.current_time() + pause_s, trio.current_time() + AGAIN_S
         while trio.current_time() - self._since < timeout_s or (self._job.overdue and self._job.is_desired):
             reason = missing(error, {site: trio.current_time() - at for site, at in self._lost_s.items()})
+            if drained := [site.name for site in self._view.recent().sites if site.drained]:
+                reason += f"; paused or drained: {', '.join(drained[:4])}"
             if reason != self._job.waiting:
                 logger.warning("job %s waits for %s", self._job.id, reason)
                 self._job.set_waiting(reason)
