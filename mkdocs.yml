@@ -55,6 +55,7 @@ nav:
       - Devices: devices.md
       - llama.cpp on GPUs: llama-cpp.md
       - How models reach sites: weights.md
+      - Sharing with friends: sharing.md
       - Users and quotas: users.md
       - When a site is lost: failover.md
       - Upgrading: upgrading.md
