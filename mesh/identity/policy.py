@@ -1,7 +1,7 @@
 """The cluster's policy: the authority's signed statement of whether members may use each other's models.
 
 It is apart from the cluster document, whose layout never grows. Every site keeps the newest policy that it has seen and
-publishes it beside its certificate, so it spreads while the authority is down. A cluster without one is closed.
+publishes it in gossip, so it spreads while the authority is down. A cluster without one is closed.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from mesh.identity.errors import Damaged
 from mesh.identity.keys import SIGNATURE_BYTES, PrivateKey, sign, verified
 from mesh.identity.packing import blob, moment, pack, unpack
 
-#: The name of its file in `identity`, and its key in the gossip entry "identity".
+#: The name of its file in `identity`, and the key of its gossip entry.
 POLICY: Final = "policy"
 MAX_POLICY_BYTES: Final = 128
 _CONTEXT, _WHAT = "cluster policy 1", "cluster policy"

@@ -279,3 +279,29 @@ def test_what_a_task_asks_of_the_mesh_it_asks_in_its_users_name(cluster):
         cluster.job.grant("dora")
         said = dora.submit(ask, cluster.job.id, PROMPT).result(ASK_S)
     assert said == cluster.job.generate(PROMPT, max_tokens=4).token_ids
+
+
+def test_a_sites_account_uses_what_another_serves_while_the_cluster_is_open_and_no_users_job(cluster):
+    ams, fra = (
+        {"address": cluster.fleet.address(name), "token": str(site.folder / "local.token")}
+        for name, site in cluster.sites.items()
+    )
+    with mesh.Mesh(**ams) as here, mesh.Mesh(**fra) as there, Admin(**ams) as admin:
+        job = here.submit(cluster.model, constraints=ASKED, share=False).wait(READY_TIMEOUT_S)
+
+        def refusal(job_id):
+            try:
+                there.job(job_id).generate(PROMPT, max_tokens=2)
+            except (NotAllowed, JobNotFound) as error:
+                return str(error)
+            return ""
+
+        eventually(lambda: not refusal(job.id))
+        assert refusal(cluster.job.id)
+        with pytest.raises(NotAllowed, match="ask local@ams or an administrator to end it"):
+            there.job(job.id).cancel()
+        eventually(lambda: there.status()["identity"]["open"])
+        admin.set_open(False)
+        assert "`mesh cluster open`" in refusal(job.id)
+        eventually(lambda: not there.status()["identity"]["open"])
+        job.cancel()

@@ -207,7 +207,7 @@ async def test_metrics_are_read_anew_at_each_scrape() -> None:
         ("isthmus_code_error_ratio", "job-1"): 0.0066,
         ("isthmus_gossip_refused_total", "forged"): 3,
         ("isthmus_gossip_refused_total", "replayed"): 0,
-        ("isthmus_certificate_expiry_timestamp_seconds",): 1.8e9,
+        ("isthmus_certificate_expiry_timestamp_seconds", ""): 1.8e9,
         ("isthmus_calls_refused_total", "identity"): 2,
     }
     assert _samples(second.text)[("isthmus_tokens_total", "")] == 9

@@ -175,7 +175,7 @@ async def test_the_disk_on_which_a_model_is_looked_for_holds_up_nobody_else(nurs
         threads.append(threading.current_thread())
         raise NotAllowed("there is no such model")
 
-    unused = dict.fromkeys(("forget", "logs", "events"))
+    unused = dict.fromkeys(("forget", "pause", "logs", "events"))
     view, jobs = SimpleNamespace(site="a"), Peer("a", nursery).any_job
     servicer = MeshServicer(None, view, None, dict, jobs, caller=lambda metadata: LOCAL, check_name=refuse, **unused)
     context = SimpleNamespace(invocation_metadata=lambda: None)

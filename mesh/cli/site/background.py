@@ -121,7 +121,8 @@ def _greeting(process: subprocess.Popen[bytes], output: IO[bytes]) -> list[str] 
 
 def _start_error(exit_code: int, logged: str, data_dir: Path) -> MeshError:
     """Reconstruct the error of a peer that failed to start, from its exit code and its log output."""
-    kind = next((kind for kind in (*BY_CODE.values(), MachineNotReady) if kind.exit_code == exit_code), MeshError)
+    kinds: list[type[MeshError]] = [*BY_CODE.values(), MachineNotReady]
+    kind = next((kind for kind in kinds if kind.exit_code == exit_code), MeshError)
     errors = [line.removeprefix("error: ") for line in logged.splitlines() if line.startswith("error: ")]
     return kind(errors[-1] if errors else f"the peer ended with code {exit_code}: see {data_dir / LOG_FILE}")
 

@@ -55,7 +55,7 @@ def deploy(
     from mesh.config.remembered import recalled
     from mesh.protocol.options import nearest
 
-    if not site and target == "systemd":  # the unit is for this machine
+    if not site and kind == "systemd":  # the unit is for this machine
         site = recalled({}, {}, None).get("site", "")
     name = load({"site": site} if site else {}, {}).site
     pod = re.sub(r"[^a-z0-9]+", "-", f"isthmus-{name}".lower()).strip("-")

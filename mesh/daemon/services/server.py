@@ -211,12 +211,14 @@ class GrpcServer:
         services: Iterable[Service],
         interceptor: AuthInterceptor,
         address: str,
-        credentials: grpc.ServerCredentials | None = None,
+        credentials: Callable[[], grpc.ServerCredentials] | None = None,
     ) -> None:
         self._services = services
         self._interceptor = interceptor
         self._address = address
         self._credentials = credentials
+        #: Credentials that reload serve one port only, and gRPC calls them back without holding a reference.
+        self._in_use: list[grpc.ServerCredentials] = []
         #: The original server, and after `vacate` the one on loopback.
         self._servers: list[grpc.aio.Server] = []
         self._started: Future[int] = Future()
@@ -279,7 +281,8 @@ class GrpcServer:
         try:
             if self._credentials is None:
                 return server.add_insecure_port(address)
-            return server.add_secure_port(address, self._credentials)
+            self._in_use.append(self._credentials())
+            return server.add_secure_port(address, self._in_use[-1])
         except RuntimeError:
             taken = "the TCP port is taken; stop what listens there or give another --listen"
             raise AddressInUse(f"listen={self._address}: {taken}") from None

@@ -42,6 +42,8 @@ logger = logging.getLogger(__name__)
 TURN_S, SAVE_S, RENEW_S = 1.0, 60.0, 60.0
 #: The timeout of a request for a keyring or a certificate.
 ASK_S = 5.0
+#: The flag in the entry "identity" of a site that accepts other sites' accounts.
+_KNOWS_ACCOUNTS = "accounts"
 
 #: Fetches a certificate in place of an expired one, and blocks meanwhile: see `mesh.daemon.trust.reissue`.
 Reissue = Callable[[SiteIdentity], bytes]
@@ -96,9 +98,8 @@ class Cluster:
 
     # ---------------------------------------------------------------- authentication, from gRPC's threads
 
-    @property
     def server_credentials(self) -> grpc.ServerCredentials:
-        """The gRPC server's TLS credentials. Each new connection gets the certificate that the site has by then."""
+        """Make TLS credentials for one gRPC port. Each new connection gets the present certificate."""
         shown = self.identity.certificate
 
         def configuration() -> grpc.ServerCertificateConfiguration:
@@ -219,6 +220,7 @@ class Cluster:
         `peer(site)` returns a client for another site's peer.
         """
         self._publish(gossip)
+        self._publish_policy(gossip)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._listen, gossip)
             nursery.start_soon(self._turn, gossip, peer)
@@ -235,15 +237,19 @@ class Cluster:
     def take_policy(self, data: bytes, gossip: ClusterGossip) -> None:
         """Adopt and gossip a cluster policy if it is newer than ours. Raises IdentityError."""
         if self.identity.take_policy(data):
-            self._publish_entry(gossip)
+            self._publish_policy(gossip)
 
     def _publish(self, gossip: ClusterGossip) -> None:
         self._publish_entry(gossip)
         gossip.publish_cluster(*self.identity.document_entry)
 
     def _publish_entry(self, gossip: ClusterGossip) -> None:
-        more = {"authority": self.authority is not None, POLICY: self.identity.policy.signed}
+        more = {"authority": self.authority is not None, _KNOWS_ACCOUNTS: True}
         gossip.publish(IDENTITY, self.identity.entry() | more)
+
+    def _publish_policy(self, gossip: ClusterGossip) -> None:
+        # An entry of its own, because a certificate's has to fit one page.
+        gossip.publish(POLICY, {"signed": self.identity.policy.signed})
 
     async def _listen(self, gossip: ClusterGossip) -> None:
         with gossip.events() as events:
@@ -251,7 +257,7 @@ class Cluster:
                 self._learn(gossip, site)
             self._obey(gossip)
             async for event in events:
-                if event.kind == "updated" and event.key == IDENTITY:
+                if event.kind == "updated" and event.key in (IDENTITY, POLICY):
                     self._learn(gossip, event.site)
                 elif event.kind == "updated" and event.site == CLUSTER:
                     self._obey(gossip)
@@ -259,10 +265,10 @@ class Cluster:
     def _learn(self, gossip: ClusterGossip, site: str) -> None:
         """Store the certificate and the policy that `site` publishes, unless the authority did not sign them."""
         entry = gossip.entry(site, IDENTITY) or {}
-        der, policy = entry.get("certificate"), entry.get(POLICY)
+        der, policy = entry.get("certificate"), (gossip.entry(site, POLICY) or {}).get("signed")
         if site == self.identity.site or not isinstance(der, bytes):
             return
-        if policy is None:
+        if _KNOWS_ACCOUNTS not in entry:
             self._without_accounts.add(site)
         else:
             self._without_accounts.discard(site)
