@@ -122,9 +122,7 @@ SYNONYMS: Final = frozenset({"chat", "jobs", "models"})
 #: What to type in place of the verbs of other tools.
 HINTS: Final = {
     "show": "`mesh plan MODEL` shows where a model would run, and `mesh explain JOB` how one is served",
-    "join": "`mesh up --join HOST:PORT` joins a mesh, and `mesh up --help` says how to use an invitation",
     "start": "`mesh up` starts this site's peer, and `mesh run MODEL` a model",
-    "pause": "`mesh drain SITE` moves jobs off a site until `mesh undrain SITE`",
 }
 
 

@@ -38,7 +38,7 @@ def test_help_begins_with_five_commands_and_hides_synonyms(capsys):
     assert "\n  jobs " not in text and main(["help", "jobs"]) == main(["version"]) == 0
 
 
-@pytest.mark.parametrize(("verb", "hint"), [("show", "mesh plan MODEL"), ("join", "mesh up --join")])
+@pytest.mark.parametrize(("verb", "hint"), [("show", "mesh plan MODEL"), ("start", "mesh up")])
 def test_a_verb_of_another_tool_gets_a_hint(verb, hint, capsys):
     assert main([verb, "x"]) == 2
     assert hint in capsys.readouterr().err
@@ -175,37 +175,19 @@ def test_demo_without_the_drill_says_how_to_get_it(monkeypatch, capsys):
 
 
 def test_up_passes_only_what_was_given(monkeypatch, tmp_path):
-    import types
-
-    seen: list[object] = []
-    config = types.ModuleType("mesh.config")
-    loaded = types.SimpleNamespace(site="a", data_dir=tmp_path, listen="127.0.0.1:1")
+    seen = []
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
-    config.load = lambda cli, env, toml_path, has_identity: seen.append((cli, toml_path)) or loaded
-    daemon = types.ModuleType("mesh.daemon.app.daemon")
-    daemon.run = seen.append
-    monkeypatch.setitem(sys.modules, "mesh.config", config)
-    monkeypatch.setitem(sys.modules, "mesh.daemon.app.daemon", daemon)
+    monkeypatch.setattr("mesh.daemon.app.daemon.run", lambda config, on_ready: seen.append(config))
+    (file := tmp_path / "x.toml").write_text('region = "north"')
     assert main(["up"]) == 0
-    device = "cpu,threads=1,memory=200MiB"
+    device = "cpu,name=cpu0,threads=1,memory=209715200B"
     arguments = ["--site", "a", "--join", "h:1", "--join", "h:2", "--device", device, "--data-dir", str(tmp_path)]
-    assert main(["up", *arguments, "--config", "x.toml"]) == 0
-    assert seen[0] == ({}, None) and seen[1] == seen[3] == loaded
-    given = {"site": "a", "join": ["h:1", "h:2"], "device": [device], "data_dir": str(tmp_path)}
-    assert seen[2][0] == given and str(seen[2][1]) == "x.toml"
+    assert main(["up", *arguments, "--config", str(file)]) == 0
+    given = {"site": "a", "join": ("h:1", "h:2"), "device": (device,), "data_dir": tmp_path, "region": "north"}
+    assert not seen[0].model_fields_set & given.keys()
+    assert {key: getattr(seen[1], key) for key in given} == given
 
 
-def test_ups_errors_exit_with_their_code(monkeypatch, capsys):
-    import types
-
-    def load(cli, env, toml_path, has_identity):
-        raise ConfigError("listen: 'x' is not HOST:PORT")
-
-    config = types.ModuleType("mesh.config")
-    config.load = load
-    daemon = types.ModuleType("mesh.daemon.app.daemon")
-    daemon.run = None
-    monkeypatch.setitem(sys.modules, "mesh.config", config)
-    monkeypatch.setitem(sys.modules, "mesh.daemon.app.daemon", daemon)
-    assert main(["up", "--listen", "x"]) == 2
-    assert capsys.readouterr().err == "error: listen: 'x' is not HOST:PORT\n"
+def test_ups_errors_exit_with_their_code(capsys):
+    assert main(["up", "--listen", "127.0.0.1:x"]) == ConfigError.exit_code
+    assert capsys.readouterr().err.startswith("error: listen='127.0.0.1:x' from --listen")

@@ -220,7 +220,7 @@ def test_where_models_lie_is_told_to_administrators_alone(cluster):
 
 
 def test_the_account_of_one_peer_is_no_administrator_at_another(cluster):
-    with mesh.connect(cluster.fleet.address("fra")) as local, pytest.raises(NotAllowed, match="is alice.s"):
+    with mesh.connect(cluster.fleet.address("fra")) as local, pytest.raises(NotAllowed, match="is alice's"):
         local.job(cluster.job.id).cancel()
     with mesh.connect(cluster.fleet.address("ams")) as local:
         assert local.job(cluster.job.id).generate(PROMPT, max_tokens=1).token_ids
