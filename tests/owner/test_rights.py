@@ -147,3 +147,13 @@ def test_a_closed_cluster_names_the_command_that_opens_it_and_a_grant_locks_no_m
         rights.check_use("job", account)
     rights.grant(["bob"], is_open=True)
     rights.check_use("job", account, is_open=True)
+
+
+async def test_a_submission_for_named_users_joins_no_job_that_members_may_use(tmp_path, autojump_clock):
+    async with registry(tmp_path) as made:
+        made.is_open, account = lambda: True, User("local@a")
+        public, _ = await made.share(account, *ASKED)
+        private, shared = await made.share(account, *ASKED, others=["bob", "local@b"])
+        assert not shared and not public.rights.granted and private.rights.published == ["local@b"]
+        assert await made.share(account, *ASKED, others=["@members"]) == (public, True)
+        assert (await made.share(account, *ASKED, others=["bob"]))[0] is not public

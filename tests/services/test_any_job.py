@@ -193,3 +193,11 @@ async def test_who_submits_again_at_another_peer_gets_the_same_job():
         found = await peer.any_job.submitted(ID)
         assert (found.job, found.owner, found.state) == ("j", "a", "loading")
         assert await peer.any_job.submitted("another-request") is None
+
+
+@pytest.mark.parametrize("is_open", [False, True])
+async def test_an_account_knows_which_jobs_of_other_peers_it_may_use(nursery, is_open):
+    grants = [{}, {"for": []}, {"for": ["local@c"]}, {"for": ["local@a"]}, {"for": ["@members"], "user": "bob"}]
+    peer = Peer("a", nursery, {str(job): ("b", {"user": "local@b", **each}) for job, each in enumerate(grants)})
+    peer.is_open = lambda: is_open
+    assert [job.usable for job in peer.any_job.known(LOCAL)] == [is_open, False, False, True, True]

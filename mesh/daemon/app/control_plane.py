@@ -209,7 +209,9 @@ class ControlPlane:
             weights=weights,
             proves=proves,
         )
-        self.any_job = AnyJob(self.registry, self.view, self.peer.elsewhere, reaching.passing_on)
+        self.any_job = AnyJob(
+            self.registry, self.view, self.peer.elsewhere, reaching.passing_on, has_identity=s.cluster is not None
+        )
         #: Resolves the names of models; None in a simulation, which has no files.
         self.directory: ModelDirectory | None = None
         if weights is not None:

@@ -355,6 +355,7 @@ def _entry(job: OwnedJob) -> dict[str, Any]:
         **({"epoch": 0, "dormant": job.counter} if job.has_weak_claim else {"epoch": job.counter}),
         "priority": job.priority,
         "user": job.rights.submitter,
+        **({"for": job.rights.published} if job.rights.granted else {}),
         "held": job.held_bytes,
         **({"successors": job.successors} if job.successors else {}),
         **proof,

@@ -19,6 +19,8 @@ from mesh.identity.users.quota import UNBOUNDED, Quota
 
 #: Users that one job can be granted to.
 MAX_GRANTED = 256
+#: Grants of one job that gossip carries.
+MAX_PUBLISHED = 8
 #: The prefix of `local@SITE`, the user name of the OS account that runs a site's peer.
 LOCAL = "local@"
 #: The name that stands for the accounts of all sites in a grant.
@@ -64,9 +66,18 @@ class Rights:
         """Whether the cluster's policy decides if members may use the job: an account's job that names no users."""
         return self.submitter.startswith(LOCAL) and not self.granted
 
+    def is_for_members(self, *, is_open: bool) -> bool:
+        """Whether the accounts of all sites may use the job. `is_open` is the cluster's policy."""
+        return MEMBERS in self.granted or (is_open and self._follows_policy)
+
+    @property
+    def published(self) -> list[str]:
+        """The first grants to accounts, `MEMBERS` before all. Other peers choose among a model's jobs by them."""
+        return sorted(name for name in self.granted if name == MEMBERS or name.startswith(LOCAL))[:MAX_PUBLISHED]
+
     def may_use(self, user: User, *, is_open: bool = False) -> bool:
         """Whether the user may send requests to the job. `is_open` is the cluster's policy."""
-        for_members = MEMBERS in self.granted or (is_open and self._follows_policy)
+        for_members = self.is_for_members(is_open=is_open)
         return self.owned_by(user) or user.name in self.granted or (for_members and user.name.startswith(LOCAL))
 
     def check_use(self, job: str, user: User, *, is_open: bool = False) -> None:

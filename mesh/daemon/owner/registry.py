@@ -18,7 +18,7 @@ from mesh.daemon.jobs.fetch import Download, Fetch, nothing_to_fetch
 from mesh.daemon.jobs.ids import new_id
 from mesh.daemon.jobs.model import Inspector, ModelInfo
 from mesh.daemon.jobs.peers import ClusterView
-from mesh.daemon.jobs.rights import LOCAL, Rights, User
+from mesh.daemon.jobs.rights import LOCAL, MEMBERS, Rights, User
 from mesh.daemon.owner.coordinator import Coordinator
 from mesh.daemon.owner.deployment.auto_mirrors import MIRRORS_END_S
 from mesh.daemon.owner.helpers import Helpers
@@ -83,7 +83,7 @@ class Registry:
 
         `is_open()` says whether the cluster's policy lets members use each other's models.
         """
-        self._is_open = is_open
+        self.is_open = is_open
         self._workloads = workloads
         self._token_hex = token_hex
         self._site = site
@@ -126,12 +126,14 @@ class Registry:
         Returns the job and whether it already existed. Raises as `submit`. A job is shared only if the user may use it
         and it was not submitted with `alone`. To grant it to `others` or add a `name`, the user must own it. With an
         `index`, the job must run on the plan of that index. A submission with `mirror` = false turns off the automatic
-        mirrors of the job that it joins, and returns once they have ended.
+        mirrors of the job that it joins, and returns once they have ended. One for named `others` joins no job that
+        all members may use.
         """
         async with self._submitting:  # if two are submitted at once, the second shares the first one's job
             self._job(user, model, strategy, constraints, others)  # refuse malformed constraints in any case
             requested = Constraints.parse(constraints)
             wanted = [replace(requested, auto_mirror=each) for each in (True, False)]  # nobody asks for these mirrors
+            is_private = bool(others) and MEMBERS not in others
             for coordinator in self:
                 job = coordinator.job
                 if (
@@ -142,9 +144,10 @@ class Registry:
                     and Constraints.parse(job.constraints) in wanted
                 ):
                     serves = await self._serves(model, job)
-                    if serves and coordinator.may_be_shared and not self._closing:
+                    is_too_open = is_private and job.rights.is_for_members(is_open=self.is_open())
+                    if serves and not is_too_open and coordinator.may_be_shared and not self._closing:
                         job.add_name(name)
-                        job.rights.grant(others, is_open=self._is_open())
+                        job.rights.grant(others)
                         job.rights.submitted(user)  # last: whoever is refused does not hold the job
                         if not requested.auto_mirror:
                             job.forbid_mirrors()
@@ -283,8 +286,9 @@ class Registry:
         """Let other users use a job of the user. Raises JobNotFound, NotAllowed and RequestError."""
         found = self.get(job).job
         found.rights.check_own(job, user, "grant")
-        found.rights.grant(others, is_open=self._is_open())
+        found.rights.grant(others, is_open=self.is_open())
         found.notify()
+        self._on_change()
         return found
 
     def usable(self, user: User, job: str) -> Coordinator:
@@ -293,7 +297,7 @@ class Registry:
         Raises JobNotFound, NotAllowed if the user has no access, and RequestError if the job serves no model.
         """
         coordinator = self.get(job)
-        coordinator.job.rights.check_use(job, user, is_open=self._is_open())
+        coordinator.job.rights.check_use(job, user, is_open=self.is_open())
         if not isinstance(coordinator, Coordinator):
             raise RequestError(f"job {job} answers no requests: it runs a {coordinator.job.workload}")
         return coordinator

@@ -14,7 +14,7 @@ import grpc
 import trio
 
 from mesh.daemon.jobs.ids import mark
-from mesh.daemon.jobs.rights import LOCAL
+from mesh.daemon.jobs.rights import Rights, User
 from mesh.daemon.network.view import MeshView
 from mesh.daemon.owner.figures import described
 from mesh.daemon.owner.job import MAX_NAMES
@@ -75,10 +75,13 @@ class AnyJob:
         view: MeshView,
         elsewhere: Elsewhere,
         forwarding_credentials: Callable[[str, Caller, str], Credentials],
+        *,
+        has_identity: bool = True,
     ) -> None:
         """`forwarding_credentials(site, caller, credential)` returns the credentials for forwarding a caller's call to
-        `site`.
+        `site`. Unless the site `has_identity`, its account is an administrator at every peer.
         """
+        self._has_identity = has_identity
         self._registry = registry
         self._view = view
         self._elsewhere = elsewhere
@@ -135,10 +138,17 @@ class AnyJob:
             listed = entry.get("names")
             names = (*(listed if isinstance(listed, list) else ())[:MAX_NAMES], entry.get("model", ""))
             mine = entry.get("user") == user.name
-            usable = str(entry.get("user")).startswith(LOCAL) if caller.kind == "local" else mine or user.administrator
+            is_account = caller.kind == "local" and self._has_identity
+            usable = self._account_may_use(user.name, entry) if is_account else mine or user.administrator
             state = str(entry.get("state", ""))
             lacking = str(entry.get("waiting", "")) if state == "recovering" else ""
             yield JobLocation(job_id, tuple(map(str, names)), "", state, False, mine, usable, lacking=lacking)
+
+    def _account_may_use(self, account: str, entry: Mapping[str, Any]) -> bool:
+        """Whether an account may use another peer's job, going by its gossip entry. The owner decides."""
+        granted = entry.get("for")  # empty if the job is only for users with tokens
+        rights = Rights(str(entry.get("user")), set(map(str, granted)) if isinstance(granted, list) else set())
+        return rights.may_use(User(account), is_open=granted is None and self._registry.is_open())
 
     async def submitted(self, request: str) -> mesh_pb2.JobStatus | None:
         """The status of the job that was submitted earlier with the idempotency key `request`; None if there is none.
