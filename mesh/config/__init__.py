@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import difflib
 import ipaddress
+import logging
 import os
 import platform
 import re
@@ -15,6 +16,7 @@ import socket
 import tomllib
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import Any, Literal, get_origin
 
@@ -57,6 +59,8 @@ from mesh.devices.spec import DeviceSpec, parse_specs
 from mesh.devices.units import parse_bytes, parse_rate
 from mesh.errors import ConfigError, IdentityRequired
 from mesh.processes.libraries import has_pytorch, needs_pytorch
+
+logger = logging.getLogger(__name__)
 
 
 def is_loopback(host: str) -> bool:
@@ -352,10 +356,15 @@ def _read_toml(path: Path, origin: str) -> dict[str, Any]:
     if isinstance(aliases := document.get("aliases"), dict):
         for name, target in aliases.items():
             if name in KEYS:
-                raise ConfigError(f"{name} in {path}: below [aliases] it would be an alias; move it above that line")
+                _warn_of_alias(name, path)
             if isinstance(target, dict):
                 raise ConfigError(f'alias {name} in {path}: put a name with a dot in quotes, as in "llama3.1" = ...')
     return document
+
+
+@cache  # one command loads its configuration several times
+def _warn_of_alias(name: str, path: Path) -> None:
+    logger.warning("%s in %s: below [aliases] it is an alias; for the setting, move it above that line", name, path)
 
 
 def _nearest(key: str) -> str:

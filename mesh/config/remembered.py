@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from mesh.common.atomic_file import write_atomically
+from mesh.common.environment import PREFIX
 from mesh.common.stored_formats import newer_format
 from mesh.config import load
 from mesh.errors import ConfigError
@@ -25,10 +26,23 @@ FILE, VERSION = "options.json", 1
 KEYS: Final = ("site", "listen", "advertise", "join", "worker_ports", "http", "region", "location", "device")
 
 
-def remember(data_dir: Path, options: Mapping[str, Any], *, has_file: bool) -> None:
-    """Save an enrolled site's options. If it `has_file` for its configuration, only the addresses to join through."""
+def remember(data_dir: Path, options: Mapping[str, Any], env: Mapping[str, str], *, has_file: bool) -> None:
+    """Save an enrolled site's options. If it `has_file` for its configuration, only the addresses to join through.
+
+    Saved options that the file or `env` only overrides for this start stay.
+    """
     if has_site(data_dir):
-        kept = {key: options[key] for key in (("join",) if has_file else KEYS) if options.get(key)}
+        former: dict[str, Any] = {}
+        with suppress(ConfigError):  # a site that has just enrolled replaces such a file
+            former = _read(data_dir)
+        variables = {name.upper() for name, value in env.items() if value}
+        overridden = {key for key in KEYS if has_file or PREFIX + key.upper() in variables}
+        if "listen" in overridden:
+            overridden.add("advertise")  # it stays with the address that it belongs to
+        if not has_file and "listen" in options and options["listen"] != former.get("listen"):
+            overridden.discard("advertise")
+        kept = {key: value for key, value in former.items() if key in overridden}
+        kept |= {key: options[key] for key in (("join",) if has_file else KEYS) if options.get(key)}
         try:
             write_atomically(data_dir / FILE, json.dumps({"version": VERSION, **kept}, indent=2).encode())
         except OSError as error:
@@ -38,16 +52,17 @@ def remember(data_dir: Path, options: Mapping[str, Any], *, has_file: bool) -> N
 def recalled(cli: Mapping[str, Any], env: Mapping[str, str], file: Path | None) -> dict[str, Any]:
     """The remembered options that no other source sets. The arguments are those of `load`. Raises ConfigError.
 
-    If nothing names a site, they are those of this account's only enrolled one.
+    If nothing names a site, they are those of this account's only enrolled one. A file, or a command line with
+    `listen`, is a whole configuration: it gets only `join`.
     """
     config = load(cli, env, file, has_identity=lambda data_dir: True)
     given, options = set(config.model_fields_set), _read(config.data_dir)
-    if file is not None or env.get("MESH_CONFIG"):
+    if file is not None or env.get("MESH_CONFIG") or "listen" in cli:
         given.update(set(KEYS) - {"join"})
     elif not given & {"site", "data_dir"} and not has_site(config.data_dir):
         others = [each for at in config.data_dir.parent.glob("*") if (each := _read(at)).get("site") == at.name]
         options = others[0] if len(others) == 1 else {}
-    if "listen" in cli:
+    if "listen" in given:
         given.add("advertise")  # it belongs to the former address
     return {key: options[key] for key in KEYS if key in options and key not in given}
 

@@ -7,6 +7,8 @@ import textwrap
 import pytest
 
 from mesh.cli.frame import secret
+from mesh.cli.members import cluster, tokens
+from mesh.cli.site.up import up
 from mesh.config import load
 from mesh.config.remembered import FILE, recalled, remember
 from mesh.daemon.host import places
@@ -24,7 +26,7 @@ def _enrol(tmp_path, monkeypatch):
     def enrol(site, *, has_file=False):
         (folder := load({"site": site}, {}).data_dir).mkdir(parents=True)
         Authority.create_cluster(folder, "lab", site, 1.8e9)
-        remember(folder, {**OPTIONS, "site": site, "tasks": "on"}, has_file=has_file)
+        remember(folder, {**OPTIONS, "site": site, "tasks": "on"}, {}, has_file=has_file)
         return folder
 
     return enrol
@@ -40,7 +42,32 @@ def test_the_only_enrolled_site_starts_as_before_but_runs_no_tasks_unasked(enrol
 
 def test_every_other_source_comes_first(enrol):
     enrol("home")
-    assert recalled({"listen": "127.0.0.1:1"}, {"MESH_JOIN": "127.0.0.1:2"}, None) == {"site": "home"}
+    assert recalled({"join": ["127.0.0.1:2"]}, {"MESH_LISTEN": "127.0.0.1:1"}, None) == {"site": "home"}
+
+
+def test_a_command_with_listen_recalls_only_where_its_site_joined(enrol):
+    remember(enrol("home"), {**OPTIONS, "http": "0.0.0.0:7780"}, {}, has_file=False)
+    assert recalled({"listen": "127.0.0.1:1"}, {}, None) == {}
+    assert recalled({"listen": "127.0.0.1:1", "site": "home"}, {}, None) == {"join": OPTIONS["join"]}
+
+
+@pytest.mark.parametrize(
+    "env", [{"MESH_LISTEN": "127.0.0.1:1"}, {"MESH_JOIN": "127.0.0.1:2"}, {"MESH_CONFIG": os.devnull}]
+)
+def test_a_start_says_what_it_recalls_and_erases_nothing_that_it_overrides(enrol, monkeypatch, capsys, env):
+    enrol("home")
+    monkeypatch.setattr("mesh.daemon.app.daemon.run", lambda config, on_ready: on_ready())
+    monkeypatch.setattr("mesh.cli.interrupt.INTERRUPT.hand_over", lambda: None)
+    for name, value in env.items():
+        monkeypatch.setenv(name, value)
+    up(site="home")
+    assert "as before: --" in capsys.readouterr().err
+    assert recalled({}, {}, None) == OPTIONS
+
+
+def test_commands_on_the_files_of_the_authority_recall_the_site(enrol, monkeypatch):
+    monkeypatch.delenv("MESH_PEER", raising=False)
+    assert enrol("home") == cluster._data_dir(None, None) == tokens._own_authority()
 
 
 def test_a_site_with_a_file_remembers_only_where_it_joined(enrol):
@@ -66,12 +93,16 @@ def test_an_invitation_is_found_in_a_message(tmp_path, monkeypatch, form, size):
     assert secret("--invite", None, "MESH_INVITE") == secret("--invite", str(tmp_path / "mail"), "") == line
 
 
-@pytest.mark.parametrize(
-    ("line", "advice"), [('withhold = "Clinic*"', "move it above"), ('llama3.1 = "a/b"', "quotes")]
-)
-def test_what_is_no_alias_is_refused_below_the_aliases(tmp_path, line, advice):
-    (tmp_path / "peer.toml").write_text(f"[aliases]\n{line}\n")
-    with pytest.raises(ConfigError, match=advice):
+def test_an_alias_named_like_a_setting_works_with_one_warning(tmp_path, caplog):
+    (tmp_path / "peer.toml").write_text('[aliases]\ntasks = "a/b"\n')
+    for _ in range(2):
+        assert load({}, {}, tmp_path / "peer.toml").aliases == {"tasks": "a/b"}
+    assert caplog.text.count("move it above") == 1
+
+
+def test_an_alias_with_a_dot_needs_quotes(tmp_path):
+    (tmp_path / "peer.toml").write_text('[aliases]\nllama3.1 = "a/b"\n')
+    with pytest.raises(ConfigError, match="quotes"):
         load({}, {}, tmp_path / "peer.toml")
 
 

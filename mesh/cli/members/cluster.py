@@ -203,9 +203,12 @@ def log_by_hand(authority: Authority, act: str, what: dict[str, str]) -> None:
 
 
 def _data_dir(site: str | None, data_dir: str | None) -> Path:
-    """Resolve the data directory from `--site`, `--data-dir` and the environment."""
+    """Resolve the data directory from `--site`, `--data-dir`, the environment and the remembered site."""
     from mesh.config import load
+    from mesh.config.remembered import recalled
 
+    if site is None and data_dir is None:
+        site = recalled({}, _without_listeners(), None).get("site")
     given = {"site": site, "data_dir": data_dir}
     return load({key: value for key, value in given.items() if value is not None}, _without_listeners()).data_dir
 

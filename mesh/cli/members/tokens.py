@@ -125,11 +125,12 @@ def _stored(data_dir: Path) -> list[dict[str, Any]]:
 def _own_authority() -> Path | None:
     """The data directory that `mesh up` would use, if it holds the authority and no other peer was named."""
     from mesh.config import load
+    from mesh.config.remembered import recalled
     from mesh.identity.folders import has_authority
 
     if os.environ.get("MESH_PEER"):
         return None
-    data_dir = load(has_identity=lambda _: True).data_dir
+    data_dir = load(recalled({}, os.environ, None), has_identity=lambda _: True).data_dir
     return data_dir if has_authority(data_dir) else None
 
 

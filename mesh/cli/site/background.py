@@ -9,7 +9,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import IO, Final
 
@@ -36,9 +36,11 @@ def ensure_peer(peer: str | None) -> str | None:
     if peer is not None or os.environ.get("MESH_PEER") or look(resolve(None)).answer is not Responder.REFUSED:
         return peer
     from mesh.cli.site.config import loaded
+    from mesh.config.remembered import recalled
 
     data_dir = loaded({}, None).data_dir
     note("no peer runs on this machine: starting one in the background")
+    note_recalled(recalled({}, os.environ, None))
     try:
         start((), data_dir)
     except DataDirInUse:
@@ -46,6 +48,22 @@ def ensure_peer(peer: str | None) -> str | None:
     started = _announced(data_dir)
     note(f"{started.site} is up at {started.called}; {how_to_stop(data_dir)}")
     return started.called
+
+
+def as_flags(options: Mapping[str, object]) -> list[str]:
+    """Convert options back into command-line flags for `mesh up`."""
+    return [
+        f"--{key.replace('_', '-')}={each}"
+        for key, value in options.items()
+        for each in (value if isinstance(value, list | tuple) else [value])
+        if each is not None
+    ]
+
+
+def note_recalled(options: Mapping[str, object]) -> None:
+    """Tell the user which remembered options a peer starts with, if any."""
+    if options:
+        note(f"as before: {' '.join(as_flags(options))}")
 
 
 def how_to_stop(data_dir: Path) -> str:

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
-from mesh.cli.frame import Debug, note, secret
+from mesh.cli.frame import Debug, secret
 from mesh.cli.interrupt import INTERRUPT
 from mesh.common.address import DEFAULT_ADDRESS, split_address
 from mesh.processes.heap import frozen_imports
@@ -130,6 +129,7 @@ def _start(
     options: dict[str, Any], config: Path | None, invitation: str | None, *, must_enrol: bool, detach: bool
 ) -> None:
     """Enrol the site if it has an `invitation`, and run its peer. Raises MeshError."""
+    from mesh.cli.site.background import as_flags, how_to_stop, note_recalled, start
     from mesh.config import load
     from mesh.config.remembered import recalled, remember
     from mesh.daemon.trust.announce import announced
@@ -144,7 +144,8 @@ def _start(
     former = {} if will_have else recalled(options, os.environ, config)
     options = former | options
     loaded = load(options, dict(os.environ), config, has_identity=lambda folder: will_have or has_identity(folder))
-    keep = partial(remember, loaded.data_dir, has_file=bool(config or os.environ.get("MESH_CONFIG")))
+    note_recalled(former)
+    keep = partial(remember, loaded.data_dir, env=os.environ, has_file=bool(config or os.environ.get("MESH_CONFIG")))
     options["site"] = loaded.site
     if invitation is not None:
         from mesh.daemon.app.enrolment import enrol
@@ -155,11 +156,7 @@ def _start(
         options["join"] = loaded.join
         keep(options)  # the invitation is used up, even if this start fails
     if detach:
-        from mesh.cli.site.background import how_to_stop, start
-
-        if former:
-            note(f"as before: {' '.join(_flags(former))}")
-        flags = _flags({**options, "config": config})
+        flags = as_flags({**options, "config": config})
         print(*start(flags, loaded.data_dir), how_to_stop(loaded.data_dir), "ready", sep="\n")
         return
     # Before the daemon's imports, so that a command right after `mesh up &` waits for it.
@@ -169,13 +166,3 @@ def _start(
 
         INTERRUPT.hand_over()  # the daemon handles Ctrl-C itself and leaves gracefully
         run(loaded, on_ready=partial(keep, options))
-
-
-def _flags(options: Mapping[str, object]) -> list[str]:
-    """Convert options back into command-line flags for `mesh up`."""
-    return [
-        f"--{key.replace('_', '-')}={each}"
-        for key, value in options.items()
-        for each in (value if isinstance(value, list | tuple) else [value])
-        if each is not None
-    ]
