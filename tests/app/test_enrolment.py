@@ -1,5 +1,6 @@
 """What a site asks of others before it starts, over real TLS."""
 
+import json
 import shutil
 import time
 from contextlib import ExitStack
@@ -41,7 +42,7 @@ class Member(identity_pb2_grpc.IdentityServicer, peer_pb2_grpc.PeerServicer):
         return identity_pb2.Packet(data=self.cluster.authority.redeem(request.data, NOW))
 
     async def Reissue(self, request, context):
-        return identity_pb2.Packet(data=self.cluster.authority.reissue(request.data, NOW))
+        return identity_pb2.Packet(data=self.cluster.authority.readmit(request.data, NOW))
 
     async def Keys(self, request, context):
         caller = self.guard.caller(context.invocation_metadata())
@@ -172,3 +173,14 @@ def test_an_empty_file_of_an_identity_is_named_with_a_remedy_that_works(tmp_path
         load(tmp_path / "fra")
     shutil.copy(tmp_path / "ams" / "identity" / name, path)
     assert load(tmp_path / "fra").site == "fra"
+
+
+@pytest.mark.parametrize(("upgraded_days_ago", "stays_out"), [(1, True), (10, False)])
+def test_a_site_that_had_expired_before_the_upgrade_stays_out(tmp_path, upgraded_days_ago, stays_out):
+    authority = made_days_ago(tmp_path, 370)
+    register = authority.register()
+    del register["readmits_since_s"]
+    authority.files.write("register.json", json.dumps(register).encode())
+    open_cluster(tmp_path / "ams", "ams", wall=lambda: NOW - upgraded_days_ago * 86400)
+    with pytest.raises(IdentityError, match="ask for an invitation") if stays_out else ExitStack():
+        open_cluster(tmp_path / "ams", "ams").authority.readmit(SiteIdentity.load(tmp_path / "fra", None).csr(), NOW)

@@ -140,7 +140,7 @@ def test_what_rests_on_a_key_that_is_revoked_ends_and_a_job_goes_on_without_its_
     ams, fra, osl = sites["ams"], sites["fra"], sites["osl"]
     osl.end()
     osl.data = osl.data.with_name("osl-again")
-    osl.up(invite=ams.run("invite"))
+    osl.up(invite=ams.run("invite", "--site", "osl"))
     until(lambda: fra.members().get("osl") == ams.members().get("osl") == "alive", osl.log.read_text)
     request = peer_pb2.EventsRequest(job="theirs", epoch=peer_pb2.Epoch(counter=1, owner="osl"))
     held_open = call_as(osl, fra).Events(request)

@@ -18,7 +18,8 @@ def cluster(tmp_path):
     authority = Authority.load(tmp_path / "oslo")
 
     def join(site, now=NOW, folder=None):
-        joining = Joiner(tmp_path / (folder or site), Invitation.parse(authority.invite(now, ["127.0.0.1:7700"])), site)
+        invitation = Invitation.parse(authority.invite(now, ["127.0.0.1:7700"], site=site))
+        joining = Joiner(tmp_path / (folder or site), invitation, site)
         return joining.finish(authority.redeem(joining.request, now), now)
 
     return SimpleNamespace(authority=authority, oslo=first, join=join, folder=tmp_path, now=NOW)

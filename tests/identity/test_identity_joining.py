@@ -276,3 +276,25 @@ def test_the_fingerprint_is_of_the_key_and_not_of_the_certificate(cluster):
     other = cluster.authority.issue(make_csr(lima.key, "lima"), "lima", cluster.now + 9)
     assert other != lima.certificate.der
     assert cluster.oslo.anchor.check(other, cluster.now).fingerprint == fingerprint(lima.key.public_key())
+
+
+def test_a_revoked_name_needs_an_invitation_that_names_it(cluster):
+    cluster.join("lima")
+    cluster.authority.revoke("lima", cluster.now)
+    token = cluster.authority.invite(cluster.now, ["127.0.0.1:7700"])
+    with pytest.raises(NameTaken, match="mesh invite --site lima"):
+        cluster.authority.redeem(joining(cluster, "lima", token, "other").request, cluster.now)
+    cluster.authority.redeem(joining(cluster, "rome", token).request, cluster.now)
+    assert cluster.join("lima", folder="again").site == "lima"
+
+
+def test_a_site_is_readmitted_only_a_few_times_and_no_other_key_uses_them_up(cluster):
+    csr, late = cluster.join("lima").csr(), cluster.now + 400 * DAY
+    for _ in range(3):
+        with pytest.raises(Damaged):
+            cluster.authority.readmit(make_csr(new_key(), "lima"), late)
+        cluster.authority.readmit(csr, late)
+    with pytest.raises(IdentityError, match="too often"):
+        cluster.authority.readmit(csr, late)
+    cluster.authority.readmit(cluster.oslo.csr(), late)
+    cluster.authority.readmit(csr, late + DAY)

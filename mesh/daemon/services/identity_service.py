@@ -100,7 +100,7 @@ class IdentityServicer:
     @_audited
     async def Reissue(self, request: pb.Packet, context: CallContext) -> pb.Packet:
         """Issue a new certificate for a registered key whose certificate has expired."""
-        return pb.Packet(data=await self._ask(lambda authority: authority.reissue(request.data, self._cluster.wall())))
+        return pb.Packet(data=await self._ask(lambda authority: authority.readmit(request.data, self._cluster.wall())))
 
     @_audited
     async def Invite(self, request: pb.InviteRequest, context: CallContext) -> pb.Text:

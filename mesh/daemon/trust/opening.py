@@ -59,7 +59,7 @@ def _renew_expired(identity: SiteIdentity, reissue: Reissue, wall: Callable[[], 
         raise Expired(
             f"certificate of {identity.site}: expired by the clock here, and not renewed ({error}). Start again when "
             f"{identity.document.issuer} is up; or `mesh revoke {identity.site}` there, move {identity.folder} away, "
-            "and join with a new invitation"
+            f"and join with a new invitation from `mesh invite --site {identity.site}`"
         ) from None
 
 
@@ -80,4 +80,5 @@ def _authority_in(data_dir: Path, identity: SiteIdentity, now: float) -> Authori
             "the authority in %s was out of date, and was updated from this site's identity", authority.folder
         )
         identity.take(authority.handover(identity.certificate.der, now), now)
+    authority.begin_readmitting(now)
     return authority

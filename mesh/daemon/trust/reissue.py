@@ -1,7 +1,7 @@
 """Gets a site whose certificate has expired a new one for the same key.
 
 No member accepts the gossip or the calls of such a site. So it calls the authority's peer as a stranger, with a signing
-request that proves its key. The authority's register decides: only a revocation ends a membership.
+request that proves its key. The authority's register decides: see `Authority.readmit`.
 """
 
 from __future__ import annotations

@@ -22,6 +22,7 @@ from mesh.identity.authority.invitation_book import InvitationBook
 from mesh.identity.certificate import (
     BACKDATED_S,
     CLUSTER_ID_BYTES,
+    SITE_VALIDITY_S,
     Anchor,
     check_csr,
     check_site,
@@ -32,6 +33,7 @@ from mesh.identity.certificate import (
 from mesh.identity.document import MAX_KEYRING_KEYS, MAX_REVOKED, MAX_REVOKED_TOKENS, ClusterDocument
 from mesh.identity.errors import (
     Damaged,
+    Expired,
     InvitationExpired,
     InvitationUnknown,
     InvitationUsed,
@@ -59,6 +61,7 @@ from mesh.identity.keys import (
     versioned_folder,
     write_private,
 )
+from mesh.identity.limit import Limit
 from mesh.identity.policy import Policy
 from mesh.identity.sealing import gossip_keys
 from mesh.identity.sealing.gossip_keys import Keyring
@@ -73,6 +76,8 @@ INVITATION_S = 3600
 MAX_INVITATION_S = 30 * 86400
 TOKEN_S = 365 * 86400
 MAX_TOKEN_S = 10 * 365 * 86400
+#: Rate limits of `Authority.readmit`, as (per second, burst): for one site, and for all.
+READMIT_ONE, READMIT_ALL = (1 / 3600, 3.0), (1.0, 1000.0)
 
 
 class Authority(AuthorityFiles):
@@ -84,6 +89,7 @@ class Authority(AuthorityFiles):
         """Open the certificate authority's folder. Raises ConfigError if its key is wrong or its format too new."""
         super().__init__(folder, entropy)
         self._invitations = InvitationBook(self)
+        self._readmissions = Limit(READMIT_ONE, READMIT_ALL)
 
     # ---------------------------------------------------------------- making and loading
 
@@ -128,6 +134,7 @@ class Authority(AuthorityFiles):
         # Write the certificate last: its presence marks the authority as complete.
         write_private(folder / "authority.pem", anchor.pem)
         authority = cls(folder, entropy)
+        authority.begin_readmitting(now)
         certificate = authority.issue(make_csr(site_key, site), site, now)
         identity = SiteIdentity(
             folder=data_dir / IDENTITY,
@@ -192,6 +199,32 @@ class Authority(AuthorityFiles):
         site, key = check_csr(csr)
         return self.renew(csr, site, fingerprint(key), now)
 
+    def begin_readmitting(self, now: float) -> None:
+        """Record, once, since when an expiry ends no membership. Under earlier releases it did."""
+        with self.locked():
+            register = self.register()
+            if "readmits_since_s" not in register:
+                register["readmits_since_s"] = max(int(now), self.document.issued_s)
+                self.files.keep("register.json", json.dumps(register).encode())
+
+    def readmit(self, csr: bytes, now: float) -> bytes:
+        """`reissue` for a remote caller, unless its certificate expired before `begin_readmitting`.
+
+        It is rate limited, because a request can be replayed and each success is audited. Raises IdentityError.
+        """
+        site, key = check_csr(csr)
+        with self.locked():
+            register = self.register()
+            held = register["sites"].get(site)
+            if held is None or held["fingerprint"] != fingerprint(key).hex():
+                raise Damaged(f"renewal: site {site!r} has another key")
+            if not held["revoked"]:  # else `_issue` gives the reason
+                if held["not_before_s"] + BACKDATED_S + SITE_VALIDITY_S < register.get("readmits_since_s", now):
+                    raise Expired(f"site {site!r} expired before the authority was upgraded; ask for an invitation")
+                if not self._readmissions.allows(site, now):
+                    raise IdentityError(f"site {site!r} was renewed too often; check its clock, and try in an hour")
+            return self._issue(key, site, now)
+
     def sites(self) -> list[IssuedCertificate]:
         """Return the certificate record of every site that ever had one, sorted by site name."""
         return sorted(self.issued(self.register()), key=lambda issued: issued.site)
@@ -207,7 +240,7 @@ class Authority(AuthorityFiles):
         ttl_s: float = INVITATION_S,
         lineage: Collection[bytes] = (),
     ) -> str:
-        """Create a single-use invitation, valid for `ttl_s`, for `site` or any free name. Returns its text.
+        """Create a single-use invitation, valid for `ttl_s`, for `site` or any new name. Returns its text.
 
         `addresses` are where the new site can reach the authority's site. `lineage` are the requester's token ids
         (`Principal.makes`); revoking any of them revokes the invitation. Raises ConfigError.
@@ -264,7 +297,7 @@ class Authority(AuthorityFiles):
                 )
             if record["site"] not in ("", csr_site) or (again and record["used_by"] != csr_site):
                 raise NameTaken(f"site {csr_site!r}: the invitation is for {record['site'] or record['used_by']!r}")
-            self._check_free(csr_site, key)
+            self._check_free(csr_site, key, is_named=bool(record["site"]))
             if not again:
                 self._invitations.use(
                     identifier, {**record, "fingerprint": mark, "used_by": csr_site, "used_s": int(now)}
@@ -272,11 +305,15 @@ class Authority(AuthorityFiles):
             certificate = self._issue(key, csr_site, now)
             return write_grant(certificate, self._handover(certificate, now))
 
-    def _check_free(self, site: str, key: PublicKey) -> None:
+    def _check_free(self, site: str, key: PublicKey, *, is_named: bool) -> None:
         """Refuse a taken name before the invitation is used up, so that the site can try another one."""
         held = self.register()["sites"].get(site)
-        if held is not None and not held["revoked"] and held["fingerprint"] != fingerprint(key).hex():
+        if held is None or held["fingerprint"] == fingerprint(key).hex():
+            return
+        if not held["revoked"]:
             raise NameTaken(f"site {site!r} belongs to another key; choose another --site, or: mesh revoke {site}")
+        if not is_named:  # the name carries the jobs and grants of its account
+            raise NameTaken(f"site {site!r} was revoked; choose another --site, or ask for: mesh invite --site {site}")
 
     def withdraw(self, identifier: bytes) -> bool:
         """Delete an unused invitation. False if there is none."""

@@ -198,7 +198,7 @@ class AuthorityFiles:
             os.close(descriptor)
 
     def register(self) -> dict[str, Any]:
-        """The issued certificates: `{"issuer": SITE, "sites": {SITE: row}}`."""
+        """The issued certificates: `{"issuer": SITE, "sites": {SITE: row}, "readmits_since_s": TIME}`."""
         missing = ConfigError(f"{self.folder / 'register.json'}: is missing; restore it from a backup")
         return self.read_json("register.json", missing=missing)
 
