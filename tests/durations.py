@@ -6,6 +6,7 @@ into the committed record, tests/durations.json.
 
 import functools
 import json
+import os
 import sys
 from collections import Counter
 from pathlib import Path
@@ -40,6 +41,8 @@ class Stopwatch:
             self._seconds[report.nodeid] += report.duration
 
     def pytest_sessionfinish(self):
+        if not os.access(ROOT, os.W_OK):
+            return  # as in the guests of `make rdma`
         MEASURED.parent.mkdir(exist_ok=True)
         with FileLock(MEASURED.with_suffix(".lock")):
             part = MEASURED.with_suffix(".part")
