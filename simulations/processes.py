@@ -388,7 +388,7 @@ def wait_calibrated(fleet: Fleet, site: str, timeout_s: float) -> mesh.Snapshot:
         snapshot = wait_converged(fleet, site, deadline - time.monotonic())
         if not snapshot.preliminary:
             return snapshot
-        time.sleep(POLL_S)
+        time.sleep(5)  # frequent calls would disturb the calibration, which then starts again
     raise DrillError(f"the devices were not calibrated within {timeout_s:g} s")
 
 
