@@ -28,8 +28,8 @@ TESTS = (
     "tests/transport/test_transport_collectives.py::test_all_reduce_works_across_processes_and_a_killed_rank_breaks_it",
     *("-k", "ucx", "-vv", "-rP", "--maxfail=3", "--tb=short", "--assert=plain"),
 )
-#: An old processor, which is quicker to emulate, with what the wheel of llama.cpp needs.
-CPU = "Nehalem,+xsave,+avx,+avx2,+bmi1,+bmi2,+f16c,+fma"
+#: The oldest processor on which the wheel of llama.cpp loads.
+CPU = "Haswell-noTSX,check=off"
 EXIT_MARK = "pytest ended with "
 
 INIT = """\

@@ -7,6 +7,7 @@ computes on both. The wake-up is a socket pair, which works wherever `selectors`
 
 from __future__ import annotations
 
+import os
 import select
 import selectors
 import socket
@@ -127,8 +128,10 @@ def wait_any(fabrics: Sequence[Waitable], timeout_s: float, *, spin_s: float = S
                 moved = True
         if moved:
             return
-        if time.perf_counter() >= spin_end:
+        if (later := time.perf_counter()) >= spin_end:
             break
+        if later > now + SPIN_S:
+            os.sched_yield()  # the awaited process may need this very core
     for fabric in fabrics:
         if not fabric.arm():
             fabric.take_wake()

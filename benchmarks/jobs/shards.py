@@ -7,6 +7,8 @@ Each site is a network namespace with one thread to compute on, and their traffi
 serve `strategy="tensor_parallelism"` with `min_latency=low`, and the plan that this call did not choose: one device, or
 two shards. Drafts are off. `--llama-bin` adds llama-server with its RPC and, at the first link, on one and two threads.
 
+The emulator of links takes processor time from the shards. With a round trip of 0 the peers use loopback instead.
+
 A client asks all servers in turns. `decode` and `prefill` are medians of the ratios to Isthmus on one device in the
 same turn, and prefill counts the time to the first token.
 """
@@ -17,6 +19,7 @@ import argparse
 import contextlib
 import itertools
 import json
+import os
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -36,8 +39,8 @@ from simulations.wide_area import Line, host
 ONE_DEVICE, SHARDS = "one device", "two shards"
 #: A switch's buffer. The default of a `Line` is that of a router on a long path.
 QUEUE_BYTES: Final = 4 << 20
-#: Questions in one prompt, which then has about a hundred tokens.
-QUESTIONS: Final = 8
+#: Questions in one prompt, which then has about seventy tokens.
+QUESTIONS: Final = 5
 COLUMNS: Final = ("rtt_ms", "gbits", "server", "chosen", "tokens_per_s", "predicted", "ttft_s", "decode", "prefill")
 
 
@@ -51,9 +54,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         prompts = _prompts()
         for rtt_ms, gbits in itertools.product(options.rtt_ms, options.gbits):
             connect(spaces, line := Line(gbits * 1e9, rtt_ms / 1e3, queue_bytes=QUEUE_BYTES))
-            with peers(places, options.llama_library) as fleet:
+            with peers(places if rtt_ms else places[:1] * 2, options.llama_library) as fleet:
                 wait_measured(fleet, line)
                 ours, plans = _serve(fleet, options.model)
+                _pin_workers(fleet)
                 answers = _race([*ours, *theirs], list(itertools.islice(prompts, options.count)), options.tokens)
             for row in figures(answers):
                 rows.append({"rtt_ms": rtt_ms, "gbits": gbits, **row, **plans.get(row["server"], {})})
@@ -116,6 +120,14 @@ def _serve(fleet: Fleet, model: Path) -> tuple[list[ChatServer], dict[str, dict[
             )
             asked = {"shards": [1 if name == SHARDS else 2]}
     return servers, plans
+
+
+def _pin_workers(fleet: Fleet) -> None:
+    """Give each site a core, as machines of their own would have. Linux moves a woken process to the waker's core."""
+    if sys.platform == "linux":
+        for site, core in zip(fleet.sites, sorted(os.sched_getaffinity(0)), strict=False):
+            for worker in fleet.workers(site):
+                worker.cpu_affinity([core])
 
 
 def _race(servers: Sequence[ChatServer], prompts: Sequence[str], tokens: int) -> dict[str, list[TimedAnswer]]:

@@ -42,13 +42,14 @@ _META = struct.Struct("<IBBxxIxxxx")
 class Exchange:
     """One rank's channels to the other ranks, and the messages in flight. Raises the same errors as `Group`."""
 
-    def __init__(self, rank: int, size: int, channels: Mapping[int, Channel]) -> None:
+    def __init__(self, rank: int, size: int, channels: Mapping[int, Channel], message_spin_s: float = 0.0) -> None:
         self.rank = rank
         self.size = size
         self.channels = dict(channels)
         self.others = sorted(channels)
         self.fabrics: list[Fabric] = list({id(c.fabric): c.fabric for c in channels.values()}.values())
         self.spin_s: float = getattr(self.fabrics[0], "spin_s", 0.0) if self.fabrics else 0.0
+        self._message_spin_s = max(self.spin_s, message_spin_s)
         self._sequence = 0
         self._operation = 0
         self._dtype = 0
@@ -183,7 +184,7 @@ class Exchange:
         else:
             self._failed(channel, channel.stashed(FAILED))
         due_s = None if channel is None else channel.due_s
-        wait_any(self.fabrics, left_s if due_s is None else min(left_s, due_s), spin_s=self.spin_s)
+        wait_any(self.fabrics, left_s if due_s is None else min(left_s, due_s), spin_s=self._message_spin_s)
 
     def _look(self, but: Channel | None) -> None:
         """Raise if any rank reported a failure, skipping the channel `but`. The awaited rank may be waiting for a lost

@@ -53,6 +53,7 @@ class Group:
       all-reduces use the vendor's library if `vendor` names one for the device.
     - stream_ordered: the vendor's library only enqueues operations on the GPU's stream, and the caller calls `settle`
       before the host reads their results.
+    - message_spin_s: how long to poll for another rank's message before sleeping, if longer than the fabric would.
 
     A mismatch between ranks in operation, size or dtype is detected and breaks the group. Every operation may raise
     ChannelBroken (also when a rank is lost), ChannelClosed or TransportTimeout; the group is then unusable. A
@@ -70,6 +71,7 @@ class Group:
         device: str = "cpu",
         vendor: Callable[[str], str | None] = backend_for,
         stream_ordered: bool = False,
+        message_spin_s: float = 0.0,
     ) -> None:
         if not 0 <= rank < size:
             raise ValueError(f"rank {rank} of {size}")
@@ -79,7 +81,7 @@ class Group:
         self.size = size
         self.costs = MessageCosts()
         self._near_ranks = near_ranks
-        self._x = Exchange(rank, size, channels)
+        self._x = Exchange(rank, size, channels, message_spin_s)
         self._chosen: dict[int, str] = {}
         self._to_meet = beside and size > 1
         self._shared_memory: SharedMemory | None = None

@@ -14,6 +14,8 @@ from transport.collectives.tensors import Tensor
 
 #: How long a shard waits for the others of its stage to open their channels, and for NCCL to set itself up.
 MEET_S: Final = 120.0
+#: Shards of llama.cpp mostly reach a sum within this time of each other. Sleeping there cost up to 5 % of a token.
+GGML_SPIN_S: Final = 1e-3
 
 
 class TimedGroup:
@@ -85,8 +87,7 @@ def open_group(assignment: Assignment, links: RingChannels, clock: Callable[[], 
 
     # Name the device as tensors report it: torch reads "cuda" as the first GPU.
     device = "cuda:0" if assignment.device == "cuda" else assignment.device
-    device = "cpu" if assignment.backend == GGML else device  # llama.cpp's shards sum in host memory
-    group = Group(
-        assignment.rank, assignment.size, links.shards, beside=links.beside, device=device, stream_ordered=True
-    )
+    # llama.cpp's shards sum in host memory.
+    options: dict[str, Any] = {"message_spin_s": GGML_SPIN_S} if assignment.backend == GGML else {"device": device}
+    group = Group(assignment.rank, assignment.size, links.shards, beside=links.beside, stream_ordered=True, **options)
     return TimedGroup(group, clock, assignment.protocol)
