@@ -34,7 +34,7 @@ def model(tmp_path_factory):
 
 @pytest.fixture
 async def crew(model):
-    with trio.fail_after(60):
+    with trio.fail_after(180):  # three workers import torch one after the other, on shared cores
         async with WorkerPool.open(place=LOOPBACK, backends=("tcp",)) as pool:
             yield Crew(pool, model)
 
