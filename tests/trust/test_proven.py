@@ -36,7 +36,9 @@ def _world(tmp_path):
 
         def member(self, site):
             joining = Joiner(
-                tmp_path / f"{site}{len(self.looks)}", Invitation.parse(self.authority.invite(NOW, [AT])), site
+                tmp_path / f"{site}{len(self.looks)}",
+                Invitation.parse(self.authority.invite(NOW, [AT], site=site)),
+                site,
             )
             return joining.finish(self.authority.redeem(joining.request, NOW), NOW)
 

@@ -39,7 +39,7 @@ def manifest(style="transformers", *, tied=False):
 def part(start=0, end=LAYERS, kv=(0, KV), columns=(0, COLUMNS), vocabulary=(0, VOCAB), rank0=True, heads=None):
     return SimpleNamespace(
         start=start, end=end, kv_heads=kv, heads=heads, columns=columns, vocabulary=vocabulary,
-        first=start == 0, last=end == LAYERS, rank0=rank0, head=False, size=2,
+        first=start == 0, last=end == LAYERS, rank0=rank0, head=False, size=2, totals=(),
     )  # fmt: skip
 
 

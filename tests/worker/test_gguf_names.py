@@ -26,7 +26,8 @@ def test_a_file_is_found_opened_and_hashed(tmp_path, monkeypatch, suffix):
     writer.close()
     assert resolve(str(file)) == resolve(str(tmp_path)) == file and is_bare(str(file))
     monkeypatch.chdir(tmp_path)
-    assert model_name(f"absent{suffix}") == str(tmp_path / f"absent{suffix}")
+    assert model_name(f"folder/absent{suffix}") == str(tmp_path / f"folder/absent{suffix}")
+    assert model_name(f"absent{suffix}") == f"absent{suffix}"  # another site may serve it
     (tmp_path / "config.json").write_text('{"num_hidden_layers": 1}')
     assert scan(tmp_path, "gull").weight_files == {file.name}
     before = same_files(tmp_path)
