@@ -158,6 +158,18 @@ class StripingPipe(Protocol):
         ...
 
 
+@runtime_checkable
+class BusyPollingPipe(Protocol):
+    """A pipe that can wait for a message without its fabric, which takes a third of the calls."""
+
+    def busy_poll(self, spin_s: float) -> memoryview | None:
+        """Spin for up to `spin_s` on this pipe alone, and return its next message. Never raises.
+
+        After None, `Fabric.progress` and `Pipe.take` give whatever else has happened.
+        """
+        ...
+
+
 class Listener(Protocol):
     """A listening endpoint that accepts incoming pipes."""
 

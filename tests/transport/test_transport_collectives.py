@@ -6,6 +6,7 @@ import threading
 import time
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 from transport_harness import PROCESSES, Neighbour, connect_pair
@@ -284,6 +285,48 @@ def test_ranks_that_disagree_are_found_out(other):
 
     results = run(2, work)
     assert any(isinstance(result, ChannelBroken) for result in results)
+
+
+@pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.parametrize("size", [2, 3, 4])
+@pytest.mark.parametrize("width", [576, 8192])
+def test_repeated_sums_of_rows_give_the_same_bits_and_let_other_messages_pass(backend, size, width):
+    """Rank 1 has tensors, and so takes the general path."""
+
+    def work(group):
+        sums, channels = [], group._x.channels.values()
+        for number in range(20):
+            for channel in channels if number % 5 == 3 else ():
+                channel.send(b"%d" % number)
+            term = noise(group.rank, (width,), torch.float32)
+            sums.append(np.asarray(group.all_reduce_(term if group.rank == 1 else term.numpy(), 20)).tobytes())
+        return set(sums), {tuple(int(each.receive(20).meta) for _ in range(4)) for each in channels}
+
+    expected = {summed(size, (width,), torch.float32).numpy().tobytes()}, {(3, 8, 13, 18)}
+    assert run(size, work, backend=backend, message_spin_s=0.01) == [expected] * size
+
+
+@pytest.mark.parametrize(
+    ("other", "said"),
+    [
+        (lambda group: group.all_reduce_(np.ones(1, np.float32), 20), "4 bytes where 16 were due"),
+        (lambda group: group.all_reduce_(np.ones(4, np.int32), 20), "another collective"),
+        (lambda group: group._x.tell(ChannelBroken("its device is lost")), "its device is lost"),
+        (lambda group: group._x.channels[0].abort(), "the neighbour is gone"),
+        (lambda group: group._x.channels[0].close(), "closed"),
+    ],
+    ids=["size", "dtype", "failure", "reset", "goodbye"],
+)
+def test_a_rank_that_spins_for_a_sum_learns_what_came_instead(other, said):
+    def work(group):
+        group.all_reduce_(np.ones(4, np.float32), 20)
+        if group.rank == 0:
+            group._x.channels[1].send(b"summed")
+            return group.all_reduce_(np.ones(4, np.float32), 20)
+        group._x.channels[0].receive(20)
+        return other(group)
+
+    assert said in str(run(2, work, backend="tcp", message_spin_s=0.1)[0])
 
 
 def test_a_rank_that_never_comes_is_a_deadline_that_names_it():

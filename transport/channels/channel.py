@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable
 from typing import Any, cast
 
-from transport.base import Buffer, Fabric, Pipe, StripingPipe, Ticket
+from transport.base import Buffer, BusyPollingPipe, Fabric, Pipe, StripingPipe, Ticket
 from transport.channels.devices import DevicePayloads
 from transport.channels.emulate import DelayLine
 from transport.channels.heartbeats import Heartbeats
@@ -59,6 +59,7 @@ class Channel:
         self.name = name
         self._pipe = pipe
         self._line: DelayLine[Message] | None = DelayLine(delay_s) if delay_s > 0 else None
+        self._busy_poll = pipe.busy_poll if self._line is None and isinstance(pipe, BusyPollingPipe) else None
         self._stash = Stash()
         self._aside = self._stash.messages
         self._sealed = sealed
@@ -165,6 +166,19 @@ class Channel:
                 return found
         self.fabric.progress()
         return self._arrived(kind)
+
+    def busy_poll(self, lane: int, spin_s: float) -> Message | None:
+        """Spin for up to `spin_s` for the answer of a neighbour in lock step. After None, go on with `poll`.
+
+        Meanwhile no other channel makes progress. Where the backend cannot spin on one pipe, this returns None at once.
+        """
+        if self._busy_poll is None or self._aside or (data := self._busy_poll(spin_s)) is None:
+            return None
+        message = self._pull(data)
+        if message is None or message.kind == lane:
+            return message
+        self._stash.put(message)
+        return None
 
     def _arrived(self, kind: int | None) -> Message | None:
         """Return the next message of `kind` that has already arrived, or None. Messages of other kinds are stashed.
@@ -284,8 +298,8 @@ class Channel:
             raise ended
         return message
 
-    def _pull(self) -> Message | None:
-        """Read and decode the pipe's next message, or return None.
+    def _pull(self, taken: memoryview | None = None) -> Message | None:
+        """Read and decode the pipe's next message, which the caller may have `taken` already, or return None.
 
         With a delay line the message is queued there, and the result only signals that one arrived.
         """
@@ -293,7 +307,8 @@ class Channel:
             if self._ended is not None:
                 raise again(self._ended)
             try:
-                data: Any = self._pipe.take(self._stash.has_capacity)
+                data: Any = self._pipe.take(self._stash.has_capacity) if taken is None else taken
+                taken = None
             except TransportError as error:
                 self._ended = self._named(error)
                 continue

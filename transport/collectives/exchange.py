@@ -11,7 +11,9 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import TypeVar
 
-from transport.base import Fabric, Ticket
+import numpy as np
+
+from transport.base import Buffer, Fabric, Ticket
 from transport.channels.channel import Channel
 from transport.channels.messages import Message
 from transport.collectives.tensors import (
@@ -20,6 +22,7 @@ from transport.collectives.tensors import (
     as_bytes,
     as_tensor,
     dtype_code,
+    wrong_size,
 )
 from transport.errors import ChannelBroken, TransportError, TransportTimeout
 from transport.waiting import Waitable, wait_any
@@ -37,6 +40,7 @@ SUM = 1 << 31
 #: Number of the operation, its kind, the dtype, and which part of it this message is. Padded to 16 bytes, so that the
 #: payload is aligned.
 _META = struct.Struct("<IBBxxIxxxx")
+_FLOAT32 = dtype_code(np.dtype(np.float32))
 
 
 class Exchange:
@@ -81,6 +85,38 @@ class Exchange:
         self._sequence = (self._sequence + 1) & 0xFFFFFFFF
         return result
 
+    def sum_rows(self, operation: int, values: np.ndarray, timeout_s: float) -> None:
+        """Run `algorithms.one_shot` on a short, flat float32 array, with the same messages and the same result.
+
+        A decode step does this twice a layer, after the weights have emptied the CPU's caches. Each call of a Python
+        function then costs a microsecond, so this path makes few.
+        """
+        meta, data = _META.pack(self._sequence, operation, _FLOAT32, 0), values.tobytes()
+        self._operation, self._dtype, self._deadline = operation, _FLOAT32, time.monotonic() + timeout_s
+        try:
+            for channel in self.channels.values():
+                if not (ticket := channel.send(meta, data, kind=COLLECTIVE)).done:
+                    self._tickets.append(ticket)
+            # The first two terms may change places, so ranks 0 and 1 add to what they hold.
+            for rank in range(self.size) if self.rank > 1 else self.others:
+                term: Buffer = data
+                if rank != self.rank:
+                    message = self.channels[rank].busy_poll(COLLECTIVE, self._message_spin_s)
+                    term = message.payload if message and message.meta == meta else self.take(rank, (0,), message)[1]
+                    if len(term) != len(data):
+                        raise wrong_size(len(term), len(data))
+                if rank == 0 and self.rank > 1:
+                    values[:] = np.frombuffer(term, np.float32)
+                else:
+                    values += np.frombuffer(term, np.float32)
+            if self._tickets:
+                self.sent()
+        except TransportError as error:
+            self._tickets.clear()
+            self.tell(error)
+            raise
+        self._sequence = (self._sequence + 1) & 0xFFFFFFFF
+
     def allowed_s(self, nbytes: int) -> float:
         """The timeout, in seconds, of an operation on tensors of `nbytes`. Each channel carries at most one tensor from
         every rank.
@@ -113,14 +149,14 @@ class Exchange:
         """Receive the next message from `rank` as a flat tensor of `count` elements (None: any number)."""
         return as_tensor(self.take(rank, (part,))[1], dtype, count)
 
-    def take(self, rank: int, parts: Iterable[int]) -> tuple[int, memoryview]:
-        """Wait for the next message from `rank`, and return its part code and its payload.
+    def take(self, rank: int, parts: Iterable[int], message: Message | None = None) -> tuple[int, memoryview]:
+        """Wait for the next message from `rank`, unless it is given, and return its part code and its payload.
 
         The message must belong to the current collective operation, and its part code must be one of `parts`.
         """
         channel = self.channels[rank]
         while True:
-            message = channel.poll(COLLECTIVE)
+            message = message or channel.poll(COLLECTIVE)
             if message is None and self.size > 2:
                 self._look(channel)
                 message = channel.poll(COLLECTIVE)  # polling the other channels may have received it

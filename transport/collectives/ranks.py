@@ -25,7 +25,7 @@ import numpy as np
 from transport.channels.channel import Channel
 from transport.collectives.algorithms import ALGORITHMS as _ALGORITHMS
 from transport.collectives.algorithms import down
-from transport.collectives.choice import MessageCosts, choose
+from transport.collectives.choice import ONE_SHOT, MessageCosts, choose
 from transport.collectives.exchange import SUM, Exchange
 from transport.collectives.shared_memory import SharedMemory, SharedMemoryUnavailable
 from transport.collectives.tensors import Tensor, host, write_back
@@ -36,6 +36,10 @@ ALGORITHMS = tuple(_ALGORITHMS)
 
 #: Operation codes, in addition to those of `transport.collectives.algorithms`.
 _BROADCAST, _GATHER, _ALL_GATHER, _SCATTER, _COSTS, _OFFER, _VOTE, _DEVICE_OFFER, _DEVICE_VOTE = range(16, 25)
+
+_ONE_SHOT = _ALGORITHMS[ONE_SHOT][0]
+#: Up to this size an all-reduce costs its calls, and beyond it its copies.
+_ROWS_BYTES = 48 << 10
 
 #: Rounds of `measure`, and the bytes of its long messages.
 _ROUNDS = 20
@@ -83,6 +87,8 @@ class Group:
         self._near_ranks = near_ranks
         self._x = Exchange(rank, size, channels, message_spin_s)
         self._chosen: dict[int, str] = {}
+        #: The shape and dtype of the last all-reduce that suits `Exchange.sum_rows`. The layers of a step repeat it.
+        self._rows: tuple[object, ...] = ()
         self._to_meet = beside and size > 1
         self._shared_memory: SharedMemory | None = None
         self._timeout_s: float | None = None
@@ -118,6 +124,9 @@ class Group:
 
         algorithm: one of `ALGORITHMS`, the same at every rank; None chooses automatically.
         """
+        if type(tensor) is np.ndarray and (tensor.shape, tensor.dtype) == self._rows and algorithm is None:
+            self._x.sum_rows(_ONE_SHOT, tensor, self._x.allowed_s(tensor.nbytes) if timeout_s is None else timeout_s)
+            return tensor
         if self._shared_memory is not None and algorithm is None and getattr(tensor, "is_cpu", False):
             self._over_memory(tensor, timeout_s)
             return tensor
@@ -137,6 +146,8 @@ class Group:
             name = self._choose(flat.nbytes) if algorithm is None else algorithm
             number, work = _ALGORITHMS[name]
             self._x.run(number, flat, timeout_s, lambda: work(self._x, flat, self._near_ranks))
+            if algorithm is None and name == ONE_SHOT and flat.dtype == np.float32 and flat.nbytes <= _ROWS_BYTES:
+                self._rows = flat.shape, flat.dtype
         write_back(tensor, flat)
         return tensor
 
@@ -227,6 +238,7 @@ class Group:
             max(one_way_s - 2 * work_s, 1e-9), work_s, max(long_s - one_way_s, 1e-9) / _LONG_BYTES
         )
         self._chosen.clear()
+        self._rows = ()
         return self.costs
 
     # -- over memory

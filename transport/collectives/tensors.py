@@ -95,13 +95,18 @@ def as_tensor(data: memoryview, dtype: Dtype, count: int | None) -> Tensor:
     """
     due = data.nbytes - data.nbytes % dtype.itemsize if count is None else count * dtype.itemsize
     if data.nbytes != due:
-        raise ChannelBroken(f"a rank sent {data.nbytes} bytes where {due} were due; the shards run different code")
+        raise wrong_size(data.nbytes, due)
     if not data.nbytes:
         return library_of(dtype).empty(0, dtype=dtype)
     # frombuffer warns about read-only memory, and needs the element's alignment.
     if data.readonly:
         data = memoryview(bytearray(data))
     return library_of(dtype).frombuffer(data, dtype=dtype)
+
+
+def wrong_size(sent_bytes: int, due_bytes: int) -> ChannelBroken:
+    """The error for a payload of another size than the collective's."""
+    return ChannelBroken(f"a rank sent {sent_bytes} bytes where {due_bytes} were due; the shards run different code")
 
 
 def add_in_order(parts: Sequence[Tensor], out: Tensor) -> None:

@@ -202,6 +202,17 @@ class TcpPipe:
             raise self._ended_error()
         return None
 
+    def busy_poll(self, spin_s: float) -> memoryview | None:
+        """Spin on the first connection for the next message, unless the pipe has other work."""
+        if not (self._ended or self._linger_by or self._out.unsent_bytes or self._connection.connecting):
+            try:
+                return self._receiver.busy_poll(self._connection.sock, spin_s)
+            except FrameError as error:
+                self.dishonest(str(error))
+            except OSError as error:
+                self.broken(error)
+        return None
+
     def trust(self) -> None:
         """Lift the limits of an unauthenticated pipe: accept any number of messages of any legal size."""
         self._receiver.trust()

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import os
 import socket
+import time
 from collections import deque
 from collections.abc import Callable
 from typing import Final
 
 from transport.tcp.records import DATA, STAGING_BYTES, RecordReader
 from transport.tcp.stripes import Resequencer
+from transport.waiting import SPIN_S
 
 #: Reading stops while this many bytes are queued. The kernels' buffers then fill, and the neighbour's `pending_bytes`
 #: grows.
@@ -120,10 +123,7 @@ class Receiver:
             if count == 0:
                 self.silent = True
             elif target is None:
-                for kind, body in records.parse(staging[:count]):
-                    self._sort(kind, body)
-                    if self._ended:
-                        return True
+                self._parse(staging[:count])
             elif (record := records.filled(count)) is not None:
                 self._sort(*record)
             if not self.reads:
@@ -131,6 +131,37 @@ class Receiver:
             if target is None and count < STAGING_BYTES and records.trusted:
                 return True  # the kernel's buffer is empty; asking again would cost a system call
         return moved
+
+    def busy_poll(self, sock: socket.socket, spin_s: float) -> memoryview | None:
+        """Read until there is a message, and take it; None after `spin_s`, or where `read` must decide.
+
+        Raises what `read` raises.
+        """
+        if self.order is not None or not self._records.trusted:
+            return None
+        began = time.perf_counter()
+        while not self.messages:
+            try:
+                data = self._staging[: sock.recv_into(self._staging)]
+            except BlockingIOError:
+                if time.perf_counter() > began + SPIN_S:
+                    os.sched_yield()  # the awaited process may need this very core
+            else:
+                if (message := self._records.lone_message(data)) is not None:
+                    self.count += 1
+                    return message
+                self._parse(data)
+                if self._ended or not data:
+                    return None
+            if time.perf_counter() >= began + spin_s:
+                return None
+        return None if self.full else self.take()
+
+    def _parse(self, data: memoryview) -> None:
+        for kind, body in self._records.parse(data):
+            self._sort(kind, body)
+            if self._ended:
+                return
 
     def _sort(self, kind: int, body: memoryview) -> None:
         if kind != DATA:

@@ -135,6 +135,13 @@ class RecordReader:
             if (record := self._complete()) is not None:
                 yield record
 
+    def lone_message(self, data: memoryview) -> memoryview | None:
+        """A copy of the message if the received bytes are exactly one DATA record. Otherwise call `parse`."""
+        length = len(data) - HEAD_BYTES
+        if self._body is None and not self._head and length >= 0 and _HEAD.unpack_from(data)[0] == DATA << 56 | length:
+            return memoryview(bytearray(data[HEAD_BYTES:]))
+        return None
+
     def clear(self) -> None:
         """Release the memory of the record that is arriving."""
         self._body = None
