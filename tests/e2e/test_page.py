@@ -31,6 +31,7 @@ MAX_BYTES = 400_000
 LOST_MS, TOLD_MS = 30_000, 15_000
 READY_MS = 1000 * READY_TIMEOUT_S
 LEAVE_S = 30.0
+END_TOKEN = "2"
 
 
 @pytest.fixture(scope="module", name="browser")
@@ -63,6 +64,17 @@ def _open_tab(browser, fleet):
             return new
 
         yield tab
+
+
+def ask_for_a_long_answer(tab):
+    """Send a message whose answer fills the context. With the page's random seed it could end after any token."""
+
+    def seeded(route):
+        route.continue_(post_data=route.request.post_data_json | {"seed": 1, "logit_bias": {END_TOKEN: -100}})
+
+    tab.view.route("**/v1/chat/completions", seeded)
+    tab.view.get_by_label("Message").fill("Hello")
+    tab.view.keyboard.press("Enter")
 
 
 def test_it_shows_sites_links_jobs_and_the_lines_to_copy(fleet, open_tab):
@@ -112,8 +124,7 @@ def test_it_tells_what_a_loss_would_do(open_tab, site):
 def test_one_can_chat_with_any_job(open_tab, site):
     tab = open_tab("Chat", site)
     expect(tab.view.locator(".picker span")).to_have_text(MARKUP)
-    tab.view.get_by_label("Message").fill("Hello")
-    tab.view.keyboard.press("Enter")
+    ask_for_a_long_answer(tab)
     expect(tab.view.locator(".turn.assistant small")).to_contain_text("first token after", timeout=TOLD_MS)
     expect(tab.view.locator("#ring .stop b")).to_have_text(["a", "c"])
     expect(tab.view.locator("#ring data")).to_have_text([re.compile(r"^[\d.]+ ms$")] * 4)
@@ -141,8 +152,7 @@ def test_a_model_is_planned_started_asked_and_stopped_from_the_page(open_tab, ti
     job, seen = (each.view.locator("#jobs article").filter(has_text="second") for each in (tab, other))
     expect(job.locator(".state")).to_have_text("ready", timeout=READY_MS)
     job.get_by_label("Chat with second").click()
-    tab.view.get_by_label("Message").fill("Hello")
-    tab.view.keyboard.press("Enter")
+    ask_for_a_long_answer(tab)
     expect(tab.view.locator(".turn.assistant small")).to_contain_text("second · first token", timeout=TOLD_MS)
     tab.view.get_by_role("button", name="Stop").click()
     tab.show("Models")
