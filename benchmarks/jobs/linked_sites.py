@@ -38,11 +38,12 @@ def connect(spaces: Sites, line: Line) -> None:
         spaces.set(one, other, line)
 
 
-def peers(places: Sequence[Place], llama_library: Path | None) -> Fleet:
-    """A peer for each place, not yet started."""
+def peers(places: Sequence[Place], llama_library: Path | None, speeds: Sequence[str] = ()) -> Fleet:
+    """A peer for each place, not yet started. `speeds` are appended to the sites' `--device` options."""
     named = {f"site{number}": place for number, place in enumerate(places)}
     settings = {} if llama_library is None else {"llama_library": str(llama_library.resolve())}
-    return Fleet([SiteSpec(name, (DEVICE,)) for name in named], settings=settings, places=named, http=True)
+    sites = [SiteSpec(name, (DEVICE + speed,)) for name, speed in itertools.zip_longest(named, speeds, fillvalue="")]
+    return Fleet(sites, settings=settings, places=named, http=True)
 
 
 def wait_measured(fleet: Fleet, line: Line) -> None:

@@ -1,13 +1,14 @@
 """Measures tensor parallelism on a GGUF file over two near sites, beside one device and beside llama.cpp.
 
     python -m benchmarks.jobs.shards [--model FILE] [--llama-bin DIR] [--llama-library DIR] [--rtt-ms MS ...]
-        [--gbits N ...] [--count N] [--tokens N] [--json]
+        [--gbits N ...] [--count N] [--tokens N] [--slow] [--json]
 
 Each site is a network namespace with one thread to compute on, and their traffic is encrypted. For each link new peers
 serve `strategy="tensor_parallelism"` with `min_latency=low`, and the plan that this call did not choose: one device, or
 two shards. Drafts are off. `--llama-bin` adds llama-server with its RPC and, at the first link, on one and two threads.
 
 The emulator of links takes processor time from the shards. With a round trip of 0 the peers use loopback instead.
+`--slow` takes half of the second site's core away. Calibration ignores other processes, so the speeds are then stated.
 
 A client asks all servers in turns. `decode` and `prefill` are medians of the ratios to Isthmus on one device in the
 same turn, and prefill counts the time to the first token.
@@ -31,6 +32,7 @@ from benchmarks.command import command
 from benchmarks.compute.llama_cpp import DEFAULT_MODEL
 from benchmarks.jobs import chats, rpc
 from benchmarks.jobs.chats import ChatServer, TimedAnswer
+from benchmarks.jobs.half_speed import half_speed
 from benchmarks.jobs.linked_sites import FIRST, LOADING, TIMEOUT_S, connect, namespaces, peers, wait_measured
 from mesh.cli.tables import table
 from simulations.processes import Fleet, Place, ending_on_signals
@@ -41,6 +43,7 @@ ONE_DEVICE, SHARDS = "one device", "two shards"
 QUEUE_BYTES: Final = 4 << 20
 #: Questions in one prompt, which then has about seventy tokens.
 QUESTIONS: Final = 5
+UNEQUAL_SPEEDS: Final = (",flops=64e9,bandwidth=10e9", ",flops=32e9,bandwidth=5e9")
 COLUMNS: Final = ("rtt_ms", "gbits", "server", "chosen", "tokens_per_s", "predicted", "ttft_s", "decode", "prefill")
 
 
@@ -51,14 +54,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
         places = [Place(host(site), spaces.spaces[site]) for site in range(2)]
         connect(spaces, LOADING)
         theirs = [stack.enter_context(each) for each in _llama_cpp(options, places)]
-        prompts = _prompts()
+        prompts, speeds = _prompts(), UNEQUAL_SPEEDS if options.slow else ()
         for rtt_ms, gbits in itertools.product(options.rtt_ms, options.gbits):
             connect(spaces, line := Line(gbits * 1e9, rtt_ms / 1e3, queue_bytes=QUEUE_BYTES))
-            with peers(places if rtt_ms else places[:1] * 2, options.llama_library) as fleet:
+            with peers(places if rtt_ms else places[:1] * 2, options.llama_library, speeds) as fleet:
                 wait_measured(fleet, line)
                 ours, plans = _serve(fleet, options.model)
                 _pin_workers(fleet)
-                answers = _race([*ours, *theirs], list(itertools.islice(prompts, options.count)), options.tokens)
+                with half_speed(_cores()[1]) if options.slow else contextlib.nullcontext():
+                    answers = _race([*ours, *theirs], list(itertools.islice(prompts, options.count)), options.tokens)
             for row in figures(answers):
                 rows.append({"rtt_ms": rtt_ms, "gbits": gbits, **row, **plans.get(row["server"], {})})
                 print(json.dumps(rows[-1]), file=sys.stderr)
@@ -125,9 +129,16 @@ def _serve(fleet: Fleet, model: Path) -> tuple[list[ChatServer], dict[str, dict[
 def _pin_workers(fleet: Fleet) -> None:
     """Give each site a core, as machines of their own would have. Linux moves a woken process to the waker's core."""
     if sys.platform == "linux":
-        for site, core in zip(fleet.sites, sorted(os.sched_getaffinity(0)), strict=False):
+        for site, core in zip(fleet.sites, _cores(), strict=False):
             for worker in fleet.workers(site):
                 worker.cpu_affinity([core])
+
+
+def _cores() -> list[int]:
+    cores: list[int] = []
+    if sys.platform == "linux":
+        cores = sorted(os.sched_getaffinity(0))
+    return cores
 
 
 def _race(servers: Sequence[ChatServer], prompts: Sequence[str], tokens: int) -> dict[str, list[TimedAnswer]]:
@@ -153,6 +164,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--gbits", type=float, nargs="+", default=[10.0, 1.0], metavar="N", help="its rates, in Gbit/s")
     add("--count", type=int, default=5, metavar="N", help="turns for each link")
     add("--tokens", type=int, default=32, metavar="N", help="the most tokens of an answer")
+    add("--slow", action="store_true", help="run the second site at half speed")
     add("--json", action="store_true", help="print the rows as JSON")
     return parser
 
