@@ -3,7 +3,7 @@
 import shutil
 
 import pytest
-from drills import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S
+from drills import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, converged, site
 from far_peers import GREEDY, far_fleet, served, sites_with_folders
 from small import eventually
 
@@ -39,6 +39,15 @@ def check_drafts(job, expected):
     assert drafted.token_ids == plain.token_ids == expected
     assert not plain.timings.get("drafted") and drafted.timings["accepted"] > TOKENS / 4
     assert not drafted.timings["recoveries"]
+
+
+@pytest.mark.long
+def test_sharded_stages_verify_the_trees_of_a_draft_model(pair):
+    path, draft, expected = pair
+    with converged([site("a", count=2), site("b", count=2)], rtts_ms={frozenset("ab"): 240.0}) as (fleet, client):
+        job, _ = served(client, path, draft=str(draft), stages=2, shards=[2, 2], backend="ggml")
+        check_drafts(job, expected)
+        assert TREES in fleet.log(job.plan.ring[0])
 
 
 @pytest.mark.long

@@ -1,5 +1,6 @@
 """Near sites share the layers of a quantised GGUF file, and the answer outlasts a lost shard."""
 
+import shutil
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -17,14 +18,23 @@ PROMPT, TOKENS = list(range(30, 42)), 48
 
 
 @pytest.mark.usefixtures("model")
-def test_tensor_parallelism_runs_a_real_file_as_quantised_shards_and_survives_a_killed_site():
-    with converged([SiteSpec("a", SLOW), SiteSpec("b", SLOW)]) as (fleet, client):
-        job = client.submit(DRAFT, strategy="tensor_parallelism", constraints={"min_latency": "low"})
+def test_tensor_parallelism_runs_a_real_file_as_quantised_shards_and_survives_a_killed_site(tmp_path):
+    """Only `a` has the file."""
+    for name in "ab":
+        (tmp_path / name).mkdir()
+    path = shutil.copy(DRAFT, tmp_path / "a")
+    with converged([SiteSpec(name, SLOW, settings={"models": str(tmp_path / name)}) for name in "ab"]) as (
+        fleet,
+        client,
+    ):
+        job = client.submit(path, strategy="tensor_parallelism", constraints={"min_latency": "low"})
         job.wait(READY_TIMEOUT_S)
         [stage] = job.plan.stages
         assert {(each.site, each.held) for each in stage.shards} == {("a", "ggml q4_1"), ("b", "ggml q4_1")}
         with mesh.connect(fleet.address("b")) as other, ThreadPoolExecutor() as threads:
             answers = list(threads.map(lambda _: other.job(job.id).generate(COUNTING, max_tokens=TOKENS), range(3)))
+            [fetched] = other.status()["models"]
+        assert fetched["cached"] and 0 < fetched["bytes"] < DRAFT.stat().st_size
         assert [each.text for each in answers] == [COUNTED] * 3
         repeated = job.generate(f"{COUNTING}{COUNTED}\n" * 2 + COUNTING, max_tokens=TOKENS)
         assert repeated.text == COUNTED and repeated.timings["accepted"] and repeated.timings["cached"]

@@ -43,7 +43,7 @@ from mesh.worker.ring.timing import FrameArrivals, StageTimes
 from mesh.worker.speculative.completions import CompletionBuffer
 from mesh.worker.speculative.model import DraftModel
 from mesh.worker.speculative.tree import is_branch
-from topology.model import TAP_BYTES
+from topology.model import GGML, TAP_BYTES
 from transport import Channel, Message, TransportError
 
 _NOTHING: Final = memoryview(b"")
@@ -116,7 +116,9 @@ class Ring:
         self._sampler = Sampler(sample, assignment.context, clock, assignment.model)
         head = head_of(backend) if assignment.head else None
         self._head = None if head is None else HeadDrafter(head, sample, context=assignment.context, clock=clock)
-        trees = assignment.protocol >= _TREES_PROTOCOL and assignment.size == 1 and not assignment.head
+        # PyTorch's shards may differ in whether they share forks.
+        alike = assignment.size == 1 or assignment.backend == GGML
+        trees = assignment.protocol >= _TREES_PROTOCOL and alike and not assignment.head
         #: Whether this stage can hold the branches of a draft tree.
         self._takes_trees = trees and shares_forks(backend)
         #: Whether this stage has sent a branch in this epoch.
