@@ -217,6 +217,31 @@ def test_a_larger_kv_cache_costs_each_shard_what_a_plan_for_it_counts(model: Mod
     assert larger.memory_bytes == pytest.approx(planned(TWO, model, context=4096, concurrency=2).memory_bytes, abs=100)
 
 
+@pytest.mark.parametrize("now", [near(peer("a"), peer("b", 0.25)), near(*map(peer, "ab"), rtt_ms=20, bandwidth=1e6)])
+def test_running_shards_move_when_a_device_or_their_link_slows_down(now: Snapshot) -> None:
+    assert planned(now, previous=planned(TWO)).predicted.gain > STAY
+    assert planned(TWO, previous=planned(TWO)).predicted.gain == pytest.approx(0)
+
+
+def test_a_far_standby_holds_the_whole_stage_and_covers_either_shard() -> None:
+    plan = planned(mesh(list(map(peer, "abc")), {"a-b": 0.1, "a-c": 40, "b-c": 40}, bandwidth=10 * GBIT), standbys=1)
+    assert widths(plan) == [2]
+    assert [[shard.site for shard in plan.promoted({lost}).shards] for lost in "ab"] == [["c"], ["c"]]
+
+
+def test_replicas_share_near_sites_evenly_for_their_shards() -> None:
+    plan = partition(
+        near(*map(peer, "abcd")), MODEL, {"min_latency": "low", "replicas": 2}, strategy="tensor_parallelism"
+    )
+    assert [widths(each) for each in (plan, *plan.replicas)] == [[2], [2]]
+
+
+def test_a_step_as_predicted_corrects_nothing_where_memory_set_the_shares() -> None:
+    plan = planned(tight := near(peer("a", 0.5), peer("b", memory=400 * MIB)))
+    again = planned(corrected(tight, MeasuredRing(plan, [StageStep(plan.predicted.compute_ms / 1e3)])))
+    assert again.predicted.tokens_per_s == pytest.approx(plan.predicted.tokens_per_s, rel=0.02)
+
+
 def test_measured_steps_correct_the_speed_of_every_shard() -> None:
     plan = planned(TWO)
     slower = corrected(TWO, MeasuredRing(plan, [StageStep(2 * plan.predicted.compute_ms / 1e3)]))

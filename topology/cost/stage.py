@@ -42,6 +42,7 @@ from topology.cost.weights import (
 )
 from topology.model import DTYPE_BYTES, LOGIT_BYTES, Format, ModelSpec, Sharding
 from topology.network.network_model import NetworkModel, Node, Path
+from topology.plan import Shard
 
 #: Bytes that the last stage sends to the first: a token id, not a hidden state. Measured with framing and encryption,
 #: in a ring of three stages (docs/benchmarks.md).
@@ -115,19 +116,21 @@ def fit(
     last: bool,
     requests: int = 1,
     layers: int = 0,
+    running: Sequence[Shard] = (),
 ) -> Fit | None:
     """Split a stage's work over a group of devices and compute its cost.
 
     Returns None if there are too many devices, they cannot reach each other, or fewer than `layers` layers (at least
     one) fit. A llama.cpp device can be grouped only with others of its format, and a JAX device with none. Memory
-    includes `requests` KV caches of `context` tokens.
+    includes `requests` KV caches of `context` tokens. If the group is `running` shards of llama.cpp, it keeps
+    their shares.
     """
     nodes = tuple(sorted(group, key=lambda node: (-node.usable_bytes, node.rank))) if policy == "roomy" else group
     count = len(nodes)
     form = next((node.format for node in nodes if node.format is not None), None)
     if form is not None and (sharding := _sharding(nodes)) is not None:
         stage = ShardedStage(model, form, sharding, beside(nodes), context, requests, first, last)
-        return _sharded(network, stage, nodes, policy, layers)
+        return _sharded(network, stage, nodes, policy, layers, running=running)
     if form is not None:
         whole = _whole(model, form, context, nodes[0], policy, first=first, last=last, requests=requests)
         return whole if count == 1 and whole.capacity >= max(layers, 1) else None
@@ -263,11 +266,18 @@ def _sharding(nodes: Sequence[Node]) -> Sharding | None:
 
 
 def _sharded(
-    network: NetworkModel, stage: ShardedStage, nodes: tuple[Node, ...], policy: str, layers: int
+    network: NetworkModel,
+    stage: ShardedStage,
+    nodes: tuple[Node, ...],
+    policy: str,
+    layers: int,
+    *,
+    running: Sequence[Shard],
 ) -> Fit | None:
     """Compute the cost of a stage that llama.cpp runs on several devices; None if they cannot hold it together."""
     model, busy, path = stage.model, stage.nodes, _ggml_path(network, nodes)
-    if not path.reachable or shares_memory(nodes) or (found := stage.split(policy, layers)) is None:
+    held = tuple(zip(*((shard.kv_heads, shard.columns, shard.vocabulary) for shard in running), strict=True))
+    if not path.reachable or shares_memory(nodes) or (found := held or stage.split(policy, layers)) is None:
         return None
     kv_heads, columns, vocabulary = found
     parts = [stage.sharding.fractions(spans, model.vocab) for spans in zip(*found, strict=True)]

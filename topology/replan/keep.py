@@ -10,8 +10,8 @@ import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from topology.cost.stage import POLICIES
-from topology.model import ModelSpec
+from topology.cost.stage import POLICIES, fit
+from topology.model import GGML, ModelSpec
 from topology.network.network_model import Group, Node
 from topology.plan import SLOT, Plan, Shard, Standby, device_of
 from topology.replan.loaded import LoadedWeights
@@ -70,13 +70,38 @@ def kept(search: SiteSearch, previous: Plan, best: Candidate) -> list[Candidate]
 def unchanged(search: SiteSearch, previous: Plan) -> list[Candidate]:
     """Re-evaluate a job's previous placement on the current mesh, once for each policy of splitting a stage's work.
 
-    The result is empty if one of its devices is gone or lacks the memory.
+    Shards of llama.cpp count with the shares that they hold. The result is empty if a device is gone or lacks
+    the memory.
     """
     nodes = _nodes(search, previous)
     if not _same_shape(previous.model, search.model) or any(shard.key not in nodes for shard in previous.shards):
         return []
+    if any(len(stage.shards) > 1 and stage.rank0.backend == GGML for stage in previous.stages):
+        return _with_held_shares(search, previous, nodes)
     groups = [group for stage in previous.stages if (group := _surviving(nodes, stage.shards))]
     return [each for each in _all(search, groups, [stage.end - stage.start for stage in previous.stages]) if each]
+
+
+def _with_held_shares(search: SiteSearch, previous: Plan, nodes: Mapping[str, Node]) -> list[Candidate]:
+    """Price a running plan as it is, also where the assembler would now object to its shards."""
+    counts = tuple(stage.end - stage.start for stage in previous.stages)
+    fits = [
+        fit(
+            search.network,
+            search.model,
+            search.assembler.context,
+            tuple(nodes[shard.key] for shard in stage.shards),
+            "speed",
+            first=not stage.start,
+            last=stage is previous.stages[-1],
+            requests=search.constraints.requests,
+            layers=count,
+            running=stage.shards,
+        )
+        for stage, count in zip(previous.stages, counts, strict=True)
+    ]
+    priced = search.assembler.priced(tuple(filter(None, fits)), counts) if all(fits) else None
+    return [] if priced is None else [priced]
 
 
 def steadiest(

@@ -110,7 +110,7 @@ def _predictions(snapshot: Snapshot, measured: MeasuredRing) -> Iterator[tuple[S
             first=not stage.start,
             last=stage is plan.stages[-1],
             requests=1,
-            layers=0,
+            running=stage.shards,
         )
         if cost is not None:
             yield stage, step, cost

@@ -5,7 +5,8 @@ not take out both. Among those sites it should be where the ring would slow down
 shards at once (the assignment problem, with scipy's solver).
 
 A standby holds an exact copy of a shard if it can, because then the output stays bit-identical. It holds the whole
-stage instead if it has another backend, or if it must mirror a stage of several devices.
+stage instead if it has another backend, if it must mirror a stage of several devices, or if it is too far from shards
+of llama.cpp to sum with them.
 """
 
 from __future__ import annotations
@@ -50,8 +51,9 @@ def place(
         for index, stage in enumerate(ring.stages)
         for rank in range(len(stage.shards))
     ]
-    # One standby mirrors a stage, so each stage gets one before any gets a second.
-    shards.sort(key=lambda each: (assembler.constraints.mirror and each.rank > 0, -each.memory_bytes))
+    # One standby may hold a whole stage, so such a stage gets one before any gets a second.
+    whole = [assembler.constraints.mirror or each.sharding is not None for each in ring.fits]
+    shards.sort(key=lambda each: (whole[each.index] and each.rank > 0, -each.memory_bytes))
     free = [n for name in network.sites for n in network.nodes[name] if n.key not in taken]
     found: list[Standby] = []
     while len(found) < count:
@@ -117,7 +119,7 @@ class _Covered:
     def _whole(self, node: Node) -> _Option | None:
         group, layers, requested = self.ring.fits[self.index], self.ring.counts[self.index], self.assembler.constraints
         copies = node.format == group.nodes[0].format and not (node.offload or group.nodes[0].offload)
-        copies = copies and group.sharding in (None, node.sharding)
+        copies = copies and group.sharding is None
         if self.rank > 0 or (copies and not (requested.mirror and len(group.nodes) > 1)):
             return None
         ends = {"first": self.index == 0, "last": self.index == len(self.ring.fits) - 1}
@@ -126,7 +128,8 @@ class _Covered:
         if alone is None:
             return None
         (shard,) = shards_of(alone, layers)
-        cost_s = OTHER_WAY_S + layers * max(alone.layer_s - group.layer_s - group.layer_network_s, 0.0)
+        cost_s = layers * max(alone.layer_s - group.layer_s - group.layer_network_s, 0.0)
+        cost_s += 0.0 if group.sharding and node.format == group.nodes[0].format else OTHER_WAY_S
         return cost_s, Standby(node.site, node.name, self.index, 0, shard.memory_bytes, shard, node.kind)
 
     def _detour_s(self, node: Node) -> float:

@@ -107,6 +107,9 @@ def fleet(
     find = _remembered(make)
     for count in counts:
         found = [_rings(network, constraints, way, count, find) for way in ways]
+        if count > 1 and ways[0] == "latency" and (even := len(network.sites) // count) > 1:
+            # The fastest first ring may shard over all sites, and leave none for the others.
+            found.append(_rings(network, constraints, "latency", count, find, max_sites=even))
         good = [each for each in found if each is not None]
         if count == 1 and constraints.standbys:
             good += [other for each in good for other in _smaller(each, constraints)]
@@ -222,7 +225,10 @@ def _rings(
     way: str,
     count: int,
     find: Callable[[NetworkModel, Constraints], Found],
+    *,
+    max_sites: int | None = None,
 ) -> ReplicaSet | None:
+    """Build `count` rings in turn under the objective `way`, each on the devices left and at most `max_sites` sites."""
     rings: list[Candidate] = []
     searches: list[SiteSearch] = []
     requests = None if constraints.concurrency is None else -(-constraints.concurrency // count)
@@ -245,6 +251,8 @@ def _rings(
                 left = replace(left, nodes={name: nodes for name, nodes in left.nodes.items() if name in sites})
             else:
                 requested = replace(requested, max_sites=constraints.max_sites - len(sites))
+        if max_sites is not None:
+            requested = replace(requested, max_sites=min(max_sites, requested.max_sites or max_sites))
         if constraints.max_price_per_hour is not None:
             spent = network.price_per_hour(n for ring in rings for each in ring.fits for n in each.nodes)
             if spent >= constraints.max_price_per_hour:
