@@ -34,7 +34,10 @@ class _Block(Form):
     name: str | None = None
     input: dict[str, Any] = Field(default_factory=dict)
     tool_use_id: str | None = None
-    content: str | list[_Block] | None = None
+    #: A lone block is the result or the error of a server tool.
+    content: str | list[_Block] | _Block | None = None
+    title: str | None = None
+    context: str | None = None
     is_error: bool | None = None
     source: dict[str, Any] | str | None = None
 
@@ -126,7 +129,9 @@ class MessagesBody(TranslatedBody):
         return next((effort for limit, effort in _BUDGETS if self.thinking.budget_tokens < limit), "high")
 
 
-def _blocks(content: str | list[_Block] | None) -> list[_Block]:
+def _blocks(content: str | list[_Block] | _Block | None) -> list[_Block]:
+    if isinstance(content, _Block):
+        return [content]
     return [_Block(type="text", text=content)] if isinstance(content, str) else content or []
 
 
@@ -144,9 +149,11 @@ def _messages(where: str, turn: _Turn) -> Iterator[dict[str, Any]]:
                 calls.append({"id": block.id, "type": "function", "function": function})
             case "thinking" | "redacted_thinking":
                 thoughts.append(block.thinking)
+            case kind if kind.endswith(("_tool_use", "_tool_result")):
+                pass  # the traces of tools that Anthropic's servers ran
             case _:
                 words.append(block)
-    if words or calls or thoughts or not blocks:
+    if not blocks or any(block.type != "tool_result" for block in blocks):
         more = {"tool_calls": calls, "reasoning_content": joined(thoughts)}
         content = content_of(_pieces(where, words))
         yield {"role": turn.role, "content": content, **{key: each for key, each in more.items() if each}}
@@ -162,8 +169,11 @@ def _pieces(where: str, blocks: Iterable[_Block]) -> Iterator[str | Document]:
             yield image_part(f"data:;base64,{source.get('data', '')}")
         elif block.type == "image":
             raise RequestError(f"{where}: the peer fetches no URL or file: give an image a base64 source", field=where)
-        elif block.type == "document" and source.get("type") == "text":
-            yield str(source.get("data", ""))
+        elif block.type == "document" and source.get("type") in ("text", "content"):
+            inner = _Block(type="document", content=source.get("content") or str(source.get("data", "")))
+            yield from (block.title or "", block.context or "", *_pieces(where, _blocks(inner.content)))
+        elif block.type == "search_result":
+            yield from (block.title or "", str(block.source or ""), *_pieces(where, _blocks(block.content)))
         elif block.type == "tool_reference":
             yield str((block.model_extra or {}).get("tool_name", ""))
         else:

@@ -62,6 +62,10 @@ class ParsedBody(TypedDict):
     base64: NotRequired[bool]
     #: How many documents a reranking returns; 0 for all.
     top_n: NotRequired[int]
+    #: The namespace and the own name of each function in a `namespace` tool, by the name that the model sees.
+    namespaced: NotRequired[dict[str, list[str]]]
+    #: The body asks Ollama to unload the model.
+    unloads: NotRequired[bool]
 
 
 class BodyRefusal(TypedDict):
@@ -205,7 +209,13 @@ def read(kind: str, body: bytes, response_id: str = "") -> ParsedBody | BodyRefu
     try:
         if kind in _POOLING_KINDS:
             return _pooling(_POOLING_KINDS[kind].model_validate_json(body), response_id)
-        return _generation(_validated(kind, body), len(body), response_id)
+        given = _validated(kind, body)
+        parsed = _generation(given if isinstance(given, _Body) else _translated(given), len(body), response_id)
+        if isinstance(given, ResponsesBody):
+            parsed["namespaced"] = given.namespaced()
+        elif isinstance(given, OllamaChatBody | OllamaGenerateBody):
+            parsed["unloads"] = given.expires_at_once and not parsed["requests"]
+        return parsed
     except ValidationError as error:
         # Among the errors of a union's members, the deepest comes from the member that the client meant.
         errors = error.errors(include_url=False, include_context=False, include_input=False)
@@ -216,14 +226,15 @@ def read(kind: str, body: bytes, response_id: str = "") -> ParsedBody | BodyRefu
         return {"message": str(error), "field": error.field}
 
 
-def _validated(kind: str, body: bytes) -> _Body:
+def _validated(kind: str, body: bytes) -> _Body | TranslatedBody:
     if kind == "tokenize":
         chat = "messages" in (Form.model_validate_json(body).model_extra or {})
         return (_Chat if chat else _Completion).model_validate_json(body)
-    parsed = _KINDS[kind].model_validate_json(body)
-    if isinstance(parsed, _Body):
-        return parsed
-    document = parsed.translated()
+    return _KINDS[kind].model_validate_json(body)
+
+
+def _translated(body: TranslatedBody) -> _Body:
+    document = body.translated()
     return (_Chat if "messages" in document else _Completion if "prompt" in document else _Body).model_validate(
         document
     )

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any, Literal
+import re
+from typing import Annotated, Any, Literal
+
+from pydantic import AfterValidator
 
 from mesh.helper.forms import Document, Form, TranslatedBody, content_of, image_part, unsupported
 
@@ -13,7 +16,7 @@ _LOADING = frozenset(
 
 
 class _OllamaMessage(Form):
-    role: str
+    role: Annotated[str, AfterValidator(str.lower)]
     content: str | None = None
     thinking: str | None = None
     images: list[str] | None = None
@@ -31,6 +34,11 @@ class _Generation(TranslatedBody):
     keep_alive: float | str | None = None
     logprobs: bool | None = None
     top_logprobs: int | None = None
+
+    @property
+    def expires_at_once(self) -> bool:
+        """Whether `keep_alive` is zero, as a number or as a duration such as "0s"."""
+        return re.fullmatch(r"(?:[0.]++[a-z]*+)++", str(self.keep_alive)) is not None
 
     def common(self) -> Document:
         """The translated fields that chats and text prompts share: all but the prompt. Raises RequestError."""
@@ -74,15 +82,16 @@ class OllamaChatBody(_Generation):
     def translated(self) -> Document:
         """The equivalent chat completion body. Raises RequestError."""
         messages: list[dict[str, Any]] = []
-        # Calls and results have no ids here, and many templates need them: results follow in the order of the calls.
-        unanswered: list[str] = []
+        # Calls and results have no ids here, and many templates need them: a result answers its tool's next call.
+        unanswered: list[dict[str, Any]] = []
         for index, given in enumerate(self.messages or ()):
             message: dict[str, Any] = {"role": given.role, "content": _content(given.content, given.images)}
             if given.tool_calls:
                 calls = [{"id": f"call_{index}_{number}", **call} for number, call in enumerate(given.tool_calls)]
-                message["tool_calls"], unanswered = calls, [call["id"] for call in calls]
+                message["tool_calls"], unanswered = calls, list(calls)
             if given.role == "tool":
-                following = unanswered.pop(0) if unanswered else None
+                named = (at for at, call in enumerate(unanswered) if _tool_of(call) == given.tool_name)
+                following = unanswered.pop(next(named, 0))["id"] if unanswered else None
                 message |= {"name": given.tool_name, "tool_call_id": given.tool_call_id or following}
             messages.append({**message, "reasoning_content": given.thinking})
         tools = [{"type": "function", **tool} for tool in self.tools or ()]
@@ -128,6 +137,10 @@ class OllamaShowBody(TranslatedBody):
     def translated(self) -> Document:
         """A body that only names the model."""
         return {"model": self.model or self.name}
+
+
+def _tool_of(call: dict[str, Any]) -> object:
+    return function.get("name") if isinstance(function := call.get("function"), dict) else ""
 
 
 def _content(text: str | None, images: list[str] | None) -> str | list[Document]:

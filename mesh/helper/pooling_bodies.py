@@ -33,14 +33,16 @@ class PoolingBody(Form):
         """
         raise NotImplementedError
 
-    def _request(self, inputs: Inputs, query: str | None = None, **options: object) -> list[mesh_pb2.GenerateRequest]:
+    def _request(
+        self, inputs: Inputs, query: str | None = None, *, empty: bool = False, **options: object
+    ) -> list[mesh_pb2.GenerateRequest]:
         for name in _UNSUPPORTED:
             if (self.model_extra or {}).get(name) is not None:
                 raise unsupported(name)
         truncate = True if self.truncate_prompt_tokens else self.truncate
         options |= {"truncate": truncate, "user": self.user, "priority": -(self.priority or 0)}
         given = {name: value for name, value in options.items() if value is not None}
-        return [pooling_request("", inputs, given, query=query)]
+        return [pooling_request("", inputs, given, query=query, empty=empty)]
 
 
 class EmbeddingsBody(PoolingBody):
@@ -90,7 +92,7 @@ class OllamaEmbedBody(PoolingBody):
         As in Ollama, long inputs are truncated unless the body says otherwise.
         """
         self.truncate = self.truncate is not False
-        return self._request(self.input, dimensions=self.dimensions) if self.input else []
+        return self._request(self.input, empty=True, dimensions=self.dimensions) if self.input else []
 
 
 class OllamaEmbeddingsBody(PoolingBody):

@@ -129,9 +129,9 @@ def prepare_inputs(text: Text, message: mesh_pb2.GenerateRequest, context: int) 
     found: list[TokenisedPrompt] = []
     for index, item in enumerate(inputs.items):
         try:
-            if query is not None and not item.text:
+            if query is not None and item.token_ids:
                 raise RequestError("a document is a text", field="prompt")
-            tokens = text.encode_input(item.text or item.token_ids, query, limit, truncate=truncate)
+            tokens = text.encode_input(item.text or item.token_ids or "", query, limit, truncate=truncate)
         except RequestError as error:
             raise RequestError(f"input {index}: {error}", field="prompt", reason=error.reason) from None
         found.append({"tokens": tokens, "sampling": sampling, "shown": [], "reasoning_end": "", "retag": False})

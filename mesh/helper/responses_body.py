@@ -12,7 +12,16 @@ from mesh.helper.forms import Document, Form, TranslatedBody, joined, unsupporte
 
 class _FlatTool(Form):
     type: str
+    name: str | None = None
     strict: bool | None = None
+    #: The members of a namespace.
+    tools: list[_FlatTool] | None = None
+
+    def members(self) -> list[_FlatTool]:
+        """The tool itself, or the tools of a namespace under the names that the model sees."""
+        if self.type != "namespace":
+            return [self]
+        return [each.model_copy(update={"name": _qualified(self.name, each.name)}) for each in self.tools or ()]
 
     def nested(self) -> dict[str, Any]:
         """The tool in the nested format of chat completions."""
@@ -31,6 +40,16 @@ class ResponsesBody(TranslatedBody):
     tool_choice: Any = None
     max_output_tokens: int | None = None
     text: dict[str, Any] | None = None
+    include: list[str] | None = None
+
+    def namespaced(self) -> dict[str, list[str]]:
+        """The namespace and the own name of each function in a namespace, by the name that the model sees."""
+        return {
+            _qualified(tool.name, each.name): [tool.name, each.name]
+            for tool in self.tools or ()
+            for each in tool.tools or ()
+            if tool.type == "namespace" and tool.name and each.name
+        }
 
     def translated(self) -> Document:
         """The equivalent chat completion body. Raises RequestError."""
@@ -41,17 +60,25 @@ class ResponsesBody(TranslatedBody):
             raise RequestError("input is empty", field="input")
         messages = [{"role": "system", "content": self.instructions}] if self.instructions else []
         items = [{"role": "user", "content": self.input}] if isinstance(self.input, str) else self.input
+        if isinstance(choice := self.tool_choice, dict) and "name" in choice:
+            choice = choice | {"name": _qualified(choice.get("namespace"), choice["name"])}
         return {
             **extra,
             "n": 1,
             "model": self.model,
             "stream": self.stream,
             "messages": [*messages, *_messages(items)],
-            "tools": [tool.nested() for tool in self.tools or ()],
-            "tool_choice": self.tool_choice,
+            "tools": [each.nested() for tool in self.tools or () for each in tool.members()],
+            "tool_choice": choice,
+            "logprobs": "message.output_text.logprobs" in (self.include or ()),
             "max_completion_tokens": self.max_output_tokens,
             "response_format": (self.text or {}).get("format"),
         }
+
+
+def _qualified(namespace: object, name: Any) -> Any:
+    """A function's name for the model, whose chat template knows no namespaces."""
+    return f"{str(namespace).removesuffix('__')}__{name}" if namespace and name else name
 
 
 def _messages(items: list[dict[str, Any]]) -> list[dict[str, Any]]:
@@ -82,7 +109,7 @@ def _of_item(where: str, item: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
             yield {"role": item.get("role"), "content": item.get("content")}
         case "function_call" | "custom_tool_call":
             arguments = item.get("arguments", json.dumps({"input": item.get("input")}))
-            function = {"name": item.get("name"), "arguments": arguments}
+            function = {"name": _qualified(item.get("namespace"), item.get("name")), "arguments": arguments}
             call = {"id": item.get("call_id"), "type": "function", "function": function}
             yield {"role": "assistant", "content": None, "tool_calls": [call]}
         case "function_call_output" | "custom_tool_call_output":

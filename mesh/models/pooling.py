@@ -15,6 +15,8 @@ from mesh.models.families import encoder_positions, is_encoder, is_reranker
 from mesh.models.files import FLAT_POOLING, POOLING_FILES, file_in, read_json
 
 _MODULES, _LIMITS, _POOLING = POOLING_FILES
+#: transformers writes 1e30 for a tokenizer without a limit.
+_NO_LIMIT: Final = 2**31
 #: The ways of pooling, by their names in sentence-transformers: the values of `pooling_mode`, and older flags.
 _MODES: Final = {
     **{"mean": "mean", "cls": "cls", "lasttoken": "last"},
@@ -37,6 +39,10 @@ class PoolingSettings(NamedTuple):
     unsupported: str = ""
     #: Whether the model is made for embeddings. Any other decoder gives them too.
     embeds: bool = False
+    #: Whether a long input loses its beginning and not its end.
+    truncates_left: bool = False
+    #: Whether an input is put in lower case before it is tokenised.
+    lower_case: bool = False
 
 
 def pooling_settings(folder: Path) -> PoolingSettings:
@@ -44,16 +50,20 @@ def pooling_settings(folder: Path) -> PoolingSettings:
     config = _document(folder / "config.json", dict)
     encoder = is_encoder(config)
     positions = encoder_positions(config) if encoder else 0
+    tokenizer = _document(folder / "tokenizer_config.json", dict)
+    left, longest = tokenizer.get("truncation_side") == "left", tokenizer.get("model_max_length")
     if is_reranker(config):
-        return PoolingSettings("score", True, positions, sigmoid=not _activation(config).endswith("Identity"))
-    default = PoolingSettings("mean" if encoder else "last", encoder, positions, embeds=encoder)
+        sigmoid = not _activation(config).endswith("Identity")
+        return PoolingSettings("score", True, _within(longest, positions), sigmoid, truncates_left=left)
+    default = PoolingSettings("mean" if encoder else "last", encoder, positions, embeds=encoder, truncates_left=left)
     try:
         modules, limits = _document(folder / _MODULES, list), _document(folder / _LIMITS, dict)
         pooling = _document(file_in(folder, FLAT_POOLING), dict)
     except ModelError as error:  # such a model may still generate
         return default._replace(unsupported=str(error))
-    if isinstance(limit := limits.get("max_seq_length"), int) and limit > 0:
-        default = default._replace(max_tokens=min(limit, positions or limit))
+    # From release 5.4 on, sentence-transformers saves its limit as the tokenizer's.
+    limit = limits.get("max_seq_length") or (longest if modules or encoder else None)
+    default = default._replace(max_tokens=_within(limit, positions), lower_case=limits.get("do_lower_case") is True)
     kinds = {str(each.get("type")).rpartition(".")[2] for each in modules if isinstance(each, dict)}
     if others := kinds - {"Transformer", "Pooling", "Normalize"}:
         return default._replace(unsupported=f"its module {min(others):.40} is not computed")
@@ -64,6 +74,11 @@ def pooling_settings(folder: Path) -> PoolingSettings:
     if mode and mode not in _MODES:
         return default._replace(unsupported=f"it pools by {mode:.80}")
     return default._replace(pooling=_MODES.get(mode, default.pooling), embeds=encoder or bool(pooling))
+
+
+def _within(limit: object, positions: int) -> int:
+    """The smaller of a file's limit and the model's positions, of which either may be missing; 0 if both are."""
+    return min(limit, positions or limit) if isinstance(limit, int) and 0 < limit < _NO_LIMIT else positions
 
 
 def _activation(config: Mapping[str, Any]) -> str:

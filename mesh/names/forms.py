@@ -95,6 +95,16 @@ def last_part(name: str) -> str:
     return model.rstrip("/").rpartition("/")[2] + at + revision
 
 
+def may_mean(name: str, held: str) -> bool:
+    """Whether `name` stands for the model `held`, ignoring case: the last parts agree, and the owners if both have one.
+
+    Fine-tunes and re-uploads often keep the last part of their base model's name.
+    """
+    name, held = name.casefold(), held.casefold()
+    owners = {each.partition("/")[0] for each in (name, held) if repository_of(each)}
+    return last_part(name) == last_part(held) and len(owners) < 2
+
+
 def words(name: str) -> tuple[str, ...]:
     """Split a model name into lower-case words for comparison: `llama3.1:8b` and `Llama-3.1-8B` give the same words."""
     return tuple(_WORD.findall(name.casefold().removesuffix(":latest").removesuffix(".gguf")))

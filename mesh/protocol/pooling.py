@@ -48,9 +48,12 @@ class EmbedOptions(TypedDict, total=False):
 
 
 def pooling_request(
-    job: str, inputs: Inputs, options: Mapping[str, object], *, query: str | None = None
+    job: str, inputs: Inputs, options: Mapping[str, object], *, query: str | None = None, empty: bool = False
 ) -> pb.GenerateRequest:
-    """Build the request for the embeddings of `inputs`, or for their relevance to a `query`. Raises RequestError."""
+    """Build the request for the embeddings of `inputs`, or for their relevance to a `query`.
+
+    Raises RequestError, also for an empty text unless it is a document or `empty` allows it.
+    """
     for key in options:
         if key not in EmbedOptions.__annotations__:
             raise RequestError(f"unknown option {key!r}{nearest(key, EmbedOptions.__annotations__)}")
@@ -65,7 +68,8 @@ def pooling_request(
     request = generate_request(job, [0], {**common, "max_tokens": 1})
     pooling = {"pooling": options.get("pooling", "auto"), "dimensions": options.get("dimensions", 0)}
     request.sampling = SamplingParams.parse({**pooling, "normalize": int(bool(normalize))}).pack()
-    request.inputs.items.extend(_input(f"input {index}", item) for index, item in enumerate(items))
+    empty = empty or query is not None
+    request.inputs.items.extend(_input(f"input {index}", item, empty=empty) for index, item in enumerate(items))
     if query is not None:
         request.inputs.query = _input("the query", query).text
     if truncate is not None:
@@ -74,12 +78,12 @@ def pooling_request(
     return request
 
 
-def _input(where: str, item: str | Sequence[int]) -> pb.PoolingInput:
+def _input(where: str, item: str | Sequence[int], *, empty: bool = False) -> pb.PoolingInput:
     try:
         found = pb.PoolingInput(text=item) if isinstance(item, str) else pb.PoolingInput(token_ids=list(item))
     except (TypeError, ValueError):  # with half a surrogate pair too
         raise RequestError(f"{where} is neither valid Unicode text nor a list of token ids", field="prompt") from None
-    if not found.text and not found.token_ids:
+    if not found.text and not found.token_ids and not (empty and isinstance(item, str)):
         raise RequestError(f"{where} is empty", field="prompt")
     return found
 

@@ -238,6 +238,18 @@ async def test_options_have_the_defaults_of_openai(body, expected):
     assert {name: value or 0 for name, value in found.items()} == expected
 
 
+async def test_a_response_includes_log_probabilities_whole_and_streamed():
+    jobs = Jobs()
+    jobs.logprobs = [mesh_pb2.Logprob(text="A", raw=b"A", logprob=-0.5)]
+    said = [{"token": "A", "logprob": -0.5, "bytes": [65], "top_logprobs": []}] * 4
+    body = {"model": "tiny", "input": "x", "include": ["message.output_text.logprobs"], "top_logprobs": 2}
+    assert (await post(jobs, "/v1/responses", body)).json()["output"][0]["content"][0]["logprobs"] == said
+    assert params(jobs.asked[0]).logprobs == 2
+    parts = events(await post(jobs, "/v1/responses", {**body, "stream": True}))
+    assert [each for part in parts if "delta" in part for each in part["logprobs"]] == said
+    assert parts[-1]["response"]["output"][0]["content"][0]["logprobs"] == said
+
+
 async def test_log_probabilities_are_told_for_each_token():
     jobs = Jobs()
     jobs.logprobs = [mesh_pb2.Logprob(text="The", raw=b"The", logprob=-0.5), mesh_pb2.Logprob(text="A", raw=b"A")]

@@ -3,6 +3,7 @@
 import pytest
 from scripted import CHATML, CONTEXT, ScriptedJob, write_tokenizer
 
+from mesh.daemon.http.ollama import Ollama
 from mesh.errors import CONTEXT_EXCEEDED, RequestError, context_exceeded
 from mesh.rpc.errors import RpcFailure, from_rpc
 from mesh.sampling import SamplingParams
@@ -187,6 +188,59 @@ def test_an_overflow_stays_one_between_peers_and_a_request_error_for_earlier_rel
     assert metadata[0] == ("mesh-error", "request")
     error = from_rpc(RpcFailure(status, details, metadata), "a", "generate", 1.0)
     assert (type(error), error.field, error.reason) == (RequestError, "prompt", CONTEXT_EXCEEDED)
+
+
+async def test_results_of_parallel_calls_reach_the_model_in_the_order_of_the_calls(job_of):
+    job = job_of()
+    *asked, oslo, rome = history('{"town": "Oslo"}', '{"town": "Rome"}')
+    await job.chat([*asked, rome, oslo], tools=[RAIN])
+    assert job.prompt.index("wetc0") < job.prompt.index("wetc1")
+
+
+async def test_ollamas_results_go_by_their_tools_name_and_its_roles_by_any_case(job_of):
+    job = job_of()
+    calls = [{"function": {"name": name, "arguments": {}}} for name in ("rain", "wind")]
+    results = [{"role": "Tool", "tool_name": name, "content": f"much {name}"} for name in ("wind", "rain")]
+    messages = [USER | {"role": "USER"}, {"role": "Assistant", "tool_calls": calls}, *results]
+    assert (await job.post("/api/chat", messages=messages, stream=False)).status_code == 200
+    assert job.prompt.startswith("<|im_start|>user\nRain?") and job.prompt.index("much rain") < job.prompt.index(
+        "much wind"
+    )
+
+
+@pytest.mark.parametrize(("keep_alive", "reason"), [(0, "unload"), ("0m0s", "unload"), ("10m", "load"), (None, "load")])
+async def test_ollamas_request_to_unload_starts_no_model(job_of, monkeypatch, keep_alive, reason):
+    started, find = [], Ollama._find
+    monkeypatch.setattr(Ollama, "_find", lambda *given: started.append(given) or find(*given))
+    answer = await job_of().post("/api/generate", model="tiny", keep_alive=keep_alive)
+    assert (answer.json()["done_reason"], bool(started)) == (reason, reason == "load")
+
+
+async def test_the_model_calls_the_functions_of_a_namespace(job_of):
+    job = job_of(CALL.replace("rain", "mcp__sky__rain"))
+    tools = [{"type": "namespace", "name": "mcp__sky", "tools": [{"type": "function", **RAIN["function"]}]}]
+    [call] = (await job.post("/v1/responses", input="Rain?", tools=tools)).json()["output"]
+    assert (call["namespace"], call["name"], job.prompt.count("mcp__sky__rain")) == ("mcp__sky", "rain", 1)
+    result = {"type": "function_call_output", "call_id": call["call_id"], "output": "wet"}
+    await job.post("/v1/responses", input=[USER, call, result], tools=tools)
+    assert '"mcp__sky__rain", "arguments"' in job.prompt
+
+
+async def test_the_model_reads_all_text_of_anthropics_documents_and_no_trace_of_a_server_tool(job_of):
+    job, text = job_of(), [{"type": "text", "text": "Text"}]
+    given = [
+        {"type": "document", "title": "Title", "context": "Context", "source": {"type": "text", "data": "Data"}},
+        {"type": "document", "source": {"type": "content", "content": text}},
+        {"type": "search_result", "title": "Found", "source": "Source", "content": text},
+    ]
+    traces = [
+        {"type": "server_tool_use", "id": "s", "name": "web_search", "input": {"query": "rain"}},
+        {"type": "web_search_tool_result", "content": [{"type": "web_search_result", "title": "Rain"}]},
+        {"type": "web_search_tool_result", "content": {"type": "web_search_tool_result_error"}},
+    ]
+    messages = [{"role": "user", "content": given}, {"role": "assistant", "content": traces + text}, USER]
+    assert (await job.post("/v1/messages", messages=messages, max_tokens=8)).status_code == 200
+    assert "Title\nContext\nData\nText\nFound\nSource\nText<|im_end|>\n<|im_start|>assistant\nText<" in job.prompt
 
 
 async def test_the_first_turn_of_codex_fits_a_strict_template(job_of):

@@ -133,9 +133,17 @@ class ApiHandlers:
 
     async def _route(self, kind: str, call: AuthenticatedRequest) -> RoutedRequest:
         """Parse an HTTP request's body, and find or start the job that serves the model it names."""
+        return await self._with_job(kind, call, *await self._parse(kind, call))
+
+    async def _parse(self, kind: str, call: AuthenticatedRequest) -> tuple[ParsedBody, str]:
+        """Return an HTTP request's body, and the id of its response."""
         response_id = response_id_of(call.request.headers.get(LAST_EVENT_ID, ""))
         with _naming_prompt(kind):
-            body = await self._read(kind, call.body, response_id)
+            return await self._read(kind, call.body, response_id), response_id
+
+    async def _with_job(
+        self, kind: str, call: AuthenticatedRequest, body: ParsedBody, response_id: str
+    ) -> RoutedRequest:
         job = await self._find(body["model"], call.caller)
         requests = [mesh_pb2.GenerateRequest.FromString(request) for request in body["requests"]]
         for request in requests:

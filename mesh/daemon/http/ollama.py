@@ -31,7 +31,7 @@ from mesh.daemon.services.any_job import JobLocation
 from mesh.daemon.trust.guard import Caller
 from mesh.errors import JobNotFound, RequestError
 from mesh.models.text.reasoning import ReasoningText
-from mesh.names.forms import last_part
+from mesh.names.forms import may_mean
 from mesh.protocol.pooling import vector_of
 from mesh.version import VERSION
 from mesh.wire.v1 import mesh_pb2
@@ -76,12 +76,18 @@ class Ollama(ApiHandlers):
         ]
 
     async def generate(self, kind: str, call: AuthenticatedRequest) -> ASGIApp:
-        """Answer a "chat", or "generate" after a prompt. A body without either only starts the model."""
-        routed = await self._route(f"ollama-{kind}", call)
+        """Answer a "chat", or "generate" after a prompt. A body without either starts the model, unless it unloads."""
+
+        def done(model: str, reason: str) -> ASGIApp:
+            return JSONResponse({**OllamaReply(model, kind == "chat", [ChoiceState()]).whole(), "done_reason": reason})
+
+        body, response_id = await self._parse(f"ollama-{kind}", call)
+        if body.get("unloads"):
+            await self._running_job(body["model"], call.caller)
+            return done(body["model"], "unload")
+        routed = await self._with_job(f"ollama-{kind}", call, body, response_id)
         if not routed.requests:
-            return JSONResponse(
-                {**OllamaReply(routed.model, kind == "chat", [ChoiceState()]).whole(), "done_reason": "load"}
-            )
+            return done(routed.model, "load")
         return await self._answer(routed, call, lambda choices, _: OllamaReply(routed.model, kind == "chat", choices))
 
     async def embed(self, call: AuthenticatedRequest) -> ASGIApp:
@@ -143,7 +149,7 @@ class Ollama(ApiHandlers):
             return models.find(name, self._jobs.known(caller))
         except JobNotFound:
             startable = [] if self._startable is None else self._startable.names()
-            if last_part(name).casefold() not in {last_part(each).casefold() for each in startable}:
+            if not any(may_mean(name, each) for each in startable):
                 raise
         return None
 

@@ -54,7 +54,9 @@ class OpenAI(ApiHandlers):
 
         def reply(choices: list[ChoiceState], id: str) -> ApiResponse:
             if kind == "response":
-                return Response(routed.model, int(time.time()), choices, f"resp_{id}")
+                return Response(
+                    routed.model, int(time.time()), choices, f"resp_{id}", routed.body.get("namespaced", {})
+                )
             return OpenAIResponse(
                 routed.model, kind == "chat", int(time.time()), choices, routed.body["choices_per_prompt"], id
             )

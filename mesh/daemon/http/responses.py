@@ -6,7 +6,7 @@ import secrets
 from dataclasses import dataclass, field
 from typing import Any
 
-from mesh.daemon.http.answers import OPENAI_STREAM
+from mesh.daemon.http.answers import OPENAI_STREAM, chat_logprobs
 from mesh.daemon.http.choice import ChoiceState, Piece
 from mesh.daemon.http.events import Event
 from mesh.daemon.http.tool_calls import ToolCall
@@ -28,6 +28,8 @@ class Response:
     created_s: int
     choices: list[ChoiceState]
     id: str = field(default_factory=lambda: f"resp_{secrets.token_hex(12)}")
+    #: See `ParsedBody`.
+    namespaced: dict[str, list[str]] = field(default_factory=dict)
     _output: list[dict[str, Any]] = field(default_factory=list)
     _events: int = 0
 
@@ -36,8 +38,10 @@ class Response:
         choice = self.choices[0]
         if not self._output:
             self._output = [self._message(choice.reasoned, _REASONING)] if choice.reasoned else []
-            self._output += [self._message(choice.text)] if choice.text or not choice.calls else []
-            self._output += map(_function_call, choice.calls)
+            if choice.text or not choice.calls:
+                self._output.append(self._message(choice.text))
+                self._add_logprobs()
+            self._output += map(self._function_call, choice.calls)
         cut = choice.finish_reason == "length"
         usage = {
             "input_tokens": choice.prompt_tokens,
@@ -61,7 +65,7 @@ class Response:
         events = []
         if isinstance(new, ToolCall):
             events += self._text_ends()
-            events += self._call(_function_call(new))
+            events += self._call(self._function_call(new))
         elif new:
             kind = _REASONING if isinstance(new, ReasoningText) else _MESSAGE
             if self._writing and self._output[-1]["type"] != kind:
@@ -69,7 +73,8 @@ class Response:
             if not self._writing:
                 events += self._text_begins(kind)
             self._output[-1]["content"][0]["text"] += new
-            events.append(self._event(f"{_TEXTS[kind]}.delta", **self._at_text(), delta=new, logprobs=[]))
+            logprobs = self._add_logprobs() if kind == _MESSAGE else []
+            events.append(self._event(f"{_TEXTS[kind]}.delta", **self._at_text(), delta=new, logprobs=logprobs))
         return events + (self._text_ends() if finish_reason else [])
 
     def last(self, *, usage: bool) -> list[Event]:
@@ -88,6 +93,19 @@ class Response:
         name = f"{_IDS[kind]}_{self.id.removeprefix('resp_')}{len(self._output):02x}"
         return {"type": kind, "id": name, **more, "status": status, "content": [_text(text, kind)]}
 
+    def _add_logprobs(self) -> list[dict[str, Any]]:
+        """Move the log probabilities of the newest tokens to the current message, and return them."""
+        new = chat_logprobs(self.choices[0])
+        self._output[-1]["content"][0]["logprobs"] += new
+        return new
+
+    def _function_call(self, call: ToolCall) -> dict[str, Any]:
+        ids = {"id": f"fc_{secrets.token_hex(12)}", "call_id": f"call_{secrets.token_hex(12)}"}
+        names = {"name": call.name}
+        if call.name in self.namespaced:
+            names["namespace"], names["name"] = self.namespaced[call.name]
+        return {"type": "function_call", **ids, **names, "arguments": call.arguments, "status": "completed"}
+
     def _text_begins(self, kind: str) -> list[Event]:
         item = self._message("", kind, "in_progress")
         added = self._event("output_item.added", output_index=len(self._output), item={**item, "content": []})
@@ -100,8 +118,11 @@ class Response:
         item = self._output[-1]
         item["status"] = "completed"
         (part,) = item["content"]
+        if item["type"] == _MESSAGE:
+            self._add_logprobs()
+        done = {"text": part["text"], "logprobs": part.get("logprobs", [])}
         return [
-            self._event(f"{_TEXTS[item['type']]}.done", **self._at_text(), text=part["text"], logprobs=[]),
+            self._event(f"{_TEXTS[item['type']]}.done", **self._at_text(), **done),
             self._event("content_part.done", **self._at_text(), part=part),
             self._event("output_item.done", output_index=len(self._output) - 1, item=item),
         ]
@@ -144,8 +165,3 @@ class Response:
 
 def _text(text: str, kind: str) -> dict[str, Any]:
     return {"type": _TEXTS[kind], "text": text, **({"annotations": [], "logprobs": []} if kind == _MESSAGE else {})}
-
-
-def _function_call(call: ToolCall) -> dict[str, Any]:
-    ids = {"id": f"fc_{secrets.token_hex(12)}", "call_id": f"call_{secrets.token_hex(12)}"}
-    return {"type": "function_call", **ids, "name": call.name, "arguments": call.arguments, "status": "completed"}

@@ -9,7 +9,7 @@ import trio
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.trust.guard import Caller, check, user_of
 from mesh.errors import DeadlineExceeded
-from mesh.names.forms import repository_of
+from mesh.names.forms import may_mean, repository_of
 from mesh.rpc.channel import PLAN_S
 from mesh.weights.locate import shown
 
@@ -62,11 +62,6 @@ class OnDemand:
         """
         if repository_of(name) and name in self.names():
             return name
-        here = {_short(row["name"]): str(row["path"]) for row in self._held.describe()}
-        others = {_short(row["name"]): str(row["name"]) for site in self._held.holdings() for row in site["models"]}
-        return (others | here).get(_short(name))
-
-
-def _short(name: str) -> str:
-    """The last part of a model's name, which is enough to name it."""
-    return name.rstrip("/").rpartition("/")[2].casefold()
+        held = [(row["name"], row["name"]) for site in self._held.holdings() for row in site["models"]]
+        held += [(row["name"], row["path"]) for row in self._held.describe()]
+        return next((str(model) for called, model in reversed(held) if may_mean(name, called)), None)

@@ -7,6 +7,7 @@ and the rest is left unchanged.
 
 from __future__ import annotations
 
+import itertools
 import json
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -144,7 +145,7 @@ class ChatPrompt:
 
     def _with_calls(self, messages: Sequence[Message], tools: Sequence[Tool]) -> list[Message]:
         """Rewrite a chat's tools, tool calls and results into a form that the template renders."""
-        found = _identified(messages, counted=markup.KIMI in self._syntaxes)
+        found = _identified(_in_order_of_calls(messages), counted=markup.KIMI in self._syntaxes)
         if "reasoning_content" not in self._source and "thinking" in self._source:
             found = list(map(_with_thinking, found))
         if any(message.get("tool_calls") or message["role"] == "tool" for message in found):
@@ -292,6 +293,19 @@ def _calls(count: int, form: type) -> list[Message]:
         result = {"name": "probe_tool", "tool_call_id": call_id, "content": f"probe_result{number}"}
         results.append({"role": "tool", **result})
     return [_USER, {"role": "assistant", "content": "", "tool_calls": calls}, *results]
+
+
+def _in_order_of_calls(messages: Sequence[Message]) -> list[Message]:
+    """Sort each run of tool results as their calls are. The APIs pair them by id, and most templates by position."""
+    found: list[Message] = []
+    for are_results, group in itertools.groupby(messages, lambda message: message["role"] == "tool"):
+        run = list(group)
+        calls = found[-1].get("tool_calls") or () if are_results and found else ()
+        places = {call.get("id"): place for place, call in enumerate(calls)}
+        if len(places) == len(calls) and all(each.get("tool_call_id") in places for each in run):
+            run.sort(key=lambda each: places[each.get("tool_call_id")])
+        found += run
+    return found
 
 
 def _identified(messages: Sequence[Message], *, counted: bool) -> list[Message]:

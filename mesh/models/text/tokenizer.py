@@ -9,7 +9,7 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
-from tokenizers import Tokenizer
+from tokenizers import Encoding, Tokenizer
 
 from mesh.errors import ModelError, RequestError, context_exceeded, one_line
 from mesh.models.pooling import PoolingSettings, pooling_settings
@@ -159,19 +159,7 @@ class Text:
                 ids[limit - len(closing) :] = closing
             count = len(ids)
         else:
-            texts = [item] if query is None else [query, item]
-            try:
-                if truncate:
-                    self._tokenizer.enable_truncation(limit)
-                # Text beyond this length cannot be within the limit, and would be slow to tokenise.
-                longest = (limit + 1) * max(self._longest_token, _LONGEST_WORD)
-                found = self._tokenizer.encode(texts[0][:longest], None if query is None else item[:longest])
-            except Exception as error:  # the library raises plain Exception
-                raise RequestError(f"the tokenizer of {self._name} refuses it: {one_line(error)[:200]}") from error
-            finally:
-                self._tokenizer.no_truncation()
-            if not truncate and any(len(text) > longest for text in texts):
-                raise context_exceeded(f"{sum(map(len, texts))} characters", limit, " tokens")
+            found = self._encoding([item] if query is None else [query, item], limit, truncate=truncate)
             kinds = found.type_ids if query is not None else [0] * len(found)
             ids = [self._checked(token) + self.vocab * kind for token, kind in zip(found.ids, kinds, strict=True)]
             count = len(ids)
@@ -180,6 +168,26 @@ class Text:
         if count > limit:
             raise context_exceeded(f"{count} tokens", limit)
         return ids
+
+    def _encoding(self, texts: Sequence[str], limit: int, *, truncate: bool) -> Encoding:
+        """Tokenise a text or a pair, but of a long one only enough to fill `limit` tokens. Raises RequestError."""
+        left, longest = self.pooling.truncates_left, (limit + 1) * max(self._longest_token, _LONGEST_WORD)
+        while True:
+            parts = [text[-longest:] if left else text[:longest] for text in texts]
+            try:
+                if truncate:
+                    self._tokenizer.enable_truncation(limit, direction="left" if left else "right")
+                first, *second = map(str.lower, parts) if self.pooling.lower_case else parts
+                found = self._tokenizer.encode(first, second[0] if second else None)
+            except Exception as error:  # the library raises plain Exception
+                raise RequestError(f"the tokenizer of {self._name} refuses it: {one_line(error)[:200]}") from error
+            finally:
+                self._tokenizer.no_truncation()
+            if longest >= max(map(len, texts)) or (truncate and len(found) == limit):
+                return found
+            if len(found) > limit:
+                raise context_exceeded(f"{sum(map(len, texts))} characters", limit, " tokens")
+            longest *= 4  # one token can stand for any number of characters
 
     def _encoded(self, prompt: Prompt, context: int | None) -> list[int]:
         """Validate a prompt that is given as token ids."""

@@ -38,4 +38,6 @@ def decode(data: bytes) -> Image.Image:
         raise RequestError("it is no PNG, JPEG, WebP or GIF file") from None
     except Exception as error:  # each decoder has exceptions of its own
         raise RequestError(f"its file is damaged ({one_line(error)[:100]})") from None
+    if image.mode.startswith("I"):  # grey in 16 bits, which a conversion to RGB would clip at 255
+        return image.convert("I").point(lambda value: value / 256).convert("L")
     return image
