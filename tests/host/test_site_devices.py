@@ -90,6 +90,12 @@ def test_the_host_names_the_device_for_the_backend_of_the_stage_and_of_its_draft
         placed(replace(STAGE, backend=""), replace(card, device=replace(card.device, flops={})), learns=False)
 
 
+def test_experts_in_host_memory_are_computed_by_all_threads_of_the_host():
+    card, host = replace(local("cuda0", 24), threads=1), replace(local("cpu0", 64), threads=16)
+    stages = (replace(STAGE, host_experts=layers) for layers in (0, 1))
+    assert [placed(each, card, learns=False, host=host).threads for each in stages] == [1, 16]
+
+
 async def test_memory_that_other_programs_take_for_long_or_give_back_is_published(autojump_clock):
     devices, *_ = site(local("cuda0", 24))
     readings, seen = iter([24, 4, 24, 4, 4, 4.1, 24]), []

@@ -256,7 +256,8 @@ class PeerService:
             ):
                 return await self._pool.prepare(complete, progress, name=request.device, command=TRAINER)
         assignment = read_assignment(request.assignment, job.name, job.epoch)
-        own = placed(assignment, local, learns=self._learn_drafts)
+        host = next((each for each in self._devices if each.device.name == local.device.host), None)
+        own = placed(assignment, local, learns=self._learn_drafts, host=host)
         memory_bytes = own.memory_bytes
         if request.grows:
             memory_bytes += job.given_up_bytes(request.device, own)

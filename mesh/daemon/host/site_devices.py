@@ -22,18 +22,19 @@ logger = logging.getLogger(__name__)
 MAX_WORKERS: Final = 32
 
 
-def placed(assignment: Assignment, local: LocalDevice, *, learns: bool) -> Assignment:
+def placed(assignment: Assignment, local: LocalDevice, *, learns: bool, host: LocalDevice | None = None) -> Assignment:
     """Fill in the host's fields of an assignment: the torch and ggml device names, and the thread count.
 
-    `learns` says whether the draft model may be distilled from completions. Raises RequestError if the assignment needs
-    PyTorch on a device that only llama.cpp supports.
+    `learns` says whether the draft model may be distilled from completions. `host` is the CPU that computes a GPU's
+    offloaded experts. Raises RequestError if the assignment needs PyTorch on a device that only llama.cpp supports.
     """
     if assignment.backend != GGML and not local.device.flops:
         raise RequestError(f"only llama.cpp computes on {local.device.name}")
 
     def here(each: Assignment) -> Assignment:
         ggml_device = local.ggml_device if each.backend == GGML else ""
-        return replace(each, device=local.torch_device, threads=local.threads, ggml_device=ggml_device)
+        threads = max(local.threads, host.threads) if host and each.host_experts else local.threads
+        return replace(each, device=local.torch_device, threads=threads, ggml_device=ggml_device)
 
     draft = assignment.draft and here(assignment.draft)
     if draft is not None and draft.backend == GGML:
