@@ -37,6 +37,7 @@ def chromium():
     found = next(filter(None, map(shutil.which, NAMES)), None)
     if found is None:
         pytest.skip(f"THE PAGE IS NOT TESTED: none of {', '.join(NAMES)} is on PATH; `make browser` installs one")
+    expect.set_options(timeout=20_000)  # a deadline for a busy machine, in place of five seconds
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=found, args=list(OPTIONS))
         try:

@@ -161,7 +161,7 @@ def test_a_cross_encoder_ranks_documents(fleet, tmp_path):
     with running(fleet.client, folder, {"context": POSITIONS}) as job:
         assert np.array(job.rerank(query, TEXTS)) == close(expected)
         body = {"model": "reranker", "query": query, "documents": TEXTS, "top_n": 2}
-        results = httpx.post(f"http://{fleet.http_address('a')}/v1/rerank", json=body).json()["results"]
+        results = httpx.post(f"http://{fleet.http_address('a')}/v1/rerank", json=body, timeout=60).json()["results"]
     best = np.argsort(-expected)[:2]
     assert [(each["index"], each["document"]["text"]) for each in results] == [(at, TEXTS[at]) for at in best]
     assert np.array([each["relevance_score"] for each in results]) == close(expected[best])

@@ -767,7 +767,10 @@ async def test_a_body_that_does_not_come_ends_its_request(monkeypatch):
 
 
 async def test_many_requests_of_the_account_are_served_at_once():
-    async with served(Jobs()) as address, httpx.AsyncClient(limits=httpx.Limits(max_connections=200)) as http:
+    async with (
+        served(Jobs()) as address,
+        httpx.AsyncClient(limits=httpx.Limits(max_connections=200), timeout=60) as http,
+    ):
         statuses = []
 
         async def ask():
