@@ -140,7 +140,8 @@ class OllamaShowBody(TranslatedBody):
 
 
 def _tool_of(call: dict[str, Any]) -> object:
-    return function.get("name") if isinstance(function := call.get("function"), dict) else ""
+    function = call.get("function")
+    return function.get("name") if isinstance(function, dict) else ""
 
 
 def _content(text: str | None, images: list[str] | None) -> str | list[Document]:

@@ -122,9 +122,19 @@ class _Covered:
         copies = copies and group.sharding is None
         if self.rank > 0 or (copies and not (requested.mirror and len(group.nodes) > 1)):
             return None
-        ends = {"first": self.index == 0, "last": self.index == len(self.ring.fits) - 1}
+        first, last = self.index == 0, self.index == len(self.ring.fits) - 1
         model, context = self.assembler.model, self.assembler.context
-        alone = fit(self.network, model, context, (node,), "speed", **ends, requests=requested.requests, layers=layers)
+        alone = fit(
+            self.network,
+            model,
+            context,
+            (node,),
+            "speed",
+            first=first,
+            last=last,
+            requests=requested.requests,
+            layers=layers,
+        )
         if alone is None:
             return None
         (shard,) = shards_of(alone, layers)
