@@ -67,3 +67,9 @@ async def test_what_others_disturb_or_break_is_tried_again_after_a_longer_rest(a
     assert begun == [10, 50, 110]
     assert site.found == [[GUESSED], [MEASURED]]
     assert "keep their preliminary speeds for now: no memory" in caplog.text
+
+
+async def test_calibration_gives_up_on_a_busy_machine_even_if_jobs_come_between(autojump_clock, caplog):
+    site = Site([GUESSED], WorkerError("too slow"), [GUESSED], [MEASURED], busy=[(55, 60)])
+    await site.run()
+    assert site.results == [[MEASURED]] and "gives up after 3 tries" in caplog.text

@@ -2,7 +2,7 @@
 
 A peer that is new on its machine serves at once, with estimated speeds. When it has been idle for a while, a
 low-priority process measures the devices. If a job needs them meanwhile, that process is stopped, and another starts
-later.
+later. On a machine that other programs keep busy, the peer gives up until its next start.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ logger = logging.getLogger(__name__)
 
 #: How long the site must have been idle: somebody who has just started a peer is about to send it a request.
 REST_S: Final = 10.0
-#: The longest such wait. The wait doubles each time that other processes disturb a calibration.
-MAX_REST_S: Final = 600.0
+#: How many calibrations may fail or be disturbed by other programs. The wait doubles after each.
+MAX_FAILURES: Final = 3
 
 
 async def calibrate_when_idle(
@@ -30,9 +30,9 @@ async def calibrate_when_idle(
 ) -> None:
     """Run `measure` whenever the site is idle and pass the results to `found`, until every device is calibrated.
 
-    `busy()` returns whether jobs are loading or computing here.
+    `busy()` returns whether jobs are loading or computing here. It gives up after `MAX_FAILURES`.
     """
-    rest_s = REST_S
+    failures = 0
 
     async def measured() -> Sequence[LocalDevice]:
         logger.info("calibrating the devices, unless a job needs them meanwhile")
@@ -42,12 +42,13 @@ async def calibrate_when_idle(
             logger.warning("the devices keep their preliminary speeds for now: %s", error)
             return ()
 
-    while True:
-        await rest(busy, rest_s)
+    while failures < MAX_FAILURES:
+        await rest(busy, REST_S * 2**failures)
         devices = await unless_busy(busy, measured)
         if devices:
             found(devices)
             if not any(local.device.preliminary for local in devices):
                 logger.info("the devices are calibrated")
                 return
-        rest_s = REST_S if devices is None else min(2 * rest_s, MAX_REST_S)
+        failures += devices is not None
+    logger.warning("calibration gives up after %d tries: restart the peer when the machine is quiet", failures)
