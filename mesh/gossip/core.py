@@ -78,6 +78,9 @@ class GossipCore:
         self.address = config.advertise or address or config.address
         self.counters: Counter[str] = Counter()
         self.incompatible = IncompatiblePeers(config.site)
+        self.is_resting = False
+        self._links_due_s = -math.inf
+        self._broken: set[str] = set()
         self._t = config.timing
         self._rng = config.rng
         self._seeds = tuple(config.seeds)
@@ -250,6 +253,15 @@ class GossipCore:
         self.address = address
         self._swim.move(address)
 
+    def rest(self, is_resting: bool, now: float) -> None:
+        """Begin or end a rest, in which probes are rare. A probe's timeouts, and answers to others, stay the same."""
+        self.is_resting = is_resting
+        self._swim.rest(is_resting, now)
+
+    def refresh_bandwidths(self, refreshes: bool) -> None:
+        """Decide whether `bandwidth_probe` also names links whose bandwidth is known but old."""
+        self._distances.links.refreshes = refreshes
+
     def look_for(self, site: str, now: float) -> None:
         """Ping `site` early if it is considered dead. Call this when a path to it has opened."""
         self._swim.look_for(site, now)
@@ -347,6 +359,7 @@ class GossipCore:
     def transferred(self, site: str, size_bytes: int, seconds: float, now: float) -> None:
         """Record that sending `size_bytes` to `site` took `seconds`, as a sample of the link's bandwidth."""
         self._distances.links.transferred(site, size_bytes, seconds, now)
+        self._links_due_s = now
 
     def bandwidth_probe(self, now: float) -> str | None:
         """Return a site whose bandwidth is due to be measured, or (usually) None.
@@ -428,6 +441,11 @@ class GossipCore:
     def _publish_distances(self, now: float) -> None:
         """Publish our link measurements and network coordinate if they have changed enough."""
         self._timers.at(now + self._distances.look_gap_s(self._others(), self._t.links_s), self._publish_distances)
+        if self.is_resting:
+            broken = {peer.site for peer in self._swim.live() if peer.reach.broken}
+            if now < self._links_due_s and not broken and not self._broken:
+                return
+            self._links_due_s, self._broken = now + self._t.rest_links_s, broken
         for key, value in self._distances.news(self._swim.live(), now, self._silent):
             if self._entries.publish(key, value, urgent=False):
                 self._emit("updated", self.site, key)

@@ -242,6 +242,8 @@ class LinkPublisher:
     def __init__(self, site: str) -> None:
         """Start with no bandwidth samples and nothing published. `site` is our own name."""
         self._site = site
+        #: Whether a bandwidth is measured again when it is old.
+        self.refreshes = True
         self._published: dict[str, LinkReport] | None = None
         self._limit = PublishLimit(BUDGET_BYTES_S, site)
         self._transfers: dict[str, _Transfers] = {}
@@ -307,7 +309,7 @@ class LinkPublisher:
         for site, report in links.items():
             seen = self._transfers.get(site) or _Transfers()
             aged = now - seen.last_s > BANDWIDTH_AGE_S and now >= seen.after_s
-            if aged and not report.cut and (not seen.rates or waited_s >= PROBE_GAP_S):
+            if aged and not report.cut and (not seen.rates or (self.refreshes and waited_s >= PROBE_GAP_S)):
                 due.append((seen.failures, site))
         if not due:
             return None

@@ -208,6 +208,20 @@ class Gossip:
         self._core.move(address)
         self._pump()
 
+    @property
+    def is_resting(self) -> bool:
+        """Whether probes are rare at present: see `rest`."""
+        return self._core.is_resting
+
+    def rest(self, is_resting: bool) -> None:
+        """Begin or end a rest, in which probes are rare and a loss is noticed late."""
+        self._core.rest(is_resting, self._clock())
+        self._pump()
+
+    def refresh_bandwidths(self, refreshes: bool) -> None:
+        """Decide whether `bandwidth_probe` also names links whose bandwidth is known but old."""
+        self._core.refresh_bandwidths(refreshes)
+
     def look_for(self, site: str) -> None:
         """Ping `site` early if it is considered dead. Call this when a path to it has opened."""
         self._core.look_for(site, self._clock())

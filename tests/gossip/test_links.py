@@ -213,3 +213,12 @@ def test_a_near_link_has_the_round_trip_of_its_transport_while_gossip_agrees() -
     for own_s, gossip_s, expected_s in ((1e-4, 1e-3, 1e-4), (1e-4, 4e-3, 4e-3), (3e-3, 1e-3, 1e-3), (None, 1e-3, 1e-3)):
         links.chose("a", None, own_s)
         assert links.refined("a", Rtt(gossip_s, 0.01, 0.0, 9)) == Rtt(expected_s, 0.01, 0.0, 9)
+
+
+def test_a_mesh_without_jobs_measures_each_bandwidth_once():
+    links = LinkPublisher("me")
+    links.refreshes = False
+    links.changed({"a": report()}, 0.0)
+    assert links.to_probe(0.0) == "a"
+    links.transferred("a", 1 << 20, 1.0, 0.0)
+    assert links.to_probe(100 * BANDWIDTH_AGE_S) is None

@@ -293,3 +293,30 @@ def test_two_established_peers_of_one_name_do_not_flood_the_mesh():
     assert (net.datagrams - before) / 30 / 6 < 30  # 8 in peace; the strangers are probed through helpers
     assert net.nodes["a"].states() == dict.fromkeys("abcdx", "alive")
     assert net.nodes["c"].states() == dict.fromkeys("abcdx", "alive")
+
+
+def rest(net: VirtualNetwork, is_resting: bool, *sites: str) -> None:
+    for node in (net.nodes[site] for site in sites or net.nodes):
+        node.core.rest(is_resting, net.clock.now_s)
+        net.settle(node)
+
+
+def test_a_resting_peer_of_three_sends_a_datagram_every_four_seconds_at_most():
+    net = mesh(3, 0, jitter=0.8)
+    net.run_for(30)
+    rest(net, True)
+    before = {site: node.core.counters["sent"] for site, node in net.nodes.items()}
+    net.run_for(3600)
+    assert all(node.core.counters["sent"] - before[site] < 900 for site, node in net.nodes.items())
+    assert not false_alarms(net)
+
+
+@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize(("woken", "within_s"), [(["s00", "s01"], 4.0), (["s00"], 4.5), (["s02"], 36.0)])
+def test_a_loss_is_noticed_at_rest_and_quickly_once_a_peer_wakes(woken, within_s, seed):
+    net = mesh(3, seed)
+    rest(net, True)
+    net.run_for(100)
+    rest(net, False, *woken)
+    net.crash("s02")
+    assert net.run_until(lambda: net.agreed(gone=["s02"]), 60) < within_s

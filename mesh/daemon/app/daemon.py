@@ -49,6 +49,7 @@ from mesh.daemon.services.open_calls import OpenCalls
 from mesh.daemon.services.server import AuthInterceptor, GrpcServer, Service
 from mesh.daemon.services.slots import Slots
 from mesh.daemon.services.task_service import TaskServicer
+from mesh.daemon.sharing.pacing import GossipPacer
 from mesh.daemon.tasks.host import OFFER
 from mesh.daemon.trust.announce import announced
 from mesh.daemon.trust.cluster import Cluster
@@ -148,7 +149,9 @@ async def open_peer(config: PeerConfig, data: DataDir) -> AsyncIterator[Peer]:
             control.on_load = base.tasks.leave
             control.service.spare.of_tasks = base.tasks.device_bytes
         events, open_calls = MessageLog(), OpenCalls()
-        documents = _documents(base, control, events)
+        pacer = GossipPacer(base.gossip, has_jobs=control.peer.knows_jobs, has_users=lambda: open_calls.of_users > 0)
+        open_calls.on_user = pacer.wake
+        documents = _documents(base, control, events, pacer)
         control.peer.staying = base.nodes is None
         control.introduce(data.known_peers(base.mesh))
         services = [*control.services(base.log.read, events.read), *_more_services(config, base, control, guard, audit)]
@@ -160,6 +163,7 @@ async def open_peer(config: PeerConfig, data: DataDir) -> AsyncIterator[Peer]:
                 await base.nursery.start(base.switch.run, base.gossip, server.vacate)
                 await base.switch.decided()
             control.run_in(base.nursery, data, base.mesh)
+            base.nursery.start_soon(pacer.run)
             _run_beside(config, base, control, documents)
             if base.cluster is not None:
                 _run_identity(config, base.cluster, base, control, open_calls)
@@ -223,7 +227,7 @@ def _control_plane(config: PeerConfig, base: Bootstrap, guard: Guard, data: Data
     return control
 
 
-def _documents(base: Bootstrap, control: ControlPlane, events: MessageLog) -> Documents:
+def _documents(base: Bootstrap, control: ControlPlane, events: MessageLog, pacer: GossipPacer) -> Documents:
     """Build the source of the status documents and events for the web page and `mesh events`."""
     documents = Documents(
         gossip=base.gossip,
@@ -238,6 +242,7 @@ def _documents(base: Bootstrap, control: ControlPlane, events: MessageLog) -> Do
     def on_jobs() -> None:
         publish_failures(base.gossip, control.view.site, (coordinator.job for coordinator in control.registry))
         documents.note_jobs()
+        pacer.wake()
 
     control.on_jobs = on_jobs
     return documents

@@ -179,6 +179,10 @@ class Peer:
         known, ended = left | self.claimed(), self.withdrawn() if left else ()
         return {job: known[job] for job in known if job not in self._registry and job not in ended}
 
+    def knows_jobs(self) -> bool:
+        """Whether any site has a job that has not ended."""
+        return any(not each.job.ended for each in self._registry) or bool(self.elsewhere())
+
     def claimed(self) -> dict[str, tuple[str, Mapping[str, Any]]]:
         """The jobs that other peers publish as their own, by id: each with its owner and its gossip entry.
 

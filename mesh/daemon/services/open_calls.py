@@ -5,7 +5,7 @@ A call is authenticated at its beginning and may then run for hours: events of w
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 
 import trio
@@ -21,6 +21,9 @@ class OpenCalls:
     def __init__(self) -> None:
         self._proofs: dict[trio.CancelScope, frozenset[bytes]] = {}
         self._out: set[bytes] = set()
+        #: How many of the calls are users' and not peers', and what to call when one of those begins.
+        self.of_users = 0
+        self.on_user: Callable[[], None] = lambda: None
 
     @contextmanager
     def held(self, caller: Caller | None) -> Iterator[None]:
@@ -34,9 +37,13 @@ class OpenCalls:
             self._proofs[scope] = proofs
             if not proofs.isdisjoint(self._out):  # revoked while the request arrived
                 scope.cancel()
+            if is_user := caller.kind != "peer":
+                self.on_user()
+            self.of_users += is_user
             try:
                 yield
             finally:
+                self.of_users -= is_user
                 del self._proofs[scope]
                 working_for.reset(before)
         if scope.cancelled_caught:

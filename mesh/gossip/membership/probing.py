@@ -21,6 +21,7 @@ from mesh.gossip.membership.own import Own
 from mesh.gossip.membership.probe_order import ProbeOrder
 from mesh.gossip.protocol.members import SUSPECT, MemberState, Probe
 from mesh.gossip.protocol.messages import Ack, Nack, Ping, PingRequest, Rumour, Sender
+from mesh.gossip.protocol.timers import Timer
 
 #: The maximum number of pings awaiting an ack, and how long each is kept: longer than the slowest usable RTT.
 MAX_PENDING = 4096
@@ -79,6 +80,8 @@ class Prober:
         self._estimate_s = estimate_s
         self.turns = ProbeOrder(own)
         self._running: Probe | None = None
+        self._next_tick: Timer | None = None
+        self._is_resting = False
         self._relays = 0
         self._waiting: dict[int, PendingProbe] = {}
         self._seq = own.rng.getrandbits(32)
@@ -88,6 +91,13 @@ class Prober:
     def schedule_probes(self, now: float) -> None:
         """Start the periodic probes, after a random delay."""
         self._own.timers.at(now + self._own.t.probe_interval_s * self._own.rng.random(), self._tick)
+
+    def rest(self, is_resting: bool, now: float) -> None:
+        """Probe less often, or at the full rate again, beginning now."""
+        if self._is_resting and not is_resting and self._next_tick is not None:
+            self._next_tick.cancel()
+            self._next_tick = self._own.timers.at(now, self._tick)
+        self._is_resting = is_resting
 
     def interval_s(self) -> float:
         """Return the seconds between two of our probes, before scaling by local health."""
@@ -104,7 +114,8 @@ class Prober:
             if self._running is not None:
                 return  # memberlist's prober does one thing at a time
         else:
-            own.timers.at(now + own.jitter(self.interval_s()) * (1 + own.health), self._tick)
+            factor = own.t.rest_factor if self._is_resting else 1 + own.health
+            self._next_tick = own.timers.at(now + own.jitter(self.interval_s()) * factor, self._tick)
         target = self.turns.next()
         if target is not None and target.probe is None:
             self.probe(target, now)

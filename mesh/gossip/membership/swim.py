@@ -90,6 +90,10 @@ class Swim:
         self._prober.schedule_probes(now)
         self.join(seeds, now)
 
+    def rest(self, is_resting: bool, now: float) -> None:
+        """Probe less often, or at the full rate again."""
+        self._prober.rest(is_resting, now)
+
     def join(self, addresses: Iterable[str], now: float) -> None:
         """Ping each address with back-off until a peer responds, and again whenever that peer is lost."""
         self._absent.join(addresses, now)
