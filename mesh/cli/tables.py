@@ -44,7 +44,9 @@ def show_status(document: Mapping[str, Any]) -> None:
             say(f"no {title}")
         if preliminary := [str(row.get("name")) for row in rows if row.get("preliminary") is True]:
             say(f"preliminary speeds: {', '.join(preliminary)}; calibrated as soon as this site is idle")
-    if document.get("paused"):
+    if document.get("paused_for"):
+        say(f"paused by `mesh lend`: {document['paused_for']}")
+    elif document.get("paused"):
         say("paused: `mesh resume` lends this site's devices again")
     if absent := [str(each.get("site")) for each in document.get("absent") or ()]:
         say(f"missing: {', '.join(absent)}; see `mesh reach`")

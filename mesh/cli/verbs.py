@@ -70,12 +70,15 @@ SECTIONS: Final[dict[str, dict[str, Place | VerbGroup]]] = {
         "top": "view.top:top",
         "topology": "view.status:topology",
         "events": "site.logs:events",
+        "usage": "view.usage:usage",
         "rtt": "view.links:rtt",
         "reach": "view.links:reach",
     },
     "This site": {
         "join": "site.up:join",
         "down": "site.down:down",
+        "autostart": "site.autostart:autostart",
+        "lend": "site.pause:lend",
         "pause": "site.pause:pause",
         "resume": "site.pause:resume",
         "doctor": "site.doctor:doctor",
@@ -106,6 +109,9 @@ SECTIONS: Final[dict[str, dict[str, Place | VerbGroup]]] = {
         "invite": "members.sites:invite",
         "revoke": "members.sites:revoke",
         "rotate": "members.sites:rotate",
+        "guest": VerbGroup(
+            "Let a friend without a site use the models.", add="members.guests:add", close="members.guests:close"
+        ),
         "token": VerbGroup(
             "Access tokens for users of the API.",
             create="members.tokens:create",

@@ -1,4 +1,4 @@
-"""Blocking administrative calls to the peer that holds the cluster's certificate authority."""
+"""Blocking administrative calls to one peer. Those about identities need the one with the authority."""
 
 from __future__ import annotations
 
@@ -6,10 +6,11 @@ from collections.abc import Sequence
 from types import TracebackType
 from typing import Any, Self
 
+from mesh.protocol.values import document_from
 from mesh.rpc.address import resolve
 from mesh.rpc.channel import ASK_S, Connection
 from mesh.rpc.credentials import for_user
-from mesh.wire.v1 import drill_pb2, drill_pb2_grpc, identity_pb2_grpc
+from mesh.wire.v1 import drill_pb2, drill_pb2_grpc, identity_pb2_grpc, sharing_pb2, sharing_pb2_grpc
 from mesh.wire.v1 import identity_pb2 as pb
 
 
@@ -60,6 +61,26 @@ class Admin:
     def set_open(self, is_open: bool) -> bool:
         """Decide whether sites' accounts may use each other's models, and return whether they may now."""
         return bool(self._ask(self._stub.SetPolicy, pb.Policy(open=is_open), "policy").open)
+
+    def lend(self, hours: str | None = None, give_way: str | None = None) -> dict[str, Any]:
+        """Change when the peer's site lends its devices, as `mesh lend` does, and return the terms."""
+        return self._share("Lend", sharing_pb2.LendRequest(hours=hours, give_way=give_way), "lend")
+
+    def usage(self, days: int = 7) -> dict[str, Any]:
+        """Return tokens by user and device time by site for each of the last days: `{"users", "sites"}`."""
+        return self._share("Usage", sharing_pb2.UsageRequest(days=days), "usage")
+
+    def open_guest_port(self, address: str = "") -> dict[str, Any]:
+        """Open the peer's HTTPS port for guests who call `HOST[:PORT]`, and return `{"url", "certificate"}`."""
+        return self._share("OpenGuestPort", sharing_pb2.GuestPortRequest(address=address), "guests")
+
+    def close_guest_port(self) -> None:
+        """Close the peer's HTTPS port for guests."""
+        self._share("CloseGuestPort", sharing_pb2.GuestPortRequest(), "guests")
+
+    def _share(self, method: str, request: Any, what: str) -> dict[str, Any]:
+        stub = sharing_pb2_grpc.SharingStub(self._connection.transport)
+        return document_from(self._ask(getattr(stub, method), request, what).json)
 
     def _decree(self, method: Any, request: Any, what: str) -> pb.ClusterState:
         state: pb.ClusterState = self._ask(method, request, what)

@@ -68,7 +68,7 @@ class Timing:
     probe_floor_s: float = 0.25
     probe_crowd_s: float = 0.8
     #: A resting peer probes this many times less often, and publishes changed round trips only this often.
-    rest_factor: float = 20.0
+    rest_factor: float = 30.0
     rest_links_s: float = 600.0
     #: `direct_*` bound the timeout of a direct ping. Within the bounds it follows the pair's RTT and jitter.
     direct_floor_s: float = 0.2

@@ -140,6 +140,10 @@ class _Handler(BaseHTTPRequestHandler):
             self.follow()
         elif name == "models":
             self.document(peer.models())
+        elif name == "usage":
+            used = {"user": "<b>sam</b>", "requests": 2, "prompt_tokens": 30, "completion_tokens": 400}
+            given = {"site": peer.sites[0], "held_s": 9000, "active_s": 0}
+            self.document({"users": [{"day": "2026-01-02", **used}], "sites": [{"day": "2026-01-02", **given}]})
         elif name.startswith("jobs/"):
             left_out = [{"what": peer.sites[1], "constraint": "sites", "why": "it is not among them"}]
             self.document({"plan": peer.plan(), "left_out": left_out})

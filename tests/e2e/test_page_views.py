@@ -206,6 +206,7 @@ def test_nothing_is_cut_off_in_any_view(visit, width, height, long):
         elif view == "Mesh":
             expect(tab.view.locator(".land")).to_be_visible()
         elif view == "Activity":
+            expect(tab.view.locator("#usage table")).to_have_count(2)
             tab.view.locator(".requests").get_by_role("button").click()
         tab.show(view, unfolded=True)
         assert tab.cut_off() == [], view
@@ -235,3 +236,11 @@ def test_a_slow_answer_has_a_steady_rate_and_each_site_its_progress(visit):
         peer.publish("jobs", peer.jobs)
         expect(tab.view.locator("#jobs .progress li").filter(has_text="london receiving")).to_contain_text(words)
     expect(tab.view.locator("#jobs")).to_contain_text("no plan is left after the loss of virginia")
+
+
+def test_usage_shows_tokens_by_user_and_device_time_by_site(visit):
+    _, tab = visit()
+    tab.view.get_by_role("link", name="Activity").click()
+    used, given = (tab.view.locator("#usage table").nth(index).locator("td") for index in (0, 1))
+    expect(used).to_have_text(["2026-01-02", "<b>sam</b>", "2", "30", "400"])
+    expect(given.nth(2)).to_have_text("2.5 h")

@@ -301,18 +301,18 @@ def rest(net: VirtualNetwork, is_resting: bool, *sites: str) -> None:
         net.settle(node)
 
 
-def test_a_resting_peer_of_three_sends_a_datagram_every_four_seconds_at_most():
+def test_a_resting_peer_of_three_sends_a_datagram_every_six_seconds_at_most():
     net = mesh(3, 0, jitter=0.8)
     net.run_for(30)
     rest(net, True)
     before = {site: node.core.counters["sent"] for site, node in net.nodes.items()}
     net.run_for(3600)
-    assert all(node.core.counters["sent"] - before[site] < 900 for site, node in net.nodes.items())
+    assert all(node.core.counters["sent"] - before[site] < 600 for site, node in net.nodes.items())
     assert not false_alarms(net)
 
 
 @pytest.mark.parametrize("seed", range(5))
-@pytest.mark.parametrize(("woken", "within_s"), [(["s00", "s01"], 4.0), (["s00"], 4.5), (["s02"], 36.0)])
+@pytest.mark.parametrize(("woken", "within_s"), [(["s00", "s01"], 4.0), (["s00"], 4.5), (["s02"], 55.0)])
 def test_a_loss_is_noticed_at_rest_and_quickly_once_a_peer_wakes(woken, within_s, seed):
     net = mesh(3, seed)
     rest(net, True)

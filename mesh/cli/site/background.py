@@ -45,7 +45,7 @@ def ensure_peer(peer: str | None) -> str | None:
         start((), data_dir)
     except DataDirInUse:
         pass  # another command started it concurrently
-    started = _announced(data_dir)
+    started = wait_ready(data_dir)
     note(f"{started.site} is up at {started.called}; {how_to_stop(data_dir)}")
     return started.called
 
@@ -145,7 +145,7 @@ def _start_error(exit_code: int, logged: str, data_dir: Path) -> MeshError:
     return kind(errors[-1] if errors else f"the peer ended with code {exit_code}: see {data_dir / LOG_FILE}")
 
 
-def _announced(data_dir: Path) -> RunningPeer:
+def wait_ready(data_dir: Path) -> RunningPeer:
     """Wait until the peer of `data_dir` is ready, and return it. Raises DeadlineExceeded."""
     deadline = time.monotonic() + START_S
     while time.monotonic() < deadline:

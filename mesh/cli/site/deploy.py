@@ -14,6 +14,7 @@ from typing import Annotated, Final
 import typer
 
 from mesh.cli.frame import Debug, note
+from mesh.cli.site.units import ServiceSpec, systemd_unit
 from mesh.daemon.launchers.pods import pull_policy
 from mesh.devices.units import parse_bytes
 from mesh.errors import ConfigError
@@ -21,7 +22,7 @@ from mesh.version import VERSION
 
 _FOLDER: Final = Path(__file__).with_name("deployments")
 #: The files of that folder by kind: Jinja templates, and files that are printed as they are.
-_TEMPLATES: Final = {"systemd": "isthmus.service", "kubernetes": "kubernetes.yaml", "compose": "compose.yaml"}
+_TEMPLATES: Final = {"kubernetes": "kubernetes.yaml", "compose": "compose.yaml"}
 _FILES: Final = {"prometheus": "alerts.yaml", "grafana": "dashboard.json"}
 _SIZE = re.compile(r"[1-9][0-9]*(\.[0-9]+)?([KMGT]i?)?")
 
@@ -87,13 +88,14 @@ def deploy(
 
         # By uid, since USER may still name the former account after `su`. A container's uid may have no name.
         account = os.environ.get("SUDO_USER") or pwd.getpwuid(os.getuid()).pw_name
-        print(_render(_TEMPLATES[kind], values | _account() | {"account": account}), end="")
+        program = str(Path(sys.argv[0]).absolute()) if Path(sys.argv[0]).name == "mesh" else "/usr/local/bin/mesh"
+        print(systemd_unit(ServiceSpec(name, (program, "up", "--site", name), account), is_installed=False), end="")
     elif kind in _TEMPLATES:
         print(_render(_TEMPLATES[kind], values | _account()), end="")
     elif kind in _FILES:
         print((_FOLDER / _FILES[kind]).read_text(), end="")
     else:
-        raise ConfigError(f"unknown kind {kind!r}{nearest(kind, [*_TEMPLATES, *_FILES, 'helm'])}")
+        raise ConfigError(f"unknown kind {kind!r}{nearest(kind, ['systemd', *_TEMPLATES, *_FILES, 'helm'])}")
 
 
 def _render(file: str, values: Mapping[str, object]) -> str:
@@ -123,7 +125,6 @@ def _account() -> dict[str, object]:
     return {
         "uid": os.getuid(),
         "gid": os.getgid(),
-        "command": Path(sys.argv[0]).absolute() if Path(sys.argv[0]).name == "mesh" else "/usr/local/bin/mesh",
         "data_home": str(data.parent),
         "data": str(data),
         "hub": str(hub),

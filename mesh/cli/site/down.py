@@ -33,21 +33,27 @@ def down(
     Example: mesh down
     """
     from mesh.cli.site.background import stop
-    from mesh.rpc.running import running, wait_for_starts
 
-    wait_for_starts()
-    # A killed peer's PID may have been reused, so only the lock proves that a peer is running.
-    peers = [each for each in running() if lock_holder(Path(each.data_dir)) == each.pid]
+    peers = own_peers()
     if not peers and peer is None:
         note("no peer of this account runs on this machine")
         return
-    for each in peers if every else [_chosen(peers, site, peer)]:
+    for each in peers if every else [chosen_peer(peers, site, peer, "name one, or give --all")]:
         stop(each, timeout_s)
         print(printable(f"{each.site} is down"))
 
 
-def _chosen(peers: list[RunningPeer], site: str, address: str | None) -> RunningPeer:
-    """Select the peer to stop: by `site`, by `address` or `$MESH_PEER`, or else the only one. Raises ConfigError."""
+def own_peers() -> list[RunningPeer]:
+    """The peers of this account on this machine, once those that are starting are ready."""
+    from mesh.rpc.running import running, wait_for_starts
+
+    wait_for_starts()
+    # A killed peer's PID may have been reused, so only the lock proves that a peer is running.
+    return [each for each in running() if lock_holder(Path(each.data_dir)) == each.pid]
+
+
+def chosen_peer(peers: list[RunningPeer], site: str, address: str | None, advice: str = "name one") -> RunningPeer:
+    """Select a peer: by `site`, by `address` or `$MESH_PEER`, or else the only one. Raises ConfigError."""
     from mesh.rpc.address import resolve
     from mesh.rpc.running import running_at
 
@@ -60,5 +66,5 @@ def _chosen(peers: list[RunningPeer], site: str, address: str | None) -> Running
         return found[0]
     listed = ", ".join(f"{each.site} ({each.called})" for each in peers) or "none"
     if found:
-        raise ConfigError(f"several peers run on this machine: name one, or give --all; they are {listed}")
+        raise ConfigError(f"several peers run on this machine: {advice}; they are {listed}")
     raise ConfigError(f"{wanted} is not among this account's peers on this machine, which are: {listed}")

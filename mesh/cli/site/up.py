@@ -9,7 +9,7 @@ from typing import Annotated, Any
 
 import typer
 
-from mesh.cli.frame import Debug, secret
+from mesh.cli.frame import Debug, note, secret
 from mesh.cli.interrupt import INTERRUPT
 from mesh.common.address import DEFAULT_ADDRESS, split_address
 from mesh.processes.heap import frozen_imports
@@ -111,7 +111,7 @@ def join(
 ) -> None:
     """Join a cluster with an invitation.
 
-    The peer runs in the background and listens on all addresses. After a reboot, `mesh up -d` starts it again.
+    The peer runs in the background and listens on all addresses. `mesh autostart` starts it at every boot.
 
     Example: mesh join invitation
     """
@@ -123,6 +123,7 @@ def join(
     if "listen" not in load(has_identity=lambda folder: True).model_fields_set:
         given["listen"] = f"0.0.0.0:{split_address(DEFAULT_ADDRESS)[1]}"
     _start({key: value for key, value in given.items() if value}, None, text, must_enrol=True, detach=True)
+    note("`mesh autostart` starts it at boot, and `mesh lend --help` shows how to keep the machine for your own work")
 
 
 def _start(

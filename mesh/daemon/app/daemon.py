@@ -30,6 +30,7 @@ from mesh.daemon.app.http import open_http
 from mesh.daemon.app.lan import start_lan_services
 from mesh.daemon.app.messages import MessageLog
 from mesh.daemon.app.peer import Peer
+from mesh.daemon.app.sharing import SharingServicer
 from mesh.daemon.app.systemd import keep_alive, notify
 from mesh.daemon.app.tasks import shared
 from mesh.daemon.host.service import cleared
@@ -62,7 +63,7 @@ from mesh.processes.limits import OPEN_FILES, allow_open_files
 from mesh.rpc.channel import Connection
 from mesh.rpc.running import called
 from mesh.rpc.server_bridge import Bridge
-from mesh.wire.v1 import drill_pb2_grpc, identity_pb2_grpc, tasks_pb2_grpc
+from mesh.wire.v1 import drill_pb2_grpc, identity_pb2_grpc, sharing_pb2_grpc, tasks_pb2_grpc
 
 logger = logging.getLogger(__name__)
 
@@ -144,7 +145,10 @@ async def open_peer(config: PeerConfig, data: DataDir) -> AsyncIterator[Peer]:
         audit = Audit(base.cluster)
         guard = Guard(base.proofs.authenticate, audit.refused)
         control = _control_plane(config, base, guard, data)
-        control.service.is_paused = data.is_paused
+        sharing = SharingServicer(config, base.gossip, control, guard)
+        if data.is_paused:
+            await control.peer.pause(True)
+        await sharing.lender.apply()
         if base.tasks is not None:
             control.on_load = base.tasks.leave
             control.service.spare.of_tasks = base.tasks.device_bytes
@@ -155,6 +159,7 @@ async def open_peer(config: PeerConfig, data: DataDir) -> AsyncIterator[Peer]:
         control.peer.staying = base.nodes is None
         control.introduce(data.known_peers(base.mesh))
         services = [*control.services(base.log.read, events.read), *_more_services(config, base, control, guard, audit)]
+        services.append((sharing_pb2_grpc.add_SharingServicer_to_server, sharing))
         credentials = None if base.cluster is None else base.cluster.server_credentials
         server = GrpcServer(services, AuthInterceptor(Bridge(), guard, Slots(), open_calls), base.address, credentials)
         await server.start()
@@ -163,14 +168,17 @@ async def open_peer(config: PeerConfig, data: DataDir) -> AsyncIterator[Peer]:
                 await base.nursery.start(base.switch.run, base.gossip, server.vacate)
                 await base.switch.decided()
             control.run_in(base.nursery, data, base.mesh)
-            base.nursery.start_soon(pacer.run)
+            for task in (pacer.run, sharing.lender.run, sharing.usage.run):
+                base.nursery.start_soon(task)
             _run_beside(config, base, control, documents)
             if base.cluster is not None:
                 _run_identity(config, base.cluster, base, control, open_calls)
             if config.http != OFF:
                 auth = AuthMiddleware(guard, Slots(), open_calls)
                 service = control.client_service(base.log.read, events.read)
-                control.peer.http = await open_http(config, base, control, documents, auth, service=service)
+                control.peer.http = await open_http(
+                    config, base, control, documents, auth, service=service, sharing=sharing
+                )
             with announced(config.site, config.data_dir, base.address, base.advertise):
                 yield control.peer
         finally:

@@ -9,8 +9,9 @@ from mesh.config import PeerConfig, is_loopback
 from mesh.config.values import AUTO
 from mesh.daemon.app.bootstrap import Bootstrap
 from mesh.daemon.app.control_plane import ControlPlane
+from mesh.daemon.app.sharing import SharingServicer
 from mesh.daemon.http.anthropic import Anthropic
-from mesh.daemon.http.app import build_app
+from mesh.daemon.http.app import app_of, build_app
 from mesh.daemon.http.middleware import AuthMiddleware
 from mesh.daemon.http.monitoring.traces import tracer
 from mesh.daemon.http.ollama import Ollama
@@ -24,6 +25,7 @@ from mesh.daemon.page.models import ModelControls
 from mesh.daemon.page.page import Page
 from mesh.daemon.services.mesh_service import MeshServicer
 from mesh.daemon.services.on_demand import OnDemand
+from mesh.daemon.sharing.guest_port import GuestPort
 from mesh.daemon.trust.cluster import Cluster
 from mesh.daemon.trust.guard import Caller, user_of
 
@@ -36,13 +38,20 @@ async def open_http(
     auth: AuthMiddleware,
     *,
     service: MeshServicer,
+    sharing: SharingServicer,
 ) -> str:
     """Start the HTTP server, which runs until the peer stops, and return its base URL.
 
     Raises MeshError if the port cannot be opened.
     """
     losses = LossForecast(control.view, control.registry, control.any_job, control.helpers)
-    page = Page(documents, control.any_job, losses, ModelControls(service, control.directory, control.view))
+    page = Page(
+        documents,
+        control.any_job,
+        losses,
+        ModelControls(service, control.directory, control.view),
+        sharing.usage.report,
+    )
     on_demand = OnDemand(config.site, control.registry, base.weights.local, config.keep_alive)
 
     async def listed_as(model: str, caller: Caller) -> str:
@@ -58,6 +67,12 @@ async def open_http(
     certificate = _certificate(config, base.cluster)
     first, otherwise = (DEFAULT_HTTP, "127.0.0.1:0") if config.http == AUTO else (config.http, "")
     address = await base.nursery.start(partial(serve, app, first, otherwise=otherwise, certificate=certificate))
+    if base.cluster is not None:
+        routes = [route for api in apis for route in api.routes(auth.for_keys_only())]
+        sharing.guests = GuestPort(
+            config.data_dir, app_of(routes), base.nursery, listen=base.address, advertise=base.advertise
+        )
+        await sharing.guests.restore()
     return f"{'http' if certificate is None else 'https'}://{address}"
 
 

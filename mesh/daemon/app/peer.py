@@ -72,6 +72,10 @@ class Peer:
         #: `HOST:PORT` of gossip and control in the site's own network. It stays if the site turns out outbound-only.
         self.local_address = str(gossip.address)
         self._drained = False
+        #: The two causes of a pause: `mesh pause`, and a reason that the terms of lending give.
+        self._is_paused, self._paused_for = False, ""
+        #: Called when the last requests have ended, just before the peer announces that it leaves.
+        self.on_leave: Callable[[], None] = lambda: None
         #: False while the machines of this site are about to go: jobs then move to other sites.
         self.staying = True
         #: Why each address to join through does not answer, while this peer has met nobody.
@@ -100,8 +104,21 @@ class Peer:
 
     async def pause(self, paused: bool) -> None:
         """Start or end a pause: a drain that ends the workers which have not moved within `PAUSE_S`."""
-        logger.info("paused: the devices are not lent" if paused else "resumed")
-        self._service.is_paused = paused
+        self._is_paused = paused
+        await self._apply_pause()
+
+    async def give_way(self, reason: str) -> None:
+        """Pause for a reason of the terms of lending, or with "" end that. It is independent of `pause`."""
+        self._paused_for = reason
+        await self._apply_pause()
+
+    def pause_status(self) -> dict[str, Any]:
+        """The status fields `paused`, and `paused_for`, which is empty unless the terms of lending alone cause it."""
+        return {"paused": self._service.is_paused, "paused_for": "" if self._is_paused else self._paused_for}
+
+    async def _apply_pause(self) -> None:
+        self._service.is_paused = paused = self._is_paused or bool(self._paused_for)
+        logger.info("%s", f"paused: {self._paused_for or 'the devices are not lent'}" if paused else "resumed")
         self.publish_load()
         with trio.move_on_after(PAUSE_S + GRACE_S, shield=True):  # the pause holds even if its caller has gone
             with trio.move_on_after(PAUSE_S if paused else 0):
@@ -122,6 +139,7 @@ class Peer:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._registry.close, GRACE_S)
                 await self._service.idle()
+        self.on_leave()
         await self._gossip.leave(LEAVE_S)
         with trio.move_on_after(GRACE_S):
             await self._service.drain()
@@ -212,7 +230,7 @@ class Peer:
             "http": self.http,
             "region": self._config.region,
             "state": "drained" if self._is_drained and self._state == "serving" else self._state,
-            "paused": self._service.is_paused,
+            **self.pause_status(),
             "absent": [
                 {"site": each.site, "address": each.address}
                 for each in self._gossip.known()

@@ -47,16 +47,12 @@ def build_app(observer: Observer, routes: Sequence[BaseRoute] = ()) -> Starlette
         registry = registries.get(request.query_params.get("names", ""), registries[""])
         return Response(encode(registry), headers={"content-type": content_type})
 
-    return Starlette(
-        routes=[
-            Route("/health", health),
-            Route("/metrics", metrics),
-            Route("/openapi.json", describe),
-            *routes,
-        ],
-        middleware=[Middleware(LoopbackCors)],
-        exception_handlers={HTTPException: _refused},
-    )
+    return app_of([Route("/health", health), Route("/metrics", metrics), Route("/openapi.json", describe), *routes])
+
+
+def app_of(routes: Sequence[BaseRoute]) -> Starlette:
+    """Build a Starlette application with these routes alone."""
+    return Starlette(routes=routes, middleware=[Middleware(LoopbackCors)], exception_handlers={HTTPException: _refused})
 
 
 async def _refused(request: Request, error: Exception) -> Response:

@@ -62,6 +62,13 @@ class AuthMiddleware:
         self._guard = guard
         self._slots = slots
         self._open_calls = open_calls
+        self._admits_account = True
+
+    def for_keys_only(self) -> AuthMiddleware:
+        """The same limits for a port where this peer's own account needs a key too, as its SSH tunnel would."""
+        other = AuthMiddleware(self._guard, self._slots, self._open_calls)
+        other._admits_account = False
+        return other
 
     def guard(self, handler: Handler, method: str, describe: Describe = described) -> GuardedRoute:
         """Wrap a handler in an ASGI application that admits the same callers as the gRPC `method` of the service
@@ -94,7 +101,7 @@ class AuthMiddleware:
             given = BEARER + key
         credential = given if given.startswith(BEARER) else ""  # other credentials are for gRPC
         direct = client.same_account and not any(name in request.headers for name in _FORWARDED)
-        if direct and not credential.startswith(BEARER + KEY_PREFIX):
+        if direct and self._admits_account and not credential.startswith(BEARER + KEY_PREFIX):
             _check_page(request.headers)
             check(method, LOCAL)
             caller: Caller = LOCAL

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
 
-from starlette.responses import Response
+from starlette.responses import JSONResponse, Response
 from starlette.routing import BaseRoute, Route
 from starlette.types import ASGIApp
 
@@ -14,6 +15,7 @@ from mesh.daemon.page.feed import Feed
 from mesh.daemon.page.files import StaticFiles
 from mesh.daemon.page.losses import LossForecast
 from mesh.daemon.page.models import ModelControls
+from mesh.daemon.trust.guard import Caller
 from mesh.wire.v1 import mesh_pb2
 
 if TYPE_CHECKING:
@@ -26,7 +28,15 @@ class Page:
     The static files are public; the data that they show needs authentication, like the rest of the API.
     """
 
-    def __init__(self, documents: Documents, jobs: AnyJob, losses: LossForecast, models: ModelControls) -> None:
+    def __init__(
+        self,
+        documents: Documents,
+        jobs: AnyJob,
+        losses: LossForecast,
+        models: ModelControls,
+        usage: Callable[[Caller, int], dict[str, Any]],
+    ) -> None:
+        self._usage = usage
         self._documents = documents
         self._jobs = jobs
         self._losses = losses
@@ -41,6 +51,7 @@ class Page:
             Route("/page/live", auth.guard(self.live, "Watch"), methods=["GET"]),
             Route("/page/jobs/{job}", auth.guard(self.job, "Describe"), methods=["GET"]),
             Route("/page/losses", auth.guard(self._losses.predict, "Plan"), methods=["GET"]),
+            Route("/page/usage", auth.guard(self.usage, "Status"), methods=["GET"]),
             Route("/page/models", auth.guard(self._models.list, "Models"), methods=["GET"]),
             Route("/page/plans", auth.guard(self._models.plan, "Plan"), methods=["POST"]),
             Route("/page/jobs", auth.guard(self._models.start, "Submit"), methods=["POST"]),
@@ -51,6 +62,10 @@ class Page:
     async def live(self, call: AuthenticatedRequest) -> ASGIApp:
         """Everything that the page shows, as server-sent events, for as long as it is open."""
         return self._feed.stream
+
+    async def usage(self, call: AuthenticatedRequest) -> ASGIApp:
+        """What `mesh usage` shows of the last seven days."""
+        return JSONResponse(self._usage(call.caller, 7))
 
     async def job(self, call: AuthenticatedRequest) -> ASGIApp:
         """Any job of the mesh in full, as its owner describes it: see `mesh.daemon.owner.figures`."""

@@ -81,6 +81,8 @@ class AnyJob:
         """`forwarding_credentials(site, caller, credential)` returns the credentials for forwarding a caller's call to
         `site`. Unless the site `has_identity`, its account is an administrator at every peer.
         """
+        #: Called with the user, the prompt's tokens and the answer's when a request that entered the mesh here ends.
+        self.on_usage: Callable[[str, int, int], None] = lambda user, prompt_tokens, tokens: None
         self._has_identity = has_identity
         self._registry = registry
         self._view = view
@@ -272,6 +274,8 @@ class AnyJob:
         """
         received, search = [*request.received], self._search(request.job)
         forwarded, request.forwarded = request.forwarded, True
+        resumed_at = len(received)
+        prompts: dict[int, int] = {}  # tokens by input, because events are repeated after a failover
         try:
             while True:
                 try:
@@ -282,6 +286,10 @@ class AnyJob:
                     async with aclosing(events):
                         async for event in events:
                             received += event.token_ids
+                            if event.HasField("output"):
+                                prompts[event.output.index] = event.output.prompt_tokens
+                            elif event.prompt_tokens and not resumed_at:
+                                prompts.setdefault(0, event.prompt_tokens)
                             search.over()
                             yield event
                     return
@@ -296,6 +304,10 @@ class AnyJob:
                 with trio.move_on_after(ABANDON_S, shield=True), suppress(MeshError):
                     await self.abandon(gone, caller, credential)
             raise
+        finally:
+            tokens = len(received) - resumed_at
+            if (prompts or tokens) and not (caller.through if self._has_identity else forwarded):
+                self.on_usage(user_of(caller, self._view.site).name, sum(prompts.values()), tokens)
 
     async def abandon(self, request: mesh_pb2.RequestRef, caller: Caller, credential: str) -> None:
         """End a request whose client has gone for good, whichever peer serves it."""

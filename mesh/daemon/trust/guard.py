@@ -83,6 +83,8 @@ SERVES: Mapping[str, frozenset[CallerKind]] = MappingProxyType(
             "Peer/Reach": _MEMBERS,
             "Peer/Relay": _MEMBERS,
             "Peer/DialBack": _MEMBERS,
+            "Sharing/Usage": _USERS,
+            **{f"Sharing/{method}": _ADMINISTRATORS for method in ("Lend", "OpenGuestPort", "CloseGuestPort")},
             "Drill/Kill": _ADMINISTRATORS,
             **{f"Tasks/{method}": _EXECUTORS for method in ("Attend", "Run", "Write", "Find", "Read", "Give")},
             **{f"Tasks/{method}": _EXECUTORS for method in ("Sites", "List", "Output", "Stop")},

@@ -10,12 +10,13 @@ import { Library, useListing } from "/page/models.js";
 import { counted, loading, sampled } from "/page/rates.js";
 import { Recording, Replay } from "/page/replay.js";
 import { Serving } from "/page/serving.js";
+import { Usage } from "/page/usage.js";
 import { State, clock, ended } from "/page/words.js";
 
 const EMPTY = { here: null, members: {}, sites: {}, locations: {}, links: [], jobs: [], events: [], requests: {}, details: {}, counts: {}, loads: {}, history: [], received: 0 };
 const VIEWS = { chat: "Chat", models: "Models", mesh: "Mesh", activity: "Activity", connect: "Connect" };
 /** The view of each section that links may name. */
-const SECTIONS = new Map([["jobs", "models"], ["losses", "mesh"], ["serving", "activity"], ["events", "activity"]]);
+const SECTIONS = new Map([["jobs", "models"], ["losses", "mesh"], ["serving", "activity"], ["usage", "activity"], ["events", "activity"]]);
 
 /** Everything that is known, with one more document that came `at` a time: of the stream, or a job in full. */
 function take(all, at, topic, document) {
@@ -108,7 +109,7 @@ function Page() {
       ${view === "models" && (replaying ? html`<${Jobs} ...${{ ...all, sites }} />` : html`<${Models} ...${{ all, sites }} choose=${setJob} />`)}
       ${view === "mesh" && html`<${Mesh} ...${{ ...all, sites, live, shownJob, showJob: setJob, moment: played?.moment ?? Date.now() / 1000, chosen, choose: setSite }} />
         ${!replaying && live.length > 0 && sites.length > 1 && html`<${Losses} ...${{ sites, jobs: all.jobs }} />`}`}
-      ${view === "activity" && html`<${Serving} ...${all} /><${Events} events=${all.events} />`}
+      ${view === "activity" && html`<${Serving} ...${all} />${!replaying && html`<${Usage} />`}<${Events} events=${all.events} />`}
       ${view === "connect" && html`<${Connect} ...${all} />`}
     </main>`;
 }

@@ -1,0 +1,108 @@
+"""`mesh guest`: lets somebody without a site use the group's models with any OpenAI client."""
+
+from __future__ import annotations
+
+import shlex
+from contextlib import suppress
+from functools import cache
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from mesh.cli.frame import Debug, Json, Peer, note, print_json
+from mesh.cli.members.ttl import seconds
+from mesh.common.address import peer_address
+from mesh.errors import MeshError, NotAllowed
+
+if TYPE_CHECKING:
+    from mesh.client.admin import Admin
+    from mesh.client.blocking import Mesh
+
+#: How long the administrator's token is valid with which other sites' models are granted.
+GRANTING_S: Final = 300.0
+
+
+def add(
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The guest's name, for grants and `mesh usage`.")],
+    *,
+    address: Annotated[
+        str, typer.Option(metavar="HOST[:PORT]", help="What guests call [default: the advertised host, port 7743].")
+    ] = "",
+    ttl: Annotated[str, typer.Option(metavar="TIME", help="How long the key is valid.")] = "365d",
+    peer: Peer = None,
+    json: Json = False,
+    debug: Debug = False,
+) -> None:
+    """Print an address, an API key and a certificate for a friend.
+
+    Run it at the site that created the cluster. It opens an HTTPS port there, and grants the models that all members
+    may use now. Your friend pastes the output into a shell.
+
+    Example: mesh guest add sam
+    """
+    from mesh.client.admin import Admin
+    from mesh.client.blocking import Mesh
+    from mesh.rpc.credentials import api_key
+
+    ttl_s = seconds(ttl)
+    with Admin(peer) as admin, Mesh(peer) as mesh:
+        # The token comes first: no port opens at a site that cannot create one.
+        key = api_key(admin.create_token(name, "submit", ttl_s), mesh.address)
+        port = admin.open_guest_port(address)
+        models = _grant_shared(admin, mesh, name)
+    if json:
+        print_json({**port, "key": key, "models": models})
+        return
+    print(f"export OPENAI_BASE_URL={shlex.quote(port['url'])}")
+    print(f"export OPENAI_API_KEY={key}")
+    print('export SSL_CERT_FILE="$PWD/isthmus.pem" NODE_EXTRA_CA_CERTS="$PWD/isthmus.pem"')
+    print(f"echo {shlex.quote(port['certificate'].strip())} > isthmus.pem")
+    note(f"{name} may use {', '.join(models) or 'no model yet'}; `mesh grant MODEL {name}` adds one")
+    note(f"a firewall or router has to let {port['url']} through")
+
+
+def close(*, peer: Peer = None, debug: Debug = False) -> None:
+    """Close the port for guests.
+
+    Their keys stay valid: `mesh token list` and `mesh revoke` end one.
+
+    Example: mesh guest close
+    """
+    from mesh.client.admin import Admin
+
+    with Admin(peer) as admin:
+        admin.close_guest_port()
+    note("the guest port is closed")
+
+
+def _grant_shared(admin: Admin, mesh: Mesh, guest: str) -> list[str]:
+    """Grant a guest the jobs that are open to all members, and return their names. Failures are noted."""
+    from mesh.client.blocking import Mesh
+    from mesh.daemon.jobs.rights import Rights
+
+    status = mesh.status()
+    addresses = {member["site"]: peer_address(member) for member in status["members"]}
+    token = cache(lambda: admin.create_token("guest-grants", "administer", GRANTING_S))
+
+    def grant(job_id: str) -> bool:
+        job = mesh.job(job_id)
+        rights = Rights(job.last.submitter, set(job.last.granted))
+        if job.last.failure is not None or not rights.is_for_members(is_open=status["identity"]["open"]):
+            return False
+        with suppress(NotAllowed):
+            job.grant(guest)
+            return True
+        # An administrator's rights are not forwarded.
+        with Mesh(addresses.get(job.last.owner, mesh.address), token=token()) as owner:
+            owner.job(job_id).grant(guest)
+        return True
+
+    names = []
+    for each in (each for each in mesh.jobs() if each.failure is None and not each.workload):
+        name = next(iter(each.names), each.model.rpartition("/")[2])
+        try:
+            if grant(each.id):
+                names.append(name)
+        except MeshError as error:
+            note(f"{name} was not granted: {error}")
+    return names

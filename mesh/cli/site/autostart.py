@@ -1,0 +1,137 @@
+"""`mesh autostart`: hands this site's peer to systemd or launchd, which then starts it at boot."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from mesh.cli.frame import Debug, note
+from mesh.common.address import split_address
+from mesh.errors import ConfigError, MeshError
+from mesh.processes.interpreter import python_module
+
+if TYPE_CHECKING:
+    from mesh.cli.site.units import ServiceSpec
+    from mesh.rpc.running import RunningPeer
+
+#: The variables that a service inherits, and those that hold secrets, which every account could read there.
+_INHERITED: Final = re.compile(
+    r"(MESH|HF|UCX|NCCL|GGML|HSA)_\w+|XDG_(DATA|CACHE|CONFIG)_HOME|\w+_VISIBLE_DEVICES|(PYTHON|LD_LIBRARY_)?PATH"
+    r"|(HTTPS?|NO)_PROXY|SSL_CERT_FILE",
+    re.IGNORECASE,
+)
+_SECRET: Final = re.compile(r"\w+_(TOKEN|INVITE|PASSPHRASE|SECRET)=|\w+_(PROXY|ENDPOINT)=.*@", re.IGNORECASE)
+STOP_S: Final = 120.0
+
+
+def autostart(
+    site: Annotated[str, typer.Argument(metavar="SITE", help="The site [default: the only one here].")] = "",
+    *,
+    system: Annotated[
+        bool, typer.Option("--system", help="As a service of the system under your account; it asks for sudo.")
+    ] = False,
+    listen: Annotated[
+        str | None, typer.Option(metavar="HOST:PORT", help="Listen there instead; with --system, also on port 443.")
+    ] = None,
+    off: Annotated[bool, typer.Option("--off", help="Stop the service and remove it.")] = False,
+    debug: Debug = False,
+) -> None:
+    """Start this site's peer at boot.
+
+    The peer restarts as a service of systemd or launchd, with the options that it runs with now.
+
+    Example: mesh autostart
+    """
+    import pwd
+
+    from mesh.cli.site.background import LOG_FILE, stop, wait_ready
+    from mesh.cli.site.config import loaded
+    from mesh.cli.site.down import chosen_peer, own_peers
+    from mesh.cli.site.service_managers import service_manager
+
+    peers = own_peers()
+    if os.environ.get("SUDO_USER") and not os.geteuid() and not peers:
+        raise ConfigError("no peer of root runs here: run this without sudo, which --system asks for by itself")
+    if off:
+        _remove(site or (chosen_peer(peers, "", None).site if peers else loaded({}, None).site))
+        return
+    peer = chosen_peer(peers, site, None) if peers else None
+    service, data_dir = _service(peer, site, listen)
+    if system:
+        service = replace(service, account=pwd.getpwuid(os.getuid()).pw_name)
+    manager = service_manager(service.site, is_system=system)
+    if (other := service_manager(service.site, is_system=not system).path).exists():
+        raise ConfigError(f"{other} starts {service.site} already: `mesh autostart --off` removes it")
+    manager.install(service, data_dir / LOG_FILE)
+    if peer is not None:
+        stop(peer, STOP_S)
+    try:
+        manager.start()
+        wait_ready(data_dir)
+    except MeshError as error:
+        raise ConfigError(f"{error}; `mesh autostart --off` and `mesh up -d` undo this") from None
+    note(f"{service.site} is up, and starts by itself from {manager.path}; `mesh autostart --off` ends that")
+
+
+def _remove(site: str) -> None:
+    from mesh.cli.site.service_managers import service_manager
+
+    managers = [service_manager(site, is_system=is_system) for is_system in (False, True)]
+    installed = [manager for manager in managers if manager.path.exists()]
+    for manager in installed:
+        manager.remove()
+    note(f"the service of {site} is removed: `mesh up -d` starts its peer" if installed else f"{site} has no service")
+
+
+def _service(peer: RunningPeer | None, site: str, listen: str | None) -> tuple[ServiceSpec, Path]:
+    """The service that runs as `peer` does, or else as `mesh up` would, and its data directory. Raises ConfigError."""
+    from mesh.cli.site.background import as_flags
+    from mesh.cli.site.config import loaded
+    from mesh.cli.site.units import ServiceSpec
+    from mesh.config.remembered import recalled
+
+    given = {"site": peer.site, "data_dir": peer.data_dir} if peer else {"site": site} if site else {}
+    arguments, variables, folder = _started_with(peer) if peer else ([], dict(os.environ), str(Path.cwd()))
+    config = loaded(given, None)
+    arguments = [f"--site={config.site}", *_without(arguments, "--invite", "--site")]
+    if listen is not None:
+        listen = loaded({"site": config.site, "data_dir": config.data_dir, "listen": listen}, None).listen
+        # With --listen, `mesh up` recalls nothing by itself.
+        named = {word.partition("=")[0] for word in arguments}
+        former = [] if named & {"--listen", "--config"} else as_flags(recalled(given, variables, None))
+        arguments += [flag for flag in former if flag.partition("=")[0] not in named]
+        arguments = [*_without(arguments, "--listen"), f"--listen={listen}"]
+    port = split_address(listen or (peer or config).listen)[1]
+    command = python_module("mesh.cli", "up", *arguments)
+    return ServiceSpec(config.site, command, "", _inherited(variables), folder, 0 < port < 1024), config.data_dir
+
+
+def _started_with(peer: RunningPeer) -> tuple[list[str], dict[str, str], str]:
+    """The arguments after `mesh up`, the environment and the working directory of a peer. Raises ConfigError."""
+    import psutil
+
+    try:
+        process = psutil.Process(peer.pid)
+        words = process.cmdline()
+        return words[words.index("up") + 1 :], process.environ(), process.cwd()
+    except (psutil.Error, ValueError):
+        raise ConfigError(f"the options of {peer.site} cannot be read while it runs: `mesh down` first") from None
+
+
+def _without(arguments: list[str], *flags: str) -> list[str]:
+    """The arguments without these flags and their values."""
+    pairs = zip(["", *arguments], arguments, strict=False)
+    return [word for before, word in pairs if before not in flags and word.partition("=")[0] not in flags]
+
+
+def _inherited(variables: Mapping[str, str]) -> dict[str, str]:
+    wanted = {name: value for name, value in sorted(variables.items()) if _INHERITED.fullmatch(name)}
+    if secrets := [name for name, value in wanted.items() if _SECRET.match(f"{name}={value}")]:
+        note(f"the service does not get {', '.join(secrets)}, which other accounts could read there")
+    return {name: value for name, value in wanted.items() if name not in secrets}

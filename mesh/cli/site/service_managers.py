@@ -1,0 +1,126 @@
+"""Installs, starts and removes a site's service with systemd or launchd. Every method raises ConfigError."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import subprocess
+import sys
+import tempfile
+from abc import ABC, abstractmethod
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from mesh.cli.frame import note
+from mesh.cli.site.units import ServiceSpec, launchd_job, systemd_unit
+from mesh.errors import ConfigError
+
+SYSTEM_UNITS, SYSTEM_JOBS = Path("/etc/systemd/system"), Path("/Library/LaunchDaemons")
+#: `systemctl restart` returns when the peer is ready, for which its unit allows 600 s.
+COMMAND_S: Final = 700.0
+
+
+class ServiceManager(ABC):
+    """The manager of the system's services, or of the user's, for one site."""
+
+    def __init__(self, site: str, *, is_system: bool) -> None:
+        self._name = f"isthmus-{site}"
+        self._is_system = is_system
+
+    @property
+    @abstractmethod
+    def path(self) -> Path:
+        """The service's file."""
+
+    @abstractmethod
+    def install(self, service: ServiceSpec, log: Path) -> None:
+        """Make the service start by itself from now on. A manager without a journal writes to `log`."""
+
+    @abstractmethod
+    def start(self) -> None:
+        """Start the service from its present file."""
+
+    @abstractmethod
+    def remove(self) -> None:
+        """Stop the service, and remove its file."""
+
+    def _write(self, text: str) -> None:
+        with tempfile.NamedTemporaryFile() as file:
+            file.write(os.fsencode(text))
+            file.flush()
+            self._run("mkdir", "-p", str(self.path.parent))
+            self._run("install", "-m", "644", file.name, str(self.path))
+
+    def _run(self, *command: str) -> None:
+        command = ("sudo", *command) if self._is_system and os.geteuid() else command
+        try:
+            done = subprocess.run(command, capture_output=True, timeout=COMMAND_S, check=False)
+        except OSError as error:
+            raise ConfigError(f"{command[0]} cannot be run ({error.strerror}): use `mesh up -d` after a boot") from None
+        except subprocess.TimeoutExpired:
+            raise ConfigError(f"`{shlex.join(command)}` did not end within {COMMAND_S:g} s") from None
+        if done.returncode:
+            reason = " ".join(done.stderr.decode(errors="replace").split()) or f"exit code {done.returncode}"
+            raise ConfigError(f"`{shlex.join(command)}` failed: {reason}")
+
+
+class _Systemd(ServiceManager):
+    @property
+    def path(self) -> Path:
+        own = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config") / "systemd/user"
+        return (SYSTEM_UNITS if self._is_system else own) / f"{self._name}.service"
+
+    def install(self, service: ServiceSpec, log: Path) -> None:
+        self._systemctl("daemon-reload")  # no file is left where no systemd answers
+        self._write(systemd_unit(service, is_installed=True))
+        self._systemctl("enable", self.path.name)
+        if not self._is_system:
+            try:
+                self._run("loginctl", "enable-linger", str(os.getuid()))
+            except ConfigError:
+                note(f"the peer runs only while you are logged in, until `sudo loginctl enable-linger {os.getuid()}`")
+
+    def start(self) -> None:
+        self._systemctl("restart", self.path.name)
+
+    def remove(self) -> None:
+        self._systemctl("disable", "--now", self.path.name)
+        self._run("rm", "-f", str(self.path))
+        self._systemctl("daemon-reload")
+
+    def _systemctl(self, *arguments: str) -> None:
+        self._run("systemctl", "--system" if self._is_system else "--user", *arguments)
+
+
+class _Launchd(ServiceManager):
+    @property
+    def path(self) -> Path:
+        return (SYSTEM_JOBS if self._is_system else Path.home() / "Library/LaunchAgents") / f"{self._name}.plist"
+
+    @property
+    def _domain(self) -> str:
+        return "system" if self._is_system else f"gui/{os.getuid()}"
+
+    def install(self, service: ServiceSpec, log: Path) -> None:
+        self._run("launchctl", "enable", f"{self._domain}/{self._name}")
+        self._write(launchd_job(service, self._name, log))
+        if not self._is_system:
+            note("macOS starts it when you log in; with --system, at boot")
+
+    def start(self) -> None:
+        self._unload()
+        self._run("launchctl", "bootstrap", self._domain, str(self.path))
+
+    def remove(self) -> None:
+        self._unload()
+        self._run("rm", "-f", str(self.path))
+
+    def _unload(self) -> None:
+        with suppress(ConfigError):  # it fails for a job that is not loaded
+            self._run("launchctl", "bootout", f"{self._domain}/{self._name}")
+
+
+def service_manager(site: str, *, is_system: bool) -> ServiceManager:
+    """The manager that this operating system has."""
+    return (_Launchd if sys.platform == "darwin" else _Systemd)(site, is_system=is_system)

@@ -1,0 +1,105 @@
+"""The guest port: the inference APIs over HTTPS for people without a site. Once opened, it outlasts restarts."""
+
+from __future__ import annotations
+
+import json
+import logging
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import trio
+from starlette.types import ASGIApp
+
+from mesh.common.address import join_address, split_address, with_port
+from mesh.common.atomic_file import write_atomically
+from mesh.daemon.http.server import serve
+from mesh.daemon.http.tls import Certificate
+from mesh.daemon.sharing.guest_certificate import make_guest_certificate
+from mesh.errors import ConfigError, MeshError
+from mesh.identity.keys import key_pem, new_key
+
+logger = logging.getLogger(__name__)
+
+GUEST_PORT: Final = 7743
+
+
+class _Server(NamedTuple):
+    address: str
+    shutdown: trio.Event
+
+
+class GuestPort:
+    """Serves `app` on the host of `listen` while the port is open. Guests call the host of `advertise` by default."""
+
+    def __init__(self, data_dir: Path, app: ASGIApp, nursery: trio.Nursery, *, listen: str, advertise: str) -> None:
+        self._folder = data_dir / "guests"
+        self._state = self._folder / "port.json"
+        self._app = app
+        self._nursery = nursery
+        self._host = split_address(listen)[0]
+        self._default = join_address(split_address(advertise)[0], GUEST_PORT)
+        self._server: _Server | None = None
+        self._lock = trio.Lock()
+
+    async def restore(self) -> None:
+        """Open the port if it was open before the restart. A failure is only logged."""
+        try:
+            await self.open(str(json.loads(self._state.read_bytes())["address"]))
+        except FileNotFoundError:
+            return
+        except (OSError, ValueError, LookupError, TypeError, MeshError) as error:
+            logger.warning("the guest port of %s stays closed: %s", self._state, error)
+
+    async def open(self, address: str = "") -> dict[str, str]:
+        """Open the port for guests who call `HOST[:PORT]`, and return `url` and `certificate`. Raises ConfigError."""
+        async with self._lock:
+            try:
+                wanted = address or (self._server.address if self._server else self._default)
+                host, port = split_address(with_port(wanted.lower(), GUEST_PORT))
+                if not port:
+                    raise ValueError(port)
+                address = join_address(host, port)
+                if self._server is not None and self._server.address != address:
+                    raise ConfigError(f"guests call {self._server.address}: to change that, `mesh guest close` first")
+                chain, key = await trio.to_thread.run_sync(self._certificate_files, host)
+                if self._server is None:
+                    self._server = _Server(address, await self._serve(port, Certificate(chain, key)))
+                await trio.to_thread.run_sync(write_atomically, self._state, json.dumps({"address": address}).encode())
+                return {"url": f"https://{address}/v1", "certificate": chain.read_text()}
+            except MeshError:
+                raise
+            except ValueError:
+                raise ConfigError(f"address {wanted!r:.80}: write the HOST or HOST:PORT that guests call") from None
+            except OSError as error:
+                raise ConfigError(f"{self._folder} cannot be written ({error.strerror})") from None
+
+    async def close(self) -> None:
+        """Close the port. Its certificate stays for the next time. Raises ConfigError."""
+        async with self._lock:
+            if self._server is not None:
+                self._server.shutdown.set()
+                self._server = None
+            try:
+                self._state.unlink(missing_ok=True)
+            except OSError as error:
+                raise ConfigError(f"{self._state} cannot be removed ({error.strerror})") from None
+
+    async def _serve(self, port: int, certificate: Certificate) -> trio.Event:
+        bind, shutdown = join_address(self._host, port), trio.Event()
+        try:
+            await self._nursery.start(partial(serve, self._app, bind, certificate=certificate, shutdown=shutdown))
+        except MeshError:
+            raise ConfigError(f"{bind} is in use or not allowed: give guests another port with --address") from None
+        return shutdown
+
+    def _certificate_files(self, host: str) -> tuple[Path, Path]:
+        key = new_key()
+        made = make_guest_certificate(key, host, datetime.now(UTC))  # first, since it checks the host
+        chain_file, key_file = self._folder / f"{host}.pem", self._folder / f"{host}.key"
+        if not (chain_file.exists() and key_file.exists()):
+            self._folder.mkdir(mode=0o700, exist_ok=True)
+            write_atomically(key_file, key_pem(key))
+            write_atomically(chain_file, made)
+        return chain_file, key_file

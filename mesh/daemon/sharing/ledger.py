@@ -1,0 +1,89 @@
+"""The usage of a mesh by day (UTC) and by the site that counted it: names and numbers, never a text. Pure.
+
+A site's record of a day is {name: counts}. A user has [requests, prompt tokens, answer tokens], and `DEVICES` has
+[seconds held, seconds active, 0]. Only that site adds to them and they only grow, so copies merge by their maximum.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import date, timedelta
+from typing import Any, Final
+
+import msgpack
+
+#: No user can have these names. Users beyond the `MAX_NAMES` of a site's day are counted together as `OTHERS`.
+DEVICES, OTHERS = "@devices", "@others"
+MAX_NAMES, MAX_NAME_CHARACTERS = 64, 80
+KEPT_DAYS: Final = 400
+#: A site publishes as many of its last days as fit. The fullest day does.
+MAX_ENTRY_BYTES, MAX_ENTRY_DAYS = 7000, 31
+
+DayRecord = dict[str, list[int]]
+
+
+class UsageLedger:
+    """Every site's records that this peer knows. `site` is its own name."""
+
+    def __init__(self, site: str) -> None:
+        self._site = site
+        self.days: dict[date, dict[str, DayRecord]] = {}
+        #: The days that have changed. Whoever saves them removes them.
+        self.unsaved: set[date] = set()
+
+    def add(self, day: date, name: str, counts: Sequence[int]) -> None:
+        """Add to this site's counts of a user, or of `DEVICES`."""
+        row = self._row(day, self._site, name)
+        row[:] = map(sum, zip(row, counts, strict=True))
+        self.unsaved.add(day)
+
+    def merge(self, day: date, site: str, record: object) -> None:
+        """Take a copy of a site's record, from gossip or a file. Invalid rows are left out."""
+        for name, counts in record.items() if isinstance(record, dict) else ():
+            if _is_row(name, counts):
+                row = self._row(day, site, name)
+                if (merged := [max(pair) for pair in zip(row, counts, strict=False)]) != row:
+                    row[:] = merged
+                    self.unsaved.add(day)
+
+    def entry(self) -> dict[str, DayRecord]:
+        """This site's last records by ISO date, for gossip."""
+        entry, free_bytes = {}, MAX_ENTRY_BYTES
+        for day in sorted(self.days, reverse=True)[:MAX_ENTRY_DAYS]:
+            if record := self.days[day].get(self._site):
+                free_bytes -= len(msgpack.packb({str(day): record}))
+                if free_bytes >= 0:
+                    entry[str(day)] = record
+        return entry
+
+    def report(self, today: date, days: int, only: str | None = None) -> dict[str, list[dict[str, Any]]]:
+        """The `users` and `sites` of the last `days`, the newest first. With `only`, other users are left out."""
+        users, sites = [], []
+        for day in (today - timedelta(back) for back in range(min(days, KEPT_DAYS))):
+            rows: dict[str, list[list[int]]] = {}
+            for site, record in sorted(self.days.get(day, {}).items()):
+                for name, counts in record.items():
+                    if name == DEVICES:
+                        sites.append({"day": str(day), "site": site, "held_s": counts[0], "active_s": counts[1]})
+                    elif only in (None, name):
+                        rows.setdefault(name, []).append(counts)
+            for name in sorted(rows):
+                requests, prompt, answer = map(sum, zip(*rows[name], strict=True))
+                totals = {"requests": requests, "prompt_tokens": prompt, "completion_tokens": answer}
+                users.append({"day": str(day), "user": name, **totals})
+        return {"users": users, "sites": sites}
+
+    def _row(self, day: date, site: str, name: str) -> list[int]:
+        record = self.days.setdefault(day, {}).setdefault(site, {})
+        has_room = name in record or name == DEVICES or len(record) < MAX_NAMES
+        return record.setdefault(name if has_room else OTHERS, [0, 0, 0])
+
+
+def _is_row(name: object, counts: object) -> bool:
+    return (
+        isinstance(name, str)
+        and len(name) <= MAX_NAME_CHARACTERS
+        and isinstance(counts, list)
+        and len(counts) >= 3
+        and all(type(count) is int and 0 <= count < 2**53 for count in counts)
+    )

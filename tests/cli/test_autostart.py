@@ -1,0 +1,98 @@
+"""`mesh autostart` with a real peer, in a temporary home, with stand-ins for the programs of systemd and launchd."""
+
+import os
+import plistlib
+import shutil
+import subprocess
+import sys
+import time
+from types import SimpleNamespace
+
+import pytest
+
+import mesh
+from mesh.cli import main
+from mesh.cli.site import background, service_managers
+from mesh.cli.site.units import ServiceSpec, systemd_unit
+from mesh.config.remembered import remember
+from mesh.identity.authority.authority import Authority
+from mesh.rpc.running import running
+from simulations.processes import free_ports
+
+STAND_IN = """#!/bin/sh
+echo "$(basename "$0") $*" >> "$HOME/calls"
+[ "$(basename "$0")" != "$FAILS" ] || { echo "Failed to connect to bus" >&2; exit 1; }
+"""
+
+
+@pytest.fixture(autouse=True)
+def _home(monkeypatch, tmp_path):
+    (programs := tmp_path / "bin").mkdir()
+    for name in ("systemctl", "loginctl", "launchctl", "sudo"):
+        (programs / name).write_text('#!/bin/sh\nexec "$@"\n' if name == "sudo" else STAND_IN)
+        (programs / name).chmod(0o755)
+    monkeypatch.setenv("PATH", str(programs), prepend=os.pathsep)
+    for name in ("HOME", "XDG_DATA_HOME", "XDG_RUNTIME_DIR", "XDG_CONFIG_HOME"):
+        monkeypatch.setenv(name, str(tmp_path))
+    for name in ("MESH_PEER", "SUDO_USER"):
+        monkeypatch.delenv(name, raising=False)
+    for name in ("SYSTEM_UNITS", "SYSTEM_JOBS"):
+        monkeypatch.setattr(service_managers, name, tmp_path / "system")
+    monkeypatch.setattr(service_managers, "sys", SimpleNamespace(platform="linux"))
+    monkeypatch.setattr(background, "wait_ready", lambda data_dir: None)  # the stand-ins start nothing
+    yield
+    main(["down", "--all"])
+
+
+def test_a_users_unit_is_enabled_for_the_boot_holds_no_secret_and_is_removed(tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("HF_TOKEN", "hf_hidden")
+    assert main(["autostart", "kim"]) == 0
+    unit = tmp_path / "systemd/user/isthmus-kim.service"
+    assert "WantedBy=default.target" in unit.read_text() and "User=" not in unit.read_text()
+    assert "hf_hidden" not in unit.read_text() and "HF_TOKEN" in capsys.readouterr().err
+    assert main(["autostart", "kim", "--system"]) == 2
+    assert main(["autostart", "kim", "--off"]) == 0 and not unit.exists()
+    assert (tmp_path / "calls").read_text().splitlines()[1:-1] == [
+        f"systemctl --user enable {unit.name}",
+        f"loginctl enable-linger {os.getuid()}",
+        f"systemctl --user restart {unit.name}",
+        f"systemctl --user disable --now {unit.name}",
+    ]
+
+
+def test_a_system_unit_may_listen_on_443_and_keeps_the_remembered_options(tmp_path):
+    Authority.create_cluster(tmp_path / "isthmus/hub", "friends", "hub", time.time())
+    options = {"site": "hub", "listen": "127.0.0.1:7700", "device": ["none"]}
+    remember(tmp_path / "isthmus/hub", options, {}, has_file=False)
+    assert main(["autostart", "--system", "--listen", "127.0.0.1:443"]) == 0
+    text = (tmp_path / "system/isthmus-hub.service").read_text()
+    assert "\nAmbientCapabilities=CAP_NET_BIND_SERVICE\n" in text and "\nUser=" in text
+    assert " up --site=hub --device=none --listen=127.0.0.1:443\n" in text
+
+
+def test_a_running_peer_is_handed_over_with_its_options_unless_no_manager_answers(tmp_path, monkeypatch, spawn):
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    (file := tmp_path / "my <peer>.toml").write_text(f'listen = "{address}"\ndevice = ["none"]\nhttp = "off"')
+    assert main(["up", "-d", "--site", "kim", "--config", str(file), "--region", "attic"]) == 0
+    monkeypatch.setenv("FAILS", "systemctl")
+    assert main(["autostart"]) == 2 and list(running()) and not (tmp_path / "systemd").exists()
+    service_managers.sys.platform = "darwin"
+    assert main(["autostart"]) == 0 and not list(running())
+    path = tmp_path / "Library/LaunchAgents/isthmus-kim.plist"
+    assert (tmp_path / "calls").read_text().endswith(f"launchctl bootstrap gui/{os.getuid()} {path}\n")
+    job = plistlib.loads(path.read_bytes())
+    variables = {name: os.environ[name] for name in ("HOME", "XDG_RUNTIME_DIR")} | job["EnvironmentVariables"]
+    peer = spawn(job["ProgramArguments"], env=variables, cwd=job["WorkingDirectory"], stdout=subprocess.PIPE)
+    assert b"ready\n" in peer.stdout
+    with mesh.connect(address) as client:
+        assert client.status()["region"] == "attic"
+
+
+@pytest.mark.parametrize("account", ["", "root"])
+def test_awkward_words_stay_words_in_a_unit(account, tmp_path):
+    service = ServiceSpec("kim", [sys.executable, 'a "b" 5% $HOME\nUser=x'], account, {"A": "$b c\\"}, "/my 5%")
+    (unit := tmp_path / "isthmus.service").write_text(text := systemd_unit(service, is_installed=True))
+    assert r' "a \x22b\x22 5%% $$HOME\x0aUser=x"' in text and r'Environment="A=$b c\x5c"' in text
+    if shutil.which("systemd-analyze"):
+        done = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, timeout=60, check=False)
+        assert (done.returncode, done.stderr) == (0, b"")
