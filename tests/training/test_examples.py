@@ -192,3 +192,37 @@ def test_options_that_an_earlier_release_refuses_are_sent_only_where_they_are_se
     assert not {"loss", "held_out"} & TrainingOptions(1).to_dict().keys()
     options = TrainingOptions.parse({"rounds": 1, "loss": "ALL", "held_out": 0.1, "strategy": "Data-Parallel"})
     assert TrainingOptions.parse(options.to_dict()) == TrainingOptions(1, "data_parallel", 1, loss="all", held_out=0.1)
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "turns"),
+    [
+        ("a.jsonl", '{"question": "q", "answer": 0}', ["q", "0"]),
+        ("a.jsonl", '{"prompt": "p", "completion": null}\n{"question": "q", "response": "a"}', ["q", "a"]),
+        ("a.tsv", 'question\tanswer\n"Hi" he said\ta\n', ['"Hi" he said', "a"]),
+        ("a.tsv", 'question\tanswer\n"""Hi""\nhe said"\ta\n', ['"Hi"\nhe said', "a"]),
+    ],
+)
+def test_numbers_nulls_mixed_names_and_bare_quotes_load(tmp_path, caplog, name, text, turns):
+    (tmp_path / name).write_text(text)
+    assert [[turn["content"] for turn in each] for each in read(str(tmp_path / name))] == [turns]
+    assert not caplog.messages
+
+
+def test_an_answer_that_is_no_text_is_named():
+    with pytest.raises(RequestError, match='row: "answer" has to be a text'):
+        example({"question": "q", "answer": ["a", "b"]}, "row")
+
+
+@pytest.mark.parametrize(
+    ("row", "unused"),
+    [
+        ({"instruction": "shorten", "text": "long", "output": "brief"}, ['"instruction", "output"']),
+        ({"system": "be kind", "prompt": "q", "completion": "a"}, ['"system"']),
+        ({"instruction": "q", "input": "", "output": "a", "text": "### q ### a", "id": 7}, []),
+    ],
+)
+def test_fields_that_are_not_learnt_are_named_once(tmp_path, caplog, row, unused):
+    (tmp_path / "a.json").write_text(json.dumps([row, row]))
+    assert len(read(str(tmp_path / "a.json"))) == 2
+    assert re.findall("learnt without (.*): ", caplog.text) == unused

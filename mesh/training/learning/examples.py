@@ -5,23 +5,30 @@ from __future__ import annotations
 import csv
 import io
 import json
+import logging
 import re
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import product
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from mesh.common.user_text import EncodingError, decode, decompressed, extension
 from mesh.errors import RequestError
 
+logger = logging.getLogger(__name__)
+
 _JSON: Final = (".json", ".jsonl", ".ndjson", ".jsonlines")
 _TABLES: Final = (".csv", ".tsv")
 #: The magic bytes of Parquet, Arrow, zip (including Office), zstd, xz and PDF files.
 _BINARY: Final = (b"PAR1", b"ARROW1", b"\xff\xff\xff\xff", b"PK\x03\x04", b"\x28\xb5\x2f\xfd", b"\xfd7zXZ", b"%PDF-")
 _TURNS: Final = ("messages", "conversations", "conversation")
-#: The fields of a question and its answer, other than TRL's "prompt" and "completion".
+_QUESTIONS: Final = ("instruction", "question", "prompt", "input")
+_ANSWERS: Final = ("output", "response", "answer", "completion")
+#: The fields of a question and its answer, other than TRL's "prompt" and "completion". The usual pairs come first.
 _PAIRS: Final = (
     *(("instruction", "output"), ("instruction", "response"), ("question", "answer")),
     *(("prompt", "response"), ("input", "output")),
+    *product(_QUESTIONS, _ANSWERS),
 )
 _COLUMN: Final = re.compile(
     r'(^|[,;\t]) *"?(text|messages|conversations?|prompt|instruction|question|input)"? *($|[,;\t])', re.IGNORECASE
@@ -83,7 +90,29 @@ def read(data: str) -> list[Example]:
 
 
 def _examples(rows: Iterable[tuple[str, Any]]) -> list[Example]:
-    return [found for place, row in rows if (found := example(row, place))]
+    examples: list[Example] = []
+    warned: set[str] = set()
+    for place, row in rows:
+        if found := example(row, place):
+            examples.append(found)
+            if unused := _unused(row, found) - warned:
+                warned |= unused
+                fields = ", ".join(f'"{key}"' for key in sorted(unused))
+                logger.warning('%s and rows like it are learnt without %s: write them as "messages"', place, fields)
+    return examples
+
+
+def _unused(row: Any, found: Example) -> set[str]:
+    """The fields of a row that look like training data, and whose text is not in its example."""
+    if not isinstance(row, Mapping):
+        return set()
+    if isinstance(found, Conversation):
+        texts = [str(message["content"]) for message in found]
+    else:
+        texts = [found] if isinstance(found, str) else list(found)
+    fields = (*_QUESTIONS, *_ANSWERS, "system", "context")
+    given = {key: str(value).strip() for key, value in row.items() if key.lower() in fields and _is_scalar(value)}
+    return {key for key, value in given.items() if not any(value in text for text in texts)}
 
 
 def _json_rows(text: str, name: str) -> Iterator[tuple[str, Any]]:
@@ -119,7 +148,15 @@ def _table_rows(text: str, name: str) -> Iterator[tuple[str, Any]]:
     separator = max((usual, "\t", ";", ","), key=header.count)
     csv.field_size_limit(max(csv.field_size_limit(), len(text)))
     file = io.StringIO("\n" * above + text.split("\n", above)[-1])
-    reader = csv.reader(file, delimiter=separator, skipinitialspace=f"{separator} " in header, strict=True)
+    # Most programs write tabs between cells and quote nothing, so a cell may begin with a quotation.
+    is_bare = separator == "\t" and not _is_quoted(file.getvalue())
+    reader = csv.reader(
+        file,
+        delimiter=separator,
+        quoting=csv.QUOTE_NONE if is_bare else csv.QUOTE_MINIMAL,
+        skipinitialspace=f"{separator} " in header,
+        strict=True,
+    )
     try:
         columns = [column.strip().lower() for column in next(filter(None, reader), ())]
         for cells in reader:
@@ -130,6 +167,15 @@ def _table_rows(text: str, name: str) -> Iterator[tuple[str, Any]]:
                 yield place, dict(zip(columns, cells, strict=False))
     except csv.Error as error:
         raise RequestError(f"{name}:{reader.line_num} is no CSV: {error}") from None
+
+
+def _is_quoted(table: str) -> bool:
+    """Whether the quotes in a table with tabs follow the rules of CSV."""
+    try:
+        list(csv.reader(io.StringIO(table), delimiter="\t", strict=True))
+    except csv.Error:
+        return False
+    return True
 
 
 def example(row: Any, place: str) -> Example:
@@ -152,6 +198,7 @@ def _example(row: Any, place: str) -> Example:
     if not isinstance(row, Mapping):
         raise RequestError(f"{place}: {type(row).__name__} is neither a text nor a conversation")
     row = {str(key).lower(): value for key, value in row.items()}
+    row |= {key: json.dumps(row[key]) for key in (*_QUESTIONS, *_ANSWERS) if isinstance(row.get(key), int | float)}
     if isinstance(text := row.get("text"), str) and text.strip():
         return text
     if turns := text if _is_list(text) else next((row[key] for key in _TURNS if row.get(key)), None):
@@ -172,6 +219,12 @@ def _example(row: Any, place: str) -> Example:
             return _conversation(turns, row, place) if row[answer] else ""
     if any(key in row and not str(row[key] or "").strip() for key in ("text", *_TURNS)):
         return ""
+    for pair in _PAIRS:
+        if row.keys() >= set(pair):
+            if row[pair[1]] is None:
+                return ""
+            key = next(key for key in pair if not isinstance(row[key], str))
+            raise RequestError(f'{place}: "{key}" has to be a text, unlike {row[key]!r:.80}')
     raise RequestError(
         f'{place} has neither "text" nor "messages", "conversations", "prompt" and "completion", or "instruction" and '
         f'"output" (it has {", ".join(row)!s:.100}): rename a field, or name a program that reads the file'
@@ -230,6 +283,10 @@ def _parsed(value: Any, place: str) -> Any:
         return json.loads(value.strip() or "null") if isinstance(value, str) else value
     except ValueError:
         raise RequestError(f"{place}: {value!r:.80} is no JSON") from None
+
+
+def _is_scalar(value: Any) -> bool:
+    return type(value) in (str, int, float)
 
 
 def _is_list(value: Any) -> bool:
