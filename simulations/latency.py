@@ -151,6 +151,7 @@ def _named(place: Path, text: str) -> Matrix:
             if re.fullmatch(r"\s*[1-9]\d?,\d{3}\s*", cell):
                 raise ConfigError(f"{where}: the comma of {cell!r} may stand before decimals or thousands: use a point")
             rtt_ms[row, column] = _cell(cell if separator == "," else cell.replace(",", "."), where)
+    rtt_ms[(rtt_ms == 0) & (rtt_ms.T > 0)] = math.nan  # a table of which one triangle was filled in
     return _matrix(place, names, rtt_ms)
 
 

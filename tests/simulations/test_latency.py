@@ -93,3 +93,8 @@ def test_more_sites_repeat_the_rows_close_together(tmp_path):
     assert sites.rtt_ms[0, 3] == sites.rtt_ms[6, 0] == NEIGHBOURS_MS
     assert sites.rtt_ms[3, 1] == 10.0
     assert sites.rtt_ms[3, 3] == 0.0
+
+
+def test_zeros_in_one_triangle_are_gaps(tmp_path):
+    matrix = load_rtt(written(tmp_path / "a.csv", "x,A,B,C\nA,0,10,30\nB,0,0,5\nC,0,0,0\n"))
+    assert matrix.pair_ms().tolist() == [[0, 10, 30], [10, 0, 5], [30, 5, 0]]
