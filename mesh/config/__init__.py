@@ -24,7 +24,7 @@ import platformdirs
 from pydantic import Field, ValidationError, ValidationInfo, field_serializer, field_validator
 from pydantic_settings import BaseSettings, EnvSettingsSource, PydanticBaseSettingsSource, SettingsConfigDict
 
-from mesh.common.address import DEFAULT_ADDRESS, split_address
+from mesh.common.address import DEFAULT_ADDRESS, PORT, split_address, with_port
 from mesh.common.environment import PREFIX
 from mesh.common.stored_formats import newer_format
 from mesh.common.user_text import EncodingError, decode
@@ -197,6 +197,12 @@ class PeerConfig(BaseSettings):
     def _choices_in_any_case(cls, value: object, info: ValidationInfo) -> object:
         is_choice = get_origin(cls.model_fields[str(info.field_name)].annotation) is Literal
         return choice(value) if is_choice else value
+
+    @field_validator("advertise", mode="before")
+    @classmethod
+    def _port_of_listen(cls, value: object, info: ValidationInfo) -> object:
+        port = split_address(info.data.get("listen", DEFAULT_ADDRESS))[1]
+        return with_port(value.strip(), port or PORT) if isinstance(value, str) else value
 
     @field_validator("training")
     @classmethod

@@ -214,3 +214,10 @@ def test_a_location_is_read_from_every_source_and_lies_on_earth(tmp_path: Path) 
     assert load({}, {}, _toml(tmp_path, "location = [-33.9, 151]")).location == (-33.9, 151)
     with pytest.raises(ConfigError, match="from --location: write latitude"):
         load({"location": "151,-33.9"}, {})
+
+
+@pytest.mark.parametrize(
+    ("given", "meant"), [("hub.example", "hub.example:443"), ("[::1]", "[::1]:443"), ("a:1", "a:1")]
+)
+def test_an_advertised_host_has_the_port_of_listen(given, meant):
+    assert load({"listen": "127.0.0.1:443"}, {"MESH_ADVERTISE": given}).advertise == meant
