@@ -278,6 +278,10 @@ class WeightsCache:
         self.evict(root)
         return None
 
+    def present(self) -> dict[bytes, CachedModel]:
+        """The cached models whose files nobody has deleted, by root hash."""
+        return {root: model for root, model in self.models.items() if model.is_staged or not model.is_deleted}
+
     def open(self, manifest: Manifest) -> CachedModel:
         """Return the cached model with this manifest, creating an empty one if needed. Raises OSError."""
         model = self.find(manifest.root)

@@ -98,6 +98,7 @@ async def _run(options: argparse.Namespace, commands: int, events: int) -> None:
         nursery.start_soon(_write, trio.lowlevel.FdStream(events), outbox)
         await store.begin()
         nursery.start_soon(store.channels.accept)
+        nursery.start_soon(store.forget_deleted)
         handler = RequestHandler(tell)
         unpacker = msgpack.Unpacker(max_buffer_size=MAX_MESSAGE_BYTES)
         stream = trio.lowlevel.FdStream(commands)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -41,6 +42,8 @@ PROGRESS_S = 0.2
 REST_S = 2e-3
 #: How many cached blocks are hashed between two reports of progress.
 VERIFIED_AT_ONCE = 256
+#: How often the store looks whether its models' files still exist.
+SWEEP_S = 5.0
 
 
 class Store:
@@ -68,6 +71,7 @@ class Store:
         self._fetches: dict[int, Fetch] = {}
         self._pinned: dict[int, bytes] = {}
         self._locks: dict[bytes, trio.Lock] = {}
+        self._listed: set[bytes] = set()
         self._serving_jobs = False
         self.channels = Channels(driver, acceptor, nursery, emit, busy=self.busy, bucket=bucket)
         self.files = LoneFiles(self.channels.admit, self.run_fetch, emit)
@@ -97,14 +101,28 @@ class Store:
         await self._own.look()
         self.publish()
 
+    async def forget_deleted(self) -> None:
+        """Stop listing the models whose files somebody deletes, until cancelled."""
+        while True:
+            await trio.sleep(SWEEP_S)
+            with suppress(OSError):  # a disk that does not answer now has lost nothing yet
+                for root in self._cache.models.keys() - self._cache.pins.keys():
+                    self._cache.find(root)  # closing the files frees their space
+                for root, local in list(self._own.models.items()):
+                    if not await trio.Path(local.folder).exists():
+                        await self._own.with_root(root)
+                if self._listed - self._own.models.keys() - self._cache.present().keys():
+                    self.publish()
+
     def publish(self) -> None:
         """Send the daemon the list of stored models and the cache's usage."""
         rows = [self._row(root, local.manifest, None) for root, local in self._own.models.items()]
         rows += [
             self._row(root, model.manifest, model)
-            for root, model in self._cache.models.items()
+            for root, model in self._cache.present().items()
             if root not in self._own.models
         ]
+        self._listed = {row["root"] for row in rows}
         used = sum(occupant.bytes for occupant in self._cache.used())
         self._emit({"held": rows, "cache": {"used": used, "limit": self._limit(used)}})
 

@@ -6,6 +6,7 @@ import os
 import shutil
 
 import pytest
+import trio
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -15,6 +16,7 @@ from mesh.models.blocks.have import BlockMap, HaveFile, parse
 from mesh.models.blocks.manifest import BLOCK_BYTES, FileEntry, Manifest
 from mesh.models.blocks.presence import HAVE_FILE, Presence
 from mesh.weights.cache import Occupant, WeightsCache, victims
+from mesh.weights.store import SWEEP_S, Store
 
 ROOTS = st.binary(min_size=1, max_size=2)
 
@@ -215,3 +217,17 @@ def test_a_cache_that_was_deleted_is_made_again(tmp_path):
     shutil.rmtree(tmp_path / "weights")
     again = cache.open(manifest)
     assert not len(again.have) and again.write(0, blocks[0]) and (again.folder / "f0").read_bytes() == blocks[0]
+
+
+async def test_a_cache_that_was_deleted_is_no_longer_listed(tmp_path, autojump_clock):
+    manifest, blocks = model("m", 1)
+    cache = WeightsCache(tmp_path / "weights" / "models", lambda used: 1 << 40)
+    cache.open(manifest).write(0, blocks[0])
+    cache.close()
+    told = []
+    store = Store(tmp_path / "weights", None, None, None, told.append)
+    store.publish()
+    shutil.rmtree(tmp_path / "weights")
+    with trio.move_on_after(3 * SWEEP_S):
+        await store.forget_deleted()
+    assert [[row["name"] for row in each["held"]] for each in told] == [["m"], []]
