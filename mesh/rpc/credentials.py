@@ -24,7 +24,7 @@ from mesh.errors import ConfigError
 from mesh.rpc import in_task as within
 from mesh.rpc.account import AccountAuthenticator, find, loopback
 from mesh.rpc.diagnosis import meet
-from mesh.rpc.proxy import channel_target
+from mesh.rpc.forwarder import channel_target
 from mesh.rpc.running import running_at
 
 #: The name in every site's certificate: `mesh.identity.certificate.COMMON_NAME`, without importing cryptography here.

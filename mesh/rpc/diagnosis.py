@@ -9,21 +9,14 @@ from __future__ import annotations
 import socket
 import ssl
 import time
+from contextlib import suppress
 from enum import Enum
 from typing import TYPE_CHECKING, NamedTuple
 
 from mesh.common.address import join_address, outbound_site, split_address, unresolved
 from mesh.errors import IdentityError, MeshError, PeerUnreachable
 from mesh.rpc.errors import Unanswered, unreachable
-from mesh.rpc.proxy import (
-    HEAD_END,
-    MAX_HEAD_BYTES,
-    ProxyRefusal,
-    check_answer,
-    connect_request,
-    proxy_address,
-    resolve_proxy,
-)
+from mesh.rpc.proxy import SMALL_SEGMENT_BYTES, ProxyRefusal, connect, limit_segments, proxy_address, split_ticket
 
 if TYPE_CHECKING:
     from mesh.identity.certificate import Anchor, SiteCertificate
@@ -31,6 +24,8 @@ if TYPE_CHECKING:
 #: How long to try: TCP sends a SYN three times in this time (RFC 6298: after 1 s and 3 s), so one lost packet does no
 #: harm.
 LOOK_S = 4.0
+#: The name of a protocol that no server knows, and the most that a hello is padded with it.
+_PADDING, _JUMBO_BYTES = "x" * 250, 9000
 
 
 class Responder(Enum):
@@ -63,9 +58,8 @@ def look(address: str, timeout_s: float = LOOK_S, proxy: str = "") -> Diagnosis:
     """
     if site := outbound_site(address):
         return Diagnosis(Responder.NO_ROUTE, detail=f"{site} accepts no connections; ask another peer")
-    target, proxy = resolve_proxy(address, proxy)
-    if proxy:
-        return _look_through(proxy, target, timeout_s)._replace(at=address)
+    if proxy or split_ticket(address)[0]:
+        return _look_through(proxy, address, timeout_s)._replace(at=address)
     host, port = split_address(address)
     end_s = time.monotonic() + timeout_s
     try:
@@ -75,6 +69,7 @@ def look(address: str, timeout_s: float = LOOK_S, proxy: str = "") -> Diagnosis:
     found = Diagnosis(Responder.SILENT)
     for family, kind, protocol, _, place in places:
         with socket.socket(family, kind, protocol) as sock:
+            limit_segments(sock, SMALL_SEGMENT_BYTES)
             sock.settimeout(max(0.1, end_s - time.monotonic()))
             try:
                 sock.connect(place)
@@ -90,28 +85,38 @@ def look(address: str, timeout_s: float = LOOK_S, proxy: str = "") -> Diagnosis:
     return found
 
 
-def _look_through(proxy: str, target: str, timeout_s: float) -> Diagnosis:
+def takes_large_hello(address: str, segment_bytes: int, timeout_s: float = LOOK_S) -> bool:
+    """Whether the peer at the numeric `address` answers a TLS hello that fills a segment. Blocks.
+
+    For `segment_bytes` see `limit_segments`.
+    """
+    host, port = split_address(address)
+    with suppress(OSError), socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as sock:
+        limit_segments(sock, segment_bytes)
+        sock.settimeout(timeout_s)
+        sock.connect((host, port))
+        names = min(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG), _JUMBO_BYTES) // len(_PADDING) + 1
+        return _shown(sock, *[_PADDING] * names).answer is Responder.TLS
+    return False
+
+
+def _look_through(proxy: str, address: str, timeout_s: float) -> Diagnosis:
     try:
-        with socket.create_connection(split_address(proxy_address(proxy)), timeout_s) as sock:
-            sock.settimeout(2 * timeout_s)  # it may try several paths
-            sock.sendall(connect_request(target, proxy))
-            head = b""
-            while not head.endswith(HEAD_END) and len(head) < MAX_HEAD_BYTES and (more := sock.recv(1)):
-                head += more
-            check_answer(head, proxy)
+        with connect(address, proxy, timeout_s) as sock:
             return _shown(sock)
     except ProxyRefusal as error:
         return Diagnosis(Responder.NO_ROUTE, detail=str(error))
     except (OSError, UnicodeError) as error:
         why = getattr(error, "strerror", None) or error
-        return Diagnosis(Responder.NO_ROUTE, detail=f"through {proxy_address(proxy)}: {why}")
+        first = proxy_address(proxy) if proxy else split_ticket(address)[1]
+        return Diagnosis(Responder.NO_ROUTE, detail=f"through {first}: {why}")
 
 
-def _shown(sock: socket.socket) -> Diagnosis:
+def _shown(sock: socket.socket, *protocols: str) -> Diagnosis:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE  # the certificate is only read, not trusted
-    context.set_alpn_protocols(["h2"])
+    context.set_alpn_protocols(["h2", *protocols])
     try:
         with context.wrap_socket(sock) as tls:
             certificate = tls.getpeercert(binary_form=True)

@@ -7,21 +7,42 @@ A peer proxies for callers with a *ticket*, which names a site that accepts no c
 from __future__ import annotations
 
 import base64
-from typing import Any, Final
+import socket
+import time
+from contextlib import suppress
+from functools import cache
+from typing import Final
 from urllib.parse import unquote, urlsplit
 
 from mesh.common.address import PORT, join_address, split_address
+from mesh.common.backoff import Backoff
 
 CONNECT: Final = b"CONNECT "
 HEAD_END: Final = b"\r\n\r\n"
 MAX_HEAD_BYTES: Final = 8192
 ESTABLISHED: Final = b"HTTP/1.1 200 OK" + HEAD_END
-#: gRPC's connect timeout. It allows for the hole punching or relay setup that a `CONNECT` may trigger.
-_OPEN_MS: Final = 10_000
+#: The first and the longest pause after a proxy refused the login. A few failed logins in a row lock an account.
+LOGIN_PAUSES_S: Final = 300.0, 3600.0
+#: TCP segments of this size fit IPv6's least MTU of 1280 bytes, and so pass paths that drop larger packets silently.
+SMALL_SEGMENT_BYTES: Final = 1200
 
 
 class ProxyRefusal(OSError):
     """A proxy, or a peer acting as one, refused a `CONNECT` request."""
+
+
+class _Lockout:
+    """The pause of this process's logins at one proxy. `until_s` is on the monotonic clock."""
+
+    def __init__(self) -> None:
+        self.pauses = Backoff(*LOGIN_PAUSES_S)
+        self.until_s = 0.0
+        self.reason = ""
+
+
+@cache
+def _lockout(proxy: str) -> _Lockout:
+    return _Lockout()
 
 
 def ticket_address(ticket: str, peer: str) -> str:
@@ -51,29 +72,17 @@ def resolve_proxy(address: str, proxy: str = "") -> tuple[str, str]:
     return (join_address(ticket, PORT), f"http://{peer}") if ticket else (address, proxy)
 
 
-def channel_target(address: str, options: list[tuple[str, Any]], proxy: str = "") -> tuple[str, list[tuple[str, Any]]]:
-    """Return the gRPC target and channel options for an address, with the proxy settings if one is used."""
-    target, proxy = resolve_proxy(address, proxy)
-    if not proxy:
-        return target, options
-    login = _login(proxy)
-    # gRPC decodes the URL, and takes everything before the `@` for the login.
-    url = f"http://{login}@{proxy_address(proxy)}" if login else f"http://{proxy_address(proxy)}"
-    through = {"grpc.enable_http_proxy": 1, "grpc.http_proxy": url, "grpc.min_reconnect_backoff_ms": _OPEN_MS}
-    return f"dns:///{target}", list((dict(options) | through).items())
-
-
 def proxy_address(url: str) -> str:
     """Extract `HOST:PORT` from a proxy's URL. Raises ValueError, whose message omits the password."""
     try:
         parts = urlsplit(url)
-        if parts.scheme == "http" and parts.hostname and parts.path in ("", "/") and "@" not in unquote(_login(url)):
+        if parts.scheme == "http" and parts.hostname and parts.path in ("", "/"):
             address = join_address(parts.hostname, parts.port or 80)
             split_address(address)
             return address
     except ValueError:
         pass
-    raise ValueError("write http://HOST:PORT or http://USER:PASSWORD@HOST:PORT, without an @ in the login")
+    raise ValueError("write http://HOST:PORT or http://USER:PASSWORD@HOST:PORT")
 
 
 def _login(url: str) -> str:
@@ -81,9 +90,14 @@ def _login(url: str) -> str:
 
 
 def connect_request(target: str, proxy: str) -> bytes:
-    """Build the HTTP `CONNECT` request for `target`, with the login from the proxy's URL."""
+    """Build the HTTP `CONNECT` request for `target`, with the login from the proxy's URL.
+
+    Raises ProxyRefusal during the pause after that login was refused.
+    """
     lines = [f"CONNECT {target} HTTP/1.1", f"Host: {target}"]
     if login := unquote(_login(proxy)):
+        if time.monotonic() < _lockout(proxy).until_s:
+            raise ProxyRefusal(_lockout(proxy).reason)
         lines.append(f"Proxy-Authorization: Basic {base64.b64encode(login.encode()).decode()}")
     return "\r\n".join(lines).encode() + HEAD_END
 
@@ -93,7 +107,62 @@ def check_answer(head: bytes, proxy: str) -> None:
     status = head.partition(b"\r\n")[0].partition(b" ")[2]
     if not head.startswith(b"HTTP/") or not status.startswith(b"2"):
         words = "".join(each for each in status[:200].decode(errors="replace") if each.isprintable())
-        raise ProxyRefusal(f"{proxy_address(proxy)} answers CONNECT with: {words or 'no HTTP'}")
+        reason = f"{proxy_address(proxy)} answers CONNECT with: {words or 'no HTTP'}"
+        if status.startswith(b"407") and time.monotonic() >= (lockout := _lockout(proxy)).until_s:
+            lockout.reason = f"{reason}; logins pause, so correct the one in `proxy` and start again"
+            lockout.until_s = time.monotonic() + lockout.pauses.next_s()
+        raise ProxyRefusal(reason)
+    if _login(proxy):
+        _lockout(proxy).pauses.reset()
+
+
+def limit_segments(sock: socket.socket, segment_bytes: int) -> None:
+    """Limit the TCP segments of both directions before `sock` connects or listens, if the system can. 0 is no limit."""
+    if segment_bytes:
+        with suppress(OSError):
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, segment_bytes)
+
+
+def connect(address: str, proxy: str, timeout_s: float) -> socket.socket:
+    """Connect with small segments: through the `proxy` if there is one, then through the peer of a ticket.
+
+    Blocks. Raises OSError, and ValueError for an invalid host.
+    """
+    ticket, peer = split_ticket(address)
+    hops = ([(peer, proxy)] if proxy else []) + ([resolve_proxy(address)] if ticket else [])
+    requests = [(connect_request(target, url), url) for target, url in hops]
+    sock = _dial(proxy_address(proxy) if proxy else peer, timeout_s)
+    try:
+        sock.settimeout(2 * timeout_s)  # a peer may try several paths
+        for request, url in requests:
+            sock.sendall(request)
+            check_answer(read_head(sock), url)
+    except BaseException:
+        sock.close()
+        raise
+    return sock
+
+
+def _dial(address: str, timeout_s: float) -> socket.socket:
+    failure = OSError(f"{address} has no address")
+    for family, kind, protocol, _, place in socket.getaddrinfo(*split_address(address), type=socket.SOCK_STREAM):
+        try:
+            with socket.socket(family, kind, protocol) as sock:
+                limit_segments(sock, SMALL_SEGMENT_BYTES)
+                sock.settimeout(timeout_s)
+                sock.connect(place)
+                return sock.dup()
+        except OSError as error:
+            failure = error
+    raise failure
+
+
+def read_head(sock: socket.socket) -> bytes:
+    """Read the head of an HTTP message, and no byte after it. Blocks. Raises OSError."""
+    head = b""
+    while not head.endswith(HEAD_END) and len(head) < MAX_HEAD_BYTES and (more := sock.recv(1)):
+        head += more
+    return head
 
 
 def connect_target(head: bytes) -> str:

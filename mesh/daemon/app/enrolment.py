@@ -25,7 +25,8 @@ from mesh.rpc.channel import Connection
 from mesh.rpc.credentials import Credentials
 from mesh.rpc.diagnosis import explain, meet
 from mesh.rpc.errors import Unanswered, from_rpc
-from mesh.rpc.proxy import channel_target, split_ticket
+from mesh.rpc.forwarder import channel_target, forwarded
+from mesh.rpc.proxy import split_ticket
 from mesh.wire.v1 import identity_pb2, identity_pb2_grpc, peer_pb2, peer_pb2_grpc
 
 #: The timeout of an enrolment call, for which the authority makes two signatures and writes a few files.
@@ -66,7 +67,7 @@ def enrol(
 def _ask(address: str, invitation: Invitation, request: bytes, proxy: str = "") -> bytes:
     credentials = grpc.ssl_channel_credentials(root_certificates=invitation.anchor.pem)
     options = [("grpc.ssl_target_name_override", tls_name(invitation.issuer)), ("grpc.enable_http_proxy", 0)]
-    target, options = channel_target(address, options, proxy)
+    target, options = channel_target(forwarded(address, proxy), options)
     with grpc.secure_channel(target, credentials, options=options) as channel:
         stub = identity_pb2_grpc.IdentityStub(channel)
         try:

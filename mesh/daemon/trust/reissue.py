@@ -7,6 +7,7 @@ request that proves its key. The authority's register decides: see `Authority.re
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import Final
 
 from mesh.common.address import outbound_site
@@ -16,6 +17,7 @@ from mesh.identity.certificate import tls_name
 from mesh.identity.site import SiteIdentity
 from mesh.rpc.channel import Connection
 from mesh.rpc.credentials import Credentials
+from mesh.rpc.forwarder import forwarded
 from mesh.wire.v1 import identity_pb2, identity_pb2_grpc
 
 #: The timeout for each address.
@@ -29,7 +31,7 @@ def reissued(identity: SiteIdentity, known: Iterable[KnownSite], seeds: Iterable
     credentials = Credentials(identity.anchor.pem, lambda: "", tls_name(issuer), issuer, proxy=proxy)
     failures: list[MeshError] = []
     for address in dict.fromkeys((*seeds, *addresses)):
-        connection = Connection(address, credentials)
+        connection = Connection(address, replace(credentials, at=forwarded(address, proxy)))
         try:
             method = identity_pb2_grpc.IdentityStub(connection.transport).Reissue
             return bytes(connection.call(method, identity_pb2.Packet(data=identity.csr()), "renewal", REISSUE_S).data)
