@@ -24,7 +24,7 @@ COPY --from=build /wheel /source/constraints.txt /wheel/
 # The constraints name PyTorch's builds for CPUs; the one that was asked for is there already.
 RUN pip install --no-cache-dir ${TORCH} \
     && grep -v '^torch==' /wheel/constraints.txt > /wheel/others.txt \
-    && pip install --no-cache-dir --constraint /wheel/others.txt /wheel/*.whl \
+    && pip install --no-cache-dir --constraint /wheel/others.txt /wheel/*.whl miniupnpc \
     && if [ "${UCX}" = 1 ]; then pip install --no-cache-dir --constraint /wheel/others.txt ucxx-cu13; fi
 COPY --from=ucx /opt/ucx /opt/ucx
 ENV UCX_HOME=/opt/ucx

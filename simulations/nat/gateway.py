@@ -29,6 +29,8 @@ class PortMappings:
     def __init__(self, router: Router) -> None:
         self.router = router
         self.table: dict[int, tuple[str, int]] = {}
+        #: Returns the values of a faulty answer to a UPnP action with its arguments, or None for the right one.
+        self.quirk: Callable[[str, dict[str, str]], dict[str, object] | None] = lambda action, given: None
 
     def add(self, public_port: int, host: str, port: int) -> None:
         """Forward the router's TCP port `public_port` to `port` of the LAN machine `host`."""
@@ -64,8 +66,28 @@ def natpmp_service(router: Router) -> Iterator[PortMappings]:
 
 
 @contextlib.contextmanager
-def upnp_service(router: Router) -> Iterator[PortMappings]:
-    """Serve as a UPnP internet gateway device on the router within this block."""
+def pcp_service(router: Router) -> Iterator[PortMappings]:
+    """Serve PCP, and no NAT-PMP, on the router within this block. It grants the port after the private one."""
+    mappings = PortMappings(router)
+
+    def answer(request: bytes, host: str) -> bytes:
+        if request[0] != 2:
+            return bytes([2, 128 + request[1], 0, 1]) + bytes(20)
+        lifetime, port = request[4:8], int.from_bytes(request[40:42])
+        if any(lifetime):
+            mappings.add(port + 1, host, port)
+        else:
+            mappings.remove(port + 1)
+        public = (port + 1).to_bytes(2) + socket.inet_pton(socket.AF_INET6, f"::ffff:{router.public_host}")
+        return bytes([2, 129, 0, 0]) + lifetime + bytes(16) + request[24:42] + public
+
+    with _datagram_server(router, (router.lan_host, 5351), answer):
+        yield mappings
+
+
+@contextlib.contextmanager
+def upnp_service(router: Router, *, unicast: bool = True) -> Iterator[PortMappings]:
+    """Serve as a UPnP internet gateway device on the router within this block. Old ones take no `unicast` search."""
     mappings = PortMappings(router)
 
     class Handler(BaseHTTPRequestHandler):
@@ -94,7 +116,7 @@ def upnp_service(router: Router) -> Iterator[PortMappings]:
     )
     with (
         router.namespace.call(lambda: TCPServer((router.lan_host, 5000), Handler)) as server,
-        _datagram_server(router, (_SSDP, 1900), lambda request, host: found.encode()) as sock,
+        _datagram_server(router, ("" if unicast else _SSDP, 1900), lambda request, host: found.encode()) as sock,
     ):
         group = socket.inet_aton(_SSDP) + socket.inet_aton(router.lan_host)
         sock.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, group)
@@ -106,6 +128,8 @@ def upnp_service(router: Router) -> Iterator[PortMappings]:
 
 
 def _act(mappings: PortMappings, action: str, given: dict[str, str]) -> dict[str, object]:
+    if (faulty := mappings.quirk(action, given)) is not None:
+        return faulty
     public_port = int(given.get("ExternalPort", 0))
     match action:
         case "GetStatusInfo":

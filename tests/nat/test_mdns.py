@@ -4,6 +4,7 @@ import socket
 import time
 from contextlib import closing
 from ipaddress import IPv4Interface
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -96,3 +97,11 @@ async def test_a_peer_on_loopback_opens_no_socket_for_mdns(host, tmp_path, monke
     address = f"[{host}]:7700" if ":" in host else f"{host or '127.0.0.1'}:7700"
     with trio.move_on_after(10):
         await LanDiscovery(bytes(16), "desk", address, members=list, site_at=None, join=None).run()
+
+
+def test_bridges_that_both_machines_have_do_not_hide_the_address_in_the_lan(monkeypatch):
+    bridges = [f"172.{number}.0.1" for number in range(17, 22)]
+    service = SimpleNamespace(port=7700, parsed_addresses=lambda: [*bridges, "192.168.1.3"])
+    monkeypatch.setattr(zeroconf, "Zeroconf", lambda **_: SimpleNamespace(get_service_info=lambda *_: service))
+    mdns = MulticastDns(bytes(16), [IPv4Interface(f"{host}/24") for host in (*bridges, "192.168.1.2")])
+    assert mdns.locate("desk") == ["192.168.1.3:7700"]

@@ -154,7 +154,6 @@ def test_a_first_site_at_home_with_a_mapped_port_invites_others(internet, fleet)
     first = internet.machine(InternetAccess.PORT_RESTRICTED)
     with natpmp_service(first.router):
         fleet.add("first", first, port_mapping=True, device=["none"])
-        fleet.wait(lambda: "the router forwards" in fleet.log("first"), "a port is mapped")
         fleet.wait_ready()
         invitation = fleet.run("first", "invite").stdout.strip()
         fleet.add("second", internet.machine(InternetAccess.SYMMETRIC), invitation=invitation, device=["none"])

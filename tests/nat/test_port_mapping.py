@@ -8,17 +8,17 @@ from contextlib import closing
 import pytest
 import trio
 
-from mesh.daemon.lan import natpmp, port_mapping
+from mesh.daemon.lan import natpmp, port_mapping, upnp
 from mesh.daemon.lan.interfaces import gateway_of_bsd, gateway_of_linux
 from mesh.daemon.lan.port_mapping import PortMapper
 from mesh.errors import PeerUnreachable
 from simulations.nat.calls import CallProcess
-from simulations.nat.gateway import natpmp_service, upnp_service
+from simulations.nat.gateway import natpmp_service, pcp_service, upnp_service
 from simulations.nat.internet import InternetAccess
 from simulations.wide_area import enter
 
 
-@pytest.mark.parametrize("service", [natpmp_service, upnp_service])
+@pytest.mark.parametrize("service", [natpmp_service, pcp_service, upnp_service])
 def test_a_mapped_port_is_reached_from_outside_beside_anothers_and_given_back(internet, service):
     if service is upnp_service:
         pytest.importorskip("miniupnpc")
@@ -41,8 +41,8 @@ async def map_and_dial(outside, public):
         ThreadPoolExecutor(1, initializer=enter, initargs=(outside,)) as there,
     ):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(PortMapper(7700, changes.send_nowait).run)
-            address = await changed.receive()
+            await nursery.start(PortMapper(7700, changes.send_nowait).run)
+            address = changed.receive_nowait()
             there.submit(socket.create_connection, public, 30).result().close()
             nursery.cancel_scope.cancel()
     return address
@@ -82,3 +82,54 @@ def test_the_router_is_that_of_the_cheapest_default_route():
     assert gateway_of_linux(head + rows[-1]) is None
     assert gateway_of_bsd("   route to: default\ndestination: default\n    gateway: 10.0.0.1\n") == "10.0.0.1"
     assert gateway_of_bsd("route: writing to routing socket: not in table\n") is None
+
+
+def by_upnp(machine):
+    pytest.importorskip("miniupnpc")
+    return machine.namespace.call(lambda: upnp._request(7700, 7700, 600))
+
+
+def test_a_router_is_found_through_a_firewall_on_the_machine(internet, monkeypatch):
+    monkeypatch.setattr(upnp, "_DISCOVER_MS", 20_000)
+    home = internet.router().machine()
+    home.namespace.nft("""table ip firewall { chain input { type filter hook input priority filter; policy drop
+        ct state established, related accept; }; }""")
+    with upnp_service(home.router):
+        assert by_upnp(home) == (home.public_host, 7700)
+
+
+def test_a_router_that_answers_only_multicast_is_found(internet):
+    home = internet.router().machine()
+    with upnp_service(home.router, unicast=False):
+        assert by_upnp(home) == (home.public_host, 7700)
+
+
+@pytest.mark.parametrize(
+    ("code", "refused", "port"), [(402, ("LeaseDuration", "600"), 7700), (718, ("ExternalPort", "7700"), 7701)]
+)
+def test_a_refused_lease_or_port_is_asked_for_in_another_way(internet, code, refused, port):
+    home = internet.router().machine()
+    with upnp_service(home.router) as mappings:
+        mappings.quirk = lambda action, given: {"errorCode": code} if refused in given.items() else None
+        assert by_upnp(home) == (home.public_host, port)
+        assert mappings.table == {port: (home.host, 7700)}
+
+
+@pytest.mark.parametrize(
+    ("actions", "answer", "says"),
+    [
+        ("GetExternal", {"NewExternalIPAddress": "100.72.1.2"}, "100.72.1.2 is behind a second NAT"),
+        ("GetExternal", {"NewExternalIPAddress": "192.168.0.2"}, "second NAT"),
+        ("GetExternal", {"NewExternalIPAddress": ""}, "no public address"),
+        ("Add", {"errorCode": 403}, "FRITZ!Box"),
+        ("Add", {"errorCode": 606}, "FRITZ!Box"),
+        ("", {}, "no router answered"),
+    ],
+)
+def test_a_router_that_cannot_help_maps_nothing_and_the_cause_is_named(internet, actions, answer, says):
+    home = internet.router().machine()
+    with upnp_service(home.router) as mappings:
+        mappings.quirk = lambda action, given: answer if action.startswith(actions) else None
+        with pytest.raises((OSError, PeerUnreachable), match=says):
+            by_upnp(home)
+        assert not mappings.table

@@ -7,13 +7,19 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterable
-from ipaddress import IPv4Address, IPv4Interface
+from ipaddress import IPv4Address, IPv4Interface, ip_address, ip_network
 from pathlib import Path
 
 import psutil
 
+from mesh.errors import PeerUnreachable
+
 _ANY = ("0.0.0.0", "::")
 _ROUTE_S = 5.0
+#: RFC 1918, providers' NAT (RFC 6598, RFC 7335), and IPv6's unique local addresses.
+_PRIVATE = tuple(
+    map(ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "192.0.0.0/29", "fc00::/7"))
+)
 
 
 def lan_interfaces(listen_host: str) -> tuple[IPv4Interface, ...]:
@@ -39,6 +45,25 @@ def is_on_link(host: str, interfaces: Iterable[IPv4Interface]) -> bool:
     except ValueError:
         return False
     return any(address in each.network for each in interfaces)
+
+
+def is_private(host: str) -> bool:
+    """Whether the numeric `host` is in a range for networks behind a router. Raises ValueError."""
+    return any(ip_address(host) in network for network in _PRIVATE)
+
+
+def check_public(host: str) -> None:
+    """Raise PeerUnreachable unless `host`, a router's outer address, can be reached from the Internet."""
+    try:
+        address = IPv4Address(host)
+    except ValueError:
+        address = IPv4Address(0)
+    if address.is_unspecified or address.is_loopback or address.is_link_local or address.is_multicast:
+        raise PeerUnreachable("the router has no public address")
+    if is_private(host):
+        raise PeerUnreachable(
+            f"the router's outer address {host} is behind a second NAT, of another router or of the provider"
+        )
 
 
 def default_gateway() -> str | None:

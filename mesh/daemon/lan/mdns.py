@@ -74,6 +74,9 @@ class MulticastDns:
             return []
         # An announcement cannot send us to this machine's loopback, or out of the network that it came from.
         hosts = [host for host in service.parsed_addresses() if is_on_link(host, self._interfaces)]
+        # Bridges for containers have the same addresses on every machine. A site on this one has no others.
+        own = {str(each.ip) for each in self._interfaces}
+        hosts = [host for host in hosts if host not in own] or hosts
         return [join_address(host, service.port) for host in hosts[:MAX_ADDRESSES]]
 
     def _label(self, site: str) -> str:

@@ -1,13 +1,16 @@
-"""Asks a router to forward a TCP port, by NAT-PMP (RFC 6886)."""
+"""Asks a router to forward a TCP port, by NAT-PMP (RFC 6886), or by its successor PCP (RFC 6887) if it insists."""
 
 from __future__ import annotations
 
+import secrets
 import socket
 import struct
+from collections.abc import Callable
 from typing import Final
 
 import trio
 
+from mesh.daemon.lan.interfaces import check_public
 from mesh.errors import PeerUnreachable
 
 PORT: Final = 5351
@@ -27,6 +30,19 @@ _RESULTS: Final = {
     5: "it does not know this request",
 }
 
+_PCP, _PCP_MAP = 2, 1
+#: Version, operation, result, lifetime in seconds, and the client's address. Then the mapping: its nonce, protocol,
+#: private port, public port and public address.
+_PCP_MESSAGE = struct.Struct("!BBxBI16s12sB3xHH16s")
+_PCP_RESULTS: Final = {1: _RESULTS[1], 2: _RESULTS[2], 4: _RESULTS[5], 7: _RESULTS[3], 8: _RESULTS[4]}
+_IPV4_PREFIX: Final = bytes(10) + b"\xff\xff"
+#: Only requests with the nonce of a mapping may renew or delete it.
+_NONCE: Final = secrets.token_bytes(12)
+
+
+class _OnlyPcp(Exception):
+    """The router answered NAT-PMP with a message of PCP."""
+
 
 async def map_port(gateway: str, port: int, public_port: int, lifetime_s: int) -> tuple[str, int, int]:
     """Ask the router to forward `public_port` to `port`. A lifetime of 0 deletes the mapping. Raises PeerUnreachable.
@@ -36,27 +52,55 @@ async def map_port(gateway: str, port: int, public_port: int, lifetime_s: int) -
     try:
         with trio.socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
             await sock.connect((gateway, PORT))  # so nobody else's answer is received
-            host = socket.inet_ntoa(await _ask(sock, _ADDRESS, b"", 4))
-            request = bytes(2) + _MAPPING.pack(port, public_port if lifetime_s else 0, lifetime_s)
-            _, granted, granted_s = _MAPPING.unpack(await _ask(sock, _MAP_TCP, request, _MAPPING.size))
+            try:
+                return await _by_natpmp(sock, port, public_port if lifetime_s else 0, lifetime_s)
+            except _OnlyPcp:
+                return await _by_pcp(sock, port, public_port if lifetime_s else 0, lifetime_s)
     except OSError as error:
         raise PeerUnreachable(f"{gateway} does not answer ({error.strerror or error})") from None
+
+
+async def _by_natpmp(
+    sock: trio.socket.SocketType, port: int, public_port: int, lifetime_s: int
+) -> tuple[str, int, int]:
+    async def ask(operation: int, request: bytes, size: int) -> bytes:
+        def is_answer(data: bytes) -> bool:
+            if len(data) < _HEAD.size:
+                return False
+            version, answered, result, _ = _HEAD.unpack_from(data)
+            if version == _PCP:
+                raise _OnlyPcp
+            if result:
+                raise PeerUnreachable(f"{sock.getpeername()[0]} refuses: {_RESULTS.get(result, f'code {result}')}")
+            return answered == _ANSWER + operation and len(data) >= _HEAD.size + size
+
+        return (await _exchange(sock, bytes([0, operation]) + request, is_answer))[_HEAD.size : _HEAD.size + size]
+
+    host = socket.inet_ntoa(await ask(_ADDRESS, b"", 4))
+    if lifetime_s:
+        check_public(host)
+    request = bytes(2) + _MAPPING.pack(port, public_port, lifetime_s)
+    _, granted, granted_s = _MAPPING.unpack(await ask(_MAP_TCP, request, _MAPPING.size))
     return host, granted, granted_s
 
 
-async def _ask(sock: trio.socket.SocketType, operation: int, request: bytes, size: int) -> bytes:
-    """Send a NAT-PMP request to the router, with retries, and return the `size` bytes after the reply's header."""
-    gateway = sock.getpeername()[0]
+async def _by_pcp(sock: trio.socket.SocketType, port: int, public_port: int, lifetime_s: int) -> tuple[str, int, int]:
+    own, anywhere = _IPV4_PREFIX + socket.inet_aton(sock.getsockname()[0]), _IPV4_PREFIX + bytes(4)
+    mapping = _NONCE, socket.IPPROTO_TCP, port, public_port, anywhere
+    request = _PCP_MESSAGE.pack(_PCP, _PCP_MAP, 0, lifetime_s, own, *mapping)
+    answer = await _exchange(sock, request, lambda data: len(data) >= _PCP_MESSAGE.size and _NONCE in data)
+    _, _, result, granted_s, *_, granted, host = _PCP_MESSAGE.unpack_from(answer)
+    if result:
+        raise PeerUnreachable(f"{sock.getpeername()[0]} refuses PCP: {_PCP_RESULTS.get(result, f'code {result}')}")
+    return socket.inet_ntoa(host[-4:]), granted, granted_s
+
+
+async def _exchange(sock: trio.socket.SocketType, request: bytes, is_answer: Callable[[bytes], bool]) -> bytes:
+    """Send a request to the router, with retries, and return its answer. Raises PeerUnreachable and OSError."""
     for wait_s in WAITS_S:
-        await sock.send(bytes((0, operation)) + request)
+        await sock.send(request)
         with trio.move_on_after(wait_s):
             while True:
-                answer = await sock.recv(64)
-                if len(answer) < _HEAD.size:
-                    continue
-                _, answered, result, _ = _HEAD.unpack_from(answer)
-                if answered == _ANSWER + operation and result:
-                    raise PeerUnreachable(f"{gateway} refuses: {_RESULTS.get(result, f'code {result}')}")
-                if answered == _ANSWER + operation and len(answer) >= _HEAD.size + size:
-                    return answer[_HEAD.size : _HEAD.size + size]
-    raise PeerUnreachable(f"{gateway} does not answer")
+                if is_answer(data := await sock.recv(2048)):
+                    return data
+    raise PeerUnreachable(f"{sock.getpeername()[0]} does not answer")

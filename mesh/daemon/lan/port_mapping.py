@@ -1,18 +1,17 @@
-"""Keeps a TCP port of this machine forwarded by its router, by NAT-PMP or else by UPnP."""
+"""Keeps a TCP port of this machine forwarded by its router, by NAT-PMP, PCP or UPnP."""
 
 from __future__ import annotations
 
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Mapping
-from ipaddress import IPv4Address
 from typing import Final
 
 import trio
 
 from mesh.common.address import join_address
 from mesh.daemon.lan import natpmp, upnp
-from mesh.daemon.lan.interfaces import default_gateway
+from mesh.daemon.lan.interfaces import check_public, default_gateway
 from mesh.errors import PeerUnreachable
 
 logger = logging.getLogger(__name__)
@@ -54,12 +53,17 @@ class PortMapper:
         #: The protocol of the last mapping that was granted.
         self._protocol: str | None = None
 
-    async def run(self) -> None:
-        """Keep renewing the router's port mapping until cancelled, and then delete the mapping."""
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Keep renewing the router's port mapping until cancelled, and then delete the mapping.
+
+        The task has started when the first request has succeeded or failed.
+        """
         try:
+            pause_s = await self._renew()
+            task_status.started()
             while True:
-                pause_s = await self._renew()
                 await trio.sleep(pause_s)
+                pause_s = await self._renew()
         finally:
             if self._protocol is not None:
                 with trio.move_on_after(RELEASE_S, shield=True), contextlib.suppress(PeerUnreachable):
@@ -91,10 +95,7 @@ class PortMapper:
 
 
 def _checked(host: str, port: int) -> str:
-    try:
-        address = IPv4Address(host)
-    except ValueError:
-        address = IPv4Address(0)
-    if address.is_unspecified or address.is_loopback or address.is_link_local or address.is_multicast or not port:
-        raise PeerUnreachable("the router has no public address")
+    check_public(host)
+    if not port:
+        raise PeerUnreachable("the router granted no port")
     return join_address(host, port)

@@ -9,11 +9,14 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
+import socket
 import sys
 from typing import Any, Final
 
 import trio
 
+from mesh.daemon.lan.interfaces import check_public, default_gateway
 from mesh.errors import PeerUnreachable
 from mesh.processes.interpreter import python_module
 
@@ -22,6 +25,15 @@ REQUEST_S: Final = 20.0
 _DISCOVER_MS: Final = 1000
 #: How many consecutive public ports are tried: another site behind the router may have the requested one.
 _PORTS_TRIED: Final = 8
+_SSDP_PORT: Final = 1900
+_SEARCH: Final = (
+    b'M-SEARCH * HTTP/1.1\r\nHOST: 239.255.255.250:1900\r\nMAN: "ssdp:discover"\r\nMX: 1\r\n'
+    b"ST: urn:schemas-upnp-org:device:InternetGatewayDevice:1\r\n\r\n"
+)
+# The library raises plain exceptions with these texts. It has none for the error 403, which a FRITZ!Box sends.
+_ONLY_PERMANENT: Final = ("OnlyPermanentLeasesSupported", "Invalid Args")
+_TAKEN: Final = ("ConflictInMappingEntry", "ConflictWithOtherMechanisms")
+_FORBIDDEN: Final = ("Action not authorized", "UnknownError")
 
 
 async def map_port(port: int, public_port: int, lifetime_s: int) -> tuple[str, int, int]:
@@ -42,33 +54,70 @@ async def map_port(port: int, public_port: int, lifetime_s: int) -> tuple[str, i
 
 
 def _request(port: int, public_port: int, lifetime_s: int) -> tuple[str, int]:
-    import miniupnpc
-
-    router = miniupnpc.UPnP(discoverdelay=_DISCOVER_MS)
-    # The library raises plain exceptions, such as "Success" where nobody answered. `selectigd` says it better.
-    with contextlib.suppress(Exception):
-        router.discover()
-    router.selectigd()
-    host = router.externalipaddress()
+    router, host = _find_router()
+    if lifetime_s:
+        check_public(host)
     for candidate in range(public_port, min(public_port + _PORTS_TRIED, 1 << 16)):
         taken = router.getspecificportmapping(candidate, "TCP")
         if taken is not None and taken[:2] != (router.lanaddr, port):
             continue
-        if lifetime_s:
-            _add(router, port, candidate, lifetime_s)
-        elif taken is not None:
+        if lifetime_s and not _add(router, port, candidate, lifetime_s):
+            continue
+        if not lifetime_s and taken is not None:
             router.deleteportmapping(candidate, "TCP")
         return host, candidate
     raise OSError(f"the router's ports from {public_port} on are taken")
 
 
-def _add(router: Any, port: int, public_port: int, lifetime_s: int) -> None:
+def _find_router() -> tuple[Any, str]:
+    """The library's handle of the router, and the router's outer address, which may be empty. Raises OSError."""
+    import miniupnpc
+
+    router = miniupnpc.UPnP(discoverdelay=_DISCOVER_MS)
+    for description in dict.fromkeys((_ask_gateway(), None)):
+        with contextlib.suppress(Exception):
+            if description is None:
+                router.discover()
+            router.selectigd(description)
+            with contextlib.suppress(Exception):
+                return router, router.externalipaddress()
+            router.statusinfo()  # without a router the library selects any device, such as a television
+            return router, ""
+    raise OSError("no router answered")
+
+
+def _ask_gateway() -> str | None:
+    """The URL of the default gateway's description, if it answers a search that is sent to it alone.
+
+    A firewall on this machine lets that answer in, but not the answers to a multicast search.
+    """
+    if (gateway := default_gateway()) is None:
+        return None
+    with contextlib.suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        sock.settimeout(1.5 * _DISCOVER_MS / 1e3)
+        sock.connect((gateway, _SSDP_PORT))
+        sock.send(_SEARCH)
+        answer = sock.recv(2048).decode("ascii", "replace")
+        if found := re.search(rf"(?im)^location: *(http://{re.escape(gateway)}(:\d+)?/\S*)", answer):
+            return found[1]
+    return None
+
+
+def _add(router: Any, port: int, public_port: int, lifetime_s: int) -> bool:
+    """Add a mapping. False if the port is taken by one that the router does not list."""
     try:
         router.addportmapping(public_port, "TCP", router.lanaddr, port, "Isthmus", "", lifetime_s)
     except Exception as error:
-        if str(error) != "OnlyPermanentLeasesSupported":
-            raise
-        router.addportmapping(public_port, "TCP", router.lanaddr, port, "Isthmus", "", 0)
+        if lifetime_s and str(error) in _ONLY_PERMANENT:
+            return _add(router, port, public_port, 0)
+        if str(error) in _TAKEN:
+            return False
+        if str(error) in _FORBIDDEN:
+            raise OSError(
+                "the router refuses: allow this machine to open ports there, which a FRITZ!Box sets for each device"
+            ) from None
+        raise
+    return True
 
 
 if __name__ == "__main__":
