@@ -12,6 +12,7 @@ import re
 import sys
 import traceback
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any, ParamSpec
 
@@ -68,7 +69,7 @@ class Reporter:
     def warn(self, messages: Sequence[str]) -> None:
         """Print each warning as one line on stderr."""
         for message in map(one_line, messages):
-            print(json.dumps({"warning": message}) if self.json else f"warning: {message}", file=sys.stderr, flush=True)
+            note(json.dumps({"warning": message}) if self.json else f"warning: {message}")
 
     def trace(self) -> None:
         """Print the traceback of the current exception if `--debug` is given."""
@@ -177,8 +178,9 @@ def write_anything() -> None:
 
 
 def note(text: str) -> None:
-    """Print a remark on stderr."""
-    print(printable(text), file=sys.stderr, flush=True)
+    """Print a remark on stderr. If that is on a full disk, the command goes on without it."""
+    with suppress(OSError):
+        print(printable(text), file=sys.stderr, flush=True)
 
 
 def printable(text: str) -> str:

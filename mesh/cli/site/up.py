@@ -148,6 +148,14 @@ def _start(
     note_recalled(former)
     keep = partial(remember, loaded.data_dir, env=os.environ, has_file=bool(config or os.environ.get("MESH_CONFIG")))
     options["site"] = loaded.site
+
+    def wait() -> None:
+        from mesh.daemon.app.readiness import wait_for_machine
+
+        wait_for_machine(loaded, note)
+
+    if invitation is not None or detach:
+        wait()
     if invitation is not None:
         from mesh.daemon.app.enrolment import enrol
 
@@ -166,4 +174,5 @@ def _start(
             from mesh.daemon.app.daemon import run
 
         INTERRUPT.hand_over()  # the daemon handles Ctrl-C itself and leaves gracefully
+        wait()
         run(loaded, on_ready=partial(keep, options))

@@ -25,7 +25,7 @@ from mesh.daemon.app.control_plane import ControlPlane, Surroundings
 from mesh.daemon.app.datadir import DataDir
 from mesh.daemon.app.distillation import DraftDistiller
 from mesh.daemon.app.free_memory import follow_free_memory
-from mesh.daemon.app.greeting import greeting
+from mesh.daemon.app.greeting import greet
 from mesh.daemon.app.http import open_http
 from mesh.daemon.app.lan import start_lan_services
 from mesh.daemon.app.messages import MessageLog
@@ -105,7 +105,7 @@ async def _guarded(config: PeerConfig, data: DataDir, on_ready: Callable[[], Non
             async with open_peer(config, data) as peer:
                 up.set()
                 on_ready()
-                print(*greeting(peer), sep="\n", flush=True)
+                greet(peer)
                 notify("READY=1")
                 nursery.start_soon(keep_alive)
                 await stop.wait()
@@ -173,6 +173,7 @@ async def open_peer(config: PeerConfig, data: DataDir) -> AsyncIterator[Peer]:
             _run_beside(config, base, control, documents)
             if base.cluster is not None:
                 _run_identity(config, base.cluster, base, control, open_calls)
+                await start_lan_services(config, base)
             if config.http != OFF:
                 auth = AuthMiddleware(guard, Slots(), open_calls)
                 service = control.client_service(base.log.read, events.read)
@@ -355,7 +356,6 @@ def _run_identity(
     cluster.leave_token()
     nursery.start_soon(cluster.run, gossip, view.remote)
     nursery.start_soon(rejoin, cluster, gossip, config.join, proven, view.stream)
-    start_lan_services(config, base)
     having = (control.service, control.relaying, control.measuring, base.weights, view, base.switch)
     ending = [each.drop_revoked for each in having]
     nursery.start_soon(end_revoked, cluster, open_calls.end, control.registry, gossip.drop_revoked, ending)

@@ -2,12 +2,22 @@
 
 from __future__ import annotations
 
+import os
+import sys
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import Any
 
 from mesh.common.address import PORT, outbound_site
 from mesh.daemon.app.peer import Peer
 from topology.units import format_bytes
+
+
+def greet(peer: Peer) -> None:
+    """Print the `greeting`, unless stdout is on a full disk. A buffer would keep it, and fail again at the exit."""
+    text = "".join(f"{line}\n" for line in greeting(peer))
+    with suppress(OSError):
+        os.write(sys.stdout.fileno(), text.encode(sys.stdout.encoding, "backslashreplace"))
 
 
 def greeting(peer: Peer) -> Iterator[str]:

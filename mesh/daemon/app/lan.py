@@ -19,7 +19,7 @@ from transport.place import way_out
 logger = logging.getLogger(__name__)
 
 
-def start_lan_services(config: PeerConfig, base: Bootstrap) -> None:
+async def start_lan_services(config: PeerConfig, base: Bootstrap) -> None:
     """Start mDNS, port mapping and the address watcher, as configured. A peer on loopback starts none of them."""
     cluster, switch, proven = base.cluster, base.switch, base.reaching.proven
     assert cluster is not None and switch is not None and proven is not None
@@ -47,7 +47,7 @@ def start_lan_services(config: PeerConfig, base: Bootstrap) -> None:
         )
         base.nursery.start_soon(discovery.run)
     if config.port_mapping:
-        base.nursery.start_soon(PortMapper(port, offer).run)
+        await base.nursery.start(PortMapper(port, offer).run)  # the first invitation has to name the mapped address
 
 
 async def _follow_address(address: str, readdress: Callable[[str], None]) -> None:

@@ -194,8 +194,7 @@ def free_port(host: str, port: int) -> tuple[str, int]:
                 udp.bind((host, number))
             except OSError as error:
                 if error.errno != errno.EADDRINUSE:
-                    kind = MachineNotReady if error.errno == errno.EADDRNOTAVAIL else ConfigError
-                    raise kind(f"listen={join_address(host, port)}: {error.strerror or error}") from None
+                    raise _not_bound(host, port, error) from None
                 if port:
                     break
             else:
@@ -203,6 +202,19 @@ def free_port(host: str, port: int) -> tuple[str, int]:
     raise AddressInUse(
         f"listen={join_address(host, port)}: the port is taken; stop what listens there or give another --listen"
     )
+
+
+def _not_bound(host: str, port: int, error: OSError) -> ConfigError:
+    """Turn the error of binding the address of `listen` into one line with advice."""
+    failure = f"listen={join_address(host, port)}: {error.strerror or error}"
+    if error.errno == errno.EADDRNOTAVAIL:
+        return MachineNotReady(f"{failure}; bring its interface up, or give an address of this machine")
+    if error.errno == errno.EACCES:
+        return ConfigError(
+            f"{failure}; a port below 1024 needs AmbientCapabilities=CAP_NET_BIND_SERVICE in a system's unit, or "
+            f"`sysctl net.ipv4.ip_unprivileged_port_start={port}`"
+        )
+    return ConfigError(failure)
 
 
 class ByAddress(dict[str, float]):
