@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import errno
 import socket
+import sys
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from transport.errors import AddressError
@@ -12,6 +14,8 @@ from transport.errors import AddressError
 #: up the default route; nothing is sent to it.
 _FAR: Final = {"0.0.0.0": (socket.AF_INET, "192.0.2.1"), "::": (socket.AF_INET6, "2001:db8::1")}
 _BACKLOG: Final = 128
+#: Linux's option for the choice of a source address (RFC 5014), and its value against temporary ones, which expire.
+_IPV6_ADDR_PREFERENCES, _PREFER_PUBLIC = 72, 2
 
 
 class BindAddress(NamedTuple):
@@ -87,10 +91,20 @@ def family_of(host: str) -> socket.AddressFamily:
 
 
 def way_out(host: str) -> str:
-    """Return `host` or, for a wildcard address, the local address of the default route. Raises OSError."""
-    if host not in _FAR:
-        return host
-    family, far = _FAR[host]
+    """Return `host` or, for a wildcard address, the local address of the default route. Raises OSError.
+
+    A listener on "::" takes IPv4 too, so that route counts if there is none for IPv6.
+    """
+    if host == "::":
+        with suppress(OSError):
+            return _source(*_FAR[host])
+    return _source(*_FAR["0.0.0.0"]) if host in _FAR else host
+
+
+def _source(family: socket.AddressFamily, far: str) -> str:
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
+        if sys.platform == "linux" and family == socket.AF_INET6:
+            with suppress(OSError):
+                probe.setsockopt(socket.IPPROTO_IPV6, _IPV6_ADDR_PREFERENCES, _PREFER_PUBLIC)
         probe.connect((far, 9))
         return str(probe.getsockname()[0])

@@ -126,6 +126,7 @@ class GossipCore:
             reaches=lambda helper, target: reaches(self._state.value(helper, LINKS), target),
             estimate_s=lambda site: self._distances.estimate_s(self._state.value(site, COORDINATES)),
         )
+        self.namesakes = self._swim.namesakes
         self._inbox = DatagramDispatcher(
             self._swim,
             self._entries,

@@ -85,7 +85,7 @@ class DatagramDispatcher:
                 if type(message) is NameConflict:
                     self._swim.taken(sender, message, now)
                 elif type(message) is Ping and sender.site == self._swim.site:
-                    self._swim.namesake(sender, source)
+                    self._swim.namesake(sender, source, now)
 
     # ---------------------------------------------------------------- messages
 
@@ -111,6 +111,8 @@ class DatagramDispatcher:
             self._entries.introduce(claim.site, source, now)
 
     def _on_taken(self, sender: Sender, source: str, message: NameConflict, now: float) -> None:
+        if not self._post.site(message.address):
+            self._post.place(message.address, self._swim.site)  # so that a ping is sealed for a clone, with our key
         self._swim.taken(sender, message, now)
 
     def _on_buckets(self, sender: Sender, source: str, message: Buckets, now: float) -> None:

@@ -104,6 +104,10 @@ class Gossip:
         """Return address -> a message naming both releases, for each peer that uses another gossip version."""
         return self._core.incompatible.reasons(self._clock())
 
+    def namesakes(self) -> dict[str, tuple[str, str]]:
+        """Return site -> the addresses of two processes that have lately used its name, the holder's first."""
+        return self._core.namesakes.recent(self._clock())
+
     def rtts(self) -> dict[str, Rtt]:
         """Site -> measured round trip, for every live site that has answered a probe."""
         return self._core.rtts()
@@ -250,6 +254,12 @@ class Gossip:
         self._check_name()
         return self._core.contacted
 
+    async def hold_name(self) -> None:
+        """Wait until cancelled. Raises SiteNameTaken if this peer gives its name up to another."""
+        while True:
+            self._check_name()
+            await self._changed.wait()
+
     async def leave(self, timeout_s: float) -> bool:
         """Announce to every live member that this site leaves, and wait for their acks. Irreversible.
 
@@ -356,7 +366,8 @@ class Gossip:
     def _check_name(self) -> None:
         if self._core.taken_by is not None:
             raise SiteNameTaken(
-                f"site {self._core.site!r} is already in the mesh, at {self._core.taken_by}: choose another --site"
+                f"site {self._core.site!r} is already in the mesh, at {self._core.taken_by}: choose another --site, "
+                "and do not start a copy of its data directory"
             )
 
     def _close(self) -> None:

@@ -30,6 +30,8 @@ READ_BURST = 64
 #: epoll's timeouts are whole milliseconds, rounded up. For a delayed datagram that would be half a millisecond at each
 #: end, so the last millisecond is spent polling the clock.
 EARLY_S = 0.001
+#: The prefix of IPv4 addresses on a socket for both families.
+_MAPPED = "::ffff:"
 
 
 class Datagrams(Protocol):
@@ -86,6 +88,7 @@ class Udp:
         sock.setblocking(False)
         self.errors: Counter[str] = Counter()
         self._sock = sock
+        self._is_dual = sock.getsockname()[0] == "::"
         self._clock = clock
         self._delays = delays
         self._cut = cut
@@ -131,7 +134,7 @@ class Udp:
             except OSError:  # the kernel reports an earlier datagram of ours as undeliverable; probes notice that too
                 self.errors["send_errors"] += 1
                 continue
-            address = join_address(source[0], source[1])
+            address = join_address(source[0].removeprefix(_MAPPED), source[1])
             if self._several and len(self._responsive) < MAX_RESOLVED:
                 self._responsive[address] = None
             if address not in self._cut:
@@ -166,7 +169,7 @@ class Udp:
     def _send(self, address: str, data: bytes) -> None:
         known = self._resolved.get(address)
         if known is None:
-            numeric = _numeric(address, self._sock.family)
+            numeric = _numeric(address, socket.AF_INET if self._is_dual and "[" not in address else self._sock.family)
             if numeric is not None:
                 known = self._resolved[address] = (math.inf, (numeric,))
         if known is None or known[0] < self._clock():
@@ -174,8 +177,11 @@ class Udp:
                 self._resolving.add(address)
                 self._nursery.start_soon(self._resolve, address, data)
             return
+        place = self._chosen(known[1])
+        if self._is_dual and ":" not in place[0]:
+            place = (_MAPPED + place[0], place[1])
         try:
-            self._sock.sendto(data, self._chosen(known[1]))
+            self._sock.sendto(data, place)
         except OSError:  # no route, no buffer: like a datagram lost on the way
             self.errors["send_errors"] += 1
 
@@ -190,10 +196,10 @@ class Udp:
     async def _resolve(self, address: str, data: bytes) -> None:
         """Resolve a host name in the background, then send the datagram that waited for it."""
         host, port = split_address(address)
-        found = None
+        found, family = None, socket.AF_UNSPEC if self._is_dual else self._sock.family
         try:
             with trio.move_on_after(RESOLVE_TIMEOUT_S):
-                found = await trio.socket.getaddrinfo(host, port, family=self._sock.family, type=socket.SOCK_DGRAM)
+                found = await trio.socket.getaddrinfo(host, port, family=family, type=socket.SOCK_DGRAM)
         except (OSError, UnicodeError):  # the name comes from other peers and may be invalid, such as "a..b"
             pass
         self._resolving.discard(address)

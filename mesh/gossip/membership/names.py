@@ -21,6 +21,23 @@ CONTEST_GAP_S = 5.0
 ASK_GAP_S = 0.2
 #: How many times the old address is pinged.
 QUESTIONS = 3
+#: How long two processes count as sharing a name after the last sign of it.
+REPORTED_S = 120.0
+
+
+class Namesakes:
+    """The sites of which two processes were seen lately."""
+
+    def __init__(self) -> None:
+        self._seen: dict[str, tuple[tuple[str, str], float]] = {}
+
+    def note(self, site: str, holder: str, claimant: str, now: float) -> None:
+        """Record the addresses of the process that has the name `site`, and of the one that wants it."""
+        self._seen[site] = (holder, claimant), now
+
+    def recent(self, now: float) -> dict[str, tuple[str, str]]:
+        """The holder's and the claimant's address, by site."""
+        return {site: addresses for site, (addresses, seen_s) in self._seen.items() if now - seen_s < REPORTED_S}
 
 
 class NameConflicts:
@@ -31,6 +48,7 @@ class NameConflicts:
         self._own = own
         self._prober = prober
         self._declare_dead = declare_dead
+        self.namesakes = Namesakes()
         self._started_s = 0.0
         self._probed_s = float("-inf")
 
@@ -63,13 +81,16 @@ class NameConflicts:
         if peer.contest is not None:
             peer.contest.cancel()
             peer.contest = None
+            if claimant and now - peer.defended_s < REPORTED_S:  # a single claim may be a late datagram
+                self.namesakes.note(peer.site, peer.address, claimant, now)
             peer.defended_s = now
             if claimant:
                 self._own.send(claimant, NameConflict(peer.address))
 
-    def namesake(self, sender: Sender, source: str) -> None:
+    def namesake(self, sender: Sender, source: str, now: float) -> None:
         """Send `NameConflict` to a process that pinged us under our own name from another address."""
         if sender.address != self._own.address and not sender.left and not self._own.left:
+            self.namesakes.note(sender.site, self._own.address, sender.address, now)
             self._own.send(source, NameConflict(self._own.address))
 
     def taken(self, sender: Sender, message: NameConflict, now: float) -> None:
@@ -84,6 +105,7 @@ class NameConflicts:
                 self._probed_s = now
                 self._prober.ping(message.address, self._own.site, now, "plain")
             return
+        self.namesakes.note(sender.site, sender.address, self._own.address, now)
         self._own.emit("conflict", self._own.site)
         if now - self._started_s < NEWCOMER_S:
             self._own.taken_by = message.address

@@ -78,6 +78,7 @@ class Swim:
         )
         self._absent = Absentees(self._own, self._prober)
         self._names = NameConflicts(self._own, self._prober, declare_dead=self._declare_dead)
+        self.namesakes = self._names.namesakes
         self._verdicts = Verdicts(
             self._own, self._prober, self._absent, contest=self._names.contest, buried=self._buried, gone=gone
         )
@@ -291,9 +292,9 @@ class Swim:
         else:
             self._prober.relay(sender.site, source, message, now)
 
-    def namesake(self, sender: Sender, source: str) -> None:
+    def namesake(self, sender: Sender, source: str, now: float) -> None:
         """Send `NameConflict` to a process that pinged us under our own name from another address."""
-        self._names.namesake(sender, source)
+        self._names.namesake(sender, source, now)
 
     def taken(self, sender: Sender, message: NameConflict, now: float) -> None:
         """Handle a report that another live peer has our name. The newer process gives the name up."""

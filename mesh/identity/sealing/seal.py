@@ -127,7 +127,7 @@ class SiteSealer:
         receiver = self._directory.site(self._site_at(address, wall) or site)
         if wall < self._doubted.get(address, 0.0) <= wall + DOUBT_S:
             receiver = None
-        if receiver is None or receiver.fingerprint == self._directory.own.fingerprint:
+        if receiver is None:
             return self._hello(b"", address, wall)
         gossip_key_id = self._identity.keyring.active
         if self._counter >= _LAST_COUNTER:
@@ -180,9 +180,10 @@ class SiteSealer:
         self._check_gossip_key(gossip_key_id, source)
         if self._directory.is_revoked_id(key_id):
             raise Revoked("from a revoked key")
-        if key_id == self._directory.own.key_id:
+        is_own_key = key_id == self._directory.own.key_id  # with another boot, from a copy of the data directory
+        if is_own_key and boot == self._boot:
             raise Replayed("our own datagram")
-        sender = self._directory.by_key_id(key_id)
+        sender = self._directory.own if is_own_key else self._directory.by_key_id(key_id)
         if sender is None:
             return self._ask_who(gossip_key_id, boot, counter, source, wall)
         cipher = self._receiving.get((gossip_key_id, key_id, boot))
@@ -193,6 +194,8 @@ class SiteSealer:
         try:
             plain = cipher.decrypt(_nonce(counter), data[_CLEAR_BYTES:], data[:_CLEAR_BYTES])
         except InvalidTag:
+            if is_own_key:
+                raise Replayed("our own datagram") from None
             refused = Forged(f"not sealed by {sender.site} for this site")
             if self._who_limit.allows(source, wall):  # perhaps meant for a site that had our address before
                 refused.reply = self._who(gossip_key_id, boot, counter)
