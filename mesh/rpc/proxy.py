@@ -11,11 +11,14 @@ import socket
 import time
 from contextlib import suppress
 from functools import cache
-from typing import Final
+from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote, urlsplit
 
 from mesh.common.address import PORT, join_address, split_address
 from mesh.common.backoff import Backoff
+
+if TYPE_CHECKING:
+    from transport.tcp.congestion import TunableSocket
 
 CONNECT: Final = b"CONNECT "
 HEAD_END: Final = b"\r\n\r\n"
@@ -116,7 +119,7 @@ def check_answer(head: bytes, proxy: str) -> None:
         _lockout(proxy).pauses.reset()
 
 
-def limit_segments(sock: socket.socket, segment_bytes: int) -> None:
+def limit_segments(sock: TunableSocket, segment_bytes: int) -> None:
     """Limit the TCP segments of both directions before `sock` connects or listens, if the system can. 0 is no limit."""
     if segment_bytes:
         with suppress(OSError):

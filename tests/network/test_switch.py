@@ -10,7 +10,7 @@ import trio
 
 from mesh.common.address import outbound_address
 from mesh.daemon.host.places import free_port
-from mesh.daemon.network.nat import front, keeper, reachability, rendezvous, secure, sockets
+from mesh.daemon.network.nat import front, keeper, reachability, rendezvous, secure, sockets, tunnels
 from mesh.daemon.network.nat.paths import PATHS, PathKind, pair_path, read_paths
 from mesh.daemon.network.nat.settings import SwitchSettings
 from mesh.daemon.network.nat.switch import Switch
@@ -252,3 +252,17 @@ def test_a_ticket_lasts_until_the_end_of_the_next_day(tmp_path):
     assert front.FrontTickets(settings).read(ticket) == ("home", "")
     now[0] += 1
     assert front.FrontTickets(settings).read(ticket) is None
+
+
+async def test_a_clone_gets_no_tunnel_and_all_three_learn_of_it(network, monkeypatch):
+    monkeypatch.setattr(tunnels, "CONTEST_S", WAIT_S)
+    async with network() as net:
+        hub, original = net.switches["hub"], net.settings["a"]
+        sock = await sockets.dial(net.settings["hub"].advertise)
+        with sock:
+            clone = await secure.handshake(sock, net.settings_of(original.identity))
+            await clone.send("tunnel")
+            assert await clone.receive() == ["namesake", "127.0.0.1", "127.0.0.1"]
+            assert list(hub.namesakes.recent(trio.current_time())) == ["a"]
+            await until(lambda: net.switches["a"].namesakes.recent(trio.current_time()))
+            assert await net.call(hub.client_address("a")) == b"a:hello"

@@ -6,6 +6,7 @@ See `transport.tcp.congestion` for why they begin unpaced.
 from __future__ import annotations
 
 import socket
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
@@ -21,10 +22,12 @@ _STAGGER_S: Final = 0.25
 _SUBFLOW_PROBES: Final = 12
 
 
-async def dial_unpaced(host: str, port: int) -> trio.SocketStream:
+async def dial_unpaced(
+    host: str, port: int, prepare: Callable[[TunableSocket], None] = lambda sock: None
+) -> trio.SocketStream:
     """Connect to the first address of `host` that answers. Raises OSError. The caller sets the deadline.
 
-    `trio.open_tcp_stream` does the same, but lets nobody set an option before the connection is made.
+    `trio.open_tcp_stream` does the same, but lets nobody set an option before it connects, as `prepare` may.
     """
     targets = await trio.socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     others = [target for target in targets if target[0] != targets[0][0]]
@@ -38,6 +41,7 @@ async def dial_unpaced(host: str, port: int) -> trio.SocketStream:
             sock = trio.socket.socket(family, socket.SOCK_STREAM)
             opened.append(sock)
             unpaced(sock)
+            prepare(sock)
             await sock.connect(address)
         except OSError as error:
             errors.append(error)

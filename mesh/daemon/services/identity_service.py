@@ -20,6 +20,7 @@ from mesh.daemon.trust.guard import Guard
 from mesh.errors import MeshError, NotAllowed
 from mesh.identity.authority.audit import DONE
 from mesh.identity.authority.authority import Authority
+from mesh.identity.invitation import MAX_ADDRESSES
 from mesh.identity.users.quota import Quota
 from mesh.wire.v1 import identity_pb2 as pb
 
@@ -70,7 +71,7 @@ class IdentityServicer:
         address: str,
         remote: Callable[[str], Teller],
         audit: Audit,
-        entrances: Callable[[], list[str]] = list,
+        entrances: Callable[[], Awaitable[list[str]]] | None = None,
     ) -> None:
         """`remote(site)` returns the client for another peer. For `entrances()` see `Switch.entrances`."""
         self._entrances = entrances
@@ -105,7 +106,10 @@ class IdentityServicer:
     @_audited
     async def Invite(self, request: pb.InviteRequest, context: CallContext) -> pb.Text:
         """Create an invitation with which one new site can join the cluster."""
-        addresses = list(request.addresses) or self._entrances()[:2] or [self._address]
+        addresses = list(request.addresses)
+        if not addresses and self._entrances is not None:
+            addresses = (await self._entrances())[:MAX_ADDRESSES]
+        addresses = addresses or [self._address]
         lineage = self._guard.caller(context.invocation_metadata()).makes
 
         def invite(authority: Authority) -> str:

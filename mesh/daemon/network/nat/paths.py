@@ -32,6 +32,7 @@ class OutboundCause(StrEnum):
     PROXY = "proxy"
     CONFIGURED = "configured"
     MOVED = "moved"
+    BESIDE = "beside"
 
     @property
     def reason(self) -> str:
@@ -46,6 +47,7 @@ _OUTBOUND_REASONS: Final = {
     OutboundCause.PROXY: "connects through a proxy",
     OutboundCause.CONFIGURED: "has inbound = off",
     OutboundCause.MOVED: "has another address than at its start",
+    OutboundCause.BESIDE: "reaches a member only at another address than the advertised one",
 }
 
 
@@ -65,6 +67,8 @@ class SitePaths:
     failed: tuple[str, ...] = ()
     #: Open sites whose workers it reaches through the switch, because neither has its worker ports open.
     bridged: tuple[str, ...] = ()
+    #: The sites to which its path drops large packets.
+    black_holes: tuple[str, ...] = ()
 
     def to_entry(self) -> dict[str, Any]:
         """Serialise this site's NAT situation and tunnels as the value of its gossip entry `paths`."""
@@ -75,6 +79,7 @@ class SitePaths:
             "tunnels": {site: str(kind) for site, kind in sorted(self.tunnels.items())},
             "failed": list(self.failed),
             "bridged": list(self.bridged),
+            **({"black_holes": list(self.black_holes)} if self.black_holes else {}),
         }
 
 
@@ -92,6 +97,7 @@ def read_paths(entry: object) -> SitePaths | None:
         tunnels={str(site): PathKind.PUNCHED if kind == PathKind.PUNCHED else PathKind.DIRECT for site, kind in listed},
         failed=strings(entry.get("failed")),
         bridged=strings(entry.get("bridged")),
+        black_holes=strings(entry.get("black_holes")),
     )
 
 
@@ -104,7 +110,7 @@ class PairPath(NamedTuple):
     """The kind of network path between two sites, such as direct or relayed, and the reason for it."""
 
     kind: PathKind
-    #: For programs: an `OutboundCause`, or "worker_ports", "router", "symmetric", "failed" or "trying".
+    #: For programs: an `OutboundCause`, or "worker_ports", "black_hole", "router", "symmetric", "failed" or "trying".
     code: str
     #: The same as a phrase for people.
     reason: str
@@ -124,6 +130,8 @@ def pair_path(one: str, other: str, published: Mapping[str, SitePaths]) -> PairP
         return None
     if other not in ours.tunnels or one not in theirs.tunnels:
         return PairPath(PathKind.RELAYED, *_why_relayed(ends, other in ours.failed or one in theirs.failed))
+    if not causes and (other in ours.black_holes or one in theirs.black_holes):
+        return PairPath(PathKind.DIRECT, "black_hole", "their path drops large packets")
     if not causes:
         return PairPath(PathKind.DIRECT, "worker_ports", "neither has its worker ports open to the other")
     if len(causes) == 2 and set(ours.public) & set(theirs.public):

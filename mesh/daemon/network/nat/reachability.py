@@ -18,6 +18,8 @@ import trio
 
 from mesh.common.address import join_address, outbound_site, split_address
 from mesh.config import is_loopback
+from mesh.daemon.host.places import resolved
+from mesh.daemon.lan.interfaces import is_private
 from mesh.daemon.network.calls import RemotePeer
 from mesh.daemon.network.nat.paths import OutboundCause
 from mesh.daemon.network.nat.settings import SwitchSettings
@@ -29,6 +31,7 @@ from mesh.gossip.links import read
 from mesh.identity.limit import Limit
 from mesh.rpc.credentials import Credentials
 from mesh.rpc.diagnosis import Diagnosis, Responder, look, meet
+from mesh.rpc.forwarder import forwarded
 from mesh.rpc.proxy import split_ticket
 from mesh.version import RELEASE_KEY
 
@@ -57,6 +60,11 @@ class ReachabilityCheck:
         self._credentials = credentials
         self._limit = Limit(*DIAL_BACKS)
         self._threads = trio.CapacityLimiter(16)
+        self._configured_seeds = settings.seeds
+        #: The address at which each site has answered.
+        self._met: dict[str, str] = {}
+        #: The address of each of those sites that `_is_beside_one` has tried last.
+        self._tried: dict[str, str] = {}
 
     async def dial_back(self, site: str, address: str) -> str:
         """Dial `address` and check that `site` answers there. Returns why not, or "". Raises RequestError."""
@@ -92,7 +100,8 @@ class ReachabilityCheck:
         if found.site == identity.site or site not in ("", found.site):
             raise PeerUnreachable(f"the peer at {member} is {found.site}")
         identity.directory.learn(found.der, self._settings.wall())
-        peer = RemotePeer(member, replace(self._credentials(found.site), proxy=proxy))
+        self._met[found.site] = member
+        peer = RemotePeer(member, replace(self._credentials(found.site), at=forwarded(member, proxy)))
         try:
             return await peer.dial_back(address)
         finally:
@@ -117,9 +126,7 @@ class ReachabilityCheck:
         is_local = await _is_loopback(self._settings.advertise)
         while True:
             members = await self.remote_members(gossip)
-            why = await _first(
-                [partial(self.ask, each, "" if is_local else self._settings.advertise) for each in members]
-            )
+            why = await _first([partial(self.ask if is_local else self._verdict, each) for each in members])
             if why is not None and (is_local or why):
                 return OutboundCause.LOOPBACK if is_local else OutboundCause.UNREACHABLE
             on_open()
@@ -131,14 +138,46 @@ class ReachabilityCheck:
             pause_s = min(LONGEST_PAUSE_S, 2 * pause_s)
         if is_local:
             await trio.sleep_forever()
-        await self._until_missed(gossip)
-        return OutboundCause.UNREACHABLE
+        return await self._until_missed(gossip)
 
-    async def _until_missed(self, gossip: Gossip) -> None:
-        """Return when a member that this site can call cannot call it, such as the first one outside its LAN."""
+    async def _verdict(self, member: str, site: str = "") -> str:
+        """Have the advertised address dialled back, as by `ask`. Raises PeerUnreachable if `member` cannot judge it.
+
+        That is one who has come in by a side door. It turns outbound-only itself, and this site stays open for others.
+        """
+        advertise = self._settings.advertise
+        why = await self.ask(member, advertise, site)
+        if why and await _is_side_door(member, advertise):
+            is_guest = [seed for seed in self._configured_seeds if await _is_side_door(seed, advertise)]
+            if not is_guest:
+                raise PeerUnreachable(why)
+        return why
+
+    async def _is_beside_one(self, gossip: Gossip) -> bool:
+        """Whether a member answers this site at a side door, and not at the address that it advertises."""
+        for site, at in list(self._met.items()):
+            member = gossip.member(site)
+            if member is None or outbound_site(member.address) or member.address in (at, self._tried.get(site)):
+                continue
+            self._tried[site] = member.address
+            with suppress(RequestError):
+                is_missed = await _is_side_door(at, member.address) and await self.dial_back(site, member.address)
+                if is_missed and not await self.dial_back(site, at):
+                    return True
+        return False
+
+    async def _until_missed(self, gossip: Gossip) -> OutboundCause:
+        """Return when a member that this site can call cannot call it, such as the first one outside its LAN.
+
+        Also returns when this site cannot call a member where the others do.
+        """
         checked_s: dict[str, float] = {}
         with gossip.events(LINKS) as events:
+            if await self._is_beside_one(gossip):
+                return OutboundCause.BESIDE
             async for event in events:
+                if await self._is_beside_one(gossip):
+                    return OutboundCause.BESIDE
                 member = gossip.member(event.site)
                 if event.kind != "updated" or member is None or outbound_site(member.address):
                     continue
@@ -147,9 +186,9 @@ class ReachabilityCheck:
                 if report is not None and report.cut and is_due and gossip.entry(event.site, RELEASE_KEY) is not None:
                     checked_s[event.site] = trio.current_time()
                     with suppress(MeshError):
-                        if await self.ask(member.address, self._settings.advertise, event.site):
-                            return
-        await trio.sleep_forever()
+                        if await self._verdict(member.address, event.site):
+                            return OutboundCause.UNREACHABLE
+        return await trio.sleep_forever()
 
 
 def _look_if_dialable(address: str, proxy: str) -> Diagnosis:
@@ -157,15 +196,29 @@ def _look_if_dialable(address: str, proxy: str) -> Diagnosis:
     host, port = split_address(address)
     found, end_s = Diagnosis(Responder.UNRESOLVED), time.monotonic() + DIAL_BACK_S
     try:
-        resolved = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        places = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except (OSError, ValueError):
         return look(address, DIAL_BACK_S, proxy) if proxy else found  # perhaps only the proxy resolves names
     # The checked IP address is dialled and not the name, which could resolve differently a second time.
-    for numeric in filter(is_dialable, (join_address(str(each[4][0]), port) for each in resolved)):
+    for numeric in filter(is_dialable, (join_address(str(each[4][0]), port) for each in places)):
         found = look(numeric, max(0.1, end_s - time.monotonic()), proxy)
         if found.answer in (Responder.TLS, Responder.PLAIN):
             break
     return found
+
+
+async def _is_side_door(address: str, advertised: str) -> bool:
+    """Whether a machine in the network of `address` may fail to reach an `advertised` address that is right.
+
+    It may lack that IP version, or be behind the router that forwards the address for outsiders only.
+    """
+    try:
+        near, far = await resolved(host_of(address)), await resolved(host_of(advertised))
+    except (PeerUnreachable, ValueError):
+        return False
+    return all(
+        (":" in one) != (":" in other) or (is_private(one) and not is_private(other)) for one in near for other in far
+    )
 
 
 async def _is_loopback(address: str) -> bool:

@@ -39,6 +39,7 @@ from mesh.daemon.network.nat.sockets import (
 )
 from mesh.daemon.network.nat.tunnels import Tunnel, TunnelTable
 from mesh.identity.limit import Limit, NewTargetLimit
+from mesh.rpc.proxy import limit_segments
 
 #: The timeout of a connection, plus twelve round trips of its tunnel: a lost SYN is sent again after a second.
 CONNECT_S: Final = 3.0
@@ -74,6 +75,8 @@ class _Attempt:
     on_connection: Callable[[SecureConnection], None]
     #: Whether this end answers an offer.
     is_answering: bool
+    #: The limit of TCP segments; 0 for none.
+    segment_bytes: int = 0
     #: `HOST:PORT` of this end's fresh port; empty if it has none.
     source: str = ""
     theirs: list[CandidateAddress] = field(default_factory=list)
@@ -93,6 +96,8 @@ class Rendezvous:
         self._attempts: dict[tuple[str, int], _Attempt] = {}
         self._offers = Limit(*OFFERS)
         self._new_hosts = NewTargetLimit(*NEW_HOSTS)
+        #: Called with the other site whenever either end wants a connection.
+        self.on_use: Callable[[str], None] = lambda site: None
 
     def public_hosts(self) -> tuple[str, ...]:
         """This site's public IP addresses after NAT, as the far ends of its tunnels see them."""
@@ -105,29 +110,32 @@ class Rendezvous:
         rtt_s = 0.0 if hop is None else min(hop.rtts_s, default=0.0) + hop.neighbours.get(site, 0.0)
         return CONNECT_S + 12 * min(rtt_s, 0.5)
 
-    async def dial(self, address: str, site: str = "") -> SecureConnection:
+    async def dial(self, address: str, site: str = "", segment_bytes: int | None = None) -> SecureConnection:
         """Dial `address` and return an authenticated connection to `site`, or to any member if `site` is empty.
 
-        Raises OSError. The caller sets the deadline.
+        Raises OSError. The caller sets the deadline. `segment_bytes` replaces that of the settings.
         """
-        connection = await handshake(await dial(address, self._settings.proxy), self._settings, site)
+        limit = self._settings.segment_bytes if segment_bytes is None else segment_bytes
+        connection = await handshake(await dial(address, self._settings.proxy, limit), self._settings, site)
         connection.dialled = address
         return connection
 
-    async def connect(self, site: str) -> SecureConnection:
+    async def connect(self, site: str, segment_bytes: int | None = None) -> SecureConnection:
         """Open a direct connection to `site`, by dialling or by hole punching. Raises OSError.
 
-        The other end then waits for a request on the connection.
+        The other end then waits for a request on the connection. `segment_bytes` replaces that of the settings.
         """
+        self.on_use(site)
+        limit = self._settings.segment_bytes if segment_bytes is None else segment_bytes
         deadline_s = self.deadline_s(site)
         with trio.move_on_after(deadline_s):
             if address := self._tunnels.dialled_address(site):
-                return await self.dial(address, site)
-            if (connection := await self._offer(site)) is not None:
+                return await self.dial(address, site, limit)
+            if (connection := await self._offer(site, limit)) is not None:
                 return connection
         raise TimeoutError(f"no direct connection within {deadline_s:.0f} s")
 
-    async def _offer(self, site: str) -> SecureConnection | None:
+    async def _offer(self, site: str, segment_bytes: int) -> SecureConnection | None:
         won: list[SecureConnection] = []
         scope = trio.CancelScope()
 
@@ -138,7 +146,7 @@ class Rendezvous:
                 won.append(connection)
                 scope.cancel()
 
-        attempt = _Attempt(site, secrets.randbits(63), keep_first, is_answering=False)
+        attempt = _Attempt(site, secrets.randbits(63), keep_first, is_answering=False, segment_bytes=segment_bytes)
         self._attempts[site, attempt.number] = attempt
         try:
             with scope:
@@ -166,7 +174,10 @@ class Rendezvous:
         now = trio.current_time()
         match message:
             case ["offer", int(number), list(candidates), public, *_] if self._offers.allows(payer, now):
-                attempt = _Attempt(site, number, self._serve, is_answering=True)
+                attempt = _Attempt(
+                    site, number, self._serve, is_answering=True, segment_bytes=self._settings.segment_bytes
+                )
+                self.on_use(site)
                 attempt.theirs = self._usable(site, candidates, strings(public), payer)
                 attempt.is_answered.set()
                 nursery.start_soon(self._answer, attempt)
@@ -227,6 +238,7 @@ class Rendezvous:
         if observer is not None:
             with trio.move_on_after(OBSERVE_S + 4 * observer.rtt_s), suppress(OSError):
                 listener = listen_at(join_address(host_of(observer.local), 0), shared=True)
+                limit_segments(listener, attempt.segment_bytes)
                 nursery.start_soon(accept_forever, listener, nursery, accepted)
                 attempt.source = local_address(listener)
                 found.append(CandidateAddress(attempt.source, False, True))
@@ -259,7 +271,7 @@ class Rendezvous:
 
     async def _try_port(self, attempt: _Attempt, address: str) -> None:
         with suppress(OSError):
-            connection = await self.dial(address, attempt.site)
+            connection = await self.dial(address, attempt.site, attempt.segment_bytes)
             if attempt.is_answering:
                 with closed_on_error(connection.sock):
                     await connection.send("back", attempt.number)
@@ -268,7 +280,7 @@ class Rendezvous:
     async def _punch(self, attempt: _Attempt, address: str) -> None:
         while attempt.source:
             try:
-                sock = await dial_from(attempt.source, address)
+                sock = await dial_from(attempt.source, address, attempt.segment_bytes)
             except OSError:
                 await trio.sleep(REDIAL_S)
                 continue

@@ -55,6 +55,8 @@ class SecureConnection:
         self.dialled = ""
         #: Whether the connection was accepted at this site's port.
         self.is_accepted = False
+        #: The other end's `SwitchSettings.process`; empty for 0.2.0.
+        self.process = b""
         self._sending, self._receiving = AESGCM(sending), AESGCM(receiving)
         self._sent = self._received = 0
 
@@ -109,10 +111,11 @@ async def handshake(sock: Socket, settings: SwitchSettings, expected: str = "") 
             raise ProtocolViolation(f"{member.site} answers there")
         secret = agree(identity.key, member.public_key)
         connection = SecureConnection(sock, member.site, _key(secret, ours, theirs), _key(secret, theirs, ours))
-        await connection.send("seen", remote_address(sock))
+        await connection.send("seen", remote_address(sock), settings.process)
         match await connection.receive():
-            case ["seen", str(seen), *_] if _is_address(seen):
+            case ["seen", str(seen), *more] if _is_address(seen):
                 connection.seen = seen
+                connection.process = more[0] if more and isinstance(more[0], bytes) else b""
                 return connection
         raise ProtocolViolation(f"{member.site} sent a malformed message")
 

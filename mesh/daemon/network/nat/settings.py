@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from mesh.daemon.network.nat.paths import OutboundCause
 from mesh.identity.site import SiteIdentity
+from mesh.rpc.proxy import SMALL_SEGMENT_BYTES
 
 
 @dataclass(kw_only=True)
 class SwitchSettings:
     """The NAT switch's settings: the site's key and addresses.
 
-    `seeds`, `mapped` and `outbound` change while the peer runs.
+    `seeds`, `mapped`, `outbound` and `black_holes` change while the peer runs.
     """
 
     identity: SiteIdentity
@@ -36,6 +38,15 @@ class SwitchSettings:
     mapped: str = ""
     #: Why the site is outbound-only; None while it counts as open.
     outbound: OutboundCause | None = None
+    #: The sites to which the path drops large packets.
+    black_holes: set[str] = field(default_factory=set)
+    #: Tells this process from another with the same key.
+    process: bytes = field(default_factory=lambda: secrets.token_bytes(8))
+
+    @property
+    def segment_bytes(self) -> int:
+        """The limit of new connections' TCP segments; 0 for none. One for all, as the own uplink is the usual cause."""
+        return SMALL_SEGMENT_BYTES if self.black_holes else 0
 
     @property
     def site(self) -> str:

@@ -7,12 +7,13 @@ import logging
 import socket
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Final
 
 import trio
 
 from mesh.common.address import join_address, split_address
-from mesh.rpc.proxy import HEAD_END, MAX_HEAD_BYTES, check_answer, connect_request, proxy_address
+from mesh.rpc.proxy import HEAD_END, MAX_HEAD_BYTES, check_answer, connect_request, limit_segments, proxy_address
 from transport.links.forwarding import dial_unpaced
 from transport.tcp.congestion import unpaced
 
@@ -44,24 +45,27 @@ def faults_logged(what: str) -> Iterator[None]:
         logger.exception("%s was dropped after an unexpected error", what)
 
 
-async def dial(address: str, proxy: str = "") -> Socket:
+async def dial(address: str, proxy: str = "", segment_bytes: int = 0) -> Socket:
     """Open a TCP connection to `HOST:PORT`, through the HTTP proxy at the URL `proxy` if there is one. Raises
-    OSError.
+    OSError. For `segment_bytes` see `limit_segments`.
     """
+    request = connect_request(address, proxy) if proxy else b""
+    limit = partial(limit_segments, segment_bytes=segment_bytes)
     try:
-        sock = (await dial_unpaced(*split_address(proxy_address(proxy) if proxy else address))).socket
+        sock = (await dial_unpaced(*split_address(proxy_address(proxy) if proxy else address), limit)).socket
     except ValueError as error:  # other sites choose the host, which may be an invalid name such as "a..b"
         raise OSError(f"{address}: {error}") from None
     with closed_on_error(sock):
         if proxy:
-            await send_all(sock, connect_request(address, proxy))
+            await send_all(sock, request)
             check_answer(await receive_head(sock), proxy)
     return sock
 
 
-async def dial_from(source: str, address: str) -> Socket:
+async def dial_from(source: str, address: str, segment_bytes: int = 0) -> Socket:
     """A connection between two numeric addresses, from a port that other sockets share. Raises OSError."""
     with closed_on_error(bound(source, shared=True)) as sock:
+        limit_segments(sock, segment_bytes)
         try:
             await sock.connect(split_address(address))
         except ValueError as error:

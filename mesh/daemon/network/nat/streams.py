@@ -4,6 +4,7 @@ A direct connection (`rendezvous`) begins with one request:
 
     ["tunnel"]                       it becomes a tunnel
     ["back", id]                     it is the answer to an offer; the other end sends the request
+    ["echo", bytes]                  it is sent back, as a test of the path
     ["open", port, cookie]           to the listener with that cookie, or with port 0 to the control port
     ["relay", site, port, cookie]    the same at `site`, to which the receiver has a tunnel
 
@@ -128,6 +129,9 @@ class StreamRouter:
             match request:
                 case ["back", int(number), *_]:
                     self._rendezvous.dialled_back(connection, number)
+                case ["echo", bytes(data), *_]:
+                    await connection.send("echo", data)
+                    connection.close()
                 case ["open", int(port), bytes(cookie), *_]:
                     await self._open_here(connection, port, cookie)
                 case ["relay", str(site), int(port), bytes(cookie), *_] if len(cookie) <= COOKIE_BYTES:

@@ -17,10 +17,11 @@ import trio
 from mesh.common.address import join_address, outbound_address, outbound_site, split_address
 from mesh.config import is_loopback
 from mesh.daemon.host.places import own_loopback
+from mesh.daemon.network.nat.black_holes import BlackHoleDetector
 from mesh.daemon.network.nat.broker import SocketBroker
 from mesh.daemon.network.nat.datagrams import SwitchedDatagrams
 from mesh.daemon.network.nat.front import FrontPort, FrontTickets
-from mesh.daemon.network.nat.keeper import TunnelKeeper
+from mesh.daemon.network.nat.keeper import LOOK_S, TunnelKeeper
 from mesh.daemon.network.nat.paths import PATHS, OutboundCause, SitePaths, read_paths
 from mesh.daemon.network.nat.reachability import ReachabilityCheck
 from mesh.daemon.network.nat.rendezvous import Rendezvous
@@ -33,11 +34,13 @@ from mesh.daemon.network.nat.tunnels import Tunnel, TunnelTable
 from mesh.errors import AddressInUse, MeshError, PeerUnreachable, RequestError
 from mesh.gossip import Gossip
 from mesh.gossip.config import MAX_DATAGRAM_BYTES, valid_address
+from mesh.gossip.membership.names import Namesakes
 from mesh.gossip.udp import Datagrams
 from mesh.rpc.credentials import Credentials
 from mesh.rpc.proxy import ticket_address
 from mesh.version import RELEASE_KEY
 from transport import TransportError
+from transport.place import way_out
 from transport.tcp.preface import endpoint
 
 logger = logging.getLogger(__name__)
@@ -80,6 +83,10 @@ class Switch:
             settings, on_message=self._receive, on_change=self._tunnel_changed, entrance=self._entrance
         )
         self._rendezvous = Rendezvous(settings, self._tunnels, self._serve)
+        self._black_holes = BlackHoleDetector(
+            settings, self._tunnels, self._rendezvous, on_change=self._publish, bridge=self.bridge
+        )
+        self._rendezvous.on_use = self._black_holes.check
         self._router = StreamRouter(settings, self._tunnels, self._rendezvous, self._splicer)
         self._keeper = TunnelKeeper(
             settings,
@@ -115,6 +122,7 @@ class Switch:
             self._broker = SocketBroker(self._router, self._nursery)
             self._nursery.start_soon(self._decide)
             self._nursery.start_soon(self._watch_members)
+            self._nursery.start_soon(self._black_holes.run, gossip)
             task_status.started()
             await self._is_needed.wait()
             if self._settings.on_nodes:
@@ -194,6 +202,7 @@ class Switch:
         if is_open:
             logger.info("a tunnel to %s is open (%s)", tunnel.site, tunnel.kind)
             self._gossip.look_for(tunnel.site)
+            self._black_holes.check(tunnel.site)
         else:
             logger.info("a tunnel to %s has ended", tunnel.site)
             # Connections over the same path are broken too, and would notice only much later.
@@ -214,6 +223,7 @@ class Switch:
             tunnels={tunnel.site: tunnel.kind for tunnel in self._tunnels},
             failed=tuple(sorted(self._keeper.failed)),
             bridged=tuple(sorted(self._keeper.bridged)),
+            black_holes=tuple(sorted(self._settings.black_holes)),
         )
         try:
             self._gossip.publish(PATHS, paths.to_entry())
@@ -318,16 +328,30 @@ class Switch:
             return ""
         return ticket_address(self._tickets.make(site), self._settings.advertise)
 
-    def entrances(self) -> list[str]:
-        """The addresses at which anybody reaches this site's control port through a publicly reachable site, nearest
-        first.
+    async def entrances(self) -> list[str]:
+        """The addresses at which anybody reaches this site's control port, the best first.
 
-        A site that accepts connections itself needs none, unless it does so by a port that its router has mapped.
+        Those of an outbound-only site lead through open ones. It waits up to `DECIDE_S` for its first tunnel.
         """
-        if self._settings.outbound is None and self._settings.mapped:
-            return [self._settings.mapped, self._settings.advertise]
-        tunnels = [] if self._settings.outbound is None else sorted(self._tunnels, key=lambda tunnel: tunnel.rtt_s)
-        return list(dict.fromkeys(tunnel.entrance for tunnel in tunnels if valid_address(tunnel.entrance)))
+        settings = self._settings
+        found = [settings.mapped] if settings.mapped else []
+        if settings.outbound is None:
+            found.append(settings.advertise)
+            with suppress(OSError):
+                if settings.host == "::" and settings.advertise == join_address(way_out("::"), settings.port):
+                    found.append(join_address(way_out("0.0.0.0"), settings.port))
+        else:
+            with trio.move_on_after(DECIDE_S):
+                while not found and not any(tunnel.entrance for tunnel in self._tunnels):  # noqa: ASYNC110
+                    await trio.sleep(LOOK_S)
+            tunnels = sorted(self._tunnels, key=lambda tunnel: tunnel.rtt_s)
+            found += list(dict.fromkeys(each.entrance for each in tunnels if valid_address(each.entrance)))[:2]
+        return list(dict.fromkeys(found))
+
+    @property
+    def namesakes(self) -> Namesakes:
+        """The sites of which two processes have opened tunnels."""
+        return self._tunnels.namesakes
 
     def listener_address(self, site: str, address: bytes, via: str = "") -> bytes:
         """Return the local address that a process here dials to reach the listener `address` at `site`.

@@ -4,6 +4,7 @@
     ["state", {...}]                   whether the sender relays, its own tunnels, and a ticket for the receiver
     ["to", site, message]              for `site`: the receiver itself, or one to which it has a tunnel
     ["from", site, message]            the same, forwarded
+    ["namesake", holder, claimant]     two processes, at these hosts, have the receiver's key
 
 Unknown messages and further items are skipped, so that later releases can add some.
 """
@@ -13,7 +14,7 @@ from __future__ import annotations
 import itertools
 import logging
 import math
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any, Final
@@ -25,6 +26,7 @@ from mesh.daemon.network.nat.paths import MAX_LISTED, PathKind
 from mesh.daemon.network.nat.secure import SecureConnection
 from mesh.daemon.network.nat.settings import SwitchSettings
 from mesh.daemon.network.nat.sockets import faults_logged, host_of, local_address, remote_address
+from mesh.gossip.membership.names import Namesakes
 
 logger = logging.getLogger(__name__)
 
@@ -44,6 +46,8 @@ MAX_TO_ONE_SITE: Final = 3
 MAX_NEIGHBOURS: Final = 768
 #: The round-trip time that is assumed until one is measured.
 UNMEASURED_S: Final = 1.0
+#: How long a process has to answer when another with its key opens a tunnel, and the pause until it is asked again.
+CONTEST_S: Final = 2.0
 
 
 class Tunnel:
@@ -54,6 +58,9 @@ class Tunnel:
         self.site = connection.site
         #: Marks the spliced connections that end with this tunnel.
         self.tag = f"#{number}"
+        self.process = connection.process
+        #: Set by the next pong, and when the tunnel ends.
+        self.answered = trio.Event()
         self.dialled = connection.dialled
         self.is_accepted = connection.is_accepted
         self.kind = PathKind.DIRECT if connection.dialled or connection.is_accepted else PathKind.PUNCHED
@@ -107,6 +114,8 @@ class TunnelTable:
         self._entrance = entrance
         self._by_site: dict[str, list[Tunnel]] = {}
         self._numbers = itertools.count(1)
+        self._held_back: Counter[str] = Counter()
+        self.namesakes = Namesakes()
 
     def __iter__(self) -> Iterator[Tunnel]:
         """Every tunnel, a site's newest one last."""
@@ -149,6 +158,8 @@ class TunnelTable:
     async def run(self, connection: SecureConnection) -> None:
         """Use a connection as a tunnel until it ends, and close it."""
         with connection.sock, suppress(OSError):
+            if await self._hold_back(connection):
+                return
             tunnel = Tunnel(connection, next(self._numbers))
             tunnels = self._by_site.setdefault(tunnel.site, [])
             tunnels.append(tunnel)
@@ -166,9 +177,44 @@ class TunnelTable:
                 logger.debug("the tunnel to %s broke: %s", tunnel.site, errors.exceptions[0])
             finally:
                 tunnels.remove(tunnel)
+                tunnel.answered.set()
                 if not tunnels:
                     del self._by_site[tunnel.site]
                 self._changed(tunnel, is_open=False)
+
+    async def _hold_back(self, connection: SecureConnection) -> bool:
+        """Keep a clone's connection unused while the process that came first answers. False if it is no clone's.
+
+        Gossip cannot tell the two apart, because outbound-only sites of one name have one address. Raises OSError.
+        """
+        site, holder, is_clone = connection.site, self.get(connection.site), False
+        if holder is None or holder.process == connection.process:
+            return False
+        if self._held_back[site] >= MAX_TO_ONE_SITE:
+            return True
+        hosts = host_of(holder.remote), host_of(remote_address(connection.sock))
+        self._held_back[site] += 1
+        try:
+            while await self._answers(holder):
+                is_clone = True
+                self.namesakes.note(site, *hosts, trio.current_time())
+                holder.post("namesake", *hosts)
+                await connection.send("namesake", *hosts)
+                await trio.sleep(CONTEST_S)
+        finally:
+            self._held_back[site] -= 1
+        if not is_clone:
+            holder.scope.cancel()  # the site has restarted
+        return is_clone
+
+    async def _answers(self, tunnel: Tunnel) -> bool:
+        if tunnel.answered.is_set():
+            tunnel.answered = trio.Event()
+        tunnel.post("ping", trio.current_time())
+        with trio.move_on_after(CONTEST_S):
+            await tunnel.answered.wait()
+            return tunnel in self._by_site.get(tunnel.site, ())
+        return False
 
     def _changed(self, tunnel: Tunnel, *, is_open: bool) -> None:
         for each in self:
@@ -207,9 +253,12 @@ class TunnelTable:
                 tunnel.post("pong", time_s)
             case ["pong", float(time_s), *_] if 0 <= (rtt_s := trio.current_time() - time_s) < math.inf:
                 tunnel.rtts_s.append(rtt_s)
+                tunnel.answered.set()
                 if len(tunnel.rtts_s) == 1:
                     for each in self:
                         self._post_state(each)
+            case ["namesake", str(holder), str(claimant), *_]:
+                self.namesakes.note(self._settings.site, holder[:64], claimant[:64], trio.current_time())
             case ["state", {"neighbours": dict(neighbours), "entrance": str(entrance)}, *_]:
                 listed = itertools.islice(neighbours.items(), MAX_LISTED)
                 tunnel.neighbours = {site: s for site, s in listed if isinstance(s, float) and 0 <= s < math.inf}
