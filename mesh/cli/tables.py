@@ -13,6 +13,7 @@ from rich.table import Table
 from rich.text import Text
 
 from mesh.cli.frame import printable
+from mesh.cli.gaps import lost
 from mesh.version import UNVERSIONED, VERSION
 
 if TYPE_CHECKING:
@@ -48,10 +49,10 @@ def show_status(document: Mapping[str, Any]) -> None:
         say(f"paused by `mesh lend`: {document['paused_for']}")
     elif document.get("paused"):
         say("paused: `mesh resume` lends this site's devices again")
-    if absent := [str(each.get("site")) for each in document.get("absent") or ()]:
-        say(f"missing: {', '.join(absent)}; see `mesh reach`")
-    for seed in document.get("unanswered") or ():
-        say(f"alone: {seed.get('reason')}")
+    if revoked := (document.get("identity") or {}).get("revoked"):
+        say(f"revoked: {', '.join(map(str, revoked))}")
+    for gap in lost(document):
+        say(f"problem: {gap.where} {gap.found}: {gap.advice}")
 
 
 def show_models(sites: Iterable[Mapping[str, Any]]) -> None:

@@ -144,7 +144,7 @@ class PeerConfig(BaseSettings):
     relay_mbps: float = Field(default=1000.0, ge=0.0, le=1e6)
     #: Whether a peer that listens beyond loopback announces itself in its local networks, and looks for members there.
     mdns: bool = True
-    #: Whether the router is asked to forward the TCP port of `listen`, by NAT-PMP or UPnP.
+    #: Whether the router is asked to forward the TCP port of `listen`, by NAT-PMP, PCP or UPnP.
     port_mapping: bool = False
     #: Off leaves frames between this site's own shards unencrypted.
     seal: Literal["on", "off"] = "on"

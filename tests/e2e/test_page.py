@@ -324,6 +324,7 @@ def test_a_killed_site_and_the_recovery_are_seen_also_later(fleet, open_tab, tmp
     with recording([fleet.http_address("a")], tmp_path / "drill.jsonl"):
         fleet.kill("c")
         expect(lost).to_contain_text("c", timeout=LOST_MS)
+        expect(tab.view.get_by_label("Problems")).to_contain_text("c does not answer", timeout=LOST_MS)
         tab.show("Activity")
         expect(events).to_contain_text("recovering: ", timeout=LOST_MS)
     tab.view.get_by_label("Replay").focus()

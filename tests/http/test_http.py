@@ -37,6 +37,7 @@ from mesh.daemon.http.connection import HttpConnection, WriteBatcher
 from mesh.daemon.http.monitoring.metrics import DeviceMemory, build_registry
 from mesh.daemon.http.server import serve
 from mesh.daemon.http.tls import Certificate
+from mesh.daemon.network.health import Problem
 from mesh.daemon.owner.requests.counters import RequestTotals
 from mesh.daemon.owner.requests.timeline import Timeline
 from mesh.errors import AddressInUse, ConfigError
@@ -85,6 +86,9 @@ class Daemon:
 
     def code_errors(self):
         return {"job-1": 0.0066}
+
+    def problems(self):
+        return [Problem("hub", "hub_down", "", "")]
 
     def certificate_expiry_s(self):
         return 1.8e9
@@ -207,6 +211,7 @@ async def test_metrics_are_read_anew_at_each_scrape() -> None:
         ("isthmus_code_error_ratio", "job-1"): 0.0066,
         ("isthmus_gossip_refused_total", "forged"): 3,
         ("isthmus_gossip_refused_total", "replayed"): 0,
+        ("isthmus_problems", "hub_down"): 1,
         ("isthmus_certificate_expiry_timestamp_seconds", ""): 1.8e9,
         ("isthmus_calls_refused_total", "identity"): 2,
     }

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 def path_findings(data_dir: Path) -> Iterator[tuple[str, str, str, str]]:
     """Yield the `mesh doctor` results for the network paths from this site; nothing if no peer runs on `data_dir`."""
-    from mesh.cli.view.links import lost
+    from mesh.cli.gaps import lost
     from mesh.client.blocking import Mesh
     from mesh.rpc.running import running
 

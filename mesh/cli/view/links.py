@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from mesh.cli.answer import Watch, answer
 from mesh.cli.frame import Debug, Json, Peer
+from mesh.cli.gaps import Gap, lost
 from mesh.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -50,19 +51,11 @@ def rtt(
     answer(peer, ask, show, lambda found: {"links": [_link(link) for link in found[0]]}, json=json, watch=watch)
 
 
-class Gap(NamedTuple):
-    """A connectivity problem: a site that does not answer, or a pair without a direct path. `advice` is the fix."""
-
-    where: str
-    found: str
-    advice: str
-
-
 def reach(*, peer: Peer = None, watch: Watch = False, json: Json = False, debug: Debug = False) -> None:
     """Show how each pair of sites is connected, and what would make it better.
 
-    A path is direct, punched through two routers, or relayed by a third site. The exit code is 1 if a site does not
-    answer, or a pair is relayed or has no path.
+    A path is direct, punched through two routers, or relayed by a third site. The exit code is 1 if `mesh status` names
+    a problem, or a pair is relayed or has no path.
 
     Example: mesh reach
     """
@@ -91,20 +84,6 @@ def reach(*, peer: Peer = None, watch: Watch = False, json: Json = False, debug:
     answer(peer, ask, show, document, json=json, watch=watch)
     if gaps:
         raise typer.Exit(1)
-
-
-def lost(document: dict[str, Any]) -> Iterator[Gap]:
-    """Yield a `Gap` for each site that should answer and does not, from a peer's status document."""
-    from mesh.common.address import outbound_site
-
-    silent = [each for each in document.get("members") or () if each.get("state") in ("suspect", "dead")]
-    for member in (*silent, *(document.get("absent") or ())):
-        site, address = str(member.get("site")), str(member.get("address"))
-        check = "its machine is awake and online" if outbound_site(address) else f"its port {address} is open"
-        advice = f"see if its peer runs and {check}; if it is gone for good, `mesh forget {site}`"
-        yield Gap(site, "does not answer", advice)
-    for seed in document.get("unanswered") or ():
-        yield Gap(str(seed.get("address")), str(seed.get("reason")), "this site is alone until that is mended")
 
 
 def apart(reports: Iterable[PairReport]) -> Iterator[Gap]:

@@ -33,13 +33,13 @@ from mesh.daemon.app.peer import Peer
 from mesh.daemon.app.sharing import SharingServicer
 from mesh.daemon.app.systemd import keep_alive, notify
 from mesh.daemon.app.tasks import shared
+from mesh.daemon.app.watching import watch_health
 from mesh.daemon.host.service import cleared
 from mesh.daemon.host.training import Trainings
 from mesh.daemon.http.middleware import AuthMiddleware
 from mesh.daemon.jobs.appointments import Appointments
 from mesh.daemon.launchers.nodes import Nodes
 from mesh.daemon.network.relaying import keep_detours
-from mesh.daemon.network.seeds import complain_while_alone
 from mesh.daemon.owner.restart.store import JobFolder
 from mesh.daemon.page.documents import Documents
 from mesh.daemon.page.failures import publish_failures
@@ -246,6 +246,7 @@ def _documents(base: Bootstrap, control: ControlPlane, events: MessageLog, pacer
         state=control.peer.state,
         cluster=None if base.cluster is None else base.cluster.identity.cluster,
         tell=events.add,
+        problems=control.peer.problems,
     )
 
     def on_jobs() -> None:
@@ -320,15 +321,7 @@ def _run_beside(config: PeerConfig, base: Bootstrap, control: ControlPlane, docu
     elif config.preload and config.has_devices:
         preload = partial(base.forks.preload, pytorch=config.preload != "auto")
         nursery.start_soon(preload, "mesh.worker.inspect", "mesh.worker.process")
-    if config.join:
-        nursery.start_soon(
-            partial(complain_while_alone, reasons=control.peer.unanswered),
-            base.gossip.joined,
-            config.join,
-            base.cluster,
-            base.gossip.incompatible,
-            config.proxy,
-        )
+    watch_health(config, base, control.peer)
 
 
 async def _keep_nodes(config: PeerConfig, nodes: Nodes, base: Bootstrap, control: ControlPlane) -> None:

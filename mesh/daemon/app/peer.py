@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any
 
 import msgpack
@@ -15,6 +15,8 @@ from mesh.daemon.host.service import PeerService
 from mesh.daemon.host.weights.weights import SiteWeights
 from mesh.daemon.http.monitoring.metrics import DeviceMemory
 from mesh.daemon.jobs.ids import mark
+from mesh.daemon.network.health import Observations, Problem, problems
+from mesh.daemon.network.nat.paths import PATHS, read_paths
 from mesh.daemon.network.view import MeshView
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.registry import Registry
@@ -78,8 +80,10 @@ class Peer:
         self.on_leave: Callable[[], None] = lambda: None
         #: False while the machines of this site are about to go: jobs then move to other sites.
         self.staying = True
-        #: Why each address to join through does not answer, while this peer has met nobody.
+        #: Why each address to join through does not answer, while this peer is alone.
         self.unanswered: dict[str, str] = {}
+        #: Returns the two addresses of each site that runs twice.
+        self.namesakes: Callable[[], Mapping[str, tuple[str, str]]] = dict
         #: The base URL of the HTTP port; empty if there is none.
         self.http = ""
         #: Returns the jobs that ended here before the last restart, whose end other sites still have to learn.
@@ -237,6 +241,7 @@ class Peer:
                 if each.state == "dead" and self._gossip.member(each.site) is None
             ],
             "unanswered": [{"address": address, "reason": why} for address, why in self.unanswered.items()],
+            "problems": [problem._asdict() for problem in self.problems()],
             "members": [
                 {
                     "site": member.site,
@@ -282,6 +287,28 @@ class Peer:
                 for c in self._registry
             ],
         }
+
+    def problems(self) -> list[Problem]:
+        """What is wrong with the mesh, as this peer sees it."""
+        paths = {site: read_paths(entry) for site, entry in self._gossip.entries(PATHS).items()}
+        seen = Observations(
+            site=self.site,
+            known=self._gossip.known(),
+            unanswered=self.unanswered,
+            namesakes=self.namesakes(),
+            black_holes={site: each.black_holes for site, each in paths.items() if each is not None},
+        )
+        if (cluster := self._cluster) is not None:
+            about, live = cluster.describe(), (each.site for each in seen.known if each.state == "alive")
+            days = {site: cluster.describe_member(site)["certificate_days"] for site in live}
+            seen = replace(
+                seen,
+                issuer=about["issuer"],
+                revoked=[self.site] if cluster.identity.revoked else about["revoked"],
+                clocks_off_s=about["clocks_off_s"],
+                certificate_days={site: left for site, left in days.items() if left is not None},
+            )
+        return problems(seen)
 
     def _client_address_of(self, site: str) -> dict[str, str]:
         """The status field `client_address` of a member that clients cannot call at its `address`; else empty."""

@@ -30,7 +30,10 @@ def find(model: str, jobs: Iterable[JobLocation]) -> JobLocation:
         if job.error is not None and job.usable and (not model or is_called(job, model)):
             raise type(job.error)(str(job.error))
     if not there:
-        raise JobNotFound("no model is served in this mesh yet: start one with `mesh submit MODEL`")
+        raise JobNotFound(
+            "no model is served in this mesh yet: start one with `mesh submit MODEL`, "
+            "or see in `mesh status` if sites are missing"
+        )
     raise JobNotFound(f"no job of this mesh serves {model!r:.200}{nearest(model, names(there))}")
 
 

@@ -42,9 +42,9 @@ async def complain_while_alone(
     *,
     reasons: dict[str, str] | None = None,
 ) -> None:
-    """Log why the seeds do not answer, until the first contact with any member.
+    """Log why the seeds do not answer, until there is contact with any member.
 
-    `joined` and `incompatible` are the methods of `Gossip` with these names. `reasons` has the present ones by seed.
+    `joined` and `incompatible` work as the methods of `Gossip` with these names. `reasons` has the present ones.
     """
     logged = {} if reasons is None else reasons
     wait_s = COMPLAINT_S

@@ -19,6 +19,7 @@ from mesh.daemon.page.journal import Journal, Seen
 from topology.network.pair_report import PairReport, pair_reports
 
 if TYPE_CHECKING:
+    from mesh.daemon.network.health import Problem
     from mesh.daemon.network.view import MeshView
     from mesh.daemon.owner.registry import Registry
     from mesh.gossip import Gossip
@@ -38,6 +39,7 @@ class Documents:
         state: Callable[[], str],
         cluster: str | None,
         tell: Callable[[dict[str, Any]], None],
+        problems: Callable[[], Iterable[Problem]] = tuple,
         wall: Callable[[], float] = time.time,
     ) -> None:
         """`elsewhere()` returns the jobs of other peers. `cluster` is None for a peer without an identity. `tell` is
@@ -50,6 +52,7 @@ class Documents:
         self._registry = registry
         self._elsewhere = elsewhere
         self._state = state
+        self._problems = problems
         self._cluster = cluster
 
     def topics(self) -> dict[str, Callable[[], Any]]:
@@ -57,6 +60,7 @@ class Documents:
         return {
             "here": self.here,
             "members": self.members,
+            "problems": lambda: [problem._asdict() for problem in self._problems()],
             "sites": self.sites,
             "links": self.links,
             "jobs": self.jobs,

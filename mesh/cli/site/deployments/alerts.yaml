@@ -26,6 +26,13 @@ groups:
       severity: warning
     annotations:
       summary: '{{ $labels.site }} holds {{ $value }} sites for dead. Which: mesh status. Gone for good: mesh forget SITE'
+  - alert: IsthmusSiteShutOut
+    expr: isthmus_problems{cause=~'hub_down|revoked|clone|clock|alone'} > 0
+    for: 5m
+    labels:
+      severity: critical
+    annotations:
+      summary: '{{ $labels.site }} reports {{ $labels.cause }}. Where, and what to do: mesh reach'
   - alert: IsthmusJobNotServing
     expr: sum by (site) (isthmus_jobs{state=~'planning|recovering'}) > 0
     for: 10m

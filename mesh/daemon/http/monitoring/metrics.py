@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -12,6 +12,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 from mesh.daemon.http.monitoring.request_metrics import RequestCollector
+from mesh.daemon.network.health import Problem
 from mesh.daemon.owner.requests.counters import RequestTotals
 
 #: Every state is always present, so that a query sees a zero and not an absence.
@@ -46,6 +47,10 @@ class Observer(Protocol):
 
     def members(self) -> Mapping[str, str]:
         """State (`alive`, `suspect`, `dead`, `left`) by site, this one included."""
+        ...
+
+    def problems(self) -> Iterable[Problem]:
+        """What is wrong with the mesh."""
         ...
 
     def jobs(self) -> Mapping[str, str]:
@@ -110,6 +115,10 @@ class _PeerCollector(Collector):
         for state in dict.fromkeys((*MEMBER_STATES, *sorted(by_state))):
             members.add_metric([state], by_state[state])
         yield members
+        problems = GaugeMetricFamily("isthmus_problems", "What `mesh status` finds wrong, by cause.", labels=["cause"])
+        for cause, count in sorted(Counter(problem.cause for problem in observer.problems()).items()):
+            problems.add_metric([cause], count)
+        yield problems
         rtts = GaugeMetricFamily("isthmus_link_rtt_seconds", "Measured round-trip time by target.", labels=["target"])
         for target, rtt_s in sorted(observer.rtts_s().items()):
             rtts.add_metric([target], rtt_s)

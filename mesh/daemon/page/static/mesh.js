@@ -12,12 +12,14 @@ const NAMED = 12;
 /** A name on the picture. The table has all of it. */
 const short = (site) => narrowed(site, 130, HIGH);
 
-export function Mesh({ here, sites, links, jobs, live, details, counts, received, moment, shownJob, showJob, chosen, choose }) {
+export function Mesh({ here, problems, sites, links, jobs, live, details, counts, received, moment, shownJob, showJob, chosen, choose }) {
   const devices = sites.flatMap((site) => site.devices);
   const sum = (name) => devices.reduce((all, device) => all + device[name], 0);
   return html`<section id="mesh" aria-labelledby="mesh-title">
     <header><h2 id="mesh-title">Sites</h2>
       <span class="quiet">${some(sites.filter((site) => site.state === "alive").length, "site")}, ${some(devices.length, "device")}, ${part(sum("free_bytes"), sum("memory_bytes"))} free</span></header>
+    ${problems.length > 0 && html`<ul aria-label="Problems">${problems.map(({ where, cause, found, advice }) => html`<li key=${`${where} ${cause}`}>
+      <span class="error"><b>${where}</b> ${found}</span>: ${advice}</li>`)}</ul>`}
     <${Graph} ...${{ sites, links, ring: details[shownJob]?.plan?.ring ?? [], chosen, choose }} />
     ${live.length > 1 && html`<div class="row rings" role="group" aria-label="The ring on the picture"><span class="quiet">Arrows of</span>
       ${live.map((job) => html`<button key=${job.job} type="button" class="small" aria-pressed=${job.job === shownJob} onClick=${() => showJob(job.job)}>${called(job)}</button>`)}</div>`}

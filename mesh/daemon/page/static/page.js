@@ -11,9 +11,9 @@ import { counted, loading, sampled } from "/page/rates.js";
 import { Recording, Replay } from "/page/replay.js";
 import { Serving } from "/page/serving.js";
 import { Usage } from "/page/usage.js";
-import { State, clock, ended } from "/page/words.js";
+import { State, clock, ended, some } from "/page/words.js";
 
-const EMPTY = { here: null, members: {}, sites: {}, locations: {}, links: [], jobs: [], events: [], requests: {}, details: {}, counts: {}, loads: {}, history: [], received: 0 };
+const EMPTY = { here: null, members: {}, problems: [], sites: {}, locations: {}, links: [], jobs: [], events: [], requests: {}, details: {}, counts: {}, loads: {}, history: [], received: 0 };
 const VIEWS = { chat: "Chat", models: "Models", mesh: "Mesh", activity: "Activity", connect: "Connect" };
 /** The view of each section that links may name. */
 const SECTIONS = new Map([["jobs", "models"], ["losses", "mesh"], ["serving", "activity"], ["usage", "activity"], ["events", "activity"]]);
@@ -100,6 +100,7 @@ function Page() {
       <h1><img src="/page/icon.svg" alt="" />Isthmus</h1>
       <nav aria-label="Views">${Object.entries(VIEWS).map(([id, name]) => html`<a key=${id} href="#${id}" aria-current=${id === view ? "page" : null}>${name}</a>`)}</nav>
       <p><span title=${all.here.cluster}>${cluster ? `${cluster}, ` : ""}seen from <b>${all.here.site}</b></span>${" "}
+        ${all.problems.length > 0 && html`<a class="state bad" href="#mesh">${some(all.problems.length, "problem")}</a>${" "}`}
         <span role="status">${replaying ? html`<span class="state busy">as of ${clock(played.moment)}</span>` : connected.state === "yes" ? html`<${State} of=${all.here.state} />` : html`<span class="state bad">no answer since ${clock(connected.since)}</span>`}</span></p>
     </header>
     <main class=${`view-${view}`}>
