@@ -387,3 +387,13 @@ def test_windows_are_bounded_and_what_a_forgotten_one_saw_stays_refused():
         assert once.take(nonce, 100 + ord(nonce))
     assert not once.take(b"a", 100 + ord(b"a"))
     assert len(once._seen) == 2
+
+
+def test_a_clone_reads_what_is_sealed_for_it_and_nothing_else_of_its_original(ends):
+    oslo, lima, _ = ends
+    clone = End(oslo.identity, oslo.now)
+    data = oslo.seal(b"body", clone)
+    assert clone.open(data, oslo) == Plaintext(b"body", "oslo")
+    for end, refused in ((clone, data), (oslo, data), (clone, oslo.seal(b"body", lima))):
+        with pytest.raises(Replayed):
+            end.open(refused, oslo)

@@ -6,6 +6,7 @@ import shutil
 import pytest
 from two_stages import new_model, serve, submit, wait_for_path
 
+import mesh
 from mesh.identity.invitation import Invitation
 from simulations.nat.internet import InternetAccess
 from simulations.processes import MESH
@@ -16,7 +17,11 @@ HOME, NONE = InternetAccess.PORT_RESTRICTED, ["none"]
 
 
 def causes(fleet, site):
-    return {each["where"]: each["cause"] for each in fleet.call(site, lambda client: client.status()["problems"])}
+    def ask(_):
+        with mesh.Mesh("127.0.0.1:7700") as client:  # one that has seen this peer stop asks another
+            return client.status()["problems"]
+
+    return {each["where"]: each["cause"] for each in fleet.call(site, ask)}
 
 
 def wait_for_cause(fleet, site, where, cause):
