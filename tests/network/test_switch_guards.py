@@ -144,3 +144,15 @@ async def test_a_site_with_workers_on_nodes_warns_when_its_switch_starts(make_sw
         await wait_all_tasks_blocked()
         nursery.cancel_scope.cancel()
     assert ("nodes cannot use tunnels" in caplog.text) is on_nodes
+
+
+@pytest.mark.parametrize(("is_resting", "pings_s"), [(False, [*range(25)]), (True, [0, 15, 30, 31, 32, 33, 34])])
+async def test_a_resting_tunnel_pings_rarely_until_a_ping_is_unanswered(autojump_clock, is_resting, pings_s):
+    table = tunnels.TunnelTable(settings(), on_message=Mock(), on_change=Mock(), is_resting=lambda: is_resting)
+    tunnel = Mock(silent_pings=0)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(table._ping, tunnel)
+        for second in range(20):
+            await trio.sleep_until(second + 0.5)
+            tunnel.silent_pings = 0
+    assert [call.args[1] for call in tunnel.post.mock_calls] == pings_s

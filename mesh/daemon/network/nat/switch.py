@@ -80,7 +80,11 @@ class Switch:
         self._splicer = Splicer(settings.relay_bytes_per_s)
         self._check = ReachabilityCheck(settings, credentials)
         self._tunnels = TunnelTable(
-            settings, on_message=self._receive, on_change=self._tunnel_changed, entrance=self._entrance
+            settings,
+            on_message=self._receive,
+            on_change=self._tunnel_changed,
+            entrance=self._entrance,
+            is_resting=lambda: self._gossip.is_resting,
         )
         self._rendezvous = Rendezvous(settings, self._tunnels, self._serve)
         self._black_holes = BlackHoleDetector(

@@ -1,6 +1,6 @@
 """Tunnels: the lasting connections between daemons, and small messages to any site over one or two of them.
 
-    ["ping", time] ["pong", time]      every second: measures the round trip, and keeps a router's mapping
+    ["ping", time] ["pong", time]      regularly: measures the round trip, and keeps a router's mapping
     ["state", {...}]                   whether the sender relays, its own tunnels, and a ticket for the receiver
     ["to", site, message]              for `site`: the receiver itself, or one to which it has a tunnel
     ["from", site, message]            the same, forwarded
@@ -31,6 +31,8 @@ from mesh.gossip.membership.names import Namesakes
 logger = logging.getLogger(__name__)
 
 PING_S: Final = 1.0
+#: While gossip rests, only one in so many pings is sent, unless the last one is unanswered.
+REST_PINGS: Final = 15
 #: A tunnel ends after this many pings without a received message. Pings are counted instead of seconds, so that a pause
 #: of this process does not end tunnels.
 SILENT_PINGS: Final = 5
@@ -103,15 +105,17 @@ class TunnelTable:
         on_message: Callable[[str, list[Any], str], None],
         on_change: Callable[[Tunnel, bool], None],
         entrance: Callable[[str], str] = lambda site: "",
+        is_resting: Callable[[], bool] = bool,
     ) -> None:
         """`on_message(site, message, hop)` receives what other sites `send`. Only `hop`, the far end of the tunnel, is
         authenticated. `on_change(tunnel, is_open)` is called when a tunnel opens or ends. For `entrance(site)` see
-        `Tunnel.entrance`.
+        `Tunnel.entrance`. `is_resting()` says whether gossip rests.
         """
         self._settings = settings
         self._on_message = on_message
         self._on_change = on_change
         self._entrance = entrance
+        self._is_resting = is_resting
         self._by_site: dict[str, list[Tunnel]] = {}
         self._numbers = itertools.count(1)
         self._held_back: Counter[str] = Counter()
@@ -228,12 +232,13 @@ class TunnelTable:
 
     async def _ping(self, tunnel: Tunnel) -> None:
         for count in itertools.count(1):
-            tunnel.post("ping", trio.current_time())
+            if tunnel.silent_pings or count % REST_PINGS == 1 or not self._is_resting():
+                tunnel.post("ping", trio.current_time())
+                tunnel.silent_pings += 1
             if count % STATE_PINGS == 0:
                 self._post_state(tunnel)
             await trio.sleep(PING_S)
-            tunnel.silent_pings += 1
-            if tunnel.silent_pings > SILENT_PINGS:
+            if tunnel.silent_pings >= SILENT_PINGS:
                 return
 
     async def _write(self, tunnel: Tunnel, connection: SecureConnection) -> None:
