@@ -40,8 +40,8 @@ SUCCEEDED_S = 10.0
 #: The published list of jobs must fit into one gossip entry (32 KiB): the newest jobs, with shortened names of models.
 MAX_JOBS_ENTRY_BYTES, MAX_MODEL_CHARACTERS = 30_000, 64
 MAX_WAITING_CHARACTERS = 200
-#: How long jobs have to move away from a site that pauses.
-PAUSE_S = 3.0
+#: How long jobs have to move away from a site that pauses, and from one that gives way, which takes a second to notice.
+PAUSE_S, GIVE_WAY_S = 3.0, 2.0
 
 
 class Peer:
@@ -109,23 +109,23 @@ class Peer:
     async def pause(self, paused: bool) -> None:
         """Start or end a pause: a drain that ends the workers which have not moved within `PAUSE_S`."""
         self._is_paused = paused
-        await self._apply_pause()
+        await self._apply_pause(PAUSE_S)
 
     async def give_way(self, reason: str) -> None:
         """Pause for a reason of the terms of lending, or with "" end that. It is independent of `pause`."""
         self._paused_for = reason
-        await self._apply_pause()
+        await self._apply_pause(GIVE_WAY_S)
 
     def pause_status(self) -> dict[str, Any]:
         """The status fields `paused`, and `paused_for`, which is empty unless the terms of lending alone cause it."""
         return {"paused": self._service.is_paused, "paused_for": "" if self._is_paused else self._paused_for}
 
-    async def _apply_pause(self) -> None:
+    async def _apply_pause(self, move_s: float) -> None:
         self._service.is_paused = paused = self._is_paused or bool(self._paused_for)
         logger.info("%s", f"paused: {self._paused_for or 'the devices are not lent'}" if paused else "resumed")
         self.publish_load()
-        with trio.move_on_after(PAUSE_S + GRACE_S, shield=True):  # the pause holds even if its caller has gone
-            with trio.move_on_after(PAUSE_S if paused else 0):
+        with trio.move_on_after(move_s + GRACE_S, shield=True):  # the pause holds even if its caller has gone
+            with trio.move_on_after(move_s if paused else 0):
                 await self._service.idle()
             if self._service.is_paused:
                 await self._service.vacate()

@@ -20,7 +20,7 @@ from mesh.devices.free_memory import read_pool
 from mesh.errors import ConfigError
 
 TERMS_FILE: Final = "lending.json"
-#: How often the terms are checked. With the three seconds that jobs have to move, a device is free within five.
+#: How often the terms are checked. With the two seconds that jobs have to move, a device is free within five.
 LOOK_S: Final = 1.0
 
 
