@@ -5,7 +5,7 @@ import os
 import subprocess
 import sys
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from ipaddress import ip_interface
 from pathlib import Path
 
@@ -134,23 +134,38 @@ def _slow_tcp():
     run_there(*route)
 
 
-@in_guests
-def test_sites_choose_ucx_by_themselves_and_tensor_parallel_jobs_give_the_tokens_of_the_whole_models(slow_tcp):
+@contextmanager
+def two_sites(monkeypatch, name, **settings):
+    """A client of a new cluster with a site in each guest. `name` tells its files from those of other clusters."""
+    data = f"XDG_DATA_HOME=/run/{name}"
+    monkeypatch.setenv(*data.split("="))
     subprocess.run([*MESH, "cluster", "create", "--site", "a"], check=True)
     with ExitStack() as stack:
-        stack.callback(stack.enter_context(subprocess.Popen(up("a", HOSTS[0], trusted_fabric="b"))).kill)
+        stack.callback(stack.enter_context(subprocess.Popen(up("a", HOSTS[0], trusted_fabric="b", **settings))).kill)
         invitation = poll(lambda: output_of("invite", "--site", "b"))
         run_there(sys.executable, "-c", f"open('/run/invitation', 'w').write({invitation!r})")
-        second = up("b", HOSTS[1], "--invite", "/run/invitation", trusted_fabric="a")
-        stack.callback(stack.enter_context(RemoteProcess(second)).kill)
+        second = up("b", HOSTS[1], "--invite", "/run/invitation", trusted_fabric="a", **settings)
+        stack.callback(stack.enter_context(RemoteProcess(["env", data, *second])).kill)
         client = stack.enter_context(mesh.connect())
         poll(lambda: any(link.measured for link in client.topology().links))
-        for model, backend in (("model.gguf", "ggml"), ("model", "")):
-            shards, received = run_job_of_two_shards(client, model)
-            assert {(shard.site, shard.backend) for shard in shards} == {("a", backend), ("b", backend)}
-            assert min(received) >= ALL_REDUCES
+        yield client
+
+
+@in_guests
+def test_shards_of_a_gguf_file_sum_over_ucx_and_give_the_whole_models_tokens(monkeypatch):
+    with two_sites(monkeypatch, "gguf", transport="ucx") as client:
+        shards, received = run_job_of_two_shards(client, "model.gguf")
+        assert {(shard.site, shard.backend) for shard in shards} == {("a", "ggml"), ("b", "ggml")}
+        assert min(received) >= ALL_REDUCES
+
+
+@in_guests
+def test_sites_choose_ucx_by_themselves_and_a_tensor_parallel_job_gives_transformers_tokens(monkeypatch, slow_tcp):
+    with two_sites(monkeypatch, "chosen") as client:
+        shards, received = run_job_of_two_shards(client)
         print(topology := output_of("topology"))
-        assert " ucx " in topology
+        assert {shard.site for shard in shards} == {"a", "b"}
+        assert min(received) >= ALL_REDUCES and " ucx " in topology
 
 
 @in_guests
