@@ -42,7 +42,6 @@ from topology.cost.weights import (
 )
 from topology.model import DTYPE_BYTES, LOGIT_BYTES, Format, ModelSpec, Sharding
 from topology.network.network_model import NetworkModel, Node, Path
-from topology.plan import Shard
 
 #: Bytes that the last stage sends to the first: a token id, not a hidden state. Measured with framing and encryption,
 #: in a ring of three stages (docs/benchmarks.md).
@@ -116,14 +115,14 @@ def fit(
     last: bool,
     requests: int = 1,
     layers: int = 0,
-    running: Sequence[Shard] = (),
+    running: Sequence[Spans] = (),
 ) -> Fit | None:
     """Split a stage's work over a group of devices and compute its cost.
 
     Returns None if there are too many devices, they cannot reach each other, or fewer than `layers` layers (at least
     one) fit. A llama.cpp device can be grouped only with others of its format, and a JAX device with none. Memory
-    includes `requests` KV caches of `context` tokens. If the group is `running` shards of llama.cpp, it keeps
-    their shares.
+    includes `requests` KV caches of `context` tokens. Shards of llama.cpp that are `running` keep their ranges of
+    KV heads, columns and vocabulary.
     """
     nodes = tuple(sorted(group, key=lambda node: (-node.usable_bytes, node.rank))) if policy == "roomy" else group
     count = len(nodes)
@@ -272,11 +271,11 @@ def _sharded(
     policy: str,
     layers: int,
     *,
-    running: Sequence[Shard],
+    running: Sequence[Spans],
 ) -> Fit | None:
     """Compute the cost of a stage that llama.cpp runs on several devices; None if they cannot hold it together."""
     model, busy, path = stage.model, stage.nodes, _ggml_path(network, nodes)
-    held = tuple(zip(*((shard.kv_heads, shard.columns, shard.vocabulary) for shard in running), strict=True))
+    held = tuple(zip(*running, strict=True))
     if not path.reachable or shares_memory(nodes) or (found := held or stage.split(policy, layers)) is None:
         return None
     kv_heads, columns, vocabulary = found

@@ -96,7 +96,7 @@ def _with_held_shares(search: SiteSearch, previous: Plan, nodes: Mapping[str, No
             last=stage is previous.stages[-1],
             requests=search.constraints.requests,
             layers=count,
-            running=stage.shards,
+            running=[(each.kv_heads, each.columns, each.vocabulary) for each in stage.shards],
         )
         for stage, count in zip(previous.stages, counts, strict=True)
     ]

@@ -110,7 +110,7 @@ def _predictions(snapshot: Snapshot, measured: MeasuredRing) -> Iterator[tuple[S
             first=not stage.start,
             last=stage is plan.stages[-1],
             requests=1,
-            running=stage.shards,
+            running=[(each.kv_heads, each.columns, each.vocabulary) for each in stage.shards],
         )
         if cost is not None:
             yield stage, step, cost
