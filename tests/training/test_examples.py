@@ -198,6 +198,7 @@ def test_options_that_an_earlier_release_refuses_are_sent_only_where_they_are_se
     ("name", "text", "turns"),
     [
         ("a.jsonl", '{"question": "q", "answer": 0}', ["q", "0"]),
+        ("a.jsonl", '{"question": "p", "answer": NaN}\n{"question": "q", "answer": "a"}', ["q", "a"]),
         ("a.jsonl", '{"prompt": "p", "completion": null}\n{"question": "q", "response": "a"}', ["q", "a"]),
         ("a.tsv", 'question\tanswer\n"Hi" he said\ta\n', ['"Hi" he said', "a"]),
         ("a.tsv", 'question\tanswer\n"""Hi""\nhe said"\ta\n', ['"Hi"\nhe said', "a"]),
@@ -218,6 +219,7 @@ def test_an_answer_that_is_no_text_is_named():
     ("row", "unused"),
     [
         ({"instruction": "shorten", "text": "long", "output": "brief"}, ['"instruction", "output"']),
+        ({"question": "q", "choices": ["x", "y"], "answer": 1}, ['"choices"']),
         ({"system": "be kind", "prompt": "q", "completion": "a"}, ['"system"']),
         ({"instruction": "q", "input": "", "output": "a", "text": "### q ### a", "id": 7}, []),
     ],

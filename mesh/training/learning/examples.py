@@ -6,6 +6,7 @@ import csv
 import io
 import json
 import logging
+import math
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import product
@@ -112,6 +113,8 @@ def _unused(row: Any, found: Example) -> set[str]:
         texts = [found] if isinstance(found, str) else list(found)
     fields = (*_QUESTIONS, *_ANSWERS, "system", "context")
     given = {key: str(value).strip() for key, value in row.items() if key.lower() in fields and _is_scalar(value)}
+    lists = {key: row[key] for key in row if key.lower() in ("choices", "options") and _is_list(row[key])}
+    given |= {key: str(items[-1]) for key, items in lists.items() if items}
     return {key for key, value in given.items() if not any(value in text for text in texts)}
 
 
@@ -198,6 +201,8 @@ def _example(row: Any, place: str) -> Example:
     if not isinstance(row, Mapping):
         raise RequestError(f"{place}: {type(row).__name__} is neither a text nor a conversation")
     row = {str(key).lower(): value for key, value in row.items()}
+    # pandas writes NaN for an empty cell.
+    row |= {key: None for key, value in row.items() if isinstance(value, float) and math.isnan(value)}
     row |= {key: json.dumps(row[key]) for key in (*_QUESTIONS, *_ANSWERS) if isinstance(row.get(key), int | float)}
     if isinstance(text := row.get("text"), str) and text.strip():
         return text
