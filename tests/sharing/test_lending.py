@@ -44,18 +44,22 @@ def test_terms_without_sense_are_refused_in_one_line(key, text):
 class Laptop:
     """A model holds 8 of its card's 16 GiB whenever it is lent."""
 
+    model_gib = 8
     devices = (LocalDevice(Device("cuda0", "cuda", "nvidia", 16 * GIB, 16 * GIB, {"float32": 1e12}), "cuda:0", 1),)
 
     def __init__(self, folder):
         self.time, self.on_battery, self.own_gib, self.reason = at(1, "12:00"), False, 0, ""
-        sensors = Sensors(lambda: self.time, lambda: self.on_battery, self.free_bytes)
+        sensors = Sensors(lambda: self.time, lambda: self.on_battery, self.read)
         self.lender = Lender(folder, self, self.give_way, sensors)
 
     def devices_in_use(self):
         return set() if self.reason else {"cuda0"}
 
-    def free_bytes(self, device):
-        return (16 - self.own_gib - 8 * (not self.reason)) * GIB
+    def free_bytes(self):
+        return {"cuda0": (16 - self.model_gib * (not self.reason)) * GIB}
+
+    def read(self, device):
+        return self.free_bytes()["cuda0"] - self.own_gib * GIB
 
     async def give_way(self, reason):
         self.reason = reason
@@ -75,6 +79,15 @@ async def test_a_site_gives_way_only_as_its_terms_say_also_after_a_restart(tmp_p
     assert await laptop.after(on_battery=True) == "the machine runs on battery"
     assert await laptop.after(on_battery=False, time=at(1, "17:00")) == "it is outside the hours 9-17"
     assert not await laptop.after(time=at(2, "09:00"))
+
+
+async def test_a_model_that_fills_the_device_is_taken_for_another_program_once_at_most(tmp_path, mock_clock):
+    laptop = Laptop(tmp_path)
+    await laptop.lender.change(give_way="memory")
+    await laptop.after(model_gib=15)
+    mock_clock.jump(61)
+    assert not await laptop.after() and not await laptop.after()
+    assert await laptop.after(own_gib=0.75)
 
 
 async def test_a_device_returns_when_there_has_been_room_for_a_while_and_later_each_time(tmp_path, mock_clock):

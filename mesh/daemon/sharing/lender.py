@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict, dataclass, replace
 from datetime import datetime
@@ -18,6 +19,7 @@ from mesh.daemon.sharing.terms import BATTERY, MEMORY, LendingTerms
 from mesh.devices.device import LocalDevice
 from mesh.devices.free_memory import read_pool
 from mesh.errors import ConfigError
+from topology.snapshot import Device
 
 TERMS_FILE: Final = "lending.json"
 #: How often the terms are checked. With the two seconds that jobs have to move, a device is free within five.
@@ -30,6 +32,7 @@ class LentDevices(Protocol):
     @property
     def devices(self) -> list[LocalDevice]: ...
     def devices_in_use(self) -> set[str]: ...
+    def free_bytes(self) -> dict[str, int]: ...
 
 
 def _on_battery() -> bool:
@@ -60,6 +63,8 @@ class Lender:
         self._give_way = give_way
         self._sensors = sensors
         self._pressure = MemoryPressure()
+        #: By device, the free memory when it last had given way.
+        self._idle_bytes: dict[str, int] = {}
         self._lock = trio.Lock()
         #: Why the terms keep the devices back now; empty if they do not.
         self.reason = ""
@@ -103,14 +108,19 @@ class Lender:
             return "the machine runs on battery"
         if MEMORY in self.terms.causes and (names := self._pressure.short or self._host.devices_in_use()):
             watched = [local for local in self._host.devices if local.device.name in names]
-            headrooms = await trio.to_thread.run_sync(self._headrooms, watched, abandon_on_cancel=True)
+            found = await trio.to_thread.run_sync(self._read, watched, abandon_on_cancel=True)
+            headrooms = {device.name: self._headroom(device, free_bytes) for device, free_bytes in found}
             self._pressure.observe(headrooms, self._host.devices_in_use(), trio.current_time())
         short = ", ".join(sorted(self._pressure.short))
         return short and f"other programs need the memory of {short}"
 
-    def _headrooms(self, devices: Sequence[LocalDevice]) -> dict[str, float]:
-        return {
-            local.device.name: headroom(free_bytes, local.device.memory_bytes)
-            for local in devices
-            if (free_bytes := self._sensors.free_bytes(local)) is not None
-        }
+    def _read(self, devices: Sequence[LocalDevice]) -> list[tuple[Device, int]]:
+        return [(local.device, free) for local in devices if (free := self._sensors.free_bytes(local)) is not None]
+
+    def _headroom(self, device: Device, free_bytes: int) -> float:
+        """A plan that uses the reserve leaves little free by itself, which must not pause the site again and again."""
+        if device.name not in self._host.devices_in_use():
+            self._idle_bytes[device.name] = free_bytes
+            return headroom(free_bytes, device.memory_bytes)
+        held_bytes = device.free_bytes - self._host.free_bytes()[device.name]
+        return headroom(free_bytes, device.memory_bytes, self._idle_bytes.get(device.name, math.inf) - held_bytes)

@@ -12,9 +12,13 @@ SHORT_SHARE, MIN_SHORT_BYTES, MAX_SHORT_BYTES = 0.1, 2**29, 2**31
 FIRST_WAIT_S, LONGEST_WAIT_S = 60.0, 3600.0
 
 
-def headroom(free_bytes: int, memory_bytes: int) -> float:
-    """A device's free memory as a multiple of the amount below which it is short."""
-    return free_bytes / min(max(SHORT_SHARE * memory_bytes, MIN_SHORT_BYTES), MAX_SHORT_BYTES)
+def headroom(free_bytes: int, memory_bytes: int, left_bytes: float = math.inf) -> float:
+    """A device's free memory as a multiple of the amount below which it is short.
+
+    `left_bytes` is what the models leave. If that is little, memory is short once other programs take half of it.
+    """
+    usual_bytes = min(max(SHORT_SHARE * memory_bytes, MIN_SHORT_BYTES), MAX_SHORT_BYTES)
+    return free_bytes / min(usual_bytes, max(left_bytes / 2, MIN_SHORT_BYTES / 4))
 
 
 class MemoryPressure:
