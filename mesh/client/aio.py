@@ -14,7 +14,7 @@ unary calls, and one thread per open stream (`mesh.rpc.client_bridge`). Cancelli
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, closing, suppress
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, Unpack
@@ -26,7 +26,7 @@ from mesh.client.base import ClientBase
 from mesh.client.failover import PeerCandidates
 from mesh.client.handle import AGAIN_S, Handle, checked_end, found, warn_of, watch_ended
 from mesh.client.spec import job_spec
-from mesh.errors import DeadlineExceeded, MeshError, PeerBusy
+from mesh.errors import DeadlineExceeded, IdentityError, MeshError, NotAllowed, PeerBusy, PeerUnreachable
 from mesh.protocol.options import Options, Prompt, generate_request
 from mesh.protocol.pooling import EmbedOptions, Inputs, in_order, pooling_request, vector_of
 from mesh.protocol.values import (
@@ -40,6 +40,7 @@ from mesh.protocol.values import (
 )
 from mesh.rpc.channel import ASK_S, CANCEL_S, IDLE_S, PLAN_S, WAIT_S
 from mesh.rpc.client_bridge import ReplyStream, explained, meet, unary
+from mesh.rpc.credentials import has_token
 from mesh.rpc.errors import silent
 from mesh.sampling import SamplingParams
 from mesh.wire.v1 import mesh_pb2 as pb
@@ -167,6 +168,22 @@ class Mesh(ClientBase):
             else:
                 self._learn(reply)
                 return reply
+
+    async def _ask_owner(
+        self, method: str, request: Any, what: str, deadline_s: float = ASK_S, *, anywhere: bool = True
+    ) -> Any:
+        """`_ask` about a job. If the call is refused through this peer, repeat it at the job's owner."""
+        try:
+            return await self._ask(method, request, what, deadline_s, anywhere=anywhere)
+        except NotAllowed:
+            if not has_token(self._token):
+                raise
+            owner = self._dial_owner((await self._look(request.job)).owner, await self.status())
+            if owner is not None:
+                with closing(owner), suppress(IdentityError, PeerUnreachable):  # then the first refusal says more
+                    await meet(owner)
+                    return await unary(owner, getattr(owner.stub, method), request, what, deadline_s)
+            raise
 
     async def _turn(self, places: PeerCandidates, error: MeshError, first: Connection) -> None:
         """Fail over to the next candidate peer after `error`, or raise if none is left.
@@ -318,7 +335,7 @@ class Job(Handle):
     async def grant(self, *users: str) -> None:
         """Let other users, named as in their tokens, send requests to this job. They may not cancel it."""
         request = pb.GrantRequest(job=self.id, users=users)
-        self._last = JobStatus.from_wire(await self.mesh._ask("Grant", request, "grant"))
+        self._last = JobStatus.from_wire(await self.mesh._ask_owner("Grant", request, "grant"))
 
     async def cancel(self, *, unless_shared: bool | None = None, keep_alive_s: float = 0.0) -> None:
         """End the job and free its devices. A shared job runs until its last submission is withdrawn.
@@ -328,7 +345,7 @@ class Job(Handle):
         if (reference := self._cancellation(unless_shared, keep_alive_s)) is not None:
             if reference.unless_shared:
                 self.mesh._identified(reference)
-            reply = await self.mesh._ask("Cancel", reference, "cancel", CANCEL_S, anywhere=not unless_shared)
+            reply = await self.mesh._ask_owner("Cancel", reference, "cancel", CANCEL_S, anywhere=not unless_shared)
             self._cancelled(JobStatus.from_wire(reply), unless_shared)
 
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import secrets
+from collections.abc import Mapping
 from typing import Any, TypeVar
 
 from mesh.client.failover import PeerCandidates
+from mesh.common.address import peer_address
 from mesh.rpc.address import resolve
 from mesh.rpc.channel import Connection
 from mesh.rpc.credentials import for_user
@@ -44,6 +46,14 @@ class ClientBase:
 
     def _dial(self, address: str) -> Connection:
         return Connection(address, for_user(self._token, address))
+
+    def _dial_owner(self, owner: str, status: Mapping[str, Any]) -> Connection | None:
+        """A connection to the site `owner` of a peer's `status`, if that is another site.
+
+        No peer can forward a token holder's grant, or an administrator's rights: it could make them up.
+        """
+        found = [each for each in status["members"] if each["site"] == owner != status["site"]]
+        return self._dial(peer_address(found[0])) if found else None
 
     def _turn_to(self, address: str) -> None:
         """Switch the client's connection to the peer at `address`, for failover."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, Unpack
@@ -16,7 +16,7 @@ from mesh.client.failover import PeerCandidates
 from mesh.client.handle import AGAIN_S, Handle, checked_end, found, warn_of, watch_ended
 from mesh.client.spec import job_spec
 from mesh.client.watchdog import Watchdog
-from mesh.errors import DeadlineExceeded, MeshError, PeerBusy, RequestError
+from mesh.errors import DeadlineExceeded, IdentityError, MeshError, NotAllowed, PeerBusy, PeerUnreachable, RequestError
 from mesh.protocol.content import image_files
 from mesh.protocol.options import Options, Prompt, generate_request
 from mesh.protocol.pooling import EmbedOptions, Inputs, in_order, pooling_request, vector_of
@@ -30,6 +30,7 @@ from mesh.protocol.values import (
     snapshot_from,
 )
 from mesh.rpc.channel import ASK_S, CANCEL_S, IDLE_S, PLAN_S, WAIT_S
+from mesh.rpc.credentials import has_token
 from mesh.rpc.errors import silent
 from mesh.sampling import SamplingParams
 from mesh.wire.v1 import mesh_pb2 as pb
@@ -228,6 +229,21 @@ class Mesh(ClientBase):
                 self._learn(reply)
                 return reply
 
+    def _ask_owner(
+        self, method: str, request: Any, what: str, deadline_s: float = ASK_S, *, anywhere: bool = True
+    ) -> Any:
+        """`_ask` about a job. If the call is refused through this peer, repeat it at the job's owner."""
+        try:
+            return self._ask(method, request, what, deadline_s, anywhere=anywhere)
+        except NotAllowed:
+            if not has_token(self._token):
+                raise
+            owner = self._dial_owner((self._look(request.job)).owner, self.status())
+            if owner is not None:
+                with closing(owner), suppress(IdentityError, PeerUnreachable):  # then the first refusal says more
+                    return owner.call(getattr(owner.stub, method), request, what, deadline_s)
+            raise
+
     def _turn(self, places: PeerCandidates, error: MeshError, first: Connection) -> None:
         """Fail over to the next candidate peer after `error`, or raise if none is left.
 
@@ -403,7 +419,7 @@ class Job(Handle):
         Raises NotAllowed where the job is another user's.
         """
         request = pb.GrantRequest(job=self.id, users=users)
-        self._last = JobStatus.from_wire(self.mesh._ask("Grant", request, "grant"))
+        self._last = JobStatus.from_wire(self.mesh._ask_owner("Grant", request, "grant"))
 
     def cancel(self, *, unless_shared: bool | None = None, keep_alive_s: float = 0.0) -> None:
         """End the job and free its devices. Raises JobNotFound if the mesh does not know it any more.
@@ -416,7 +432,7 @@ class Job(Handle):
         if (reference := self._cancellation(unless_shared, keep_alive_s)) is not None:
             if reference.unless_shared:
                 self.mesh._identified(reference)
-            reply = self.mesh._ask("Cancel", reference, "cancel", CANCEL_S, anywhere=not unless_shared)
+            reply = self.mesh._ask_owner("Cancel", reference, "cancel", CANCEL_S, anywhere=not unless_shared)
             self._cancelled(JobStatus.from_wire(reply), unless_shared)
 
 

@@ -13,7 +13,9 @@ import os
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -102,16 +104,21 @@ def for_user(token: str | None, address: str) -> Meeting:
     Raises ConfigError for an unreadable file, IdentityError for an invalid access token.
     """
     for key, text in _given(token):
-        return _of(_text(key, text), address)
+        return _of(cache(partial(_text, key, text)), address)
     if within.credentials is not None:
         return within.credentials
 
     def begin() -> Credentials:
         left = _left(address)
-        found = of_account(address) if left is None else _of(_read("local token", left), address)
+        found = of_account(address) if left is None else _of(partial(_read, "local token", left), address)
         return found()
 
     return begin
+
+
+def has_token(token: str | None) -> bool:
+    """Whether the user has given an access token, here or in `$MESH_TOKEN`."""
+    return bool(_given(token))
 
 
 def api_key(token: str | None, address: str) -> str:
@@ -171,18 +178,23 @@ def _text(key: str, text: str) -> str:
     return embedded(text) or text
 
 
-def _of(text: str, address: str) -> Meeting:
+def _of(read: Callable[[], str], address: str) -> Meeting:
+    """The credentials of the token that `read` returns for each call. A peer writes a new one whenever it starts."""
     from mesh.identity.certificate import tls_name
     from mesh.identity.users.access import Access, user_proof
 
-    access = Access.parse(text)
+    access = Access.parse(text := read())
     holder, proving = access.holder(), threading.Lock()
 
     def begin() -> Credentials:
         site, at = meet(address, access.anchor)
 
         def proof() -> str:
+            nonlocal text, holder
             with proving:
+                with suppress(ConfigError):  # the peer is between two starts
+                    if text != (text := read()):
+                        holder = Access.parse(text).holder()
                 return user_proof(holder.prove(site.fingerprint, time.time()))
 
         return Credentials(access.anchor.pem, proof, tls_name(site.site), site.site, site.pem, at)

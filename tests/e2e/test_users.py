@@ -147,9 +147,10 @@ def test_who_may_use_a_job_does_so_at_whichever_peer_and_an_observer_only_sees_i
     said = cluster.job.generate(PROMPT, max_tokens=8, ignore_eos=True).token_ids
     with pytest.raises(NotAllowed, match="ask alice or an administrator to grant it"):
         cluster.client("bob").job(cluster.job.id).grant("kim")
-    with pytest.raises(NotAllowed, match=r"is at ams: grant it there, with --peer 127\.0\.0\.1:"):
-        cluster.client("alice", "fra").job(cluster.job.id).grant("bob")
-    cluster.job.grant("bob")
+    with pytest.raises(NotAllowed, match="ask alice or an administrator to grant it"):
+        cluster.client("bob", "fra").job(cluster.job.id).grant("kim")
+    cluster.client("alice", "fra").job(cluster.job.id).grant("bob")
+    cluster.client("ops", "fra").job(cluster.job.id).grant("lee")
     for user, site in (("alice", "fra"), ("bob", "ams"), ("bob", "fra"), ("ops", "ams")):
         theirs = cluster.client(user, site).job(cluster.job.id)
         assert theirs.generate(PROMPT, max_tokens=8, ignore_eos=True).token_ids == said

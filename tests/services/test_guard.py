@@ -252,6 +252,9 @@ def test_the_local_token_opens_this_peer_and_lies_where_only_its_owner_reads(wor
         assert ask(address, for_user(str(path), address)).json == "{}"
         found = for_user(None, address.replace("127.0.0.1", "localhost"))
         assert ask(address, found).json == "{}"
+        connected = found()
+        ams.leave_token()  # as at its next start
+        assert ask(address, connected).json == "{}"
         ams.remove_token()
     assert not path.exists() and not word.exists()
     with pytest.raises(IdentityError, match="needs a token"):
