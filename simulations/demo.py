@@ -52,7 +52,7 @@ def command(arguments: Sequence[str]) -> int:
     request = Question(messages, options.max_tokens, ends=True)
     _title(f"Three sites on this machine, as far apart as {', '.join(REGIONS)}")
     started = time.monotonic()
-    with ending_on_signals(), ground(matrix(REGIONS), DEVICE, transport=options.transport) as found:
+    with ending_on_signals(), ground(matrix(REGIONS), DEVICE, identities=False, transport=options.transport) as found:
         say(f"They found and measured each other {time.monotonic() - started:.1f} s after they were started.")
         outcome = trio.run(_run, found, model, request, options.prompt)
     if outcome.answer.error:

@@ -102,7 +102,8 @@ class Fleet:
 
     `rtts_ms` holds emulated round trips by unordered pair of sites; a pair that is not there is as near as loopback is.
     `cut` holds pairs that cannot exchange anything. With `places` each site runs in its own namespace, as a member of a
-    cluster: beyond loopback peers need identities. `folder` is where data directories and logs lie.
+    cluster: beyond loopback peers need identities. With `identities` they have them on loopback too.
+    `folder` is where data directories and logs lie.
     `settings` are configuration keys for every peer (`transport`, `reserve`). `command` is what `up --config FILE` is
     appended to.
     """
@@ -118,7 +119,9 @@ class Fleet:
         places: Mapping[str, Place] | None = None,
         folder: Path | None = None,
         command: Sequence[str] = MESH,
+        identities: bool = False,
     ) -> None:
+        self._has_identities = identities or bool(places)
         self.sites = {site.name: site for site in sites}
         self._rtts_ms = dict(rtts_ms or {})
         self._cut = frozenset(cut)
@@ -147,7 +150,7 @@ class Fleet:
             start_new_session=True,
         )
         try:
-            if self._places:
+            if self._has_identities:
                 self._make_cluster()
             for name in self.sites:
                 self.start(name)

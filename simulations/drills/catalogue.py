@@ -14,6 +14,8 @@ THROUGHOUT = 800
 ROLLING_UPGRADE = Drill(
     "rolling-upgrade", "sites of the earlier release are upgraded one after the other, under load", ()
 )
+#: So does this one: see `simulations.drills.two_homes`.
+TWO_HOMES = Drill("two-homes", "two homes and a hub share a model through reboots, new addresses and a night", ())
 
 DRILLS = {
     drill.name: drill
@@ -128,6 +130,7 @@ DRILLS = {
             tokens=THROUGHOUT,
         ),
         ROLLING_UPGRADE,
+        TWO_HOMES,
         Drill(
             "partition",
             "a site is cut off from all others, and comes back 15 s later",

@@ -5,13 +5,13 @@ from __future__ import annotations
 import contextlib
 import signal
 import time
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import combinations
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import mesh
-from mesh.errors import MeshError
+from mesh.errors import ConfigError, MeshError
 from mesh.models.resolve import resolve
 from mesh.names.local import resolve_here
 from simulations.drills.drill import OF_LINKS, Act
@@ -35,6 +35,8 @@ CONVERGE_S: Final = 90.0
 #: The sites count as idle if they use less than a fifth of a CPU for this long.
 REST_S: Final = 0.5
 
+T = TypeVar("T")
+
 
 def model_folder(given: str | None) -> Path:
     """The folder of the model that a drill runs: `given`, or else the default, from `make setup` or the hub."""
@@ -42,6 +44,14 @@ def model_folder(given: str | None) -> Path:
         return resolve(resolve_here(given))
     here = Path(__file__).parents[2] / ".models" / MODEL
     return here if here.is_dir() else resolve(f"{PUBLISHER}/{MODEL}")
+
+
+def gguf_file(given: str | None) -> Path:
+    """The GGUF file that a drill runs: `given`, or else that of `make setup`. Raises ConfigError."""
+    path = Path(given) if given else Path(__file__).parents[2] / ".models" / f"{MODEL}.Q4_1.gguf"
+    if not path.is_file():
+        raise ConfigError(f"no file at {path}: give --model a GGUF file of {MODEL} in four bits")
+    return path
 
 
 def sites_apart(count: int, rtt: Path | None) -> Matrix:
@@ -127,6 +137,14 @@ class DrillSites:
         """Wait until all sites see each other, and have measured their links."""
         return wait_converged(self.fleet, self.owner, CONVERGE_S)
 
+    def as_accounts(self, ask: Callable[[mesh.Mesh], T]) -> dict[str, T]:
+        """Call `ask` with a client of each running site's own account. Returns the results by site."""
+        found = {}
+        for site in filter(self.fleet.alive, self.fleet.sites):
+            with mesh.Mesh(self.fleet.address(site)) as client:
+                found[site] = ask(client)
+        return found
+
     def restore(self) -> None:
         """Undo all faults: restart the stopped sites, and wait until all see each other and their memory is free."""
         if self._disk is not None:
@@ -182,13 +200,15 @@ def ground(
     *,
     namespaces: bool = False,
     http: bool = False,
+    identities: bool = True,
     **settings: Any,
 ) -> Iterator[DrillSites]:
     """Start the sites of `apart`, each with one `device`, and yield them once they see each other.
 
     The sites run in network namespaces if `acts` affect links, and with `namespaces` if this OS account may create
     some. Otherwise they run on loopback and emulate the latency themselves: for gossip and channels, but not for calls.
-    With `http` each has an HTTP port, except in a namespace. Call this before any other thread starts.
+    With `http` each has an HTTP port, except in a namespace. Only on loopback can they do without `identities`.
+    Call this before any other thread starts.
     """
     names: Sequence[str] = apart.names
     with contextlib.ExitStack() as stack:
@@ -202,7 +222,9 @@ def ground(
         rtts_ms = pair_rtts_ms(apart) if links is None else None
         places = None if links is None else links.places
         fleet = stack.enter_context(
-            Fleet(specs, rtts_ms=rtts_ms, settings=settings, places=places, folder=disk, http=http)
+            Fleet(
+                specs, rtts_ms=rtts_ms, settings=settings, places=places, folder=disk, http=http, identities=identities
+            )
         )
         found = DrillSites(fleet, links, disk)
         found.settle()

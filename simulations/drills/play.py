@@ -6,13 +6,16 @@ import contextlib
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, Protocol
 
 import trio
 
 from mesh.client import aio
+from mesh.client.blocking import Mesh
+from mesh.daemon.jobs.rights import MEMBERS
 from mesh.daemon.owner.succession.successor import SETTLED_S
-from mesh.errors import MeshError
+from mesh.errors import MeshError, NotAllowed
 from mesh.protocol.options import Prompt
 from simulations.drills.drill import Act, Drill, DrillStep, Role, cast, check_cast
 from simulations.drills.record import DrillEvent, DrillRecord, ObservedRequest, noticed
@@ -40,6 +43,9 @@ class DrillTarget(Protocol):
 
     def settle(self) -> object:
         """Wait until all sites see each other. Blocks."""
+
+    def as_accounts(self, ask: Callable[[Mesh], str]) -> Mapping[str, str]:
+        """Call `ask` with a client of each running site's own account. Returns the results by site. Blocks."""
 
     def rest(self) -> None:
         """Wait until the sites are idle. Blocks."""
@@ -107,6 +113,7 @@ async def perform(
     timed: bool = False,
 ) -> DrillRecord:
     """Submit a new job and run `drill` on it. Without expected tokens, the job first generates them with no fault.
+    Afterwards each site's own account asks the job.
 
     `timed`: the stall is being measured, so wait until the machine is idle. Raises DrillError as `play` does, and the
     job's MeshError if it fails to start.
@@ -128,9 +135,26 @@ async def perform(
             if timed:
                 await trio.sleep_until(settled_at)  # only then do the job's successors start to preload
                 await trio.to_thread.run_sync(world.rest)
-            return await play(drill, world, handles[-1], request)
+            record = await play(drill, world, handles[-1], request)
+            told = await trio.to_thread.run_sync(world.as_accounts, partial(_first_token_fault, job.id, request))
+            record.problems += [f"the account of {site}: {fault}" for site, fault in told.items() if fault]
+            return record
         finally:
             await _cancel(reversed(handles))
+
+
+def _first_token_fault(job: str, request: Question, client: Mesh) -> str:
+    """Ask a job for one token, and return what is wrong with it, or "". A site that has just returned gets time."""
+    answer, deadline = ObservedRequest(request.expected[:1]), time.monotonic() + READY_S
+    while True:
+        try:
+            answer.tokens += client.job(job).generate(request.prompt, max_tokens=1, ignore_eos=True).token_ids
+        except MeshError as error:
+            if isinstance(error, NotAllowed) or time.monotonic() > deadline:
+                return str(error)
+            time.sleep(WATCH_AGAIN_S)
+        else:
+            return answer.fault
 
 
 async def _submit(
@@ -142,7 +166,7 @@ async def _submit(
 
     async def submit() -> aio.Job:
         client = await stack.enter_async_context(aio.Mesh(world.address(world.owner), token=world.token))
-        return await client.submit(model, "auto", constraints, share=False)
+        return await client.submit(model, "auto", constraints, share=False, users=[MEMBERS])
 
     job = await submit()
     if Role.MIRRORED not in drill.harmed or job.plan is None or not job.plan.standbys:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import mesh
 from mesh.errors import MeshError
@@ -20,6 +20,8 @@ from topology.network.pair_report import NO_PATH, pair_reports
 RELAYS: Final = ("relay-1", "relay-2")
 #: How long a router that restarts is off.
 DOWN_S: Final = 2.0
+
+T = TypeVar("T")
 
 
 class RoutedSites:
@@ -49,6 +51,12 @@ class RoutedSites:
         """Wait until all sites see each other, and the owner knows a path between any two."""
         self.fleet.wait_connected()
         self.fleet.wait(lambda: self.fleet.call(self.owner, _all_have_paths), "every pair of sites has a path")
+
+    def as_accounts(self, ask: Callable[[mesh.Mesh], T]) -> dict[str, T]:
+        """Call `ask` with a client of each running site's own account. Returns the results by site."""
+        return {
+            site: self.fleet.call(site, ask, as_account=True) for site in filter(self.fleet.alive, self.fleet.sites)
+        }
 
     def restore(self) -> None:
         """Start the relays that were killed, and wait until no site holds memory for a job."""

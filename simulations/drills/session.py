@@ -11,11 +11,11 @@ import trio
 
 from mesh.cli.models.offline import model_from
 from mesh.errors import ConfigError, MeshError
-from simulations.drills import upgrade
-from simulations.drills.catalogue import DRILLS, ROLLING_UPGRADE
+from simulations.drills import two_homes, upgrade
+from simulations.drills.catalogue import DRILLS, ROLLING_UPGRADE, TWO_HOMES
 from simulations.drills.drill import OF_LINKS, OF_ROUTERS, Act, Drill
 from simulations.drills.earlier import earlier_command
-from simulations.drills.ground import DrillSites, device_for, ground, memory_for, model_folder, sites_apart
+from simulations.drills.ground import DrillSites, device_for, gguf_file, ground, memory_for, model_folder, sites_apart
 from simulations.drills.page import page
 from simulations.drills.play import IDLE_S, Question, perform
 from simulations.drills.prompts import prompt_of
@@ -70,6 +70,13 @@ def run(
     wanted = {"dtype": "float32", "context": context, "draft": "off", "recovery_timeout": IDLE_S, **constraints}
     if context > CONTEXT:  # the loss would shrink the default concurrency, and drop the caches being measured
         wanted.setdefault("concurrency", 1)
+    if TWO_HOMES in drills:
+        if any((drills[1:], sites, rtt, constraints, text, loopback, record, earlier, transport != "auto")):
+            raise ConfigError(
+                f"{TWO_HOMES.name} starts sites of its own: run it alone, with --model or --repeats at most"
+            )
+        nights = (two_homes.run(gguf_file(model)) for _ in range(repeats))
+        return _report([_summed_up(nights, show)], "routers", html, quiet=quiet)
     if ROLLING_UPGRADE in drills:
         if len(drills) > 1 or record is not None:
             raise ConfigError(f"{ROLLING_UPGRADE.name} starts sites of its own: run it alone, and without --record")
@@ -158,12 +165,12 @@ def _upgrades(
             yield record
 
 
-def _summed_up(upgrades: Iterable[DrillRecord], show: Callable[[DrillRecord, str], None]) -> dict[str, Any]:
+def _summed_up(runs: Iterable[DrillRecord], show: Callable[[DrillRecord, str], None]) -> dict[str, Any]:
     records = []
-    for record in upgrades:
+    for record in runs:
         show(record, "")
         records.append(record)
-    return summary(ROLLING_UPGRADE, records)
+    return summary(records[0].drill, records)
 
 
 def _named(name: str) -> Drill:

@@ -13,6 +13,7 @@ import mesh
 from mesh.common.address import PORT
 from mesh.errors import MeshError
 from mesh.identity.authority.authority import Authority
+from mesh.rpc.running import LOCAL_TOKEN
 from simulations.nat.calls import CallProcess
 from simulations.nat.internet import NamespaceHost
 from simulations.processes import MESH, POLL_S, DrillError, Fleet, SiteSpec
@@ -94,16 +95,24 @@ class NatFleet(Fleet):
         return self._home(site) / "models"
 
     def call(
-        self, site: str, function: Callable[[mesh.Mesh], T], *, peer: str | None = None, timeout_s: float = WAIT_S
+        self,
+        site: str,
+        function: Callable[[mesh.Mesh], T],
+        *,
+        peer: str | None = None,
+        as_account: bool = False,
+        timeout_s: float = WAIT_S,
     ) -> T:
         """Call `function` on the site's machine, with an administrator's client of its peer, or of the address `peer`.
 
         The function, its result and its exception are pickled. The client stays open, and so do its jobs.
+        With `as_account`, it is a client of the site's own account.
         """
         if site not in self._users or not self._users[site].alive:
             self._users[site] = CallProcess(self._prefix(site), self._user_environment())
         address = peer or f"127.0.0.1:{self._port(site)}"
-        return self._users[site].call(lambda: function(_client(address)), timeout_s)
+        token = (self.data_dir(site) / LOCAL_TOKEN).read_text() if as_account else None
+        return self._users[site].call(lambda: function(_client(address, token)), timeout_s)
 
     def run(self, site: str, *arguments: str) -> subprocess.CompletedProcess[str]:
         """Run a `mesh` command on the site's machine, as an administrator."""
@@ -196,8 +205,8 @@ class NatFleet(Fleet):
 
 
 @cache
-def _client(address: str) -> mesh.Mesh:
-    return mesh.Mesh(address)
+def _client(address: str, token: str | None) -> mesh.Mesh:
+    return mesh.Mesh(address, token=token)
 
 
 def _sees(sites: set[str], client: mesh.Mesh) -> bool:

@@ -1,0 +1,219 @@
+"""The drill `two-homes`: what happens to a model that two friends share. After each fault every site asks it."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import ssl
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from http import HTTPStatus
+from http.client import HTTPException
+from pathlib import Path
+from typing import Final
+from urllib.request import Request, urlopen
+
+import mesh
+from mesh.daemon.owner.planning.capacity import RECOVERY_TIMEOUT_S
+from mesh.protocol.values import JobStatus
+from simulations.drills.catalogue import TWO_HOMES
+from simulations.drills.record import DrillEvent, DrillRecord, ObservedRequest
+from simulations.nat.homes import ADA, HUB, KIM, Homes
+from simulations.nat.internet import Internet
+from simulations.processes import POLL_S, DrillError, ending_on_signals
+
+#: SmolLM2-135M in four bits needs two such devices under these constraints.
+DEVICE, CONSTRAINTS = "cpu,threads=1,memory=600MiB", ("-c", "context=8192", "-c", "concurrency=3")
+NAME: Final = "shared"
+#: Each character of its continuation is one token, and none is a close call.
+PROMPT: Final = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12,"
+#: The tokens of an answer that a fault interrupts, and of one that only shows that the model answers.
+LONG, SHORT = 160, 8
+#: How long a router is off, and how soon after a fault every site has to get an answer.
+OFF_S, BACK_S = 20.0, 120.0
+NIGHT_S: Final = RECOVERY_TIMEOUT_S + 15.0
+
+
+def run(model: Path) -> DrillRecord:
+    """Run the drill on new machines. Raises DrillError if they cannot be set up."""
+    with ending_on_signals(), Internet() as internet, Homes(internet) as homes:
+        homes.set_up(DEVICE)
+        return TwoHomes(homes, model).run()
+
+
+class TwoHomes:
+    """One run of the drill. Creating it submits `model` at Ada's, and raises DrillError if that fails."""
+
+    def __init__(self, homes: Homes, model: Path) -> None:
+        self._homes = homes
+        homes.type(ADA, "submit", str(model.absolute()), "--name", NAME, *CONSTRAINTS)
+        first = homes.call(ADA, _ready)
+        if first.plan is None or set(first.plan.sites) != {ADA, KIM}:
+            raise DrillError(f"{model.name} does not need both homes: give SmolLM2-135M in four bits")
+        self._record = DrillRecord(TWO_HOMES, {}, first.plan, first.epoch)
+        whole = self._ask(ADA, ObservedRequest(()), LONG)
+        _expect(not whole.error, whole.error)
+        self._expected = whole.tokens
+
+    def run(self) -> DrillRecord:
+        """Apply the faults, up to the first from which the model does not return."""
+        try:
+            self._ask_everywhere()
+            for what, fault in self._faults().items():
+                self._note("drill", what)
+                fault()
+                self._ask_everywhere()
+            self._record.ended(self._homes.call(KIM, _ready))
+            self._part()
+        except (mesh.MeshError, OSError) as error:
+            self._record.problems.append(str(error))
+        return self._record
+
+    def _faults(self) -> dict[str, Callable[[], None]]:
+        return {
+            f"the router of {KIM} is off for {OFF_S:g} s": self._reboot_router,
+            f"the router of {ADA} gets a new address": self._readdress_router,
+            "the hub gets a new address": self._readdress_hub,
+            f"the hub is killed, and {KIM} restarts without it": self._restart_without_hub,
+            f"{KIM} sleeps for {NIGHT_S:g} s": lambda: self._sleep(KIM, NIGHT_S),
+            f"{ADA}, who submitted the model, sleeps": lambda: self._sleep(ADA, 2 * OFF_S),
+            "a guest is added": self._serve_guest,
+            "all machines lose their power": self._cut_power,
+            f"the uplink of {KIM} drops large packets": self._drop_large_packets,
+        }
+
+    def _reboot_router(self) -> None:
+        with self._in_mid_answer(ADA):
+            self._homes.router(KIM).restart(OFF_S)
+        self._expect_owner(ADA)
+
+    def _readdress_router(self) -> None:
+        with self._in_mid_answer(KIM):
+            self._homes.router(ADA).restart(new_address=True)
+
+    def _readdress_hub(self) -> None:
+        owner = self._homes.call(KIM, _ready).owner
+        self._homes.machines[HUB].change_address()
+        time.sleep(OFF_S / 2)
+        self._homes.publish_hub()
+        if owner != HUB:
+            self._expect_owner(owner)
+
+    def _restart_without_hub(self) -> None:
+        owner = self._homes.call(KIM, _ready).owner
+        self._homes.kill(HUB)
+        if owner != HUB:
+            self._ask_everywhere(owner)  # the other home needs the hub for a new connection
+        self._homes.type(KIM, "down")
+        self._homes.type(KIM, "up", "-d")
+        said = self._homes.type(KIM, "reach", check=False)
+        _expect(HUB in said and "all sites answer" not in said, f"`mesh reach` does not miss the hub: {said}")
+        self._homes.type(HUB, "up", "-d")
+
+    def _sleep(self, home: str, seconds: float) -> None:
+        self._homes.pause(home)
+        self._homes.router(home).namespace.ip("link set lan down")
+        time.sleep(seconds)
+        for site in self._homes.machines.keys() - {home}:
+            with self._homes.post(site, "/v1/completions", {"model": NAME, "prompt": PROMPT}) as response:
+                is_told = response.status == HTTPStatus.SERVICE_UNAVAILABLE and "Retry-After" in response.headers
+                _expect(is_told, f"{site} got {response.status} while the model waits: {response.read().decode()}")
+        self._homes.router(home).restart()
+        self._homes.resume(home)
+        self._note("drill", f"{home} wakes")
+
+    def _cut_power(self) -> None:
+        for site in self._homes.machines:
+            self._homes.kill(site)
+        for site in KIM, ADA, HUB:
+            self._homes.type(site, "up", "-d")
+
+    def _drop_large_packets(self) -> None:
+        host = self._homes.machines[KIM].public_host
+        for machine in self._homes.machines.values():
+            machine.namespace.ip("link set eth0 gso_max_segs 1")  # packets cross one by one, as on real links
+        self._homes.internet.backbone.nft(
+            "table ip hole { chain forward { type filter hook forward priority filter; "
+            f"ip saddr {host} meta length > 1492 drop; ip daddr {host} meta length > 1492 drop; }}; }}"
+        )
+
+    def _serve_guest(self) -> None:
+        """A friend without a device asks from another home, with only what one command prints."""
+        given = json.loads(self._homes.type(HUB, "guest", "add", "sam", "--json"))
+        body = json.dumps({"model": NAME, "prompt": PROMPT, "max_tokens": SHORT, "temperature": 0}).encode()
+        headers = {"Authorization": f"Bearer {given['key']}", "Content-Type": "application/json"}
+
+        def ask() -> str:
+            trust = ssl.create_default_context(cadata=given["certificate"])
+            with urlopen(Request(f"{given['url']}/completions", body, headers), timeout=BACK_S, context=trust) as reply:
+                return str(json.load(reply)["choices"][0]["text"])
+
+        self._record.answers.append(ObservedRequest(self._expected[:SHORT], [*map(ord, self._homes.call(KIM, ask))]))
+
+    def _part(self) -> None:
+        """Kim chats and leaves for good, and Ada stops her model, whichever site owns it by now."""
+        self._homes.type(KIM, "run", NAME, "Hello", "--max-tokens", "4")
+        self._homes.type(ADA, "cancel", NAME)
+        self._homes.type(HUB, "revoke", KIM)
+
+    def _expect_owner(self, owner: str) -> None:
+        self._ask_everywhere()
+        found = {self._homes.call(site, _ready).owner for site in self._homes.machines}
+        _expect(found == {owner}, f"{owner} went on with the job, and now it is at {' and '.join(sorted(found))}")
+
+    @contextlib.contextmanager
+    def _in_mid_answer(self, site: str) -> Iterator[None]:
+        """Run the block once an answer at `site` has begun, and then wait for the rest of it."""
+        answer = ObservedRequest(self._expected)
+        self._record.answers.append(answer)
+        with ThreadPoolExecutor(1) as thread:
+            asking = thread.submit(self._ask, site, answer, LONG)
+            while len(answer.tokens) < SHORT and not asking.done():
+                time.sleep(POLL_S / 10)
+            if not self._record.struck_s:
+                self._record.events[-1] = struck = self._record.events[-1]._replace(at_s=time.time())
+                self._record.struck_s = struck.at_s
+            yield
+            asking.result()
+
+    def _ask_everywhere(self, *sites: str) -> None:
+        """Ask as the account of each of these sites, or of all, until it has an answer. Raises DrillError."""
+        deadline = time.monotonic() + BACK_S
+        for site in sites or self._homes.machines:
+            while (answer := self._ask(site, ObservedRequest(self._expected[:SHORT]), SHORT)).error:
+                is_refused = answer.error.startswith(("401", "403"))
+                _expect(time.monotonic() < deadline and not is_refused, f"{site} gets no answer: {answer.error}")
+                time.sleep(1.0)
+            self._record.answers.append(answer)
+            self._note(site, "has an answer")
+
+    def _ask(self, site: str, answer: ObservedRequest, tokens: int) -> ObservedRequest:
+        body = {"model": NAME, "prompt": PROMPT, "max_tokens": tokens, "temperature": 0, "stream": True}
+        try:
+            with self._homes.post(site, "/v1/completions", body) as response:
+                if response.status != HTTPStatus.OK:
+                    answer.error = f"{response.status} {response.read().decode()}"
+                for event in (json.loads(line[5:]) for line in response if line.startswith(b"data: {")):
+                    answer.error = str(event.get("error", answer.error))
+                    text = "".join(choice["text"] for choice in event.get("choices", ()))
+                    answer.arrivals += [time.time()] * len(text)
+                    answer.tokens += map(ord, text)
+        except (OSError, HTTPException) as error:
+            answer.error = repr(error)
+        return answer
+
+    def _note(self, who: str, what: str) -> None:
+        self._record.events.append(DrillEvent(time.time(), who, what))
+
+
+def _ready() -> JobStatus:
+    """The status of the mesh's only job, once it is ready."""
+    with mesh.Mesh() as client:
+        (job,) = client.jobs()
+        return client.job(job.id).wait(BACK_S).refresh()
+
+
+def _expect(holds: bool, otherwise: str) -> None:
+    if not holds:
+        raise DrillError(otherwise)
