@@ -229,6 +229,7 @@ class ControlPlane:
             follow=lambda other, request: self.view.remote(other).follow(request),
             adopt=s.adopt,
             refuses=s.refuses,
+            wall=s.wall,
         )
         self.keeper = JobKeeper(
             site,

@@ -15,6 +15,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
+from typing import TypeVar
 
 import trio
 
@@ -71,6 +72,8 @@ from topology import Constraints, Plan, TopologyError
 from topology.plan import device_of
 
 logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 
 class Coordinator(Workload):
@@ -172,12 +175,31 @@ class Coordinator(Workload):
         self._live: LiveEpoch | None = None
 
     async def _run(self) -> None:
-        await (self.open_model() if self.revival is None else self.revival(self))
+        await (self._persist(self.open_model) if self.revival is None else self.revival(self))
         if self.job.plan is not None:  # inherited from a former owner, whose replicas were lost with it
             self.replicas.start_all(self.job.plan)
         spec = self._first
         while True:
-            spec = await self._perform(await self._run_epoch(spec))
+            spec = await self._persist(partial(self._advance, spec), partial(self._advance, EpochSpec()))
+
+    async def _advance(self, spec: EpochSpec) -> EpochSpec:
+        return await self._perform(await self._run_epoch(spec))
+
+    async def _persist(self, step: Callable[[], Awaitable[T]], retry: Callable[[], Awaitable[T]] | None = None) -> T:
+        """Run `step`. After a MeshError, a job that `_persists` pauses and runs `retry` (default: `step`)."""
+        while True:
+            try:
+                return await step()
+            except MeshError as error:
+                if not self._persists:
+                    raise
+                self._first = await self._perform(RetryLater(error))
+                step = retry or step
+
+    @property
+    def _persists(self) -> bool:
+        """Whether the job outlasts every error: it has served, and is desired."""
+        return self._may_wait and self.job.is_desired
 
     def begin_with(self, plan: Plan, *, has_served: bool) -> None:
         """Activate a job restored from disk with its first plan. If it `has_served`, it waits for capacity after a
@@ -516,7 +538,7 @@ class Coordinator(Workload):
         if spec.move is not None and not loss.sites:
             self._detours.failed(spec.move, now)
         excused = loss.suspects_requests and self.serving.lost(loss.reason, blameless=False) > 0
-        return self._losses.note(loss, now, excused=excused)
+        return self._losses.note(loss, now, excused=excused, persists=self._persists)
 
     def _report_fetch(self, done: int, total: int, waiting: str = "") -> None:
         if self.job.state != JobState.FETCHING:

@@ -88,8 +88,10 @@ class OwnedJob:
     withdrawn: bool = False
     #: Whether the job was read from the disk and is not deployed yet (`restart.revival`).
     dormant: bool = False
-    #: Whether this site took the job over while it reached nobody. Its owner may have gone on serving everybody else.
+    #: Whether this site has had the job while it reached nobody. Another owner may have served everybody else.
     provisional: bool = False
+    #: Whether this site has left the job to another owner.
+    yielded: bool = False
     #: By worker: how many spare bytes its site lets the job keep, and when it last reported that (`planning.sizing`).
     reclaimed: dict[str, tuple[int, float]] = field(default_factory=dict, repr=False)
     #: By sorted pair of sites: which of the two opens the connections between their workers (`deployment.routes`).

@@ -139,7 +139,7 @@ def _after_too_many(fatal: MeshError, epoch: EndedEpoch) -> NextAction:
         return RetryLater(fatal) if epoch.is_desired else FailJob(fatal)
     if isinstance(fatal.error, PlanError):
         return WaitForMemory(fatal.error)
-    return RetryLater(fatal.error) if worth_another_try(fatal.error) else FailJob(fatal)
+    return RetryLater(fatal.error) if epoch.is_desired or worth_another_try(fatal.error) else FailJob(fatal)
 
 
 def _failover(loss: RingLoss, epoch: EndedEpoch) -> EpochSpec:

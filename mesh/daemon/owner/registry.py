@@ -470,6 +470,8 @@ class Registry:
         `info` is the local copy of the model, if the job serves one. `quiet_s` is the time since the owner's last
         message.
         """
+        if job.id in self:  # it has just been restored from disk, with less than a successor knows
+            self.give_up(job.id, self._site)
         coordinator = self._workloads[job.workload](job) if info is None else self._inherited(job, info)
         self._coordinators[job.id] = coordinator
         coordinator.take_over(lost, quiet_s)
@@ -496,14 +498,15 @@ class Registry:
             self._nursery.start_soon(end_when_idle, coordinator)
         self._on_change()
 
-    def confirm(self, job: OwnedJob) -> None:
-        """Let the claim to a job that was taken over provisionally count in full."""
-        job.provisional = False
+    def set_provisional(self, job: OwnedJob, provisional: bool) -> None:
+        """Weaken this site's claim to a job, or let it count in full again."""
+        job.provisional = provisional
         self._on_change()
 
     def give_up(self, job: str, owner: str) -> None:
         """Drop a job that another site, `owner`, has taken over, and redirect its request streams to that site."""
         coordinator = self._coordinators[job]
+        coordinator.job.yielded = not coordinator.job.ended
         self.requests.move(job, owner)
         coordinator.cancel()
         self._forget(job)

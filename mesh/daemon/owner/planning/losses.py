@@ -44,18 +44,19 @@ class RingLosses:
         self._failures = 0
         self._refusals: Counter[str] = Counter()
 
-    def note(self, loss: Loss, now: float, *, excused: bool) -> LossVerdict:
+    def note(self, loss: Loss, now: float, *, excused: bool, persists: bool = False) -> LossVerdict:
         """Count a failure of the ring, and decide whether the job backs off or fails.
 
-        `excused` means that a request caused the failure, and has been ended.
+        `excused` means that a request caused the failure, and has been ended. A job that `persists` has served its
+        model, so a ModelError is the fault of one site's copy.
         """
         anew = [self._lost.lose(site, now) for site in sorted(loss.sites)]
         if isinstance(loss, DeployFailure) and not excused:
             error = loss.shard.error
             self._failures += 1
             self.no_way = error if isinstance(error, NoWay) else None
-            self._refusals[loss.shard.site] += isinstance(error, WorkerError | PlanError)
-            if self._failures >= MAX_ATTEMPTS or not worth_another_try(error):
+            self._refusals[loss.shard.site] += isinstance(error, WorkerError | PlanError | ModelError)
+            if self._failures >= MAX_ATTEMPTS or not (persists or worth_another_try(error)):
                 return LossVerdict(fatal=loss.shard)
         else:
             self._failures = 0

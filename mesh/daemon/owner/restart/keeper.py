@@ -12,6 +12,7 @@ A peer that leaves changes no record of a job that it hands over or stops: its s
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
@@ -42,6 +43,8 @@ PAUSE_S: Final = 0.1
 KEEP_ALIVE_STEP: Final = 0.1
 #: The pauses before a job that could not be brought back is tried again.
 FIRST_RETRY_S, LONGEST_RETRY_S = 5.0, 300.0
+#: How long the record of a yielded job stays. Gossip shows by then whether the other owner has kept the job.
+YIELDED_S: Final = 5.0
 #: Gossip keeps at least this many trailing characters of a model's name.
 _NAME_END: Final = 60
 
@@ -59,6 +62,9 @@ class _Entry:
     sites: Collection[str] = ()
     #: For a revived job: the back-off between attempts, until it has served.
     retries: Backoff | None = None
+    #: The job as it last ran here, and when it was found to be yielded.
+    job: OwnedJob | None = None
+    yielded_at: float = math.inf
 
 
 class JobKeeper:
@@ -156,7 +162,8 @@ class JobKeeper:
             pause_s=pause_s,
             failure=failure,
         )
-        self._registry.revive(stored.job(), find, revival)
+        entry.job = stored.job()
+        self._registry.revive(entry.job, find, revival)
 
     def note_change(self) -> None:
         """Wake the task that writes job records to disk, because this peer's jobs have changed."""
@@ -253,9 +260,25 @@ class JobKeeper:
                 self._reconcile_job(coordinator)
         if not self._registry.closing:
             for job in [job for job in self._entries if job not in self._registry]:
-                self._forget(job)
+                self._let_go(self._entries[job])
         while len(self._tombstones) > MAX_TOMBSTONES:
             self._forget(next(iter(self._tombstones)))
+
+    def _let_go(self, entry: _Entry) -> None:
+        """Forget a job that has left this peer, unless it was yielded and now has no owner.
+
+        Two owners yield to each other if each goes by a claim that the other has just lost.
+        """
+        job, now = entry.job, trio.current_time()
+        if job is not None and job.yielded and job.is_desired:
+            entry.yielded_at = min(entry.yielded_at, now)
+            if now < entry.yielded_at + YIELDED_S:
+                return
+            if job.id not in self._claimed():
+                logger.warning("job %s has no owner any more, and comes back", job.id)
+                self.begin(entry.stored, entry.stored.successors)
+                return
+        self._forget(entry.stored.id)
 
     def _reconcile_job(self, coordinator: Coordinator) -> None:
         job, entry = coordinator.job, self._entries.get(coordinator.job.id)
@@ -303,7 +326,7 @@ class JobKeeper:
                 self._forget(job.id)
             first = coordinator.inherited_plan or job.plan
             entry = self._entries[job.id] = _Entry(StoredJob.of(job, first, info, info.path, 0.0))
-        before = entry.stored
+        before, entry.job, entry.yielded_at = entry.stored, job, math.inf
         plan, known, path = before.plan, before.info, before.path
         if info is not None and job.plan is not None and (job.is_ready or plan is None):
             plan, known, path = job.plan, info, info.path  # a plan that never served may lack its weights

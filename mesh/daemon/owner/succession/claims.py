@@ -69,7 +69,7 @@ def between_owners(
     }
 
 
-#: The job's rank (1 if its ring works, -1 if it is dormant or provisional, else 0), and its epoch.
+#: The job's rank (1 if its ring works, else 0; less 2 if it is dormant or provisional), and its epoch.
 Claim = tuple[int, tuple[int, str]]
 
 
@@ -78,18 +78,18 @@ def claim_of(site: str, entry: Mapping[str, Any]) -> Claim:
 
     A ready ring outranks any epoch, because a partitioned owner has no ring but raises its epoch for each site that it
     loses. A dormant job, which was only read from disk, ranks lowest. It publishes its counter as `dormant` and 0 as
-    its `epoch`, so that peers that do not know dormant jobs do not yield to it either. A provisional job, which a site
-    took over while it reached nobody, is published in the same way: all releases must agree on who yields.
+    its `epoch`, so that peers that do not know dormant jobs do not yield to it either. A provisional job, whose site
+    was out of everybody's reach, is published in the same way: sites of two releases must never both yield.
     """
     is_dormant = "dormant" in entry
     counter = entry.get("dormant" if is_dormant else "epoch")
-    rank = -1 if is_dormant else int(entry.get("state") == "ready")
+    rank = int(entry.get("state") == "ready") - 2 * is_dormant
     return rank, (counter if type(counter) is int and 0 <= counter < 2**63 else 0, site)
 
 
 def own_claim(job: OwnedJob) -> Claim:
     """The strength of this site's claim to own one of its jobs, as a tuple comparable with the result of `claim_of`."""
-    return -1 if job.has_weak_claim else int(job.is_ready), job.epoch
+    return int(job.is_ready) - 2 * job.has_weak_claim, job.epoch
 
 
 def published_successors(entry: Mapping[str, Any]) -> tuple[str, ...]:

@@ -6,13 +6,14 @@ its owner is lost.
 
 A successor that only lost its own connection finds the workers in use, and follows again. One that reaches nobody
 cannot tell whether it is cut off or the last survivor. It takes over provisionally: it serves, but yields to any owner
-that it meets.
+that it meets. An owner that was cut off or asleep becomes provisional too.
 """
 
 from __future__ import annotations
 
 import logging
 import math
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
 from itertools import takewhile
@@ -51,9 +52,8 @@ RELEASED_S: Final = 1.0
 SETTLED_S: Final = 3.0
 #: How often successors ping the job's sites. Plans change, peers restart, and gRPC closes idle connections.
 WARM_S: Final = 60.0
-#: How long after a takeover the lost owner's last claim may still be published: gossip waits up to a minute before it
-#: declares a flapping site dead.
-CLAIMED_S: Final = 70.0
+#: A site that has not compared claims for this long, by its wall clock, was asleep.
+ASLEEP_S: Final = 3 * COMPARE_S
 #: Within this time after two sites can talk again, gossip has brought each the other's present claim.
 REFRESHED_S: Final = 2.0
 #: A provisional owner that has been among other sites for this long, without meeting another owner, is the owner.
@@ -74,6 +74,7 @@ class Successor:
 
     `jobs` returns other sites' jobs (`claims.owned`), and `withdrawn` those that have ended for good
     (`claims.withdrawn`). `refuses(site)` says whether the site's machine answers that no peer runs there.
+    `wall` returns seconds since 1970.
     """
 
     def __init__(
@@ -88,7 +89,12 @@ class Successor:
         follow: Follow,
         adopt: Adopt,
         refuses: Callable[[str], Awaitable[bool]],
+        wall: Callable[[], float] = time.time,
     ) -> None:
+        self._wall = wall
+        self._compared_at = wall()
+        #: The other sites that this peer has seen alive while it owned a job.
+        self._met: set[str] = set()
         self._site = site
         self._registry = registry
         self._view = view
@@ -99,8 +105,8 @@ class Successor:
         self._adopt = adopt
         self._refuses = refuses
         self._scopes: dict[tuple[str, str], trio.CancelScope] = {}
-        #: By job taken over: the lost owner's last epoch, and until when its claims count as stale.
-        self._taken: dict[str, tuple[tuple[int, str], float]] = {}
+        #: By job taken over: the lost owner's last epoch. Its claims up to that one may be stale.
+        self._taken: dict[str, tuple[int, str]] = {}
         #: The jobs whose former owner is being asked whether it still has them.
         self._asking: set[str] = set()
         #: When this site last knew of no other live one, or took a job over provisionally.
@@ -123,6 +129,7 @@ class Successor:
                         if event.kind == "restarted":
                             self._restarted_at[event.site] = trio.current_time()
                         self.lost(event.site)
+                        self._note_absence()
 
     async def _reconcile_periodically(self, nursery: trio.Nursery) -> None:
         while True:
@@ -136,7 +143,23 @@ class Successor:
             if not self._others():
                 self._alone_at = trio.current_time()
             elif trio.current_time() > self._alone_at + UNCONTESTED_S and job.id not in self._jobs():
-                self._registry.confirm(job)
+                self._registry.set_provisional(job, False)
+
+    def _note_absence(self) -> None:
+        """Make this site's served jobs provisional if it has slept, or has lost all of several other sites.
+
+        In a mesh of two nobody can tell who is cut off, and the owner keeps its rank.
+        """
+        before, self._compared_at = self._compared_at, self._wall()
+        jobs = [each.job for each in self._registry if each.job.plan and not (each.job.workload or each.job.ended)]
+        if not jobs:
+            return
+        self._met.update(others := self._others())
+        if (self._met and self._compared_at > before + ASLEEP_S) or (len(self._met) > 1 and not others):
+            self._alone_at = trio.current_time()
+            for job in jobs:
+                if not job.provisional:
+                    self._registry.set_provisional(job, True)
 
     def _others(self) -> list[str]:
         """The other sites that gossip considers alive."""
@@ -149,6 +172,7 @@ class Successor:
         A job that has failed only here, as in a partition, is yielded too, so that its users see the running one. A job
         that has ended for good is ended here as well. New tasks run in `nursery`.
         """
+        self._note_absence()
         for job, how in self._withdrawn().items():
             if job in self._registry and not self._registry.get(job).job.withdrawn:
                 logger.info("job %s was %s at another site", job, how)
@@ -159,7 +183,7 @@ class Successor:
                 if own.withdrawn:
                     continue  # the other site ends it as soon as it knows
                 if self._is_stale_claim(job, claim_of(owner, entry)):
-                    if job not in self._asking and own_claim(own) < claim_of(owner, entry):
+                    if job not in self._asking and (own.ended or own_claim(own) < claim_of(owner, entry)):
                         self._asking.add(job)
                         nursery.start_soon(self._ask_former_owner, job, owner, nursery)
                 elif own.ended or own_claim(own) < claim_of(owner, entry):
@@ -173,22 +197,25 @@ class Successor:
         """Whether a claim to own a job is an outdated gossip entry of the lost owner, from before this site
         took over.
         """
-        (counter, owner), until = self._taken.get(job, ((0, ""), 0.0))
+        counter, owner = self._taken.get(job, (0, ""))
         (_, (claimed, site)) = claim
-        return site == owner and claimed <= counter and trio.current_time() < until
+        return site == owner and claimed <= counter
 
     async def _ask_former_owner(self, job: str, owner: str, nursery: trio.Nursery) -> None:
         """Let the claim of an owner that seemed lost count again, if it still sends the job's record.
 
         A ping would not do: a peer that has restarted answers too, while gossip still has its former claim.
         """
-        record = None
+        has_job = False
         with trio.move_on_after(SILENT_S), suppress(MeshError):
-            async with self._follow_at(owner, peer_pb2.FollowRequest(job=job, preparing=True)) as records:
-                record = await anext(records, None)
+            try:
+                async with self._follow_at(owner, peer_pb2.FollowRequest(job=job, preparing=True)) as records:
+                    has_job = bool((await anext(records, peer_pb2.JobRecord())).job)
+            except NotAllowed:  # it has appointed other successors meanwhile
+                has_job = True
         await trio.sleep(REFRESHED_S)
         self._asking.discard(job)
-        if record is not None and record.job:
+        if has_job:
             self._taken.pop(job, None)
         self.reconcile(nursery)
 
@@ -409,8 +436,8 @@ class Successor:
         now = trio.current_time()
         if provisional and not job.workload:  # a training that yields loses its rounds
             job.provisional, self._alone_at = True, now
-        self._taken = {taken: (claim, until) for taken, (claim, until) in self._taken.items() if until > now}
-        self._taken[job.id] = ((job.counter, followed.owner), now + CLAIMED_S)
+        self._taken = {taken: epoch for taken, epoch in self._taken.items() if taken in self._registry}
+        self._taken[job.id] = job.counter, followed.owner
         self._registry.inherit(job, info, followed.owner, now - followed.received_at)
         for request in followed.record.requests():
             try:
