@@ -367,7 +367,7 @@ class Cluster:
         # The first attempt comes before the site has joined, and a laptop may not stay on for long.
         retries, logged = Backoff(TURN_S, RENEW_S), ""
         while True:
-            if self.identity.certificate.wants_renewal(self.wall()):
+            if self._needs_certificate():
                 try:
                     self.identity.renewed(await self._renewal(gossip, peer), self.wall())
                     self._publish_entry(gossip)
@@ -375,7 +375,15 @@ class Cluster:
                 except (MeshError, trio.TooSlowError) as error:
                     if logged != (logged := str(error) or "no answer"):
                         logger.warning("the certificate of this site was not renewed yet: %s", logged)
+            else:
+                retries.reset()  # a machine may wake with an expired one at any moment
             await trio.sleep(retries.next_s())
+
+    def _needs_certificate(self) -> bool:
+        """Whether the certificate is old, or the authority here issued it while its clock was ahead."""
+        certificate, now = self.identity.certificate, self.wall()
+        is_early = self.authority is not None and self.identity.document.issued_s <= now < certificate.not_before_s
+        return is_early or certificate.wants_renewal(now)
 
     async def _renewal(self, gossip: ClusterGossip, peer: Callable[[str], Keeper]) -> bytes:
         identity = self.identity

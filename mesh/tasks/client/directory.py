@@ -46,6 +46,7 @@ class SiteDirectory:
 
     async def ask(self) -> Offers:
         """Fetch the sites that currently run tasks, with their resources. Raises MeshError if no peer answers."""
+        untried = len(self._others)
         while True:
             if self._connection is None:
                 self._connection = Connection(self._at, for_user(self._token, self._at))
@@ -56,10 +57,12 @@ class SiteDirectory:
                     raise
                 raise NotAllowed(f"a task cannot submit tasks, but return what they need: {error}") from None
             except PeerUnreachable as error:
-                why = error if self._others else await explained(self._connection, error)
+                why = error if untried else await explained(self._connection, error)
                 self.close()
-                if not self._others:
+                if not untried:
                     raise why from None
+                untried -= 1
+                self._others.append(self._at)  # it may be the first to return
                 self._at = self._others.pop(0)
                 continue
             self._others = [address for address in offers.addresses.values() if address != self._at]

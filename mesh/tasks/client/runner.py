@@ -32,6 +32,8 @@ SOON_S: Final = 0.2
 OFTEN_S: Final = 5.0
 #: How long a site gets no tasks after its connection broke.
 AVOIDED_S: Final = 3.0
+#: How long a site gets none after it refused the user's credential. A wrong clock may be set right.
+REFUSED_S: Final = 30.0
 
 
 class Runner:
@@ -213,10 +215,15 @@ class Runner:
             why = str(error)
             if isinstance(error, NotAllowed | IdentityError):
                 self._refused[site] = why
+                self._nursery.start_soon(self._forget_refusal, site)
             self._avoided[site] = trio.current_time() + AVOIDED_S
         del self._sessions[site]
         self._scheduler.lost(site, why, trio.current_time())
         self._offer()
+
+    async def _forget_refusal(self, site: str) -> None:
+        await trio.sleep(REFUSED_S)
+        self._refused.pop(site, None)
 
     def _on_message(self, site: str, outcomes: list[TaskOutcome]) -> None:
         self._scheduler.ended(site, outcomes, trio.current_time())
