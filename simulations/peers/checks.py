@@ -14,6 +14,7 @@ from mesh.daemon.owner.coordinator import Coordinator
 from mesh.daemon.owner.job import OwnedJob
 from mesh.errors import (
     DeadlineExceeded,
+    IdentityError,
     JobCancelled,
     JobFailed,
     JobNotFound,
@@ -27,6 +28,8 @@ from mesh.errors import (
 from mesh.gossip.core import GossipCore
 from mesh.gossip.links import WHOLE_MATRIX
 from simulations.clock import VirtualClock
+from simulations.peers.accounts import SiteAccount
+from simulations.peers.faults import CLOCKS
 from simulations.peers.peer import PeerWorld, SimulatedSite
 from simulations.peers.scenario import Scenario
 from simulations.peers.tasks import Tasks
@@ -70,6 +73,7 @@ class CheckedRun(ABC):
     tasks: Tasks
     sites: dict[str, SimulatedSite]
     users: list[SimulatedUser]
+    accounts: list[SiteAccount]
     #: When the last fault ends.
     healed_s: float
     #: Descriptions of plans that use a dead or unknown site.
@@ -101,24 +105,34 @@ class CheckedRun(ABC):
 Check = Callable[[CheckedRun], Iterator[str]]
 
 
+def _all_answers(simulation: CheckedRun) -> Iterator[RequestOutcome]:
+    yield from simulation.answers()
+    for account in simulation.accounts:
+        yield from account.answers
+
+
 def tokens_are_exact(simulation: CheckedRun) -> Iterator[str]:
     """Every request gets exactly its tokens, in order, or an error."""
-    for answer in simulation.answers():
+    for answer in _all_answers(simulation):
         if answer.wrong:
             yield f"a request of {answer.user}: {answer.wrong}"
 
 
 def errors_are_clear(simulation: CheckedRun) -> Iterator[str]:
     """Every error that a user gets is actionable. A valid request is never refused as malformed."""
-    for answer in simulation.answers():
+    for answer in _all_answers(simulation):
         if isinstance(answer.error, RequestError) and not answer.poison:
             yield f"a sound request of {answer.user} was refused: {answer.error}"
-    for user in simulation.users:
+    for user in (*simulation.users, *simulation.accounts):
         errors = [*user.errors, *(answer.error for answer in user.answers if answer.error is not None)]
-        yield from (f"{user.name} was told: {_told(each)}" for each in errors if not _is_clear(each))
+        yield from (
+            f"{user.name} was told: {_told(each)}" for each in errors if not _is_clear(each, simulation.scenario)
+        )
 
 
-def _is_clear(error: MeshError) -> bool:
+def _is_clear(error: MeshError, scenario: Scenario) -> bool:
+    if isinstance(error, IdentityError):  # a local token is out of date if its peer restarts during the call
+        return str(error).startswith("local token") or ("clock" in str(error) and scenario.has(CLOCKS))
     return isinstance(error, CLEAR) and not any(words in str(error) for words in OF_OURS)
 
 
@@ -130,7 +144,7 @@ def nobody_crashes(simulation: CheckedRun) -> Iterator[str]:
     """No daemon and no client exits with an exception."""
     for site in simulation.sites.values():
         yield from (f"the daemon of {site.name} ended with {_first(error)}" for error in site.faults)
-    for user in simulation.users:
+    for user in (*simulation.users, *simulation.accounts):
         if user.fault is not None:
             yield f"the client of {user.name} ended with {_first(user.fault)}"
 
@@ -159,7 +173,7 @@ def old_epochs_are_refused(simulation: CheckedRun) -> Iterator[str]:
 
 def nonces_are_used_once(simulation: CheckedRun) -> Iterator[str]:
     """No site encrypts two gossip datagrams with the same nonce and key, even across restarts."""
-    yield from simulation.world.nonces.repeated
+    yield from simulation.world.identities.nonces.repeated
 
 
 def rounds_count_once(simulation: CheckedRun) -> Iterator[str]:
@@ -327,6 +341,22 @@ def users_are_served(simulation: CheckedRun) -> Iterator[str]:
             yield f"{user.name} has had no answer for {waits:.0f} s after the last fault; last: {last}"
 
 
+def wanted_models_answer_everyone(simulation: CheckedRun) -> Iterator[str]:
+    """Since the last fault, every model that has served has answered each site's account that may use it."""
+    for account in simulation.accounts:
+        for user in account.unanswered():
+            yield f"job {user.wanted} of {user.name} does not answer {account.name}; last: {account.errors[-1:]}"
+
+
+def private_jobs_stay_private(simulation: CheckedRun) -> Iterator[str]:
+    """A token holder's job answers no site's account but its owner's, which is an administrator there."""
+    owned = {(site, job) for site, _, job in simulation.owned}
+    for account in simulation.accounts:
+        for job in account.private_jobs:
+            if (account.site, job) not in owned:
+                yield f"job {job} answered {account.name}, who may not use it"
+
+
 def workers_are_those_of_plans(simulation: CheckedRun) -> Iterator[str]:
     """The running workers are exactly those of the serving jobs' plans: one for each shard and each standby."""
     owned = [
@@ -377,11 +407,19 @@ ALWAYS: tuple[Check, ...] = (
     epochs_rise,
     memory_is_bounded,
     owners_are_lost_before_they_are_succeeded,
+    private_jobs_stay_private,
     plans_use_living_sites,
     breaks_are_bounded,
     recoveries_have_a_reason,
     failures_are_of_their_epoch,
     messages_are_bounded,
 )
-HEALED: tuple[Check, ...] = (sites_are_back, views_agree, one_owner_a_job, users_are_served, workers_are_those_of_plans)
+HEALED: tuple[Check, ...] = (
+    sites_are_back,
+    views_agree,
+    one_owner_a_job,
+    users_are_served,
+    wanted_models_answer_everyone,
+    workers_are_those_of_plans,
+)
 AT_THE_END: tuple[Check, ...] = (nothing_is_left,)

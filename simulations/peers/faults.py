@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final, Protocol
 
 from mesh.errors import ConfigError
 from simulations.clock import VirtualClock
+from simulations.peers.identities import Identities
 from simulations.peers.peer import SimulatedSite
 from simulations.peers.stand_ins import Disk
 from simulations.peers.user import SimulatedUser
@@ -23,6 +24,7 @@ from simulations.peers.workers.floor import WorkerRegistry
 AWAY_S: Final = 30.0
 #: The kind of fault whose sites first start when it begins.
 JOIN: Final = "join"
+YEAR_S: Final = 365 * 86400.0
 
 
 class FaultTarget(Protocol):
@@ -31,6 +33,7 @@ class FaultTarget(Protocol):
     clock: VirtualClock
     network: PeerNetwork
     floor: WorkerRegistry
+    identities: Identities
     sites: dict[str, SimulatedSite]
     users: list[SimulatedUser]
     #: Whether the time of faults is over.
@@ -66,6 +69,8 @@ class Fault:
 
     def parts(self, one: str, other: str) -> bool:
         """Whether the fault may keep these two sites from reaching each other."""
+        if self.kind == "year":
+            return True
         pair = {one, other}
         return pair <= set(self.sites) if self.kind in PAIRS else not self.sites or not pair.isdisjoint(self.sites)
 
@@ -82,7 +87,7 @@ def _down(simulation: FaultTarget, fault: Fault) -> None:
 
 
 def _wiped(simulation: FaultTarget, fault: Fault) -> None:
-    """Fault: the peer is killed, and restarts with an empty disk."""
+    """Fault: the peer is killed, and restarts with nothing on its disk but its identity."""
     _down(simulation, fault)
     for name in fault.sites:
         simulation.sites[name].disk = Disk()
@@ -126,6 +131,41 @@ def _freeze(simulation: FaultTarget, fault: Fault) -> None:
         simulation.sites[name].stop(fault.for_s, clock_stops=fault.strength > 0.5)
 
 
+def _sleep(simulation: FaultTarget, fault: Fault) -> None:
+    """Fault: the machine sleeps. Nothing reaches it, and it wakes without its connections. See `_freeze`."""
+    _freeze(simulation, fault)
+    _reconnect(simulation, fault)
+
+
+def _reconnect(simulation: FaultTarget, fault: Fault) -> None:
+    KINDS["cut-off"](simulation, fault)
+    simulation.network.renumbered.update(fault.sites)
+
+
+def _new_address(simulation: FaultTarget, fault: Fault) -> None:
+    """Fault: the site is offline, and returns with another IP address behind the same name.
+
+    Above half strength its peer also restarts at an address that nobody knows, unless it is the hub.
+    """
+    _reconnect(simulation, fault)
+    if fault.strength > 0.5:
+        moved = tuple(name for name in fault.sites if name != simulation.identities.hub)
+        _down(simulation, replace(fault, sites=moved))
+        simulation.network.moves.update(moved)
+
+
+def _year(simulation: FaultTarget, fault: Fault) -> None:
+    """Fault: 0.7 to 1.7 years pass on all wall clocks, while the fault's sites are switched off."""
+    _power(simulation, fault)
+    simulation.identities.skipped_s += (0.7 + fault.strength) * YEAR_S
+
+
+def _date(simulation: FaultTarget, fault: Fault) -> None:
+    """Fault: the machine's wall clock is set wrong, by up to two years either way."""
+    _set_clocks(simulation, fault.sites, 2 * YEAR_S * (2.0 * fault.strength - 1.0))
+    simulation.after(fault.for_s, _set_clocks, simulation, fault.sites, 0.0)
+
+
 def _slow(simulation: FaultTarget, fault: Fault) -> None:
     """Fault: each wake-up of the daemon is delayed, by up to 0.3 s."""
     _lag(simulation, fault.sites, 0.3 * fault.strength)
@@ -152,7 +192,7 @@ def _step(simulation: FaultTarget, fault: Fault) -> None:
 
 def _set_clocks(simulation: FaultTarget, sites: Sequence[str], ahead_s: float) -> None:
     for name in sites:
-        simulation.sites[name].ahead_s = ahead_s
+        simulation.identities.ahead_s[name] = ahead_s
 
 
 def _full(simulation: FaultTarget, fault: Fault) -> None:
@@ -269,10 +309,19 @@ KINDS: Final[Mapping[str, Callable[[FaultTarget, Fault], None]]] = {
     "pair": _trouble(lambda fault: _pair(fault, both=True)),
     "one-way": _trouble(lambda fault: _pair(fault, both=False)),
     "partition": _trouble(lambda fault: _site(fault, blocked=True, inner=False)),
+    "sleep": _sleep,
+    "address": _new_address,
+    "hub": _power,
+    "year": _year,
+    "date": _date,
 }
 
-#: Kinds that only affect peers with identities, whose encrypted datagrams authenticate the time and the sender.
-SEALED: Final = frozenset({"clock", "corrupted"})
+#: Kinds under which a credential may be refused for its time.
+CLOCKS: Final = frozenset({"clock", "date", "year"})
+#: Kinds that may destroy every record of a job.
+FORGETFUL: Final = frozenset({"wiped", "full"})
+#: Kinds that last long enough for the other sites to give theirs up.
+LASTING: Final = frozenset({"sleep", "hub"})
 #: Kinds that affect only the path between two sites. All others affect their sites as a whole.
 PAIRS: Final = frozenset({"pair", "one-way"})
 
@@ -288,12 +337,12 @@ JOINING: Final = 1 / 6
 def draw(chance: random.Random, sites: Sequence[str], until_s: float, kinds: Sequence[str] = ()) -> tuple[Fault, ...]:
     """Draw the faults of one seed, sorted by time, from `kinds` (default: all). All of them end by `until_s`.
 
-    They affect only the initial sites. For a site that joins later see `draw_join`.
+    They affect only the initial sites, of which the first is the hub. For a site that joins later see `draw_join`.
     """
     kinds = [kind for kind in kinds or KINDS if kind != JOIN]
     if not kinds:
         return ()
-    counts = {"crowd": 0, "pair": 2, "one-way": 2, "partition": len(sites) // 2}
+    counts = {"crowd": 0, "date": 1, "pair": 2, "one-way": 2, "partition": len(sites) // 2}
     first_s = min(FIRST_S, until_s / 2)
     longest_s = max(SHORTEST_S, min(LONGEST_S, (until_s - first_s) / 2))
     found = []
@@ -301,8 +350,11 @@ def draw(chance: random.Random, sites: Sequence[str], until_s: float, kinds: Seq
         for _ in range(chance.randint(1, 2 + int(until_s / MORE_EACH_S))):
             count = counts.get(kind, chance.choice((1, 1, 1, 2)))
             for_s = SHORTEST_S * (longest_s / SHORTEST_S) ** chance.random()
+            if kind in LASTING:
+                for_s = longest_s * chance.uniform(1.0, 2.0)
             at_s = chance.uniform(first_s, max(first_s, until_s - for_s))
-            found.append(Fault(kind, at_s, for_s, tuple(sorted(chance.sample(sites, count))), chance.random()))
+            chosen = sites[:1] if kind == "hub" else chance.sample(sites, count)
+            found.append(Fault(kind, at_s, for_s, tuple(sorted(chosen)), chance.random()))
     return tuple(sorted(found, key=lambda fault: fault.at_s))
 
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import logging
 import random
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any, cast
@@ -22,27 +22,28 @@ from mesh.config.values import OFF
 from mesh.daemon.app.control_plane import ControlPlane, Surroundings
 from mesh.daemon.app.datadir import DataDir
 from mesh.daemon.app.peer import Peer
-from mesh.daemon.app.reaching import PeerDialer
 from mesh.daemon.host.places import CONNECT_S
 from mesh.daemon.host.training import Trainings
 from mesh.daemon.host.workers import WorkerPool
 from mesh.daemon.jobs.appointments import Appointments
 from mesh.daemon.owner.registry import Registry
-from mesh.daemon.trust.account import LocalPeers
+from mesh.daemon.services.audit import Audit
+from mesh.daemon.services.identity_service import IdentityServicer
 from mesh.daemon.trust.guard import Guard
 from mesh.devices.local import LocalDevice
-from mesh.errors import ConfigError
+from mesh.errors import ConfigError, IdentityError
 from mesh.gossip import GossipConfig, open_gossip
 from mesh.gossip.protocol.proof import IDENTITY
-from simulations.peers.identities import START_S, Nonces, Open, RecordingSealer
+from mesh.wire.v1 import identity_pb2_grpc
+from simulations.peers.dialer import VirtualDialer
+from simulations.peers.identities import CLUSTER, Identities
 from simulations.peers.lies import distort
 from simulations.peers.stand_ins import DECODING, MODEL, Disk, Planner, adopt, at_once, inspect, serves
 from simulations.peers.switch import SimulatedSwitch
 from simulations.peers.tasks import Tasks
-from simulations.peers.virtual.calls import VirtualAccount
 from simulations.peers.virtual.network import INSIDE_S, PeerNetwork, Socket, VirtualStream
 from simulations.peers.virtual.process import VirtualAlarm, VirtualProcess, chance_of
-from simulations.peers.virtual.server import VirtualServer, authenticate
+from simulations.peers.virtual.server import VirtualServer
 from simulations.peers.workers.floor import WorkerRegistry
 from simulations.peers.workers.states import SimulatedStateExchange
 from topology.snapshot import Device
@@ -50,7 +51,6 @@ from transport.place import LOOPBACK
 
 logger = logging.getLogger(__name__)
 
-CLUSTER = "simulated"
 GIB = 1 << 30
 
 
@@ -62,11 +62,9 @@ class PeerWorld:
     network: PeerNetwork
     floor: WorkerRegistry
     planner: Planner
-    #: Empty where gossip is neither encrypted nor signed, as between peers of one machine.
-    identities: Mapping[str, Open]
+    identities: Identities
     #: Set if the sites run tasks.
     tasks: Tasks | None = None
-    nonces: Nonces = field(default_factory=Nonces)
     #: The names of all sites.
     names: Sequence[str] = ()
 
@@ -76,7 +74,6 @@ class SimulatedSite:
 
     def __init__(self, world: PeerWorld, name: str, memory_bytes: int, seeds: Sequence[str]) -> None:
         self.name = name
-        self.address = f"{name}:7700"
         self.disk = Disk()
         self.process: VirtualProcess | None = None
         self.peer: Peer | None = None
@@ -90,13 +87,16 @@ class SimulatedSite:
         self.faults: list[BaseException] = []
         #: Descriptions of the requests of old epochs that its peer obeyed.
         self.stale: list[str] = []
-        #: How far its machine's clock is ahead of the others'.
-        self.ahead_s = 0.0
         self._world = world
         self.memory_bytes = memory_bytes
         self._seeds = tuple(seeds)
         self._leave = trio.Event()
         self._server: VirtualServer | None = None
+
+    @property
+    def address(self) -> str:
+        """The `host:port` of the site's peer."""
+        return self._world.network.address(self.name)
 
     @property
     def runs(self) -> bool:
@@ -150,13 +150,10 @@ class SimulatedSite:
 
     def _ended(self, error: BaseException | None) -> None:
         self.peer = self.registry = None
-        if isinstance(error, ConfigError):  # a refusal to start, not a crash
+        if isinstance(error, ConfigError | IdentityError):  # a refusal to start, not a crash
             self._world.network.note(f"{self.name}: {error}")
         elif error is not None and self.process is not None and self.process.alive:
             self.faults.append(error)
-
-    def _wall_s(self) -> float:
-        return START_S + self._world.network.clock.now_s + self.ahead_s
 
     async def _run(self) -> None:
         """Run a real peer's control plane for this site, on simulated processes, network and files."""
@@ -166,17 +163,16 @@ class SimulatedSite:
         settings = {"probes": False, "relay_mbps": 0 if switch is None else 1000, **self.settings}
         config = PeerConfig(site=self.name, region=self.name, listen=self.address, http=OFF, **settings)
         announced = outbound_address(self.name) if self.name in network.routers else self.address
-        account = VirtualAccount(network, process)
-        reaching = PeerDialer(config, cast("LocalPeers", account))
+        cluster = self._world.identities.open(self.name)
+        identity, guard = cluster.identity, Guard(cluster.authenticate)
+        reaching = VirtualDialer(config, self._world.identities, network, process)
         chance = chance_of(self._world.seed, self.name, self.starts)
-        opened = self._world.identities.get(self.name)
-        identity = None if opened is None else opened()
         gossip_config = GossipConfig(
             site=self.name,
             address=announced,
             incarnation=self.disk.next_incarnation(),
             seeds=self._seeds,
-            cluster=CLUSTER if identity is None else identity.cluster,
+            cluster=identity.cluster,
             rng=chance,
             clock=process.time,
         )
@@ -186,10 +182,8 @@ class SimulatedSite:
                 gossip_config,
                 datagrams=Socket(network, process, announced),
                 alarm=VirtualAlarm(),
-                sealer=None
-                if identity is None
-                else RecordingSealer(identity, wall=self._wall_s, nonces=self._world.nonces),
-                prover=None if identity is None else identity.prover(self._wall_s),
+                sealer=cluster.sealer,
+                prover=cluster.prover,
                 exchange=reaching.exchange,
             ) as gossip,
             trio.open_nursery() as nursery,
@@ -201,8 +195,11 @@ class SimulatedSite:
                     gossip=gossip,
                     nursery=nursery,
                     reaching=reaching,
-                    guard=Guard(authenticate),
-                    appointments=Appointments(self.name),
+                    guard=guard,
+                    cluster=cluster,
+                    appointments=Appointments(
+                        self.name, identity.cluster, cluster.prover, lambda: identity.certificate.der
+                    ),
                     pool=pool,
                     devices=[self._device()],
                     place=LOOPBACK,
@@ -214,7 +211,7 @@ class SimulatedSite:
                     refuses=self._refuses,
                     store=self.disk,
                     in_thread=at_once,
-                    wall=self._wall_s,
+                    wall=cluster.wall,
                     refusal=self._refusal,
                     switch=switch,
                     clock=trio.current_time,
@@ -223,24 +220,31 @@ class SimulatedSite:
                     token_hex=lambda count: random.Random.randbytes(chance, count).hex(),
                 )
             )
-            if identity is not None:
-                gossip.publish(IDENTITY, identity.entry())
+            gossip.publish(IDENTITY, identity.entry())
             control.introduce(self.disk.known)
             services = control.services(cast("Any", None), cast("Any", None))
+            issuing = IdentityServicer(
+                cluster, gossip, guard, address=announced, remote=control.view.remote, audit=Audit(None)
+            )
+            services.append((identity_pb2_grpc.add_IdentityServicer_to_server, issuing))
             if self._world.tasks is not None:
-                serve = partial(self._world.tasks.serve, self.name, process, gossip, control.view, reaching)
+                serve = partial(
+                    self._world.tasks.serve, self.name, process, gossip, control.view, reaching, guard=guard
+                )
                 services.append(await nursery.start(serve))
             self._server = VirtualServer(
                 network,
                 process,
                 self.address,
                 services,
+                guard=guard,
                 stale=self.stale.append,
                 hosts=lambda request: control.service._jobs.find(request) is not None,
             )
             await nursery.start(self._server.run)
             if switch is not None:
                 nursery.start_soon(switch.run, gossip)
+            nursery.start_soon(cluster.run, gossip, control.view.remote)
             control.run_in(nursery, cast("DataDir", self.disk), CLUSTER)
             self.peer, self.registry = control.peer, control.registry
             await trio.sleep(INSIDE_S)
@@ -281,7 +285,7 @@ class SimulatedSite:
         back = VirtualStream(network, (site, self.name), partial(process.call, answer))
 
         def arrive() -> None:
-            back.send("accepted" if f"{site}:7700" in network.servers else "refused")
+            back.send("accepted" if network.address(site) in network.servers else "refused")
 
         VirtualStream(network, (self.name, site), arrive).send()
         with trio.move_on_after(CONNECT_S):

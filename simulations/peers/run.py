@@ -10,13 +10,16 @@ import gc
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
+from unittest.mock import patch
 
+from mesh.daemon.owner.planning import capacity
 from mesh.gossip.core import GossipCore
 from simulations.clock import VirtualClock
+from simulations.peers.accounts import SiteAccount
 from simulations.peers.checks import ALWAYS, AT_THE_END, HEALED, Check, CheckedRun
-from simulations.peers.faults import SEALED, Fault
-from simulations.peers.identities import make_identities
-from simulations.peers.peer import CLUSTER, GIB, PeerWorld, SimulatedSite
+from simulations.peers.faults import FORGETFUL, Fault
+from simulations.peers.identities import Identities
+from simulations.peers.peer import GIB, PeerWorld, SimulatedSite
 from simulations.peers.scenario import TOKENS, Scenario
 from simulations.peers.stand_ins import Planner
 from simulations.peers.tasks import Tasks, TaskUser
@@ -81,10 +84,8 @@ class Simulation(CheckedRun):
         self.network = PeerNetwork(self.clock, chance, pairs, jitter=chance.uniform(0.0, 0.3), note=note)
         self.floor = WorkerRegistry(self.network)
         planner = Planner(self.misplaced.append, self.dead)
-        sealed = any(fault.kind in SEALED for fault in scenario.faults)
-        entropy = chance_of(scenario.seed, "entropy").randbytes
-        identities = make_identities(names, CLUSTER, entropy) if sealed else {}
-        self.tasks = Tasks(self.network, chance_of(scenario.seed, "tasks"))
+        self.identities = identities = Identities(self.network, names, scenario.hub)
+        self.tasks = Tasks(self.network, identities, chance_of(scenario.seed, "tasks"))
         tasks = self.tasks if scenario.tasks else None
         self.world = world = PeerWorld(scenario.seed, self.network, self.floor, planner, identities, tasks)
         self.floor.recurrent, self.floor.draft_model = scenario.recurrent, scenario.draft_model
@@ -94,13 +95,14 @@ class Simulation(CheckedRun):
         self.sites = {
             name: SimulatedSite(world, name, int(gib * GIB), seeds) for name, gib in scenario.memory_gib.items()
         }
-        self.users = []
+        self.users, self.accounts = [], []
         self._wrongs: dict[str, Wrong] = {}
         self._collect_s = COLLECT_S
 
     def run(self) -> RunOutcome:
         """Run the scenario to its end, or to the first violation."""
-        with deterministic(self.scenario.seed), self.tasks:
+        timeout = patch.object(capacity, "RECOVERY_TIMEOUT_S", self.scenario.recovery_timeout_s)
+        with deterministic(self.scenario.seed), self.tasks, timeout:
             try:
                 self._run()
             except Livelock as error:
@@ -127,27 +129,42 @@ class Simulation(CheckedRun):
         for number in range(self.scenario.users):
             name, chance = f"user{number}", chance_of(self.scenario.seed, "user", number)
             poisons = self.scenario.poisons and number == 0
-            at, tokens = names[number % len(names)], self.scenario.tokens
-            self.users.append(SimulatedUser(self.network, name, at, chance, poisons=poisons, tokens=tokens))
+            is_account = number < len(self.scenario.accounts)
+            at, tokens = (
+                self.scenario.accounts[number] if is_account else names[number % len(names)],
+                self.scenario.tokens,
+            )
+            user = SimulatedUser(
+                self.identities, name, at, chance, poisons=poisons, tokens=tokens, is_account=is_account
+            )
+            user.guests = [f"visitor{each}" for each in range(self.scenario.visitors)]
+            user.submits_again = self.scenario.has(FORGETFUL)
+            self.users.append(user)
+        self.accounts = [
+            SiteAccount(self.identities, site, chance_of(self.scenario.seed, "account", site), tuple(self.users))
+            for site in self.sites
+        ]
         for user in self.users[:1]:
             user.constraints = self.scenario.constraints
         for number in range(self.scenario.visitors):
             name, chance = f"visitor{number}", chance_of(self.scenario.seed, "visitor", number)
-            self.users.append(RemoteUser(self.network, name, names[-1 - number % len(names)], chance, tokens=5))
+            self.users.append(RemoteUser(self.identities, name, names[-1 - number % len(names)], chance, tokens=5))
         if self.scenario.trains:
             chance = chance_of(self.scenario.seed, "trainer")
-            self.users.append(TrainingUser(self.network, "trainer", names[-1], chance))
+            self.users.append(TrainingUser(self.identities, "trainer", names[-1], chance))
         if self.scenario.tasks:
             chance = chance_of(self.scenario.seed, "program")
-            self.users.append(TaskUser(self.tasks, self.network, "program", names[-1], chance))
+            self.users.append(TaskUser(self.tasks, self.identities, "program", names[-1], chance))
         for fault in self.scenario.faults:
             self.clock.at(fault.at_s, self._begin, fault)
+            if self.scenario.asks_between and fault.ends_s < self.healed_s:
+                self.clock.at(fault.ends_s, self._ask_everywhere)
         if not self._passes(self.healed_s):
             return
         self._heal()
         longer_s = TOKEN_S * max(0, self.scenario.tokens - TOKENS)
         if self._comes_good(HEALED, HEALING_S + 2 * longer_s):  # for the answers under way, and the next ones
-            for user in self.users:
+            for user in (*self.users, *self.accounts):
                 user.close()
             self._comes_good(AT_THE_END, LEAVING_S + longer_s)
 
@@ -188,12 +205,18 @@ class Simulation(CheckedRun):
         self.healed = True
         self.network.heal()
         self.restart(tuple(self.sites))
+        self._ask_everywhere()
+
+    def _ask_everywhere(self) -> None:
+        for account in self.accounts:
+            account.ask_all()
 
     def _end(self) -> None:
-        for user in self.users:
+        for user in (*self.users, *self.accounts):
             user.process.kill()
         for site in self.sites.values():
             site.kill()
+        self.identities.close()
 
     def after(self, seconds: float, work: Callable[..., object], *arguments: Any) -> None:
         """Schedule `work(*arguments)` for `seconds` from now."""
@@ -209,8 +232,13 @@ class Simulation(CheckedRun):
     def calm(self, one: str, other: str) -> bool:
         """Whether no fault has recently kept these two sites from reaching each other."""
         now_s = self.clock.now_s
+        # Sites behind routers meet through the hub, and expired ones need it.
+        third = self.scenario.hub if self.scenario.routers or self.scenario.has({"year"}) else other
+        pairs = (one, other), (one, third), (other, third if third != other else one)
         return not any(
-            fault.at_s <= now_s <= fault.ends_s + CALM_S and fault.parts(one, other) for fault in self.scenario.faults
+            fault.at_s <= now_s <= fault.ends_s + CALM_S and fault.parts(*pair)
+            for pair in pairs
+            for fault in self.scenario.faults
         )
 
     def dead(self, observer: str) -> list[str]:

@@ -17,12 +17,13 @@ sites = ["london"]
 from __future__ import annotations
 
 import tomllib
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any
 
 from mesh.common.user_text import decode
+from mesh.daemon.owner.planning.capacity import RECOVERY_TIMEOUT_S
 from mesh.errors import ConfigError
 from simulations.peers.faults import JOIN, Fault, draw, draw_join
 from simulations.peers.virtual.network import HOME, SYMMETRIC
@@ -36,6 +37,8 @@ FAULTY_S = 540.0
 MEMORY_GIB, JOB_GIB = (4, 5, 6, 8), 16.0
 #: Answers have fewer tokens than this, unless a scenario says more.
 TOKENS = 50
+#: The share of users who are their site's account, and that of seeds in which only the hub can be dialled.
+ACCOUNTS, HOMES = 2 / 3, 1 / 3
 #: A seed draws the constraints of its first user's job from these.
 CONSTRAINTS: tuple[Mapping[str, Any], ...] = (
     {},
@@ -79,6 +82,22 @@ class Scenario:
     #: Whether first stages run a draft model, so that a request which is alone in a ring gets draft trees.
     draft_model: bool = False
 
+    #: The sites whose accounts are the first users. The other users have tokens.
+    accounts: Sequence[str] = ()
+    #: Whether each site's account asks after every fault, or only after the last. Some races need an idle ring.
+    asks_between: bool = True
+    #: How long requests wait for capacity. A short time lets a sleep of seconds stand for a night.
+    recovery_timeout_s: float = RECOVERY_TIMEOUT_S
+
+    @property
+    def hub(self) -> str:
+        """The site that created the cluster: the first that others can dial."""
+        return next(name for name in self.first_sites if name not in self.routers)
+
+    def has(self, kinds: Collection[str]) -> bool:
+        """Whether a fault is of one of these kinds."""
+        return any(fault.kind in kinds for fault in self.faults)
+
     @property
     def first_sites(self) -> list[str]:
         """The sites that are there from the beginning. The others join later."""
@@ -98,13 +117,17 @@ def of_seed(seed: int, sites: int = 8, faulty_s: float = FAULTY_S, kinds: Sequen
     if (join := draw_join(chance, f"s{sites}", faulty_s, kinds)) is not None:
         memory_gib[f"s{sites}"] = float(chance.choice(MEMORY_GIB))
         faults = tuple(sorted((*faults, join), key=lambda fault: fault.at_s))
-    return Scenario(seed, memory_gib, faults, users, faulty_s, poisons, trains, tasks, TOKENS, visitors, constraints)
+    drawn = Scenario(seed, memory_gib, faults, users, faulty_s, poisons, trains, tasks, TOKENS, visitors, constraints)
+    drawn = replace(drawn, accounts=[name for name in chance.sample(names, users) if chance.random() < ACCOUNTS])
+    if sleeps_s := [fault.for_s for fault in faults if fault.kind == "sleep"]:
+        drawn = replace(drawn, recovery_timeout_s=max(sleeps_s) / 3)
+    return behind_routers(drawn, sites) if chance.random() < HOMES else drawn
 
 
 def behind_routers(scenario: Scenario, count: int) -> Scenario:
-    """The scenario with `count` sites behind NAT, chosen by its seed. One of the initial sites stays public."""
+    """The scenario with `count` sites behind NAT, chosen by its seed. The hub stays public."""
     chance = chance_of(scenario.seed, "routers")
-    names = sorted(scenario.memory_gib.keys() - {chance.choice(scenario.first_sites)})
+    names = sorted(scenario.memory_gib.keys() - {scenario.hub})
     chosen = chance.sample(names, min(count, len(names)))
     return replace(scenario, routers={name: chance.choice((HOME, HOME, SYMMETRIC)) for name in chosen})
 
@@ -119,7 +142,10 @@ def read(path: Path, seed: int) -> Scenario:
             raise ConfigError(f"{', '.join(sorted(unknown))}: no such key")
         scenario = Scenario(seed, faults=faults, **document)
         Constraints.parse(scenario.constraints)
-        if absent := {name for fault in faults for name in fault.sites} - scenario.memory_gib.keys():
+        if (
+            absent := {name for fault in faults for name in fault.sites}.union(scenario.accounts)
+            - scenario.memory_gib.keys()
+        ):
             raise ConfigError(f"{', '.join(sorted(absent))}: such a site is not in memory_gib")
         if not scenario.first_sites:
             raise ConfigError("no site is there at first: leave one out of the faults of the kind join")

@@ -27,7 +27,7 @@ class ScenarioSource:
     kinds: Sequence[str] = ()
     #: See `Scenario.tokens`.
     tokens: int = TOKENS
-    #: How many sites can only dial out.
+    #: How many sites can only dial out; with 0 the seed decides.
     routers: int = 0
     #: See `Scenario.recurrent`.
     recurrent: bool = False
@@ -40,7 +40,7 @@ class ScenarioSource:
             return read(self.file, seed)
         drawn = of_seed(seed, self.sites, self.faulty_s, self.kinds)
         drawn = replace(drawn, tokens=self.tokens, recurrent=self.recurrent, draft_model=self.draft_model)
-        return behind_routers(drawn, self.routers)
+        return behind_routers(drawn, self.routers) if self.routers else drawn
 
 
 def run_all(

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection
-from typing import Final
 
 import trio
 
@@ -18,7 +17,6 @@ from simulations.peers.virtual.network import SYMMETRIC, PeerNetwork
 
 #: How often tunnels are checked, and after how long a silent one is closed.
 LOOK_S, SILENT_S = 0.5, 5.0
-PORT: Final = 7700
 
 
 class SimulatedSwitch:
@@ -40,7 +38,7 @@ class SimulatedSwitch:
             now_s = trio.current_time()
             for site in direct:
                 if network.reaches(own, site) and network.reaches(site, own):
-                    received_s[site] = now_s if f"{site}:{PORT}" in network.servers else -math.inf
+                    received_s[site] = now_s if network.address(site) in network.servers else -math.inf
             paths = SitePaths(
                 outbound=OutboundCause.UNREACHABLE if own in routers else None,
                 public=(own,) if own in routers else (),
@@ -62,7 +60,7 @@ class SimulatedSwitch:
 
     def control_address(self, site: str) -> str:
         """The `host:port` at which this daemon calls the peer of `site`."""
-        return f"{site}:{PORT}"
+        return self._network.address(site)
 
     client_address = control_address
 

@@ -34,11 +34,11 @@ from mesh.tasks.client.runner import Runner
 from mesh.tasks.client.work import Ref, Work
 from mesh.tasks.messages import Needs, TaskEnd, TaskOutcome, pack
 from mesh.wire.v1 import tasks_pb2_grpc
+from simulations.peers.identities import Identities
 from simulations.peers.user import Client, SimulatedUser
-from simulations.peers.virtual.calls import VirtualAccount
+from simulations.peers.virtual.calls import VirtualCredentials
 from simulations.peers.virtual.network import PeerNetwork
 from simulations.peers.virtual.process import VirtualProcess, running
-from simulations.peers.virtual.server import authenticate
 from simulations.peers.workers.task import STAYS, SimulatedTaskProcess, made_of
 
 #: How long a fork takes.
@@ -53,7 +53,8 @@ SECONDS: Final = (0.0005, 0.0005, 0.05, 0.5, 2.0)
 class Tasks:
     """The shared state for running tasks at sites, and the violations found (`wrongs`). A context manager."""
 
-    def __init__(self, network: PeerNetwork, chance: random.Random) -> None:
+    def __init__(self, network: PeerNetwork, identities: Identities, chance: random.Random) -> None:
+        self._identities = identities
         self.network = network
         self.chance = chance
         self.wrongs: list[str] = []
@@ -75,7 +76,7 @@ class Tasks:
         """The credentials of the simulated process that is running."""
         program = running()
         assert program is not None
-        return VirtualAccount(self.network, program).credentials("", "local user")
+        return VirtualCredentials(self.network, program, partial(self._identities.proof, program.name, program.place))
 
     async def serve(
         self,
@@ -85,6 +86,7 @@ class Tasks:
         view: MeshView,
         reaching: PeerDialer,
         *,
+        guard: Guard,
         task_status: trio.TaskStatus[Service] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Run tasks at a site until cancelled. `task_status` gets the site's gRPC service for tasks."""
@@ -102,9 +104,9 @@ class Tasks:
             servicer = TaskServicer(
                 view,
                 partial(gossip.entries, OFFER),
-                Guard(authenticate).caller,
+                guard.caller,
                 reaching.passing_on,
-                lambda shown: Connection(f"{site}:7700", self._credentials()),
+                lambda shown: Connection(self.network.address(site), self._credentials()),
                 host=host,
                 weights=cast("Any", None),  # for objects larger than those here
                 everybody=True,
@@ -148,7 +150,7 @@ class TaskUser(SimulatedUser):
         return any(began_s > when_s for began_s in self._served_s)
 
     async def _use(self, client: Client) -> None:
-        runner, started = Runner(f"{self.site}:7700", None), Future[Any]()
+        runner, started = Runner(client.address, None), Future[Any]()
         runner._loop = trio.lowlevel.current_trio_token()  # so it starts no thread
         async with trio.open_nursery() as nursery:
             nursery.start_soon(runner._run, started)

@@ -30,7 +30,7 @@ class TrainingUser(SimulatedUser):
     """A simulated user who submits a training job, waits until it is over, and submits another one."""
 
     def __init__(self, *arguments: Any) -> None:
-        """`arguments` are passed on to `SimulatedUser`: the network, the user's name and site, and a random
+        """`arguments` are passed on to `SimulatedUser`: the identities, the user's name and site, and a random
         generator.
         """
         super().__init__(*arguments)

@@ -13,14 +13,15 @@ import trio
 
 from mesh.client import aio
 from mesh.client.base import R
+from mesh.daemon.jobs.rights import MEMBERS
 from mesh.errors import JobNotFound, MeshError, PlanError, RequestError
 from mesh.protocol.job_states import ENDED
 from mesh.protocol.options import Options
 from mesh.protocol.values import JobStatus
 from mesh.rpc.channel import Connection
+from simulations.peers.identities import Identities
 from simulations.peers.tokens import BREAKS, CRASHES, FAILS, FIRST_TOKEN, VOCABULARY, tokens_of
-from simulations.peers.virtual.calls import VirtualAccount
-from simulations.peers.virtual.network import PeerNetwork
+from simulations.peers.virtual.calls import VirtualCredentials
 from simulations.peers.virtual.process import VirtualProcess
 
 #: The name of the only model.
@@ -65,17 +66,27 @@ class RequestOutcome:
 
 
 class Client(aio.Mesh):
-    """The real client over the virtual network. Request ids are drawn from `chance`."""
+    """The real client over the virtual network, at the peer of the site `at` (default: its process's).
 
-    def __init__(self, network: PeerNetwork, process: VirtualProcess, address: str, chance: random.Random) -> None:
-        self._network = network
+    It has the token of `user`, or else is that site's account. Request ids are drawn from `chance`.
+    """
+
+    def __init__(
+        self, identities: Identities, process: VirtualProcess, chance: random.Random, user: str = "", at: str = ""
+    ) -> None:
+        self._identities = identities
         self._process = process
         self._chance = chance
-        super().__init__(address)
+        self._user = user
+        self._site = at or process.place
+        super().__init__(identities.network.address(self._site), token=user or None)
 
     def _dial(self, address: str) -> Connection:
-        account = VirtualAccount(self._network, self._process)
-        return _Connection(address, account.credentials(address, f"local {self._process.name}"))
+        site, host = self._site, address.partition(":")[0]
+        if not self._user and host != site:
+            address = f"{host}:1"  # without a token, the handshake with another machine fails
+        proof = partial(self._identities.proof, self._user, site)
+        return _Connection(address, VirtualCredentials(self._identities.network, self._process, proof))
 
     def _identified(self, request: R) -> R:
         request.request = request.request or self._chance.randbytes(12).hex()
@@ -93,15 +104,26 @@ class SimulatedUser:
 
     def __init__(
         self,
-        network: PeerNetwork,
+        identities: Identities,
         name: str,
         site: str,
         chance: random.Random,
         *,
         poisons: bool = False,
         tokens: int = 50,
+        is_account: bool = False,
     ) -> None:
-        """With `poisons` some prompts make workers fail. Answers have fewer than `tokens` tokens."""
+        """With `poisons` some prompts make workers fail. Answers have fewer than `tokens` tokens.
+
+        Unless the user `is_account` of its site, it has a token.
+        """
+        self.is_account = is_account
+        #: The job that has served this user, and so has to stay.
+        self.wanted = ""
+        #: Whether the user replaces such a job if no peer lists it.
+        self.submits_again = False
+        #: The token holders who may use the user's jobs.
+        self.guests: list[str] = []
         self.name = name
         self.site = site
         self.answers: list[RequestOutcome] = []
@@ -112,8 +134,9 @@ class SimulatedUser:
         self.at_once = 1
         #: The constraints of the user's jobs, unless no plan meets them.
         self.constraints: Mapping[str, Any] = {}
-        self.process = VirtualProcess(network.clock, name, site, self._run, on_end=self._ended)
-        self._network = network
+        self.process = VirtualProcess(identities.network.clock, name, site, self._run, on_end=self._ended)
+        self._identities = identities
+        self._network = identities.network
         self._chance = chance
         self._poisons = poisons
         self._tokens = tokens
@@ -152,7 +175,7 @@ class SimulatedUser:
                 await self._try(partial(self._cancel, lambda status: status.id in self._jobs - {self._job}))
 
     async def _try(self, work: Callable[[Client], Awaitable[None]]) -> bool:
-        client = Client(self._network, self.process, f"{self.site}:7700", self._chance)
+        client = Client(self._identities, self.process, self._chance, "" if self.is_account else self.name)
         try:
             await work(client)
         except MeshError as error:
@@ -163,19 +186,24 @@ class SimulatedUser:
         return True
 
     async def _use(self, client: Client) -> None:
-        job = await self._find(client) or await self._submit(client)
+        if self.wanted and not self.submits_again:
+            job = await client.job(self.wanted)
+        else:
+            job = await self._find(client) or await self._submit(client)
         self._job = job.id
         self._jobs.add(job.id)
         await job.wait(WAIT_S)
+        self.wanted = job.id
         while not self._closing.is_set():
             await self._ask_at_once(job)
             await self._pause(2.0)
 
     async def _submit(self, client: Client) -> aio.Job:
+        users = [*self.guests, MEMBERS] if self.guests and self.is_account else self.guests
         if self.constraints:
             with suppress(PlanError):
-                return await client.submit(MODEL_NAME, "auto", {"concurrency": 4, **self.constraints})
-        return await client.submit(MODEL_NAME, "auto", {"concurrency": 4})
+                return await client.submit(MODEL_NAME, "auto", {"concurrency": 4, **self.constraints}, users=users)
+        return await client.submit(MODEL_NAME, "auto", {"concurrency": 4}, users=users)
 
     async def _find(self, client: Client) -> aio.Job | None:
         """The user's current job if it has not ended. It may have another owner by now."""
@@ -186,7 +214,8 @@ class SimulatedUser:
         """Cancel this user's remaining jobs, including those at another peer and those whose submission got no
         reply.
         """
-        await self._cancel(lambda status: status.id in self._jobs or status.submitter == f"local@{self.site}", client)
+        own = f"local@{self.site}" if self.is_account else self.name
+        await self._cancel(lambda status: status.submitter == own, client)
 
     async def _cancel(self, which: Callable[[JobStatus], bool], client: Client) -> None:
         for status in await client.jobs():

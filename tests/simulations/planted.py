@@ -14,14 +14,18 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from unittest import mock
 
+from seeds import PINNED
+
 from mesh.daemon.host.hosted import HostedJobs
 from mesh.daemon.host.service import PeerService
+from mesh.daemon.jobs.rights import Rights
 from mesh.daemon.network.view import MeshView
 from mesh.daemon.owner.deployment.live_epoch import LiveEpoch
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.requests import manager, streams
 from mesh.daemon.owner.requests.request import Request
+from mesh.daemon.services.any_job import AnyJob
 from mesh.daemon.tasks.dispatcher import Dispatcher
 from mesh.daemon.tasks.objects import Objects
 from mesh.gossip.membership.absent import Absentees
@@ -33,7 +37,7 @@ from mesh.training.replica import ModelCopy
 from mesh.worker.ring.epochs import EpochLoop
 from mesh.worker.ring.scheduling.kv_cache import KVCacheManager
 from mesh.worker.ring.scheduling.scheduler import Scheduler
-from simulations.peers.faults import JOIN, KINDS, Fault
+from simulations.peers.faults import Fault
 from simulations.peers.run import RunOutcome, Simulation
 from simulations.peers.scenario import of_seed
 
@@ -86,8 +90,8 @@ def _with(original: Callable[..., object], broken: Callable[..., object]) -> Cal
 
 def run(seed: int, kinds: Sequence[str] = (), **changes: object) -> RunOutcome:
     """A small simulation, with faults of these kinds or of any. `changes` of its scenario are for every seed."""
-    kinds = kinds or [kind for kind in KINDS if kind != JOIN]  # a further site shows none of the bugs, and takes time
-    return Simulation(replace(of_seed(seed, SITES, FAULTY_S, kinds), **changes)).run()
+    drawn = replace(of_seed(seed, SITES, FAULTY_S, kinds or PINNED), accounts=(), routers={}, asks_between=False)
+    return Simulation(replace(drawn, **changes)).run()
 
 
 BUGS: dict[str, Bug] = {}
@@ -292,6 +296,20 @@ def a_result_is_told_for_another_task(patch):
     def ended(original, self, process, *arguments):
         process.tasks.rotate()
         return original(self, process, *arguments)
+
+
+@bug("wanted_models_answer_everyone", **pinned(6, Fault("worker", 9, 0, ("s1",))))
+def a_peer_knows_no_job_of_another(patch):
+    @patch(AnyJob, "site_of")
+    def site_of(original, self, job):
+        return None
+
+
+@bug("private_jobs_stay_private", **pinned(6, Fault("worker", 9, 0, ("s1",))))
+def every_job_is_open_to_members(patch):
+    @patch(Rights, "is_for_members")
+    def is_for_members(original, self, *, is_open):
+        return True
 
 
 def main() -> int:

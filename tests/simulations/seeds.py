@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import pytest
 
+from simulations.peers.faults import JOIN, KINDS
 from simulations.peers.run import Simulation
 from simulations.peers.scenario import of_seed
 
 FAULTY_S = 20.0
+#: The kinds that pinned seeds draw from. With another one, each would draw other faults.
+PINNED = [kind for kind in KINDS if kind not in {JOIN, "sleep", "address", "hub", "year", "date"}]
 
 
 def numbered(count: int, in_suite: int) -> list:

@@ -40,14 +40,14 @@ def play(memory_gib, script):
         async def _run(self):
             await trio.sleep(8)
             chance = chance_of(1, "client")
-            clients = {name: Client(simulation.network, self.process, f"{name}:7700", chance) for name in memory_gib}
+            clients = {name: Client(simulation.identities, self.process, chance, at=name) for name in memory_gib}
             await script(simulation, clients)
             done.append(True)
 
     with deterministic(1), simulation.tasks:
         try:
             simulation.restart(list(memory_gib))
-            user = Scripted(simulation.network, "user", next(iter(memory_gib)), chance_of(1, "user"))
+            user = Scripted(simulation.identities, "user", next(iter(memory_gib)), chance_of(1, "user"))
             simulation.users.append(user)
             while not done and user.fault is None and simulation.clock.now_s < 900:
                 if not simulation._passes(simulation.clock.now_s + 1):

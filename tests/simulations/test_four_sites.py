@@ -4,6 +4,6 @@ import pytest
 from seeds import check, numbered
 
 
-@pytest.mark.parametrize("seed", numbered(90, in_suite=15))
+@pytest.mark.parametrize("seed", numbered(90, in_suite=7))
 def test_a_seed_shows_nothing_wrong(seed):
     check(seed, sites=4)

@@ -6,10 +6,12 @@ from dataclasses import replace
 import pytest
 
 from mesh.cli.view.links import lost
+from mesh.daemon.host.service import PeerService
 from mesh.daemon.owner.planning import capacity
+from mesh.daemon.owner.planning.planning import RingPlanner
 from mesh.daemon.owner.restart.stored import StoredJob
 from mesh.daemon.owner.succession.record import pack_job
-from mesh.errors import ModelError, PeerUnreachable, PlanError
+from mesh.errors import ModelError, NotAllowed, PeerUnreachable, PlanError
 from mesh.wire.v1.mesh_pb2 import DrainRequest
 from simulations.peers import peer
 from simulations.peers.checks import ALWAYS, HEALED
@@ -54,6 +56,11 @@ class Sites:
             self.wait(gap_s)
         self.until(lambda: not any(self.sites[name].runs for name in names))
 
+    def begin(self, kind, for_s, site):
+        fault, scenario = Fault(kind, self.simulation.clock.now_s, for_s, (site,)), self.simulation.scenario
+        self.simulation.scenario = replace(scenario, faults=(*scenario.faults, fault))  # for the checks
+        fault.begin(self.simulation)
+
     def jobs(self):
         return [
             each.job for site in self.sites.values() if site.runs for each in site.registry or () if not each.job.ended
@@ -66,12 +73,12 @@ class Sites:
             self.until(lambda: [job.state for job in self.jobs()] == ["ready"])
         return self.jobs()[0]
 
-    def ask(self, site, work):
-        """What a client at a site gets from `work(client)`."""
+    def ask(self, site, work, user=""):
+        """What a client at a site gets from `work(client)`, as its account or with the token of `user`."""
         found = []
 
         async def run():
-            client = Client(self.simulation.network, process, f"{site}:7700", self._chance)
+            client = Client(self.simulation.identities, process, self._chance, user)
             try:
                 found.append(await work(client))
             finally:
@@ -93,11 +100,11 @@ class Sites:
 
         self.ask(site, cancel)
 
-    def answers(self, site, job):
+    def answers(self, site, job, user=""):
         async def generate(client):
             return (await (await client.job(job.id)).generate([20, 21], max_tokens=3, ignore_eos=True)).token_ids
 
-        return list(self.ask(site, generate)) == tokens_of("toy", [20, 21], 3)
+        return list(self.ask(site, generate, user)) == tokens_of("toy", [20, 21], 3)
 
 
 @contextmanager
@@ -134,7 +141,7 @@ def test_a_job_comes_back_once_with_all_that_it_had(how, stopped, stop_gap_s, st
         assert (job.id, job.names, job.constraints) == (before.id, ["house"], before.constraints)
         assert (job.rights.submitter, job.rights.granted) == ("local@a", {"ada"})
         assert len(job.plan.stages) == 3 and (stop_gap_s or job.plan.stages == stages)
-        assert mesh.answers("c", job)
+        assert mesh.answers("c", job, "ada")
         assert [name for name, site in mesh.sites.items() if site.disk.served] == [job.owner]
 
 
@@ -323,7 +330,7 @@ def test_a_model_that_several_sites_list_is_served_once_and_keeps_its_job_over_a
     with running(a={"serve": [LISTED]}, b={"serve": [LISTED]}, c={"serve": [LISTED]}) as mesh:
         before = mesh.served()
         assert (before.names, before.plan.context, before.rights.granted) == (["house"], 512, {"ada"})
-        assert before.counter == 1 and mesh.answers("b", before)
+        assert before.counter == 1 and mesh.answers("b", before, "ada")
         mesh.stop(SITES)
         mesh.start(sorted(SITES, key=before.owner.__eq__), 10)  # its owner is the last
         job = mesh.served()
@@ -345,7 +352,8 @@ def test_a_listed_model_is_not_begun_again_while_an_owner_that_publishes_no_key_
 
 def test_a_listed_model_stays_cancelled_until_a_site_that_lists_it_starts():
     with running(a={"serve": [LISTED]}, b={"serve": [LISTED]}) as mesh:
-        mesh.cancel("c", mesh.served())
+        job = mesh.served()
+        mesh.cancel(job.owner, job)
         mesh.wait(20)
         assert not mesh.jobs()
         mesh.stop("a")
@@ -398,6 +406,63 @@ def test_a_site_that_was_cut_off_yields_to_the_owner_within_seconds(names, gib, 
         mesh.simulation.network.heal()
         mesh.until(lambda: len(mesh.jobs()) == 1, 12)
         assert mesh.served() is job and mesh.answers(cut_off, job)
+
+
+@pytest.mark.parametrize(("names", "kind"), [("abc", "cut-off"), ("ab", "sleep")])
+def test_an_owner_that_was_away_yields_to_the_one_that_served_meanwhile(names, kind):
+    with running(names, 12) as mesh:
+        job = mesh.submit()
+        mesh.begin(kind, 20, "a")
+        mesh.wait(19)
+        (heir,) = (each for each in mesh.jobs() if each.owner != "a")
+        if kind == "cut-off":
+            while job.counter <= heir.counter:
+                mesh.begin("worker", 0, "a")
+                mesh.begin(kind, 8, "a")
+                mesh.wait(6)
+        assert job.is_ready and heir.is_ready
+        mesh.until(lambda: len(mesh.jobs()) == 1, 20)
+        assert mesh.served() is heir and mesh.answers("a", heir)
+
+
+def test_a_job_that_was_yielded_to_a_site_that_does_not_have_it_comes_back():
+    with running("ab") as mesh:
+        job, site = mesh.submit(), mesh.sites["a"]
+        site.process.call(site.registry.give_up, job.id, "b")
+        assert mesh.served().id == job.id and mesh.answers("b", job)
+
+
+@pytest.mark.parametrize("step", [(PeerService, "prepare"), (RingPlanner, "following")], ids=["loading", "planning"])
+def test_a_served_model_whose_files_fail_in_a_recovery_waits_and_returns_with_them(monkeypatch, step):
+    async def fail(*arguments):
+        raise ModelError("the disk is not mounted")
+
+    with running("ab") as mesh:
+        job = mesh.submit()
+        with monkeypatch.context() as broken:
+            broken.setattr(*step, fail)
+            mesh.begin("crash", 20, "b")
+            mesh.until(lambda: "the disk is not mounted" in job.lacking, 60)
+        assert mesh.served() is job and mesh.answers("b", job)
+
+
+@pytest.mark.parametrize(("kind", "site"), [("year", "a"), ("year", "b"), ("date", "a"), ("address", "b")])
+def test_a_model_answers_every_account_after_a_jump_of_the_clock_or_a_move(kind, site):
+    fault = Fault(kind, 10, 4, (site,))
+    assert not Simulation(Scenario(1, dict.fromkeys("ab", 6), (fault,), 1, 15, accounts=["b"])).run().wrongs
+
+
+def test_a_token_holder_grants_at_a_peer_that_does_not_own_the_job():
+    async def grant(client):
+        await (await client.job(job.id)).grant("kim")
+
+    with running("ab") as mesh:
+        mesh.ask("a", lambda client: client.submit("toy"), "ada")
+        job = mesh.served()
+        with pytest.raises(NotAllowed, match="ask ada"):
+            mesh.ask("b", grant, "kim")
+        mesh.ask("b", grant, "ada")
+        assert mesh.answers("b", job, "kim")
 
 
 @pytest.mark.parametrize(("names", "state"), [("abc", "ready"), ("ab", "recovering")])

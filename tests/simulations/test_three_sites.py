@@ -1,14 +1,29 @@
 """The mixed scenario of faults at three sites. The other half runs in a file of its own, on another core."""
 
+from dataclasses import replace
+
 import pytest
-from seeds import check, numbered
+from seeds import FAULTY_S, PINNED, check, numbered
+
+from simulations.peers.faults import Fault
+from simulations.peers.run import Simulation
+from simulations.peers.scenario import Scenario, of_seed
 
 
-@pytest.mark.parametrize("seed", numbered(110, in_suite=25))
+@pytest.mark.parametrize("seed", numbered(110, in_suite=18))
 def test_a_seed_shows_nothing_wrong(seed):
     check(seed, sites=3)
 
 
 @pytest.mark.parametrize("seed", [6016, 6054])
 def test_a_request_that_crashes_a_worker_before_the_ring_is_ready_is_ended(seed):
-    check(seed, sites=3)
+    assert (
+        not Simulation(replace(of_seed(seed, 3, FAULTY_S, PINNED), accounts=(), routers={}, asks_between=False))
+        .run()
+        .wrongs
+    )
+
+
+@pytest.mark.parametrize("fault", [Fault("crash", 8, 8, ("a", "b")), Fault("date", 2, 10, ("a",), 0.0)], ids=str)
+def test_tasks_run_again_after_all_peers_were_lost_or_a_clock_was_wrong(fault):
+    assert not Simulation(Scenario(1, {"a": 6, "b": 6}, (fault,), 0, 16, tasks=True)).run().wrongs

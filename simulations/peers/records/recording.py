@@ -21,8 +21,8 @@ from mesh.daemon.page.feed import PERIOD_S
 from mesh.daemon.page.journal import Journal
 from mesh.daemon.page.recordings import FORMAT, FORMAT_TOPIC
 from simulations.peers.faults import Fault
-from simulations.peers.identities import START_S
-from simulations.peers.peer import CLUSTER, SimulatedSite
+from simulations.peers.identities import CLUSTER, START_S
+from simulations.peers.peer import SimulatedSite
 from simulations.peers.records.output import lines_to
 from simulations.peers.run import Simulation
 

@@ -209,11 +209,11 @@ class VirtualChannel:
 
     @property
     def _power_cuts(self) -> int:
-        """The number of events so far that break this channel's connection: power cuts at either end, and lost
-        relays.
+        """The number of events so far that break this channel's connection: power cuts at either end, and
+        `PeerNetwork.resets`.
         """
         network, here = self.network, self.process.place
-        return network.outages[here] + network.outages[self._there] + network.lost_relays(here, self._there)
+        return network.outages[here] + network.outages[self._there] + network.resets(here, self._there)
 
     def _look(self) -> None:
         """Emulate gRPC's keepalive pings, which it sends while calls are open."""
@@ -248,31 +248,16 @@ class VirtualChannel:
             call.cancel()
 
 
-class VirtualAccount:
-    """A stand-in for `mesh.daemon.trust.account.LocalPeers` whose credentials are plain names instead of keys."""
+class VirtualCredentials(Credentials):
+    """The credentials of one simulated gRPC channel. `proof(address)` returns a call's `authorization`."""
 
-    def __init__(self, network: PeerNetwork, process: VirtualProcess) -> None:
-        self._network = network
-        self._process = process
-
-    def credentials(self, address: str, proof: str = "") -> Credentials:
-        """The credentials for calls to the peer at `address`."""
-        return _Credentials(self._network, self._process, proof or f"peer {self._process.name}")
-
-    def passing_on(self, address: str) -> Credentials:
-        """The credentials for forwarding a user's call to the peer at `address`."""
-        return self.credentials(address, "local user")
-
-
-class _Credentials(Credentials):
-    """Client credentials that open simulated gRPC channels instead of real ones."""
-
-    def __init__(self, network: PeerNetwork, process: VirtualProcess, proof: str) -> None:
-        super().__init__(None, lambda: proof)
+    def __init__(self, network: PeerNetwork, process: VirtualProcess, proof: Callable[[str], str]) -> None:
+        super().__init__(None, lambda: proof(self.at))
         object.__setattr__(self, "_place", (network, process))
 
     def channel(self, address: str, options: list[tuple[str, Any]]) -> Any:
         """Open a simulated gRPC channel to the server at the given address."""
+        object.__setattr__(self, "at", address)
         network, process = self._place  # type: ignore[attr-defined]
         settings = dict(options)
         pings = Pings(settings["grpc.keepalive_time_ms"], settings["grpc.keepalive_timeout_ms"])

@@ -110,6 +110,10 @@ class PeerNetwork:
         self.dark: set[str] = set()
         #: How often each machine has lost power, and with it the state of its connections.
         self.outages: Counter[str] = Counter()
+        #: How often each site has got a new IP address, which ends its connections to other sites.
+        self.renumbered: Counter[str] = Counter()
+        #: How often each site's peer has moved to an address that the others do not know.
+        self.moves: Counter[str] = Counter()
         #: The kind of router of each site that can only dial out.
         self.routers: Mapping[str, str] = {}
         #: The relay of each pair that needs one, and how often it has lost one.
@@ -121,6 +125,22 @@ class PeerNetwork:
         self._paths: dict[tuple[str, str], VirtualPath] = {}
         self._hash = sha256()
         self._note = note
+
+    def address(self, site: str) -> str:
+        """The present `host:port` of a site's peer."""
+        return f"{site}:{7700 + self.moves[site]}"
+
+    def answers(self, source: str, address: str) -> bool:
+        """Whether a running peer at `address` would answer the site `source` now."""
+        server, target = self.servers.get(address), address.partition(":")[0]
+        is_running = server is not None and not server.process.stopped
+        return is_running and self.reaches(source, target) and self.reaches(target, source)
+
+    def resets(self, one: str, other: str) -> int:
+        """How often the network has ended all connections between two sites."""
+        if one == other:
+            return 0
+        return self.renumbered.get(one, 0) + self.renumbered.get(other, 0) + self.lost_relays(one, other)
 
     def trouble(self, key: object, trouble: Trouble | None) -> None:
         """Start a fault under `key`, or end the fault with that key if `trouble` is None."""
@@ -334,7 +354,7 @@ class VirtualStream:
 
     def _count_outages(self) -> tuple[int, int]:
         source, target = self._ends
-        return self._network.outages[source], self._network.outages[target] + self._network.lost_relays(source, target)
+        return self._network.outages[source], self._network.outages[target] + self._network.resets(source, target)
 
     def send(self, *item: Any, size_bytes: int = 0) -> None:
         """Send an item to the other end of the simulated connection, reliably and in order."""

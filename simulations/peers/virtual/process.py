@@ -18,6 +18,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import copy_context
 from typing import Any, Final, TypeVar
+from unittest.mock import patch
 
 import trio
 from trio import sleep as trio_sleep
@@ -26,6 +27,7 @@ from trio._core._ki import KIManager
 
 from mesh.gossip.alarm import Alarm as RealAlarm
 from simulations.clock import VirtualClock
+from simulations.peers.virtual.certificates import fixed_sizes
 
 T = TypeVar("T")
 
@@ -55,7 +57,8 @@ def deterministic(seed: int) -> Iterator[None]:
     trio.sleep = _sleep
     gc.disable()  # when it runs depends on what ran before, and finalizers are part of the program
     try:
-        yield
+        with fixed_sizes(), patch("os.fsync", lambda descriptor: None):  # no file outlasts the run
+            yield
     finally:
         trio_run._ALLOW_DETERMINISTIC_SCHEDULING = before[0]  # type: ignore[misc]
         trio_run._r.setstate(before[1])
@@ -290,10 +293,10 @@ class VirtualProcess:
         """
         until_s = self._clock.now_s + seconds
         if until_s > self._stopped_until_s:
+            if clock_stops:
+                self._time.ahead_s -= min(seconds, until_s - self._stopped_until_s)
             self._stopped_until_s = until_s
             self._arm(until_s)
-        if clock_stops:
-            self._time.ahead_s -= seconds
 
     def drift(self, rate: float) -> None:
         """Change the rate of the process's clock from now on."""

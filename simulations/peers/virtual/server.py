@@ -18,8 +18,7 @@ from mesh.daemon.jobs.appointments import Appointment
 from mesh.daemon.services.server import KEEPALIVE_MS, KEEPALIVE_TIMEOUT_MS, CallContext, Service
 from mesh.daemon.services.slots import Slots
 from mesh.daemon.trust.guard import Guard
-from mesh.errors import IdentityError, MeshError
-from mesh.identity.users.tokens import Principal
+from mesh.errors import MeshError
 from mesh.rpc.errors import RpcFailure
 from mesh.wire.errors import ending
 from mesh.wire.v1 import peer_pb2
@@ -59,6 +58,7 @@ class ServerCall:
         self._server = server
         self._back = back
         self._lost_s = math.inf
+        self._resets = network.resets(server.process.place, call.process.place)
         network.clock.at(network.clock.now_s + KEEPALIVE_S, self._look)
 
     def cancel(self) -> None:
@@ -72,13 +72,12 @@ class ServerCall:
         if self.done:
             return
         here, there, now_s = self._server.process.place, self.caller.place, self._network.clock.now_s
-        if self.caller.alive and self._network.reaches(here, there) and self._network.reaches(there, here):
+        is_open = self.caller.alive and self._resets == self._network.resets(here, there)
+        if is_open and self._network.reaches(here, there) and self._network.reaches(there, here):
             self._lost_s = math.inf
         else:
             self._lost_s = min(self._lost_s, now_s)
-        if now_s - self._lost_s >= KEEPALIVE_TIMEOUT_S or (
-            not self.caller.alive and self._network.reaches(here, there)
-        ):
+        if now_s - self._lost_s >= KEEPALIVE_TIMEOUT_S or (not is_open and self._network.reaches(here, there)):
             self._server.process.call(self.scope.cancel)
         else:
             self._network.clock.at(now_s + KEEPALIVE_S, self._look)
@@ -115,6 +114,7 @@ class VirtualServer:
         address: str,
         services: Iterable[Service],
         *,
+        guard: Guard,
         stale: Callable[[str], None],
         hosts: Callable[[Any], bool],
     ) -> None:
@@ -122,7 +122,7 @@ class VirtualServer:
         self._network = network
         self._address = address
         self._methods: dict[str, Any] = {}
-        self._guard = Guard(authenticate)
+        self._guard = guard
         self._slots = Slots()
         self._nursery: trio.Nursery | None = None
         self._open: dict[ServerCall, None] = {}
@@ -232,11 +232,3 @@ class VirtualServer:
 
 def _of_job(request: Any) -> bool:
     return "epoch" in request.DESCRIPTOR.fields_by_name
-
-
-def authenticate(proof: str) -> Principal:
-    """The principal of a simulated credential, which is `peer SITE` or `local NAME`."""
-    kind, _, name = proof.partition(" ")
-    if kind not in ("peer", "local"):
-        raise IdentityError("no proof")
-    return Principal(kind, name, "administer" if kind == "local" else "", proof.encode(), 0)
