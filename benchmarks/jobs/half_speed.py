@@ -13,7 +13,8 @@ import time
 from collections.abc import Iterator
 from typing import Final
 
-PERIOD_S: Final = 200e-6
+#: In a virtual machine each period also costs a timer's interrupt, which a shorter one would make count.
+PERIOD_S: Final = 500e-6
 
 
 @contextlib.contextmanager

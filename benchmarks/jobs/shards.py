@@ -60,6 +60,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             with peers(places if rtt_ms else places[:1] * 2, options.llama_library, speeds) as fleet:
                 wait_measured(fleet, line)
                 ours, plans = _serve(fleet, options.model)
+                ours += [_serve_at_second(fleet, options.model)] if options.slow else []
                 _pin_workers(fleet)
                 with half_speed(_cores()[1]) if options.slow else contextlib.nullcontext():
                     answers = _race([*ours, *theirs], list(itertools.islice(prompts, options.count)), options.tokens)
@@ -124,6 +125,14 @@ def _serve(fleet: Fleet, model: Path) -> tuple[list[ChatServer], dict[str, dict[
             )
             asked = {"shards": [1 if name == SHARDS else 2]}
     return servers, plans
+
+
+def _serve_at_second(fleet: Fleet, model: Path) -> ChatServer:
+    """Start a job on the slowed device alone, which shows how slow that really is."""
+    with mesh.connect(fleet.address(FIRST)) as client:
+        job = client.submit(model.resolve(), "auto", {"sites": ["site1"], "draft": "off", "context": rpc.CONTEXT})
+        job.wait(TIMEOUT_S)
+    return ChatServer("the slow device", fleet.http_address(FIRST), job.id, {"Authorization": f"Bearer {fleet.token}"})
 
 
 def _pin_workers(fleet: Fleet) -> None:
