@@ -425,6 +425,19 @@ def test_an_owner_that_was_away_yields_to_the_one_that_served_meanwhile(names, k
         assert mesh.served() is heir and mesh.answers("a", heir)
 
 
+def test_an_owner_keeps_its_job_if_one_site_is_off_for_the_night_and_the_other_is_cut_off():
+    with running("abc", 12) as mesh:
+        job = mesh.submit()
+        mesh.wait(6)
+        mesh.stop("c")
+        mesh.wait(70)
+        mesh.begin("cut-off", 20, "b")
+        mesh.wait(19)
+        assert len(mesh.jobs()) == 2
+        mesh.until(lambda: len(mesh.jobs()) == 1, 20)
+        assert mesh.served() is job and mesh.answers("b", job)
+
+
 def test_a_job_that_was_yielded_to_a_site_that_does_not_have_it_comes_back():
     with running("ab") as mesh:
         job, site = mesh.submit(), mesh.sites["a"]

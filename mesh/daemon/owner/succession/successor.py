@@ -54,6 +54,8 @@ SETTLED_S: Final = 3.0
 WARM_S: Final = 60.0
 #: A site that has not compared claims for this long, by its wall clock, was asleep.
 ASLEEP_S: Final = 3 * COMPARE_S
+#: Sites that are lost within this time of each other are taken to have one cause: the line of this site.
+TOGETHER_S: Final = 60.0
 #: Within this time after two sites can talk again, gossip has brought each the other's present claim.
 REFRESHED_S: Final = 2.0
 #: A provisional owner that has been among other sites for this long, without meeting another owner, is the owner.
@@ -93,8 +95,8 @@ class Successor:
     ) -> None:
         self._wall = wall
         self._compared_at = wall()
-        #: The other sites that this peer has seen alive while it owned a job.
-        self._met: set[str] = set()
+        #: When this peer last saw each other site alive while it owned a job.
+        self._met: dict[str, float] = {}
         self._site = site
         self._registry = registry
         self._view = view
@@ -146,7 +148,7 @@ class Successor:
                 self._registry.set_provisional(job, False)
 
     def _note_absence(self) -> None:
-        """Make this site's served jobs provisional if it has slept, or has lost all of several other sites.
+        """Make this site's served jobs provisional if it has slept, or has lost all of several other sites at once.
 
         In a mesh of two nobody can tell who is cut off, and the owner keeps its rank.
         """
@@ -154,8 +156,10 @@ class Successor:
         jobs = [each.job for each in self._registry if each.job.plan and not (each.job.workload or each.job.ended)]
         if not jobs:
             return
-        self._met.update(others := self._others())
-        if (self._met and self._compared_at > before + ASLEEP_S) or (len(self._met) > 1 and not others):
+        others, now = self._others(), trio.current_time()
+        self._met |= dict.fromkeys(others, now)
+        recent = sum(now - seen_at < TOGETHER_S for seen_at in self._met.values())
+        if (self._met and self._compared_at > before + ASLEEP_S) or (recent > 1 and not others):
             self._alone_at = trio.current_time()
             for job in jobs:
                 if not job.provisional:
