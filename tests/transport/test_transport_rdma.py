@@ -97,8 +97,9 @@ def up(site, host, *options, **settings):
     environment = [f"MESH_{key.upper()}={value}" for key, value in settings.items()]
     device = "cpu,threads=1,memory=1GiB,flops=1e9,bandwidth=1e9"
     # UCX is tried on links of less than a millisecond. Emulated guests take about that long to answer, and more than
-    # the usual deadline to start the process that measures.
-    near = "from mesh.daemon.network import measuring; measuring.WIDE_RTT_S = 0.05; measuring.START_S = 90; "
+    # the usual deadlines to measure their link. The measuring process allows a minute for both together.
+    near = "from mesh.daemon.network import measuring; measuring.WIDE_RTT_S = 0.05; measuring.START_S = 40; "
+    near += "measuring.LIMIT_S = 20; "
     command = [*MESH[:-1], near + MESH[-1], "up", "--site", site, "--listen", f"{host}:7700", "--device", device]
     return ["env", *environment, *command, *options]
 
