@@ -11,6 +11,8 @@
    packet leaves when those before it have left at the link's rate, and arrives DELAY_NS later; one that finds more than
    QUEUE_BYTES waiting is dropped, and of the rest LOSS_PPM in a million.
 
+   FROM or TO may be -1, the provider: that sets a site's downlink or uplink, a further port that all its links share.
+
    The kernel hands over TCP's segments many at a time, as it does to a network card that cuts them itself (TSO), and
    takes them back as from one that joins them (GRO): a system call a packet would need more than a core at 1 Gbit/s.
    Here each segment still counts, is dropped and is on time for itself; they travel joined for TRAIN_NS of the line at
@@ -60,8 +62,7 @@ struct burst {
 };
 
 struct direction {
-    int to;
-    double ns_per_byte;
+    double ns_per_byte; /* 0 until it is set */
     int64_t delay_ns, queue_bytes;
     uint32_t loss_ppm;
     uint64_t random_state;
@@ -72,6 +73,7 @@ struct direction {
 
 static int sites, devices[MOST_SITES];
 static struct direction ways[MOST_SITES][MOST_SITES]; /* from, to */
+static struct direction uplinks[MOST_SITES], downlinks[MOST_SITES];
 
 static void die(const char *what) {
     fprintf(stderr, "%s: %s\n", what, strerror(errno));
@@ -209,39 +211,60 @@ static struct direction *way(int from, char *data) {
     return ip->version == 4 && to < sites && to != from ? &ways[from][to] : NULL;
 }
 
+/* A packet reaches a port at the time `now`. */
+static void enqueue(struct direction *d, char *data, int size, int64_t now) {
+    if (!d || d->loss_ppm >= ALL_PPM) return;
+    struct burst b = burst_of(data, size);
+    if (d->free_ns < now) d->free_ns = now;
+    int first = 0; /* of those that travel on together */
+    int64_t began = d->free_ns;
+    for (int i = 0; i < b.count; i++) {
+        int bytes = wire_bytes(&b, i);
+        int full = (d->free_ns - now) / d->ns_per_byte > d->queue_bytes, lost = 0;
+        if (!full) lost = draw(d) % ALL_PPM < d->loss_ppm;
+        if (full || lost || d->free_ns - began > TRAIN_NS) {
+            hold(d, &b, first, i);
+            first = full || lost ? i + 1 : i;
+            began = d->free_ns;
+        }
+        if (!full) d->free_ns += (int64_t)(bytes * d->ns_per_byte);
+    }
+    hold(d, &b, first, b.count);
+}
+
 static void take(int from) {
     static char data[sizeof(offload) + 65536];
     for (int taken = 0; taken < BURST; taken++) {
         ssize_t size = read(devices[from], data, sizeof data);
         if (size <= (ssize_t)(sizeof(offload) + sizeof(struct iphdr))) break;
-        struct direction *d = way(from, data);
-        if (!d || d->loss_ppm >= ALL_PPM) continue;
-        struct burst b = burst_of(data, (int)size);
-        int64_t now = now_ns();
-        if (d->free_ns < now) d->free_ns = now;
-        int first = 0; /* of those that travel on together */
-        int64_t began = d->free_ns;
-        for (int i = 0; i < b.count; i++) {
-            int bytes = wire_bytes(&b, i);
-            int full = (d->free_ns - now) / d->ns_per_byte > d->queue_bytes, lost = 0;
-            if (!full) lost = draw(d) % ALL_PPM < d->loss_ppm;
-            if (full || lost || d->free_ns - began > TRAIN_NS) {
-                hold(d, &b, first, i);
-                first = full || lost ? i + 1 : i;
-                began = d->free_ns;
-            }
-            if (!full) d->free_ns += (int64_t)(bytes * d->ns_per_byte);
-        }
-        hold(d, &b, first, b.count);
+        enqueue(uplinks[from].ns_per_byte ? &uplinks[from] : way(from, data), data, (int)size, now_ns());
     }
 }
 
-static void give(struct direction *d) {
-    int64_t now = now_ns();
-    while (d->head != d->tail) {
+/* When a port's next packet arrives, or `limit` if that is sooner. */
+static int64_t sooner(struct direction *d, int64_t limit) {
+    return d->head != d->tail && d->held[d->tail % SLOTS]->due_ns < limit ? d->held[d->tail % SLOTS]->due_ns : limit;
+}
+
+/* Pass what has left a site's uplink on to its links. */
+static void climb(int from) {
+    struct direction *d = &uplinks[from];
+    for (int64_t now = now_ns(); sooner(d, now) < now;) {
+        struct packet *p = d->held[d->tail++ % SLOTS];
+        enqueue(way(from, p->data), p->data, p->size, p->due_ns);
+        free(p);
+    }
+}
+
+/* Pass what has arrived on to a site, through its downlink if it has one. */
+static void give(struct direction *d, int to) {
+    struct direction *down = &downlinks[to];
+    for (int64_t now = now_ns(); sooner(d, now) < now;) {
         struct packet *p = d->held[d->tail % SLOTS];
-        if (p->due_ns > now) break;
-        if (write(d->to, p->data, p->size) < 0 && errno == EAGAIN) break;
+        if (d != down && down->ns_per_byte)
+            enqueue(down, p->data, p->size, p->due_ns);
+        else if (write(devices[to], p->data, p->size) < 0 && errno == EAGAIN)
+            break;
         d->tail++;
         free(p);
     }
@@ -259,8 +282,8 @@ static int obey(void) {
         int from, to;
         double rate, delay_ns, loss_ppm, queue_bytes;
         int read = sscanf(line, "%d %d %lf %lf %lf %lf", &from, &to, &rate, &delay_ns, &loss_ppm, &queue_bytes);
-        if (read != 6 || from < 0 || to < 0 || from >= sites || to >= sites) return 0;
-        struct direction *d = &ways[from][to];
+        if (read != 6 || from < -1 || to < -1 || from == to || from >= sites || to >= sites) return 0;
+        struct direction *d = to < 0 ? &uplinks[from] : from < 0 ? &downlinks[to] : &ways[from][to];
         d->ns_per_byte = 8e9 / rate;
         d->delay_ns = (int64_t)delay_ns;
         d->loss_ppm = (uint32_t)loss_ppm;
@@ -285,7 +308,6 @@ int main(int count, char **given) {
     }
     for (int i = 0; i < sites; i++)
         for (int j = 0; j < sites; j++) {
-            ways[i][j].to = devices[j];
             ways[i][j].loss_ppm = ALL_PPM;
             ways[i][j].random_state = 0x9E3779B97F4A7C15ULL ^ (uint64_t)((atoll(given[2]) * sites + i) * sites + j);
         }
@@ -297,13 +319,10 @@ int main(int count, char **given) {
     for (;;) {
         struct timespec wait = {0, 50000000};
         int64_t due = INT64_MAX, now = now_ns();
-        for (int i = 0; i < sites; i++)
-            for (int j = 0; j < sites; j++) {
-                struct direction *d = &ways[i][j];
-                if (d->head == d->tail) continue;
-                int64_t next = d->held[d->tail % SLOTS]->due_ns;
-                if (next < due) due = next;
-            }
+        for (int i = 0; i < sites; i++) {
+            due = sooner(&uplinks[i], sooner(&downlinks[i], due));
+            for (int j = 0; j < sites; j++) due = sooner(&ways[i][j], due);
+        }
         if (due != INT64_MAX) {
             int64_t left = due > now ? due - now : 0;
             if (left < wait.tv_nsec) wait.tv_nsec = left;
@@ -311,7 +330,9 @@ int main(int count, char **given) {
         if (ppoll(watched, sites + 1, &wait, NULL) < 0 && errno != EINTR) die("ppoll");
         if (watched[sites].revents && !obey()) return 0; /* whoever started us is done, or dead */
         for (int i = 0; i < sites; i++) take(i);
+        for (int i = 0; i < sites; i++) climb(i);
         for (int i = 0; i < sites; i++)
-            for (int j = 0; j < sites; j++) give(&ways[i][j]);
+            for (int j = 0; j < sites; j++) give(&ways[i][j], j);
+        for (int i = 0; i < sites; i++) give(&downlinks[i], i);
     }
 }

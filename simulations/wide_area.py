@@ -26,6 +26,8 @@ _START_S = 10.0
 #: The shortest queue of a router: some tens of packets, whatever the link.
 _MIN_QUEUE_BYTES = 64 * 1024
 _ALL_PPM = 1_000_000
+#: Stands for the far end of a `HomeLine` in the emulator's input.
+_PROVIDER = -1
 
 
 def host(site: int) -> str:
@@ -70,6 +72,20 @@ class Line:
         return f"{self.rate / 1e6:g} Mbit/s, {self.rtt_s * 1e3:g} ms, {self.loss:.2%} loss"
 
 
+@dataclass(frozen=True)
+class HomeLine:
+    """A site's line to its provider, which all its links share."""
+
+    #: Bits per second.
+    down: float = 100e6
+    up: float = 20e6
+    #: How long a packet waits in a full queue.
+    queue_s: float = 0.5
+
+    def __str__(self) -> str:
+        return f"{self.down / 1e6:g} Mbit/s down, {self.up / 1e6:g} up, queues of {self.queue_s * 1e3:g} ms"
+
+
 class Sites:
     """Namespaces of sites, and the links between them, which may change at any time.
 
@@ -102,6 +118,11 @@ class Sites:
         figures = (1e9, 0, _ALL_PPM, 0) if line is None else _figures(line)
         self._process.stdin.write(" ".join(str(round(figure)) for figure in (source, target, *figures)) + "\n")
         self._process.stdin.flush()
+
+    def set_home(self, site: int, home: HomeLine) -> None:
+        """Put a site behind `home`, in addition to its links, which give the distance. Raises ValueError."""
+        for source, target, rate in ((site, _PROVIDER, home.up), (_PROVIDER, site, home.down)):
+            self.set(source, target, Line(rate, 0.0, queue_bytes=round(rate / 8 * home.queue_s)))
 
     def _start(self) -> None:
         self._folder = tempfile.TemporaryDirectory(prefix="isthmus-wide-area-")

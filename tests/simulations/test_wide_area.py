@@ -1,12 +1,13 @@
 """Emulated links do what they are told, also while they carry something."""
 
 import contextlib
+import itertools
 import subprocess
 import sys
 
 import pytest
 
-from simulations.wide_area import Line, Sites, WideAreaUnavailable, host
+from simulations.wide_area import HomeLine, Line, Sites, WideAreaUnavailable, host
 
 #: Sends ten datagrams for each line that it reads, one after the other, and prints how many came back.
 CLIENT = """
@@ -34,6 +35,22 @@ end.bind((sys.argv[2], 5000))
 print("up", flush=True)
 while True:
     end.sendto(*end.recvfrom(9))
+"""
+#: Sends 20 datagrams of 1,000 bytes over each of the links "FROM,TO" at once, and prints how many arrive in all.
+BURST = """
+import select, socket, sys
+from simulations.wide_area import enter, host
+ends = []
+for site, space in enumerate(sys.argv[1:4]):
+    enter(space)
+    ends.append(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
+    ends[-1].bind((host(site), 5000))
+for link in sys.argv[4:] * 20:
+    ends[int(link[0])].sendto(bytes(972), (host(int(link[2])), 5000))
+arrived = 0
+while ready := select.select(ends, [], [], 0.5 if arrived else 10)[0]:
+    arrived += bool(ready[0].recv(999))
+print(arrived)
 """
 
 
@@ -73,3 +90,14 @@ def test_a_link_can_be_cut_one_way_and_healed(sites):
         finally:
             echo.kill()
             client.kill()
+
+
+@pytest.mark.parametrize(
+    ("home", "links"), [(HomeLine(up=1.6e5, queue_s=1), ("0,1", "0,2")), (HomeLine(1.6e5, queue_s=1), ("1,0", "2,0"))]
+)
+def test_the_links_of_a_site_share_the_queue_of_its_home_line(sites, home, links):
+    for one, other in itertools.permutations(range(3), 2):
+        sites.set(one, other, Line(1e9, 0.002))
+    sites.set_home(0, home)
+    arrived = subprocess.check_output([sys.executable, "-c", BURST, *sites.spaces, *links], timeout=60)
+    assert 0 < int(arrived) < 40, "the queue holds the datagrams of one link, and not those of both"
