@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from ring_fakes import VOCAB, Cast, FakeBackend, assignment, expected
 
 from mesh.daemon.owner.deployment.resumption import begin
-from mesh.protocol.worker import FailureEvent, StartGeneration, StopGeneration, WorkerRequest
+from mesh.protocol.worker import FailureEvent, ResumeRequest, StartGeneration, StopGeneration, WorkerRequest
 from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.inbox import Interrupted
 from mesh.worker.ring.cache.caches import SequenceTable
@@ -307,6 +307,16 @@ def test_a_standby_that_follows_lacks_only_the_last_positions(stage):
     so_far = sum(map(len, ring.tokens.values()))
     ring.finish()
     assert sum(standby.model.chunks) <= 2 * 300 - so_far + 2 * 70
+
+
+def test_a_stage_that_gains_layers_twice_before_it_resumes_offers_nothing_of_its_caches():
+    caches = SequenceTable()
+    caches.fork(Fork(1, 0, 32, False))
+    caches.resume([ResumeRequest("request", 1, (32,))], 0, 1)
+    caches.extend()
+    assert [(each.positions, each.partial) for each in caches.held()] == [(32, True)]
+    caches.extend()
+    assert not caches.held() and caches.resume([], 0, 3) == [1]
 
 
 def test_drafts_that_are_right_one_step_after_the_other_become_certain():

@@ -188,7 +188,10 @@ class StepLoop(EpochLoop):
                 self._open_ring().enqueue(command.request)
             case StopGeneration():
                 if isinstance(self._ring, Ring) and not self._ring.broken:
-                    self._ring.stop(command.request)
+                    try:
+                        self._ring.stop(command.request)
+                    except TransportError as error:
+                        self._fail(error)
             case GiveAnswers():
                 return self._draft_holder.training_data()
             case LoadDraft():

@@ -88,6 +88,7 @@ class SequenceTable:
         `added` are the new layers' tables; without any, the new layers cache nothing. `outputs` are the outputs of new
         layers at the end of the stage.
         """
+        self._partial = dict.fromkeys(self._partial, 0)  # not even all of the former layers cache these
         for seq_id in tuple(self._filled):
             held = min((each.filled(seq_id) for each in added), default=0)
             if not held:
