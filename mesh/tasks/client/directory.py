@@ -36,12 +36,14 @@ class Offers(NamedTuple):
 
 
 class SiteDirectory:
-    """A client that asks the peer at `address` which sites run tasks. It fails over to the peers of the last answer."""
+    """A client that asks the peer at `address` which sites run tasks. It fails over to the peers of earlier answers."""
 
     def __init__(self, address: str | None, token: str | None) -> None:
         self._token = token
         self._at = resolve(address)
         self._others: list[str] = []
+        #: The last address of every site that was listed. One that is missing now may be the only one later.
+        self._known: dict[str, str] = {}
         self._connection: Connection | None = None
 
     async def ask(self) -> Offers:
@@ -65,7 +67,8 @@ class SiteDirectory:
                 self._others.append(self._at)  # it may be the first to return
                 self._at = self._others.pop(0)
                 continue
-            self._others = [address for address in offers.addresses.values() if address != self._at]
+            self._known |= offers.addresses
+            self._others = [address for address in {**offers.addresses, **self._known}.values() if address != self._at]
             return offers
 
     def close(self) -> None:
