@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import os
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
@@ -14,6 +15,9 @@ from pathlib import Path
 
 from simulations.peers.run import RunOutcome, Simulation
 from simulations.peers.scenario import FAULTY_S, TOKENS, Scenario, behind_routers, of_seed, read
+
+#: A run leaves about 3 MB behind, so a process is replaced after so many.
+SEEDS_A_PROCESS = 100
 
 
 @dataclass(frozen=True)
@@ -49,8 +53,10 @@ def run_all(
     """Run the seeds in `processes` processes (default: one a core). Yields each outcome and its CPU seconds, in
     order.
     """
-    with ProcessPoolExecutor(processes, mp_context=get_context("spawn"), initializer=quiet) as pool:
-        yield from pool.map(partial(run_one, source), seeds)
+    size = SEEDS_A_PROCESS * (processes or os.cpu_count() or 1)
+    for first in range(0, len(seeds), size):
+        with ProcessPoolExecutor(processes, mp_context=get_context("spawn"), initializer=quiet) as pool:
+            yield from pool.map(partial(run_one, source), seeds[first : first + size])
 
 
 def run_one(source: ScenarioSource, seed: int) -> tuple[RunOutcome, float]:

@@ -27,3 +27,17 @@ def test_a_request_that_crashes_a_worker_before_the_ring_is_ready_is_ended(seed)
 @pytest.mark.parametrize("fault", [Fault("crash", 8, 8, ("a", "b")), Fault("date", 2, 10, ("a",), 0.0)], ids=str)
 def test_tasks_run_again_after_all_peers_were_lost_or_a_clock_was_wrong(fault):
     assert not Simulation(Scenario(1, {"a": 6, "b": 6}, (fault,), 0, 16, tasks=True)).run().wrongs
+
+
+#: Seeds that once failed, by what happens in them.
+FOUND = {
+    "a request is stopped on a broken channel": 20117,
+    "a stage gains layers twice before it resumes": 20178,
+    "the only peer that a program still knows moves": 20281,
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("case", FOUND)
+def test_a_rare_order_of_events_shows_nothing_wrong(case):
+    check(FOUND[case], sites=3)

@@ -17,6 +17,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import copy_context
+from functools import cache
 from typing import Any, Final, TypeVar
 from unittest.mock import patch
 
@@ -48,7 +49,7 @@ def deterministic(seed: int) -> Iterator[None]:
     To run many simulations, call `gc.freeze` before the first. Otherwise the collector scans all modules each time.
     """
     before = trio_run._ALLOW_DETERMINISTIC_SCHEDULING, trio_run._r.getstate(), trio.to_thread.run_sync, trio.sleep
-    collecting, frozen = gc.isenabled(), gc.get_freeze_count() > 0
+    collecting, frozen = gc.isenabled(), _stays_frozen()
     gc.collect()
     gc.freeze()  # existing objects are not scanned again
     trio_run._ALLOW_DETERMINISTIC_SCHEDULING = True  # type: ignore[misc]
@@ -67,6 +68,12 @@ def deterministic(seed: int) -> Iterator[None]:
             gc.unfreeze()
         if collecting:
             gc.enable()
+
+
+@cache
+def _stays_frozen() -> bool:
+    """Whether `gc.freeze` was called before the first simulation. Counting visits every frozen object."""
+    return gc.get_freeze_count() > 0
 
 
 async def _run_here(work: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
