@@ -65,6 +65,26 @@ def test_a_site_whose_uplink_drops_large_packets_joins_and_serves(internet, flee
     serve(fleet, "a", "b")
     assert "drops large packets" in fleet.run("a", "reach").stdout
     assert "a - hub" not in causes(fleet, "a")
+    if later:
+        assert "a - b" in causes(fleet, "a")
+        internet.backbone.nft("delete table ip hole")
+
+        def is_cleared():
+            serve(fleet, "a", "b")  # a path is tested when it gets a new connection
+            return "a - b" not in causes(fleet, "a")
+
+        fleet.wait(is_cleared, "the mended path is not reported any more")
+
+
+def test_two_homes_make_new_connections_while_the_hub_is_down(internet, fleet):
+    fleet.add("hub", internet.machine(), device=NONE)
+    for site in "ab":
+        fleet.add(site, internet.machine(HOME))
+    fleet.wait_connected()
+    wait_for_path(fleet, "a", "b", "punched")
+    fleet.kill("hub")
+    wait_for_cause(fleet, "a", "hub", "hub_down")
+    serve(fleet, "a", "b")
 
 
 @pytest.mark.parametrize("inbound", ["auto", "on"])

@@ -88,8 +88,6 @@ class BlackHoleDetector:
         tunnel, address = self._tunnels.get(site), self._tunnels.dialled_address(site)
         if tunnel is None or (tunnel.is_accepted and not address) or not is_dialable(tunnel.remote):
             return
-        if site in self._settings.black_holes and not address:
-            return  # on a punched path the other end's limit would pass for a cure, and both would lift theirs
         if trio.current_time() >= self._due_s.get(site, -math.inf):
             self._due_s[site] = math.inf
             self._asked.send_nowait((site, partial(self._echo, site, address)))

@@ -2,12 +2,14 @@
 
 A site whose port this one has dialled before is dialled again. Otherwise the two exchange messages over their tunnels:
 
-    ["offer", id, candidates, public]    from the site that wants the connection; without candidates: dial me back
+    ["offer", id, candidates, public, retest]    from the site that wants it; without candidates: dial me back
     ["answer", id, candidates, public]
 
 Each end opens a fresh port, learns from a peer what its router makes of that, and names it among its candidates. Then
 each dials the other's candidates, and listens at its own port. The two SYNs open the routers for each other (TCP
 simultaneous open: Ford, Srisuresh and Kegel, USENIX 2005, section 4). The first authenticated connection wins.
+
+With `retest` the other end does not limit its segments, which would pass for the cure of a black hole.
 """
 
 from __future__ import annotations
@@ -20,9 +22,9 @@ from typing import Any, Final, NamedTuple
 
 import trio
 
-from mesh.common.address import join_address
+from mesh.common.address import join_address, split_address
 from mesh.config import is_loopback
-from mesh.daemon.network.nat.paths import strings
+from mesh.daemon.network.nat.paths import PathKind, strings
 from mesh.daemon.network.nat.secure import SecureConnection, handshake
 from mesh.daemon.network.nat.settings import SwitchSettings
 from mesh.daemon.network.nat.sockets import (
@@ -173,10 +175,9 @@ class Rendezvous:
         """Handle another site's hole punching offer or answer. An offer counts against the rate limits of `payer`."""
         now = trio.current_time()
         match message:
-            case ["offer", int(number), list(candidates), public, *_] if self._offers.allows(payer, now):
-                attempt = _Attempt(
-                    site, number, self._serve, is_answering=True, segment_bytes=self._settings.segment_bytes
-                )
+            case ["offer", int(number), list(candidates), public, *more] if self._offers.allows(payer, now):
+                limit = 0 if more[:1] == [True] else self._settings.segment_bytes
+                attempt = _Attempt(site, number, self._serve, is_answering=True, segment_bytes=limit)
                 self.on_use(site)
                 attempt.theirs = self._usable(site, candidates, strings(public), payer)
                 attempt.is_answered.set()
@@ -202,7 +203,9 @@ class Rendezvous:
             raise ConnectionRefusedError("no tunnel leads there")
         async with trio.open_nursery() as nursery, self._fresh_port(attempt, nursery) as fresh:
             kind = "answer" if attempt.is_answering else "offer"
-            self._tunnels.send(attempt.site, kind, attempt.number, [*self._lasting(), *fresh], self.public_hosts())
+            is_retest = attempt.site in self._settings.black_holes and not attempt.segment_bytes
+            candidates = [*self._lasting(), *fresh]
+            self._tunnels.send(attempt.site, kind, attempt.number, candidates, self.public_hosts(), is_retest)
             await attempt.is_answered.wait()
             for candidate in attempt.theirs:
                 nursery.start_soon(self._try_port if candidate.is_lasting else self._punch, attempt, candidate.address)
@@ -235,15 +238,21 @@ class Rendezvous:
                 attempt.on_connection(await handshake(sock, self._settings, attempt.site))
 
         observer, observed, found = self._observer(), None, []
-        if observer is not None:
-            with trio.move_on_after(OBSERVE_S + 4 * observer.rtt_s), suppress(OSError):
-                listener = listen_at(join_address(host_of(observer.local), 0), shared=True)
+        direct = self._tunnels.get(attempt.site)
+        punched = direct if direct is not None and direct.kind is PathKind.PUNCHED else None
+        if (way_out := observer or punched) is not None:
+            with trio.move_on_after(OBSERVE_S + 4 * way_out.rtt_s), suppress(OSError):
+                listener = listen_at(join_address(host_of(way_out.local), 0), shared=True)
                 limit_segments(listener, attempt.segment_bytes)
                 nursery.start_soon(accept_forever, listener, nursery, accepted)
                 attempt.source = local_address(listener)
                 found.append(CandidateAddress(attempt.source, False, True))
-                observed = await handshake(await dial_from(attempt.source, observer.remote), self._settings)
-                found.append(CandidateAddress(observed.seen, False, False))
+                if punched is not None:  # most routers keep the port's number, so this works while the hub is down
+                    guess = join_address(host_of(punched.seen), split_address(attempt.source)[1])
+                    found.append(CandidateAddress(guess, False, False))
+                if observer is not None:
+                    observed = await handshake(await dial_from(attempt.source, observer.remote), self._settings)
+                    found.append(CandidateAddress(observed.seen, False, False))
         try:
             yield found
         finally:
