@@ -35,6 +35,7 @@ from mesh.devices.calibration import Speed, calibrate
 from mesh.devices.device import LocalDevice
 from mesh.devices.discovery import discover
 from mesh.devices.estimate import estimate, only_in_ggml
+from mesh.devices.ggml_process import timed_out
 from mesh.devices.spec import parse_specs
 from mesh.devices.survey import survey
 from mesh.devices.vendors import cpu, label_of
@@ -120,7 +121,7 @@ def run(
                 key += f" ggml={found.ggml_device.rstrip('0123456789')} dtypes={len(found.dtypes)}"
             if with_jax := installed():
                 key += f" jax={with_jax}"
-            if (known := cache.get(key)) is not None:
+            if (known := cache.get(key)) is not None and not timed_out(known.no_ggml):  # 0.2.0 saved those
                 return known
             # Only JAX can use a TPU, and an estimate would take as long as a full calibration.
             estimated = not thorough and found.kind != "tpu"
@@ -133,6 +134,8 @@ def run(
                 return estimate(load_torch, found, threads)
             if speed is None:
                 speed = _measured(load_torch, found, threads)
+                if timed_out(speed.no_ggml):  # the peer keeps its estimates, and tries again
+                    speed = replace(speed, steady=False, no_ggml="")
                 if speed.steady:
                     shared.put(key, speed)
             if speed.steady and not cache.put(key, speed):

@@ -15,6 +15,7 @@ from topology.snapshot import Decoding
 
 #: A GPU's driver may compile kernels at their first use.
 _TIMEOUT_S: Final = 180.0
+_TIMED_OUT: Final = "llama.cpp took more than"
 
 
 def listed() -> Inventory:
@@ -36,12 +37,17 @@ def measured(
     return {f"{GGML} {name}": Decoding(**each) for name, each in document.items()}, ""
 
 
+def timed_out(error: str) -> bool:
+    """Whether an error text of `measured` may only mean that the machine was busy."""
+    return error.startswith(_TIMED_OUT)
+
+
 def _call(doing: str, *arguments: str) -> dict[str, Any]:
     command = python_module("mesh.devices.ggml", *arguments)
     try:
         done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=_TIMEOUT_S, check=False)
     except subprocess.TimeoutExpired:
-        raise WorkerError(f"llama.cpp took more than {_TIMEOUT_S:.0f} s for {doing}") from None
+        raise WorkerError(f"{_TIMED_OUT} {_TIMEOUT_S:.0f} s for {doing}") from None
     lines = [line for line in done.stdout.splitlines() if line.startswith(b"{")]  # drivers print too
     if done.returncode or not lines:
         raise WorkerError(

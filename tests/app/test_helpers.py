@@ -12,7 +12,7 @@ from tokenizers.models import WordLevel
 from tokenizers.pre_tokenizers import WhitespaceSplit
 
 from mesh.common.fair_limiter import working_for
-from mesh.daemon.app.helpers import SIZES, HelperCalls, HelperPool
+from mesh.daemon.app.helpers import LIMIT_S, SIZES, HelperCalls, HelperPool
 from mesh.daemon.owner.helpers import Helpers
 from mesh.errors import DeadlineExceeded, RequestError, WorkerError
 from mesh.helper.operations import HelperOperations
@@ -287,3 +287,11 @@ def test_a_panic_of_the_tokenizer_is_an_answer(folder, monkeypatch):
     (folder / "chat_template.jinja").write_text("{{ messages[0].content }}")
     answer = HelperOperations().answer("prepare", prompt(folder, "w1"))
     assert answer == {"error": "request", "message": "prepare failed with PanicException: not a char boundary"}
+
+
+async def test_the_start_of_a_helper_does_not_count_against_the_time_for_a_body(monkeypatch, nursery):
+    monkeypatch.setitem(LIMIT_S, "read", 0.0)
+    async with pool() as prompts:
+        calls = HelperCalls({"prompts": prompts}, nursery)
+        answer = await calls("read", lambda: {"kind": "chat", "body": b"{", "response_id": ""})
+        assert "JSON" in str(answer)

@@ -1,10 +1,13 @@
 """llama.cpp's part of calibration: figures for each format, or one line on why there are none."""
 
 import time
+from dataclasses import replace
 
 import pytest
 
 from mesh.devices import ggml, ggml_process, stacks
+from mesh.devices.__main__ import run
+from mesh.devices.calibration import Speed
 from mesh.worker.backends.ggml.library import VARIABLE
 from topology.model import CALIBRATED
 
@@ -21,3 +24,13 @@ def test_a_library_that_does_not_load_leaves_the_device_without_llama_cpp(monkey
     monkeypatch.setenv(VARIABLE, "/nowhere/libllama.so")
     found, why = ggml_process.measured(1, 1 << 30)
     assert not found and "/nowhere/libllama.so cannot be loaded" in why
+
+
+def test_a_measurement_that_times_out_is_not_kept_as_a_lack_of_llama_cpp(monkeypatch, tmp_path):
+    monkeypatch.setattr(ggml_process, "_TIMEOUT_S", 0.0)
+    whole = Speed({"float32": 1e10}, 1e10)
+    speeds = iter([replace(whole, no_ggml=ggml_process.measured(1, 1 << 30)[1]), whole])
+    monkeypatch.setattr("mesh.devices.__main__._measured", lambda *_: next(speeds))
+    for is_preliminary in (True, False):
+        (found,) = run(tmp_path, ["cpu,threads=1"], 0.2, shared_folder=tmp_path / "shared", thorough=True)
+        assert (found.device.preliminary, found.no_ggml) == (is_preliminary, "")

@@ -219,7 +219,8 @@ class HelperCalls:
         made = await trio.to_thread.run_sync(body) if operation in _LARGE else body()
         kind = self._kind(operation, near)
         pool = self._texts[kind] if operation == "decode" else self._pools[kind]
-        answer = await pool.call(operation, made, LIMIT_S[operation], near)
+        # A helper's first body needs `LOAD_S` too, or on a busy machine every new helper is killed as it starts.
+        answer = await pool.call(operation, made, LIMIT_S[operation], operation if operation == "read" else near)
         if operation == "open" and "ok" in answer:
             if answer["ok"] > SLOW_S:
                 self._slow[near] = None
