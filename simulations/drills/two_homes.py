@@ -101,12 +101,11 @@ class TwoHomes:
             self._expect_owner(owner)
 
     def _restart_without_hub(self) -> None:
-        owner = self._homes.call(KIM, _ready).owner
         self._homes.kill(HUB)
-        if owner != HUB:
-            self._ask_everywhere(owner)  # the other home needs the hub for a new connection
+        self._ask_everywhere(ADA, KIM)
         self._homes.type(KIM, "down")
-        self._homes.type(KIM, "up", "-d")
+        said = self._homes.type(KIM, "up", "-d")
+        _expect(f"{HUB} is the hub" in said, f"`mesh up` does not miss the hub: {said}")
         said = self._homes.type(KIM, "reach", check=False)
         _expect(HUB in said and "all sites answer" not in said, f"`mesh reach` does not miss the hub: {said}")
         self._homes.type(HUB, "up", "-d")

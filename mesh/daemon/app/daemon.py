@@ -25,7 +25,7 @@ from mesh.daemon.app.control_plane import ControlPlane, Surroundings
 from mesh.daemon.app.datadir import DataDir
 from mesh.daemon.app.distillation import DraftDistiller
 from mesh.daemon.app.free_memory import follow_free_memory
-from mesh.daemon.app.greeting import greet
+from mesh.daemon.app.greeting import greet, wait_for_hub
 from mesh.daemon.app.http import open_http
 from mesh.daemon.app.lan import start_lan_services
 from mesh.daemon.app.messages import MessageLog
@@ -104,6 +104,7 @@ async def _guarded(config: PeerConfig, data: DataDir, on_ready: Callable[[], Non
         try:
             async with open_peer(config, data) as peer:
                 up.set()
+                await wait_for_hub(peer)
                 on_ready()
                 greet(peer)
                 notify("READY=1")

@@ -6,11 +6,24 @@ import os
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final
+
+import trio
 
 from mesh.common.address import PORT, outbound_site
 from mesh.daemon.app.peer import Peer
 from topology.units import format_bytes
+
+#: How long a site that has just started may take to meet its hub, and how often that is checked.
+HUB_S: Final = 3.0
+LOOK_S: Final = 0.05
+
+
+async def wait_for_hub(peer: Peer) -> None:
+    """Wait up to `HUB_S` while the hub counts as down, which it does until it first answers."""
+    with trio.move_on_after(HUB_S):
+        while any(_lost_hubs(peer)):  # noqa: ASYNC110
+            await trio.sleep(LOOK_S)
 
 
 def greet(peer: Peer) -> None:
@@ -32,7 +45,14 @@ def greeting(peer: Peer) -> Iterator[str]:
         yield f"see the mesh and chat with its models at {peer.http}"
         yield f"tools that speak OpenAI's API find it at {peer.http}/v1"
     yield _joining(peer.address, document.get("identity"))
+    yield from _lost_hubs(peer)
     yield "ready"
+
+
+def _lost_hubs(peer: Peer) -> Iterator[str]:
+    for problem in peer.problems():
+        if problem.cause == "hub_down":
+            yield f"{problem.where} {problem.found}: this site keeps trying, and `mesh reach` says more"
 
 
 def _joining(address: str, identity: Mapping[str, Any] | None) -> str:
