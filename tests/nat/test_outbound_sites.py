@@ -2,8 +2,10 @@
 
 import contextlib
 import json
+import socket
 import subprocess
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 from two_stages import TOKENIZER, generate, hosts_of_workers, new_model, serve, submit, wait_for_path
@@ -152,13 +154,19 @@ def test_the_advice_for_a_relayed_pair_is_shown_everywhere_and_makes_it_direct(f
 
 def test_a_first_site_at_home_with_a_mapped_port_invites_others(internet, fleet):
     first = internet.machine(InternetAccess.PORT_RESTRICTED)
-    with natpmp_service(first.router):
-        fleet.add("first", first, port_mapping=True, device=["none"])
+    with natpmp_service(first.router) as mappings:
+        fleet.add("first", first, port_mapping=True, http="127.0.0.1:0", device=["none"])
         fleet.wait_ready()
         invitation = fleet.run("first", "invite").stdout.strip()
         fleet.add("second", internet.machine(InternetAccess.SYMMETRIC), invitation=invitation, device=["none"])
         fleet.wait_connected()
         wait_for_path(fleet, "first", "second", "direct")
+
+        url = urlsplit(json.loads(fleet.run("first", "guest", "add", "sam", "--json").stdout)["url"])
+        assert url.hostname == first.public_host
+        fleet.machines["second"].namespace.call(lambda: socket.create_connection((url.hostname, url.port), 30).close())
+        fleet.run("first", "guest", "close")
+        fleet.wait(lambda: len(mappings.table) == 1, "the router has the guests' port back")
 
 
 def test_a_site_of_the_release_before_with_open_ports_serves_with_a_home(internet, fleet):

@@ -147,6 +147,8 @@ def test_a_closed_cluster_names_the_command_that_opens_it_and_a_grant_locks_no_m
         rights.check_use("job", account)
     rights.grant(["bob"], is_open=True)
     rights.check_use("job", account, is_open=True)
+    assert rights.may_use(BOB) and not rights.may_use(account)  # once it is closed again
+    assert Rights("local@a", set(rights.published)).may_use(account, is_open=True)
 
 
 async def test_a_submission_for_named_users_joins_no_job_that_members_may_use(tmp_path, autojump_clock):

@@ -58,8 +58,6 @@ def add(
     print('export SSL_CERT_FILE="$PWD/isthmus.pem" NODE_EXTRA_CA_CERTS="$PWD/isthmus.pem"')
     print(f"echo {shlex.quote(port['certificate'].strip())} > isthmus.pem")
     note(f"{name} may use {', '.join(models) or 'no model yet'}; `mesh grant MODEL {name}` adds one")
-    if models:
-        note("these models now stay open to all members, also after `mesh cluster close`")
     note(f"a firewall or router has to let {port['url']} through")
 
 

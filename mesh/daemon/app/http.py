@@ -67,10 +67,15 @@ async def open_http(
     certificate = _certificate(config, base.cluster)
     first, otherwise = (DEFAULT_HTTP, "127.0.0.1:0") if config.http == AUTO else (config.http, "")
     address = await base.nursery.start(partial(serve, app, first, otherwise=otherwise, certificate=certificate))
-    if base.cluster is not None:
+    if base.cluster is not None and (switch := base.switch) is not None:
         routes = [route for api in apis for route in api.routes(auth.for_keys_only())]
         sharing.guests = GuestPort(
-            config.data_dir, app_of(routes), base.nursery, listen=base.address, advertise=base.advertise
+            config.data_dir,
+            app_of(routes),
+            base.nursery,
+            listen=base.address,
+            public=lambda: base.advertise if config.advertise else switch.mapped or base.advertise,
+            port_mapping=config.port_mapping and not is_loopback(split_address(base.address)[0]),
         )
         await sharing.guests.restore()
     return f"{'http' if certificate is None else 'https'}://{address}"

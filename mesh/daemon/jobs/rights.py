@@ -25,6 +25,8 @@ MAX_PUBLISHED = 8
 LOCAL = "local@"
 #: The name that stands for the accounts of all sites in a grant.
 MEMBERS = "@members"
+#: The same, but only while the cluster is open.
+MEMBERS_IF_OPEN = "@members-if-open"
 
 
 @dataclass(frozen=True)
@@ -63,8 +65,8 @@ class Rights:
 
     @property
     def _follows_policy(self) -> bool:
-        """Whether the cluster's policy decides if members may use the job: an account's job that names no users."""
-        return self.submitter.startswith(LOCAL) and not self.granted
+        """Whether the cluster's policy decides if members may use the job: an account's job without `--for`."""
+        return MEMBERS_IF_OPEN in self.granted or (self.submitter.startswith(LOCAL) and not self.granted)
 
     def is_for_members(self, *, is_open: bool) -> bool:
         """Whether the accounts of all sites may use the job. `is_open` is the cluster's policy."""
@@ -73,7 +75,7 @@ class Rights:
     @property
     def published(self) -> list[str]:
         """The first grants to accounts, `MEMBERS` before all. Other peers choose among a model's jobs by them."""
-        return sorted(name for name in self.granted if name == MEMBERS or name.startswith(LOCAL))[:MAX_PUBLISHED]
+        return sorted(name for name in self.granted if name.startswith((MEMBERS, LOCAL)))[:MAX_PUBLISHED]
 
     def may_use(self, user: User, *, is_open: bool = False) -> bool:
         """Whether the user may send requests to the job. `is_open` is the cluster's policy."""
@@ -99,9 +101,9 @@ class Rights:
         """Let other users send requests to the job too. Raises RequestError for an invalid user name."""
         named = set(users)
         if named and is_open and self._follows_policy:
-            named.add(MEMBERS)  # a grant takes nobody's access away
+            named.add(MEMBERS_IF_OPEN)  # a grant takes nobody's access away
         for name in named:
-            if name != MEMBERS and not NAME.fullmatch(name.removeprefix(LOCAL)):
+            if name not in (MEMBERS, MEMBERS_IF_OPEN) and not NAME.fullmatch(name.removeprefix(LOCAL)):
                 raise RequestError(
                     f"user {name!r:.80}: write the name that the user's token was created with, "
                     f"{LOCAL}SITE or {MEMBERS}"

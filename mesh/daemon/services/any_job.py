@@ -150,7 +150,7 @@ class AnyJob:
         """Whether an account may use another peer's job, going by its gossip entry. The owner decides."""
         granted = entry.get("for")  # empty if the job is only for users with tokens
         rights = Rights(str(entry.get("user")), set(map(str, granted)) if isinstance(granted, list) else set())
-        return rights.may_use(User(account), is_open=granted is None and self._registry.is_open())
+        return rights.may_use(User(account), is_open=granted != [] and self._registry.is_open())
 
     async def submitted(self, request: str) -> mesh_pb2.JobStatus | None:
         """The status of the job that was submitted earlier with the idempotency key `request`; None if there is none.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -16,6 +17,7 @@ from mesh.common.address import join_address, split_address, with_port
 from mesh.common.atomic_file import write_atomically
 from mesh.daemon.http.server import serve
 from mesh.daemon.http.tls import Certificate
+from mesh.daemon.lan.port_mapping import PortMapper
 from mesh.daemon.sharing.guest_certificate import make_guest_certificate
 from mesh.errors import ConfigError, MeshError
 from mesh.identity.keys import key_pem, new_key
@@ -31,15 +33,30 @@ class _Server(NamedTuple):
 
 
 class GuestPort:
-    """Serves `app` on the host of `listen` while the port is open. Guests call the host of `advertise` by default."""
+    """Serves `app` on the host of `listen` while the port is open. Guests call the host of `public()` by default.
 
-    def __init__(self, data_dir: Path, app: ASGIApp, nursery: trio.Nursery, *, listen: str, advertise: str) -> None:
+    With `port_mapping` the router is asked to forward the port meanwhile.
+    """
+
+    def __init__(
+        self,
+        data_dir: Path,
+        app: ASGIApp,
+        nursery: trio.Nursery,
+        *,
+        listen: str,
+        public: Callable[[], str],
+        port_mapping: bool,
+    ) -> None:
         self._folder = data_dir / "guests"
         self._state = self._folder / "port.json"
         self._app = app
         self._nursery = nursery
         self._host = split_address(listen)[0]
-        self._default = join_address(split_address(advertise)[0], GUEST_PORT)
+        self._public = public
+        self._port_mapping = port_mapping
+        #: The `HOST:PORT` that the router forwards; empty for none.
+        self._mapped = ""
         self._server: _Server | None = None
         self._lock = trio.Lock()
 
@@ -55,8 +72,9 @@ class GuestPort:
     async def open(self, address: str = "") -> dict[str, str]:
         """Open the port for guests who call `HOST[:PORT]`, and return `url` and `certificate`. Raises ConfigError."""
         async with self._lock:
+            default = join_address(split_address(self._public())[0], GUEST_PORT)
+            wanted = address or (self._server.address if self._server else default)
             try:
-                wanted = address or (self._server.address if self._server else self._default)
                 host, port = split_address(with_port(wanted.lower(), GUEST_PORT))
                 if not port:
                     raise ValueError(port)
@@ -67,6 +85,8 @@ class GuestPort:
                 if self._server is None:
                     self._server = _Server(address, await self._serve(port, Certificate(chain, key)))
                 await trio.to_thread.run_sync(write_atomically, self._state, json.dumps({"address": address}).encode())
+                if self._mapped:  # a neighbour may have that port at the router
+                    address = join_address(host, split_address(self._mapped)[1])
                 return {"url": f"https://{address}/v1", "certificate": chain.read_text()}
             except MeshError:
                 raise
@@ -92,7 +112,20 @@ class GuestPort:
             await self._nursery.start(partial(serve, self._app, bind, certificate=certificate, shutdown=shutdown))
         except MeshError:
             raise ConfigError(f"{bind} is in use or not allowed: give guests another port with --address") from None
+        if self._port_mapping:
+            await self._nursery.start(self._keep_mapped, port, shutdown)
         return shutdown
+
+    async def _keep_mapped(self, port: int, shutdown: trio.Event, task_status: trio.TaskStatus[None]) -> None:
+        def note(address: str) -> None:
+            self._mapped = address
+
+        note("")
+        async with trio.open_nursery() as nursery:
+            await nursery.start(PortMapper(port, note).run)
+            task_status.started()
+            await shutdown.wait()
+            nursery.cancel_scope.cancel()
 
     def _certificate_files(self, host: str) -> tuple[Path, Path]:
         key = new_key()
