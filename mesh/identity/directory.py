@@ -84,9 +84,10 @@ class CertificateDirectory:
         if known is not None:
             same = known.fingerprint == certificate.fingerprint
             if certificate.not_before_s < known.not_before_s:
-                if same:
+                if not same:
+                    raise NameTaken(f"{certificate.site} has a later certificate with another key")
+                if known.not_before_s <= now:  # else it was issued and learnt while the clocks were ahead
                     return known
-                raise NameTaken(f"{certificate.site} has a later certificate with another key")
             if not same and certificate.not_before_s == known.not_before_s:
                 raise NameTaken(f"{certificate.site} has another key")
             self._drop(known)

@@ -20,7 +20,7 @@ from mesh.daemon.owner.succession.claims import owned
 from mesh.daemon.owner.succession.record import RecordedJob, pack_job
 from mesh.daemon.owner.succession.replication import JobReplicator
 from mesh.daemon.owner.succession.successor import EARLIER_S, SETTLED_S, SILENT_S, WARM_S, Successor
-from mesh.errors import JobNotFound, ModelError, ModelMissing, NotAllowed, PeerUnreachable
+from mesh.errors import JobFailed, JobNotFound, ModelError, ModelMissing, NotAllowed, PeerUnreachable
 from mesh.wire.v1 import mesh_pb2, peer_pb2
 
 MEMORY = 20_000_000
@@ -60,7 +60,7 @@ class Sites(World):
         self.vanished: set[str] = set()
         #: Who has a connection to whom.
         self.called: set[tuple[str, str]] = set()
-        self.owner_asked = "a"
+        self.owner_asked, self.revoked = "a", ""
         self.registries, self.owners, self.successors = {}, {}, {}
         for site in self.peers:
             side, helpers = Side(self, site), helpers_here(PLANNER_S)
@@ -72,6 +72,7 @@ class Sites(World):
                 site, registry, side, helpers,
                 jobs=partial(self.jobs, side), withdrawn=partial(self.withdrawn, side),
                 follow=partial(self.follow, side), adopt=self.adopt, refuses=self.refuses,
+                revoked_signer=lambda job, chain: self.revoked if chain else "",
             )  # fmt: skip
 
     def told(self):
@@ -331,10 +332,20 @@ async def parted(world, job):
     return heir
 
 
+async def test_a_job_that_came_from_a_revoked_site_ends_and_says_so(tmp_path, autojump_clock):
+    async with three_sites(tmp_path) as (world, job):
+        heir = await parted(world, job)
+        world.revoked = "a"
+        world.nursery.start_soon(world.successors[heir]._reconcile_periodically, world.nursery)
+        with trio.fail_after(10):
+            await world.registries[heir].get(job.id).wait_released()
+        assert "from a, which was revoked" in str(world.registries[heir].get(job.id).job.error)
+
+
 async def test_a_job_that_failed_on_one_side_of_a_partition_alone_is_the_other_sides(tmp_path, autojump_clock):
     async with three_sites(tmp_path) as (world, job):
         heir = await parted(world, job)
-        await world.registries["a"].get(job.id).evict("displaced")
+        world.registries["a"].get(job.id).abort(JobFailed("it broke"))
         world.cut.clear()
         world.told()
         await trio.sleep(1)

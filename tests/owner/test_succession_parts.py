@@ -61,22 +61,16 @@ def test_only_sites_that_may_see_the_prompts_succeed(asked, may):
 
 
 class FakeProver:
-    """Signs with a key of its site's name. Only `known` sites can be checked, or one whose certificate is shown."""
+    """Signs with a key of its site's name. A site can be checked if its certificate is shown."""
 
-    def __init__(self, site, known=()):
-        self.site, self.known = site, set(known)
+    def __init__(self, site):
+        self.site = site
 
     def sign(self, message):
         return hmac.digest(self.site.encode(), message, "sha256")
 
-    def verify(self, site, message, proof):
-        return site in self.known and hmac.compare_digest(proof, hmac.digest(site.encode(), message, "sha256"))
-
-    def admit(self, site, der):
-        if der != f"certificate of {site}".encode():
-            return False
-        self.known.add(site)
-        return True
+    def verify_statement(self, site, der, message, proof):
+        return der == f"certificate of {site}".encode() and proof == FakeProver(site).sign(message)
 
 
 def of(site, cluster="lab"):

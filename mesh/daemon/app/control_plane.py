@@ -230,6 +230,7 @@ class ControlPlane:
             adopt=s.adopt,
             refuses=s.refuses,
             wall=s.wall,
+            revoked_signer=s.appointments.revoked_signer,
         )
         self.keeper = JobKeeper(
             site,

@@ -10,6 +10,7 @@ Peers on loopback without an identity sign nothing and trust each other, as they
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -27,8 +28,8 @@ class AppointmentSigner(Protocol):
     """The signing and verifying methods that appointments of successors need from a site's `SiteProver`."""
 
     def sign(self, message: bytes) -> bytes: ...
-    def verify(self, site: str, message: bytes, proof: bytes) -> bool: ...
-    def admit(self, site: str, der: bytes) -> bool: ...
+    def verify_statement(self, site: str, der: bytes, message: bytes, proof: bytes) -> bool: ...
+    def is_revoked(self, der: bytes) -> bool: ...
 
 
 class Appointment(NamedTuple):
@@ -110,15 +111,20 @@ class Appointments:
             owners = found.successors
         return site in owners
 
+    def revoked_signer(self, job: str, chain: Sequence[bytes]) -> str:
+        """The revoked site on whose appointment this site's ownership of the job rests; empty if there is none."""
+        if self.prover is not None and not id_is_of(job, self.site):
+            with suppress(ValueError):
+                for found in map(Appointment.read, chain):
+                    if self.prover.is_revoked(found.certificate):
+                        return found.owner
+        return ""
+
     def _signed(self, job: str, found: Appointment) -> bool:
         if self.prover is None:
             return True
         message = _message(self.cluster, job, found.owner, found.successors)
-        if self.prover.verify(found.owner, message, found.proof):
-            return True
-        return self.prover.admit(found.owner, found.certificate) and self.prover.verify(
-            found.owner, message, found.proof
-        )
+        return self.prover.verify_statement(found.owner, found.certificate, message, found.proof)
 
 
 def shortened(chain: Sequence[bytes], site: str) -> tuple[bytes, ...]:

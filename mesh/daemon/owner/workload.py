@@ -117,6 +117,11 @@ class Workload(ABC):
         """End the job and its workers."""
         self._scope.cancel()
 
+    def abort(self, error: MeshError) -> None:
+        """Fail the job with `error`, and end its workers."""
+        self._fail(error)
+        self.cancel()
+
     async def evict(self, reason: str) -> None:
         """Fail the job for `reason` and wait until its workers are gone. The caller sets the timeout."""
         if not self.job.ended and self.job.held:

@@ -380,16 +380,17 @@ class Cluster:
             await trio.sleep(retries.next_s())
 
     def _needs_certificate(self) -> bool:
-        """Whether the certificate is old, or the authority here issued it while its clock was ahead."""
+        """Whether the certificate is old, or was issued while the clocks were ahead."""
         certificate, now = self.identity.certificate, self.wall()
-        is_early = self.authority is not None and self.identity.document.issued_s <= now < certificate.not_before_s
+        is_early = self.identity.document.issued_s <= now < certificate.not_before_s
         return is_early or certificate.wants_renewal(now)
 
     async def _renewal(self, gossip: ClusterGossip, peer: Callable[[str], Keeper]) -> bytes:
         identity = self.identity
         if self.authority is not None:
             return self.authority.renew(identity.csr(), identity.site, identity.certificate.fingerprint, self.wall())
-        if self._reissue is not None and self.wall() > identity.certificate.not_after_s:
+        is_valid = identity.certificate.not_before_s <= self.wall() <= identity.certificate.not_after_s
+        if self._reissue is not None and not is_valid:
             return await trio.to_thread.run_sync(self._reissue, identity, abandon_on_cancel=True)
         with trio.fail_after(ASK_S):
             return await peer(self.authority_site(gossip)).renew(identity.csr())

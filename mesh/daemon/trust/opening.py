@@ -42,10 +42,16 @@ def open_cluster(
     try:
         identity.certificate.check_time(wall())
     except (Expired, NotYetValid) as error:
-        if authority is not None and wall() >= identity.document.issued_s:  # else the clock is surely wrong
+        is_plausible = wall() >= identity.document.issued_s  # else the clock is surely wrong
+        if authority is not None and is_plausible:
             identity.renewed(authority.reissue(identity.csr(), wall()), wall())
         elif reissue is not None and isinstance(error, Expired):
             _renew_expired(identity, reissue, wall)
+        elif reissue is not None and is_plausible:
+            try:
+                identity.renewed(reissue(identity), wall())
+            except MeshError:
+                raise error from None
         else:
             raise
         logger.warning("the certificate was not valid by the clock here, and was renewed")

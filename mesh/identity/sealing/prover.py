@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable
+from functools import lru_cache
 from hashlib import sha256
 from typing import Any
 
@@ -16,6 +17,7 @@ import msgpack
 
 from mesh.errors import IdentityError
 from mesh.gossip.protocol.proof import CLUSTER, IDENTITY
+from mesh.identity.certificate import SiteCertificate
 from mesh.identity.document import DOCUMENT, MAX_DOCUMENT_BYTES, ClusterDocument
 from mesh.identity.keys import sign, verified
 from mesh.identity.sealing.holder import KeyHolder
@@ -24,6 +26,8 @@ from mesh.identity.sealing.holder import KeyHolder
 MAX_REMEMBERED = 8192
 #: An entry is at most a value of 32 KiB and its names.
 MAX_MESSAGE_BYTES = 40_000
+#: The size of the cache of certificates that came with a statement.
+MAX_SHOWN = 256
 _CONTEXT = "proof 1"
 
 
@@ -36,6 +40,7 @@ class SiteProver:
         self._directory = identity.directory
         self._wall = wall
         self._good: OrderedDict[bytes, None] = OrderedDict()
+        self._issued = lru_cache(MAX_SHOWN)(self._read_issued)
 
     def sign(self, message: bytes) -> bytes:
         """Return this site's 64-byte signature on `message`."""
@@ -48,7 +53,7 @@ class SiteProver:
         if site == CLUSTER:
             return self._is_document(message, proof)
         certificate = self._directory.site(site)
-        if certificate is None or not self._holds(certificate.fingerprint, site, message, proof):
+        if certificate is None or not self._holds(certificate, message, proof):
             fresh = self._in_entry(site, message)
             if fresh is None:
                 return False
@@ -72,17 +77,37 @@ class SiteProver:
             return False
         return certificate.site == site
 
+    def verify_statement(self, site: str, der: bytes, message: bytes, proof: bytes) -> bool:
+        """Whether `site` signed `message`, by its known certificate or else by `der`.
+
+        `der` may have expired: a statement outlasts the certificate that came with it, but not a revocation.
+        """
+        certificate = self._directory.site(site) or self._issued(der)
+        if certificate is None or certificate.site != site or self._directory.is_revoked(certificate.fingerprint):
+            return False
+        return self._holds(certificate, message, proof)
+
+    def is_revoked(self, der: bytes) -> bool:
+        """Whether `der` is this cluster's certificate of a revoked key."""
+        certificate = self._issued(der)
+        return certificate is not None and self._directory.is_revoked(certificate.fingerprint)
+
+    def _read_issued(self, der: bytes) -> SiteCertificate | None:
+        try:
+            return self._identity.anchor.check(der, None)
+        except IdentityError:
+            return None
+
     def _verify_known(self, site: str, message: bytes, proof: bytes) -> bool:
         certificate = self._directory.site(site)
-        return certificate is not None and self._holds(certificate.fingerprint, site, message, proof)
+        return certificate is not None and self._holds(certificate, message, proof)
 
-    def _holds(self, mark: bytes, site: str, message: bytes, proof: bytes) -> bool:
-        digest = sha256(mark + len(proof).to_bytes(4) + proof + message).digest()
+    def _holds(self, certificate: SiteCertificate, message: bytes, proof: bytes) -> bool:
+        digest = sha256(certificate.fingerprint + len(proof).to_bytes(4) + proof + message).digest()
         if digest in self._good:
             self._good.move_to_end(digest)
             return True
-        certificate = self._directory.site(site)
-        if certificate is None or not verified(certificate.public_key, _CONTEXT, message, proof):
+        if not verified(certificate.public_key, _CONTEXT, message, proof):
             return False
         self._good[digest] = None
         if len(self._good) > MAX_REMEMBERED:

@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
 from itertools import takewhile
 from typing import Any, Final
@@ -31,7 +31,7 @@ from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.succession.claims import FINISHED, Claim, claim_of, own_claim, published_successors
 from mesh.daemon.owner.succession.record import JobRecord, RecordedJob
 from mesh.daemon.owner.succession.verdict import SuccessionVerdict, judge
-from mesh.errors import JobNotFound, MeshError, ModelMissing, NotAllowed, PeerUnreachable, RequestError
+from mesh.errors import JobFailed, JobNotFound, MeshError, ModelMissing, NotAllowed, PeerUnreachable, RequestError
 from mesh.wire.v1 import peer_pb2
 
 logger = logging.getLogger(__name__)
@@ -76,7 +76,7 @@ class Successor:
 
     `jobs` returns other sites' jobs (`claims.owned`), and `withdrawn` those that have ended for good
     (`claims.withdrawn`). `refuses(site)` says whether the site's machine answers that no peer runs there.
-    `wall` returns seconds since 1970.
+    `wall` returns seconds since 1970. For `revoked_signer` see `Appointments`.
     """
 
     def __init__(
@@ -92,7 +92,9 @@ class Successor:
         adopt: Adopt,
         refuses: Callable[[str], Awaitable[bool]],
         wall: Callable[[], float] = time.time,
+        revoked_signer: Callable[[str, Sequence[bytes]], str] = lambda job, chain: "",
     ) -> None:
+        self._revoked_signer = revoked_signer
         self._wall = wall
         self._compared_at = wall()
         #: When this peer last saw each other site alive while it owned a job.
@@ -137,7 +139,14 @@ class Successor:
         while True:
             self.reconcile(nursery)
             self._confirm_uncontested()
+            self._end_void_jobs()
             await trio.sleep(COMPARE_S)
+
+    def _end_void_jobs(self) -> None:
+        """End the jobs that came from a revoked site. They would hold memory, and no other site would see them."""
+        for each in list(self._registry):
+            if not each.job.ended and (site := self._revoked_signer(each.job.id, each.job.appointments)):
+                each.abort(JobFailed(f"it was taken over from {site}, which was revoked: submit it again"))
 
     def _confirm_uncontested(self) -> None:
         """End the provisional state of jobs that no other site claims, although there are other sites again."""
