@@ -162,17 +162,15 @@ def test_a_second_turn_goes_to_the_replica_that_has_its_prefix(peers, tiny):
         assert generate(job, [*turn, 7, 8], 1).timings["cached"] == len(turn)
 
 
-def test_a_job_of_higher_priority_displaces_a_lower_one(peers, model):
+def test_a_job_of_higher_priority_displaces_a_lower_one_until_it_ends(peers, model):
     _, client = peers
     hungry = {"context": 2048, "concurrency": 8, "stages": 4}
-    with (
-        running(client, model, {**hungry, "priority": 0}) as low,
-        running(client, model, {**hungry, "priority": 5}) as high,
-    ):
-        assert low.id in high.plan.displaces
-        with pytest.raises(mesh.JobFailed, match="displaced by job"):
-            generate(low, PROMPTS[0], 4)
-        assert generate(high, PROMPTS[0], 4).token_ids
+    with running(client, model, {**hungry, "priority": 0}) as low:
+        with running(client, model, {**hungry, "priority": 5}) as high:
+            assert low.id in high.plan.displaces
+            assert generate(high, PROMPTS[0], 4).token_ids
+            assert low.refresh().state == "recovering"
+        assert generate(low, PROMPTS[0], 4).token_ids
 
 
 def test_a_gguf_file_runs_at_its_own_quantisation_over_two_sites(peers):

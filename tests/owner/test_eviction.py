@@ -57,7 +57,7 @@ async def test_the_owner_ends_a_lower_job_in_words_and_refuses_for_others(tmp_pa
     async with trio.open_nursery() as nursery:
         world = World(("a", "b", "c"), nursery, write_tokenizer(tmp_path), MEMORY)
         registry = Registry("a", world, world.inspector, nursery, lambda: None, helpers=helpers_here(), serves=None)
-        job = registry.submit(User("ops", administrator=True), "toy", "auto", {"priority": 3})
+        job = registry.submit(User("ops", administrator=True), "toy", "auto", {"priority": 3, "recovery_timeout": 60})
         world.coordinator = registry.get(job.id)
         await job.wait_ready()
         for priority, owner in ((3, "a"), (100, "b")):
@@ -69,6 +69,28 @@ async def test_the_owner_ends_a_lower_job_in_words_and_refuses_for_others(tmp_pa
         with pytest.raises(JobFailed, match="displaced by job x of priority 4"):
             job.raise_if_ended()
         assert any(peer.released for peer in world.peers.values())
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_served_model_that_is_evicted_waits_and_returns_with_the_memory(tmp_path, autojump_clock):
+    async with trio.open_nursery() as nursery:
+        world = World(("a", "b", "c"), nursery, write_tokenizer(tmp_path), MEMORY)
+        registry = Registry("a", world, world.inspector, nursery, lambda: None, helpers=helpers_here(), serves=None)
+        job = registry.submit(User("ada"), "toy", "auto", {})
+        world.coordinator = registry.get(job.id)
+        await job.wait_ready()
+        for _ in range(2):
+            with trio.fail_after(5):
+                await registry.evict(peer_pb2.DisplaceRequest(job=job.id, by="x", priority=4, owner="a"))
+            assert all(world.peers[site].released for site in job.sites)
+            await trio.sleep(5)  # the other job has not taken the memory yet
+            assert "displaced by job x of priority 4" in job.lacking
+            world.held = holding(4)
+            await trio.sleep(100)
+            assert job.lacking
+            world.held = {}
+            await trio.sleep(10)
+            assert job.is_ready
         nursery.cancel_scope.cancel()
 
 

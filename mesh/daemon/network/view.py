@@ -425,7 +425,7 @@ class MeshView:
 
 
 def _running(name: str, entry: Mapping[str, Any]) -> RunningJob:
-    held = entry.get("held", {})
+    held = {} if entry.get("waiting") else entry.get("held", {})  # a job that waits has freed what its plan needs
     minimum, maximum = PRIORITIES
     priority = int(_number(entry.get("priority", 0) - minimum, maximum - minimum)) + minimum
     return RunningJob(name, priority, {str(key): int(_number(size, MAX_BYTES)) for key, size in held.items()})

@@ -19,6 +19,7 @@ from typing import TypeVar
 
 import trio
 
+from mesh.daemon.jobs.deadlines import DISPLACE_DEADLINE_S
 from mesh.daemon.jobs.drafts import Drafters
 from mesh.daemon.jobs.fetch import Download, Fetch, nothing_to_fetch
 from mesh.daemon.jobs.model import Inspector, ModelInfo
@@ -28,7 +29,7 @@ from mesh.daemon.owner.deployment.auto_mirrors import AutoMirrors
 from mesh.daemon.owner.deployment.deploy import EpochSpec, deploy, release
 from mesh.daemon.owner.deployment.detours import Detours
 from mesh.daemon.owner.deployment.download import download_for
-from mesh.daemon.owner.deployment.eviction import evict_for
+from mesh.daemon.owner.deployment.eviction import Eviction, evict_for
 from mesh.daemon.owner.deployment.live_epoch import PING_DEADLINE_S, LiveEpoch
 from mesh.daemon.owner.deployment.outcomes import (
     DeployFailure,
@@ -173,6 +174,7 @@ class Coordinator(Workload):
         self._has_served = False
         #: The epoch that is deployed or serves; None between two.
         self._live: LiveEpoch | None = None
+        self._eviction = Eviction()
 
     async def _run(self) -> None:
         await (self._persist(self.open_model) if self.revival is None else self.revival(self))
@@ -180,7 +182,30 @@ class Coordinator(Workload):
             self.replicas.start_all(self.job.plan)
         spec = self._first
         while True:
-            spec = await self._persist(partial(self._advance, spec), partial(self._advance, EpochSpec()))
+            with self._eviction.scope:
+                while True:
+                    spec = await self._persist(partial(self._advance, spec), partial(self._advance, EpochSpec()))
+            await self._give_way()
+            spec = EpochSpec()
+
+    async def evict(self, reason: str) -> None:
+        """Free the job's memory. A job that `_persists` then waits for capacity, and any other ends."""
+        if not self._persists:
+            await super().evict(reason)
+        elif not self.job.lacking:
+            await self._eviction.request(reason)
+
+    async def _give_way(self) -> None:
+        """End all workers after an eviction, and leave the other job the time to take their memory."""
+        reason, self._live = self._eviction.reason, None
+        self.serving.lost(reason, blameless=True)
+        self._transition(JobState.RECOVERING)
+        while await self.replicas.evict_one() is not None:
+            pass
+        await self._release_workers(self.job.plan)
+        self._eviction.done.set()
+        self._eviction = Eviction()
+        await self._wait_for_capacity(PlanError(reason), DISPLACE_DEADLINE_S)
 
     async def _advance(self, spec: EpochSpec) -> EpochSpec:
         return await self._perform(await self._run_epoch(spec))
@@ -557,6 +582,7 @@ class Coordinator(Workload):
     async def _release(self) -> None:
         self.replicas.cancel()
         await self._release_workers(self.job.plan)
+        self._eviction.done.set()
 
     async def _release_workers(self, former: Plan | None, following: Plan | None = None, *, restart: str = "") -> None:
         """End the workers of the plan `former` that the plan `following` does not use.

@@ -16,6 +16,21 @@ from topology import Plan
 logger = logging.getLogger(__name__)
 
 
+class Eviction:
+    """The next eviction of a served model. Its coordinator runs in `scope`, and sets `done` when the memory is free."""
+
+    def __init__(self) -> None:
+        self.reason = ""
+        self.scope = trio.CancelScope()
+        self.done = trio.Event()
+
+    async def request(self, reason: str) -> None:
+        """Interrupt the coordinator, and wait until its workers are gone. The caller sets the timeout."""
+        self.reason = reason
+        self.scope.cancel()
+        await self.done.wait()
+
+
 async def evict_for(view: ClusterView, by: OwnedJob, plan: Plan) -> None:
     """Evict the jobs whose memory the plan needs (`Plan.displaces`), each through its owner.
 

@@ -75,7 +75,7 @@ class Shortage:
             if trio.current_time() < earliest_s:
                 continue
             free = free_units(self._view.recent())
-            if free != self._seen or await self._somebody_is_back() or trio.current_time() > again_s:
+            if pause_s or free != self._seen or await self._somebody_is_back() or trio.current_time() > again_s:
                 self._seen = free
                 return
         raise error
