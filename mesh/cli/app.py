@@ -64,6 +64,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     write_anything()
     prepare()
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # otherwise gRPC's core writes its own lines to stderr
+    # gRPC's own resolver waits for the name servers even if the hosts file has the name.
+    os.environ.setdefault("GRPC_DNS_RESOLVER", "native")
     try:
         result = application(argv[0])(argv, prog_name="mesh", standalone_mode=False)
     except typer.Exit as stop:

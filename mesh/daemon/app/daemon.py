@@ -104,7 +104,7 @@ async def _guarded(config: PeerConfig, data: DataDir, on_ready: Callable[[], Non
         try:
             async with open_peer(config, data) as peer:
                 up.set()
-                await wait_for_hub(peer)
+                await wait_for_hub(peer, stop)
                 on_ready()
                 greet(peer)
                 notify("READY=1")

@@ -15,14 +15,14 @@ from mesh.daemon.app.peer import Peer
 from topology.units import format_bytes
 
 #: How long a site that has just started may take to meet its hub, and how often that is checked.
-HUB_S: Final = 3.0
+HUB_S: Final = 6.0
 LOOK_S: Final = 0.05
 
 
-async def wait_for_hub(peer: Peer) -> None:
+async def wait_for_hub(peer: Peer, stop: trio.Event) -> None:
     """Wait up to `HUB_S` while the hub counts as down, which it does until it first answers."""
     with trio.move_on_after(HUB_S):
-        while any(_lost_hubs(peer)):  # noqa: ASYNC110
+        while any(_lost_hubs(peer)) and not stop.is_set():  # noqa: ASYNC110
             await trio.sleep(LOOK_S)
 
 
@@ -52,7 +52,7 @@ def greeting(peer: Peer) -> Iterator[str]:
 def _lost_hubs(peer: Peer) -> Iterator[str]:
     for problem in peer.problems():
         if problem.cause == "hub_down":
-            yield f"{problem.where} {problem.found}: this site keeps trying, and `mesh reach` says more"
+            yield f"{problem.where} is the hub, and has not answered yet: this site keeps trying; see `mesh reach`"
 
 
 def _joining(address: str, identity: Mapping[str, Any] | None) -> str:
