@@ -306,3 +306,14 @@ def test_a_sites_account_uses_what_another_serves_while_the_cluster_is_open_and_
         assert "`mesh cluster open`" in refusal(job.id)
         eventually(lambda: not there.status()["identity"]["open"])
         job.cancel()
+
+
+def test_an_administrator_grants_and_ends_anothers_job_at_any_peer(cluster):
+    job = cluster.client("alice").submit(cluster.model, constraints=ASKED, share=False)
+    ops = cluster.client("ops", "fra")
+    eventually(lambda: job.id in [each.id for each in ops.jobs()])
+    ops.job(job.id).grant("bob")
+    with pytest.raises(NotAllowed, match="ask alice or an administrator to end it"):
+        cluster.client("bob", "fra").job(job.id).cancel()
+    ops.job(job.id).cancel()
+    eventually(lambda: job.refresh().state == "cancelled")
