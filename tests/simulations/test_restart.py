@@ -502,3 +502,16 @@ def test_a_site_that_starts_alone_names_the_members_that_should_be_there():
         mesh.stop("abc")
         mesh.start("b", 2)
         assert [gap[0] for gap in lost(mesh.ask("b", lambda client: client.status()))] == ["a", "c"]
+
+
+def test_a_model_that_is_cancelled_just_after_its_former_owner_yielded_stays_away():
+    with running() as mesh:
+        job = mesh.submit()
+        mesh.stop("a")
+        mesh.served()
+        mesh.start("a")
+        mesh.until(lambda: job.id not in mesh.sites["a"].registry)
+        mesh.cancel("a", job)
+        for _ in range(20):
+            mesh.wait(0.5)
+            assert not mesh.jobs()

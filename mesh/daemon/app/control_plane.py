@@ -241,6 +241,7 @@ class ControlPlane:
             adopt=s.adopt,
             resolve=self._resolve,
             claimed=self.peer.claimed,
+            withdrawn=self.peer.withdrawn,
             on_change=self._publish_jobs,
             wall=s.wall,
             wait_s=config.restart_wait_s,

@@ -71,7 +71,8 @@ class JobKeeper:
     """Persists the served jobs of `site`, and restores them when the peer starts.
 
     `wall` returns seconds since 1970. `wait_s` is how long a restored job waits for its sites. `claimed()` returns the
-    jobs that other sites publish, by id. `on_change` is called when there is something to publish.
+    jobs that other sites publish, by id, and `withdrawn()` those that have ended there for good. `on_change` is called
+    when there is something to publish.
     """
 
     def __init__(
@@ -85,6 +86,7 @@ class JobKeeper:
         adopt: Adopt,
         resolve: Resolve,
         claimed: Callable[[], Mapping[str, tuple[str, Mapping[str, Any]]]],
+        withdrawn: Callable[[], Collection[str]],
         on_change: Callable[[], None],
         wall: Callable[[], float],
         wait_s: float,
@@ -97,6 +99,7 @@ class JobKeeper:
         self._adopt = adopt
         self._resolve = resolve
         self._claimed = claimed
+        self._withdrawn = withdrawn
         self._on_change = on_change
         self._wall = wall
         self._wait_s = wait_s
@@ -270,7 +273,7 @@ class JobKeeper:
         Two owners yield to each other if each goes by a claim that the other has just lost.
         """
         job, now = entry.job, trio.current_time()
-        if job is not None and job.yielded and job.is_desired:
+        if job is not None and job.yielded and job.is_desired and job.id not in self._withdrawn():
             entry.yielded_at = min(entry.yielded_at, now)
             if now < entry.yielded_at + YIELDED_S:
                 return
