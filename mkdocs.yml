@@ -56,6 +56,7 @@ nav:
       - llama.cpp on GPUs: llama-cpp.md
       - How models reach sites: weights.md
       - Sharing with friends: sharing.md
+      - Keep long prompts cached: prefix-cache.md
       - Users and quotas: users.md
       - When a site is lost: failover.md
       - Upgrading: upgrading.md

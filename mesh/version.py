@@ -6,6 +6,7 @@ mesh: `view.release(site).speaks(2)`. docs/contributing.md has the rules for cha
     protocol  first release  what it added
     1         0.1.0          refuses unknown fields, and does not publish its release
     2         0.2.0          skips unknown fields and messages; pools hidden states; takes images
+    3         0.3.0          keeps prefixes on disk
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import Any, Final, NamedTuple
 
 VERSION = "0.2.0"
 #: The newest protocol of this release, and the oldest that it still speaks: that of the release before.
-PROTOCOL: Final = 2
+PROTOCOL: Final = 3
 OLDEST_PROTOCOL: Final = 1
 #: The key of the gossip entry in which a peer publishes its `Release`.
 RELEASE_KEY: Final = "release"

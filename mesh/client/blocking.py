@@ -152,6 +152,10 @@ class Mesh(ClientBase):
         request = pb.ModelRef(model=model)
         return document_from(self._ask("Remove", request, "rm", PLAN_S, anywhere=False).json)
 
+    def clear_prefix_cache(self) -> dict[str, Any]:
+        """Delete the prefix cache on the disk of the peer's site: `{"freed_bytes"}`. For administrators."""
+        return document_from(self._ask("Remove", pb.ModelRef(prefix_cache=True), "rm", PLAN_S, anywhere=False).json)
+
     def job(self, job: str) -> Job:
         """Return a handle to the job with this id. Raises JobNotFound."""
         return Job(self, self._look(job))

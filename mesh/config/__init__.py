@@ -26,6 +26,7 @@ from pydantic_settings import BaseSettings, EnvSettingsSource, PydanticBaseSetti
 
 from mesh.common.address import DEFAULT_ADDRESS, PORT, split_address, with_port
 from mesh.common.environment import PREFIX
+from mesh.common.prefix_folder import PrefixFolder
 from mesh.common.stored_formats import newer_format
 from mesh.common.user_text import EncodingError, decode
 from mesh.config.served_model import ServedModels
@@ -47,6 +48,7 @@ from mesh.config.values import (
     Rate,
     SitePatterns,
     Size,
+    SizeOrOff,
     Table,
     Target,
     Targets,
@@ -164,6 +166,9 @@ class PeerConfig(BaseSettings):
     trust_texts: SitePatterns = ()
     #: The disk limit for weights fetched from other sites; empty for half of the free space.
     weights_cache: Size = ""
+    #: The disk space for the prefix cache, or "off", and for how many days an unused entry stays.
+    prefix_cache: SizeOrOff = ""
+    prefix_cache_days: float = Field(default=7.0, gt=0.0, le=1e5)
     #: The maximum rate, in bytes per second, at which this site sends weights to others; empty for no limit.
     weights_rate: Rate = ""
     #: The share of each device's memory that is kept free for recovery from the loss of another site.
@@ -220,6 +225,12 @@ class PeerConfig(BaseSettings):
     def worker_port_range(self) -> tuple[int, int]:
         """The first and last port that workers may listen on; (0, 0) if any port will do."""
         return port_range(self.worker_ports) if self.worker_ports else (0, 0)
+
+    @property
+    def prefix_folder(self) -> PrefixFolder:
+        """The folder of the prefix cache's disk tier, with its limits."""
+        max_bytes = 0 if self.prefix_cache in ("", "off") else parse_bytes(self.prefix_cache)
+        return PrefixFolder(str(self.data_dir.absolute() / "prefixes"), max_bytes, self.prefix_cache_days * 86400)
 
     @property
     def weights_cache_bytes(self) -> int:

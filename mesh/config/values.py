@@ -225,6 +225,11 @@ def _size(value: str) -> str:
     return value
 
 
+def _size_or_off(value: object) -> object:
+    is_off = str(value).strip().lower() in ("off", "false", "0")
+    return "off" if is_off else _size(value) if isinstance(value, str) else value
+
+
 def _rate(value: str) -> str:
     if value:
         parse_rate(value)
@@ -253,6 +258,7 @@ Aliases = Annotated[dict[str, str], NoDecode, BeforeValidator(_table), AfterVali
 Table = Annotated[dict[str, Any], NoDecode, BeforeValidator(_table)]
 #: Bytes, such as "200GB", or empty.
 Size = Annotated[str, AfterValidator(_size)]
+SizeOrOff = Annotated[str, BeforeValidator(_size_or_off)]
 #: Bytes a second, such as "50MB/s", or empty.
 Rate = Annotated[str, AfterValidator(_rate)]
 Place = Annotated[Path, BeforeValidator(_not_blank), AfterValidator(_expanded)]

@@ -99,6 +99,12 @@ class Assignment:
     taps: tuple[int, ...] = ()
     #: For one of llama.cpp's shards: the totals of which `kv_heads` and `columns` are ranges. Otherwise empty.
     totals: tuple[int, ...] = ()
+    #: Whether the job lets this shard use the prefix cache's disk tier.
+    disk_tier: bool = field(default=False, compare=False)
+    #: The fields of the site's `mesh.common.prefix_folder.PrefixFolder`; empty if it has none. The host fills it in.
+    prefix_folder: tuple[Any, ...] = field(default=(), compare=False)
+    #: The bytes that the ring's slowest link carries while the ring prefills one position.
+    fetch_bytes_per_row: float = field(default=0.0, compare=False)
 
     def query_heads(self, group: int) -> tuple[int, int]:
         """The shard's range of query heads, where `group` query heads share each KV head.
@@ -176,7 +182,7 @@ class Assignment:
 def _without_unset(items: list[tuple[str, Any]]) -> dict[str, Any]:
     """Build an assignment's dict, omitting fields that later releases added if they have their default values."""
     later: tuple[str, ...] = ("ggml_device", "host_experts", "host_bytes", "cache_format", "images", "head")
-    later += ("head_model", "head_content", "taps", "totals")
+    later += ("head_model", "head_content", "taps", "totals", "disk_tier", "prefix_folder", "fetch_bytes_per_row")
     return {name: value for name, value in items if value or name not in later}
 
 

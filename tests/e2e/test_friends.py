@@ -9,34 +9,18 @@ import time
 
 import httpx
 import pytest
+from friends import WAIT_S, Friends, until
 
 import mesh
 from mesh.cli import main
-from simulations.processes import Fleet, SiteSpec, free_ports
+from simulations.processes import SiteSpec, free_ports
 
-WAIT_S = 120
 GUEST = """
 import openai
 client = openai.OpenAI(max_retries=0)
 model, messages = client.models.list().data[0].id, [{"role": "user", "content": "Name a marsupial."}]
 print(client.chat.completions.create(model=model, messages=messages, max_tokens=4).usage.model_dump_json())
 """
-
-
-class Friends(Fleet):
-    """A cluster with identities on loopback."""
-
-    def start(self, site):
-        if self.token is None:
-            self._make_cluster()
-        super().start(site)
-
-
-def until(is_true):
-    deadline = time.monotonic() + WAIT_S
-    while not is_true():
-        assert time.monotonic() < deadline
-        time.sleep(0.2)
 
 
 @pytest.mark.timeout(600)

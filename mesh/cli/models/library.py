@@ -39,11 +39,20 @@ def list_(
     answer(peer, ask, lambda found: _show(found, everything=everything), dict, json=json, watch=watch)
 
 
-def remove(model: ModelName, *, peer: Peer = None, json: Json = False, debug: Debug = False) -> None:
+def remove(
+    model: ModelName = "",
+    *,
+    prefix_cache: Annotated[
+        bool, typer.Option("--prefix-cache", help="Delete the site's whole prefix cache on disk, and no model.")
+    ] = False,
+    peer: Peer = None,
+    json: Json = False,
+    debug: Debug = False,
+) -> None:
     """Delete a site's copy of a model that it has downloaded or received.
 
     The site is that of the peer. Its Hugging Face cache counts too, which other programs may share. Folders of your own
-    are never deleted.
+    are never deleted. The model's prefix cache at the site goes too.
 
     Example: mesh rm smollm2:360m
     """
@@ -51,12 +60,14 @@ def remove(model: ModelName, *, peer: Peer = None, json: Json = False, debug: De
     from mesh.client.blocking import Mesh
     from mesh.client.spec import model_name
 
+    if prefix_cache == bool(model):
+        raise typer.BadParameter("give either a MODEL or --prefix-cache")
     with Mesh(peer) as mesh:
-        removed = mesh.remove(model_name(model))
+        removed = mesh.clear_prefix_cache() if prefix_cache else mesh.remove(model_name(model))
     if json:
         print_json(versioned(removed))
     else:
-        note(f"removed {removed['model']}: {size_of(removed['freed_bytes'])} are free")
+        note(f"removed {removed.get('model', 'the prefix cache')}: {size_of(removed['freed_bytes'])} are free")
 
 
 def stop(model: ModelName, *, peer: Peer = None, json: Json = False, debug: Debug = False) -> None:

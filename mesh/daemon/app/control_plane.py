@@ -28,6 +28,7 @@ from mesh.daemon.app.peer import Peer
 from mesh.daemon.app.reaching import PeerDialer
 from mesh.daemon.host.joiners import StateTransfer
 from mesh.daemon.host.places import Listener, anywhere, refusal
+from mesh.daemon.host.prefixes import SitePrefixes
 from mesh.daemon.host.service import PeerService, cleared
 from mesh.daemon.host.training import NO_TRAININGS, Trainings
 from mesh.daemon.host.weights.weights import SiteWeights
@@ -95,6 +96,7 @@ class Surroundings:
     cluster: Cluster | None = None
     switch: Switching | None = None
     weights: SiteWeights | None = None
+    prefixes: SitePrefixes | None = None
     trainings: Trainings = NO_TRAININGS
     states: StateTransfer | None = None
     listener: Listener = anywhere
@@ -148,6 +150,7 @@ class ControlPlane:
             states=s.states,
             cleared=s.cleared,
             learn_drafts=config.learn_drafts,
+            prefix_folder=s.prefixes.for_workers if s.prefixes else (),
             switched=self._switched,
             bridge=self._bridge,
         )
@@ -210,13 +213,24 @@ class ControlPlane:
             proves=proves,
         )
         self.any_job = AnyJob(
-            self.registry, self.view, self.peer.elsewhere, reaching.passing_on, has_identity=s.cluster is not None
+            self.registry,
+            self.view,
+            self.peer.elsewhere,
+            reaching.passing_on,
+            has_identity=s.cluster is not None,
+            cache_salt=s.prefixes.salt if s.prefixes else lambda user: b"",
         )
         #: Resolves the names of models; None in a simulation, which has no files.
         self.directory: ModelDirectory | None = None
         if weights is not None:
             self.directory = ModelDirectory(
-                self.registry, weights, self.view, self.peer.elsewhere, models=config.models, aliases=config.aliases
+                self.registry,
+                weights,
+                self.view,
+                self.peer.elsewhere,
+                models=config.models,
+                aliases=config.aliases,
+                prefixes=s.prefixes,
             )
         self.owner = JobReplicator(self.registry, self.view, s.appointments, self._publish_jobs)
         self.successor = Successor(
@@ -330,6 +344,8 @@ class ControlPlane:
         nursery.start_soon(self.owner.run)
         if self.directory is not None:
             nursery.start_soon(self.directory.run)
+        if self._around.prefixes is not None:
+            nursery.start_soon(self._around.prefixes.run)
         nursery.start_soon(self.successor.run, partial(gossip.events, "jobs"))
         nursery.start_soon(self.any_job.run, partial(gossip.events, "jobs"))
         nursery.start_soon(self.keeper.run, partial(gossip.events, "jobs"))

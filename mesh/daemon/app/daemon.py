@@ -34,6 +34,7 @@ from mesh.daemon.app.sharing import SharingServicer
 from mesh.daemon.app.systemd import keep_alive, notify
 from mesh.daemon.app.tasks import shared
 from mesh.daemon.app.watching import watch_health
+from mesh.daemon.host.prefixes import SitePrefixes
 from mesh.daemon.host.service import cleared
 from mesh.daemon.host.training import Trainings
 from mesh.daemon.http.middleware import AuthMiddleware
@@ -221,6 +222,8 @@ def _control_plane(config: PeerConfig, base: Bootstrap, guard: Guard, data: Data
             cluster=cluster,
             switch=base.switch,
             weights=weights,
+            # Nobody would delete expired entries from the nodes of a cluster.
+            prefixes=SitePrefixes(config.prefix_folder, is_on=config.prefix_cache != "off" and base.nodes is None),
             trainings=Trainings(config.site, config.training, config.data_dir / "training"),
             states=weights.states,
             listener=reaching.listener,

@@ -30,7 +30,7 @@ KNOWN_FILE = "known_peers"
 #: An empty file that exists while the site is paused.
 PAUSED_FILE = "paused"
 #: The subfolders that are restricted to their owner (mode 0700), whoever created them.
-PRIVATE = ("identity", "authority", "texts", "weights", "models", "drafts", "served")
+PRIVATE = ("identity", "authority", "texts", "weights", "models", "drafts", "served", "prefixes")
 _LARGEST_INCARNATION = 2**63 - 1
 
 

@@ -85,6 +85,7 @@ FIELDS: Mapping[str, FieldBounds] = MappingProxyType(
         "data": FieldBounds(0, 2 * MAX_STREAM_BYTES),  # gossip has the exact bound
         "hello": FieldBounds(0, 256),
         "key": FieldBounds(32, 32),
+        "cache_key": FieldBounds(0, 64),
         "root": FieldBounds(32, 32),
         "sampling": FieldBounds(0, MAX_SAMPLING_BYTES),
         "weights": FieldBounds(0, 64 << 10),
@@ -165,6 +166,8 @@ _ASSIGNED: Mapping[str, tuple[tuple[type, ...], FieldBounds]] = MappingProxyType
         "size": ((int,), FieldBounds(1, 1024)),
         "protocol": ((int,), FieldBounds(1, 0xFFFF)),
         "drafts": ((bool,), FieldBounds(0, 1)),
+        "disk_tier": ((bool,), FieldBounds(0, 1)),
+        "fetch_bytes_per_row": ((float, int), FieldBounds(0, 1e18)),
         "tells_held": ((bool,), FieldBounds(0, 1)),
         "onward_bytes_per_s": ((float, int), FieldBounds(0, 1e18)),
         "onward_s": ((float, int), FieldBounds(0, MAX_DELAY_S)),
@@ -216,7 +219,7 @@ def _within(name: str, value: Any, bounds: FieldBounds) -> None:
 def read_assignment(packed: bytes, job: str, epoch: tuple[int, str]) -> Assignment:
     """Parse and validate the assignment in a `PrepareRequest`, using the request's own `job` and `epoch`.
 
-    The device, the threads and `learns` are left for this peer to fill in. Raises RequestError.
+    The device, the threads, `learns` and `prefix_folder` are left for this peer to fill in. Raises RequestError.
     """
     try:
         document = msgpack.unpackb(packed)
@@ -252,7 +255,7 @@ def _assignment(document: Mapping[str, Any], job: str, epoch: tuple[int, str]) -
     for layer in given.get("taps", ()):
         _typed("taps", layer, int)
         _within("taps", layer, FieldBounds(1, MAX_LAYERS))
-    local = {"device": "", "ggml_device": "", "threads": 0, "learns": False}
+    local = {"device": "", "ggml_device": "", "threads": 0, "learns": False, "prefix_folder": ()}
     found = Assignment.from_dict({**given, "job": job, "epoch": epoch, **local})
     if not (found.start <= found.end and found.stage < found.stages and found.rank < found.size):
         raise RequestError("the assignment is invalid: its layers, stage or rank lie outside the plan")

@@ -100,6 +100,7 @@ class PeerService:
         states: StateTransfer | None = None,
         cleared: Callable[[str], Awaitable[None]] = cleared,
         learn_drafts: bool = False,
+        prefix_folder: tuple[object, ...] = (),
         switched: Callable[[str, bytes, str], Awaitable[bytes]] = lambda site, address, via: anywhere(site, address),
         bridge: Callable[[str], Awaitable[str]] = no_bridge,
     ) -> None:
@@ -115,10 +116,11 @@ class PeerService:
         - `trainings` is the policy for training jobs, and `states` fetches the state that their workers need.
         - `cleared(device)` waits until the device's other users have vacated the memory that jobs have reserved.
         - `learn_drafts` allows draft models here to be distilled from completions.
+        - `prefix_folder`: see `Assignment`.
         """
         self._trainings = trainings
         self._cleared = cleared
-        self._learn_drafts = learn_drafts
+        self._learn_drafts, self._prefix_folder = learn_drafts, prefix_folder
         self._weights = weights
         self._loader = Loader(pool, inspector, weights)
         self._jobs = HostedJobs(site)
@@ -257,7 +259,7 @@ class PeerService:
                 return await self._pool.prepare(complete, progress, name=request.device, command=TRAINER)
         assignment = read_assignment(request.assignment, job.name, job.epoch)
         host = next((each for each in self._devices if each.device.name == local.device.host), None)
-        own = placed(assignment, local, learns=self._learn_drafts, host=host)
+        own = placed(assignment, local, learns=self._learn_drafts, host=host, prefix_folder=self._prefix_folder)
         memory_bytes = own.memory_bytes
         if request.grows:
             memory_bytes += job.given_up_bytes(request.device, own)

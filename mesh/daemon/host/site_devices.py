@@ -22,7 +22,14 @@ logger = logging.getLogger(__name__)
 MAX_WORKERS: Final = 32
 
 
-def placed(assignment: Assignment, local: LocalDevice, *, learns: bool, host: LocalDevice | None = None) -> Assignment:
+def placed(
+    assignment: Assignment,
+    local: LocalDevice,
+    *,
+    learns: bool,
+    host: LocalDevice | None = None,
+    prefix_folder: tuple[object, ...] = (),
+) -> Assignment:
     """Fill in the host's fields of an assignment: the torch and ggml device names, and the thread count.
 
     `learns` says whether the draft model may be distilled from completions. `host` is the CPU that computes a GPU's
@@ -41,7 +48,7 @@ def placed(assignment: Assignment, local: LocalDevice, *, learns: bool, host: Lo
         draft = draft if draft.ggml_device else replace(draft, device="cpu")
     elif draft is not None:
         draft = replace(draft, learns=learns)
-    return replace(here(assignment), draft=draft)
+    return replace(here(assignment), draft=draft, prefix_folder=prefix_folder)
 
 
 class SiteDevices:

@@ -47,6 +47,7 @@ def to_request(request: peer_pb2.StartRequest) -> WorkerRequest:
         priority=request.priority,
         undrafted=request.undrafted,
         images=images,
+        cache_key=request.cache_key,
     )
 
 

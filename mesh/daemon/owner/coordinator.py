@@ -62,6 +62,7 @@ from mesh.daemon.owner.planning.losses import LossVerdict, RingLosses
 from mesh.daemon.owner.planning.moves import Moves
 from mesh.daemon.owner.planning.planning import RingPlanner
 from mesh.daemon.owner.recovery import Detection, Recovery
+from mesh.daemon.owner.requests.cache_keys import CacheKeys
 from mesh.daemon.owner.requests.counters import RequestTotals
 from mesh.daemon.owner.requests.manager import RequestManager
 from mesh.daemon.owner.requests.replicas import Replicas
@@ -101,6 +102,7 @@ class Coordinator(Workload):
         drafters: Drafters | None = None,
         fetch: Fetch = nothing_to_fetch,
         download: Download | None = None,
+        cache_keys: CacheKeys | None = None,
     ) -> None:
         """Set up the coordinator; `run` starts it.
 
@@ -114,7 +116,9 @@ class Coordinator(Workload):
         - `waits`: wait for capacity if no plan is left after a loss. Replicas fail instead, and restart elsewhere.
         - `drafters` finds candidate draft models. Without it, only a draft model named in the constraints is used.
         - `fetch` and `download` get a model from the hub: its outline before the first plan, and its weights after.
+        - `cache_keys` are those of the main ring, for a replica.
         """
+        cache_keys = cache_keys or CacheKeys(job, view, spawn)
 
         def ring(job: OwnedJob, plan: Plan | None, taken: Callable[[], frozenset[str]]) -> Coordinator:
             inspector, changed = self._loaded_model, self._changed
@@ -129,6 +133,7 @@ class Coordinator(Workload):
                 taken=taken,
                 served=served,
                 waits=False,
+                cache_keys=cache_keys,
             )
 
         super().__init__(job, on_change)
@@ -136,7 +141,7 @@ class Coordinator(Workload):
         self.revival: Callable[[Coordinator], Awaitable[None]] | None = None
         #: The plan inherited from a former owner.
         self.inherited_plan = job.plan
-        self.serving = RequestManager(job, view, helpers, served)
+        self.serving = RequestManager(job, view, helpers, served, cache_keys)
         self.replicas = Replicas(job, ring, spawn)
         self.requests = RequestRouter(job, self.serving, self.replicas)
         self._spawn = spawn

@@ -77,13 +77,15 @@ class AnyJob:
         forwarding_credentials: Callable[[str, Caller, str], Credentials],
         *,
         has_identity: bool = True,
+        cache_salt: Callable[[str], bytes] = lambda user: b"",
     ) -> None:
         """`forwarding_credentials(site, caller, credential)` returns the credentials for forwarding a caller's call to
-        `site`. Unless the site `has_identity`, its account is an administrator at every peer.
+        `site`. Unless the site `has_identity`, its account is an administrator at every peer. For `cache_salt` see
+        `SitePrefixes.salt`.
         """
         #: Called with the user, the prompt's tokens and the answer's when a request that entered the mesh here ends.
         self.on_usage: Callable[[str, int, int], None] = lambda user, prompt_tokens, tokens: None
-        self._has_identity = has_identity
+        self._has_identity, self._cache_salt = has_identity, cache_salt
         self._registry = registry
         self._view = view
         self._elsewhere = elsewhere
@@ -274,6 +276,7 @@ class AnyJob:
         """
         received, search = [*request.received], self._search(request.job)
         forwarded, request.forwarded = request.forwarded, True
+        request.cache_salt = request.cache_salt or self._cache_salt(user_of(caller, self._view.site).name)
         resumed_at = len(received)
         prompts: dict[int, int] = {}  # tokens by input, because events are repeated after a failover
         try:

@@ -123,9 +123,11 @@ class MeshServicer:
         return await _document({} if self._directory is None else await self._directory.describe())
 
     async def Remove(self, request: mesh_pb2.ModelRef, context: CallContext) -> mesh_pb2.Document:
-        """Delete this site's copy of a model."""
+        """Delete this site's copy of a model, or its prefix cache on disk."""
         if self._directory is None:
             raise RequestError("this peer keeps no models")
+        if request.prefix_cache:
+            return await _document(await self._directory.clear_prefix_cache())
         return await _document(await self._directory.remove(request.model, self._user(context)))
 
     async def Submit(self, request: mesh_pb2.JobSpec, context: CallContext) -> mesh_pb2.JobStatus:

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import trio
 
+from mesh.daemon.host.prefixes import SitePrefixes
 from mesh.daemon.host.weights.contents import on_disk
 from mesh.daemon.host.weights.holdings import ROOT_BYTES
 from mesh.daemon.host.weights.weights import SiteWeights
@@ -57,7 +58,9 @@ class ModelDirectory:
         *,
         models: Path | None,
         aliases: Mapping[str, str],
+        prefixes: SitePrefixes | None = None,
     ) -> None:
+        self._prefixes = prefixes
         self._elsewhere = elsewhere
         self._registry = registry
         self._weights = weights
@@ -136,10 +139,10 @@ class ModelDirectory:
         return {"sites": self._weights.local.holdings(), "aliases": aliases, "hub": self._models is None}
 
     async def remove(self, typed: str, user: User) -> dict[str, Any]:
-        """Delete what this site has downloaded or received of a model. Files that may be the only copy stay.
+        """Delete what this site has downloaded or received of a model, and the model's prefix cache here.
 
-        Returns the `model`'s name and the `freed_bytes`. Raises RequestError while a job uses it, and ModelError where
-        there is nothing to delete.
+        Files that may be the only copy stay. Returns the `model`'s name and the `freed_bytes`. Raises RequestError
+        while a job uses it, and ModelError where there are no files to delete.
         """
         resolver = await self._resolver(user)
         copies = [KnownModel(row["name"], row["name"]) for row in self._weights.local.rows if row["cached"]]
@@ -162,9 +165,23 @@ class ModelDirectory:
             site = self._weights.site
             path = await on_disk(name, partial(self._own_path, name, user))
             if path is not None:
-                raise ModelError(f"{shown(name)} was not downloaded and may be the only copy: delete {path} yourself")
+                note = "; its prefix cache is deleted" if await self._remove_prefixes(name) else ""
+                raise ModelError(
+                    f"{shown(name)} was not downloaded and may be the only copy: delete {path} yourself{note}"
+                )
             raise ModelError(f"{site} has no copy of {shown(name)}: `mesh list` shows which sites do")
-        return {"model": name, "freed_bytes": sum(each or 0 for each in freed)}
+        return {"model": name, "freed_bytes": sum(each or 0 for each in freed) + await self._remove_prefixes(name)}
+
+    async def clear_prefix_cache(self) -> dict[str, Any]:
+        """Delete this site's prefix cache on disk, of all models. Returns the `freed_bytes`."""
+        return {"freed_bytes": await trio.to_thread.run_sync(self._prefixes.clear) if self._prefixes else 0}
+
+    async def _remove_prefixes(self, name: str) -> int:
+        """Delete all cached prefixes but those that are known to be of other models. Returns the bytes freed."""
+        own = Path(name).name.removesuffix(".gguf")
+        others = (row for row in self._weights.local.rows if Path(row["name"]).name.removesuffix(".gguf") != own)
+        roots = [row["root"] for row in others if not _covers(name, row["name"]) and row["root"] != root_of(name)]
+        return await trio.to_thread.run_sync(self._prefixes.keep_only, roots) if self._prefixes else 0
 
     async def _remove_received(self, name: str) -> int | None:
         """Evict a model from the cache of weights. Returns the bytes freed, or None if it is not there."""

@@ -85,15 +85,19 @@ class ModelRef(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     MODEL_FIELD_NUMBER: _builtins.int
+    PREFIX_CACHE_FIELD_NUMBER: _builtins.int
     model: _builtins.str
+    prefix_cache: _builtins.bool
+    """for Remove: the site's prefix cache on disk, in place of a model"""
     def __init__(
         self,
         *,
         model: _builtins.str = ...,
+        prefix_cache: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["model", b"model"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["model", b"model", "prefix_cache", b"prefix_cache"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -690,6 +694,7 @@ class GenerateRequest(_message.Message):
     REQUEST_FIELD_NUMBER: _builtins.int
     RECEIVED_FIELD_NUMBER: _builtins.int
     FORWARDED_FIELD_NUMBER: _builtins.int
+    CACHE_SALT_FIELD_NUMBER: _builtins.int
     TEXT_OPTIONS_FIELD_NUMBER: _builtins.int
     job: _builtins.str
     text: _builtins.str
@@ -709,6 +714,8 @@ class GenerateRequest(_message.Message):
     """an id that the client draws: with it the stream can go on, at this peer or another one"""
     forwarded: _builtins.bool
     """a peer asks for its client, who may come back through another if that peer is lost"""
+    cache_salt: _builtins.bytes
+    """a secret in the keys of the prefix cache on disk; the first peer fills it in"""
     @_builtins.property
     def chat(self) -> Global___GenerateRequest.Chat: ...
     @_builtins.property
@@ -746,11 +753,12 @@ class GenerateRequest(_message.Message):
         request: _builtins.str = ...,
         received: _abc.Iterable[_builtins.int] | None = ...,
         forwarded: _builtins.bool = ...,
+        cache_salt: _builtins.bytes = ...,
         text_options: Global___TextOptions | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["chat", b"chat", "inputs", b"inputs", "prompt", b"prompt", "text", b"text", "text_options", b"text_options", "tokens", b"tokens"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chat", b"chat", "forwarded", b"forwarded", "ignore_eos", b"ignore_eos", "inputs", b"inputs", "job", b"job", "max_tokens", b"max_tokens", "priority", b"priority", "prompt", b"prompt", "received", b"received", "request", b"request", "sampling", b"sampling", "stop", b"stop", "text", b"text", "text_options", b"text_options", "timings", b"timings", "tokens", b"tokens", "undrafted", b"undrafted", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_salt", b"cache_salt", "chat", b"chat", "forwarded", b"forwarded", "ignore_eos", b"ignore_eos", "inputs", b"inputs", "job", b"job", "max_tokens", b"max_tokens", "priority", b"priority", "prompt", b"prompt", "received", b"received", "request", b"request", "sampling", b"sampling", "stop", b"stop", "text", b"text", "text_options", b"text_options", "timings", b"timings", "tokens", b"tokens", "undrafted", b"undrafted", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_prompt: _TypeAlias = _typing.Literal["text", "chat", "tokens", "inputs"]  # noqa: Y015
     _WhichOneofArgType_prompt: _TypeAlias = _typing.Literal["prompt", b"prompt"]  # noqa: Y015

@@ -908,6 +908,7 @@ class StartRequest(_message.Message):
     USER_FIELD_NUMBER: _builtins.int
     PRIORITY_FIELD_NUMBER: _builtins.int
     UNDRAFTED_FIELD_NUMBER: _builtins.int
+    CACHE_KEY_FIELD_NUMBER: _builtins.int
     IMAGES_FIELD_NUMBER: _builtins.int
     job: _builtins.str
     device: _builtins.str
@@ -924,6 +925,8 @@ class StartRequest(_message.Message):
     """where requests wait, the highest goes first"""
     undrafted: _builtins.bool
     """no tokens are drafted for it"""
+    cache_key: _builtins.bytes
+    """see mesh.daemon.owner.requests.cache_keys"""
     @_builtins.property
     def epoch(self) -> Global___Epoch: ...
     @_builtins.property
@@ -953,11 +956,12 @@ class StartRequest(_message.Message):
         user: _builtins.str = ...,
         priority: _builtins.int = ...,
         undrafted: _builtins.bool = ...,
+        cache_key: _builtins.bytes = ...,
         images: _abc.Iterable[Global___PlacedImage] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["device", b"device", "epoch", b"epoch", "images", b"images", "job", b"job", "max_tokens", b"max_tokens", "priority", b"priority", "prompt_tokens", b"prompt_tokens", "request", b"request", "sampling", b"sampling", "stop_tokens", b"stop_tokens", "tokens", b"tokens", "undrafted", b"undrafted", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_key", b"cache_key", "device", b"device", "epoch", b"epoch", "images", b"images", "job", b"job", "max_tokens", b"max_tokens", "priority", b"priority", "prompt_tokens", b"prompt_tokens", "request", b"request", "sampling", b"sampling", "stop_tokens", b"stop_tokens", "tokens", b"tokens", "undrafted", b"undrafted", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

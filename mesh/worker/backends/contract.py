@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
+from mesh.errors import RequestError
 from mesh.protocol.images import PromptImage
 from mesh.protocol.work import DecodingWork
 
@@ -224,6 +225,39 @@ class RecurrentBackend(Backend, Protocol):
 
         Other positions and unknown ids are ignored.
         """
+
+
+class StoringBackend(Backend, Protocol):
+    """A backend whose caches can go to disk (`mesh.worker.ring.disk`), as one record for each of its layers.
+
+    A layer's record fits every backend with that layer, the same `numeric_class` and the same `cache_layout`.
+    """
+
+    #: What else decides the records' values and form. Empty or missing if the loaded model's caches cannot be saved.
+    cache_layout: str
+
+    def export_cache(self, part: BatchSlice) -> list[bytes]:
+        """Return the keys and values of a slice of a sequence; nothing if they are not available."""
+
+    def export_state(self, seq_id: int, position: int) -> list[bytes]:
+        """Return the recurrent states at the end of a sequence or at one of its snapshots."""
+
+    def import_cache(self, part: BatchSlice, records: Sequence[bytes], states: Sequence[bytes] | None) -> None:
+        """Fill a slice from records, as `forward` would by computing it. After an error, drop the sequence.
+
+        A recurrent model imports from position 0 on, and can compute again after a slice with `states`.
+        """
+
+
+def cache_layout(backend: Backend) -> str:
+    """Return a backend's `StoringBackend.cache_layout`; empty for any other backend."""
+    return getattr(backend, "cache_layout", "")
+
+
+def check_records(layers: int, records: Sequence[bytes], states: Sequence[bytes] | None) -> None:
+    """Raise RequestError unless the arguments of `StoringBackend.import_cache` have a record for each layer."""
+    if len(records) != layers or (states is not None and len(states) != layers):
+        raise RequestError("the prefix cache has lost an entry")
 
 
 def head_of(backend: Backend) -> DraftHead | None:

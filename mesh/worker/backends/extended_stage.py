@@ -10,12 +10,22 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.stage_changes import lacking
 from mesh.protocol.work import DecodingWork
-from mesh.worker.backends.contract import MAX_SEQUENCES, Backend, BatchOutput, BatchSlice, Loader, Progress, head_of
+from mesh.worker.backends.contract import (
+    MAX_SEQUENCES,
+    Backend,
+    BatchOutput,
+    BatchSlice,
+    Loader,
+    Progress,
+    StoringBackend,
+    cache_layout,
+    head_of,
+)
 
 
 def without_first(former: Backend, before: Assignment, after: Assignment) -> tuple[Backend, Assignment] | None:
@@ -71,6 +81,7 @@ class ExtendedStage:
         self.quantisation_error = (0.0, 0.0)
         self.hidden, self.vocab = former.hidden, former.vocab
         self.head = head_of(parts[-1])
+        self.cache_layout = cache_layout(former)
         self._parts = parts
         self._former = parts.index(former)
         self._known: dict[int, _Known] = {}
@@ -204,6 +215,24 @@ class ExtendedStage:
         for part in self._parts:
             part.fork(seq_id, source, position, max_len=max_len, move=move)
         self._known.pop(seq_id, None)
+
+    def export_cache(self, part: BatchSlice) -> list[bytes]:
+        """See `StoringBackend`."""
+        found = [cast("StoringBackend", each).export_cache(part) for each in self._parts]
+        return [record for records in found for record in records] if all(found) else []
+
+    def export_state(self, seq_id: int, position: int) -> list[bytes]:
+        """See `StoringBackend`."""
+        found = [cast("StoringBackend", each).export_state(seq_id, position) for each in self._parts]
+        return [record for records in found for record in records] if all(found) else []
+
+    def import_cache(self, part: BatchSlice, records: Sequence[bytes], states: Sequence[bytes] | None) -> None:
+        """See `StoringBackend`. The original layers lose what they cache beyond the slice."""
+        self._known.pop(part.seq_id, None)
+        first = self._stages[0][0].start
+        for a, backend in self._stages:
+            own = slice(a.start - first, a.end - first)
+            cast("StoringBackend", backend).import_cache(part, records[own], None if states is None else states[own])
 
     def drop(self, seq_id: int) -> None:
         """Free a sequence's KV cache in every chained backend."""

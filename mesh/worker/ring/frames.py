@@ -18,6 +18,7 @@ import msgpack
 from mesh.protocol.images import read_images
 from mesh.protocol.worker import ProtocolError
 from mesh.worker.backends.contract import MAX_SEQUENCES, BatchSlice
+from mesh.worker.ring.disk.messages import Load, read_load
 from mesh.worker.ring.timing import StageTimes
 from topology.documents import known_items
 
@@ -31,6 +32,7 @@ class FrameKind:
     RESULT = 3  # last stage to first
     END = 5  # first stage around the ring, and rank 0 to its shards: drop a sequence
     FAILED = 6  # to the next stage, or from a shard to its rank 0: a request made its step fail
+    DISK = 7  # around the ring, and from rank 0 to its shards: `mesh.worker.ring.disk.messages`
 
 
 #: The most rows in one frame; a neighbour that announces more is broken.
@@ -96,6 +98,12 @@ class StepFrame(NamedTuple):
     draft_costs: list[float] = []  # noqa: RUF012 - never changed
     #: Whether the first stage can draft trees, and all stages so far can hold their branches. Not sent if false.
     takes_trees: bool = False
+    #: For a step with one part: the stages that load its positions from disk. Not sent if None.
+    load: Load | None = None
+
+    def is_loaded_at(self, stage: int) -> bool:
+        """Whether a stage loads this step from disk in place of computing it."""
+        return self.load is not None and stage in self.load.stages
 
     @property
     def rows(self) -> int:
@@ -147,7 +155,7 @@ class StepFrame(NamedTuple):
 
     def encode(self) -> bytes:
         """Serialise the frame's metadata."""
-        end = None if self.takes_trees else -1 if self.draft_costs else -2
+        end = None if self.load else -1 if self.takes_trees else -2 if self.draft_costs else -3
         meta: bytes = msgpack.packb((list(map(_sent, self.parts)), *self[1:end]))
         return meta
 
@@ -164,7 +172,10 @@ class StepFrame(NamedTuple):
             sampling=[_item(SamplingSetup, each) for each in step.sampling],
             forks=[_item(Fork, each) for each in step.forks],
             spent=[_item(StageTimes, each) for each in step.spent],
+            load=None if step.load is None else read_load(step.load),
         )
+        if step.load and [part[1:4] for part in step.parts] != [(step.load.segment.start, step.load.segment.length, 0)]:
+            raise ProtocolError("step frame whose rows are not those of its load")
         figures = (*step[6:9], *step.waits, *step.draft_costs, *(value for each in step.spent for value in each))
         right = all(map(_finite, figures)) and _natural(step.lag_rows) and _natural(step.confirmed)
         if not right or len(step.waits) not in (0, len(step.parts)):

@@ -8,6 +8,7 @@ one-stage ring is both first and last and feeds itself. Only rank 0 of a stage t
 When a request resumes from an earlier epoch, replaced stages lack positions that other stages still cache. The
 request's tokens go around the ring again in chunks, and each stage computes only what it lacks. A stage that already
 caches a chunk resends its stored output if the next stage lacks the chunk. If both cache it, the frame has no payload.
+A chunk that a stage loads from the prefix cache's disk tier counts as cached there.
 
 A request whose step fails (`mesh.worker.blame`) ends without affecting others: FAILED travels on around the ring to the
 first stage, which notifies its daemon and sends END around. Until END arrives, the stage where the request failed drops
@@ -23,12 +24,14 @@ from typing import Any, Final
 
 from mesh.errors import RequestError
 from mesh.protocol.assignment import Assignment
+from mesh.protocol.disk_tier import DISK_PROTOCOL
 from mesh.protocol.work import NOTHING_DECODED, DecodeTotals
 from mesh.protocol.worker import Emit, Epoch, FailureEvent, ProtocolError, ResumeRequest, TokenEvent, WorkerRequest
 from mesh.worker.backends.contract import MAX_SEQUENCES, Backend, BatchOutput, head_of, shares_forks
 from mesh.worker.log import tell
 from mesh.worker.ring.cache.caches import Resumption, SequenceTable
 from mesh.worker.ring.cache.rewinding import ring_rewinds, snapshots_of
+from mesh.worker.ring.disk.messages import DONE, DiskMessage, Fetch, Lookup, Save, decode, encode
 from mesh.worker.ring.epoch_channel import EpochChannel
 from mesh.worker.ring.frames import EndFrame, FailureFrame, FrameKind, ResultFrame, SampledTokens, StepFrame
 from mesh.worker.ring.group import OpenGroup, open_group
@@ -36,6 +39,7 @@ from mesh.worker.ring.head_drafter import HeadDrafter
 from mesh.worker.ring.links import Follower, RingChannels
 from mesh.worker.ring.mirror import Mirror, TokenInputs
 from mesh.worker.ring.sampler import SampleFunction, Sampler
+from mesh.worker.ring.scheduling.disk_tier import DiskTier
 from mesh.worker.ring.scheduling.priorities import BulkClassifier
 from mesh.worker.ring.scheduling.scheduler import Scheduler
 from mesh.worker.ring.stage import ComputedStep, SequenceFault, StageRunner, rows_of
@@ -64,6 +68,14 @@ def _row_bytes(a: Assignment, backend: Backend) -> int:
     """Return roughly the bytes of one row's hidden state on the way to the next stage."""
     tap_bytes = TAP_BYTES * sum(layer <= a.end for layer in a.taps)
     return backend.hidden * (tap_bytes + (1 if a.code else 4 if (a.wire_dtype or a.dtype) == "float32" else 2))
+
+
+def _disk_tier(a: Assignment, backend: Backend) -> DiskTier | None:
+    """Return the scheduler's disk tier; None on a shard without a scheduler, and in a ring that cannot have one."""
+    if not (a.rank0 and a.first and a.disk_tier and a.protocol >= DISK_PROTOCOL and backend.can_rewind):
+        return None
+    snapshots = snapshots_of(backend)
+    return DiskTier(None if snapshots is None else snapshots.restore_point, a.fetch_bytes_per_row)
 
 
 class Ring:
@@ -129,6 +141,7 @@ class Ring:
         self._mirrors: dict[Follower, Mirror] = {}
         self._scheduler: Scheduler | None = None
         self._drafts = self._draft_model(drafts, sample, clock)
+        self._disk = _disk_tier(assignment, backend)
         if assignment.rank0 and assignment.first:
             self._scheduler = Scheduler(
                 context=assignment.context,
@@ -137,7 +150,9 @@ class Ring:
                 vocabulary=backend.vocab,
                 can_rewind=ring_rewinds(backend, assignment),
                 snapshots=snapshots_of(backend),
-                max_sequences=getattr(backend, "max_sequences", MAX_SEQUENCES),
+                # The disk tier of a llama.cpp stage borrows a sequence.
+                max_sequences=min(getattr(backend, "max_sequences", MAX_SEQUENCES), MAX_SEQUENCES - bool(self._disk)),
+                disk=self._disk,
                 prefix_ttl_rows=backend.prefix_ttl_rows,
                 speculates=assignment.drafts,
                 link_row_s=_row_bytes(assignment, backend) / (assignment.onward_bytes_per_s or math.inf),
@@ -264,12 +279,15 @@ class Ring:
         if self._scheduler is None:
             return False
         work = self._scheduler.next()
+        uses_disk = self._disk is not None and bool(self._disk.outbox)
+        while self._disk is not None and self._disk.outbox:  # before a sequence to save is dropped or moved
+            self._pass_on(self._disk.outbox.pop(0))
         # Drop ended sequences first: the next step may need their KV cache.
         ended, self._scheduler.ended = self._scheduler.ended, []
         for seq_id in ended:
             self._end(seq_id)
         if work is None:
-            return self._scheduler.draft() or bool(ended)
+            return self._scheduler.draft() or bool(ended) or uses_disk
         # This stage's other shards get the frame as it is, and those of protocol 1 refuse `takes_trees`.
         takes_trees = self._takes_trees and self._drafts is not None
         step, tokens = work.step._replace(spent=[StageTimes()], takes_trees=takes_trees), work.tokens
@@ -277,7 +295,7 @@ class Ring:
             self._has_branched = True
             tell("rows are cheap in this ring: a request that is alone gets draft trees")
         step = self._scheduler.for_head(step) if self._a.head else step
-        lacking, held = self._resumption.sorted(step.parts, self._a.stage)
+        lacking, held = self._resumption.sorted(step, self._a.stage)
         if not held:
             self._step(step, tokens)
             return True
@@ -302,12 +320,14 @@ class Ring:
             self._end(about.seq_id)
         elif message.kind == FrameKind.FAILED:
             self._failed(message)
+        elif message.kind == FrameKind.DISK:
+            self._pass_on(decode(message.payload, self._a.stages))
         else:
             raise ProtocolError(f"the stage before sent a frame of kind {message.kind}")
 
     def _arrived(self, step: StepFrame, payload: memoryview) -> None:
         """Compute a received step, skipping sequences that have ended or failed and drafts behind a rejected token."""
-        lacking, _ = self._resumption.sorted(step.parts, self._a.stage)
+        lacking, _ = self._resumption.sorted(step, self._a.stage)
         if payload.nbytes % step.rows or bool(payload.nbytes) != bool(lacking):
             raise ProtocolError(f"{payload.nbytes} bytes of hidden states arrived for {step.rows} rows")
         now = self._clock()
@@ -333,6 +353,8 @@ class Ring:
             self._first().take(result, arrived[-1].waited_s)
         elif message.kind == FrameKind.FAILED:
             self._failed(message)
+        elif message.kind == FrameKind.DISK:
+            self._came_back(decode(message.payload, self._a.stages))
         else:
             raise ProtocolError(f"the last stage sent a frame of kind {message.kind}")
 
@@ -343,6 +365,8 @@ class Ring:
             seq_id = EndFrame.decode(message.meta).seq_id
             self._stage.failed.discard(seq_id)
             self._stage.drop(seq_id)
+        elif message.kind == FrameKind.DISK:
+            self._stage.handle(decode(message.payload, self._a.stages))
         else:
             raise ProtocolError(f"rank 0 of the stage sent a frame of kind {message.kind}")
 
@@ -359,6 +383,29 @@ class Ring:
         failed = FailureFrame.decode(message.meta)
         for seq_id in failed.seq_ids:
             self._fail(SequenceFault(seq_id, failed.reason))
+
+    # -- the disk tier
+
+    def _pass_on(self, message: DiskMessage) -> None:
+        """Do this stage's part of a message, and send it to the next stage."""
+        message = self._stage.handle(message)
+        if isinstance(message, Save) and self._a.last:
+            return
+        if self._links.next is None:
+            self._came_back(message)
+        else:
+            bulk = isinstance(message, Fetch) and bool(message.layers)
+            self._links.next.send(b"", encode(message), kind=FrameKind.DISK, bulk=bulk)
+
+    def _came_back(self, message: DiskMessage) -> None:
+        """On the first stage: take a message that has gone around. A fetch for an earlier stage goes around again."""
+        is_short = isinstance(message, Lookup) and len(message.inventories) != self._a.stages
+        if self._disk is None or isinstance(message, Save) or is_short:
+            raise ProtocolError("the last stage sent a frame of the disk tier that nobody asked for")
+        if isinstance(message, Fetch) and message.target != DONE:
+            self._pass_on(message)
+        else:
+            self._disk.take(message)
 
     # -- a step
 
@@ -388,9 +435,14 @@ class Ring:
         return step._replace(spent=[*before, here], takes_trees=step.takes_trees and self._takes_trees)
 
     def _replay_cached(self, step: StepFrame) -> None:
-        """Handle a step that this stage caches from an earlier epoch: resend the stored outputs that the next stage
-        lacks.
+        """Handle a step that this stage caches from an earlier epoch or on disk: resend the stored outputs that the
+        next stage lacks.
         """
+        lacking, held = ([], []) if self._a.last else self._resumption.sorted(step, self._a.stage + 1)
+        loaded = self._stage.load(step, needs_rows=bool(lacking)) if step.is_loaded_at(self._a.stage) else b""
+        if isinstance(loaded, SequenceFault):
+            self._fail(loaded)
+            return
         step = self._timed(ComputedStep(step, BatchOutput(), 0.0, 0.0))
         if self._a.last:
             self._begin(step)
@@ -398,10 +450,9 @@ class Ring:
                 ResultFrame([SampledTokens(seq_id) for seq_id in step.seq_ids], step.slowest_s, step.queued_s)
             )
             return
-        lacking, held = self._resumption.sorted(step.parts, self._a.stage + 1)
         if lacking:
             onward = step.only(lacking)
-            self._send(onward, memoryview(b"".join(self._caches.outputs.of(part) for part in onward.parts)))
+            self._send(onward, memoryview(loaded or b"".join(self._caches.outputs.of(part) for part in onward.parts)))
         if held:
             self._send(step.only(held))
 
@@ -412,7 +463,7 @@ class Ring:
             code_worst=max(worst, step.code_worst),
         )
         self._caches.outputs.add(step.parts, output.states)
-        lacking, held = self._resumption.sorted(step.parts, self._a.stage + 1)
+        lacking, held = self._resumption.sorted(step, self._a.stage + 1)
         if not held:
             self._send(onward, output.states)
             return

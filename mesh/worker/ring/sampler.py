@@ -161,6 +161,12 @@ class Sampler:
             # A resumed request that reuses its own cache does not count as a prefix cache hit.
             cached = 0 if sampling.ordinal else forked.get(sampling.seq_id, 0)
             self._generations[sampling.seq_id] = _Generation(sampling, PassTimes(self._clock()), cached)
+        for fork in step.forks:
+            if fork.move:  # a cancelled request's sequence, which gets no END
+                self._generations.pop(fork.source, None)
+        generation = self._generations.get(step.parts[0].seq_id)
+        if step.load and step.load.is_whole and generation is not None and not generation.ordinal:
+            generation.cached += step.load.segment.end - max([step.load.segment.start, *forked.values()])
 
     def drop(self, seq_id: int) -> None:
         """Forget a sequence. Unknown ids are ignored."""

@@ -19,6 +19,8 @@ from mesh.worker.backends.contract import Backend, BatchOutput, head_of
 from mesh.worker.blame import fault_of_request
 from mesh.worker.measures.pace import StepTimer
 from mesh.worker.ring.cache.caches import SequenceTable
+from mesh.worker.ring.cache.shard_disk import ShardDisk
+from mesh.worker.ring.disk.messages import DiskMessage, Save, encode
 from mesh.worker.ring.frames import EndFrame, FailureFrame, Fork, FrameKind, StepFrame
 from mesh.worker.ring.group import OpenGroup, open_group
 from mesh.worker.ring.links import RingChannels
@@ -66,6 +68,7 @@ class StageRunner:
         self.caches = caches
         self._a = assignment
         self._backend = backend
+        self._disk = ShardDisk(assignment, backend, caches)
         self._links = links
         self._clock = clock
         self._pace = StepTimer()
@@ -83,6 +86,7 @@ class StageRunner:
 
     def close(self) -> None:
         """Release the collective group. The channels stay open: the stage does not own them."""
+        self._disk.close()
         if self._group is not None:
             self._group.close()
 
@@ -109,8 +113,41 @@ class StageRunner:
             network_s = 0.0 if self._group is None else self._group.spent_s
             yield from self._sorted(ComputedStep(step, found, self._clock() - began, network_s))
 
+    def load(self, step: StepFrame, *, needs_rows: bool = False) -> bytes | SequenceFault:
+        """Load a step's segment from disk, on all shards. Returns the rows that this stage once sent for it, if any."""
+        assert step.load is not None
+        (part,) = step.parts
+        if part.seq_id not in self.failed:
+            self._check(step)
+        for channel in self._followers:
+            channel.send(step.encode(), kind=FrameKind.STEP)
+        try:
+            for fork in step.forks:
+                self._fork(step, fork)
+            self.caches.enter(step)
+            rows = self._disk.load(part, step.load.segment, needs_rows=needs_rows)
+        except Exception as error:
+            return SequenceFault(part.seq_id, self._fault(step, error))
+        self.caches.computed(step)
+        self.caches.outputs.add(step.parts, rows or None)
+        self.steps += 1
+        return rows
+
+    def handle(self, message: DiskMessage) -> DiskMessage:
+        """Do this stage's part of a message of the disk tier, and return the message for the next stage."""
+        if isinstance(message, Save):
+            if message.seq_id in self.failed:
+                return message
+            for channel in self._followers:
+                channel.send(b"", encode(message), kind=FrameKind.DISK)
+        return self._disk.handle(message)
+
     def follow(self, step: StepFrame) -> None:
         """On a rank other than 0: compute this shard's share of the step that rank 0 sent."""
+        if step.is_loaded_at(self._a.stage):
+            if isinstance(found := self.load(step), SequenceFault):
+                self._report_failure(step, found.reason)
+            return
         if not self.failed.isdisjoint(step.seq_ids):
             self._report_failure(step, "it failed in an earlier step")
             for fork in step.forks:  # rank 0 makes them, and a recurrent model's passes depend on that

@@ -26,7 +26,7 @@ from mesh.daemon.host.weights.draft_search import DraftSearch
 from mesh.daemon.host.weights.fetches import SCAN_S, TICKET_S, Fetches, HolderView, Remote
 from mesh.daemon.host.weights.files import FileExchange
 from mesh.daemon.host.weights.hashing import FolderHasher
-from mesh.daemon.host.weights.holdings import MAX_HELD, ROOT_BYTES
+from mesh.daemon.host.weights.holdings import MAX_HELD, ROOT_BYTES, size_of
 from mesh.daemon.host.weights.hub_models import HubModels, load_outline
 from mesh.daemon.host.weights.local_models import LocalModels, matches
 from mesh.daemon.host.weights.names import ModelNames
@@ -46,6 +46,7 @@ from mesh.models.remote.client import HubUnavailable
 from mesh.models.remote.listing import Listing, listing_of_cached
 from mesh.models.remote.outline import Outline, find_outline, remove_outline
 from mesh.protocol.assignment import Assignment
+from mesh.protocol.disk_tier import QUICK_HASH_BYTES
 from mesh.weights.locate import candidates, places
 from mesh.weights.same_machine import SameMachine
 from mesh.weights.scan import parts
@@ -469,6 +470,8 @@ class SiteWeights:
             if await self._is(path, a.content):
                 yield ModelLocation(path, cached=False, files=a.content)
                 self.local.note_opened(path, Path(a.model).name if known is None else known.name)
+                if known is not None and a.disk_tier and await on_disk(path, partial(_hashes_ahead, path, a)):
+                    self._hashing.begin([path], known.name)
                 return
         if offer:
             wanted = WeightsOffer.read(offer)
@@ -605,3 +608,8 @@ def _made_of(folder: str, path: str) -> bool:
     links = [each for each in Path(folder).glob(GGUF_GLOB) if each.is_symlink()] if folder else []
     files = [file for link in links for file in (link.resolve(), link.readlink())]  # in the hub's cache they differ
     return any(Path(path) in (file, file.parent) for file in files)
+
+
+def _hashes_ahead(path: str, a: Assignment) -> bool:
+    """Whether to hash a model before a prompt needs its root for the disk tier: it is large, or entries may wait."""
+    return bool(a.prefix_folder) and (size_of(path) > QUICK_HASH_BYTES or any(Path(a.prefix_folder[0]).glob("*/*")))

@@ -36,6 +36,7 @@ from mesh.protocol.assignment import Assignment, assignments
 from mesh.weights.locate import shown
 from mesh.wire.v1 import peer_pb2
 from topology.constraints import Constraints
+from topology.model import PREFILL_CHUNK
 from topology.plan import Plan, Shard, Standby
 
 #: The name prefix of relayed channels.
@@ -43,6 +44,8 @@ _RELAYED = b"~"
 #: The timeout for opening channels over another path. The existing ones worked, so requests should not wait long for
 #: one that does not. Twenty round trips of 0.25 s.
 MOVE_DEADLINE_S = 5.0
+#: The rate at which entries of the prefix cache are assumed to move between the stages of one site.
+_LOCAL_BYTES_PER_S = 200e6
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,15 +209,21 @@ def _ring_assignments(live: LiveEpoch, spec: EpochSpec, draft: Assignment | None
     constraints, protocol = Constraints.parse(job.constraints), ring_protocol(view, plan)
     parts = assignments(plan, job=job.id, epoch=live.epoch, model=shown(job.model), content=job.content)
     parts = {key: replace(part, tells_held=constraints.mirror, protocol=protocol) for key, part in parts.items()}
+    for shard in plan.shards if constraints.disk_cache else ():
+        is_trusted = not constraints.pinned or shard.site in (plan.ring[0], *constraints.trusted_sites)
+        parts[shard.key] = replace(parts[shard.key], disk_tier=is_trusted)
     snapshot = view.recent() if spec.holdings else view.snapshot()
+    slowest_bytes_per_s = _LOCAL_BYTES_PER_S
     for stage, following in zip(plan.stages, (*plan.stages[1:], plan.stages[0]), strict=True):
         key = stage.rank0.key
         bytes_per_s, onward_s = carries(snapshot, stage.rank0.site, following.rank0.site)
+        slowest_bytes_per_s = min(slowest_bytes_per_s, bytes_per_s or _LOCAL_BYTES_PER_S)
         if following is plan.stages[0]:
             bytes_per_s = 0.0  # the last one sends only tokens
         parts[key] = replace(parts[key], onward_bytes_per_s=bytes_per_s, onward_s=onward_s)
     first = plan.stages[0].rank0.key
-    parts[first] = replace(parts[first], draft=draft, drafts=constraints.draft != "off")
+    row_bytes = slowest_bytes_per_s * plan.predicted.first_token_ms / 1000 / PREFILL_CHUNK
+    parts[first] = replace(parts[first], fetch_bytes_per_row=row_bytes, draft=draft, drafts=constraints.draft != "off")
     return parts
 
 

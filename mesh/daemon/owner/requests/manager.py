@@ -18,6 +18,7 @@ from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.owner.helpers import Helpers
 from mesh.daemon.owner.job import OwnedJob, wire_epoch
+from mesh.daemon.owner.requests.cache_keys import CacheKeys
 from mesh.daemon.owner.requests.counters import DraftCounts, RequestTotals
 from mesh.daemon.owner.requests.pass_log import PassLog
 from mesh.daemon.owner.requests.quarantine import MAX_BREAKS, PROOF_TOKENS, count_break, startable, unproven
@@ -53,7 +54,14 @@ Suspect = Callable[[str, str], None]
 class RequestManager:
     """Admits, starts and relays the requests of one ring of `job`. `totals` counts the requests for the job's model."""
 
-    def __init__(self, job: OwnedJob, view: ClusterView, helpers: Helpers, totals: RequestTotals | None = None) -> None:
+    def __init__(
+        self,
+        job: OwnedJob,
+        view: ClusterView,
+        helpers: Helpers,
+        totals: RequestTotals | None = None,
+        cache_keys: CacheKeys | None = None,
+    ) -> None:
         self.tokens_total = 0
         self.last_token_s = -math.inf
         #: The time of the last progress of a worker, with a step or within one.
@@ -74,6 +82,7 @@ class RequestManager:
         self._job = job
         self._view = view
         self._helpers = helpers
+        self._cache_keys = cache_keys
         self._totals = RequestTotals() if totals is None else totals
         #: The recent passes of this epoch's ring, and when it last began or had several requests.
         self.passes, self._shared_s = PassLog(0), 0.0
@@ -245,6 +254,8 @@ class RequestManager:
                 advice = "shorten it, or set truncate" if pools else _more_context(context, info.spec.context)
                 error.args = (f"{error}; {advice}",)
             raise
+        if self._cache_keys is not None and not pools:
+            await self._cache_keys.prepare(message.cache_salt, len(prompts[0]["tokens"]), waits=not self.inherited)
         if context > self.context:  # the ring has shrunk meanwhile
             return await self.prepare(message, caller)
         if prompts[0].get("images") and not self._plan.model.vision_elements:
@@ -520,7 +531,10 @@ class RequestManager:
     def _begin(self, request: Request) -> peer_pb2.StartRequest:
         """Mark a request as started in the current epoch, and return its message for rank 0 of the first stage."""
         request.start_on(self._plan)
-        return request.start_message(self._job.id, wire_epoch(self._job.epoch), self._plan.stages[0].rank0.device)
+        message = request.start_message(self._job.id, wire_epoch(self._job.epoch), self._plan.stages[0].rank0.device)
+        if self._cache_keys is not None:
+            message.cache_key = self._cache_keys.key(request, self._plan)
+        return message
 
     async def _start(
         self, request: Request, message: peer_pb2.StartRequest, suspect: Suspect, after_s: float = 0.0

@@ -282,6 +282,8 @@ FUNCTIONS: Final[Mapping[str, tuple[Any, tuple[Any, ...]]]] = {
     "llama_memory_clear": (None, (c_void_p, c_bool)),
     "llama_memory_seq_cp": (None, (c_void_p, c_int32, c_int32, c_int32, c_int32)),
     "llama_memory_seq_rm": (c_bool, (c_void_p, c_int32, c_int32, c_int32)),
+    "llama_memory_seq_pos_min": (c_int32, (c_void_p, c_int32)),
+    "llama_model_n_swa": (c_int32, (c_void_p,)),
     "llama_model_free": (None, (c_void_p,)),
     "llama_model_is_hybrid": (c_bool, (c_void_p,)),
     "llama_model_is_recurrent": (c_bool, (c_void_p,)),
@@ -297,6 +299,9 @@ FUNCTIONS: Final[Mapping[str, tuple[Any, tuple[Any, ...]]]] = {
     "llama_set_sampler": (c_bool, (c_void_p, c_int32, c_void_p)),
     "llama_state_get_data": (c_size_t, (c_void_p, c_void_p, c_size_t)),
     "llama_state_get_size": (c_size_t, (c_void_p,)),
+    "llama_state_seq_get_data": (c_size_t, (c_void_p, c_void_p, c_size_t, c_int32)),
+    "llama_state_seq_get_size": (c_size_t, (c_void_p, c_int32)),
+    "llama_state_seq_set_data": (c_size_t, (c_void_p, c_void_p, c_size_t, c_int32)),
     "llama_state_set_data": (c_size_t, (c_void_p, c_void_p, c_size_t)),
     "llama_synchronize": (None, (c_void_p,)),
 }

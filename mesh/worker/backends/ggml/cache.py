@@ -6,6 +6,12 @@ them.
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from itertools import pairwise
+
+import msgpack
+
 from mesh.errors import RequestError
 from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.backends.ggml.context import Context
@@ -17,7 +23,7 @@ class SequenceCache(SequenceSlots):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context.call, context.memory, context.sequences)
-        self._separate = context.separate_caches
+        self._context, self._separate = context, context.separate_caches
 
     def enter(self, part: BatchSlice) -> int:
         """Prepare a sequence's KV cache for a batch slice, and return llama.cpp's id for the sequence.
@@ -51,6 +57,47 @@ class SequenceCache(SequenceSlots):
             self._filled[seq_id] = self._filled[source] if self._separate else position
             self._cut(seq_id, position)
         self._filled[seq_id] = position
+
+    def export_cache(self, part: BatchSlice) -> list[bytes]:
+        """See `mesh.worker.backends.contract.StoringBackend`."""
+        self._check(part.seq_id, part.position + part.num_tokens)
+        pieces = []
+        for positions in self._pieces(part):
+            with self._scratch() as scratch:
+                if not self._share(self._sequences[part.seq_id], scratch, positions):
+                    return []
+                pieces.append(self._context.export(scratch))
+        return [msgpack.packb(layer) for layer in zip(*pieces, strict=True)]
+
+    def import_cache(self, part: BatchSlice, records: Sequence[bytes]) -> None:
+        """See `mesh.worker.backends.contract.StoringBackend`. llama.cpp only replaces a sequence, and cannot append."""
+        own = self.enter(part)
+        for positions, *layers in zip(self._pieces(part), *map(msgpack.unpackb, records), strict=True):
+            with self._scratch() as scratch:
+                self._context.restore(scratch, layers, positions)
+                self._call.llama_memory_seq_cp(self._memory, scratch, own, -1, -1)
+
+    def _pieces(self, part: BatchSlice) -> list[range]:
+        """Split a slice at the multiples of the sliding window: llama.cpp saves only a sequence's last window."""
+        start, end, window = part.position, part.position + part.num_tokens, self._context.window
+        inner = range(start // window * window + window, end, window) if window > 0 else ()
+        return [range(*each) for each in pairwise((start, *inner, end))]
+
+    def _share(self, source: int, target: int, positions: range) -> bool:
+        """Give the empty `target` some keys and values of `source`. Returns False if a sliding window has lost them."""
+        self._call.llama_memory_seq_cp(self._memory, source, target, positions.start, positions.stop)
+        return bool(self._call.llama_memory_seq_pos_min(self._memory, target) == positions.start)
+
+    @contextmanager
+    def _scratch(self) -> Iterator[int]:
+        """Lend the highest free id, which is the same at all stages. Raises RequestError if none is free."""
+        if not self._free:
+            raise RequestError("llama.cpp has no sequence left for the prefix cache")
+        self._free.remove(scratch := max(self._free))
+        try:
+            yield scratch
+        finally:
+            self._release(scratch)
 
     def _cut(self, seq_id: int, position: int) -> None:
         """Truncate a sequence to `position` positions."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from itertools import pairwise
 from typing import Any, Final
@@ -24,6 +24,7 @@ from mesh.worker.backends.ggml.graph_cut import BatchRules, GraphCut, host_buffe
 from mesh.worker.backends.ggml.library import Library
 from mesh.worker.backends.ggml.narrowing import narrow_heads
 from mesh.worker.backends.ggml.placeholders import untouched_outputs
+from mesh.worker.backends.ggml.sequence_state import StateCodec
 from mesh.worker.backends.ggml.support import CACHE_FORMATS, attends_by_place
 from mesh.worker.backends.ggml.tapping_heads import tapping_head
 from mesh.worker.backends.ggml.taps import GraphTaps
@@ -73,6 +74,7 @@ class Context:
         self._a, self._hidden = a, held.hidden
         self._context: int | None = None
         self._cut: GraphCut | None = None
+        self._codec = StateCodec(lib, range(a.start, a.end), placement.gpu)
         #: The all-reduces of a stage that has several shards.
         self.sums = GraphSums(held, a) if a.size > 1 else None
         self._gives_final_states = False
@@ -90,6 +92,8 @@ class Context:
             self._model: int | None = load_weights(lib, held, a.model, placement, progress)
             try:
                 narrow_heads(lib, self._model, held)
+                #: The positions that sliding-window attention sees; 0 without such layers.
+                self.window: int = self.call.llama_model_n_swa(self._model)
                 hybrid = self.call.llama_model_is_hybrid(self._model)
                 self.recurrent: bool = hybrid or self.call.llama_model_is_recurrent(self._model)
                 self.batching = BatchRules(
@@ -159,6 +163,16 @@ class Context:
         if not size or not self.call.llama_state_set_data(self._context, state.ctypes.data, size):
             raise RuntimeError(f"llama.cpp did not restore its KV cache: {self._lib.last_errors()}")
 
+    def export(self, sequence: int) -> list[bytes]:
+        """See `StateCodec.export`."""
+        assert self._context is not None
+        return self._codec.export(self._context, sequence)
+
+    def restore(self, sequence: int, records: Sequence[bytes], positions: range) -> None:
+        """See `StateCodec.restore`."""
+        assert self._context is not None
+        self._codec.restore(self._context, sequence, records, positions)
+
     def close(self) -> None:
         """Free weights and caches."""
         if self.head is not None:
@@ -197,10 +211,10 @@ class Context:
     def _start(self, held: GgufSlice, gpu: int | None, params: Any) -> None:
         if self.sums is not None and gpu is None and params.n_threads > 1:
             self.sums.sum_between_nodes(self._lib, params)
-        with nullcontext() if self._cut is None else self._cut.creating(params, gpu):
+        with self._codec.creating(), nullcontext() if self._cut is None else self._cut.creating(params, gpu):
             self._context = self.call.llama_init_from_model(self._model, params)
-        if not self._context:
-            raise MemoryError(f"a KV cache of {self.cells} positions: {self._lib.last_errors()}")
+            if not self._context:
+                raise MemoryError(f"a KV cache of {self.cells} positions: {self._lib.last_errors()}")
         self.memory: int = self.call.llama_get_memory(self._context)
         if self._keeps_all_rows:
             nextn_functions(self._lib).enable(self._context, True, False)

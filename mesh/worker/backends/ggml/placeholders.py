@@ -11,7 +11,7 @@ import ctypes
 import functools
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from ctypes import CFUNCTYPE, c_bool, c_size_t, c_void_p
 from typing import Any, Final
@@ -21,9 +21,10 @@ from mesh.worker.backends.ggml.library import Library
 
 _ALLOCATE: Final = CFUNCTYPE(c_void_p, c_void_p, c_size_t)
 _SIZE_OF: Final = CFUNCTYPE(c_size_t, c_void_p, c_void_p)
+_GET_TENSOR: Final = CFUNCTYPE(None, c_void_p, c_void_p, c_void_p, c_size_t, c_size_t)
 _DO_NOTHING: Final = CFUNCTYPE(c_bool)(lambda: True)
 #: Places in the tables of functions that begin `ggml_backend_buffer_type` and `ggml_backend_buffer`.
-_NAME_SLOT, _ALLOCATE_SLOT, _INIT_TENSOR_SLOT = 0, 1, 2
+_NAME_SLOT, _ALLOCATE_SLOT, _INIT_TENSOR_SLOT, _GET_TENSOR_SLOT = 0, 1, 2, 5
 _MAX_SLOTS: Final = 32
 _USAGE_WEIGHTS: Final = 1
 #: Held while a table of functions is changed: the tables belong to the whole process.
@@ -78,6 +79,29 @@ def untouched_outputs(lib: Library, host_type: int, sizes: range = range(sys.max
 
     with _replaced(host_type, _ALLOCATE_SLOT, _ALLOCATE, allocate):
         yield
+
+
+@contextmanager
+def watching_reads(lib: Library, buffers: Collection[int], device_type: int) -> Iterator[list[tuple[int, int, int]]]:
+    """Within the block, list the reads from `buffers` and from placeholders: their target address, their bytes, and
+    the address of the whole tensor, or 0 for a placeholder.
+    """
+    reads: list[tuple[int, int, int]] = []
+    before = {each: _slots(each)[_GET_TENSOR_SLOT] for each in {*buffers, _empty_buffer(lib, device_type)}}
+
+    def get(buffer: int, tensor: int, target: int, offset: int, size: int) -> None:
+        whole = GgmlTensor.from_address(tensor).view_of or tensor
+        reads.append((target, size, whole if buffer in buffers else 0))
+        _GET_TENSOR(before[buffer])(buffer, tensor, target, offset, size)
+
+    callback = _GET_TENSOR(get)  # only the step thread reads caches and placeholders, so this one may be freed
+    for buffer in before:
+        _slots(buffer)[_GET_TENSOR_SLOT] = _address(callback)
+    try:
+        yield reads
+    finally:
+        for buffer, original in before.items():
+            _slots(buffer)[_GET_TENSOR_SLOT] = original
 
 
 @functools.cache

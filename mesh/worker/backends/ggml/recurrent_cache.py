@@ -7,9 +7,10 @@ tokens only, and it multiplies the states of all sequences by that number.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 from mesh.errors import RequestError
+from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.backends.ggml.cache import SequenceCache
 from mesh.worker.backends.ggml.context import Context
 
@@ -66,6 +67,37 @@ class RecurrentCache(SequenceCache):
         super().drop_all()
         self._free += [own for snapshots in self._snapshots.values() for own in snapshots.values()]
         self._snapshots.clear()
+
+    def export_state(self, seq_id: int, position: int) -> list[bytes]:
+        """See `mesh.worker.backends.contract.StoringBackend`. A separate cache goes whole, with its keys and values."""
+        state = self._state_at(seq_id, position)
+        if state is None:
+            return []
+        if self._separate:
+            return self._context.export(state)
+        with self._scratch() as scratch:
+            self._copy_state(state, scratch)
+            return self._context.export(scratch)
+
+    def import_cache(self, part: BatchSlice, records: Sequence[bytes], states: Sequence[bytes] | None = None) -> None:
+        """See `mesh.worker.backends.contract.StoringBackend`."""
+        own = self.enter(part if self._separate else part._replace(num_tokens=0))
+        if not self._separate:
+            super().import_cache(part, records)
+        if states is not None and self._separate:
+            self._context.restore(own, states, range(part.position + part.num_tokens))
+        elif states is not None:
+            with self._scratch() as scratch:
+                self._context.restore(scratch, states, range(0))
+                self._copy_state(scratch, own)
+
+    def _share(self, source: int, target: int, positions: range) -> bool:
+        if self._separate:
+            return True
+        self._call.llama_memory_seq_cp(self._memory, source, target, positions.start, positions.stop)
+        with self._scratch() as empty:
+            self._copy_state(empty, target)  # takes away the state that came with the keys and values
+        return not self._context.window or self._call.llama_memory_seq_pos_min(self._memory, target) == positions.start
 
     def _cut(self, seq_id: int, position: int) -> None:
         if position >= self._filled.get(seq_id, 0):

@@ -20,7 +20,7 @@ from mesh.models.gguf_parts import gguf_of, parts_and_head
 from mesh.models.head_files import tapping_head_file
 from mesh.models.resolve import resolve
 from mesh.protocol.assignment import Assignment
-from mesh.worker.backends.contract import BatchOutput, BatchSlice
+from mesh.worker.backends.contract import BatchOutput, BatchSlice, check_records
 from mesh.worker.backends.ggml.cache import SequenceCache
 from mesh.worker.backends.ggml.context import Context, sequence_slots
 from mesh.worker.backends.ggml.draft_head import nextn_functions
@@ -62,6 +62,9 @@ class GgmlStage(WholeStage):
         self.numeric_class = f"ggml {held.kind.lower()}"
         self.numeric_class += f" on {context.backend}" if context.backend else ""
         self.numeric_class += f" with a {a.cache_format} KV cache" if a.cache_format else ""
+        self.cache_layout = _cache_layout(a, held, context)
+        #: The sequences that `export_cache` and `import_cache` borrow.
+        self.scratch_slots = 2 if context.recurrent else 1
         #: The bytes that llama.cpp has allocated, by buffer type ("CUDA0", "CPU") and use, and by type alone.
         self.buffer_uses = context.buffers
         self.buffers: dict[str, int] = {}
@@ -141,6 +144,22 @@ class GgmlStage(WholeStage):
         """See `mesh.worker.backends.contract.RecurrentBackend`."""
         if isinstance(self._cache, RecurrentCache):
             self._cache.keep_snapshots(seq_id, positions)
+
+    def export_cache(self, part: BatchSlice) -> list[bytes]:
+        """See `mesh.worker.backends.contract.StoringBackend`."""
+        return self._cache.export_cache(part)
+
+    def export_state(self, seq_id: int, position: int) -> list[bytes]:
+        """See `mesh.worker.backends.contract.StoringBackend`."""
+        return self._cache.export_state(seq_id, position) if isinstance(self._cache, RecurrentCache) else []
+
+    def import_cache(self, part: BatchSlice, records: Sequence[bytes], states: Sequence[bytes] | None) -> None:
+        """See `mesh.worker.backends.contract.StoringBackend`."""
+        check_records(self._a.end - self._a.start, records, states)
+        if isinstance(self._cache, RecurrentCache):
+            self._cache.import_cache(part, records, states)
+        else:
+            self._cache.import_cache(part, records)
 
     def drop(self, seq_id: int) -> None:
         """Free a sequence's KV cache."""
@@ -262,6 +281,17 @@ def _describe(buffers: Buffers) -> str:
     """Format buffer sizes for the log, such as "18.5 GiB of weights in CUDA0, 1 GiB of KV cache in CUDA0"."""
     uses = {"model": "weights", "KV": "KV cache", "RS": "recurrent states", "compute": "scratch"}
     return ", ".join(f"{format_bytes(size)} of {uses[use]} in {name}" for (name, use), size in buffers.items())
+
+
+def _cache_layout(a: Assignment, held: GgufSlice, context: Context) -> str:
+    """See `StoringBackend.cache_layout`. A separate cache is copied only whole, which needs a model with snapshots."""
+    if context.separate_caches and not context.recurrent:
+        return ""
+    stream, positions = held.stream, a.context if context.separate_caches else context.cells
+    original = stream.settings.get(f"{stream.settings['general.architecture']}.rope.scaling.original_context_length", 0)
+    has_longrope = any("rope_factors_long" in each.name for each in (*stream.tensors, *stream.placeholders))
+    streams = context.sequences if context.separate_caches else 1
+    return f"{context.call.ggml_version().decode()} {a.format} {streams} {has_longrope and positions > original}"
 
 
 def _cache_bytes(a: Assignment, held: GgufSlice) -> int:

@@ -34,6 +34,7 @@ class FusedModel:
     """
 
     can_rewind = True
+    cache_layout = "fused"
 
     def __init__(
         self,

@@ -24,6 +24,8 @@ class ShardModel(Protocol):
 
     #: Whether a sequence can be cut back to any position and forked there. Recurrent states cannot.
     can_rewind: bool
+    #: See `mesh.worker.backends.contract.StoringBackend`.
+    cache_layout: str
     hidden: int
     vocab: int
     head_dim: int

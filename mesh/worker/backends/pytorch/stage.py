@@ -15,7 +15,7 @@ import math
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import numpy as np
 import torch
@@ -24,11 +24,12 @@ from mesh.errors import ModelError, RequestError
 from mesh.protocol.assignment import Assignment, cache_bytes
 from mesh.protocol.work import DecodingWork, step_work
 from mesh.version import PROTOCOL
-from mesh.worker.backends.contract import BatchOutput, BatchSlice, Progress
+from mesh.worker.backends.contract import BatchOutput, BatchSlice, Progress, check_records
 from mesh.worker.backends.kv import sequences as kv
 from mesh.worker.backends.kv.blocks import PagedSequence
 from mesh.worker.backends.pytorch.accelerated.attention_setup import set_up_attention
 from mesh.worker.backends.pytorch.activations import Activations, on_host
+from mesh.worker.backends.pytorch.cache_records import pack, read_rows, unpack, write_rows
 from mesh.worker.backends.pytorch.fused_model import FusedModel
 from mesh.worker.backends.pytorch.kv_cache import Buffer
 from mesh.worker.backends.pytorch.lockstep import Collectives, Lockstep
@@ -44,6 +45,7 @@ from topology.model import PACKED
 if TYPE_CHECKING:
     from mesh.worker.backends.pytorch.accelerated.choice import Choose
     from mesh.worker.backends.pytorch.draft_head import TransformersHead
+    from mesh.worker.backends.pytorch.transformers_cache import GeneralSequence
     from mesh.worker.backends.pytorch.vision.image_rows import ImageRows
 
 #: From this protocol on the general path computes several sequences in a pass. Shards of one stage must agree on that.
@@ -59,7 +61,7 @@ class StageModel:
         self, a: Assignment, source: ModelSource, model: FusedModel | GeneralModel, images: ImageRows | None = None
     ) -> None:
         self.assignment = a
-        self.can_rewind = model.can_rewind
+        self.can_rewind, self.cache_layout = model.can_rewind, model.cache_layout
         self.takes_snapshots = not isinstance(model, FusedModel) and model.takes_snapshots
         # Only blocks are shared: a fork of a contiguous buffer, or of transformers' cache, copies the whole prefix.
         self.shares_forks = isinstance(model, FusedModel) and model.pool is not None
@@ -315,6 +317,35 @@ class StageModel:
 
         if isinstance(sequence := self._sequences.get(seq_id), GeneralSequence):
             sequence.keep_snapshots(positions)
+
+    @torch.inference_mode()
+    def export_cache(self, part: BatchSlice) -> list[bytes]:
+        """See `mesh.worker.backends.contract.StoringBackend`."""
+        a, sequence = self.assignment, self._sequences.get(part.seq_id)
+        if sequence is None or sequence.filled < part.position + part.num_tokens:
+            return []
+        if isinstance(sequence, Buffer | PagedSequence):
+            return [*map(pack, read_rows(sequence, part))]
+        return [*map(pack, cast("GeneralSequence", sequence).read_rows(part, range(a.start, a.end)))]
+
+    @torch.inference_mode()
+    def export_state(self, seq_id: int, position: int) -> list[bytes]:
+        """See `mesh.worker.backends.contract.StoringBackend`."""
+        layers = getattr(self._sequences.get(seq_id), "snapshots", {}).get(position, ())
+        return [*map(pack, layers[self.assignment.start : self.assignment.end])]
+
+    @torch.inference_mode()
+    def import_cache(self, part: BatchSlice, records: Sequence[bytes], states: Sequence[bytes] | None) -> None:
+        """See `mesh.worker.backends.contract.StoringBackend`."""
+        a = self.assignment
+        check_records(a.end - a.start, records, states)
+        sequence, rows = self._sequences.continued(part), [unpack(each, a.device) for each in records]
+        if isinstance(sequence, Buffer | PagedSequence):
+            write_rows(sequence, part, rows)
+        else:
+            by_layer = {layer: unpack(each, a.device) for layer, each in enumerate(states or (), a.start)}
+            cast("GeneralSequence", sequence).write_rows(part, dict(enumerate(rows, a.start)), by_layer)
+        sequence.filled = part.position + part.num_tokens
 
     def drop(self, seq_id: int) -> None:
         """Free a sequence's keys and values."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 import copy
 import inspect
 import weakref
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import cache
 from typing import Any, Final, NamedTuple
 
@@ -29,8 +29,10 @@ from transformers.cache_utils import (
 )
 
 from mesh.errors import RequestError
+from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.backends.kv.blocks import BLOCK, BlockAllocator, PagedSequence
 from mesh.worker.backends.pytorch.accelerated.paged_attention import to_device
+from mesh.worker.backends.pytorch.request_rope import rope_depends_on_length
 from mesh.worker.loader.indexed_layer import INDEXED_LAYER
 
 #: Kinds of entries that can be cut back to any position.
@@ -63,6 +65,8 @@ class CachePool(BlockAllocator):
         self.repeats: torch.Tensor | None = None
         text = config.get_text_config(decoder=True)
         self.contiguous = text.model_type in _CONTIGUOUS
+        #: Whether a position's keys are the same in a prompt of any length.
+        self.has_fixed_rope = not rope_depends_on_length(text)
         self.kinds: list[EntryKind] = []
         for name, options in zip(*get_layer_types_and_kwargs(text), strict=True):
             theirs = DYNAMIC_LAYER_TYPE_MAPPING[name]
@@ -102,6 +106,10 @@ class CachePool(BlockAllocator):
     def written(self, layer: int, name: str) -> torch.Tensor:
         """Return a layer's pool tensor [slots, ...] that has been written to."""
         return self._tensors[layer, name]
+
+    def of_layer(self, layer: int) -> dict[str, torch.Tensor]:
+        """Return all pool tensors [slots, ...] of a layer, by name."""
+        return {name: tensor for (own, name), tensor in self._tensors.items() if own == layer}
 
     def take(self) -> int:
         """Allocate a KV cache block. On a CPU a full pool doubles: only the scheduler limits positions there."""
@@ -158,6 +166,25 @@ class GeneralSequence:
         """Record the layers' states after a pass that ended at `position`."""
         self._prune(self.filled)
         self.snapshots[position] = layers
+
+    def read_rows(self, part: BatchSlice, layers: range) -> list[dict[str, torch.Tensor]]:
+        """Return a slice's rows [positions, ...] in each layer's pool tensors, by name."""
+        slots = to_device(self.paged.slots(part.position, part.position + part.num_tokens), self._pool.device)
+        return [{name: held[slots] for name, held in self._pool.of_layer(layer).items()} for layer in layers]
+
+    def write_rows(
+        self, part: BatchSlice, rows: Mapping[int, Mapping[str, torch.Tensor]], states: Mapping[int, dict[str, Any]]
+    ) -> None:
+        """Append a slice's rows, and the `states` at its end. Both are by layer, and other layers' states are empty."""
+        pool, end = self._pool, part.position + part.num_tokens
+        self.paged.reserve(part.num_tokens)
+        slots = to_device(self.paged.slots(part.position, end), pool.device)
+        for layer, tensors in rows.items():
+            for name, values in tensors.items():
+                pool.tensor(layer, name, values).index_copy_(0, slots, values)
+        if not self._can_rewind:
+            kinds = enumerate(pool.kinds)
+            self.add_state(end, [states.get(layer) or vars(kind.theirs(**kind.options)) for layer, kind in kinds])
 
     def _prune(self, position: int) -> None:
         self.snapshots = {at: each for at, each in self.snapshots.items() if at == position or at in self._kept}

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 import torch
+import transformers
 from torch import nn
 
 from mesh.errors import ModelError, RequestError
@@ -103,6 +104,8 @@ class NativeModel:
         self._current = CurrentPass()
         self._adapted = adapt_modules(model, self._current)
         self.can_rewind, self.takes_snapshots = self._pool.can_rewind, self._pool.takes_snapshots
+        can_save = self._pool.has_fixed_rope and (self.can_rewind or self.takes_snapshots)
+        self.cache_layout = f"transformers {transformers.__version__}" if can_save else ""
         #: Whether sparse attention caches indexer keys.
         self.indexed = any(hasattr(kind.theirs, "update_indexer") for kind in self._pool.kinds)
         #: All-reduces of one step over the shards: one for each module whose output is summed.

@@ -188,11 +188,13 @@ class Resumption:
     def __init__(self, resumed: Iterable[ResumeRequest] = ()) -> None:
         self._starts = {each.number: each.starts for each in resumed}
 
-    def sorted(self, parts: Iterable[BatchSlice], stage: int) -> tuple[list[int], list[int]]:
-        """Split `parts` into the indices that `stage` must compute and the indices that it already caches."""
+    def sorted(self, step: StepFrame, stage: int) -> tuple[list[int], list[int]]:
+        """Split a step's parts into the indices that `stage` must compute and those that it caches or loads."""
+        if step.is_loaded_at(stage):
+            return [], [0]
         lacking: list[int] = []
         held: list[int] = []
-        for index, part in enumerate(parts):
+        for index, part in enumerate(step.parts):
             starts = self._starts.get(part.seq_id)
             (lacking if starts is None or part.position >= starts[stage] else held).append(index)
         return lacking, held

@@ -85,6 +85,10 @@ class PrefixCache:
             self._take(seq_id)
         return seq_id
 
+    def discard(self, seq_id: int) -> bool:
+        """Remove a sequence. Returns whether it was cached."""
+        return seq_id in self.prefixes and bool(self._take(seq_id))
+
     def expire(self, rows: int) -> list[int]:
         """Count `rows` newly computed rows, then remove and return the sequences that have outlived `prefix_ttl_rows`.
 
@@ -108,6 +112,7 @@ class PrefixCache:
         *,
         images: Images = (),
         spare: float = math.inf,
+        peeks: bool = False,
     ) -> Fork | None:
         """Return a fork from the cached or `running` sequence with the longest common prefix, or None.
 
@@ -116,7 +121,7 @@ class PrefixCache:
         positions, which would be evicted to make space for its copy.
 
         `held` is the number of positions that some stages still cache of this sequence from an earlier epoch. Then only
-        the other stages fork it, and only from a running sequence.
+        the other stages fork it, and only from a running sequence. If it only `peeks`, nothing changes.
         """
         best = Fork(seq_id, 0, MIN_PREFIX_TOKENS - 1, False)
         limit = min(held or len(tokens), len(tokens) - 1)
@@ -131,7 +136,7 @@ class PrefixCache:
                         best = Fork(seq_id, source, length, move)
         if not best.source:
             return None
-        if best.source in self.prefixes:
+        if best.source in self.prefixes and not peeks:
             found = self._take(best.source)
             if not best.move:
                 self.insert(best.source, found)  # just used, so the last to be removed

@@ -15,11 +15,21 @@ from mesh.protocol.assignment import Assignment
 from mesh.protocol.images import PromptImage
 from mesh.protocol.work import DecodingWork
 from mesh.version import PROTOCOL
-from mesh.worker.backends.contract import Backend, BatchOutput, BatchSlice, Loader, Progress, RecurrentBackend, head_of
+from mesh.worker.backends.contract import (
+    Backend,
+    BatchOutput,
+    BatchSlice,
+    Loader,
+    Progress,
+    RecurrentBackend,
+    StoringBackend,
+    cache_layout,
+    head_of,
+)
 from mesh.worker.backends.extended_stage import ExtendedStage
 from mesh.worker.blame import fault_of_request
 from mesh.worker.ring.cache.outputs import ActivationStore
-from mesh.worker.ring.cache.snapshots import ReplayPass, SnapshotPlanner, SnapshotUpdate
+from mesh.worker.ring.cache.snapshots import ReplayPass, SnapshotPlanner, SnapshotUpdate, StepPlan
 from mesh.worker.ring.cache.spill import Spill
 from topology.model import state_slots
 
@@ -78,7 +88,8 @@ class RewindingStage:
     can_rewind = True
 
     def __init__(self, recurrent: RecurrentBackend, a: Assignment) -> None:
-        self.planner = SnapshotPlanner(state_slots(a.requests))
+        self.planner = SnapshotPlanner(state_slots(a.requests) - getattr(recurrent, "scratch_slots", 0))
+        self.cache_layout = cache_layout(recurrent)
         self.prefix_ttl_rows = recurrent.prefix_ttl_rows
         self.numeric_class = recurrent.numeric_class
         self.quantisation_error = recurrent.quantisation_error
@@ -90,6 +101,8 @@ class RewindingStage:
         self._inputs = ActivationStore(_INPUT_BYTES, Spill(_UNLIMITED), lossless=True)
         #: By sequence id and first position, the images whose files came with a step. A standby gets each file once.
         self._images: dict[int, dict[int, PromptImage]] = {}
+        #: By sequence id, how many of its first positions came from disk. `_inputs` begins after them.
+        self._loaded: dict[int, int] = {}
         self._has_replayed = False
 
     @property
@@ -122,7 +135,7 @@ class RewindingStage:
         if _has_old_shard(group):
             return self._inner.forward(parts, tokens=tokens, states=states, on_device=on_device, **options)
         parts = [self._with_files(part) if part.images else part for part in parts]
-        before, extended = self.planner.step(parts)
+        before, extended = self._plan(parts)
         joins = extended != list(parts)
         self._has_replayed = joins or any(isinstance(each, ReplayPass) for each in before)
         for each in before:
@@ -137,7 +150,7 @@ class RewindingStage:
         else:
             output = self._inner.forward(parts, tokens=tokens, states=states, on_device=on_device, **options)
         if given is not None:
-            self._inputs.add(parts, given)
+            self._inputs.add([*map(self._stored, parts)], given)
         for part in parts:  # a backend may have kept the state from before the step, for a retry
             self._inner.keep_snapshots(*self.planner.snapshots(part.seq_id))
         self.quantisation_error = self._inner.quantisation_error
@@ -146,7 +159,7 @@ class RewindingStage:
     def skip(self, parts: Sequence[BatchSlice], *, group: Any, timeout_s: float | None = None) -> None:
         """Join the collectives of all passes of a step with NaN, and record the step as the other shards do."""
         if not _has_old_shard(group):
-            before, parts = self.planner.step(parts)
+            before, parts = self._plan(parts)
             for each in before:
                 if isinstance(each, SnapshotUpdate):
                     self._inner.keep_snapshots(*each)
@@ -161,17 +174,37 @@ class RewindingStage:
         evicted, start = self.planner.fork(seq_id, source, position, move=move)
         for each in evicted:
             self._inner.keep_snapshots(*each)
-        self._inputs.fork(seq_id, source, position, move=move)
+        loaded = min(position, self._loaded.pop(source, 0) if move else self._loaded.get(source, 0))
+        self._loaded[seq_id] = loaded
+        self._inputs.fork(seq_id, source, position - loaded, move=move)
         images = self._images.pop(source, {}) if move else self._images.get(source, {})
         self._images[seq_id] = {start: image for start, image in images.items() if start < position}
         with self._dropped_on_failure(seq_id):
             self._inner.fork(seq_id, source, start, max_len=max_len, move=move)
+
+    def export_cache(self, part: BatchSlice) -> list[bytes]:
+        """See `StoringBackend`."""
+        return cast("StoringBackend", self._inner).export_cache(part)
+
+    def export_state(self, seq_id: int, position: int) -> list[bytes]:
+        """See `StoringBackend`. Returns nothing if this stage has no state at that position."""
+        has_state = self.planner.restore_point(seq_id, position) == position
+        return cast("StoringBackend", self._inner).export_state(seq_id, position) if has_state else []
+
+    def import_cache(self, part: BatchSlice, records: Sequence[bytes], states: Sequence[bytes] | None) -> None:
+        """See `StoringBackend`. The slice's inputs are unknown, so a step that would replay them fails."""
+        for each in self.planner.load(part, has_state=states is not None):
+            self._inner.keep_snapshots(*each)
+        self._inputs.drop(part.seq_id)
+        self._loaded[part.seq_id] = part.position + part.num_tokens
+        cast("StoringBackend", self._inner).import_cache(part, records, states)
 
     def drop(self, seq_id: int) -> None:
         """Free a sequence's states, snapshots and inputs. Unknown ids are ignored."""
         for each in (self._inner, self.planner, self._inputs):
             each.drop(seq_id)
         self._images.pop(seq_id, None)
+        self._loaded.pop(seq_id, None)
 
     def drop_all(self) -> None:
         """Free all sequences."""
@@ -182,6 +215,7 @@ class RewindingStage:
         self.planner.drop_all()
         self._inputs.clear()
         self._images.clear()
+        self._loaded.clear()
         return self._inner
 
     def narrow(self, a: Assignment) -> None:
@@ -203,6 +237,25 @@ class RewindingStage:
         """Release files, memory and the device."""
         self.unwrap().close()
 
+    def _plan(self, parts: Sequence[BatchSlice]) -> StepPlan:
+        """Plan a step. A sequence that would replay positions from disk loses its states, so that its pass fails."""
+        for part in parts:
+            if not part.position:
+                self._loaded.pop(part.seq_id, None)
+        before, extended = self.planner.step(parts)
+        passes = (*(each.part for each in before if isinstance(each, ReplayPass)), *extended)
+        lost = {part.seq_id for part in passes if self._stored(part).position < 0}
+        for seq_id in lost:
+            self._inner.drop(seq_id)
+        return StepPlan(
+            [each for each in before if not (isinstance(each, ReplayPass) and each.part.seq_id in lost)],
+            [part if part.seq_id in lost else whole for part, whole in zip(parts, extended, strict=True)],
+        )
+
+    def _stored(self, part: BatchSlice) -> BatchSlice:
+        """Return a slice with its position in `_inputs`."""
+        return part._replace(position=part.position - self._loaded.get(part.seq_id, 0))
+
     def _with_files(self, part: BatchSlice) -> BatchSlice:
         """Record the image files of a slice, and add those of earlier slices, which a replay may need."""
         known = self._images.setdefault(part.seq_id, {})
@@ -212,7 +265,8 @@ class RewindingStage:
     def _replay(self, part: BatchSlice, options: dict[str, Any]) -> None:
         with self._dropped_on_failure(part.seq_id):
             try:
-                self._inner.forward([part], **self._given(self._inputs.of(part) if self._a.rank0 else None), **options)
+                inputs = self._inputs.of(self._stored(part)) if self._a.rank0 else None
+                self._inner.forward([part], **self._given(inputs), **options)
             except Exception as error:
                 if fault_of_request(error) is not None:
                     self._inner.forfeit()
@@ -241,7 +295,7 @@ class RewindingStage:
         row_bytes = len(given) // sum(part.num_tokens for part in parts)
         for part, whole in zip(parts, extended, strict=True):
             if whole.position < part.position:
-                pieces.append(self._inputs.of(whole._replace(num_tokens=part.position - whole.position)))
+                pieces.append(self._inputs.of(self._stored(whole)._replace(num_tokens=part.position - whole.position)))
             pieces.append(given[: part.num_tokens * row_bytes])
             given = given[part.num_tokens * row_bytes :]
         return b"".join(pieces)

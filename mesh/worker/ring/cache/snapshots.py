@@ -144,6 +144,12 @@ class SnapshotPlanner:
             new.snapshots = [at for at in old.snapshots if at <= new.live]
         return evicted, new.live
 
+    def load(self, part: BatchSlice, *, has_state: bool) -> list[SnapshotUpdate]:
+        """Record that a sequence up to the end of a slice came from disk. Returns the snapshots to evict for it."""
+        end = part.position + part.num_tokens
+        self._timelines[part.seq_id] = _Timeline(end, end, end if has_state else 0, part.prompt_len)
+        return [*self._evict()]
+
     def drop(self, seq_id: int) -> None:
         """Forget a sequence. Unknown ids are ignored."""
         self._timelines.pop(seq_id, None)

@@ -108,19 +108,33 @@ class KVCacheManager:
 
     def free(self, seq: SequenceState) -> None:
         """Release the allocation of a request that no longer runs."""
-        if seq.fork is not None:  # it never entered the ring
+        self.give_up_fork(seq)
+        self._resize(seq, 0)
+
+    def give_up_fork(self, seq: SequenceState) -> None:
+        """Drop the cached sequence that a request would take over when it enters the ring, if there is one."""
+        if seq.fork is not None:
             self._drop(seq.fork.source)
             seq.fork = None
-        self._resize(seq, 0)
+
+    def discard(self, seq_id: int) -> None:
+        """Drop a sequence, if it is in the prefix cache."""
+        if self._prefix_cache.discard(seq_id):
+            self._drop(seq_id)
+
+    def in_memory(self, seq: SequenceState) -> int:
+        """Return the position at which a request's prefill would begin if it entered the ring now."""
+        fork = seq.fork or self.fork(seq, peeks=True)
+        return seq.position if fork is None else fork.position
 
     def computed(self, rows: int) -> None:
         """Count `rows` newly computed rows, and drop the cached prefixes that expire as a result."""
         for seq_id in self._prefix_cache.expire(rows):
             self._drop(seq_id)
 
-    def fork(self, seq: SequenceState) -> Fork | None:
+    def fork(self, seq: SequenceState, *, peeks: bool = False) -> Fork | None:
         """Return a `Fork` that starts a new request from the best matching cached prefix, or None without one."""
-        if not self._rewinds or seq.needs_all_rows or seq.num_computed_tokens:
+        if not self._rewinds or seq.needs_all_rows or seq.num_computed_tokens or seq.misses:
             return None
         running = {
             seq_id: CachedPrefix(other.request.user, other.tokens[: other.num_computed_tokens], 0, other.request.images)
@@ -130,7 +144,7 @@ class KVCacheManager:
         spare = self._positions - self._num_allocated - max(0, len(seq.tokens) - seq.num_allocated)
         user, images = seq.request.user, seq.request.images
         return self._prefix_cache.match(
-            seq.seq_id, user, seq.tokens, running, seq.num_resumed, images=images, spare=spare
+            seq.seq_id, user, seq.tokens, running, seq.num_resumed, images=images, spare=spare, peeks=peeks
         )
 
     def _find_donor(self, seq: SequenceState) -> tuple[int, int] | None:

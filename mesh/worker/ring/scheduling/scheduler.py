@@ -27,12 +27,14 @@ from typing import Final, NamedTuple
 
 from mesh.errors import RequestError
 from mesh.protocol.admission import admission_rank
+from mesh.protocol.disk_tier import MIN_DISK_TOKENS
 from mesh.protocol.images import chunk_end
 from mesh.protocol.worker import ResumeRequest, WorkerRequest
 from mesh.worker.backends.contract import MAX_SEQUENCES, BatchSlice
 from mesh.worker.ring.cache.snapshots import MIN_SPLIT_PROMPT, PROMPT_TAIL, SnapshotPlanner
 from mesh.worker.ring.frames import ResultFrame, SampledTokens, SamplingSetup, StepFrame
 from mesh.worker.ring.scheduling.chunks import CHUNK, SCORED_CHUNK, PrefillChunker
+from mesh.worker.ring.scheduling.disk_tier import DiskTier
 from mesh.worker.ring.scheduling.kv_cache import KVCacheManager
 from mesh.worker.ring.scheduling.micro_batches import MicroBatches
 from mesh.worker.ring.scheduling.sequence import SequenceState, check
@@ -65,7 +67,7 @@ class Scheduler:
     differ from the tokenizer's size. `speculates` enables speculative decoding, and `drafts` is the draft model.
     `completions` records finished completions. `resumed` are requests of an earlier epoch that will be restarted. New
     sequences get ids above `seq_id_base`. `snapshots` are this stage's, if the model is recurrent. `link_row_s` is the
-    time of one row's hidden state on a link.
+    time of one row's hidden state on a link. `disk` is the prefix cache's disk tier, if the ring has one.
     """
 
     def __init__(
@@ -86,10 +88,12 @@ class Scheduler:
         completions: CompletionBuffer | None = None,
         resumed: Sequence[ResumeRequest] = (),
         seq_id_base: int = 0,
+        disk: DiskTier | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         #: Sequences that all stages are to drop before the next step.
         self.ended: list[int] = []
+        self._disk = disk
         self._context = context
         self._vocabulary = vocabulary
         self._clock = clock
@@ -147,7 +151,7 @@ class Scheduler:
 
         Raises RequestError if the request is malformed, or if a different request has the same id.
         """
-        known = [seq.request for seq in (*self._waiting, *self._running.values())]
+        known = [seq.request for seq in (*self._waiting, *self._running.values()) if not seq.is_cancelled]
         if request in known:
             return
         seq = SequenceState(request, self._arrivals + 1, self._context)
@@ -164,16 +168,31 @@ class Scheduler:
         self._admit()
 
     def stop(self, name: str) -> int | None:
-        """Cancel a request. Returns the sequence id that the ring must drop, or None if the request was not running."""
+        """Cancel a request. Returns the sequence id that the ring must drop, or None if there is none.
+
+        What was computed of a long text stays in the prefix cache, where a client that retries finds it.
+        """
         for seq in self._waiting:
             if seq.request_id == name:
                 self._waiting.remove(seq)
                 self._admit()  # those behind it may fit
                 return None
         for seq in self._running.values():
-            if seq.request_id == name:
-                self._remove(seq)
-                return seq.seq_id
+            if seq.request_id == name and not seq.is_cancelled:
+                if (
+                    seq.position < MIN_DISK_TOKENS
+                    or seq.pooled
+                    or not seq.entered
+                    or seq.position < max(seq.bounds, default=0)
+                ):
+                    self._remove(seq)
+                    return seq.seq_id
+                seq.is_cancelled = True
+                if not seq.chunks:
+                    self._finish(seq)
+                elif seq in self._prefill:  # a fork could overtake the chunks in flight
+                    self._prefill.remove(seq)
+                break
         return None
 
     def fail(self, seq_id: int) -> str | None:
@@ -185,14 +204,18 @@ class Scheduler:
             self._admit()
         seq = self._running.get(seq_id)
         if seq is None:
+            self._cache.discard(seq_id)  # a step was still in flight when it ended
             return None
-        if seq.forked_from and seq.forked_from not in self._running:
-            # A stage drops a sequence as soon as it fails there, so a fork that was in flight found nothing to copy.
-            self._preempt(seq)
-            self._admit()
-            return None
-        self._remove(seq)
-        return seq.request_id
+        # A stage drops a sequence as soon as it fails there, so a fork that was in flight found nothing to copy.
+        lost_source = seq.forked_from and seq.forked_from not in self._running
+        has_missed = self._disk is not None and self._disk.may_have_missed(seq)
+        if not (lost_source or has_missed or seq.is_cancelled):
+            self._remove(seq)
+            return seq.request_id
+        seq.misses += has_missed
+        self._preempt(seq)
+        self._admit()
+        return None
 
     def text(self, seq_id: int) -> Sequence[int]:
         """Return the tokens of a running or prefix-cached sequence; none for an unknown id."""
@@ -208,20 +231,24 @@ class Scheduler:
             seq = self._running.get(sampled.seq_id)
             if seq is None:
                 continue  # it was stopped meanwhile
-            seq.forked_from = 0
+            seq.forked_from = seq.moved_from = 0
             if seq.chunks:
                 self._chunks_in_flight -= 1
                 positions = seq.chunks.popleft()
+                chunked += 0 if seq.num_computed_tokens in seq.loads else positions  # a load's time predicts no chunk's
                 seq.num_computed_tokens += positions
-                chunked += positions
             else:
                 self._micro_batches.end(sampled.seq_id, now, result.slowest_s, result.queued_s + waited_s)
-            if sampled.tokens:
+            if seq.is_cancelled and not seq.chunks:
+                self._finish(seq)
+            elif sampled.tokens:
                 self._append_tokens(seq, sampled, result.slowest_s)
                 seq.ready_s -= waited_s
             elif sampled.finish_reason:  # a pooling request has its result
                 self._drop(seq.seq_id)
                 self._remove(seq)
+            if self._disk is not None:
+                self._disk.save(seq)
         if chunked:
             self._chunks.took(chunked, result.slowest_s)
 
@@ -256,7 +283,9 @@ class Scheduler:
 
     def _finish(self, seq: SequenceState) -> None:
         """Remove a finished request, and keep its sequence in the prefix cache."""
-        if self._completions is not None:
+        if self._disk is not None:
+            self._disk.save(seq, is_last=True)
+        if self._completions is not None and not seq.is_cancelled:
             self._completions.add(seq.tokens, seq.request.prompt_tokens)
         self._cache.cache_prefix(seq)
         self._remove(seq)
@@ -272,7 +301,9 @@ class Scheduler:
         if self._trees is not None and (work := self._tree_step(self._trees)) is not None:
             return work
         limit = self._stages if self._streams else self._window
-        seq = self._next_prompt() if self._chunks_in_flight < limit else None
+        seq = self._next_prompt()
+        is_free = seq is not None and not self._streams and seq.next_load is not None and seq.next_load.is_whole
+        seq = seq if self._chunks_in_flight < limit or is_free else None  # such a load takes no room on a link
         if self._ready and not (seq is not None and self._steps >= len(self._streams)):
             work = self._decode()
             if work is not None:
@@ -398,6 +429,8 @@ class Scheduler:
                 if other is not None and other.num_computed_tokens < length:
                     continue
                 seq.prefix_donor = None
+            if self._disk is not None and self._disk.holds_back(seq, self._cache.in_memory):
+                continue
             if seq is not self._served:
                 return seq
             served = seq
@@ -418,7 +451,9 @@ class Scheduler:
         size = self._chunks.size(within_s, self._micro_batches.slowest_s, rows)
         self._micro_batches.delay()
         step = StepFrame([], [], [], [], [])
-        packs = not seq.entered or bool(seq.bounds)
+        packs = (not seq.entered or bool(seq.bounds)) and not seq.loads
+        self._enter(seq, step)
+        step = step._replace(load=seq.next_load)
         tokens = self._add_chunk(seq, size, step)
         while packs and len(step.parts) < MAX_SEQUENCES:
             follower = self._next_prompt()
@@ -426,38 +461,52 @@ class Scheduler:
                 break
             if follower.pooled != seq.pooled:
                 break
+            self._enter(follower, step)
             tokens += self._add_chunk(follower, size, step)
         if self._streams:
             self._chunked_s += self._chunks.expected_s(len(tokens), self._micro_batches.slowest_s)
         return PlannedStep(step, tokens)
 
-    def _add_chunk(self, seq: SequenceState, size: int, step: StepFrame) -> list[int]:
+    def _enter(self, seq: SequenceState, step: StepFrame) -> None:
+        """Add to a request's first step its sampling settings, and the fork that it starts from."""
+        if seq.entered:
+            return
         request = seq.request
-        if not seq.entered:
-            seq.entered = True
-            step.sampling.append(
-                SamplingSetup(
-                    seq.seq_id,
-                    request.request,
-                    seq.ordinal,
-                    request.max_tokens,
-                    request.sampling,
-                    list(request.stop_tokens),
-                    request.prompt_tokens,
-                    list(seq.tokens) if seq.params.looks_back else [],
-                )
+        seq.entered = True
+        step.sampling.append(
+            SamplingSetup(
+                seq.seq_id,
+                request.request,
+                seq.ordinal,
+                request.max_tokens,
+                request.sampling,
+                list(request.stop_tokens),
+                request.prompt_tokens,
+                list(seq.tokens) if seq.params.looks_back else [],
             )
-            fork, seq.fork = seq.fork or self._cache.fork(seq), None
-            if fork is not None:
-                step.forks.append(fork)
-                seq.position = seq.num_computed_tokens = seq.prefill_start = fork.position
-                seq.forked_from = fork.source if fork.source in self._running else 0
+        )
+        if self._disk is not None and self._disk.replaces_fork(seq):
+            self._cache.give_up_fork(seq)
+            return
+        fork, seq.fork = seq.fork or self._cache.fork(seq), None
+        if fork is not None:
+            step.forks.append(fork)
+            seq.position = seq.num_computed_tokens = seq.prefill_start = fork.position
+            seq.forked_from = fork.source if fork.source in self._running else 0
+            seq.moved_from = fork.source if fork.move else 0
+
+    def _add_chunk(self, seq: SequenceState, size: int, step: StepFrame) -> list[int]:
         self._prefill.remove(seq)
         self._served = seq
         if seq.wants_prompt_logprobs:
             size = min(size, SCORED_CHUNK)
         start = seq.position
-        end = chunk_end(request.images, start, start + seq.chunk(size))
+        end = chunk_end(seq.request.images, start, start + seq.chunk(size))
+        if step.load is not None:
+            start, end = step.load.segment.start, step.load.segment.end
+            seq.num_computed_tokens -= seq.position - start
+            seq.position = start
+            seq.prefill_start = end if step.load.is_whole else seq.prefill_start
         step.waits.append(self._clock() - seq.ready_s)
         if end < len(seq.tokens):
             self._prefill.append(seq)
@@ -489,6 +538,8 @@ class Scheduler:
             self._last_seq_id += 1
             seq.run(*((resumed.number, resumed.starts) if resumed is not None else (self._last_seq_id,)))
             self._cache.begin(seq)
+            if self._disk is not None:
+                self._disk.begin(seq)
             self._running[seq.seq_id] = seq
             self._prefill.append(seq)
 
@@ -512,13 +563,16 @@ class Scheduler:
         """Free a sequence's KV cache at all stages. It waits, and is recomputed when it is admitted again."""
         self._remove(seq, admit=False)
         self._drop(seq.seq_id)
-        self._waiting.append(seq)
+        if not seq.is_cancelled:
+            self._waiting.append(seq)
 
     def _drop(self, seq_id: int) -> None:
         self.ended.append(seq_id)  # not a bound `append`: the ring replaces the list when it drains it
 
     def _remove(self, seq: SequenceState, *, admit: bool = True) -> None:
         del self._running[seq.seq_id]
+        if seq.moved_from:  # a first step that fails does not reach the later stages
+            self._drop(seq.moved_from)
         if seq in self._prefill:
             self._prefill.remove(seq)
         if seq in self._ready:
@@ -527,6 +581,8 @@ class Scheduler:
         self._micro_batches.forget(seq.seq_id)
         if self._trees is not None:
             self._trees.forget(seq)
+        if self._disk is not None:
+            self._disk.forget(seq)
         self._speculation.forget(seq)
         self._chunks_in_flight -= len(seq.chunks)
         seq.chunks.clear()

@@ -9,6 +9,8 @@ from mesh.errors import RequestError
 from mesh.protocol.admission import expected_positions
 from mesh.protocol.worker import WorkerRequest
 from mesh.sampling import SamplingParams
+from mesh.worker.ring.disk.keys import block_start
+from mesh.worker.ring.disk.messages import Load
 from mesh.worker.ring.frames import Fork
 from mesh.worker.speculative.drafter import Drafter
 
@@ -52,6 +54,14 @@ class SequenceState:
         self.fork: Fork | None = None
         #: The running sequence that this one was forked from, until all stages have made the fork; else 0.
         self.forked_from = 0
+        #: Likewise the cached sequence that it has taken over.
+        self.moved_from = 0
+        #: The segments that stages load from disk, by their first position. No prefill chunk runs into one.
+        self.loads: dict[int, Load] = {}
+        #: How often it has started anew after a possible cache miss (`DiskTier.may_have_missed`).
+        self.misses = 0
+        #: Whether it was cancelled, and only waits for its chunks in flight before it goes into the prefix cache.
+        self.is_cancelled = False
         #: Whether the log probabilities of its prompt are wanted, and so the logits of each position.
         self.wants_prompt_logprobs = not self.ordinal and self.params.prompt_logprobs >= 0
         #: Whether its result is a vector of its final hidden states, and no token.
@@ -71,7 +81,7 @@ class SequenceState:
         """
         self.seq_id, self.entered, self.bounds = seq_id, False, tuple(starts)
         self.position = self.num_computed_tokens = self.prefill_start = min(starts, default=0)
-        self.forked_from = 0
+        self.forked_from, self.moved_from, self.loads = 0, 0, {}
 
     @property
     def num_resumed(self) -> int:
@@ -80,15 +90,23 @@ class SequenceState:
 
     def chunk(self, limit: int) -> int:
         """Return the length of the next prefill chunk, at most `limit`."""
-        ends = (*self.bounds, self.tail_start, len(self.tokens))
+        ends = (*self.bounds, *self.loads, self.tail_start, len(self.tokens))
         return min(limit, *(end - self.position for end in ends if end > self.position))
+
+    @property
+    def next_load(self) -> Load | None:
+        """The load that replaces the next prefill chunk. A whole one may begin within what a fork has brought."""
+        load = self.loads.get(block_start(self.position + 1))
+        if load is None or load.segment.end <= self.position:
+            return None
+        return load if load.is_whole or load.segment.start == self.position else None
 
     def fits(self, rows: int) -> bool:
         """Whether the next prefill chunk can be packed into `rows` spare rows of another step.
 
         Only a whole prompt qualifies, or all the positions of a resumed request that some stages lack.
         """
-        return (not self.entered or bool(self.bounds)) and self.chunk(rows + 1) <= rows
+        return not self.loads and (not self.entered or bool(self.bounds)) and self.chunk(rows + 1) <= rows
 
     @property
     def ordinal(self) -> int:

@@ -1,0 +1,71 @@
+"""The key under which a ring keeps a request's prefixes on disk (`mesh.worker.ring.disk`).
+
+It depends on the request's salt and user, and on what changes the values at every stage: the weights, and the formats
+in which the plan computes and sends. It does not depend on the job, its owner or its split.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Final
+
+import trio
+
+from mesh.daemon.host.weights.contents import WeightsOffer
+from mesh.daemon.jobs.peers import ClusterView
+from mesh.daemon.owner.job import OwnedJob
+from mesh.daemon.owner.requests.request import Request
+from mesh.errors import MeshError
+from mesh.protocol.disk_tier import MIN_DISK_TOKENS, MODEL_BYTES, QUICK_HASH_BYTES, derive
+from topology import Constraints, Plan
+
+logger = logging.getLogger(__name__)
+
+#: How long after hashing has begun requests wait for it. Files that were hashed once answer within a second.
+HASH_WAIT_S: Final = 30.0
+
+
+class CacheKeys:
+    """Derives the keys of a job's requests, in all its rings. `spawn` starts a background task."""
+
+    def __init__(self, job: OwnedJob, view: ClusterView, spawn: Callable[..., None]) -> None:
+        self._job, self._view, self._spawn = job, view, spawn
+        self._root = b""
+        self._wait_is_over = trio.Event()
+        self._deadline: float | None = None
+
+    async def prepare(self, salt: bytes, prompt_tokens: int, *, waits: bool) -> None:
+        """Find the model's root hash at the first prompt that is long enough for the disk tier."""
+        if (
+            self._root
+            or not salt
+            or prompt_tokens < MIN_DISK_TOKENS
+            or self._job.constraints.get("disk_cache") is False
+        ):
+            return
+        if self._deadline is None:
+            self._deadline = trio.current_time() + HASH_WAIT_S
+            self._spawn(self._hash)
+        if waits:
+            with trio.move_on_at(self._deadline):
+                await self._wait_is_over.wait()
+
+    def key(self, request: Request, plan: Plan) -> bytes:
+        """Return a request's `WorkerRequest.cache_key` on a ring; empty while the root hash is unknown."""
+        if not (self._root and request.message.cache_salt):
+            return b""
+        formats = sorted({(each.backend, each.format, each.dtype or plan.model.dtype) for each in plan.shards})
+        numerics = formats, plan.model.dtype, plan.model.kv_cache, Constraints.parse(self._job.constraints).codes
+        return self._root[:MODEL_BYTES] + derive(request.message.cache_salt, request.user, self._root, numerics)
+
+    async def _hash(self) -> None:
+        def hashing(done: int, total: int, step: object = None) -> None:
+            if total - done > QUICK_HASH_BYTES:
+                self._wait_is_over.set()
+
+        try:
+            self._root = WeightsOffer.read(await self._view.offer(self._job.model, self._job.content, hashing)).root
+        except MeshError as error:
+            logger.warning("job %s keeps no prefix cache on disk: %s", self._job.id, error)
+        self._wait_is_over.set()

@@ -1,0 +1,98 @@
+"""Splits llama.cpp's serialised state of a sequence into a record for each layer, and joins such records again.
+
+The format differs by release and by kind of cache, so it is not parsed. llama.cpp copies each tensor's part through the
+tensor's buffer, and a hook there sees which bytes belong to which layer. All other bytes are the skeleton: positions,
+types and sizes. Every stage has the whole model's caches, most as placeholders, so the skeleton fits any split.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, Final
+
+import msgpack
+import numpy as np
+
+from mesh.errors import RequestError
+from mesh.worker.backends.ggml.abi import GgmlTensor
+from mesh.worker.backends.ggml.files.slices import layer_of
+from mesh.worker.backends.ggml.library import Library
+from mesh.worker.backends.ggml.placeholders import leaving_out, watching_reads
+
+#: Bytes of the state that lie together, with their offset.
+_Run = tuple[int, Any]
+_LAYER_PREFIX: Final = b"blk."
+
+
+class StateCodec:
+    """Converts the sequences of one llama.cpp context on `gpu`, or on the CPU, from and to records of `layers`."""
+
+    def __init__(self, lib: Library, layers: range, gpu: int | None) -> None:
+        self._lib, self._layers = lib, layers
+        self._buffer_type = (
+            lib.call.ggml_backend_dev_buffer_type(gpu) if gpu else lib.call.ggml_backend_cpu_buffer_type()
+        )
+        #: The layer of each cache tensor by its address. Its name does not last: some graphs rename it.
+        self._tensors: dict[int, int] = {}
+        self._buffers: set[int] = set()
+
+    @contextmanager
+    def creating(self) -> Iterator[None]:
+        """Create the context within this block, which finds the buffers of its caches. Raise if that fails."""
+
+        def record(tensor: GgmlTensor) -> bool:
+            is_leaf = not (tensor.operation or tensor.view_of or tensor.flags or tensor.name.startswith(_LAYER_PREFIX))
+            if is_leaf and (layer := layer_of(tensor.name.decode())) is not None:
+                self._tensors[ctypes.addressof(tensor)] = layer
+            return True
+
+        with leaving_out(self._lib, self._buffer_type, self._buffer_type, record):
+            yield
+        self._buffers = {GgmlTensor.from_address(each).buffer for each in self._tensors} - {None}
+
+    def export(self, context: int, sequence: int) -> list[bytes]:
+        """Return a record for each layer of all that llama.cpp's `sequence` holds. Raises RuntimeError."""
+        call = self._lib.call
+        state = np.empty(call.llama_state_seq_get_size(context, sequence), np.uint8)  # placeholders touch no page
+        with watching_reads(self._lib, self._buffers, self._buffer_type) as reads:
+            size = call.llama_state_seq_get_data(context, state.ctypes.data, state.nbytes, sequence)
+        if not size:
+            raise RuntimeError(f"llama.cpp gave no state of a sequence: {self._lib.last_errors()}")
+        if any(tensor and tensor not in self._tensors for _, _, tensor in reads):
+            raise RuntimeError("llama.cpp has a cache that belongs to no layer")
+        skeleton: list[_Run] = []
+        runs: dict[int | None, list[_Run]] = {}
+        data, base, done = state.data, state.ctypes.data, 0
+        for address, count, tensor in sorted(reads):
+            if (start := address - base) > done:
+                skeleton.append((done, data[done:start]))
+            done = start + count
+            runs.setdefault(self._tensors.get(tensor), []).append((start, data[start:done]))
+        skeleton.append((done, data[done:size]))
+        packed = msgpack.packb(skeleton)
+        return [msgpack.packb((packed, runs.get(layer, ()))) for layer in self._layers]
+
+    def restore(self, context: int, sequence: int, records: Sequence[bytes], positions: range) -> None:
+        """Replace llama.cpp's `sequence` by records of `positions`. Raises RequestError if they do not fit."""
+        layers = [msgpack.unpackb(each) for each in records]
+        skeletons = [msgpack.unpackb(each) for each in dict.fromkeys(packed for packed, _ in layers)]
+        if len(skeletons) > 1 and len({_arrangement(each, positions) for each in skeletons}) > 1:
+            raise RequestError("the layers in the prefix cache have their positions in different orders")
+        offset, last = skeletons[0][-1]
+        state = np.zeros(offset + len(last), np.uint8)
+        for offset, data in (*skeletons[0], *(run for _, runs in layers for run in runs)):
+            state.data[offset : offset + len(data)] = data
+        if not self._lib.call.llama_state_seq_set_data(context, state.ctypes.data, state.nbytes, sequence):
+            raise RequestError(f"llama.cpp does not take an entry of the prefix cache: {self._lib.last_errors()}")
+
+
+def _arrangement(skeleton: Sequence[_Run], positions: range) -> tuple[tuple[int, ...], bytes]:
+    """Return what must be equal in the skeletons of two stages: their offsets, and the order of their cells.
+
+    A cell begins with its position and the number 1. Some models add its token, which only a first stage knows.
+    """
+    words = np.frombuffer(b"".join(data for _, data in skeleton), np.int32)
+    is_cell = (words[1:] == 1) & (positions.start <= words[:-1]) & (words[:-1] < positions.stop)
+    return tuple(offset for offset, _ in skeleton), words[:-1][is_cell].tobytes()
