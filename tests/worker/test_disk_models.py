@@ -10,6 +10,9 @@ from disk_rings import KEY, ask, entries, ring, text, write_at_once
 
 from benchmarks.families import architectures, tiny_gguf
 from benchmarks.families.tiny import VOCAB, write
+from mesh.errors import ModelError
+from mesh.worker.backends.contract import BatchSlice
+from mesh.worker.backends.ggml.support import refusal
 from mesh.worker.backends.pytorch.stage import StageModel
 from mesh.worker.loader.skeleton import look
 from mesh.worker.loader.source import open_model
@@ -103,6 +106,36 @@ def test_pytorch_goes_on_from_disk(tmp_path, monkeypatch, family):
     spec = look(source, torch.float32, family).spec(name=family, dtype="float32", tied=source.tied, where=family)
     shape = {"kv_heads": (0, spec.kv_heads), "columns": (0, spec.intermediate), "vocabulary": (0, VOCAB)}
     check(Model(tmp_path, replace(WHOLE, model=str(path), **shape)), 4, 1, 3)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "architecture", [each for each in architectures.names() if not refusal({"general.architecture": each})]
+)
+def test_the_layers_of_two_stages_fit_the_whole_model(tmp_path, architecture):
+    def logits(stages, position, count):
+        parts, given = [BatchSlice(1, position, count, 1)], {"tokens": PROMPT[position : position + count]}
+        for stage in stages:
+            given = {"states": (output := stage.forward(parts, **given)).states}
+        return output.logits
+
+    try:
+        tiny_gguf.write(architecture, path := tmp_path / "tiny.gguf", PROMPT[:5], 1)
+    except ModelError:
+        pytest.skip("llama.cpp does not run it by itself")
+    cuts = architectures.cuts_of(path)
+    stages = architectures.load(path, sorted({0, cuts[len(cuts) // 2], cuts[-1]}))
+    (whole,) = architectures.load(path, (0, cuts[-1]))
+    if not whole.cache_layout:
+        pytest.skip("it has a separate cache for each sequence")
+    logits(stages, 0, 40)
+    states = [record for stage in stages for record in stage.export_state(1, 40)] or None
+    for part, last in ((BatchSlice(1, 0, 24), None), (BatchSlice(1, 24, 16), states)):
+        whole.import_cache(part, [record for stage in stages for record in stage.export_cache(part)], last)
+    warm = logits(stages, 40, 3)
+    np.testing.assert_allclose(logits([whole], 40, 3), warm, atol=architectures.CLOSE * np.abs(warm).max())
+    for stage in (whole, *stages):
+        stage.close()
 
 
 def test_a_hybrid_that_must_go_back_into_loaded_positions_computes_them(tmp_path):

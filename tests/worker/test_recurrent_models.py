@@ -32,9 +32,9 @@ FAMILIES = cases(
     "bailing_hybrid bamba granitemoehybrid inkling_text jamba kimi_linear lfm2 lfm2_moe lfm3 mamba mamba2 olmo_hybrid "
     "qwen3_5_moe_text qwen3_next qwen4_exp_text zamba2 zaya",
 )
-#: Attention beside states, states alone, and a separate cache for each sequence.
+#: Attention beside states, states alone, a separate cache for each sequence, and an indexer.
 ARCHITECTURES = cases(
-    "qwen35 mamba2 deepseek4",
+    "qwen35 mamba2 deepseek4 glm5-next",
     "falcon-h1 granitehybrid jamba kimi-linear lfm2 mamba nemotron_h plamo2 qwen35moe qwen3next rwkv6 rwkv7",
 )
 PROMPT = random.Random(0).choices(range(3, 80), k=70)

@@ -23,7 +23,7 @@ class SequenceCache(SequenceSlots):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context.call, context.memory, context.sequences)
-        self._context, self._separate = context, context.separate_caches
+        self._context, self._copies_whole = context, context.copies_whole
 
     def enter(self, part: BatchSlice) -> int:
         """Prepare a sequence's KV cache for a batch slice, and return llama.cpp's id for the sequence.
@@ -52,9 +52,9 @@ class SequenceCache(SequenceSlots):
             self._cut(seq_id, position)
         else:
             self._sequences[seq_id] = self._take()
-            end = -1 if self._separate else position  # llama.cpp copies a separate cache only whole
+            end = -1 if self._copies_whole else position
             self._call.llama_memory_seq_cp(self._memory, self._sequences[source], self._sequences[seq_id], 0, end)
-            self._filled[seq_id] = self._filled[source] if self._separate else position
+            self._filled[seq_id] = self._filled[source] if self._copies_whole else position
             self._cut(seq_id, position)
         self._filled[seq_id] = position
 

@@ -96,6 +96,9 @@ class Context:
                 self.window: int = self.call.llama_model_n_swa(self._model)
                 hybrid = self.call.llama_model_is_hybrid(self._model)
                 self.recurrent: bool = hybrid or self.call.llama_model_is_recurrent(self._model)
+                has_indexer = any(".attention.indexer." in key for key in held.stream.settings)
+                #: Whether llama.cpp copies only whole sequences. It ends its process over a part of one.
+                self.copies_whole = self.separate_caches or (hybrid and has_indexer)
                 self.batching = BatchRules(
                     equal_lengths=self.recurrent or self.separate_caches,
                     consecutive_ids=(self.recurrent and not hybrid) or self.separate_caches,

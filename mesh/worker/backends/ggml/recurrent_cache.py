@@ -51,7 +51,7 @@ class RecurrentCache(SequenceCache):
             del self._filled[source]
         else:
             own = self._sequences[seq_id] = self._take()
-            if not self._separate:
+            if not self._copies_whole:
                 self._call.llama_memory_seq_cp(self._memory, self._sequences[source], own, 0, position)
             self._copy_state(state, own)
             self._filled[seq_id] = position
@@ -69,11 +69,11 @@ class RecurrentCache(SequenceCache):
         self._snapshots.clear()
 
     def export_state(self, seq_id: int, position: int) -> list[bytes]:
-        """See `mesh.worker.backends.contract.StoringBackend`. A separate cache goes whole, with its keys and values."""
+        """See `mesh.worker.backends.contract.StoringBackend`. A cache that is copied whole is saved whole."""
         state = self._state_at(seq_id, position)
         if state is None:
             return []
-        if self._separate:
+        if self._copies_whole:
             return self._context.export(state)
         with self._scratch() as scratch:
             self._copy_state(state, scratch)
@@ -81,10 +81,10 @@ class RecurrentCache(SequenceCache):
 
     def import_cache(self, part: BatchSlice, records: Sequence[bytes], states: Sequence[bytes] | None = None) -> None:
         """See `mesh.worker.backends.contract.StoringBackend`."""
-        own = self.enter(part if self._separate else part._replace(num_tokens=0))
-        if not self._separate:
+        own = self.enter(part if self._copies_whole else part._replace(num_tokens=0))
+        if not self._copies_whole:
             super().import_cache(part, records)
-        if states is not None and self._separate:
+        if states is not None and self._copies_whole:
             self._context.restore(own, states, range(part.position + part.num_tokens))
         elif states is not None:
             with self._scratch() as scratch:
@@ -92,7 +92,7 @@ class RecurrentCache(SequenceCache):
                 self._copy_state(scratch, own)
 
     def _share(self, source: int, target: int, positions: range) -> bool:
-        if self._separate:
+        if self._copies_whole:
             return True
         self._call.llama_memory_seq_cp(self._memory, source, target, positions.start, positions.stop)
         with self._scratch() as empty:
@@ -104,11 +104,11 @@ class RecurrentCache(SequenceCache):
             return
         state = self._state_at(seq_id, position)
         self.keep_snapshots(seq_id, [at for at in self._snapshots.get(seq_id, ()) if at <= position])
-        if state is None or self._separate:
+        if state is None or self._copies_whole:
             self._call.llama_memory_seq_rm(self._memory, self._sequences[seq_id], -1, -1)
         if state is not None:
             self._copy_state(state, self._sequences[seq_id])
-        if state is not None and not self._separate:
+        if state is not None and not self._copies_whole:
             super()._cut(seq_id, position)  # the state ends before this position now, so only keys and values go
 
     def _state_at(self, seq_id: int, position: int) -> int | None:
@@ -124,6 +124,6 @@ class RecurrentCache(SequenceCache):
 
     def _copy_state(self, source: int, target: int) -> None:
         """Give `target` the recurrent state of `source`, whatever the range of positions: an empty one leaves keys and
-        values out. A separate cache can only be copied whole.
+        values out. Some caches can only be copied whole.
         """
-        self._call.llama_memory_seq_cp(self._memory, source, target, 0, -1 if self._separate else 0)
+        self._call.llama_memory_seq_cp(self._memory, source, target, 0, -1 if self._copies_whole else 0)

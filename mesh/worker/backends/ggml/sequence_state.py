@@ -45,7 +45,8 @@ class StateCodec:
         def record(tensor: GgmlTensor) -> bool:
             is_leaf = not (tensor.operation or tensor.view_of or tensor.flags or tensor.name.startswith(_LAYER_PREFIX))
             if is_leaf and (layer := layer_of(tensor.name.decode())) is not None:
-                self._tensors[ctypes.addressof(tensor)] = layer
+                # A cache behind the last layer, such as a router's, goes with that layer.
+                self._tensors[ctypes.addressof(tensor)] = min(layer, self._layers[-1])
             return True
 
         with leaving_out(self._lib, self._buffer_type, self._buffer_type, record):
