@@ -70,5 +70,5 @@ def test_a_prompt_is_cached_after_unloading_and_after_kill_9_until_it_is_removed
         until(lambda: not fleet.workers("kim"))
         run("kim", "rm", "--prefix-cache")
         assert not entries("kim") and entries("sam")
-        assert main(["rm", f"{model}.Q4_1.gguf", "--peer", fleet.address("sam")]) == 2
+        assert main(["rm", f"{model}.Q4_1.gguf", "--peer", fleet.address("sam")]) == 5
         assert "its prefix cache is deleted" in capsys.readouterr().err and not entries("sam")

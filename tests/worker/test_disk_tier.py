@@ -148,6 +148,13 @@ def test_another_key_shares_no_name_and_no_file_shows_the_text(start, tmp_path):
     assert not any(bytes(PROMPT[:8]) in each.read_bytes() for each in own)
 
 
+def test_a_key_that_arrives_during_the_prefill_saves_all_of_it(start):
+    cast = start()
+    cast.start(PROMPT, 8).check()
+    assert computed(cast)[0] and ask(cast, PROMPT) == (ANSWER, 0)
+    assert ask(start(), PROMPT) == (ANSWER, 699)
+
+
 def test_another_format_is_a_miss(start, monkeypatch):
     ask(start(), PROMPT)
     monkeypatch.setattr(StoringFake, "numeric_class", "another")
@@ -233,7 +240,7 @@ def test_answers_are_right_through_restarts_splits_cancellations_and_damage(star
                 cast.first.tell(StopGeneration, cast.epoch, stopped := chance.choice([*asked]))
                 texts.append(asked.pop(stopped))
             if entries(tmp_path) and chance.random() < 0.5:
-                chance.choice(entries(tmp_path)).write_bytes(b"")
+                chance.choice(entries(tmp_path)).write_bytes(b"damaged")
         for name, prompt in asked.items():
             assert cast.finish(name) == expected(prompt, 12)
             texts.append(prompt + expected(prompt, 12))

@@ -209,9 +209,9 @@ def _ring_assignments(live: LiveEpoch, spec: EpochSpec, draft: Assignment | None
     constraints, protocol = Constraints.parse(job.constraints), ring_protocol(view, plan)
     parts = assignments(plan, job=job.id, epoch=live.epoch, model=shown(job.model), content=job.content)
     parts = {key: replace(part, tells_held=constraints.mirror, protocol=protocol) for key, part in parts.items()}
+    trusted = plan.ring[:1] if constraints.private else constraints.trusted_sites or plan.sites
     for shard in plan.shards if constraints.disk_cache else ():
-        is_trusted = not constraints.pinned or shard.site in (plan.ring[0], *constraints.trusted_sites)
-        parts[shard.key] = replace(parts[shard.key], disk_tier=is_trusted)
+        parts[shard.key] = replace(parts[shard.key], disk_tier=shard.site in trusted)
     snapshot = view.recent() if spec.holdings else view.snapshot()
     slowest_bytes_per_s = _LOCAL_BYTES_PER_S
     for stage, following in zip(plan.stages, (*plan.stages[1:], plan.stages[0]), strict=True):

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import trio
@@ -16,7 +18,7 @@ from mesh.daemon.host.weights.contents import WeightsOffer
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.requests.request import Request
-from mesh.errors import MeshError
+from mesh.errors import MeshError, RequestError
 from mesh.protocol.disk_tier import MIN_DISK_TOKENS, MODEL_BYTES, QUICK_HASH_BYTES, derive
 from topology import Constraints, Plan
 
@@ -33,7 +35,9 @@ class CacheKeys:
         self._job, self._view, self._spawn = job, view, spawn
         self._root = b""
         self._wait_is_over = trio.Event()
-        self._deadline: float | None = None
+        #: Set when the hashing under way ends; None if none is.
+        self._hashing: trio.Event | None = None
+        self._deadline = 0.0
 
     async def prepare(self, salt: bytes, prompt_tokens: int, *, waits: bool) -> None:
         """Find the model's root hash at the first prompt that is long enough for the disk tier."""
@@ -44,9 +48,13 @@ class CacheKeys:
             or self._job.constraints.get("disk_cache") is False
         ):
             return
-        if self._deadline is None:
-            self._deadline = trio.current_time() + HASH_WAIT_S
-            self._spawn(self._hash)
+        with suppress(RequestError):  # a job that was taken over has an offer
+            self._root = WeightsOffer.read(self._job.offer).root
+            return
+        if self._hashing is None:
+            self._hashing, self._deadline = trio.Event(), trio.current_time() + HASH_WAIT_S
+            self._wait_is_over = trio.Event()
+            self._spawn(partial(self._hash, self._hashing))
         if waits:
             with trio.move_on_at(self._deadline):
                 await self._wait_is_over.wait()
@@ -59,7 +67,13 @@ class CacheKeys:
         numerics = formats, plan.model.dtype, plan.model.kv_cache, Constraints.parse(self._job.constraints).codes
         return self._root[:MODEL_BYTES] + derive(request.message.cache_salt, request.user, self._root, numerics)
 
-    async def _hash(self) -> None:
+    async def late_key(self, request: Request, plan: Plan) -> bytes:
+        """Return a request's key once the hashing under way has ended, which has its own deadline."""
+        if self._hashing is not None:
+            await self._hashing.wait()
+        return self.key(request, plan)
+
+    async def _hash(self, ended: trio.Event) -> None:
         def hashing(done: int, total: int, step: object = None) -> None:
             if total - done > QUICK_HASH_BYTES:
                 self._wait_is_over.set()
@@ -69,3 +83,5 @@ class CacheKeys:
         except MeshError as error:
             logger.warning("job %s keeps no prefix cache on disk: %s", self._job.id, error)
         self._wait_is_over.set()
+        self._hashing = None
+        ended.set()

@@ -25,6 +25,7 @@ from mesh.daemon.owner.requests.quarantine import MAX_BREAKS, PROOF_TOKENS, coun
 from mesh.daemon.owner.requests.request import EventSink, PoolingRequest, Request, TextRequest, request_name
 from mesh.errors import CONTEXT_EXCEEDED, DeadlineExceeded, MeshError, PeerBusy, PeerUnreachable, RequestError
 from mesh.protocol.admission import admission_rank, expected_positions
+from mesh.protocol.disk_tier import MIN_DISK_TOKENS
 from mesh.version import OLDEST_PROTOCOL
 from mesh.wire.v1 import mesh_pb2, peer_pb2
 from topology import Plan
@@ -486,7 +487,7 @@ class RequestManager:
                 now, live = trio.current_time(), self.live
                 self._left = [(until, request) for until, request in self._left if until > now]
                 for request in startable([*live, *(request for _, request in self._left)], new_epoch=False):
-                    nursery.start_soon(self._start, request, self._begin(request), suspect)
+                    nursery.start_soon(self._start_with_key, request, self._begin(request), suspect)
                 self._held_back = any(request.started_with is None and not request.finished for request in live)
                 with trio.move_on_at(min((until for until, _ in self._left), default=math.inf)):
                     await self._start_due.wait()
@@ -535,6 +536,14 @@ class RequestManager:
         if self._cache_keys is not None:
             message.cache_key = self._cache_keys.key(request, self._plan)
         return message
+
+    async def _start_with_key(self, request: Request, message: peer_pb2.StartRequest, suspect: Suspect) -> None:
+        """Start a request. If the model is still being hashed, repeat that with the cache key during the prefill."""
+        await self._start(request, message, suspect)
+        if self._cache_keys is not None and not message.cache_key and len(request.prompt) >= MIN_DISK_TOKENS:
+            message.cache_key = await self._cache_keys.late_key(request, self._plan)
+            if message.cache_key:
+                await self._start(request, message, suspect)
 
     async def _start(
         self, request: Request, message: peer_pb2.StartRequest, suspect: Suspect, after_s: float = 0.0

@@ -60,6 +60,6 @@ def successors(
         may &= frozenset(constraints.trusted_sites)
     if needs_protocol_2(submitted, plan):
         may -= {site.name for site in snapshot.sites if site.widens}  # set for the sites of protocol 1
-    if plan is not None and plan.has_ggml_shards:
+    if "disk_cache" in submitted or (plan is not None and plan.has_ggml_shards):  # both are unknown to 0.2
         may &= {site.name for site in snapshot.sites if site.ggml_shards}
     return first(job, may)

@@ -58,17 +58,18 @@ class EntryStore:
         with suppress(OSError), os.scandir(Path(self._folder.path, folder)) as files:
             for file in files:
                 with suppress(OSError):
-                    if (entry := Entry.parse(file.name)) and file.stat().st_mtime >= oldest_s:
+                    if (entry := Entry.parse(file.name)) and file.stat().st_size and file.stat().st_mtime >= oldest_s:
                         found[entry] = file.stat().st_size
         return found
 
     def touch(self, segment: Segment, entry: Entry) -> bool:
-        """Mark an entry as just used. Returns whether it exists."""
+        """Mark an entry as just used. Returns whether it exists. A power loss may have left it empty."""
+        path, now_s = self._path(segment, entry), self._now()
         try:
-            os.utime(self._path(segment, entry))
+            os.utime(path, (now_s, now_s))
+            return bool(path.stat().st_size)
         except OSError:
             return False
-        return True
 
     def read(self, segment: Segment, wanted: Entry) -> list[bytes]:
         """Return the records of an entry's layers, from whichever files have them; none if any is missing.
@@ -84,6 +85,7 @@ class EntryStore:
             except (OSError, ValueError, InvalidTag):
                 self.delete(segment, entry)
                 return []
+            self.touch(segment, entry)
         return records
 
     def delete(self, segment: Segment, entry: Entry) -> None:

@@ -17,8 +17,8 @@ from mesh.worker.ring.scheduling.sequence import SequenceState
 STATE_INTERVAL: Final = 2048
 #: Fetches in flight for one request.
 _WINDOW: Final = 8
-#: After so many misses a request loads nothing. A damaged entry is deleted at the first, and the others may be whole.
-_MAX_MISSES: Final = 2
+#: After so many misses a request loads nothing. Each miss deletes a damaged entry, and the others may be whole.
+_MAX_MISSES: Final = 3
 
 
 @dataclass(slots=True)
@@ -53,7 +53,7 @@ class DiskTier:
         """Register an admitted request. One without a cache key does not use the tier."""
         if len(seq.request.cache_key) == MODEL_BYTES + KEY_BYTES and not seq.pooled:
             keys = KeyChain(seq.request.cache_key, seq.tokens, seq.request.images)
-            self._running[seq.seq_id] = _Progress(seq, keys, may_fetch=not seq.misses)
+            self._running.setdefault(seq.seq_id, _Progress(seq, keys, may_fetch=not seq.misses))
 
     def forget(self, seq: SequenceState) -> None:
         """Forget a sequence that no longer runs."""
@@ -63,7 +63,7 @@ class DiskTier:
         """Whether a prefill has to wait for the tier. The first call looks up what lies beyond `in_memory(seq)`."""
         if (progress := self._running.get(seq.seq_id)) is None:
             return False
-        if progress.cached is None:
+        if progress.cached is None and not seq.entered:
             progress.cached = in_memory(seq)
             is_long = len(seq.tokens) - progress.cached >= MIN_DISK_TOKENS
             if is_long and not seq.needs_all_rows and seq.misses < _MAX_MISSES:
@@ -112,9 +112,11 @@ class DiskTier:
         if self._restore_point is not None:
             ends += [end] * (start // STATE_INTERVAL < end // STATE_INTERVAL)
             ends = [self._restore_point(seq.seq_id, each) for each in ends]
+        if is_last and needs_prefix(seq, recurrent=self._recurrent):
+            start = 0  # the blocks are useless without the first ones, so those are the last to be touched
         if segments := [
             progress.keys.segment(each, has_state=self._recurrent and each in ends)
-            for each in sorted({*ends, *range(start // BLOCK * BLOCK + BLOCK, end + 1, BLOCK)} - {0})
+            for each in sorted({*ends, *range(start // BLOCK * BLOCK + BLOCK, end + 1, BLOCK)} - {0}, reverse=is_last)
         ]:
             self.outbox.append(Save(seq.seq_id, segments, overwrites=seq.misses >= _MAX_MISSES))
 

@@ -146,19 +146,22 @@ class Scheduler:
     # -- requests
 
     def enqueue(self, request: WorkerRequest) -> None:
-        """Queue a request. An identical one that is already queued or running is a retry after a timeout, and is
-        ignored.
+        """Queue a request. An identical one that is already queued or running is a retry after a timeout, or brings
+        a cache key that was not known at first.
 
         Raises RequestError if the request is malformed, or if a different request has the same id.
         """
-        known = [seq.request for seq in (*self._waiting, *self._running.values()) if not seq.is_cancelled]
-        if request in known:
+        known = [seq for seq in (*self._waiting, *self._running.values()) if not seq.is_cancelled]
+        if (same := next((seq for seq in known if seq.request == request), None)) is not None:
+            same.request = request
+            if self._disk is not None and self._running.get(same.seq_id) is same:
+                self._disk.begin(same)
             return
         seq = SequenceState(request, self._arrivals + 1, self._context)
         if self._splits_prompts and request.prompt_tokens >= MIN_SPLIT_PROMPT and not seq.pooled:
             seq.tail_start = request.prompt_tokens - PROMPT_TAIL
         check(request, self._context, self._vocabulary, pooled=seq.pooled)
-        if any(each.request == request.request for each in known):
+        if any(each.request_id == request.request for each in known):
             raise RequestError(f"request {request.request} is already under way")
         self._arrivals += 1
         self._waiting.append(seq)
@@ -208,7 +211,7 @@ class Scheduler:
             return None
         # A stage drops a sequence as soon as it fails there, so a fork that was in flight found nothing to copy.
         lost_source = seq.forked_from and seq.forked_from not in self._running
-        has_missed = self._disk is not None and self._disk.may_have_missed(seq)
+        has_missed = self._disk is not None and seq_id not in self._streams and self._disk.may_have_missed(seq)
         if not (lost_source or has_missed or seq.is_cancelled):
             self._remove(seq)
             return seq.request_id

@@ -1,0 +1,63 @@
+"""What the owner tells a ring about the prefix cache on disk."""
+
+import pytest
+import trio
+from test_coordinator import ALL_NEEDED, request, running, tokens_of
+
+from mesh.daemon.host.weights.contents import WeightsOffer
+from mesh.daemon.owner.deployment import deploy
+from mesh.daemon.owner.requests import cache_keys
+from mesh.errors import ModelError
+
+
+async def keys_of(tmp_path, *, roots=(b"r",), salt=b"salt", user="", **world_options):
+    """The cache keys of a request for each of `roots`, where None is a failure to hash the model."""
+    left = [*roots]
+
+    async def offer(model, content, progress):
+        await trio.sleep(1)
+        if (root := left.pop(0)) is None:
+            raise ModelError("the disk does not answer")
+        return WeightsOffer(root * 32, "toy", "a", ()).packed()
+
+    async with running(tmp_path, **world_options) as world:
+        world.offer = offer
+        for _ in roots:
+            message = request(2)
+            message.cache_salt, message.user = salt, user
+            await tokens_of(world, message)
+    return [each.cache_key for peer in world.peers.values() for each in peer.started]
+
+
+@pytest.fixture(autouse=True)
+def every_prompt_is_long(monkeypatch, autojump_clock):
+    monkeypatch.setattr(cache_keys, "MIN_DISK_TOKENS", 1)
+
+
+async def test_a_key_depends_on_weights_salt_user_and_codes_but_not_on_the_split(tmp_path):
+    (key,) = await keys_of(tmp_path)
+    assert key and await keys_of(tmp_path, memory_bytes=ALL_NEEDED) == [key]
+    for change in ({"roots": [b"s"]}, {"salt": b"other"}, {"user": "sam"}, {"constraints": {"codes": "int8"}}):
+        assert (await keys_of(tmp_path, **change))[0] not in (key, b"")
+
+
+async def test_a_model_is_hashed_again_after_a_failure(tmp_path):
+    assert [*map(bool, await keys_of(tmp_path, roots=[None, b"r"]))] == [False, True]
+
+
+@pytest.mark.parametrize(
+    ("constraints", "sites"),
+    [
+        ({}, "abc"),
+        ({"disk_cache": False}, ""),
+        ({"trusted_sites": ["a"]}, "a"),
+        ({"private": True}, "a"),
+        ({"private": True, "trusted_sites": ["a", "b", "c"]}, "a"),
+    ],
+)
+async def test_only_the_sites_that_a_job_trusts_write_entries(tmp_path, monkeypatch, constraints, sites):
+    parts, build = {}, deploy._ring_assignments
+    monkeypatch.setattr(deploy, "_ring_assignments", lambda *args: parts.update(build(*args)) or parts)
+    await keys_of(tmp_path, constraints={"stages": 3, **constraints}, memory_bytes=10 * ALL_NEEDED)
+    assert len({key[0] for key in parts}) > 1
+    assert {key[0] for key, part in parts.items() if part.disk_tier} == set(sites)
