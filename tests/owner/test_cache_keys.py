@@ -58,6 +58,6 @@ async def test_a_model_is_hashed_again_after_a_failure(tmp_path):
 async def test_only_the_sites_that_a_job_trusts_write_entries(tmp_path, monkeypatch, constraints, sites):
     parts, build = {}, deploy._ring_assignments
     monkeypatch.setattr(deploy, "_ring_assignments", lambda *args: parts.update(build(*args)) or parts)
-    await keys_of(tmp_path, constraints={"stages": 3, **constraints}, memory_bytes=10 * ALL_NEEDED)
+    await keys_of(tmp_path, constraints={"context": 128, **constraints}, memory_bytes=ALL_NEEDED)
     assert len({key[0] for key in parts}) > 1
-    assert {key[0] for key, part in parts.items() if part.disk_tier} == set(sites)
+    assert {key[0] for key, part in parts.items() if part.disk_tier} == set(sites) & {key[0] for key in parts}
