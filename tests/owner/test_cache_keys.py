@@ -1,13 +1,17 @@
 """What the owner tells a ring about the prefix cache on disk."""
 
+from dataclasses import replace
+
 import pytest
 import trio
 from test_coordinator import ALL_NEEDED, request, running, tokens_of
 
 from mesh.daemon.host.weights.contents import WeightsOffer
 from mesh.daemon.owner.deployment import deploy
+from mesh.daemon.owner.planning.former import former_if_alike
 from mesh.daemon.owner.requests import cache_keys
 from mesh.errors import ModelError
+from topology.cache_size import smallest
 
 
 async def keys_of(tmp_path, *, roots=(b"r",), salt=b"salt", user="", **world_options):
@@ -61,3 +65,15 @@ async def test_only_the_sites_that_a_job_trusts_write_entries(tmp_path, monkeypa
     await keys_of(tmp_path, constraints={"context": 128, **constraints}, memory_bytes=ALL_NEEDED)
     assert len({key[0] for key in parts}) > 1
     assert {key[0] for key, part in parts.items() if part.disk_tier} == set(sites) & {key[0] for key in parts}
+
+
+@pytest.mark.parametrize(("slower", "is_gone", "returns"), [(1.1, False, True), (2, False, False), (1.1, True, False)])
+async def test_a_model_returns_to_its_former_split_unless_the_mesh_has_changed(tmp_path, slower, is_gone, returns):
+    async with running(tmp_path, memory_bytes=ALL_NEEDED) as world:
+        snapshot = world.snapshot()
+        await tokens_of(world, request(1))
+        former = smallest(world.coordinator.job.plan)
+    predicted = replace(former.predicted, token_ms=former.predicted.token_ms * slower)
+    found = replace(former, stages=former.stages[::-1], predicted=predicted)
+    chosen = former_if_alike(former, found, snapshot.without({"b"} if is_gone else set()))
+    assert chosen.stages == (former if returns else found).stages

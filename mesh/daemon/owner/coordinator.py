@@ -103,6 +103,7 @@ class Coordinator(Workload):
         fetch: Fetch = nothing_to_fetch,
         download: Download | None = None,
         cache_keys: CacheKeys | None = None,
+        cached_plan: Callable[[ModelInfo], Plan | None] = lambda info: None,
     ) -> None:
         """Set up the coordinator; `run` starts it.
 
@@ -116,9 +117,9 @@ class Coordinator(Workload):
         - `waits`: wait for capacity if no plan is left after a loss. Replicas fail instead, and restart elsewhere.
         - `drafters` finds candidate draft models. Without it, only a draft model named in the constraints is used.
         - `fetch` and `download` get a model from the hub: its outline before the first plan, and its weights after.
-        - `cache_keys` are those of the main ring, for a replica.
+        - `cache_keys` are those of the main ring, for a replica. For `cached_plan` see `RingPlanner`.
         """
-        cache_keys = cache_keys or CacheKeys(job, view, spawn)
+        self.cache_keys = cache_keys = cache_keys or CacheKeys(job, view, spawn)
 
         def ring(job: OwnedJob, plan: Plan | None, taken: Callable[[], frozenset[str]]) -> Coordinator:
             inspector, changed = self._loaded_model, self._changed
@@ -171,6 +172,7 @@ class Coordinator(Workload):
             inspector=inspector,
             drafters=drafters,
             quota_left=quota_left,
+            cached_plan=cached_plan,
         )
         moves = Moves(job, view, self.planning, self._losses)
         mirrors = AutoMirrors(helpers, quota_left, self._changed)

@@ -456,8 +456,20 @@ class Registry:
             drafters=self._drafters,
             fetch=self._fetch,
             download=self._download,
+            cached_plan=partial(self._cached_plan, job),
         )
         return coordinator
+
+    def _cached_plan(self, job: OwnedJob, info: ModelInfo) -> Plan | None:
+        """The plan of the latest job like `job` that was unloaded after it had left prefixes on disk."""
+        wanted = JobState.CANCELLED, info.spec.name, job.strategy, job.constraints
+        cached = [each.job for each in self if isinstance(each, Coordinator) and each.cache_keys.are_used]
+        alike = [
+            each
+            for each in cached
+            if each.plan and (each.state, each.plan.model.name, each.strategy, each.constraints) == wanted
+        ]
+        return alike[-1].plan if alike else None
 
     @property
     def closing(self) -> bool:

@@ -21,6 +21,7 @@ from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.draft_choice import DraftChoice, objection
 from mesh.daemon.owner.planning.drafting import chance_of, planned, token_bytes, with_counted_head
 from mesh.daemon.owner.planning.dropped import dropped
+from mesh.daemon.owner.planning.former import former_if_alike
 from mesh.daemon.owner.planning.head_choice import with_head_beside
 from mesh.daemon.owner.planning.learning import Learning
 from mesh.daemon.owner.planning.losses import RingLosses
@@ -46,7 +47,8 @@ class RingPlanner:
 
     `taken` returns the devices (`site/device`) to leave to other rings if possible. `freeing` says whether other jobs
     are about to free memory, which the first plan waits for if necessary. `drafters` finds candidate draft models;
-    without it, only a draft model named in the constraints is used.
+    without it, only a draft model named in the constraints is used. `cached_plan` returns the plan of an equal job that
+    has ended and left prefixes on disk.
     """
 
     def __init__(
@@ -63,6 +65,7 @@ class RingPlanner:
         inspector: Inspector,
         drafters: Drafters | None,
         quota_left: Callable[[], float],
+        cached_plan: Callable[[ModelInfo], Plan | None],
     ) -> None:
         #: The worker of the last plan whose memory another job took first; else empty.
         self.outraced = ""
@@ -82,6 +85,7 @@ class RingPlanner:
         self._replicas = replicas
         self._taken = taken
         self._freeing = freeing
+        self._cached_plan = cached_plan
         self._inspector, self._drafters = inspector, drafters
         self.drafts = DraftChoice(
             job, view, drafters, inspector=inspector, helpers=helpers, make=self._with_draft, quota_left=quota_left
@@ -165,6 +169,8 @@ class RingPlanner:
             error.args = ("; ".join((str(error), *left_out(self._view))),)
             raise
         found = replace(found, why=(*found.why, *left_out(self._view)))
+        if job.plan is None and (former := self._cached_plan(info)) is not None:
+            found = former_if_alike(former, found, snapshot)
         found = self.sizing.sized(found, snapshot, at_least=context, draft_token_bytes=token_bytes(info), holds=holds)
         if job.plan is None:
             return found

@@ -39,6 +39,11 @@ class CacheKeys:
         self._hashing: trio.Event | None = None
         self._deadline = 0.0
 
+    @property
+    def are_used(self) -> bool:
+        """Whether a prompt was long enough for the disk tier."""
+        return bool(self._root)
+
     async def prepare(self, salt: bytes, prompt_tokens: int, *, waits: bool) -> None:
         """Find the model's root hash at the first prompt that is long enough for the disk tier."""
         if (

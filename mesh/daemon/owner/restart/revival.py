@@ -20,6 +20,7 @@ from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.capacity import AGAIN_S, LOOK_S, free_units, missing
 from mesh.daemon.owner.planning.drafting import is_draft_back
 from mesh.daemon.owner.planning.dropped import dropped
+from mesh.daemon.owner.planning.former import fits
 from mesh.daemon.owner.restart.stored import StoredJob
 from mesh.errors import PeerBusy, PlanError
 from topology import Constraints, Plan, TopologyError
@@ -136,10 +137,3 @@ class Revival:
             coordinator.job.set_waiting(waiting)
             coordinator.requests.wake()
             self._on_change()
-
-
-def fits(plan: Plan, snapshot: Snapshot) -> bool:
-    """Whether every device of a plan is present, accepts work, and has the memory that its shard needs."""
-    sites = (site for site in snapshot.sites if not site.drained)
-    free_bytes = {f"{site.name}/{device.name}": device.free_bytes for site in sites for device in site.devices}
-    return all(free_bytes.get(key, -1) >= size for key, size in plan.needed_bytes.items())
