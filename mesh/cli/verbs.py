@@ -82,6 +82,7 @@ SECTIONS: Final[dict[str, dict[str, Place | VerbGroup]]] = {
         "pause": "site.pause:pause",
         "resume": "site.pause:resume",
         "doctor": "site.doctor:doctor",
+        "kernels": "site.kernels:kernels",
         "logs": "site.logs:logs",
         "debug": "site.bundle:debug",
         "config": VerbGroup("Look at a peer's configuration.", check="site.config:check"),

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Any, Final
 
 from mesh.errors import WorkerError
 from mesh.processes.interpreter import python_module
 from mesh.worker.backends.ggml.inventory import Inventory
+from mesh.worker.backends.ggml.library import VARIABLE
 from topology.model import CALIBRATED, GGML
 from topology.snapshot import Decoding
 
@@ -18,20 +21,20 @@ _TIMEOUT_S: Final = 180.0
 _TIMED_OUT: Final = "llama.cpp took more than"
 
 
-def listed() -> Inventory:
-    """List llama.cpp's build and devices, in a subprocess. Raises WorkerError."""
-    return Inventory.from_dict(_call("listing its devices", "--list"))
+def listed(build: Path | None = None) -> Inventory:
+    """List the devices of this machine's llama.cpp, or of another `build`, in a subprocess. Raises WorkerError."""
+    return Inventory.from_dict(_call("listing its devices", "--list", build=build))
 
 
 def measured(
-    threads: int, free_bytes: int, ggml_device: str = "", formats: Iterable[str] = CALIBRATED
+    threads: int, free_bytes: int, ggml_device: str = "", formats: Iterable[str] = CALIBRATED, build: Path | None = None
 ) -> tuple[dict[str, Decoding], str]:
     """Measure llama.cpp's layer costs in a subprocess. Returns them by format, such as "ggml q8_0", and any error text.
 
     `ggml_device` is llama.cpp's name for an accelerator, and empty for the CPU.
     """
     try:
-        document = _call("measuring", str(threads), str(free_bytes), ggml_device, *formats)
+        document = _call("measuring", str(threads), str(free_bytes), ggml_device, *formats, build=build)
     except WorkerError as error:
         return {}, str(error)
     return {f"{GGML} {name}": Decoding(**each) for name, each in document.items()}, ""
@@ -42,16 +45,20 @@ def timed_out(error: str) -> bool:
     return error.startswith(_TIMED_OUT)
 
 
-def _call(doing: str, *arguments: str) -> dict[str, Any]:
+def _call(doing: str, *arguments: str, build: Path | None) -> dict[str, Any]:
     command = python_module("mesh.devices.ggml", *arguments)
+    env = None if build is None else {**os.environ, VARIABLE: str(build)}
     try:
-        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=_TIMEOUT_S, check=False)
+        done = subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, timeout=_TIMEOUT_S, env=env, check=False
+        )
     except subprocess.TimeoutExpired:
         raise WorkerError(f"{_TIMED_OUT} {_TIMEOUT_S:.0f} s for {doing}") from None
     lines = [line for line in done.stdout.splitlines() if line.startswith(b"{")]  # drivers print too
     if done.returncode or not lines:
+        said = "".join(f" ({line.strip()})" for line in done.stderr.decode(errors="replace").strip().splitlines()[-1:])
         raise WorkerError(
-            f"llama.cpp ended its process with status {done.returncode} while {doing}: name another build"
+            f"llama.cpp ended its process with status {done.returncode} while {doing}{said}: name another build"
         )
     document: dict[str, Any] = json.loads(lines[-1])
     if "error" in document:

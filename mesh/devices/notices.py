@@ -6,10 +6,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from mesh.devices.vendors import VENDORS
-from mesh.devices.vendors.driver_files import Card
+from mesh.devices.vendors.driver_files import Card, makers
 from mesh.devices.vendors.hardware import DeviceNotice, Hardware, Vendor
 from mesh.worker.backends.ggml.inventory import Inventory, missing_cpu_features
-from mesh.worker.backends.ggml.wheels import install_command
 
 LLAMA_CPP: Final = "llama.cpp"
 
@@ -44,22 +43,20 @@ def hidden_from_ggml(cards: Sequence[Card], inventory: Inventory | None) -> Iter
     `inventory` is None if llama.cpp is missing. Only one build can be installed, so with several vendors the command is
     for the first in `VENDORS`.
     """
-    makers = [each for each in VENDORS.values() if any(card.vendor is each and card.has_driver for card in cards)]
+    vendors = makers(cards)
     backends = set(inventory.build.backends if inventory else ())
-    lacking = [each for each in makers if not backends & {*each.ggml_backends, *VENDORS["vulkan"].ggml_backends}]
-    served = [each for each in makers if each not in lacking]
+    lacking = [each for each in vendors if not backends & {*each.ggml_backends, *VENDORS["vulkan"].ggml_backends}]
+    served = [each for each in vendors if each not in lacking]
     if lacking and not served:
         names = " and ".join(each.maker for each in lacking)
         found = f"this build has no backend for the {names} GPU, so quantised models do not stay quantised there"
-        yield DeviceNotice(LLAMA_CPP, found, _command(lacking[0]) or "install xllamacpp again")
+        yield DeviceNotice(LLAMA_CPP, found, _command(lacking[0]))
     elif lacking:
         found = f"this build has no backend for the {lacking[0].maker} GPU"
-        yield DeviceNotice(LLAMA_CPP, found, f"to use the GPUs of all makers: {install_command('')}")
+        yield DeviceNotice(LLAMA_CPP, found, "to use the GPUs of all makers, run `mesh kernels vulkan`")
     elif served and inventory and all(each.kind == "cpu" for each in inventory.devices):
         found = f"this build has {', '.join(inventory.build.backends)} and finds no GPU"
-        yield DeviceNotice(
-            LLAMA_CPP, found, f"see if the driver supports it; for this one: {_command(served[0])}".rstrip(": ")
-        )
+        yield DeviceNotice(LLAMA_CPP, found, f"see if the driver supports it, or {_command(served[0])}")
 
 
 def slow_on_cpu(inventory: Inventory | None) -> Iterator[DeviceNotice]:
@@ -69,8 +66,8 @@ def slow_on_cpu(inventory: Inventory | None) -> Iterator[DeviceNotice]:
     """
     if inventory is not None and (missing := missing_cpu_features(inventory.build)):
         found = f"this build does not use the processor's {', '.join(missing)}, so quantised models are slower on it"
-        yield DeviceNotice(LLAMA_CPP, found, "build llama.cpp on this machine, and name it in llama_library")
+        yield DeviceNotice(LLAMA_CPP, found, "run `mesh kernels native`" if not inventory.gpus else "")
 
 
 def _command(vendor: Vendor) -> str:
-    return install_command(vendor.maker, vendor.runtime_version())
+    return "install xllamacpp again" if vendor.maker == "apple" else "run `mesh kernels`"

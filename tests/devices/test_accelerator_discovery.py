@@ -19,6 +19,7 @@ from mesh.devices.cgroup import Cgroup
 from mesh.devices.device import LocalDevice
 from mesh.devices.discovery import discover
 from mesh.devices.free_memory import free_now
+from mesh.devices.kernels import suitable
 from mesh.devices.matching import merged
 from mesh.devices.notices import hidden_from_ggml, hidden_from_torch, slow_on_cpu
 from mesh.devices.spec import parse_specs
@@ -207,7 +208,7 @@ def test_the_command_that_installs_llama_cpp_suits_the_card(monkeypatch, kind, v
     monkeypatch.setitem(VENDORS, kind, replace(VENDORS[kind], runtime_version=lambda: version))
     built_in = [Card(VENDORS[kind], A, True)]
     (notice,) = hidden_from_ggml(built_in, library())
-    assert notice.advice.startswith("pip install ") and notice.advice.endswith(f"/{wheel}")
+    assert notice.advice == "run `mesh kernels`" and suitable(built_in)[0] == wheel
     assert not list(hidden_from_ggml(built_in, library("Vulkan", devices=(in_ggml("Vulkan0"),))))
     assert "finds no GPU" in next(hidden_from_ggml(built_in, library("Vulkan"))).found
 

@@ -23,7 +23,8 @@ CONTENT = bytes(range(256)) * 1000
 
 
 @pytest.fixture(autouse=True)
-def unloaded(monkeypatch):
+def unloaded(monkeypatch, tmp_path):
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
     monkeypatch.delenv(library.VARIABLE, raising=False)
     library.library.cache_clear()
     yield
@@ -104,19 +105,22 @@ def test_a_wheel_for_a_gpu_in_the_place_of_the_same_version_is_another_library(m
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="wheels bring CUDA on Linux only")
-def test_what_a_build_needs_and_the_system_lacks_comes_from_the_wheels_of_pytorch(monkeypatch, tmp_path):
+@pytest.mark.parametrize("package", ["made_up_nvidia", "nvidia"])
+def test_what_the_system_lacks_comes_from_the_wheels_of_pytorch_or_beside_the_build(monkeypatch, tmp_path, package):
     def shared(path, source, *needed):
         return compiled(path, source, f"-Wl,-soname,{path.name}", "-xnone", *needed)
 
-    folder = tmp_path / "made_up_nvidia" / "cu13" / "lib"
-    runtime = shared(folder / "libmadeuprt.so.13", "int one(void) { return 1; }")
-    blas = shared(folder / "libmadeupblas.so.13", "int one(void); int two(void) { return 2 * one(); }", runtime)
+    folder = tmp_path / package / "cu13" / "lib"
+    runtime = shared(folder / f"libmadeuprt{package}.so.13", "int one(void) { return 1; }")
+    blas = shared(
+        folder / f"libmadeupblas{package}.so.13", "int one(void); int two(void) { return 2 * one(); }", runtime
+    )
     build = shared(tmp_path / "libllama.so", "int two(void); int six(void) { return 3 * two(); }", blas)
     with pytest.raises(OSError, match="libmadeupblas"):
         library._load(build)
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(library, "_DEPENDENCY_FOLDERS", [("made_up_nvidia", "*/lib")])
-    assert library._load(build).six() == 6
+    assert library._load(build, tmp_path).six() == 6
 
 
 def test_the_inventory_needs_neither_torch_nor_numpy_and_travels_as_json():
@@ -167,7 +171,7 @@ def test_a_build_for_plain_arm_lacks_the_dot_products_of_a_graviton(monkeypatch,
 def test_the_command_for_a_gpu_installs_the_pinned_version_from_an_index_that_the_wheel_names(vendor, version, variant):
     from importlib.metadata import distribution
 
-    *_, requirement, _, index = wheels.install_command(vendor, version).split()
+    requirement, index = wheels.PINNED, wheels.index(wheels.variant(vendor, version))
     assert index.endswith(f"/{variant}") and f"--index-url {index}\n" in distribution("xllamacpp").read_text("METADATA")
     dependencies = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
     assert any(each.startswith(f"{requirement};") for each in dependencies)

@@ -61,7 +61,7 @@ def widened(nodes: Iterable[Node], model: ModelSpec, asked: Constraints) -> list
         instead = f"llama.cpp would keep them in {own.name}: leave out backend, dtype, formats and shards"
         instead += f" (it cannot shard this file: {own.no_sharding})" if asked.shards and own.no_sharding else ""
     else:
-        instead = f"llama.cpp would keep them in {own.name}: `mesh doctor` there names the library to install"
+        instead = f"llama.cpp would keep them in {own.name}: `mesh kernels` there installs the library"
     factor = _bytes_per_weight(wide[0], model) / file_bytes
     return [f"on {names} the weights are widened to {held}, {factor:.1f} times the file's bytes; {instead}"]
 

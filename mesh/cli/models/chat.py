@@ -80,6 +80,7 @@ def run(
             note(f"{model} is job {named.id} of {named.last.owner}")
             _talk(named, question, system, options)
             return
+        note_idle_gpus(mesh)
         try:
             with waiting(f"looking where {model} can run"):
                 job = mesh.submit(model, strategy, constraints, foreground=not keep)
@@ -155,6 +156,7 @@ def serve(
 
     with Mesh(ensure_peer(peer)) as mesh:
         INTERRUPT.handle_termination()
+        note_idle_gpus(mesh)
         with waiting(f"looking where {model} can run"):
             job = mesh.submit(model, strategy, parse(constraint or []), name=name, foreground=True)
         note_resolved(model, job)
@@ -169,6 +171,17 @@ def serve(
                 print(printable(state), flush=True)
         finally:
             drop(job)
+
+
+def note_idle_gpus(mesh: Mesh) -> None:
+    """Say if the peer's llama.cpp does not reach a GPU there, and what to do about it."""
+    from mesh.devices.notices import LLAMA_CPP
+
+    status = mesh.status()
+    for device in status.get("devices") or ():
+        for what, found, advice in device.get("notices", ()):
+            if what == LLAMA_CPP:
+                note(f"{what} at {status['site']}: {found}; {advice or 'run `mesh kernels`'}")
 
 
 def _named(mesh: Mesh, model: str) -> Job | None:

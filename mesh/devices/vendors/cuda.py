@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import logging
+import re
 import subprocess
 from importlib.metadata import distributions
 from typing import Any, Final
@@ -13,6 +14,10 @@ from mesh.devices.vendors.hardware import Hardware, Vendor, usable_bytes
 logger = logging.getLogger(__name__)
 
 _SMI_TIMEOUT_S: Final = 10.0
+#: The compute capabilities for which llama.cpp's wheel for CUDA 13.2 has machine code. For others from 8.0 on it has
+#: PTX, which only a driver for that CUDA compiles.
+_COMPILED: Final = frozenset({"7.5", "8.6", "8.9", "12.0", "12.1"})
+_PTX_DRIVER: Final = 13_020
 
 
 def find(torch: Any) -> list[Hardware]:
@@ -55,8 +60,7 @@ def enumerate_gpus(torch: Any, kind: str, vendor: str) -> list[Hardware]:
 def runtime_version() -> str:
     """The CUDA version to install libraries for, such as "13.0"; empty without a driver. Opens no GPU.
 
-    It is the newest version that the driver supports, unless PyTorch was installed with CUDA 12, which older cards
-    need.
+    It is the newest version that the driver supports, unless a card needs CUDA 12, or PyTorch was installed with it.
     """
     version = ctypes.c_int()
     try:
@@ -65,21 +69,32 @@ def runtime_version() -> str:
         return ""
     if failed:
         return ""
-    if version.value >= 13_000 and any(distributions(name="nvidia-cublas-cu12")):
+    if version.value >= 13_000 and (any(distributions(name="nvidia-cublas-cu12")) or _needs_12(version.value)):
         return "12"
     return f"{version.value // 1000}.{version.value % 1000 // 10}"
 
 
 def free_bytes(pci_id: str) -> int | None:
     """A card's free memory, as nvidia-smi reports it."""
-    command = ["nvidia-smi", f"--id={pci_id}", "--query-gpu=memory.free", "--format=csv,noheader,nounits"]
+    mebibytes = _query("memory.free", f"--id={pci_id}").strip()
+    return int(mebibytes) << 20 if mebibytes.isdecimal() else None
+
+
+def _needs_12(driver: int) -> bool:
+    others = set(re.findall(r"\d+\.\d", _query("compute_cap"))) - _COMPILED
+    return any(driver < _PTX_DRIVER or float(each) < 8 for each in others)
+
+
+def _query(field: str, *options: str) -> str:
+    """What nvidia-smi says of each card, a line for each; empty if it fails."""
+    command = ["nvidia-smi", *options, f"--query-gpu={field}", "--format=csv,noheader,nounits"]
     try:
         done = subprocess.run(
             command, stdin=subprocess.DEVNULL, capture_output=True, timeout=_SMI_TIMEOUT_S, check=True
         )
-        return int(done.stdout) << 20
-    except (OSError, ValueError, subprocess.SubprocessError):
-        return None
+    except (OSError, subprocess.SubprocessError):
+        return ""
+    return done.stdout.decode(errors="replace")
 
 
 def _version(properties: Any) -> str:

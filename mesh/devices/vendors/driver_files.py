@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import platform
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -56,6 +57,11 @@ def cards(root: Path = Path("/")) -> list[Card]:
         ):
             found.append(Card(vendor, folder.name, _has_driver(vendor, root)))
     return found
+
+
+def makers(found: Sequence[Card]) -> list[Vendor]:
+    """List the vendors of the cards that have a driver, in the order of `VENDORS`."""
+    return [each for each in VENDORS.values() if any(card.vendor is each and card.has_driver for card in found)]
 
 
 def _has_driver(vendor: Vendor, root: Path) -> bool:

@@ -53,7 +53,7 @@ class Build:
     """A build of llama.cpp."""
 
     path: str
-    #: "b11549" for the pinned wheel, else ggml's version, as "ggml 0.12.0": a library does not know its release.
+    #: "b11549" for the pinned release, else ggml's version, as "ggml 0.12.0": a library does not know its release.
     release: str
     pinned: bool
     #: The ggml backends that are loaded, with or without a device.
@@ -68,6 +68,11 @@ class Inventory:
 
     build: Build
     devices: tuple[GgmlDevice, ...]
+
+    @property
+    def gpus(self) -> list[GgmlDevice]:
+        """The GPUs that the CPU does not emulate."""
+        return [each for each in self.devices if each.kind != "cpu" and not each.software]
 
     def to_dict(self) -> dict[str, Any]:
         """Return the inventory as a JSON-serialisable dict, which `from_dict` reads."""

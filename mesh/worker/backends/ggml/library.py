@@ -1,7 +1,8 @@
 """Finds this machine's libllama, loads it through ctypes, and refuses one that does not fit.
 
 The wheel `xllamacpp` links llama.cpp into one module that exports its C functions, so that module is a whole libllama.
-`MESH_LLAMA_LIBRARY` names another build, or the folder that it was unpacked, built or installed in.
+A build that `mesh kernels` has installed comes before it. `MESH_LLAMA_LIBRARY` names any other build, or the folder
+that it was unpacked, built or installed in.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import os
 import platform
 import re
 import sys
+import zlib
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -21,6 +23,8 @@ from importlib.metadata import PackageNotFoundError, version
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
+
+import platformdirs
 
 from mesh.errors import WorkerError
 from mesh.worker.backends.ggml import abi, wheels
@@ -33,6 +37,9 @@ _WHEEL_FLAGS: Final = ("avx2", "bmi2", "f16c", "fma")
 _FILE_NAME: Final = "libllama.dylib" if platform.system() == "Darwin" else "libllama.so"
 #: Where a release's archive, an installation and a source tree keep that file.
 _SUBFOLDERS: Final = ("", "lib", "lib64", "bin", "build/bin")
+_WHEEL_FILE: Final = "xllamacpp*.so"
+#: How the names of instructions that a compiler may use begin. Other flags come and go with kernels and microcode.
+_INSTRUCTIONS: Final = ("sse", "avx", "amx", "fma", "f16c", "bmi", "asimd", "sve", "sme", "i8mm", "bf16")
 #: Packages that bring shared libraries which builds of llama.cpp need: OpenMP, CUDA's runtime and cuBLAS, ROCm's.
 _DEPENDENCY_FOLDERS: Final = (("torch", "lib"), ("nvidia", "*/lib"))
 #: How to get those libraries where PyTorch is not installed, by the beginning of their names.
@@ -73,18 +80,19 @@ _LOG: Final = _LlamaLog()
 
 class Library:
     """A loaded, compatible libllama. `call` has its functions by their C names. `pinned` is whether it is the pinned
-    wheel.
+    release.
     """
 
     def __init__(self, path: Path) -> None:
         """Raises WorkerError, in one line, for a file that is no usable libllama."""
         self.path = path
         self._operations: dict[str, int] = {}
-        self.pinned = path == _wheel() and _wheel_version().partition("+")[0] == wheels.VERSION
+        is_wheel = path == _wheel() and _wheel_version().partition("+")[0] == wheels.VERSION
+        self.pinned = is_wheel or path.is_relative_to(installed_folder())
         # Before it aborts, ggml would attach a debugger, which keeps the ring waiting for a worker that is lost.
         os.environ.setdefault("GGML_NO_BACKTRACE", "1")
         try:
-            self.call: Any = _load(path)
+            self.call: Any = _load(path, path.parent.parent)
         except OSError as error:
             remedy = next((how for name, how in _REMEDIES.items() if str(error).startswith(name)), advice())
             raise WorkerError(f"{path} cannot be loaded as llama.cpp's library: {error}; {remedy}") from None
@@ -170,7 +178,24 @@ def advice() -> str:
     """Return advice for a user whose libllama is incompatible."""
     if os.environ.get(VARIABLE):
         return f"name another in {VARIABLE}, or none for the one of xllamacpp"
-    return f"install xllamacpp=={wheels.VERSION} in the variant for this machine"
+    if library_in(installed_folder()):
+        return "run `mesh kernels` again, or `mesh kernels --remove`"
+    return f"install {wheels.PINNED}, or run `mesh kernels`"
+
+
+def installed_folder() -> Path:
+    """Where `mesh kernels` puts its build. Machines may share a home, so the name depends on the processor."""
+    flags = sorted(flag for flag in processor_flags() or () if flag.startswith(_INSTRUCTIONS))
+    name = f"{wheels.RELEASE}-{platform.machine()}-{zlib.crc32(' '.join(flags).encode()):08x}"
+    return platformdirs.user_data_path("isthmus", appauthor=False) / "llama.cpp" / name
+
+
+def library_in(folder: Path) -> Path | None:
+    """Find libllama, or the wheel's module, in the folder that it was unpacked, built or installed in."""
+    if not os.access(folder, os.X_OK):
+        return None
+    built = (path for each in _SUBFOLDERS if (path := folder / each / _FILE_NAME).is_file())
+    return next(itertools.chain(built, folder.glob(f"xllamacpp/{_WHEEL_FILE}")), None)
 
 
 def processor_flags(cpuinfo: Path = Path("/proc/cpuinfo")) -> frozenset[str] | None:
@@ -184,36 +209,34 @@ def processor_flags(cpuinfo: Path = Path("/proc/cpuinfo")) -> frozenset[str] | N
 
 
 def _locate() -> Path:
-    """Find libllama: in `MESH_LLAMA_LIBRARY`, else in the wheel, else in Python's prefix (conda). Raises
-    WorkerError.
+    """Find libllama: in `MESH_LLAMA_LIBRARY`, else in `installed_folder`, in the wheel or in Python's prefix (conda).
+    Raises WorkerError.
     """
     named = os.environ.get(VARIABLE)
     if named:
         path = Path(named).expanduser()
-        found = _inside(path) if path.is_dir() else path
+        found = library_in(path) if path.is_dir() else path
         if found is None:
             raise WorkerError(f"{path} holds no {_FILE_NAME}; {advice()}")
+        return found
+    if found := library_in(installed_folder()):
         return found
     wheel = _wheel()
     flags = processor_flags() if platform.machine() == "x86_64" else None
     lacking = [flag for flag in _WHEEL_FLAGS if flags is not None and flag not in flags]
-    found = wheel if wheel is not None and not lacking else _inside(Path(sys.prefix))
+    found = wheel if wheel is not None and not lacking else library_in(Path(sys.prefix))
     if found is not None:
         return found
     if wheel is None:
         raise WorkerError(f"llama.cpp is not installed: pip install xllamacpp, or name a build of it in {VARIABLE}")
     raise WorkerError(
         f"this processor has no {', '.join(lacking)}, which xllamacpp's llama.cpp was built for; "
-        f"name a build for it in {VARIABLE}"
+        f"run `mesh kernels native`, or name a build for it in {VARIABLE}"
     )
 
 
-def _inside(folder: Path) -> Path | None:
-    return next((path for each in _SUBFOLDERS if (path := folder / each / _FILE_NAME).is_file()), None)
-
-
 def _wheel() -> Path | None:
-    return next(_package_files("xllamacpp", "xllamacpp*.so"), None)
+    return next(_package_files("xllamacpp", _WHEEL_FILE), None)
 
 
 def _wheel_version() -> str:
@@ -230,8 +253,11 @@ def _package_files(package: str, pattern: str) -> Iterator[Path]:
         yield from sorted(Path(folder).glob(pattern))
 
 
-def _load(path: Path) -> ctypes.CDLL:
-    """Load a shared library. Dependencies that the system lacks come from PyTorch's wheels. Raises OSError."""
+def _load(path: Path, packages: Path | None = None) -> ctypes.CDLL:
+    """Load a shared library. Raises OSError.
+
+    Dependencies that the system lacks come from PyTorch's wheels, or from NVIDIA's in the folder `packages`.
+    """
     tried = {path.name}
     while True:
         try:
@@ -243,6 +269,7 @@ def _load(path: Path) -> ctypes.CDLL:
             name = missing[1]
             tried.add(name)
             found = [file for package, at in _DEPENDENCY_FOLDERS for file in _package_files(package, f"{at}/{name}*")]
+            found += packages.glob(f"nvidia/*/lib/{name}*") if packages else ()
             if not found:
                 raise
-        _load(found[0])
+        _load(found[0], packages)

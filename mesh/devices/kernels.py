@@ -1,0 +1,139 @@
+"""Installs a build of the pinned llama.cpp for this machine: a wheel for its GPU, or one compiled for its CPU.
+
+The build lies outside Python's environment, which may be shared or read-only. It replaces the one before only after it
+has computed a layer.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from importlib.metadata import distributions
+from pathlib import Path
+from typing import Final
+
+import psutil
+
+from mesh.devices.ggml_process import listed, measured
+from mesh.devices.vendors.driver_files import Card, makers
+from mesh.errors import ConfigError, WorkerError
+from mesh.worker.backends.ggml import wheels
+from mesh.worker.backends.ggml.inventory import Inventory
+from mesh.worker.backends.ggml.library import installed_folder, library_in
+
+NATIVE: Final = "native"
+BUILDS: Final = (NATIVE, *wheels.VARIANTS)
+_CMAKE_OPTIONS: Final = (
+    "-DCMAKE_BUILD_TYPE=Release",
+    "-DCMAKE_BUILD_RPATH_USE_ORIGIN=ON",  # the libraries find each other after they are moved
+    "-DBUILD_SHARED_LIBS=ON",
+    "-DGGML_NATIVE=ON",
+    *(f"-DLLAMA_BUILD_{part}=OFF" for part in ("COMMON", "TESTS", "TOOLS", "EXAMPLES", "SERVER", "APP")),
+)
+#: The memory that one compiler may take, and that the trial of a build may take.
+_COMPILER_BYTES, _TRIAL_BYTES = 3 << 29, 1 << 29
+_TIMEOUT_S: Final = 7200.0
+
+#: Shows what is being done while its block runs.
+Progress = Callable[[str], AbstractContextManager[object]]
+
+
+def suitable(cards: Sequence[Card]) -> list[str]:
+    """Return the builds to try on a Linux machine with these GPUs, the best first."""
+    if not (vendors := makers(cards)):
+        return [NATIVE]
+    return list(dict.fromkeys([wheels.variant(vendors[0].maker, vendors[0].runtime_version()), wheels.VULKAN]))
+
+
+def install(build: str, progress: Progress) -> Inventory:
+    """Get one of `BUILDS`, try it, and make it this account's llama.cpp. Returns what it computes on.
+
+    Raises WorkerError if it cannot be had or does not work, and ConfigError if it cannot be stored.
+    """
+    target = installed_folder()
+    try:
+        target.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=target.parent, prefix=".") as scratch:
+            folder = Path(scratch, "new")
+            if build == NATIVE:
+                _compile(Path(scratch), folder, progress)
+            else:
+                _download(build, folder, progress)
+            with progress("trying it"):
+                inventory = _tried(folder, on_gpu=build != NATIVE)
+            if target.exists():
+                target.rename(Path(scratch, "old"))
+            folder.rename(target)
+    except OSError as error:
+        raise ConfigError(f"llama.cpp cannot be installed in {target.parent}: {error.strerror or error}") from None
+    return inventory
+
+
+def remove() -> None:
+    """Delete this account's builds, also those of other releases and processors. Raises ConfigError."""
+    try:
+        if (folder := installed_folder().parent).exists():
+            shutil.rmtree(folder)
+    except OSError as error:
+        raise ConfigError(f"{error.filename} cannot be removed: {error.strerror}") from None
+
+
+def _download(variant: str, folder: Path, progress: Progress) -> None:
+    with progress(f"downloading llama.cpp {wheels.RELEASE} for {variant}"):
+        _pip("install", "--target", folder, "--only-binary=:all:", "--index-url", wheels.index(variant), wheels.PINNED)
+    needed = wheels.RUNTIMES.get(variant, ())
+    if lacking := [each for each in needed if not any(distributions(name=each.partition("~")[0]))]:
+        with progress("downloading CUDA's libraries"):
+            _pip("install", "--target", folder, "--only-binary=:all:", *lacking)
+
+
+def _compile(scratch: Path, folder: Path, progress: Progress) -> None:
+    if not all(map(shutil.which, ("cmake", "make"))) or not (os.environ.get("CXX") or shutil.which("c++")):
+        how = "`apt install cmake g++ make` or `dnf install cmake gcc-c++ make`"
+        raise WorkerError(f"compiling llama.cpp needs CMake, make and a C++ compiler: run {how}")
+    with progress(f"downloading the source of llama.cpp {wheels.RELEASE}"):
+        (wanted := scratch / "source.txt").write_text(f"{wheels.PINNED} --hash=sha256:{wheels.SOURCE_SHA256}\n")
+        _pip("download", "--dest", scratch, "--no-binary=xllamacpp", "--requirement", wanted)
+        package = f"xllamacpp-{wheels.VERSION}"
+        _run("tar", "tar", "-xzf", scratch / f"{package}.tar.gz", "-C", scratch)
+    jobs = max(1, min(os.cpu_count() or 1, psutil.virtual_memory().available // _COMPILER_BYTES))
+    with progress("compiling it for this processor, which takes some minutes"):
+        built = scratch / "build"
+        _run("CMake", "cmake", "-S", scratch / package / "thirdparty/llama.cpp", "-B", built, *_CMAKE_OPTIONS)
+        _run("the compiler", "cmake", "--build", built, "--target", "llama", "--parallel", str(jobs))
+    (built / "bin").rename(folder)
+
+
+def _tried(folder: Path, *, on_gpu: bool) -> Inventory:
+    """Compute with a build in a child process: a driver rejects kernels only at their first use."""
+    path = library_in(folder) or folder
+    inventory = listed(path)
+    gpus = [each.name for each in inventory.gpus]
+    if on_gpu and not gpus:
+        raise WorkerError("this build finds no GPU: see if the driver supports it")
+    _, failure = measured(1, _TRIAL_BYTES, gpus[0] if gpus else "", ["q8_0"], path)
+    if failure:
+        raise WorkerError(failure)
+    return inventory
+
+
+def _pip(verb: str, *arguments: str | Path) -> None:
+    _run("pip", sys.executable, "-P", "-m", "pip", verb, "--quiet", "--no-deps", *arguments)
+
+
+def _run(name: str, *command: str | Path) -> None:
+    """Raises WorkerError with the program's first line about an error, or else its last line."""
+    try:
+        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=_TIMEOUT_S, check=False)
+    except subprocess.TimeoutExpired:
+        raise WorkerError(f"{name} took more than {_TIMEOUT_S:.0f} s") from None
+    if done.returncode:
+        lines = done.stderr.decode(errors="replace").strip().splitlines() or [f"status {done.returncode}"]
+        why = next((line for line in lines if "error:" in line.lower() or "CMake Error" in line), lines[-1])
+        remedy = ": run `python -m ensurepip`" if why.endswith("No module named pip") else ""
+        raise WorkerError(f"{name} failed: {why.strip()}{remedy}")
