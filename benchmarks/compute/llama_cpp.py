@@ -79,7 +79,7 @@ class Ours:
 class Bare:
     """A contender that calls libllama directly, on a file that llama.cpp loads itself."""
 
-    def __init__(self, path: Path, threads: int, batch: int) -> None:
+    def __init__(self, path: Path, threads: int, batch: int, context: int = CONTEXT) -> None:
         self._call = library().call
         libc: Any = ctypes.CDLL(None)
         libc.fopen.restype, libc.fclose.argtypes = ctypes.c_void_p, [ctypes.c_void_p]
@@ -87,7 +87,7 @@ class Bare:
         self._model = self._call.llama_model_load_from_file_ptr(file, self._call.llama_model_default_params())
         libc.fclose(file)
         params = self._call.llama_context_default_params()
-        params.n_ctx, params.n_seq_max, params.kv_unified = CONTEXT * batch, batch, True
+        params.n_ctx, params.n_seq_max, params.kv_unified = context * batch, batch, True
         params.n_threads = params.n_threads_batch = threads
         self._context = self._call.llama_init_from_model(self._model, params)
         self._memory = self._call.llama_get_memory(self._context)

@@ -151,8 +151,8 @@ def test_chunks_follow_each_other_before_a_stream_s_next_step_only_where_they_ar
     assert len(all_work(ring)) == follow, "the stream's step is still on its way"
 
 
-@pytest.mark.parametrize(("stages", "prompts", "longest"), [(2, 1, 240), (2, 2, 48), (1, 1, 112)])
-def test_only_a_prompt_that_is_alone_in_a_pipeline_gets_chunks_of_more_than_six_passes(stages, prompts, longest):
+@pytest.mark.parametrize(("stages", "prompts", "longest"), [(2, 1, 192), (2, 2, 48), (1, 1, 512), (1, 2, 112)])
+def test_only_a_prompt_that_is_alone_gets_chunks_of_more_than_six_passes(stages, prompts, longest):
     ring = Scheduler(context=4000, stages=stages, requests=4, clock=lambda: 0.0)
     ring._micro_batches.pass_s = 0.02  # measured on an earlier answer
     for number in range(prompts):
@@ -207,7 +207,10 @@ def test_nobody_gets_two_chunks_in_a_row_while_others_wait():
     assert order == [1, 2, 1, 3]
 
 
-def test_a_long_prompt_on_a_slow_device_goes_on_in_short_chunks():
+@pytest.mark.parametrize(
+    ("row_s", "later"), [(0.02, [192, 192, 188]), (0.1, [*[64] * 7, 124]), (0.5, [*[16] * 35, 12])]
+)
+def test_a_lone_prompt_goes_on_in_whole_tiles_unless_the_device_is_too_slow_for_one(row_s, later):
     ring = scheduler()
     ring.enqueue(request(length=700))
     lengths = []
@@ -215,8 +218,8 @@ def test_a_long_prompt_on_a_slow_device_goes_on_in_short_chunks():
         lengths.append(len(work.tokens))
         if work.step.parts[0].num_logits:
             break
-        answer(ring, work, seconds=len(work.tokens) * 0.02)
-    assert lengths[:2] == [128, 48] and max(lengths[1:]) == 48 and sum(lengths) == 700
+        answer(ring, work, seconds=len(work.tokens) * row_s)
+    assert lengths == [128, *later]
 
 
 # ------------------------------------------------------------------------------------------------ KV cache

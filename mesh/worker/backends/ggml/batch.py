@@ -38,13 +38,13 @@ class BatchArrays:
             self._wanted.ctypes.data,
         )
 
-    def spans(self, wanted: np.ndarray) -> Iterator[slice]:
-        """Split a step's rows into slices that fit one call's limits on rows and outputs."""
+    def spans(self, wanted: np.ndarray, max_rows: int = 0) -> Iterator[slice]:
+        """Split a step's rows into slices that fit one call's limits on rows and outputs, or a lower `max_rows`."""
         before = wanted.cumsum() - wanted
         first = 0
         while first < len(wanted):
             full = int(np.searchsorted(before, before[first] + self._outputs))
-            last = min(first + self._max_rows, full, len(wanted))
+            last = min(first + (max_rows or self._max_rows), full, len(wanted))
             yield slice(first, last)
             first = last
 

@@ -29,11 +29,12 @@ from mesh.worker.backends.ggml.support import CACHE_FORMATS, attends_by_place
 from mesh.worker.backends.ggml.tapping_heads import tapping_head
 from mesh.worker.backends.ggml.taps import GraphTaps
 from mesh.worker.backends.ggml.weights import WeightPlacement, load_weights, place
+from mesh.worker.log import tell
 from topology.model import state_slots
 
 #: The most rows that llama.cpp computes together; more of them cost memory and are no faster.
 ROWS: Final = 512
-#: What the attention mask of one call may take: 6 bytes for each row and position.
+#: What the attention mask of a small batch may take: 6 bytes for each row and position.
 SCRATCH_BYTES: Final = 32 << 20
 _NO_SLOT = 1  # llama_decode's code for a cache that is full
 _FLASH_ATTENTION_AUTO, _FLASH_ATTENTION_ON = -1, 1
@@ -69,8 +70,10 @@ class Context:
         self.cells = a.context * a.requests
         self.backend = "" if placement.gpu is None else lib.backend_of(placement.gpu)
         self.sequences, self.separate_caches = sequence_slots(held, a), held.outline.separate_caches
-        max_rows = max(MAX_SEQUENCES, min(ROWS, SCRATCH_BYTES // (6 * self.cells)))
-        self._rows = BatchArrays(max_rows, MAX_SEQUENCES)
+        #: Whether batches are small, because the scratch memory for `ROWS` rows did not fit here or at another shard.
+        self.small_batches = False
+        self._few_rows = max(MAX_SEQUENCES, min(ROWS, SCRATCH_BYTES // (6 * self.cells)))
+        self._rows = BatchArrays(ROWS, MAX_SEQUENCES)
         self._a, self._hidden = a, held.hidden
         self._context: int | None = None
         self._cut: GraphCut | None = None
@@ -104,17 +107,18 @@ class Context:
                     consecutive_ids=(self.recurrent and not hybrid) or self.separate_caches,
                     one_output=not hasattr(self.call.llama_context_default_params(), "n_outputs_max_per_seq"),
                 )
-                if tapped or a.size > 1 or not (a.first and a.last):
-                    self._cut = GraphCut(lib, a, held.outline, max_rows, self._taps, sums=self.sums)
-                if held.has_head:
-                    params = self._params(a, held, max_rows)
-                    self.head = MtpHead(lib, self._model, params, positions=self.cells, vocab=held.vocab)
-                self._start(held, placement.gpu, self._params(a, held, max_rows))
-                if beside is not None:
-                    self._load_head(beside, placement.gpu, self._params(a, held, max_rows))
-                if self.head is not None:
-                    self.head.forward([HeadRows(0, 0, [0, 0], np.zeros((2, self.head.width), np.float32), wanted=True)])
-                    self.head.drop_all()
+                weights = dict(self.buffers)
+                try:
+                    self._open(held, beside, placement.gpu, ROWS)
+                except MemoryError:
+                    if self._few_rows == ROWS:
+                        raise
+                    self._close_contexts()
+                    self.buffers.clear()
+                    self.buffers.update(weights)
+                    self.small_batches = True
+                    self._open(held, beside, placement.gpu, self._few_rows)
+                    tell(f"memory is short: llama.cpp computes {self._few_rows} rows at a time, not {ROWS}")
             except BaseException:
                 self.close()
                 raise
@@ -178,19 +182,41 @@ class Context:
 
     def close(self) -> None:
         """Free weights and caches."""
+        self._close_contexts()
+        if self._model:
+            self.call.llama_model_free(self._model)
+        self._model = None
+
+    def _open(self, held: GgufSlice, beside: HeadSlice | None, gpu: int | None, max_rows: int) -> None:
+        """Create the contexts of the stage and its head, for batches of `max_rows`. Raises MemoryError."""
+        a = self._a
+        if self._taps.width or a.size > 1 or not (a.first and a.last):
+            self._cut = GraphCut(self._lib, a, held.outline, max_rows, self._taps, sums=self.sums)
+        if held.has_head:
+            assert self._model is not None
+            params = self._params(a, held, max_rows)
+            self.head = MtpHead(self._lib, self._model, params, positions=self.cells, vocab=held.vocab)
+        self._start(held, gpu, self._params(a, held, max_rows))
+        if beside is not None:
+            self._load_head(beside, gpu, self._params(a, held, max_rows))
+        if self.head is not None:
+            self.head.forward([HeadRows(0, 0, [0, 0], np.zeros((2, self.head.width), np.float32), wanted=True)])
+            self.head.drop_all()
+
+    def _close_contexts(self) -> None:
         if self.head is not None:
             self.head.close()
         if self._context:
             self.call.llama_free(self._context)
         if self._cut is not None:
             self._cut.close()
-        for model in filter(None, (self._head_model, self._model)):
-            self.call.llama_model_free(model)
-        self._context = self._cut = self._model = self._head_model = None
+        if self._head_model:
+            self.call.llama_model_free(self._head_model)
+        self._context = self._cut = self._head_model = None
 
     def _spans(self, sequences: np.ndarray, outputs: np.ndarray) -> Iterator[slice]:
         """Split a step's rows into batches. Each must run as one graph if the graph is cut."""
-        for span in self._rows.spans(outputs):
+        for span in self._rows.spans(outputs, self._few_rows if self.small_batches else ROWS):
             ends = [] if self._cut is None else self.batching.breaks(sequences[span], outputs[span])
             yield from (slice(span.start + a, span.start + b) for a, b in pairwise([0, *ends, span.stop - span.start]))
 

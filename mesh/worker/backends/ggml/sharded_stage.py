@@ -26,6 +26,7 @@ class _Vote(NamedTuple):
     failed: bool
     checks_rows: bool
     one_output: bool
+    small_batches: bool
 
 
 class GgmlShard(GgmlStage):
@@ -64,7 +65,7 @@ class GgmlShard(GgmlStage):
         if vote.failed:
             output = self._output(np.full_like(self._empty(rows), np.nan), rows)
             return output._replace(non_finite=tuple(range(len(parts))))
-        self._checks_rows = vote.checks_rows
+        self._checks_rows, self._context.small_batches = vote.checks_rows, vote.small_batches
         self._context.batching = self._context.batching._replace(one_output=vote.one_output)
         try:
             with np.errstate(invalid="ignore", over="ignore"):  # the output reports what is not finite
@@ -87,7 +88,7 @@ class GgmlShard(GgmlStage):
 
     def _vote(self, *, failed: bool, tokens: np.ndarray | None = None) -> tuple[_Vote, np.ndarray]:
         """Return the outcome, and rank 0's `tokens`, which travel in the same all-reduce."""
-        own = _Vote(failed, self._checks_rows, self._context.batching.one_output)
+        own = _Vote(failed, self._checks_rows, self._context.batching.one_output, self._context.small_batches)
         values = np.zeros(len(own) + sum(part.num_tokens for part in self._unvoted), np.float32)  # exact up to 2**24
         values[: len(own)], values[len(own) :] = own, 0 if tokens is None else tokens
         self._unvoted = ()

@@ -23,6 +23,12 @@ GROWTH: Final = 4
 SCORED_CHUNK: Final = 128
 #: Max total time, on the slowest stage, of all chunks that may be ahead of a token in the ring.
 LONGEST_S: Final = 1.0
+#: The same for a prompt that is alone, whose chunks delay only a request that arrives meanwhile.
+ALONE_S: Final = 4.0
+#: llama.cpp's attention on a CPU takes rows in tiles of this many. Fewer rows get a kernel that is much slower.
+TILE: Final = 64
+#: A prompt that is alone gets whole tiles unless one takes longer than this: a ring without steps counts as stalled.
+TILE_S: Final = 15.0
 #: The least that a chunk costs beside its rows, in rows: on a CPU, chunks of 128 take an eighth longer than of 256.
 OVERHEAD_ROWS: Final = 32.0
 
@@ -47,12 +53,17 @@ class PrefillChunker:
         """
         if self._position_s is None:
             return min(self._longest, FIRST_CHUNK)
-        left_s = max(min(within_s, self._target_s) - step_s, 0.0)
-        fits = int(
-            min(left_s / self._row_s(step_s), GROWTH * self._positions, self._longest, self._pipelined(rows, step_s))
-        )
+        fits = self._fitting(min(within_s, self._target_s), step_s, rows)
         # Whole multiples, so that two runs on the same devices mostly cut a prompt alike.
         return max(self._shortest, fits - fits % SHORTEST_CHUNK)
+
+    def size_alone(self, step_s: float, rows: int, left: int) -> int:
+        """Return the chunk size for a prompt of `rows` rows that has the ring to itself, with `left` of them to go."""
+        if self._position_s is None or self.expected_s(TILE, step_s) > TILE_S:
+            return self.size(step_s=step_s, rows=rows)
+        fits = self._fitting(ALONE_S / self._stages, step_s, rows)
+        size = max(TILE, fits - fits % TILE)
+        return min(self._longest, left if left < size + TILE else size)
 
     def expected_s(self, positions: int, step_s: float = 0.0) -> float:
         """Estimate the slowest stage's seconds for a prefill chunk of `positions`; 0 before the first chunk.
@@ -71,6 +82,10 @@ class PrefillChunker:
             positions = self._shortest
         if self._position_s is None or positions >= self._shortest:
             self._position_s, self._positions = seconds / positions, positions
+
+    def _fitting(self, within_s: float, step_s: float, rows: float) -> int:
+        in_time = max(within_s - step_s, 0.0) / self._row_s(step_s)
+        return int(min(in_time, GROWTH * self._positions, self._longest, self._pipelined(rows, step_s)))
 
     def _pipelined(self, rows: float, step_s: float) -> float:
         """Return the chunk size with which all stages finish `rows` rows soonest.

@@ -9,7 +9,7 @@ stream gets a second step while a chunk waits, and the chunks between two decode
   (`mesh.worker.ring.scheduling.chunks`)
 
 While no request decodes, chunks may be longer, because short chunks take more time in total. A new request then waits
-for six passes, or about a second behind a prompt that had several stages to itself.
+for six passes, or some seconds behind a prompt that had the ring to itself.
 
 A request allocates KV cache as it grows. When none is left, cached prefixes are evicted first. Then the newest request
 of the lowest priority is preempted and recomputed later (as in vLLM, arXiv:2309.06180). So no stage runs out of memory
@@ -451,7 +451,11 @@ class Scheduler:
     def _chunk(self, seq: SequenceState, within_s: float) -> PlannedStep:
         """Build a prefill step from a prompt's next chunk, packed with whole short prompts that wait behind it."""
         rows = sum(len(each.tokens) - each.prefill_start for each in self._prefill)
-        size = self._chunks.size(within_s, self._micro_batches.slowest_s, rows)
+        # A short text gains more from keeping all stages busy than from long chunks.
+        if len(self._running) == 1 and (self._stages == 1 or len(seq.tokens) >= CHUNK):
+            size = self._chunks.size_alone(self._micro_batches.slowest_s, rows, len(seq.tokens) - seq.position)
+        else:
+            size = self._chunks.size(within_s, self._micro_batches.slowest_s, rows)
         self._micro_batches.delay()
         step = StepFrame([], [], [], [], [])
         packs = (not seq.entered or bool(seq.bounds)) and not seq.loads
