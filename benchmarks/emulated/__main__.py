@@ -4,8 +4,9 @@
 
 Drafts are accepted where a real pair of models accepted them (`benchmarks.emulated.record`). The default times are
 assumed, not measured. They are arithmetic for a dense model of 70B parameters in 4 bits on six consumer GPUs. A stage
-reads 6.6 GB at 830 GB/s, which takes 8 ms. A further row needs 23 GFLOP at 60 TFLOP/s, 0.4 ms, and has 16 KiB. A draft
-model of 1B parameters takes 2 ms a token. The rest of a turn is the links' latency.
+reads 6.6 GB at 830 GB/s, which takes 8 ms. A further row needs 23 GFLOP at 60 TFLOP/s, 0.4 ms, and has 8 KiB in 8 bits.
+A draft model of 1B parameters takes 2 ms a token. The rest of a turn is the links' latency. Each link is a home's
+uplink of 20 Mbit/s, and a row's time on it comes on top of the turn.
 
 Tokens/s count from the first token to the last, summed over the streams that run together.
 """
@@ -32,13 +33,20 @@ TREE_ROWS: Final = (8, 16, 32, 64, 128, 256)
 
 
 def tokens_per_s(
-    recording: Recording, costs: RingCosts, streams: int, *, drafts: bool, trees: bool = True, cores: int = 0
+    recording: Recording,
+    costs: RingCosts,
+    streams: int,
+    *,
+    drafts: bool,
+    trees: bool = True,
+    cores: int = 0,
+    head: bool = False,
 ) -> float:
     """Serve the recorded prompts, `streams` at a time, on stages that share `cores` (0: each has its own device).
 
     Raises WorkerError unless every answer is the recorded one.
     """
-    draft = EmulatedDraft(recording.draft(), costs.draft) if drafts else None
+    draft = EmulatedDraft(recording.draft(), costs.draft, head) if drafts else None
     model, answers = recording.target(costs.row_bytes), recording.answers
     tokens, seconds = 0, 0.0
     with EmulatedRing(
@@ -92,7 +100,7 @@ def _emulate(options: argparse.Namespace, costs: RingCosts) -> dict[str, Any]:
     recording = Recording(options.recording)
     recording.improve(options.acceptance)
     document: dict[str, Any] = {"emulated": True, "pair": recording.pair, "acceptance": recording.acceptance}
-    rate = partial(tokens_per_s, recording, costs, cores=options.cores)
+    rate = partial(tokens_per_s, recording, costs, cores=options.cores, head=options.head)
     document["rates"] = [
         {
             "streams": streams,
@@ -129,12 +137,13 @@ def _parser() -> argparse.ArgumentParser:
     add("--step-ms", type=_positive, default=8.0, metavar="MS", help="one row at one stage")
     add("--row-ms", type=_positive, default=0.4, metavar="MS", help="each further row at one stage")
     add("--draft-ms", type=_positive, default=2.0, metavar="MS", help="one token of the draft model")
-    add("--row-kib", type=_count, default=16, metavar="N", help="the size of a hidden state")
-    add("--mbits", type=_positive, default=1000.0, metavar="N", help="what each link carries, in Mbit/s")
+    add("--row-kib", type=_count, default=8, metavar="N", help="the size of a hidden state")
+    add("--mbits", type=_positive, default=20.0, metavar="N", help="what each link carries, in Mbit/s")
     add("--cores", type=_count, default=0, metavar="N", help="let the stages share so many cores")
     add("--streams", type=_count, nargs="+", default=[1, 16], metavar="N", help="requests at once")
     add("--recording", type=Path, default=DEFAULT, metavar="FILE", help="of `python -m benchmarks.emulated.record`")
     add("--acceptance", type=_positive, default=0.0, metavar="SHARE", help="correct drafts until so many are right")
+    add("--head", action="store_true", help="draft at the last stage, as a draft head does")
     add("--trees", action="store_true", help="also work out the tokens that trees of several sizes give")
     add("--json", action="store_true", help="print the figures as JSON")
     return parser

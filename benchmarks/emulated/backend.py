@@ -9,7 +9,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mesh.protocol.assignment import Assignment
-from mesh.worker.backends.contract import BatchOutput, BatchSlice
+from mesh.worker.backends.contract import BatchOutput, BatchSlice, HeadRows
+from topology.model import HEAD_DRAFTS
 
 #: Returns the seconds of a step with so many rows.
 StepCost = Callable[[int], float]
@@ -46,6 +47,45 @@ def counting(vocab: int = 50_000, row_bytes: int = 4096) -> EmulatedModel:
     return EmulatedModel(vocab, logits, row_bytes)
 
 
+class TimedHead:
+    """Implements `mesh.worker.backends.contract.DraftHead` with a draft model. A state is the length of the prompt."""
+
+    max_drafts, drafts_in_one_pass = HEAD_DRAFTS, False
+
+    def __init__(self, model: EmulatedModel, cost: StepCost, spend: Callable[[float], None]) -> None:
+        self._model, self._cost, self._spend = model, cost, spend
+        self._texts: dict[int, list[int]] = {}
+
+    def forward(self, rows: Sequence[HeadRows]) -> tuple[np.ndarray, np.ndarray]:
+        """Take the time of a pass, and return the logits and the states of the wanted rows."""
+        self._spend(self._cost(sum(len(each.tokens) for each in rows)))
+        for each in rows:
+            self._texts.setdefault(each.seq_id, [])[each.position :] = each.tokens
+        wanted = [each for each in rows if each.wanted]
+        logits = [self._model.logits(self._texts[each.seq_id], int(each.states[-1, 0])) for each in wanted]
+        return np.array(logits), np.array([each.states[-1] for each in wanted])
+
+    def filled(self, seq_id: int) -> int:
+        """The length of a sequence."""
+        return len(self._texts.get(seq_id, ()))
+
+    def fork(self, seq_id: int, source: int, position: int, *, move: bool) -> None:
+        """Start a sequence from the first `position` positions of `source`, which `move` then frees."""
+        self._texts[seq_id] = (self._texts.pop if move else self._texts.get)(source, [])[:position]
+
+    def truncate(self, seq_id: int, position: int) -> None:
+        """Forget a sequence's tokens from `position` on."""
+        del self._texts[seq_id][position:]
+
+    def drop(self, seq_id: int) -> None:
+        """Forget a sequence. Unknown ids are ignored."""
+        self._texts.pop(seq_id, None)
+
+    def drop_all(self) -> None:
+        """Forget all sequences."""
+        self._texts.clear()
+
+
 class TimedBackend:
     """Implements `mesh.worker.backends.contract.Backend` for a whole stage. `spend(seconds)` lets a step's time pass.
 
@@ -64,6 +104,7 @@ class TimedBackend:
     ) -> None:
         self.hidden, self.vocab = model.row_bytes // 2, model.vocab
         self.layers_computed = 0
+        self.head: TimedHead | None = None
         #: The number of rows of each step so far.
         self.step_rows: list[int] = []
         self._a, self._model, self._cost, self._spend = assignment, model, cost, spend
@@ -95,7 +136,8 @@ class TimedBackend:
                 ends = range(len(text) - part.num_logits + 1, len(text) + 1)
                 logits += (self._model.logits(text[:end], part.prompt_len) for end in ends)
         if self._a.last:
-            return BatchOutput(logits=np.array(logits) if logits else None)
+            for_head = {part.seq_id: np.full((part.num_tokens, 1), part.prompt_len) for part in parts}
+            return BatchOutput(logits=np.array(logits) if logits else None, head_states=for_head)
         rows = np.zeros((len(given), width), np.int32)
         rows[:, 0] = given
         return BatchOutput(memoryview(rows.tobytes()))
@@ -107,6 +149,8 @@ class TimedBackend:
     def drop(self, seq_id: int) -> None:
         """Forget a sequence. Unknown ids are ignored."""
         self._texts.pop(seq_id, None)
+        if self.head is not None:
+            self.head.drop(seq_id)
 
     def drop_all(self) -> None:
         """Forget all sequences."""

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, NamedTuple, Self, cast
 
-from benchmarks.emulated.backend import EmulatedModel, StepCost, TimedBackend
+from benchmarks.emulated.backend import EmulatedModel, StepCost, TimedBackend, TimedHead
 from benchmarks.emulated.virtual_time import VirtualProcess, VirtualTime
 from mesh.errors import WorkerError
 from mesh.protocol.assignment import Assignment
@@ -50,10 +50,11 @@ class EmulatedLink(NamedTuple):
 
 
 class EmulatedDraft(NamedTuple):
-    """A draft model, which shares the first stage's device."""
+    """A draft model, which shares the first stage's device, or as a draft head the last stage's."""
 
     model: EmulatedModel
     cost: StepCost
+    is_head: bool = False
 
 
 class RingCosts(NamedTuple):
@@ -175,7 +176,12 @@ class EmulatedRing:
             backends = {whole.model: TimedBackend(assignment, model, cost, process.compute)}
             self.backends.append(backends[whole.model])
             self.backends[-1].shares_forks &= trees
-            if draft is not None and assignment.first:
+            if draft is not None and draft.is_head:
+                assignment = replace(assignment, head=True)
+                self.backends[-1].head = (
+                    TimedHead(draft.model, draft.cost, process.compute) if assignment.last else None
+                )
+            elif draft is not None and assignment.first:
                 small = replace(whole, model="draft", requests=min(requests, MAX_DRAFTED))
                 backends[small.model] = TimedBackend(small, draft.model, draft.cost, process.compute)
                 assignment = replace(assignment, draft=small)

@@ -67,12 +67,13 @@ def test_a_tree_gains_where_the_second_choice_is_right():
     assert tokens_per_tree([answer], 1) == 1 and tokens_per_tree([answer], 7) > 2.8
 
 
-def test_trees_beat_chains_where_rows_are_cheap_and_change_nothing_on_cpus():
+@pytest.mark.parametrize("head", [False, True])
+def test_trees_beat_chains_where_rows_are_cheap_and_change_nothing_on_cpus(head):
     recording = Recording()
     del recording.answers[1:]
     gpus = RingCosts([linear(0.008, 0.0004)] * 6, linear(0.002, 0.0001), EmulatedLink(0.017), 4)
     on_gpus, on_cpus = (
-        [tokens_per_s(recording, costs, 1, drafts=True, trees=trees) for trees in (True, False)]
+        [tokens_per_s(recording, costs, 1, drafts=True, trees=trees, head=head) for trees in (True, False)]
         for costs in (gpus, CPUS)
     )
     assert on_gpus[0] > 1.1 * on_gpus[1] and on_cpus[0] == pytest.approx(on_cpus[1])
@@ -80,7 +81,9 @@ def test_trees_beat_chains_where_rows_are_cheap_and_change_nothing_on_cpus():
 
 def test_the_command_labels_its_figures_as_emulated(tmp_path, capsys):
     write(tmp_path / "pair.json", Recording().answers[:1], target="large", draft="small")
-    main(["--recording", str(tmp_path / "pair.json"), "--streams", "1", "--acceptance", "0.8", "--json"])
+    main(
+        ["--recording", str(tmp_path / "pair.json"), "--streams", "1", "--acceptance", "0.8", "--mbits=1000", "--json"]
+    )
     document = json.loads(capsys.readouterr().out)
     (rates,) = document["rates"]
     assert document["emulated"] and document["acceptance"] == pytest.approx(0.8)

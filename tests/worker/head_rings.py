@@ -8,9 +8,12 @@ from recurrent_fakes import always_draft
 from benchmarks.families.tiny_heads import PROMPT
 from mesh.version import PROTOCOL
 from mesh.worker.loading import load_stage
+from mesh.worker.ring.head_drafter import HeadDrafter
 from mesh.worker.ring.sampling import sample
 from mesh.worker.ring.scheduling.speculation import Speculation
+from mesh.worker.speculative.tree import is_branch
 from topology import Device, Link, Site, Snapshot
+from topology.cost.drafts import TreeCosts
 from topology.snapshot import Decoding
 
 COUNT = 40
@@ -23,12 +26,29 @@ def ring_of(monkeypatch, parts):
     """A connected ring with a stage for each of the assignments `parts`."""
     always_draft(monkeypatch)
     monkeypatch.setattr(Speculation, "head_costs", lambda self, streams: [100.0, 0.01])
+    monkeypatch.setattr(Speculation, "tree_costs", lambda self, seq: None)
     monkeypatch.setattr(ring_fakes.Seat, "_load", lambda self, a, former, progress: load_stage(a, former, progress))
     cast = ring_fakes.Cast([1] * len(parts), sample=sample)
     for seat, part in zip(cast.seats, parts, strict=True):
         seat.a = replace(part, epoch=cast.epoch, protocol=PROTOCOL)
     cast.connect()
     return cast
+
+
+def with_trees(monkeypatch):
+    """Make trees pay in the ring. Returns a list that gets the results of the branches that continue a text."""
+    costs, draft, followed = TreeCosts(1e6, 1.0, 2, 0.01, 0.0, 0.0), HeadDrafter.draft, []
+
+    def recording(self, step, states, sampled):
+        found = draft(self, step, states, sampled)
+        followed.extend(found if is_branch(step.parts[0].seq_id) else ())
+        assert not self._failures
+        return found
+
+    monkeypatch.setattr(Speculation, "tree_costs", lambda self, seq: costs)
+    monkeypatch.setattr("mesh.worker.ring.scheduling.trees.MovingLine.add", lambda *_: None)
+    monkeypatch.setattr(HeadDrafter, "draft", recording)
+    return followed
 
 
 def answer(cast, request="r", prompt=PROMPT, count=COUNT, **options):

@@ -7,14 +7,14 @@ from itertools import pairwise
 import msgpack
 import numpy as np
 import pytest
-from head_rings import COUNT, MESH, SITES, answer, ring_of
+from head_rings import COUNT, MESH, SITES, answer, ring_of, with_trees
 from recurrent_fakes import total
 
 from benchmarks.families import tiny_heads
 from benchmarks.families.tiny_heads import PROMPT, load, own_drafts, write_with_head
 from mesh.models.gguf_parts import parts_and_head
 from mesh.protocol.assignment import assignments
-from mesh.protocol.worker import FailureEvent
+from mesh.protocol.worker import FailureEvent, ProtocolError
 from mesh.weights.ranges import spans
 from mesh.weights.scan import scan
 from mesh.worker.backends.ggml.draft_head import MtpHead
@@ -76,6 +76,22 @@ def test_a_pass_gives_several_tokens_and_the_text_is_llama_cpps(ring, models, ar
     cast = ring(path, cuts)
     assert answer(cast) == expected
     assert COUNT / 2 < total(cast, "accepted") < total(cast, "drafted")
+
+
+@pytest.mark.parametrize("options", [{}, {"temperature": 2.0, "top_k": 2, "seed": 42}])
+def test_a_heads_other_choices_are_accepted_on_branches_and_a_seed_keeps_its_text(ring, models, monkeypatch, options):
+    path, _ = models["glm4moe"]
+    expected, cast = answer(ring(path, (0, 2, 5), head=False), **options), ring(path, (0, 2, 5))
+    followed = with_trees(monkeypatch)
+    assert answer(cast, **options) == expected
+    assert any(len(each.tokens) > 1 and each.tree for each in followed)
+    assert len(cast.last.loop._model.head._sequences) == 1, "the cached prefix alone is left"
+
+
+@pytest.mark.parametrize("tree", [7, [7], [[1, 5, 0.5]], [[0, -5, 0.5]], [[0, 5, 1.5]]])
+def test_a_malformed_tree_is_refused(tree):
+    with pytest.raises(ProtocolError):
+        ResultFrame.decode(ResultFrame([SampledTokens(1, tree=tree)], 0.0).encode())
 
 
 def test_sampled_texts_in_one_batch_and_from_shared_prefixes_are_those_without_a_head(ring, model):

@@ -5,7 +5,7 @@ from itertools import pairwise
 
 import numpy as np
 import pytest
-from head_rings import COUNT, MESH, SITES, answer, ring_of
+from head_rings import COUNT, MESH, SITES, answer, ring_of, with_trees
 from recurrent_fakes import total
 
 from benchmarks.families import tiny_head_files
@@ -69,6 +69,15 @@ def ring(monkeypatch, model):
         return ring_of(monkeypatch, [replace(each, backend="ggml", context=128, requests=4, **more) for each in stages])
 
     return connected
+
+
+@pytest.mark.parametrize("kind", ["eagle3", "dflash"])
+def test_a_head_with_taps_drafts_trees_and_a_seed_keeps_its_text(ring, heads, monkeypatch, kind):
+    options = {"temperature": 2.0, "top_k": 2, "seed": 42}
+    expected, cast = answer(ring((0, 2, 5), None), **options), ring((0, 2, 5), heads[kind])
+    followed = with_trees(monkeypatch)
+    assert answer(cast, **options) == expected
+    assert any(each.tree for each in followed)
 
 
 @pytest.mark.parametrize(

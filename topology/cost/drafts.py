@@ -25,7 +25,7 @@ _NEGLIGIBLE: Final = 0.02
 #: The search for a window's length ends where the rate has fallen to this share of the best.
 _PAST_BEST: Final = 0.9
 #: Trees pay where a pass takes as long as this many further rows, and as this many steps of the draft model.
-_TREE_ROWS, _TREE_LEVELS = 20, 20
+TREE_ROWS, _TREE_LEVELS = 20, 20
 
 
 class DraftCosts(NamedTuple):
@@ -61,7 +61,7 @@ class TreeCosts(NamedTuple):
     #: What a further row takes at the slowest stage, and on a link.
     stage_row_s: float
     link_row_s: float
-    #: One step of the draft model.
+    #: One step of the draft model; 0 for a draft head, whose time is part of a pass.
     draft_s: float
 
     @property
@@ -77,7 +77,7 @@ class TreeCosts(NamedTuple):
     @property
     def are_low(self) -> bool:
         """Whether a tree beats a chain: its rows are many, and its levels follow each other."""
-        return self.row_s * _TREE_ROWS <= self.pass_s and 0 < self.draft_s * _TREE_LEVELS <= self.pass_s
+        return self.row_s * TREE_ROWS <= self.pass_s and self.draft_s * _TREE_LEVELS <= self.pass_s
 
 
 class Window(NamedTuple):

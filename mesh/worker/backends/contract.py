@@ -106,6 +106,9 @@ class DraftHead(Protocol):
     def truncate(self, seq_id: int, position: int) -> None:
         """Discard what a sequence caches from `position` on."""
 
+    def drop(self, seq_id: int) -> None:
+        """Free a sequence. Unknown ids are ignored."""
+
     def drop_all(self) -> None:
         """Free all sequences."""
 

@@ -20,6 +20,7 @@ from mesh.protocol.worker import ProtocolError
 from mesh.worker.backends.contract import MAX_SEQUENCES, BatchSlice
 from mesh.worker.ring.disk.messages import Load, read_load
 from mesh.worker.ring.timing import StageTimes
+from mesh.worker.speculative.tree import TreeDraft
 from topology.documents import known_items
 
 _T = TypeVar("_T")
@@ -209,6 +210,8 @@ class SampledTokens(NamedTuple):
     #: The tokens that the model's draft head expects next, and its probability for each. Not sent if empty.
     drafts: list[int] = []  # noqa: RUF012 - never changed
     confidences: list[float] = []  # noqa: RUF012 - never changed
+    #: Those drafts and the head's other choices, if the step `takes_trees`. Not sent if empty.
+    tree: list[TreeDraft] = []  # noqa: RUF012 - never changed
 
 
 class ResultFrame(NamedTuple):
@@ -227,7 +230,7 @@ class ResultFrame(NamedTuple):
 
     def encode(self) -> bytes:
         """Serialise the frame's metadata."""
-        sampled = [each if each.drafts else each[:-2] for each in self.sampled]
+        sampled = [each[: None if each.tree else -1 if each.drafts else -3] for each in self.sampled]
         meta: bytes = msgpack.packb((sampled, *self[1 : None if self.takes_trees else -1]))
         return meta
 
@@ -248,7 +251,7 @@ class ResultFrame(NamedTuple):
             valid = naturals and all(_finite(value) and 0 <= value <= 1 for value in each.confidences)
             if not valid or not isinstance(each.finish_reason, str):
                 raise ProtocolError("result frame with malformed tokens")
-        return result._replace(sampled=sampled)
+        return result._replace(sampled=[each._replace(tree=_tree(each.tree)) for each in sampled])
 
 
 class EndFrame(NamedTuple):
@@ -321,6 +324,16 @@ def _part(value: Any) -> BatchSlice:
         return part if part.images == () else part._replace(images=read_images(part.images))
     except ValueError as error:
         raise ProtocolError(f"step frame with {error}") from error
+
+
+def _tree(value: Any) -> list[TreeDraft]:
+    if not isinstance(value, list):
+        raise ProtocolError("result frame with a malformed tree")
+    drafts = [_item(TreeDraft, each) for each in value]
+    for index, (parent, token, share) in enumerate(drafts):
+        if not (_natural(parent) and parent <= index and _natural(token) and _finite(share) and 0 <= share <= 1):
+            raise ProtocolError("result frame with a malformed tree")
+    return drafts
 
 
 def _item(kind: type[_T], value: Any) -> _T:

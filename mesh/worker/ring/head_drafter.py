@@ -25,6 +25,9 @@ from mesh.worker.blame import describe
 from mesh.worker.log import tell
 from mesh.worker.ring.frames import SampledTokens, SamplingSetup, StepFrame
 from mesh.worker.speculative.confidence import AcceptanceCurve, confidence
+from mesh.worker.speculative.head_branches import HeadBranches
+from mesh.worker.speculative.tree import ROW_PRICE, is_branch
+from topology.cost.drafts import TREE_ROWS
 from topology.model import HEAD_DRAFTS, HEAD_POSITIONS
 
 #: Drafts that follow a token while the ring's times are not measured yet.
@@ -102,6 +105,10 @@ class HeadDrafter:
         self, step: StepFrame, states: Mapping[int, np.ndarray], sampled: Sequence[SampledTokens]
     ) -> list[SampledTokens]:
         """Run the head on a computed step's `BatchOutput.head_states`, and return `sampled` with its drafts."""
+        if sampled and is_branch(branch_id := step.parts[0].seq_id):
+            # This stage computes only the branch that continues the text, so its rows are the request's own.
+            step = step._replace(parts=[step.parts[0]._replace(seq_id=sampled[0].seq_id)])
+            states = {sampled[0].seq_id: states[branch_id]} if branch_id in states else {}
         known = {each.seq_id: each for each in sampled if each.tokens and each.seq_id in self._streams}
         for seq_id, each in known.items():
             self._streams[seq_id].append(each.tokens)
@@ -112,6 +119,7 @@ class HeadDrafter:
         drafting = {seq_id for seq_id in going_on if wants(self._streams[seq_id])}
         if not drafting:
             self._pass_s *= _FADED  # it is measured only while drafting, and one slow pass must not end that
+        branches = self._branches(step) if drafting else None
         if self._failures < _MAX_FAILURES:
             with self._surviving():
                 rows = (
@@ -120,14 +128,25 @@ class HeadDrafter:
                     )
                     for each in step.parts
                 )
-                self._chains([each for each in rows if each is not None], wants)
+                self._chains([each for each in rows if each is not None], wants, branches)
         for seq_id in finished:
             self.drop(seq_id)
-        return [self._with_drafts(each) if each.seq_id in drafting else each for each in sampled]
+        return [self._with_drafts(each, branches) if each.seq_id in drafting else each for each in sampled]
 
-    def _with_drafts(self, sampled: SampledTokens) -> SampledTokens:
+    def _branches(self, step: StepFrame) -> HeadBranches | None:
+        """Begin a tree if a request is alone in a ring that takes trees, and rows are cheap."""
+        if not (step.takes_trees and step.draft_costs and len(self._streams) == 1):
+            return None
+        (pass_s, row_s), ((seq_id, stream),) = step.draft_costs, self._streams.items()
+        if not 0 < row_s * TREE_ROWS <= pass_s:
+            return None
+        return HeadBranches(self._head, seq_id, stream.curve, ROW_PRICE * row_s / pass_s)
+
+    def _with_drafts(self, sampled: SampledTokens, branches: HeadBranches | None) -> SampledTokens:
         stream = self._streams[sampled.seq_id]
-        return sampled._replace(drafts=stream.drafts, confidences=stream.confidences)
+        return sampled._replace(
+            drafts=stream.drafts, confidences=stream.confidences, tree=branches.drafts if branches else []
+        )
 
     def _wants_draft(self, stream: _HeadStream, *, most: int, costs: Sequence[float]) -> bool:
         """Whether a stream gets one more draft, of `most` at most. `costs` are `StepFrame.draft_costs`."""
@@ -150,8 +169,8 @@ class HeadDrafter:
         states = states[-part.num_tokens :]  # a recurrent model's replayed rows come first
         end = part.position + part.num_tokens + 1
         position, (before, stream.pending) = end - len(states), (stream.pending, None)
-        if before is not None and before.position + len(before.tokens) == position:
-            position, states = before.position, np.concatenate([before.states, states])
+        if before is not None and 0 < (kept := position - before.position) <= len(before.tokens):
+            position, states = before.position, np.concatenate([before.states[:kept], states])
         if self._head.filled(part.seq_id) == position - 1:
             # The first token of a text, or after a fork, has no state before it here. llama.cpp takes zeros for that.
             position, states = position - 1, np.concatenate([np.zeros_like(states[:1]), states])
@@ -161,7 +180,9 @@ class HeadDrafter:
             stream.pending = rows
         return rows if tokens and stream.pending is None else None
 
-    def _chains(self, rows: list[HeadRows], wants: Callable[[_HeadStream], bool]) -> None:
+    def _chains(
+        self, rows: list[HeadRows], wants: Callable[[_HeadStream], bool], branches: HeadBranches | None
+    ) -> None:
         """Compute `rows`, and then feed the head each stream's drafts for as long as that `wants` another."""
         drafting = [each.seq_id for each in rows if each.wanted]
         while rows:
@@ -175,13 +196,21 @@ class HeadDrafter:
             for each, row, state in zip(wanted, logits, states, strict=True):
                 if not np.isfinite(row.sum()):
                     raise FloatingPointError("its logits are not finite")
-                stream = self._streams[each.seq_id]
-                index = len(stream.tokens) + len(stream.drafts)
+                stream = self._streams[each.seq_id if branches is None else branches.trunk_id]
+                index = each.position + len(each.tokens)
                 token = self._pick(row, stream.params, index - stream.prompt_tokens)
+                if branches is not None:
+                    branches.add(each, token, row, state)
+                    if each.seq_id != branches.trunk_id:
+                        continue
                 stream.drafts.append(token)
                 stream.confidences.append(min(1.0, confidence(row, token)))
                 if wants(stream):
                     rows.append(HeadRows(each.seq_id, index, [token], state[None], wanted=True, drafted=True))
+            if rows and branches is not None:
+                rows += branches.next_rows()
+        if branches is not None:
+            branches.close()
         for seq_id in drafting:
             self._head.truncate(seq_id, len(self._streams[seq_id].tokens))
             self._failures = 0

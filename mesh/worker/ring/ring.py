@@ -130,7 +130,7 @@ class Ring:
         self._head = None if head is None else HeadDrafter(head, sample, context=assignment.context, clock=clock)
         # PyTorch's shards may differ in whether they share forks.
         alike = assignment.size == 1 or assignment.backend == GGML
-        trees = assignment.protocol >= _TREES_PROTOCOL and alike and not assignment.head
+        trees = assignment.protocol >= _TREES_PROTOCOL and alike
         #: Whether this stage can hold the branches of a draft tree.
         self._takes_trees = trees and shares_forks(backend)
         #: Whether this stage has sent a branch in this epoch.
@@ -289,7 +289,7 @@ class Ring:
         if work is None:
             return self._scheduler.draft() or bool(ended) or uses_disk
         # This stage's other shards get the frame as it is, and those of protocol 1 refuse `takes_trees`.
-        takes_trees = self._takes_trees and self._drafts is not None
+        takes_trees = self._takes_trees and (self._drafts is not None or (self._a.head and not self._a.last))
         step, tokens = work.step._replace(spent=[StageTimes()], takes_trees=takes_trees), work.tokens
         if not self._has_branched and any(is_branch(fork.seq_id) for fork in step.forks):
             self._has_branched = True

@@ -21,7 +21,7 @@ from mesh.worker.blame import describe
 from mesh.worker.log import tell
 from mesh.worker.measures.averages import blend
 from mesh.worker.speculative.confidence import alternatives, confidence
-from mesh.worker.speculative.tree import ChainRows
+from mesh.worker.speculative.tree import CHOICES, ChainRows
 
 #: Target time of one prefill chunk. Results from the ring wait this long.
 _PIECE_S: Final = 0.05
@@ -32,8 +32,6 @@ _MIN_PREFILL_TOKENS: Final = 64
 _CLOSE: Final = 8
 #: A step with this many rows measures the time per row. It is also the size of the first chunk.
 _MANY: Final = 8
-#: The most children of a node in a tree.
-_CHOICES: Final = 8
 #: Weight of the newest measurement.
 _EMA_WEIGHT: Final = 0.2
 
@@ -173,7 +171,7 @@ class DraftModel:
             found = []
             for each, row in zip(rows, logits[:, : self._vocabulary], strict=True):
                 token = self._sample(row, stream.params, each.nodes[0].position + 1 - stream.prompt_len)
-                found.append(DraftedTokens(*alternatives(row, token, _CHOICES)))
+                found.append(DraftedTokens(*alternatives(row, token, CHOICES)))
         except Exception as error:
             self._end(error)
             return []

@@ -22,11 +22,26 @@ from mesh.worker.backends.kv.blocks import BLOCK
 FIRST_BRANCH_ID: Final = 2**62
 #: The most branches in one KV cache.
 MAX_BRANCHES: Final = 48
+#: The most children of a node.
+CHOICES: Final = 8
+#: A row is sent if it is expected to save this share of what it adds to a pass.
+ROW_PRICE: Final = 0.3
+#: A node gets children if one with this chance would be worth a row.
+CHILD_CHANCE: Final = 0.5
 
 
 def is_branch(seq_id: int) -> bool:
     """Whether a sequence is a branch of a draft tree. It then has no request, and does not outlast its epoch."""
     return seq_id >= FIRST_BRANCH_ID
+
+
+class TreeDraft(NamedTuple):
+    """A node of a tree that is written as a list. Siblings are adjacent, the sampled one first."""
+
+    #: 0 for the root, which is not listed, and else the parent's place in the list, counted from 1.
+    parent: int
+    token: int
+    confidence: float
 
 
 @dataclass(slots=True, eq=False)

@@ -96,6 +96,8 @@ class DflashHead(_TappingHead):
     def fork(self, seq_id: int, source: int, position: int, *, move: bool) -> None:
         """See `DraftHead.fork`. A row does not depend on its token, so the one after the prefix is shared too."""
         super().fork(seq_id, source, position + 1, move=move)
+        if source in self._blocks:
+            self._blocks[seq_id] = self._blocks[source]
 
     def _cache_taps(self, rows: Sequence[HeadRows]) -> None:
         tokens, positions, sequences, taps, _ = self._entered(rows)

@@ -133,7 +133,7 @@ class Scheduler:
             resumed=resumed,
         )
         self._trees: TreeSpeculation | None = None
-        if drafts is not None and stages > 1:
+        if stages > 1:
             self._trees = TreeSpeculation(drafts, self._cache, self._drop, seq_id_base=seq_id_base, clock=clock)
         #: Whether all stages can hold the branches of a draft tree, according to the last result.
         self._takes_trees = False
@@ -267,7 +267,9 @@ class Scheduler:
             goes_on = self._trees.advance(sampled.tokens, slowest_s)
             if sampled.finish_reason:
                 self._finish(seq)
-            elif not goes_on:
+                return
+            self._offer(seq, sampled)
+            if not goes_on:
                 self._ready.append(seq)
             return
         if sampled.finish_reason:
@@ -278,11 +280,19 @@ class Scheduler:
             # ignores those still in flight.
             seq.position = seq.num_computed_tokens
             self._micro_batches.forget(seq.seq_id)
-        if max(sampled.drafts, default=0) < self._vocabulary:
-            seq.drafter.offer(sampled.drafts, sampled.confidences, seq.num_drafts_in_flight)
+        self._offer(seq, sampled)
         self._streams.add(seq.seq_id)
         if seq.position == seq.num_computed_tokens:
             self._ready.append(seq)
+
+    def _offer(self, seq: SequenceState, sampled: SampledTokens) -> None:
+        """Take the drafts that came from the last stage's head."""
+        if max([*sampled.drafts, *(each.token for each in sampled.tree)], default=0) >= self._vocabulary:
+            return
+        if self._trees is not None:
+            self._trees.offer(seq, sampled.tree)
+        if self._trees is None or self._trees.stream is not seq:
+            seq.drafter.offer(sampled.drafts, sampled.confidences, max(0, seq.num_drafts_in_flight))
 
     def _finish(self, seq: SequenceState) -> None:
         """Remove a finished request, and keep its sequence in the prefix cache."""

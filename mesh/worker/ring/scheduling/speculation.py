@@ -98,7 +98,8 @@ class Speculation:
 
     def tree_costs(self, seq: SequenceState) -> TreeCosts | None:
         """Return the costs of a tree for a stream that is alone in the ring; None if it cannot have one."""
-        if self._model is None or self._costs(seq, 1) is None or not self._micro_batches.has_capacity(1):
+        is_measured = self._model is None or self._model.step_s > 0
+        if not is_measured or self._costs(seq, 1) is None or not self._micro_batches.has_capacity(1):
             return None
         return TreeCosts(
             pass_s=self._micro_batches.pass_s,
@@ -106,13 +107,13 @@ class Speculation:
             stages=self._stages,
             stage_row_s=self._chunks.position_s * max(1.0, self._micro_batches.early_rows),
             link_row_s=self._link_row_s,
-            draft_s=self._model.step_s,
+            draft_s=0.0 if self._model is None else self._model.step_s,
         )
 
     def head_costs(self, streams: int) -> list[float]:
         """Return `StepFrame.draft_costs`; empty until they are measured."""
-        costs = [self._micro_batches.pass_s, max(self._stages, streams) * self._chunks.position_s]
-        return costs if all(costs) else []
+        pass_s, computing_s = self._micro_batches.pass_s, max(self._stages, streams) * self._chunks.position_s
+        return [pass_s, computing_s + (self._stages - 1) * self._link_row_s] if pass_s and computing_s else []
 
     def forget(self, seq: SequenceState) -> None:
         """Drop the draft state of a sequence that ended or was preempted."""

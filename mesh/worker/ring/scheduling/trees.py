@@ -5,6 +5,8 @@ choices (`mesh.worker.speculative.tree`), the most probable first. Each result m
 it grow again (as in FlowSpec, arXiv:2507.02620). It ends when a sampled token is in no step under way. The stream's own
 sequence then computes the tokens that were accepted on branches, with the root of the next tree. So the prefix cache,
 mirrors and recoveries never need a branch.
+
+A draft head runs at the last stage, so its trees arrive whole, with each result.
 """
 
 from __future__ import annotations
@@ -21,20 +23,25 @@ from mesh.worker.measures.averages import MovingLine
 from mesh.worker.ring.frames import Fork, StepFrame
 from mesh.worker.ring.scheduling.kv_cache import KVCacheManager
 from mesh.worker.ring.scheduling.sequence import SequenceState
+from mesh.worker.speculative.head_branches import graft
 from mesh.worker.speculative.model import DraftModel, DraftRequest
-from mesh.worker.speculative.tree import FIRST_BRANCH_ID, ChainRows, DraftNode, TreeLayout
+from mesh.worker.speculative.tree import (
+    CHILD_CHANCE,
+    FIRST_BRANCH_ID,
+    ROW_PRICE,
+    ChainRows,
+    DraftNode,
+    TreeDraft,
+    TreeLayout,
+)
 from topology.cost.drafts import TreeCosts
 
-#: A row is sent if it is expected to save this share of what it adds to a pass.
-_ROW_PRICE: Final = 0.3
-#: The same for a step, as a share of the slowest stage's time.
+#: A step is sent if it is expected to save this share of the slowest stage's time.
 _STEP_PRICE: Final = 1.5
 #: The draft model runs between two steps for this share of a step's time, and a step's further rows take this share.
 _DRAFTING, _WIDTH = 0.75, 0.5
 #: The most rows in a step, and how far the tree reaches beyond the text that the trunk caches.
 _MAX_ROWS, _MAX_LAG = 32, 48
-#: The draft model computes a node if a child with this chance would be worth a row.
-_CHILD_CHANCE: Final = 0.5
 #: A further row is taken to cost at least this share of a step, whatever noise suggests.
 _LEAST_ROW: Final = 0.005
 #: Weight of the newest measurement.
@@ -79,11 +86,12 @@ class TreeSpeculation:
     """Grows and sends the draft tree of at most one stream, on the first stage.
 
     `drop` is called for each branch that all stages must free. Branches get ids above `seq_id_base`, as branches.
+    Without a `model`, trees are those that a draft head offers.
     """
 
     def __init__(
         self,
-        model: DraftModel,
+        model: DraftModel | None,
         cache: KVCacheManager,
         drop: Callable[[int], None],
         *,
@@ -96,6 +104,8 @@ class TreeSpeculation:
         self._model, self._cache, self._drop, self._clock = model, cache, drop, clock
         self._new_id = itertools.count(FIRST_BRANCH_ID + seq_id_base).__next__
         self._tree: _Tree | None = None
+        #: The head's last tree, with the id and the length of the sequence that it follows.
+        self._offered: dict[tuple[int, int], list[TreeDraft]] = {}
         #: When the slowest stage will have computed the steps so far, in the time of `_SentStep.began_s`.
         self._free_s = 0.0
 
@@ -119,18 +129,27 @@ class TreeSpeculation:
         self._is_dear = not costs.are_low
         if self._is_dear or seq.forced or seq.drafter.is_quoting():
             return False
-        if not self._model.can_branch(seq.seq_id, len(seq.tokens), 2 * _MAX_LAG):
+        offered = self._offered.get((seq.seq_id, len(seq.tokens)), [])
+        if not (offered if self._model is None else self._model.can_branch(seq.seq_id, len(seq.tokens), 2 * _MAX_LAG)):
             return False
         # The trunk keeps its rejected drafts until its next step, and another request may come first.
         if not self._cache.allocate(seq, max(seq.num_allocated, len(seq.tokens))):
             return False
         root = DraftNode(seq.tokens[-1], len(seq.tokens) - 1)
         sent, drafted = (TreeLayout(seq.seq_id, self._new_id) for _ in range(2))
-        self._tree = _Tree(seq, costs, root, sent, drafted, seq.position)
+        self._tree = _Tree(seq, costs, root, sent, drafted, seq.position, drafts=self._model is not None)
+        graft(root, offered, seq.drafter.curve)
         if self._step_s is None:
             self._step_s = MovingLine(1, costs.step_s, costs.stage_row_s, spread=1.0, share=_EMA_WEIGHT)
         seq.drafter.discard()
         return True
+
+    def offer(self, seq: SequenceState, drafts: list[TreeDraft]) -> None:
+        """Take the tree that a draft head has put after a stream's last token."""
+        if self._model is None:
+            self._offered = {(seq.seq_id, len(seq.tokens)): drafts}
+            if self._tree is not None and self._tree.seq is seq:
+                graft(self._tree.root, drafts, seq.drafter.curve)
 
     def close(self) -> SequenceState | None:
         """Free all branches and add no more, for other requests' sake. Steps in flight still give their tokens.
@@ -176,7 +195,7 @@ class TreeSpeculation:
     def draft(self) -> bool:
         """Let the draft model compute the most probable nodes that lack children. Returns False if none is worth it."""
         tree = self._tree
-        if tree is None or not (nodes := self._worth_drafting(tree)):
+        if tree is None or self._model is None or not (nodes := self._worth_drafting(tree)):
             return False
         seq, layout, tree.levels = tree.seq, tree.drafted, tree.levels + 1
         for node in nodes:
@@ -198,7 +217,8 @@ class TreeSpeculation:
         if tree is None or not tree.grows:
             return None
         costs, first = tree.costs, tree.root not in tree.sent
-        if tree.levels < max(1, round(_DRAFTING * costs.step_s / costs.draft_s)) and self._worth_drafting(tree):
+        levels = max(1, round(_DRAFTING * costs.step_s / costs.draft_s)) if costs.draft_s else 0
+        if tree.levels < levels and self._worth_drafting(tree):
             return None
         tree.levels = 0
         began_s = self._clock() if first else max(self._clock(), self._free_s)
@@ -215,7 +235,7 @@ class TreeSpeculation:
         """Choose the rows of a step that begins at `began_s`, the most valuable first."""
         costs, layout = tree.costs, tree.sent
         max_rows = min(_MAX_ROWS, 1 + round(_WIDTH * costs.step_s / costs.slowest_row_s))
-        worth = [each for each in self._unsent(tree, began_s) if each[0] > _ROW_PRICE * costs.row_s]
+        worth = [each for each in self._unsent(tree, began_s) if each[0] > ROW_PRICE * costs.row_s]
         worth.sort(key=lambda each: -each[0])  # stable: a parent stays before a child of equal worth
         if tree.root in layout and sum(saved_s for saved_s, _ in worth[:max_rows]) < _STEP_PRICE * costs.step_s:
             return []
@@ -252,7 +272,7 @@ class TreeSpeculation:
     def _worth_drafting(self, tree: _Tree) -> list[DraftNode]:
         """Return the nodes whose children are likely to be worth a row, the most probable first."""
         costs, layout = tree.costs, tree.drafted
-        least = _ROW_PRICE * costs.row_s / costs.pass_s / _CHILD_CHANCE
+        least = ROW_PRICE * costs.row_s / costs.pass_s / CHILD_CHANCE
         found = [
             (reached, node)
             for reached, node in tree.root.descend()
@@ -297,4 +317,5 @@ class TreeSpeculation:
         for seq_id in sent:
             self._drop(seq_id)
         self._cache.lend(self._tree.sent.branch_positions, self._tree.sent.num_branches)
-        self._model.drop_branches(drafted)
+        if self._model is not None:
+            self._model.drop_branches(drafted)
