@@ -61,6 +61,8 @@ class TimedAnswer:
     sent_at: float
     first_at: float
     last_at: float
+    prompt_tokens: int = 0
+    cached_tokens: int = 0
 
 
 def read_prompts(file: Path) -> list[str]:
@@ -85,25 +87,30 @@ def read_prompts(file: Path) -> list[str]:
     return [prompt for *_, prompt in sorted(ranked)]
 
 
-def ask(server: ChatServer, prompts: Sequence[str], tokens: int) -> list[TimedAnswer]:
-    """Send the prompts at once, and stream greedy answers of up to `tokens` tokens. Exits if the server refuses."""
+def ask(server: ChatServer, prompts: Sequence[str], tokens: int, temperature: float = 0.0) -> list[TimedAnswer]:
+    """Send the prompts at once, and stream answers of up to `tokens` tokens. Exits if the server refuses."""
+    # Servers differ in their defaults.
+    options = {"temperature": temperature, "seed": 1, "top_k": 40, "top_p": 1.0, "min_p": 0.0} if temperature else {}
+    chats = [[{"role": "user", "content": prompt}] for prompt in prompts]
     pool = ThreadPoolExecutor(len(prompts))
     try:
-        return list(pool.map(lambda prompt: _stream(server, prompt, tokens), prompts))
+        return list(pool.map(lambda messages: stream(server, messages, tokens, **options), chats))
     finally:
         pool.shutdown(wait=False)  # after Ctrl-C the streams end with their servers
 
 
-def _stream(server: ChatServer, prompt: str, tokens: int) -> TimedAnswer:
+def stream(server: ChatServer, messages: Sequence[Mapping[str, Any]], tokens: int, **options: object) -> TimedAnswer:
+    """Stream one answer, which is greedy unless the request's `options` say otherwise. Exits if it is refused."""
     body = {
         "model": server.model,
-        "messages": [{"role": "user", "content": prompt}],
+        "messages": messages,
         "max_tokens": tokens,
         "temperature": 0,
         "stream": True,
         "stream_options": {"include_usage": True},
+        **options,
     }
-    text, times, count, accepted = "", [], 0, 0
+    text, times, usage, accepted = "", [], dict[str, Any](), 0
     with httpx.Client(headers=server.headers, timeout=TIMEOUT_S, trust_env=False) as client:
         sent_at = time.perf_counter()
         with client.stream("POST", f"http://{server.address}/v1/chat/completions", json=body) as response:
@@ -117,10 +124,11 @@ def _stream(server: ChatServer, prompt: str, tokens: int) -> TimedAnswer:
                 if (piece := choice.get("delta", {}).get("content") or "") or choice.get("finish_reason"):
                     text += piece
                     times.append(time.perf_counter())
-                count = (chunk.get("usage") or {}).get("completion_tokens", count)
+                usage = chunk.get("usage") or usage
                 timings = choice.get("timings") or chunk.get("timings") or {}
                 accepted = timings.get("accepted", timings.get("draft_n_accepted", accepted))
-    return TimedAnswer(text, count, accepted, sent_at, times[0], times[-1])
+    prompt = usage["prompt_tokens"], (usage.get("prompt_tokens_details") or {}).get("cached_tokens", 0)
+    return TimedAnswer(text, usage["completion_tokens"], accepted, sent_at, times[0], times[-1], *prompt)
 
 
 def decode_rate(answers: Sequence[TimedAnswer]) -> float:

@@ -11,12 +11,13 @@ from pathlib import Path
 from typing import Final
 
 from simulations.processes import Fleet, Place, SiteSpec, wait_calibrated
-from simulations.wide_area import Line, Sites, WideAreaUnavailable, enter
+from simulations.wide_area import HomeLine, Line, Sites, WideAreaUnavailable, enter
 
 DEVICE: Final = "cpu,threads=1,memory=6GiB"
 TIMEOUT_S: Final = 600.0
 #: The links while llama.cpp sends its weights, which takes round trips for each tensor.
 LOADING: Final = Line(1e10, 0.0, queue_bytes=1 << 24)
+LOADING_HOME: Final = HomeLine(1e10, 1e10, 0.01)
 FIRST: Final = "site0"
 
 
@@ -32,10 +33,13 @@ def namespaces(count: int) -> Iterator[Sites]:
         yield spaces
 
 
-def connect(spaces: Sites, line: Line) -> None:
-    """Give all links the same `line`."""
+def connect(spaces: Sites, line: Line, home: HomeLine | None = None) -> None:
+    """Give all links the same `line`, and put each site behind `home` if there is one."""
     for one, other in itertools.permutations(range(len(spaces.spaces)), 2):
         spaces.set(one, other, line)
+    if home is not None:
+        for site in range(len(spaces.spaces)):
+            spaces.set_home(site, home)
 
 
 def peers(places: Sequence[Place], llama_library: Path | None, speeds: Sequence[str] = ()) -> Fleet:

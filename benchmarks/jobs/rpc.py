@@ -73,6 +73,15 @@ def serving(
         yield ChatServer(name, f"127.0.0.1:{port}")
 
 
+def slot(server: ChatServer, action: str) -> float:
+    """Have llama-server "save" or "restore" its first slot, and return the seconds for it. Exits if it refuses."""
+    address = f"http://{server.address}/slots/0?action={action}"
+    response = httpx.post(address, json={"filename": "slot"}, timeout=START_S, trust_env=False)
+    if response.is_error:
+        raise SystemExit(f"{server.name} does not {action} its slot: {response.text[:300]}")
+    return response.elapsed.total_seconds()
+
+
 @contextlib.contextmanager
 def _running(line: Sequence[str], is_ready: Callable[[], bool]) -> Iterator[None]:
     """Run a server for the block, which begins once `is_ready()`. Exits with the server's last words if it ends."""

@@ -2,15 +2,16 @@
 
     python -m benchmarks.jobs.wan [--model FILE] [--llama-bin DIR] [--draft FILE] [--prompts FILE] [--json]
         [--sites N ...] [--rtt-ms MS ...] [--loss SHARE ...] [--streams N ...] [--count N] [--tokens N] [--mbits N]
-        [--llama-library DIR] [--brief]
+        [--temperature T ...] [--llama-library DIR] [--brief]
 
 Each site is a network namespace with one thread to compute on. Every two are `--rtt-ms` apart, on links that are
-emulated by packet (`simulations.wide_area`). The client is at the first site, and asks all servers in turns, with the
-same prompts, for greedy answers over HTTP. Each ring gets new servers, so that none has a prompt in its cache.
+emulated by packet (`simulations.wide_area`). Each has a home line, 100 Mbit/s down and 20 up, unless `--mbits` is
+given. The client is at the first site, and asks all servers in turns, with the same prompts, over HTTP. Each ring gets
+new servers, so that none has a prompt in its cache.
 
 Isthmus runs with `stages` as its only constraint, and with `draft=off` too. `--llama-bin` is where llama.cpp's programs
 lie, built with `-DGGML_RPC=ON`. It runs without drafts, and with the model `--draft` in several settings. `ratio`
-compares a row with the best of these. `floor` is a token's time in llama-server on one device, plus a pass's links.
+compares a row with the best of these. `floor` is a token's time in llama-server on one device, plus a pass's latency.
 
 One stream's tokens/s count from each answer's first token. Those of several streams are their sum, prefill included.
 """
@@ -32,17 +33,37 @@ from benchmarks.command import command
 from benchmarks.compute.llama_cpp import DEFAULT_MODEL
 from benchmarks.jobs import chats, rpc
 from benchmarks.jobs.chats import ChatServer, TimedAnswer
-from benchmarks.jobs.linked_sites import FIRST, LOADING, TIMEOUT_S, connect, namespaces, peers, wait_measured
+from benchmarks.jobs.linked_sites import (
+    FIRST,
+    LOADING,
+    LOADING_HOME,
+    TIMEOUT_S,
+    connect,
+    namespaces,
+    peers,
+    wait_measured,
+)
 from mesh.cli.tables import table
 from simulations.processes import Fleet, Place, ending_on_signals
-from simulations.wide_area import Line, host
+from simulations.wide_area import HomeLine, Line, host
 
 #: llama.cpp's windows of drafts: their greatest length, and the probability below which they end.
 WINDOWS: Final = ((3, 0.0), (8, 0.5))
 WARM_UP: Final = "Count from one to twenty in words."
 DEFAULT, UNDRAFTED = "Isthmus", "Isthmus, draft=off"
 PEER, ONE_DEVICE = "llama.cpp RPC", "llama.cpp on one device"
-COLUMNS: Final = ("sites", "rtt_ms", "loss", "streams", "server", "tokens_per_s", "ratio", "per_pass", "ttft_s")
+COLUMNS: Final = (
+    "sites",
+    "rtt_ms",
+    "loss",
+    "streams",
+    "temperature",
+    "server",
+    "tokens_per_s",
+    "ratio",
+    "per_pass",
+    "ttft_s",
+)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -50,7 +71,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = _parser().parse_args(arguments)
     try:
         prompts = chats.PROMPTS if options.prompts is None else chats.read_prompts(options.prompts)
-        lines = [Line(options.mbits * 1e6, ms / 1e3, loss) for ms in options.rtt_ms for loss in options.loss]
+        lines = [Line((options.mbits or 1000) * 1e6, ms / 1e3, loss) for ms in options.rtt_ms for loss in options.loss]
     except OSError as error:
         raise SystemExit(f"cannot read {options.prompts}: {error.strerror}") from None
     except ValueError as error:
@@ -59,9 +80,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     with ending_on_signals(), namespaces(max(options.sites)) as spaces:
         for count, line in itertools.product(options.sites, lines):
             places = [Place(host(site), spaces.spaces[site]) for site in range(count)]
-            connect(spaces, LOADING)
+            connect(spaces, LOADING, LOADING_HOME)
             with _llama_cpp(options, places) as theirs:
-                connect(spaces, line)
+                connect(spaces, line, None if options.mbits else HomeLine())
                 with peers(places, options.llama_library) as fleet, _isthmus(fleet, options.model, line) as ours:
                     rows += _race(options, [*ours, *theirs], prompts, count, line)
     if options.json:
@@ -111,7 +132,7 @@ def _race(
     for server in servers:
         chats.ask(server, [WARM_UP], 8)
     unused = itertools.cycle(prompts)
-    for streams in options.streams:
+    for streams, temperature in itertools.product(options.streams, options.temperature):
         answers: dict[str, list[TimedAnswer]] = {each.name: [] for each in servers}
         if streams > 1:
             answers.pop(ONE_DEVICE, None)
@@ -120,8 +141,9 @@ def _race(
         for _ in range(options.count if streams == 1 else 1):
             batch = list(itertools.islice(unused, streams))
             for server in (each for each in servers if each.name in answers):
-                answers[server.name] += chats.ask(server, batch, options.tokens)
+                answers[server.name] += chats.ask(server, batch, options.tokens, temperature)
         cell = {"sites": sites, "rtt_ms": line.rtt_s * 1e3, "loss": line.loss, "streams": streams}
+        cell["temperature"] = temperature
         for row in figures(answers, streams, sites * line.rtt_s / 2):
             print(json.dumps(cell | row), file=sys.stderr)
             yield cell | row
@@ -165,7 +187,8 @@ def _parser() -> argparse.ArgumentParser:
     add("--streams", type=int, nargs="+", default=[1, 16], metavar="N", help="requests at once")
     add("--count", type=int, default=4, metavar="N", help="prompts of the single stream")
     add("--tokens", type=int, default=64, metavar="N", help="the most tokens of an answer")
-    add("--mbits", type=float, default=1000.0, metavar="N", help="what each link carries, in Mbit/s")
+    add("--mbits", type=float, metavar="N", help="what each link carries, in Mbit/s, in place of home lines")
+    add("--temperature", type=float, nargs="+", default=[0.0], metavar="T", help="0 is greedy; others have top-k 40")
     add("--brief", action="store_true", help="one setting of llama.cpp's drafts; for several streams only the defaults")
     add("--json", action="store_true", help="print the rows as JSON")
     return parser
