@@ -35,11 +35,20 @@ def ring_of(monkeypatch, parts):
     return cast
 
 
-def with_trees(monkeypatch):
-    """Make trees pay in the ring. Returns a list that gets the results of the branches that continue a text."""
-    costs, draft, followed = TreeCosts(1e6, 1.0, 2, 0.01, 0.0, 0.0), HeadDrafter.draft, []
+def with_trees(monkeypatch, cast):
+    """Make trees pay in the ring, and the head's first choice wrong for every fourth token.
+
+    Returns a list that gets the results of the branches that continue a text.
+    """
+    costs, draft, followed = TreeCosts(1e6, 2e4, 2, 1e3, 0.0, 0.0), HeadDrafter.draft, []
+
+    def pick(logits, params, index):
+        if index % 4 == 0:
+            logits[0] = logits.max() + 0.5
+        return sample(logits, params, index)
 
     def recording(self, step, states, sampled):
+        self._pick = pick
         found = draft(self, step, states, sampled)
         followed.extend(found if is_branch(step.parts[0].seq_id) else ())
         assert not self._failures
@@ -48,6 +57,9 @@ def with_trees(monkeypatch):
     monkeypatch.setattr(Speculation, "tree_costs", lambda self, seq: costs)
     monkeypatch.setattr("mesh.worker.ring.scheduling.trees.MovingLine.add", lambda *_: None)
     monkeypatch.setattr(HeadDrafter, "draft", recording)
+    monkeypatch.setattr(Speculation, "head_costs", lambda self, streams: [1e6, 1e4])
+    tick = cast.seats[0].loop.tick  # branches leave before a result is back, as over far links
+    monkeypatch.setattr(cast.seats[0].loop, "tick", lambda: tick() | tick() | tick())
     return followed
 
 

@@ -82,7 +82,7 @@ def test_a_pass_gives_several_tokens_and_the_text_is_llama_cpps(ring, models, ar
 def test_a_heads_other_choices_are_accepted_on_branches_and_a_seed_keeps_its_text(ring, models, monkeypatch, options):
     path, _ = models["glm4moe"]
     expected, cast = answer(ring(path, (0, 2, 5), head=False), **options), ring(path, (0, 2, 5))
-    followed = with_trees(monkeypatch)
+    followed = with_trees(monkeypatch, cast)
     assert answer(cast, **options) == expected
     assert any(len(each.tokens) > 1 and each.tree for each in followed)
     assert len(cast.last.loop._model.head._sequences) == 1, "the cached prefix alone is left"

@@ -72,12 +72,12 @@ def ring(monkeypatch, model):
 
 
 @pytest.mark.parametrize("kind", ["eagle3", "dflash"])
-def test_a_head_with_taps_drafts_trees_and_a_seed_keeps_its_text(ring, heads, monkeypatch, kind):
-    options = {"temperature": 2.0, "top_k": 2, "seed": 42}
-    expected, cast = answer(ring((0, 2, 5), None), **options), ring((0, 2, 5), heads[kind])
-    followed = with_trees(monkeypatch)
-    assert answer(cast, **options) == expected
-    assert any(each.tree for each in followed)
+def test_a_head_with_taps_drafts_trees_with_the_same_text(ring, heads, monkeypatch, kind):
+    request = {"prompt": list(range(100, 130)), "count": 12}
+    expected, cast = answer(ring((0, 5), None), **request), ring((0, 2, 5), heads[kind])
+    followed = with_trees(monkeypatch, cast)
+    assert answer(cast, **request) == expected
+    assert any(len(each.tokens) > 1 and each.tree for each in followed)
 
 
 @pytest.mark.parametrize(
