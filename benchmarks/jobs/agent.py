@@ -52,6 +52,8 @@ OURS, PEER = "Isthmus", "llama.cpp RPC"
 EVENTS: Final = ("start", "unload", "restart")
 #: How long the agent is silent before its model goes.
 IDLE_S: Final = 5.0
+#: For this long TCP's BBR remembers the short round trips of the links on which llama.cpp's weights travelled.
+_BBR_MEMORY_S: Final = 10.5
 _PEER_CONTEXT: Final = 32768
 
 
@@ -126,8 +128,9 @@ def _llama_cpp(conversation: Conversation, programs: Path, model: Path, spaces: 
         options = ["--slot-save-path", slots, "--ctx-size", str(_PEER_CONTEXT)]
         for event in EVENTS:
             connect(spaces, LOADING, LOADING_HOME)
-            with rpc.serving(PEER, programs, model, places, 1, options=options) as server:
+            with rpc.serving(PEER, programs, model, places, 1, options=options, all_rpc=True) as server:
                 connect(spaces, LINE, HomeLine())
+                time.sleep(_BBR_MEMORY_S)
                 conversation.sit(server, event, 0.0 if event == "start" else rpc.slot(server, "restore"))
                 rpc.slot(server, "save")
 
@@ -182,7 +185,7 @@ def _parser() -> argparse.ArgumentParser:
     add = parser.add_argument
     add("--model", type=Path, metavar="FILE", help="a GGUF file in place of the thin model")
     add("--llama-bin", type=Path, metavar="DIR", help="where llama.cpp's own programs lie, built with RPC")
-    add("--tools", type=int, default=20, metavar="N", help="tools in the system prompt, of about 190 tokens each")
+    add("--tools", type=int, default=20, metavar="N", help="tools in the system prompt, of about 150 tokens each")
     add("--turns", type=int, default=10, metavar="N", help="turns of the conversation")
     add("--tokens", type=int, default=32, metavar="N", help="the most tokens of an answer")
     add("--json", action="store_true", help="print the figures as JSON")

@@ -63,6 +63,8 @@ class TimedAnswer:
     last_at: float
     prompt_tokens: int = 0
     cached_tokens: int = 0
+    #: For the passes of Isthmus's ring after the prompt's: the seconds at all stages, and on all links.
+    passes: Sequence[tuple[float, float]] = ()
 
 
 def read_prompts(file: Path) -> list[str]:
@@ -108,9 +110,11 @@ def stream(server: ChatServer, messages: Sequence[Mapping[str, Any]], tokens: in
         "temperature": 0,
         "stream": True,
         "stream_options": {"include_usage": True},
+        "timings_per_token": True,
         **options,
     }
     text, times, usage, accepted = "", [], dict[str, Any](), 0
+    passes = []
     with httpx.Client(headers=server.headers, timeout=TIMEOUT_S, trust_env=False) as client:
         sent_at = time.perf_counter()
         with client.stream("POST", f"http://{server.address}/v1/chat/completions", json=body) as response:
@@ -127,8 +131,11 @@ def stream(server: ChatServer, messages: Sequence[Mapping[str, Any]], tokens: in
                 usage = chunk.get("usage") or usage
                 timings = choice.get("timings") or chunk.get("timings") or {}
                 accepted = timings.get("accepted", timings.get("draft_n_accepted", accepted))
+                if "links" in timings and "turns" not in timings:
+                    stages_s = sum(each["compute_s"] for each in timings["stages"])
+                    passes.append((stages_s, sum(each["seconds"] for each in timings["links"])))
     prompt = usage["prompt_tokens"], (usage.get("prompt_tokens_details") or {}).get("cached_tokens", 0)
-    return TimedAnswer(text, usage["completion_tokens"], accepted, sent_at, times[0], times[-1], *prompt)
+    return TimedAnswer(text, usage["completion_tokens"], accepted, sent_at, times[0], times[-1], *prompt, passes[1:])
 
 
 def decode_rate(answers: Sequence[TimedAnswer]) -> float:

@@ -52,14 +52,25 @@ def drafting(draft: Path, tokens: int, confidence: float) -> list[str]:
 
 @contextlib.contextmanager
 def serving(
-    name: str, programs: Path, model: Path, places: Sequence[Place], streams: int, *, options: Sequence[str] = ()
+    name: str,
+    programs: Path,
+    model: Path,
+    places: Sequence[Place],
+    streams: int,
+    *,
+    options: Sequence[str] = (),
+    all_rpc: bool = False,
 ) -> Iterator[ChatServer]:
-    """Serve `model` over `places` for `streams` requests at once. The caller is in the first place's namespace."""
-    port, *ports = free_ports(len(places))
+    """Serve `model` over `places` for `streams` requests at once. The caller is in the first place's namespace.
+
+    With `all_rpc` the first place's layers are in an RPC server too. Unless all layers are offloaded, llama.cpp sends a
+    prompt's rows twice: before and after a layer's norm. But an RPC server lacks the kernels for repacked weights.
+    """
+    port, *ports = free_ports(len(places) + all_rpc)
     line = [str(programs / "llama-server"), "--model", str(model), "--port", str(port), "--fit", "off"]
     line += ["--threads", "1", "--threads-batch", "1", "--parallel", str(streams), "--ctx-size", str(streams * CONTEXT)]
     with contextlib.ExitStack() as stack:
-        remote = list(zip(places[1:], ports, strict=True))
+        remote = list(zip(places if all_rpc else places[1:], ports, strict=True))
         for place, number in remote:
             listening = [str(rpc_server(programs)), "-H", place.host, "-p", str(number), "-t", "1"]
             stack.enter_context(_running([*_IN_SPACE, place.space, *listening], partial(_accepts, place.host, number)))

@@ -14,6 +14,7 @@ lie, built with `-DGGML_RPC=ON`. It runs without drafts, and with the model `--d
 compares a row with the best of these. `floor` is a token's time in llama-server on one device, plus a pass's latency.
 
 One stream's tokens/s count from each answer's first token. Those of several streams are their sum, prefill included.
+`stages_ms` and `links_ms` divide a pass of Isthmus's ring into computing and all else.
 """
 
 from __future__ import annotations
@@ -52,6 +53,8 @@ WINDOWS: Final = ((3, 0.0), (8, 0.5))
 WARM_UP: Final = "Count from one to twenty in words."
 DEFAULT, UNDRAFTED = "Isthmus", "Isthmus, draft=off"
 PEER, ONE_DEVICE = "llama.cpp RPC", "llama.cpp on one device"
+ALL_RPC: Final = f"{PEER} at all sites"
+PASS_PARTS: Final = ("stages_ms", "links_ms")
 COLUMNS: Final = (
     "sites",
     "rtt_ms",
@@ -63,6 +66,7 @@ COLUMNS: Final = (
     "ratio",
     "per_pass",
     "ttft_s",
+    *PASS_PARTS,
 )
 
 
@@ -99,13 +103,22 @@ def _llama_cpp(options: argparse.Namespace, places: Sequence[Place]) -> Iterator
     if options.llama_bin is not None:
         rpc.rpc_server(options.llama_bin)
         settings = {PEER: (places, []), ONE_DEVICE: (places[:1], [])}
+        settings |= {ALL_RPC: (places, [])} if max(options.streams) > 1 else {}
         windows = WINDOWS[:1] if options.brief else WINDOWS
         for tokens, confidence in windows if options.draft else ():
             settings[f"{PEER}, {tokens} drafts"] = (places, rpc.drafting(options.draft, tokens, confidence))
     with contextlib.ExitStack() as stack:
         yield [
             stack.enter_context(
-                rpc.serving(name, options.llama_bin, options.model, at, max(options.streams), options=more)
+                rpc.serving(
+                    name,
+                    options.llama_bin,
+                    options.model,
+                    at,
+                    max(options.streams),
+                    options=more,
+                    all_rpc=name == ALL_RPC,
+                )
             )
             for name, (at, more) in settings.items()
         ]
@@ -137,7 +150,7 @@ def _race(
         if streams > 1:
             answers.pop(ONE_DEVICE, None)
             if options.brief:
-                answers = {name: [] for name in answers if name in (DEFAULT, PEER)}
+                answers = {name: [] for name in answers if name in (DEFAULT, PEER, ALL_RPC)}
         for _ in range(options.count if streams == 1 else 1):
             batch = list(itertools.islice(unused, streams))
             for server in (each for each in servers if each.name in answers):
@@ -158,6 +171,7 @@ def figures(answers: dict[str, list[TimedAnswer]], streams: int, links_s: float)
             "tokens_per_s": rate(own),
             "per_pass": sum(each.tokens for each in own) / sum(each.tokens - each.accepted for each in own),
             "ttft_s": statistics.median(each.first_at - each.sent_at for each in own),
+            **_pass_ms(own),
         }
         for name, own in answers.items()
     ]
@@ -165,6 +179,11 @@ def figures(answers: dict[str, list[TimedAnswer]], streams: int, links_s: float)
         rows.append({"server": "floor", "tokens_per_s": 1 / (1 / rate(answers[ONE_DEVICE]) + links_s)})
     best = max((row["tokens_per_s"] for row in rows if row["server"].startswith(PEER)), default=None)
     return [{**row, "ratio": best and row["tokens_per_s"] / best} for row in rows]
+
+
+def _pass_ms(answers: Sequence[TimedAnswer]) -> dict[str, float]:
+    parts = zip(*(one for each in answers for one in each.passes), strict=True)
+    return {name: 1e3 * statistics.mean(seconds) for name, seconds in zip(PASS_PARTS, parts, strict=False)}
 
 
 def _shown(value: Any) -> str:
