@@ -3,7 +3,7 @@
     python -m benchmarks.prefill.alone [--model FILE.gguf] [--text 1834] [--constraint KEY=VALUE] [--json]
 
 Both compute the same prompt at the same time on one core, so that other work on the machine slows them alike. The
-figures are CPU seconds: of the peer with its workers, and of the loop, which takes batches of 512. It needs Linux.
+figures are CPU seconds: of the job's worker, and of the loop, which takes batches of 512. It needs Linux.
 """
 
 from __future__ import annotations
@@ -43,13 +43,13 @@ def _measure(options: argparse.Namespace) -> dict[str, float]:
             job = client.submit(options.model.resolve(), "auto", parse(options.constraint))
             job.wait(TIMEOUT_S)
             job.generate([7, 8], max_tokens=8, ignore_eos=True)  # a job that has answered knows the time of a pass
-            for worker in fleet.workers("a"):
-                for thread in worker.threads():
-                    os.sched_setaffinity(thread.id, {core})
+            worker = max(fleet.workers("a"), key=lambda each: each.memory_info().rss)  # another may be a spare
+            for thread in worker.threads():
+                os.sched_setaffinity(thread.id, {core})
             with closing(Bare(options.model, 1, 1, options.text)) as bare, ThreadPoolExecutor(1) as pool:
-                began_s, library = fleet.cpu_s(), pool.submit(_bare_s, bare, prompt, core)
+                began_s, library = sum(worker.cpu_times()[:2]), pool.submit(_bare_s, bare, prompt, core)
                 job.generate(prompt.tolist(), max_tokens=1)
-                job_s = fleet.cpu_s() - began_s
+                job_s = sum(worker.cpu_times()[:2]) - began_s
     return {"job_s": job_s, "library_s": library.result(), "ratio": library.result() / job_s}
 
 

@@ -77,7 +77,6 @@ class Context:
         self._a, self._hidden = a, held.hidden
         self._context: int | None = None
         self._cut: GraphCut | None = None
-        self._codec = StateCodec(lib, range(a.start, a.end), placement.gpu)
         #: The all-reduces of a stage that has several shards.
         self.sums = GraphSums(held, a) if a.size > 1 else None
         self._gives_final_states = False
@@ -190,6 +189,7 @@ class Context:
     def _open(self, held: GgufSlice, beside: HeadSlice | None, gpu: int | None, max_rows: int) -> None:
         """Create the contexts of the stage and its head, for batches of `max_rows`. Raises MemoryError."""
         a = self._a
+        self._codec = StateCodec(self._lib, range(a.start, a.end), gpu)
         if self._taps.width or a.size > 1 or not (a.first and a.last):
             self._cut = GraphCut(self._lib, a, held.outline, max_rows, self._taps, sums=self.sums)
         if held.has_head:
