@@ -153,3 +153,15 @@ def test_a_hybrid_that_must_go_back_into_loaded_positions_computes_them(tmp_path
     assert cached == 0
     np.testing.assert_allclose(logits, cold, atol=0.01 * np.abs(cold).max())
     model.close()
+
+
+def test_a_prefix_whose_sliding_window_was_overwritten_is_computed_again(tmp_path):
+    model, other = gguf(tmp_path, "gemma3"), PROMPT[:50] + text(5, 1)
+    model.restart(0, 2, tiny_gguf.LAYERS)
+    cold, _ = model.ask(other, user="another")
+    model.ask(PROMPT[:150])
+    model.ask(other[:30] + text(150, 2), user="another")  # frees cells before the prefix, and goes on into its cells
+    logits, cached = model.ask(other)
+    assert cached == 0
+    np.testing.assert_allclose(logits, cold, atol=0.01 * np.abs(cold).max())
+    model.close()

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 #: How many sequences a backend must be able to hold at once, running or in the prefix cache. One that
 #: holds fewer has an attribute `max_sequences`.
 MAX_SEQUENCES: Final = 128
+#: The text of the RequestError of a fork whose source has lost positions. The ring then starts the request anew.
+LOST_PREFIX: Final = "the cached prefix has lost positions of its sliding window"
 
 
 class BatchSlice(NamedTuple):

@@ -501,7 +501,7 @@ class Ring:
         """Fail a request: notify the first stage, which ends it on all stages and reports to its daemon."""
         seq_id, reason = fault
         if self._scheduler is not None:
-            request = self._scheduler.fail(seq_id)
+            request = self._scheduler.fail(seq_id, reason)
             if request is not None:
                 self._end(seq_id)
                 self._emit(FailureEvent(self._epoch, "", reason, fatal=False, request=request))

@@ -13,7 +13,7 @@ from itertools import pairwise
 import msgpack
 
 from mesh.errors import RequestError
-from mesh.worker.backends.contract import BatchSlice
+from mesh.worker.backends.contract import LOST_PREFIX, BatchSlice
 from mesh.worker.backends.ggml.context import Context
 from mesh.worker.backends.ggml.sequence_slots import SequenceSlots
 
@@ -46,6 +46,11 @@ class SequenceCache(SequenceSlots):
     def fork(self, seq_id: int, source: int, position: int, *, move: bool) -> None:
         """Start sequence `seq_id` from the first `position` cached positions of `source`. `move` removes `source`."""
         self._check(source, position)
+        # Also in a cache of full size, llama.cpp reuses the cells that have left a sequence's last window.
+        if (window := self._context.window) and position < self._filled[source]:
+            first = self._call.llama_memory_seq_pos_min(self._memory, self._sequences[source])
+            if first > max(0, position - window + 1):
+                raise RequestError(LOST_PREFIX)
         self.drop(seq_id)
         if move:
             self._sequences[seq_id], self._filled[seq_id] = self._sequences.pop(source), self._filled.pop(source)

@@ -30,7 +30,7 @@ from mesh.protocol.admission import admission_rank
 from mesh.protocol.disk_tier import MIN_DISK_TOKENS
 from mesh.protocol.images import chunk_end
 from mesh.protocol.worker import ResumeRequest, WorkerRequest
-from mesh.worker.backends.contract import MAX_SEQUENCES, BatchSlice
+from mesh.worker.backends.contract import LOST_PREFIX, MAX_SEQUENCES, BatchSlice
 from mesh.worker.ring.cache.snapshots import MIN_SPLIT_PROMPT, PROMPT_TAIL, SnapshotPlanner
 from mesh.worker.ring.frames import ResultFrame, SampledTokens, SamplingSetup, StepFrame
 from mesh.worker.ring.scheduling.chunks import CHUNK, SCORED_CHUNK, PrefillChunker
@@ -198,7 +198,7 @@ class Scheduler:
                 break
         return None
 
-    def fail(self, seq_id: int) -> str | None:
+    def fail(self, seq_id: int, reason: str = "") -> str | None:
         """Remove a failed sequence. Returns its request id, or None if it has already ended or will be recomputed."""
         if self._trees is not None and (stream := self._trees.owner(seq_id)) is not None:
             # Which of its steps in flight still give tokens is unknown, so it starts anew.
@@ -212,6 +212,7 @@ class Scheduler:
         # A stage drops a sequence as soon as it fails there, so a fork that was in flight found nothing to copy.
         lost_source = seq.forked_from and seq.forked_from not in self._running
         has_missed = self._disk is not None and seq_id not in self._streams and self._disk.may_have_missed(seq)
+        has_missed |= reason.endswith(LOST_PREFIX) and not seq.misses
         if not (lost_source or has_missed or seq.is_cancelled):
             self._remove(seq)
             return seq.request_id
