@@ -34,6 +34,7 @@ FOUND = {
     "a request is stopped on a broken channel": 20117,
     "a stage gains layers twice before it resumes": 20178,
     "the only peer that a program still knows moves": 20281,
+    "a forwarded call with a token meets a change of owner": 23075,
 }
 
 

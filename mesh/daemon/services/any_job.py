@@ -190,7 +190,7 @@ class AnyJob:
             return None
         if not self._view.alive(site):
             raise ConnectionLost(f"{site}, which owned job {job}, is lost, and no other site goes on with it yet")
-        if caller.kind == "account":  # only its own site can vouch for it
+        if self._has_identity and caller.through:  # the credential counts only from the site that the user called
             raise NotForwarded(f"job {job} is at {site} now")
         await self._view.remote(site).check_place()
         return Connection(self._view.address(site), self._forwarding_credentials(site, caller, credential))
