@@ -159,6 +159,25 @@ class StripingPipe(Protocol):
 
 
 @runtime_checkable
+class PacingPipe(Protocol):
+    """A pipe that can keep the queue of a slow line short."""
+
+    def spare_line(self, bytes_per_s: float) -> None:
+        """Begin to do so, at this rate; 0 if it is unknown. Idempotent, never blocks."""
+        ...
+
+    @property
+    def due_s(self) -> float:
+        """Seconds until pacing needs the fabric's `progress`; infinite if it does not."""
+        ...
+
+    @property
+    def is_wide(self) -> bool:
+        """Whether the round trip is that of a link between sites."""
+        ...
+
+
+@runtime_checkable
 class BusyPollingPipe(Protocol):
     """A pipe that can wait for a message without its fabric, which takes a third of the calls."""
 

@@ -11,6 +11,7 @@ import pytest
 from transport_harness import connect_pair, until
 
 from transport import Acceptor, ChannelBroken, ChannelClosed, connect_channel, open_fabric
+from transport.channels.pump import pumping
 from transport.tcp.adapt import FIRST_STREAMS
 from transport.tcp.preface import MAGIC, endpoint
 
@@ -129,3 +130,16 @@ def test_a_stream_that_closed_since_the_selector_was_asked_is_passed_over(far_pa
     closed = list(streams(near))
     near.abort()
     assert not any(stream.advance() for stream in closed)
+
+
+@pytest.mark.parametrize("bulk", [False, True])
+def test_a_paced_message_leaves_while_its_sender_does_something_else(far_pair, bulk):
+    sender, receiver = far_pair
+    payload = random.Random(0).randbytes(12 << 20)
+    sender.spare_line(20e6)
+    assert sender.due_s is None
+    sender.send(b"", payload, bulk=bulk)
+    assert sender.due_s is not None
+    with pumping(sender.fabric):
+        assert receiver.receive(60).payload == payload
+    until(lambda: sender.due_s is None, sender.fabric)

@@ -11,11 +11,12 @@ overtaken by everything else. Order holds within a priority, not between the two
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable
 from typing import Any, cast
 
-from transport.base import Buffer, BusyPollingPipe, Fabric, Pipe, StripingPipe, Ticket
+from transport.base import Buffer, BusyPollingPipe, Fabric, PacingPipe, Pipe, StripingPipe, Ticket
 from transport.channels.devices import DevicePayloads
 from transport.channels.emulate import DelayLine
 from transport.channels.heartbeats import Heartbeats
@@ -60,6 +61,7 @@ class Channel:
         self._pipe = pipe
         self._line: DelayLine[Message] | None = DelayLine(delay_s) if delay_s > 0 else None
         self._busy_poll = pipe.busy_poll if self._line is None and isinstance(pipe, BusyPollingPipe) else None
+        self._pacing = pipe if isinstance(pipe, PacingPipe) else None
         self._stash = Stash()
         self._aside = self._stash.messages
         self._sealed = sealed
@@ -102,6 +104,24 @@ class Channel:
         """
         if isinstance(self._pipe, StripingPipe):
             self._pipe.stripe()
+
+    def spare_line(self, bytes_per_s: float = 0.0) -> None:
+        """Pace long messages so that others on a slow line hardly wait: see `transport.tcp.line_pacing`.
+
+        bytes_per_s: the line's measured rate, or 0. It acts on established wide-area TCP links only. Never raises.
+        """
+        if self._pacing is not None:
+            self._pacing.spare_line(bytes_per_s)
+
+    @property
+    def is_wide(self) -> bool:
+        """Whether this is a wide-area TCP link. An emulated delay does not count."""
+        return self._pacing is not None and self._pacing.is_wide
+
+    @property
+    def missing_bytes(self) -> int:
+        """Bytes still to come of the messages that are arriving."""
+        return self._pipe.missing_bytes + (0 if self._codec is None else self._codec.joining_bytes)
 
     @property
     def takes_device(self) -> bool:
@@ -273,14 +293,17 @@ class Channel:
 
     @property
     def due_s(self) -> float | None:
-        """Seconds until `poll` has something to do even if nothing arrives (a delayed message, a heartbeat), or
-        None.
+        """Seconds until `poll` has something to do even if nothing arrives (a delayed message, a heartbeat,
+        pacing), or None.
         """
         due_ns = self._line.due_ns if self._line is not None else None
         if self._heartbeats is not None and self._ended is None:
             beat_ns = self._heartbeats.due_ns
             due_ns = beat_ns if due_ns is None else min(due_ns, beat_ns)
-        return None if due_ns is None else max(0.0, (due_ns - self._clock()) / 1e9)
+        due_s = math.inf if due_ns is None else max(0.0, (due_ns - self._clock()) / 1e9)
+        if self._pacing is not None:
+            due_s = min(due_s, self._pacing.due_s)
+        return None if due_s == math.inf else due_s
 
     def _due(self) -> Message | None:
         """Return the next received message whose emulated network delay has passed, or None."""

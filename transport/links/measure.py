@@ -172,7 +172,7 @@ def over(channel: Channel, deadline: float) -> dict[str, float]:
     mark, chunk, sent = _BURST.pack(min(rtts)), bytes(CHUNK_BYTES), 0
     begun = time.monotonic()
     while sent < BURST_BYTES and time.monotonic() - begun < BURST_S and channel.poll() is None:
-        if channel.pending_bytes > _QUEUED_BYTES:
+        if channel.pending_bytes > min(_QUEUED_BYTES, sent // 8):  # a slow line would take seconds for the rest
             channel.fabric.wait(0.001)
             continue
         channel.send(mark, chunk)

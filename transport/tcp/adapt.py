@@ -9,8 +9,10 @@ from collections.abc import Mapping
 from typing import Protocol
 
 from transport.bulk import PIECE_BYTES
-from transport.tcp.bulk_stream import MIN_PIECE_BYTES, UNPACED, BulkStream
+from transport.tcp.bulk_stream import MIN_PIECE_BYTES, BulkStream
+from transport.tcp.congestion import UNPACED
 from transport.tcp.info import TcpInfo
+from transport.tcp.line_pacing import LinePacer
 from transport.tcp.pacing import BulkPacer
 
 FIRST_STREAMS, MOST_STREAMS = 8, 32
@@ -27,6 +29,8 @@ _QUEUE_S, _SETTLED_S = 3e-3, 1.0
 _PIECE_S = 0.1
 _TICK_S, _LOOK_S, _LOOKS = (0.02, 0.25), 0.01, 4
 _URGENT_S = 5.0
+#: On a slower line a single token makes the queue at which `BulkPacer` would slow down.
+_COARSE_BYTES_PER_S = 6.25e6
 #: The two handshake messages do not count as urgent traffic.
 _HANDSHAKE = 2
 
@@ -46,8 +50,25 @@ class AdaptedStreams(Protocol):
         """The number of non-bulk messages sent and received so far."""
         ...
 
+    @property
+    def first_unsent(self) -> bool:
+        """Whether bytes of the pipe's first connection wait for the kernel to accept them."""
+        ...
+
     def first_info(self) -> TcpInfo | None:
         """The kernel's statistics of the pipe's first connection; None until it is established."""
+        ...
+
+    def limit_first(self, bytes_per_s: int) -> None:
+        """Cap the send rate of the pipe's first connection."""
+        ...
+
+    def uses(self, stream: BulkStream) -> bool:
+        """Whether `stream` may take further pieces."""
+        ...
+
+    def refresh(self) -> None:
+        """Update the streams' selector registrations."""
         ...
 
     def wide(self, rtt_s: float) -> bool:
@@ -67,7 +88,13 @@ class BulkController:
         self.pace = BulkPacer()
         #: The combined delivery rate of all streams, in bytes a second.
         self.bytes_per_s = 0.0
-        self._paced: tuple[int, int] | None = None
+        #: The limit of all the pipe's connections together; None unless the pipe is to spare its line.
+        self.line: LinePacer | None = None
+        #: When `line` needs its next sample; infinite while nothing waits to be sent.
+        self.sample_at = math.inf
+        #: The connections that had bytes to send at the last sample.
+        self._backlogged = 1
+        self._paced: tuple[int, ...] = ()
         self._urgent_at = -math.inf
         self._urgent_seen = _HANDSHAKE
         self._tick_at = self._look_at = 0.0
@@ -83,10 +110,31 @@ class BulkController:
         recently.
         """
         self._tick_at = self._look_at = 0.0
+        self.watch_line()
         if self._count_urgent(time.monotonic()):
             info = self._bundle.first_info()
             self.pace.begin(0.0 if info is None else info.bytes_per_s)
             self._apply()
+
+    def watch_line(self) -> None:
+        """Note that a long message is about to be sent. A line that is to be spared is sampled until it has left."""
+        if self.line is not None and self.sample_at == math.inf:
+            self.sample_at = time.monotonic() + _LOOK_S
+            self._apply()
+
+    def _sample_line(self, line: LinePacer, now: float) -> None:
+        bundle = self._bundle
+        found = (bundle.first_info(), *(stream.info() for stream in bundle.streams if stream.open))
+        infos = [info for info in found if info is not None and info.min_rtt_s > 0]
+        rtts = [info.rtt_s for info in infos if info.unsent_bytes]
+        if rtts:
+            min_s, acked = min(info.min_rtt_s for info in infos), sum(info.acked_bytes for info in infos)
+            line.sample(now, rtt_s=sum(rtts) / len(rtts), min_rtt_s=min_s, acked_bytes=acked)
+        else:
+            line.pause()
+        self.sample_at = now + _LOOK_S if rtts or bundle.sending or bundle.first_unsent else math.inf
+        self._backlogged = max(1, len(rtts))
+        self._apply()
 
     def wait(self, until: float) -> None:
         """Open no further TCP connections for bulk data before the time `until`."""
@@ -101,13 +149,15 @@ class BulkController:
         once per round trip. Call it often.
         """
         bundle = self._bundle
+        if self.line is not None and now >= self.sample_at:
+            self._sample_line(self.line, now)
         if now < self._look_at or not bundle.sending:
             return
         first = bundle.first_info()
         if first is None:
             self._look_at = now + _TICK_S[1]
             return
-        infos = {stream: info for stream in bundle.streams if stream.open and (info := stream.info()) is not None}
+        infos = {stream: info for stream in bundle.streams if bundle.uses(stream) and (info := stream.info())}
         min_s = min([first.min_rtt_s, *(info.min_rtt_s for info in infos.values() if info.min_rtt_s > 0)])
         trip_s = min(_TICK_S[1], max(_TICK_S[0], min_s))
         self._look_at = now + max(_LOOK_S, trip_s / _LOOKS)
@@ -121,7 +171,7 @@ class BulkController:
             return
         since, before = self._acked
         self._acked = (now, {stream: info.acked_bytes for stream, info in infos.items()})
-        acked = sum(info.acked_bytes - before.get(stream, 0) for stream, info in infos.items())
+        acked = sum(info.acked_bytes - before.get(stream, info.acked_bytes) for stream, info in infos.items())
         delivered = acked / max(now - since, 1e-3) if since else 0.0
         self.bytes_per_s += 0.3 * (delivered - self.bytes_per_s)
         urgent = self._count_urgent(now)
@@ -146,14 +196,20 @@ class BulkController:
         return now - self._urgent_at < _URGENT_S
 
     def _apply(self) -> None:
-        carrying = [stream for stream in self._bundle.streams if stream.open]
-        rate = self.pace.rate
-        each = UNPACED if rate is None or not carrying else min(UNPACED - 1, max(1, int(rate / len(carrying))))
-        if self._paced == (each, len(carrying)):
+        bundle, rate = self._bundle, self.pace.rate
+        first = each = UNPACED
+        if self.line is not None and self.line.rate is not None:
+            first = each = int(self.line.rate / self._backlogged)
+            rate = rate if self.line.rate > _COARSE_BYTES_PER_S and self._count_urgent(time.monotonic()) else None
+        if (used := sum(map(bundle.uses, bundle.streams))) and rate is not None:
+            each = min(each, max(1, int(rate / used)))
+        if self._paced == (paced := (first, each, used, len(bundle.streams))):
             return
-        self._paced = (each, len(carrying))
-        for stream in carrying:
+        self._paced = paced
+        bundle.limit_first(first)
+        for stream in bundle.streams:
             stream.limit(each)
+        bundle.refresh()
 
     def _grow(self, now: float, min_s: float, infos: Mapping[BulkStream, TcpInfo], again: int) -> None:
         """Open more streams if windows or losses limit the rate, and the link has no queue.

@@ -7,6 +7,7 @@ import socket
 import struct
 from typing import Protocol
 
+from transport.tcp.congestion import limit_rate
 from transport.tcp.connection import TcpConnection
 from transport.tcp.info import TcpInfo
 from transport.tickets import PendingTicket, fresh
@@ -18,8 +19,6 @@ MAX_RECORD_BYTES = 4 << 20
 _READS = 8
 #: Bytes that the kernel accumulates before it wakes a reader in the middle of a piece.
 WAKE_BYTES = 128 << 10
-_SO_MAX_PACING_RATE = 47
-UNPACED = (1 << 32) - 1
 
 #: A record's header: its kind and length, then the piece's number, which counts towards the length.
 RECORD = struct.Struct("<QQ")
@@ -36,6 +35,10 @@ class StreamOwner(Protocol):
     @property
     def ready(self) -> bool:
         """Whether a piece of a bulk message is waiting, and the receiver's flow-control credit allows sending it."""
+        ...
+
+    def uses(self, stream: BulkStream) -> bool:
+        """Whether `stream` may take further pieces."""
         ...
 
     def next(self, most_bytes: int) -> list[tuple[memoryview, PendingTicket | None]] | None:
@@ -117,10 +120,7 @@ class BulkStream:
 
     def limit(self, bytes_per_s: int) -> None:
         """Cap the stream's send rate in the kernel (SO_MAX_PACING_RATE). `transport.tcp.pacing` chooses the rate."""
-        try:
-            self._sock.setsockopt(socket.SOL_SOCKET, _SO_MAX_PACING_RATE, struct.pack("=I", bytes_per_s))
-        except OSError:
-            pass  # a kernel without pacing: tokens wait longer
+        limit_rate(self._sock, bytes_per_s)
 
     def steady(self, steady: bool) -> None:
         """Choose the congestion control: CUBIC or Reno if `steady` (a stable rate and no losses), otherwise BBR.
@@ -141,7 +141,7 @@ class BulkStream:
 
     def watch(self) -> None:
         """Update the events for which this stream is registered with the selector."""
-        self._connection.watch(reads=not self.finished, writes=self.open and self._bundle.ready)
+        self._connection.watch(reads=not self.finished, writes=self._bundle.ready and self._bundle.uses(self))
 
     def shut(self) -> None:
         """Shut down the sending half of the connection."""
@@ -184,7 +184,7 @@ class BulkStream:
         moved = False
         while True:
             if not self._out:
-                if self.finished:
+                if not self._bundle.uses(self):
                     return moved
                 piece = self._bundle.next(self.piece_bytes)
                 if piece is None:

@@ -54,6 +54,10 @@ class FirstConnection(Protocol):
         """The kernel's statistics of the first connection; None until it is established."""
         ...
 
+    def limit_first(self, bytes_per_s: int) -> None:
+        """Cap the send rate of the pipe's first connection."""
+        ...
+
     def queue(self, view: memoryview, ticket: PendingTicket | None) -> None:
         """Queue bytes for sending on the pipe's main TCP connection."""
         ...
@@ -149,6 +153,13 @@ class Bundle:
         self._sources.append(source)
         self._begin_apart()
         self.refresh()
+
+    def uses(self, stream: BulkStream) -> bool:
+        """Whether `stream` may take further pieces: a slow line needs only a few streams."""
+        line = self.adapting.line
+        if line is None or line.rate is None:
+            return stream.open
+        return stream in [each for each in self.streams if each.open][: line.streams]
 
     def next(self, most_bytes: int) -> list[tuple[memoryview, PendingTicket | None]] | None:
         """Encrypt and return the next piece of bulk data as a wire record; None without one, or without credit
@@ -324,9 +335,18 @@ class Bundle:
 
     # -- for `BulkController`
 
+    @property
+    def first_unsent(self) -> bool:
+        """Whether bytes of the pipe's first connection wait for the kernel to accept them."""
+        return self._pipe.unsent
+
     def first_info(self) -> TcpInfo | None:
         """The kernel's statistics of the pipe's first connection; None until it is established."""
         return self._pipe.info()
+
+    def limit_first(self, bytes_per_s: int) -> None:
+        """Cap the send rate of the pipe's first connection."""
+        self._pipe.limit_first(bytes_per_s)
 
     def wide(self, rtt_s: float) -> bool:
         """Whether the round-trip time is long enough to make separate bulk streams worthwhile."""

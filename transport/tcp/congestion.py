@@ -9,12 +9,16 @@ that carry no stripes go back to the `system_default`.
 from __future__ import annotations
 
 import socket
+import struct
 from contextlib import suppress
 from typing import Final, Protocol
 
 UNPACED_CONGESTION: Final = "reno"
 _OPTION: Final[int | None] = getattr(socket, "TCP_CONGESTION", None)
 _NAME_BYTES: Final = 16
+_SO_MAX_PACING_RATE: Final = 47
+#: The rate that stands for no limit.
+UNPACED: Final = (1 << 32) - 1
 
 
 class TunableSocket(Protocol):
@@ -33,6 +37,12 @@ def choose_congestion(sock: TunableSocket, name: str) -> None:
 def unpaced(sock: TunableSocket) -> None:
     """Make a socket send without pacing. Call it before the socket connects, or accepts connections."""
     choose_congestion(sock, UNPACED_CONGESTION)
+
+
+def limit_rate(sock: TunableSocket, bytes_per_s: int) -> None:
+    """Cap a socket's send rate. Nothing happens if the kernel has no pacing."""
+    with suppress(OSError):
+        sock.setsockopt(socket.SOL_SOCKET, _SO_MAX_PACING_RATE, struct.pack("=I", bytes_per_s))
 
 
 def congestion_in_use(sock: socket.socket) -> str:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 #: Offsets of the fields that are read; the structure only ever grows at its end.
 _BACKOFF, _UNACKED, _LAST_DATA_RECV, _LAST_ACK_RECV = 4, 24, 52, 56
 _RTT, _RETRANSMITTED, _ACKED, _RECEIVED, _MIN_RTT, _SEGMENTS, _DELIVERY = 68, 100, 120, 128, 148, 156, 160
-_REORDERED = 224
+_UNSENT, _REORDERED = 144, 224
 _SIZE = 232
 _U32, _U64 = struct.Struct("=I"), struct.Struct("=Q")
 _OPTION = getattr(socket, "TCP_INFO", None)
@@ -35,6 +35,8 @@ class TcpInfo(NamedTuple):
     probing: bool
     #: Whether segments wait for their acknowledgement.
     in_flight: bool = False
+    #: Bytes that the kernel has accepted and not yet sent.
+    unsent_bytes: int = 0
 
 
 def silence_s(infos: Iterable[TcpInfo | None]) -> float:
@@ -89,4 +91,5 @@ def tcp_info(sock: socket.socket) -> TcpInfo | None:
         silent_ms * 1e-3,
         data[_BACKOFF] > 0 and unacked == 0,
         unacked > 0,
+        _U32.unpack_from(data, _UNSENT)[0],
     )

@@ -6,6 +6,7 @@ stripes.
 
 from __future__ import annotations
 
+import math
 import selectors
 import socket
 import time
@@ -17,8 +18,10 @@ from transport.errors import AddressError, ChannelBroken, ChannelClosed, FrameEr
 from transport.tcp.adapt import MOST_STREAMS
 from transport.tcp.bulk_stream import BULK, WAKE_BYTES
 from transport.tcp.bulk_streams import Bundle, number_of
+from transport.tcp.congestion import limit_rate
 from transport.tcp.connection import CONNECT_S, TcpConnection
 from transport.tcp.info import TcpInfo, silence_s
+from transport.tcp.line_pacing import LinePacer
 from transport.tcp.preface import FIRST_SUBFLOW
 from transport.tcp.receive import Receiver
 from transport.tcp.records import (
@@ -42,6 +45,8 @@ from transport.tickets import DONE, PendingTicket, again, flat, size_bytes
 #: Messages up to this size are joined and sent by one call; longer ones use scatter-gather I/O without a copy. Copying
 #: 64 KiB costs 5 us.
 _JOIN_BYTES = 64 * 1024
+#: A message that takes longer than this on a spared line is paced, and not striped: stripes leave all at once.
+_BURST_S = 0.03
 
 
 class TcpDriver(Protocol):
@@ -113,8 +118,12 @@ class TcpPipe:
             raise ValueError(f"a message of {length} bytes exceeds {MAX_MESSAGE_BYTES}; send it in pieces")
         number = self._sent_messages
         self._sent_messages += 1
+        line = self.bundle.adapting.line
+        is_long = line is not None and length > _BURST_S * (line.rate or math.inf)
+        if is_long or length > _JOIN_BYTES:
+            self.bundle.adapting.watch_line()
         # A backlog on the first connection would hold a striped message up at the other end.
-        if self.subflows.members and not self._out and self.subflows.send(number, parts, length):
+        if self.subflows.members and not (self._out or is_long) and self.subflows.send(number, parts, length):
             return DONE
         if self._receiver.order is not None:
             self.subflows.first.sent(time.monotonic())
@@ -163,6 +172,23 @@ class TcpPipe:
             self._send_figure(CREDIT, OFFER_WIDE if self._is_wide() else OFFER_NEAR)
         else:
             self._open_subflows()
+
+    def spare_line(self, bytes_per_s: float) -> None:
+        """Keep the line's queue short from now on, if the link is wide: see `transport.tcp.line_pacing`."""
+        info = None if self._released or self.bundle.adapting.line is not None else self.info()
+        if info is not None and self.bundle.wide(info.min_rtt_s):
+            self.bundle.adapting.line = LinePacer(bytes_per_s)
+            self._driver.sends_bulk(self)
+
+    @property
+    def due_s(self) -> float:
+        """Seconds until pacing needs the fabric's `progress`; infinite if it does not."""
+        return math.inf if self._released else max(0.0, self.bundle.adapting.sample_at - time.monotonic())
+
+    @property
+    def is_wide(self) -> bool:
+        """Whether the round trip is that of a link between sites."""
+        return not self._released and self._is_wide()
 
     def _is_wide(self) -> bool:
         window = self.subflows.first.read(time.monotonic())
@@ -306,6 +332,10 @@ class TcpPipe:
     def info(self) -> TcpInfo | None:
         """The kernel's statistics of the first connection; None until it is established."""
         return None if self._connection.connecting else self._connection.info()
+
+    def limit_first(self, bytes_per_s: int) -> None:
+        """Cap the send rate of the pipe's first connection."""
+        limit_rate(self._connection.sock, bytes_per_s)
 
     # -- driven by the fabric
 
