@@ -1,4 +1,4 @@
-"""Reports on stderr why a token stream has paused while its job recovers from a failure."""
+"""Reports on stderr why a token stream pauses: its prompt takes long, or its job recovers from a failure."""
 
 from __future__ import annotations
 
@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 
 #: The job's state is polled after this long without a token, and then at this interval.
 QUIET_S: Final = 1.0
+#: The wait for the first token is reported at this interval.
+FIRST_TOKEN_S: Final = 15.0
 
 
 def reporting_pauses(job: Job, stream: Stream) -> Iterator[Chunk]:
@@ -44,14 +46,15 @@ class _PauseReporter:
         self._within_line = False
         #: The recovery that was reported, and when its last line was printed.
         self._meter: LoadMeter | None = None
-        self._printed_s = 0.0
+        self._printed_s = self._token_s
+        self._has_begun = False
 
     def arrived(self, text: str) -> None:
         """Record that a chunk arrived and is about to be printed. Reports the end of a pause."""
         with self._lock:
             if self._meter is not None:
                 note(f"resumed after {duration(time.monotonic() - self._token_s)}")
-            self._meter, self._token_s = None, time.monotonic()
+            self._meter, self._token_s, self._has_begun = None, time.monotonic(), True
             self._within_line = not text.endswith("\n") if text else self._within_line
 
     def run(self) -> None:
@@ -66,7 +69,12 @@ class _PauseReporter:
             return
         with self._lock:
             now_s = time.monotonic()
-            if status.state != "recovering" or token_s != self._token_s or self.over.is_set():
+            if token_s != self._token_s or self.over.is_set():
+                return
+            if status.state != "recovering":
+                if not self._has_begun and now_s - self._printed_s >= FIRST_TOKEN_S:
+                    self._printed_s = now_s
+                    note(f"waiting for the first token: {duration(now_s - token_s)} so far")
                 return
             first = self._meter is None
             self._meter = self._meter or LoadMeter(status, now_s)

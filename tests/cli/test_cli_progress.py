@@ -1,5 +1,6 @@
 """What commands say while they wait, and when they give up. Jobs are scripted, and time is virtual."""
 
+import queue
 import threading
 from dataclasses import replace
 from functools import partial
@@ -119,6 +120,19 @@ def test_a_pause_in_an_answer_is_said_if_a_recovery_is_its_reason(state, monkeyp
         "paused: the job recovers from the loss of nyc, and the answer goes on where it stopped; fra: receiving 25%"
     )
     assert (paused in err and "resumed after" in err) if state == "recovering" else not err
+
+
+def test_a_long_wait_for_the_first_token_is_said(monkeypatch):
+    said = queue.SimpleQueue()
+    for name, value in (("QUIET_S", 0.001), ("FIRST_TOKEN_S", 0.0), ("note", said.put)):
+        monkeypatch.setattr(pauses, name, value)
+
+    def stream():
+        yield Chunk(said.get(timeout=30), [1])
+
+    job = SimpleNamespace(id="j1", mesh=SimpleNamespace(job=lambda job: SimpleNamespace(last=status(0, "ready"))))
+    (chunk,) = pauses.reporting_pauses(job, stream())
+    assert chunk.text.startswith("waiting for the first token")
 
 
 def test_a_pipe_gets_every_round_of_a_training(capsys):

@@ -2,8 +2,10 @@
 
 from contextlib import contextmanager
 from functools import partial
+from itertools import pairwise
 
 import anthropic
+import httpx
 import ollama
 import pytest
 import trio
@@ -247,3 +249,60 @@ async def test_showing_a_model_does_not_start_it(tmp_path, monkeypatch):
     assert (await job.post("/api/show", model="other")).status_code == 404 and not started
     await job.post("/api/generate", model="idle")
     assert started == ["idle"]
+
+
+def slowed(job, wait_s, error=None):
+    """Make a job wait after it has accepted a prompt, and then go on or fail."""
+    generate = job.generate
+
+    async def slowly(*arguments):
+        for event in [each async for each in generate(*arguments)]:
+            yield event
+            if event.prompt_tokens:
+                await trio.sleep(wait_s)
+                if error is not None:
+                    raise error
+
+    job.generate, job.script = slowly, "Yes."
+    return job
+
+
+@pytest.mark.parametrize("stream", [False, True])
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        *(
+            (path, {"messages": [USER], "max_tokens": 9})
+            for path in ("/v1/chat/completions", "/v1/messages", "/api/chat")
+        ),
+        *((path, {"prompt": "Rain?"}) for path in ("/v1/completions", "/api/generate")),
+        ("/v1/responses", {"input": "Rain?"}),
+    ],
+)
+async def test_no_api_is_silent_while_a_first_token_takes_minutes(job, path, body, stream, autojump_clock):
+    app, sent_s = slowed(job, 120).app(), [trio.current_time()]
+
+    async def watched(scope, receive, send):
+        await app(scope, receive, lambda message: sent_s.append(trio.current_time()) or send(message))
+
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(watched), base_url="http://127.0.0.1") as http:
+        answer = await http.post(path, json={"model": "tiny", "stream": stream, **body})
+    assert answer.status_code == 200 and (stream or "Yes." in str(answer.json()))
+    assert max(b - a for a, b in pairwise(sent_s)) < (6 if stream else 30) < sent_s[-1] - sent_s[0]
+
+
+@pytest.fixture
+def eager(monkeypatch):
+    monkeypatch.setattr("mesh.daemon.http.slow_answers.FIRST_S", 0.0)
+    monkeypatch.setattr("mesh.daemon.http.events._SILENT_S", 0.0)
+
+
+def test_clients_read_past_keep_alives(job, eager):
+    with listening(slowed(job, 0.05).app()) as url, ollama.Client(url) as client:
+        assert client.chat("tiny", [USER]).message.content == "Yes."
+        assert "".join(each.message.content for each in client.chat("tiny", [USER], stream=True)) == "Yes."
+
+
+def test_a_failure_after_a_keep_alive_does_not_pass_for_an_answer(job, eager):
+    with listening(slowed(job, 0.05, JobFailed("gone")).app()) as url, pytest.raises(httpx.RemoteProtocolError):
+        httpx.post(f"{url}/v1/completions", json={"prompt": "Rain?"}, timeout=60, trust_env=False)

@@ -20,6 +20,7 @@ from mesh.daemon.http.choice import ChoiceState, Piece
 from mesh.daemon.http.events import LAST_EVENT_ID, Event, EventIds, EventStream, Framing, response_id_of
 from mesh.daemon.http.middleware import AuthenticatedRequest, AuthMiddleware
 from mesh.daemon.http.monitoring.traces import traced
+from mesh.daemon.http.slow_answers import SlowAnswer
 from mesh.daemon.http.tool_calls import ToolCalls
 from mesh.daemon.services.any_job import JobLocation
 from mesh.daemon.trust.guard import Caller
@@ -201,10 +202,11 @@ class ApiHandlers:
         async def collect(index: int, event: mesh_pb2.GenerateEvent) -> None:
             choices[index].add(event)
 
-        if body["stream"]:
-            return stream
-        await self._generate(routed, call, collect)
-        return JSONResponse(response.whole())
+        async def whole() -> ASGIApp:
+            await self._generate(routed, call, collect)
+            return JSONResponse(response.whole())
+
+        return stream if body["stream"] else SlowAnswer(whole, response.framing.error)
 
     async def _stream(
         self,

@@ -20,7 +20,7 @@ from mesh.errors import RequestError
 
 LAST_EVENT_ID = "last-event-id"
 _EVENT_ID = re.compile(r"([0-9a-f]{24}):([0-9]{1,9}(?:\.[0-9]{1,9})*)")
-_HEADERS = [
+UNBUFFERED = [
     (b"cache-control", b"no-cache"),
     (b"x-accel-buffering", b"no"),  # otherwise nginx buffers the stream
 ]
@@ -41,8 +41,8 @@ class Framing(NamedTuple):
     event: Callable[[Event, str], str]
     #: Turns an error into an event.
     error: Callable[[Exception], Event]
-    #: Formats a keep-alive that says what the request waits for, and that clients ignore; None if the API has none.
-    idle: Callable[[str], str] | None = None
+    #: Formats a keep-alive that says what the request waits for, and that clients ignore.
+    idle: Callable[[str], str]
     #: The text that ends the stream.
     end: str = ""
     content_type: str = "text/event-stream; charset=utf-8"
@@ -115,12 +115,12 @@ class EventStream:
 
     async def waiting(self, for_what: str = "") -> None:
         """Send a keep-alive, so that neither the client nor a proxy closes an idle connection."""
-        if self._framing.idle is not None and (self.begun or trio.current_time() >= self._due_s):
+        if self.begun or trio.current_time() >= self._due_s:
             await self._write(self._framing.idle(for_what))
 
     async def beat(self) -> None:
         """Send a keep-alive whenever nothing else was sent for `BEAT_S`, until cancelled."""
-        while self._framing.idle is not None:
+        while True:
             await trio.sleep_until(self._due_s)
             if trio.current_time() >= self._due_s:
                 await self.waiting()
@@ -135,6 +135,6 @@ class EventStream:
         self._due_s = trio.current_time() + BEAT_S
         if not self.begun:
             self.begun = True
-            headers = [(b"content-type", self._framing.content_type.encode()), *_HEADERS]
+            headers = [(b"content-type", self._framing.content_type.encode()), *UNBUFFERED]
             await self._send({"type": "http.response.start", "status": 200, "headers": headers})
         await self._send({"type": "http.response.body", "body": text.encode(), "more_body": True})

@@ -26,6 +26,7 @@ from mesh.daemon.http.errors import message_of
 from mesh.daemon.http.events import Event, Framing
 from mesh.daemon.http.middleware import AuthenticatedRequest, AuthMiddleware, Handler
 from mesh.daemon.http.pooling import with_list
+from mesh.daemon.http.slow_answers import kept_alive
 from mesh.daemon.http.tool_calls import ToolCall
 from mesh.daemon.services.any_job import JobLocation
 from mesh.daemon.trust.guard import Caller
@@ -40,6 +41,7 @@ from mesh.wire.v1 import mesh_pb2
 _API_VERSION = "0.12.11"
 #: Ollama's own clients add this tag to a name that has none.
 _LATEST = ":latest"
+_NDJSON = "application/x-ndjson"
 _FAMILY = "isthmus"
 _DETAILS = {
     **dict.fromkeys(("parent_model", "format", "parameter_size", "quantization_level"), ""),
@@ -69,8 +71,8 @@ class Ollama(ApiHandlers):
             route("GET", "tags", self.tags, "Jobs"),
             route("GET", "ps", self.running, "Jobs"),
             route("GET", "version", _version, "Jobs"),
-            route("POST", "embed", self.embed, "Generate"),
-            route("POST", "embeddings", self.embedding, "Generate"),
+            route("POST", "embed", kept_alive(self.embed, _error), "Generate"),
+            route("POST", "embeddings", kept_alive(self.embedding, _error), "Generate"),
             *(route("POST", path, partial(_refuse, _NO_FILES), "Jobs") for path in ("pull", "push", "create", "copy")),
             route("DELETE", "delete", partial(_refuse, _NO_FILES), "Jobs"),
         ]
@@ -178,11 +180,14 @@ async def _refuse(why: str, call: AuthenticatedRequest) -> ASGIApp:
 class OllamaReply:
     """A response in Ollama's format to a chat or a prompt, with one choice. Implements `endpoints.ApiResponse`."""
 
-    framing = Framing(lambda event, _: f"{to_json(event).decode()}\n", _error, content_type="application/x-ndjson")
-
     model: str
     chat: bool
     choices: list[ChoiceState]
+
+    @property
+    def framing(self) -> Framing:
+        """Lines of JSON. Clients parse every line, so a keep-alive is a piece of the answer without text."""
+        return Framing(lambda event, _: _line(event), _error, lambda _: _line(self._document()), content_type=_NDJSON)
 
     def whole(self) -> Event:
         """Build the JSON body of a non-streaming response."""
@@ -231,6 +236,10 @@ class OllamaReply:
             "eval_count": choice.tokens,
             "eval_duration": max(total_ns - first_ns, 1),  # clients divide by it
         }
+
+
+def _line(event: Event) -> str:
+    return f"{to_json(event).decode()}\n"
 
 
 def _time(unix_s: int) -> str:

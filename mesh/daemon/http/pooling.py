@@ -13,6 +13,7 @@ from starlette.types import ASGIApp
 
 from mesh.daemon.http.endpoints import ApiHandlers
 from mesh.daemon.http.middleware import AuthenticatedRequest, AuthMiddleware
+from mesh.daemon.http.slow_answers import kept_alive
 from mesh.protocol.pooling import vector_of
 from mesh.wire.v1 import mesh_pb2
 
@@ -23,8 +24,8 @@ class PoolingApi(ApiHandlers):
     def routes(self, auth: AuthMiddleware) -> list[BaseRoute]:
         """The Starlette routes of this API, each behind `auth`."""
         return [
-            Route("/v1/embeddings", auth.guard(self.embeddings, "Generate"), methods=["POST"]),
-            Route("/v1/rerank", auth.guard(self.rerank, "Generate"), methods=["POST"]),
+            Route("/v1/embeddings", auth.guard(kept_alive(self.embeddings), "Generate"), methods=["POST"]),
+            Route("/v1/rerank", auth.guard(kept_alive(self.rerank), "Generate"), methods=["POST"]),
         ]
 
     async def embeddings(self, call: AuthenticatedRequest) -> ASGIApp:

@@ -342,7 +342,8 @@ class RequestManager:
                     return False
                 self._job.raise_if_unavailable()
                 loads, steps = self._job.steps != steps, self._job.steps
-                emit(mesh_pb2.GenerateEvent(working=loads, waiting_for=self._job.waiting))
+                works = self.worked_s > trio.current_time() - HEARTBEAT_S  # on the requests ahead of this one
+                emit(mesh_pb2.GenerateEvent(working=loads or works, waiting_for=self._job.waiting))
                 await self.changed()
         finally:
             self._queue.remove(request)
