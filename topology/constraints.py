@@ -23,7 +23,7 @@
 | `kv_cache` | "auto", "float16", "q8_0" | the format of llama.cpp's KV caches; "auto" (default): float16, and q8_0 where only that keeps the model on accelerators |
 | `host_experts` | true or false | whether a GPU may keep experts in host memory where a mixture of experts does not fit; default true |
 | `images` | true or false | whether the vision encoder of a model runs; default: if a plan with it is found; see `topology.search.vision` |
-| `codes` | "bfloat16", "fp8", "int8" | lossy codes that hidden states may travel in where bandwidth is the limit |
+| `codes` | "lossless", or some of "bfloat16", "fp8", "int8", "int8-outliers" | the encodings that hidden states may travel in where bandwidth is the limit. Default: "int8-outliers" for quantised weights, else none; see `topology.network.encodings` |
 | `context` | integer >= 1 | tokens to size KV caches for; default min(model's, 2048), and more where memory is free: see `topology.cache_size` |
 | `concurrency` | integer >= 1 | requests of that context whose KV caches fit at once; default 1, and more in the same way |
 | `standbys` | integer >= 0 | devices that hold a shard's weights beside the one that serves it; default 0 |
@@ -68,8 +68,10 @@ FORMATS: Final = ("float32", "bfloat16", "float16", "q8_0")
 LOSSLESS: Final = "lossless"
 #: Values of `kv_cache`.
 KV_CACHES: Final = ("auto", "float16", QUANTISED_CACHE)
-#: Lossy encodings of hidden states, most accurate first, with bytes per element. 128 elements share a 4-byte scale.
-CODES: Final = {"bfloat16": 2.0, "int8": 1 + 4 / 128, "fp8": 1 + 4 / 128}
+#: The encoding of hidden states that quantised weights get on slow links.
+DEFAULT_CODE: Final = "int8-outliers"
+#: Lossy encodings of hidden states, most accurate first, with bytes per element. 128 elements share 4 further bytes.
+CODES: Final = {"bfloat16": 2.0, DEFAULT_CODE: 1 + 4 / 128, "int8": 1 + 4 / 128, "fp8": 1 + 4 / 128}
 #: Bounds of `priority`.
 PRIORITIES: Final = (-100, 100)
 
@@ -150,6 +152,8 @@ class Constraints:
             raise ConstraintError(
                 f"kv_cache={self.kv_cache} is llama.cpp's, and backend is {self.backend!r}: leave one of them out"
             )
+        if LOSSLESS in self.codes and len(self.codes) > 1:
+            raise ConstraintError("codes has lossless beside a lossy encoding: leave one of them out")
         if self.trusted_layers is not None and not self.pinned:
             raise ConstraintError("trusted_layers needs trusted_sites or private: set one of them")
         if self.objective is not None and self.min_latency not in ("medium", _latency_of(self.objective)):
@@ -203,6 +207,11 @@ class Constraints:
     def backends(self) -> tuple[str, ...]:
         """The backends that the user allows; empty if the user did not restrict them."""
         return (self.backend,) if isinstance(self.backend, str) else self.backend or ()
+
+    @property
+    def lossy(self) -> bool:
+        """Whether the user names lossy encodings for hidden states."""
+        return bool(self.codes) and LOSSLESS not in self.codes
 
     @property
     def pinned(self) -> bool:
@@ -266,7 +275,7 @@ _CHECKS: Final[dict[str, Check]] = {
     "trusted_sites": checks.texts,
     "trusted_layers": checks.count,
     "needs": checks.words(NEEDS),
-    "codes": checks.words(CODES),
+    "codes": checks.words((*CODES, LOSSLESS)),
     "concurrency": checks.count,
     "standbys": checks.count_or_none,
     "mirror": checks.flag,

@@ -151,6 +151,10 @@ class Site:
     widens: bool = False
     #: Whether its release runs tensor-parallel shards of llama.cpp, and can own a job that has some.
     ggml_shards: bool = False
+    #: Whether its links get no `topology.constraints.DEFAULT_CODE`: its release lacks that, or it emulates distance.
+    lossless: bool = False
+    #: The bytes/s that it relays at most, for all pairs together; 0 if unknown.
+    relay_bandwidth: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

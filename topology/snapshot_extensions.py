@@ -13,7 +13,16 @@ from typing import Any, Final
 
 EXTENSIONS: Final = "extensions"
 #: The later fields of `Site`, `Device` and `Decoding`. Each has a default that is false.
-_LATER: Final = ("widens", "ggml_shards", "shared_memory", "host", "quantised_cache", "launch_s")
+_LATER: Final = (
+    "widens",
+    "ggml_shards",
+    "lossless",
+    "relay_bandwidth",
+    "shared_memory",
+    "host",
+    "quantised_cache",
+    "launch_s",
+)
 
 
 def take_extensions(entries: Iterable[tuple[str, dict[str, Any]]]) -> dict[str, Any]:

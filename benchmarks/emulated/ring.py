@@ -36,7 +36,7 @@ from mesh.worker.ring.epoch_channel import EpochChannel
 from mesh.worker.ring.links import RingChannels
 from mesh.worker.ring.step_loop import StepLoop
 from topology.model import MAX_DRAFTED
-from transport import Message
+from transport import Channel, Message
 from transport.place import LOOPBACK
 
 _EPOCH: Final = (1, "emulated")
@@ -125,6 +125,13 @@ class _WiredChannels(RingChannels):
     def open(self, neighbours: Iterable[Neighbour], counter: int = 0) -> None:
         if any(neighbours):
             self.previous, self.next = cast("tuple[EpochChannel, EpochChannel]", self._ends)
+
+    @property
+    def channels(self) -> list[Channel]:
+        return []
+
+    def spare_lines(self, onward_bytes_per_s: float) -> None:
+        """Do nothing: a wire has no router's queue."""
 
     def end_epoch(self) -> None:
         self.previous = self.next = None

@@ -21,7 +21,7 @@ from benchmarks.placement.case import CaseError, parse_case
 from benchmarks.placement.flow import SINK, SOURCE, Layout, Machine, Pool, Throughput, bound_tokens_per_s, measure
 from topology import Device, Link, ModelSpec, NoFeasiblePlan, Site, Snapshot, Stage, partition
 from topology.cost.memory import needed_bytes
-from topology.search.rings.assembler import coded_bytes
+from topology.network.encodings import coded_bytes
 from topology.snapshot import Decoding
 
 #: Tokens that KV caches are sized for: a prompt and an answer of the cases' workload.

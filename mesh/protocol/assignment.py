@@ -105,6 +105,8 @@ class Assignment:
     prefix_folder: tuple[Any, ...] = field(default=(), compare=False)
     #: The bytes that the ring's slowest link carries while the ring prefills one position.
     fetch_bytes_per_row: float = field(default=0.0, compare=False)
+    #: For the first stage: the seconds of one row on the ring's slowest link; 0 if unknown.
+    link_row_s: float = field(default=0.0, compare=False)
 
     def query_heads(self, group: int) -> tuple[int, int]:
         """The shard's range of query heads, where `group` query heads share each KV head.
@@ -183,6 +185,7 @@ def _without_unset(items: list[tuple[str, Any]]) -> dict[str, Any]:
     """Build an assignment's dict, omitting fields that later releases added if they have their default values."""
     later: tuple[str, ...] = ("ggml_device", "host_experts", "host_bytes", "cache_format", "images", "head")
     later += ("head_model", "head_content", "taps", "totals", "disk_tier", "prefix_folder", "fetch_bytes_per_row")
+    later += ("link_row_s",)
     return {name: value for name, value in items if value or name not in later}
 
 

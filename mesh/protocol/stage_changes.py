@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from mesh.protocol.assignment import Assignment
+from topology.constraints import DEFAULT_CODE
 
 
 def extends(before: Assignment, after: Assignment) -> bool:
@@ -26,20 +27,27 @@ def shortens(before: Assignment, after: Assignment) -> bool:
 def _may_change(before: Assignment, after: Assignment) -> bool:
     """Whether a stage's layer range can change in place.
 
-    It cannot with several shards, or with quantised hidden states: those must not be quantised within a stage.
+    It cannot with several shards, or if a cut that stays gets another encoding. Workers of earlier releases, which know
+    the encodings other than the default one, cannot with those.
     """
-    return before.computes_like(after) and after.size == 1 and not (after.code or after.code_in)
+    had, then = ({a.start: a.code_in, a.end: a.code} for a in (before, after))
+    if {*had.values(), *then.values()} - {"", DEFAULT_CODE} or any(
+        had.get(cut, code) != code for cut, code in then.items()
+    ):
+        return False
+    return after.size == 1 and before.computes_like(replace(after, code=before.code, code_in=before.code_in))
 
 
 def lacking(before: Assignment, after: Assignment) -> list[Assignment]:
     """Return assignments for the layers that a worker must load to change from `before` to `after`.
 
-    The new layers in front of its current range, and those behind it, each form a stage of their own.
+    The new layers in front of its current range, and those behind it, each form a stage of their own. A former cut
+    keeps its encoding inside the worker, so the layers behind it get the same numbers as before.
     """
     stages, found = after.stages + 1, []
     after = replace(after, host_experts=0)  # the layers that stay keep as many in host memory as are granted
     if after.start < before.start:
-        found.append(replace(after, end=before.start, stages=stages, vocabulary=(0, 0)))
+        found.append(replace(after, end=before.start, stages=stages, vocabulary=(0, 0), code=before.code_in))
     if before.end < after.end:
-        found.append(replace(after, start=before.end, stage=after.stage + 1, stages=stages))
+        found.append(replace(after, start=before.end, stage=after.stage + 1, stages=stages, code_in=before.code))
     return found

@@ -358,7 +358,7 @@ class AliveEvent:
     steps: int
     #: The totals of decode steps, from which the daemon tracks the device's speed.
     decoded: DecodeTotals = NOTHING_DECODED
-    #: The layers computed so far. This also grows during a step, which may take a minute.
+    #: The layers computed so far. This also grows during a step, and while its rows arrive: each may take a minute.
     layers: int = 0
     #: Whether the worker mirrors a stage and has nearly all of that stage's cached state.
     caught_up: bool = False

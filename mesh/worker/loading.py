@@ -8,7 +8,6 @@ from mesh.errors import WorkerError
 from mesh.models.families import is_encoder
 from mesh.models.files import read_config
 from mesh.models.resolve import resolve
-from mesh.processes.libraries import has_pytorch, needs_pytorch
 from mesh.processes.limits import limited_memory
 from mesh.protocol.assignment import Assignment
 from mesh.worker.backends.contract import Backend, Progress
@@ -25,10 +24,6 @@ def load_stage(assignment: Assignment, former: Backend | None, progress: Progres
     """Load a shard with its backend. Raises ModelError, or WorkerError if weights and KV caches exceed the memory
     grant.
     """
-    if assignment.code or assignment.code_in:
-        if not has_pytorch():
-            raise WorkerError(needs_pytorch("quantising hidden states (`codes`)"))
-        import mesh.worker.activation_quantisation  # noqa: F401  (or the first step would stall while torch is imported)
     load = _loader(assignment, former)
     try:
         with limited_memory(2 * (assignment.memory_bytes + assignment.host_bytes) + LOADING_BYTES):

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from mesh.daemon.network.measuring import WIDE_RTT_S, Figures, LinkMeasurer, best_of, figures
 from mesh.errors import MeshError, PeerUnreachable, RequestError
+from mesh.gossip.links import LinkPublisher
 from mesh.gossip.protocol.rtt import Rtt
 from transport.place import LOOPBACK
 
@@ -178,3 +179,12 @@ async def test_a_probe_that_fails_over_ucx_is_logged_once(caplog):
             await own.answer(["tcp"], bytes(32))
         nursery.cancel_scope.cancel()
     assert caplog.text.count("No such device") == 1
+
+
+async def test_a_home_line_is_measured_on_request_although_its_packet_trains_are_short():
+    own = measuring(gossip := FakeGossip(rtt_s=0.03))
+    with mock.patch.object(own, "_figures", return_value={"tcp": {"rtt_s": 0.03, "bytes": 20_000, "seconds": 0.04}}):
+        assert [await own.choose("b", ["tcp"]) for _ in range(2)] == ["tcp", "tcp"]
+    (sample,), links = gossip.moved, LinkPublisher("a")
+    links.transferred(*sample, 0.0)
+    assert links.bandwidth("b") == pytest.approx(500e3)

@@ -129,3 +129,11 @@ def test_whatever_is_said_no_link_is_faster_than_the_word_of_its_other_end(repor
         word = reports.get(target, {}).get(source)
         if word is not None and word.min_s is not None:
             assert link.rtt_s >= word.min_s
+
+
+def test_a_far_link_without_a_measured_bandwidth_is_no_faster_than_its_sites_others():
+    reports = {one: {other: said() for other in "abc" if other != one} for one in "abc"}
+    reports["a"]["b"] = said(bandwidth=2.5e6)
+    found = look("abc", reports)
+    assert [found[pair].bandwidth for pair in (("a", "c"), ("b", "c"), ("c", "a"))] == [2.5e6, 125e6, 125e6]
+    assert not found["a", "c"].bandwidth_measured

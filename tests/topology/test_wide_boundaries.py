@@ -8,7 +8,7 @@ from test_accelerators import QWEN_8B, card, desktop, device, joined, places, pl
 
 from mesh.daemon.owner.succession.order import needs_protocol_2
 from topology import ModelSpec, NoFeasiblePlan, partition
-from topology.search.rings.assembler import coded_bytes
+from topology.network.encodings import coded_bytes
 
 PLAIN = replace(QWEN_8B, dtype="bfloat16", formats=())
 WIDE = replace(PLAIN, boundary_elements=4 * PLAIN.hidden, boundary_exact_bytes=6144)

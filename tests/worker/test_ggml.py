@@ -3,6 +3,7 @@
 import json
 import subprocess
 import sys
+from dataclasses import replace
 
 import gguf
 import numpy as np
@@ -17,15 +18,18 @@ from mesh.models.files import read_config
 from mesh.models.gguf_header import read_header
 from mesh.models.gguf_parts import parts
 from mesh.protocol.assignment import assignments
+from mesh.protocol.stage_changes import extends
+from mesh.worker.activation_quantisation import to_bfloat16
 from mesh.worker.backends.contract import BatchSlice
+from mesh.worker.backends.extended_stage import extend
 from mesh.worker.backends.ggml.files.checkpoint import Checkpoint
 from mesh.worker.backends.ggml.files.slices import GGUFModel, cut
 from mesh.worker.backends.ggml.sizes import formats
 from mesh.worker.backends.ggml.stage import GgmlStage
 from mesh.worker.backends.pytorch.stage import StageModel
-from mesh.worker.backends.whole_stage import to_bfloat16
 from mesh.worker.loading import load_stage
 from topology import Device, Link, ModelSpec, Site, Snapshot, partition
+from topology.constraints import DEFAULT_CODE
 from topology.snapshot import Decoding
 
 #: Of its larger models: other rotations for layers that see a window.
@@ -165,6 +169,21 @@ def test_states_travel_in_narrow_dtypes_too(tmp_path):
         found = _logits(cut_, [5, 6, 7])
         exact = found if exact is None else exact
         np.testing.assert_allclose(found, exact, rtol=0, atol=0.1 * np.abs(exact).max())
+
+
+@pytest.mark.parametrize("heir", [0, 1])
+def test_a_stage_that_takes_over_its_neighbour_keeps_the_encoding_of_their_cut(tmp_path, heir):
+    alone = whole(write_gguf(tmp_path / "tiny.gguf"), backend="ggml")
+    halves = [
+        replace(alone, stages=2, end=2, code=DEFAULT_CODE),
+        replace(alone, stage=1, stages=2, start=2, code_in=DEFAULT_CODE),
+    ]
+    before = halves[heir]
+    assert extends(before, alone) and not extends(before, replace(before, code="", code_in=""))
+    grown = extend(GgmlStage.load(before), before, alone, load_stage, lambda done, total: None)
+    expected = _logits(map(GgmlStage.load, halves), [5, 6, 7])
+    assert np.array_equal(_logits([grown], [5, 6, 7]), expected)
+    assert not np.array_equal(_logits([GgmlStage.load(alone)], [5, 6, 7]), expected)
 
 
 def test_bfloat16_is_rounded_as_torch_does():

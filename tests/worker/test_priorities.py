@@ -125,10 +125,10 @@ SLOW = 512 * 8 / LONG_S
 class Ring(Cast):
     """A ring over slow links, whose first stage has time for a prompt beside what decodes: it waits for the others."""
 
-    def __init__(self, stages, backend="memory"):
+    def __init__(self, stages, backend="memory", link_row_s=0.0):
         super().__init__([1] * stages, backend=backend)
         for seat in self.seats:
-            seat.a = replace(seat.a, onward_bytes_per_s=SLOW)
+            seat.a = replace(seat.a, onward_bytes_per_s=SLOW, link_row_s=link_row_s)
         self.connect()
 
     def until(self, done, within_s=60.0):
@@ -193,6 +193,20 @@ def test_others_decode_while_a_prompt_waits_and_its_own_tokens_are_right(cast, s
     assert ring.finish("other") == expected(SHORT, 400)
     ring.settle()
     assert (rest(ring), broken(ring)) == ([], [])
+
+
+def test_a_long_turn_after_a_cached_one_lets_tokens_pass_too(cast):
+    ring = cast(2, link_row_s=0.002)
+    ring.start(LONG[:200], 2, request="before").check()
+    ring.finish("before")
+    (way,) = overtaking(ring)
+    ring.start(SHORT, 400, request="other").check()
+    ring.until(lambda: len(ring.last.tokens("other")) > 2)
+    ring.start(LONG, 5).check()
+    ring.until(lambda: way.held)
+    assert StepFrame.decode(way.held[0][0]).parts[0].position == 205
+    ring.until(lambda: way.let_go() or ring.last.tokens())
+    assert (ring.finish(), broken(ring)) == (expected(LONG, 5), [])
 
 
 def test_over_tcp_a_prompt_and_what_decodes_beside_it_get_their_tokens(cast):

@@ -8,9 +8,9 @@ from topology.cost.bounds import bounds
 from topology.cost.stage import TOKEN_BYTES
 from topology.errors import ms
 from topology.model import ModelSpec
+from topology.network.encodings import coded_bytes
 from topology.network.network_model import NetworkModel
 from topology.plan import SLOT
-from topology.search.rings.assembler import coded_bytes
 from topology.search.rings.candidate import Candidate
 from topology.search.rings.pareto import alternatives, figures
 from topology.units import format_bytes
@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
 #: From this factor on, a plan's reasons mention that several rings would give more.
 SEVERAL: Final = 1.25
+#: The beginning of the reason that names the encoding of a worker's hidden states.
+ENCODED: Final = "hidden states leave {} as "
 
 
 def bottleneck(chosen: Candidate, network: NetworkModel, model: ModelSpec) -> str:
@@ -90,9 +92,9 @@ def besides(solution: Solution, displaces: tuple[str, ...]) -> list[str]:
     chosen, lines = solution.chosen, []
     for stage, code in zip(chosen.stages, chosen.codes, strict=False):
         if code:
-            lines.append(
-                f"hidden states leave {stage.rank0.key} as {code}: bandwidth is the limit there, and codes allow it"
-            )
+            asked = solution.search.constraints.codes
+            why = "codes allow it" if asked else "the weights are quantised (codes=lossless forbids it)"
+            lines.append(f"{ENCODED.format(stage.rank0.key)}{code}: bandwidth is the limit there, and {why}")
     twice = sorted({node.key for each in chosen.fits for node in each.nodes if SLOT in node.name})
     if twice:
         lines.append(f"the first and the last stage share devices, half of the memory each: {', '.join(twice)}")

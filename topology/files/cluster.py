@@ -159,6 +159,8 @@ class SiteEntry(Document):
     drained: bool = Field(False, description="Takes no new shards")
     widens: bool = Field(False, description="Runs release 0.1.0, which widens every quantised checkpoint")
     ggml_shards: bool = Field(False, description="Its release runs tensor-parallel shards of llama.cpp")
+    lossless: bool = Field(False, description="Its links get no default encoding, as those of release 0.2.0")
+    relay_bandwidth: float = Field(0.0, ge=0, le=MAX_LINK_BANDWIDTH, description="bytes/s that it relays; 0: no limit")
 
     def site(self) -> Site:
         """Convert this cluster file entry to the planner's `Site`."""
@@ -174,6 +176,8 @@ class SiteEntry(Document):
             drained=self.drained,
             widens=self.widens,
             ggml_shards=self.ggml_shards,
+            lossless=self.lossless,
+            relay_bandwidth=self.relay_bandwidth,
         )
 
 

@@ -37,6 +37,8 @@ class NetworkModel:
     #: The site where the job was submitted, if known.
     origin: str | None = None
     site_prices: Mapping[str, float] = field(default_factory=dict)
+    #: See `topology.snapshot.Site.lossless`.
+    lossless_sites: frozenset[str] = frozenset()
 
     @property
     def sites(self) -> tuple[str, ...]:
@@ -116,4 +118,4 @@ def build_network_model(
             nodes[site.name] = usable
     prices = {site.name: site.price_per_hour for site in sites if within(site.price_per_hour, MAX_PRICE, zero=True)}
     paths = paths_between(snapshot, sorted(nodes), ignore_unreachable, notes)
-    return NetworkModel(nodes, paths, tuple(notes), origin, prices)
+    return NetworkModel(nodes, paths, tuple(notes), origin, prices, frozenset(s.name for s in sites if s.lossless))

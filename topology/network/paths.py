@@ -6,9 +6,10 @@ The figures in a snapshot come from other peers, so each is checked against boun
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from topology.errors import TopologyError
 from topology.network.nodes import within
@@ -33,6 +34,14 @@ LOCAL_RTT_S: Final = 1e-3
 LOCAL_BANDWIDTH: Final = 125e6
 
 
+class Relay(NamedTuple):
+    """The site that relays a path, with the bytes/s of its link onward and those that it relays in all."""
+
+    site: str
+    onward: float
+    limit: float
+
+
 @dataclass(frozen=True, slots=True)
 class Path:
     """The network path from one site to another. For a relayed pair it covers both links and the relay."""
@@ -42,6 +51,7 @@ class Path:
     bandwidth: float
     rtt_s: float
     measured: bool = True
+    relay: Relay | None = None
 
     @property
     def reachable(self) -> bool:
@@ -106,16 +116,43 @@ def paths_between(
         via = links[pair].via
         first, second = dict(direct(pair[0], via))[pair[0], via], dict(direct(via, pair[1]))[via, pair[1]]
         if first.measured and second.measured and first.reachable and second.reachable:
-            paths[pair] = _relayed(first, second)
+            paths[pair] = _relayed(first, second, Relay(via, second.bandwidth, relay_limit(snapshot, via)))
     return paths
 
 
-def _relayed(first: Path, second: Path) -> Path:
+def relay_limit(snapshot: Snapshot, name: str) -> float:
+    """The bytes/s that a site relays at most; infinite if it does not say."""
+    said = (site.relay_bandwidth for site in snapshot.sites if site.name == name)
+    return next((limit for limit in said if within(limit, MAX_LINK_BANDWIDTH)), math.inf)
+
+
+def relay_busy_s(
+    paths: Mapping[tuple[str, str], Path], hops: Sequence[tuple[str, str]], sizes: Sequence[float]
+) -> float:
+    """The seconds that the busiest relay needs when each of `hops` carries its size in bytes; 0 without relays.
+
+    All that a site relays shares its limit. It also shares its uplink, with what the site's own stage sends.
+    """
+    if not any(paths[hop].relay for hop in hops):
+        return 0.0
+    limited_s, uplink_s = defaultdict[str, float](float), defaultdict[str, float](float)
+    for (source, target), size in zip(hops, sizes, strict=True):
+        path = paths[source, target]
+        if path.relay is not None:
+            limited_s[path.relay.site] += size / path.relay.limit
+            uplink_s[path.relay.site] += size / path.relay.onward
+        elif source != target:
+            uplink_s[source] += size / path.bandwidth
+    return max(max(seconds, uplink_s[site]) for site, seconds in limited_s.items())
+
+
+def _relayed(first: Path, second: Path, relay: Relay) -> Path:
     """Combine the links to and from a relay site into one end-to-end path."""
     return Path(
         first.one_way_s + second.one_way_s + RELAY_COST_S / 2,
-        min(first.bandwidth, second.bandwidth),
+        min(first.bandwidth, second.bandwidth, relay.limit),
         first.rtt_s + second.rtt_s + RELAY_COST_S,
+        relay=relay,
     )
 
 

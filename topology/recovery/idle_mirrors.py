@@ -11,9 +11,10 @@ from collections.abc import Collection, Iterator
 from dataclasses import replace
 from typing import Final
 
-from topology.constraints import Constraints
+from topology.constraints import DEFAULT_CODE, Constraints
 from topology.cost.computing import PREFILL_TOKENS
 from topology.cost.stage import TOKEN_BYTES
+from topology.network.encodings import coded_bytes
 from topology.network.network_model import Node
 from topology.plan import Plan, Stage, Standby, device_of
 from topology.recovery.mirror_offer import MirrorOffer
@@ -64,6 +65,7 @@ class _MirroredStage:
 
     def __init__(self, request: PlanRequest, plan: Plan, index: int, idle: Collection[str]) -> None:
         self._plan, self._index, self._stage = plan, index, plan.stages[index]
+        self._code_in = plan.stages[index - 1].code
         formats = held_by(plan)
         formats |= dict.fromkeys(idle, formats[device_of(self._stage.rank0.key)])
         self._network = request.look(request.constraints, reserve=True, dtypes=formats)
@@ -114,6 +116,7 @@ class _MirroredStage:
         return (
             not self._network.price_per_hour([node])
             and self._assembler.trust.may_hold([node.site], stage.start, end=is_end)
+            and not (node.site in self._network.lossless_sites and DEFAULT_CODE in (self._code_in, stage.code))
             and node.kind == stage.rank0.kind
             and node.real_bytes(node.usable_bytes) >= stage.rank0.memory_bytes
             and (len(missing) * model.layer_bytes + ends_bytes) * node.scale <= MAX_FETCHED_BYTES
@@ -131,7 +134,7 @@ class _MirroredStage:
         if source.kind != "cpu" and (source.site, served.site) in self._by_ucx:
             return False  # the states go from device to device, and a mirror would need a copy on the host
         paths = (self._network.path(source.site, site) for site in (served.site, node.site))
-        send_s = sum(self._plan.model.activation_bytes / path.bandwidth for path in paths)
+        send_s = sum(coded_bytes(self._plan.model, self._code_in) / path.bandwidth for path in paths)
         return send_s <= max(map(self._row_s, self._plan.stages))
 
     def _through_s(self, site: str) -> float:

@@ -48,7 +48,7 @@ def spread(request: PlanRequest, plain: Plan, positions: int) -> Solution | None
     previous, constraints = request.previous, request.constraints
     assert previous is not None, "only a running job can lose a stage"
     offloads = any(shard.host_experts for shard in (*previous.shards, *plain.shards))
-    if offloads or constraints.codes or plain.standbys or plain.displaces:
+    if offloads or constraints.lossy or plain.standbys or plain.displaces:
         return None
     if len(plain.stages) != constraints.stages and constraints.stages is not None:  # the loss made that impossible
         constraints = replace(constraints, stages=None, shards=None)

@@ -16,6 +16,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Final
 
+from topology.constraints import DEFAULT_CODE
 from topology.cost.stage import TOKEN_BYTES, fit
 from topology.network.network_model import NetworkModel, Node
 from topology.plan import Standby
@@ -89,6 +90,8 @@ class _Covered:
         stages = self.ring.stages
         stage = stages[self.index]
         if not self.assembler.trust.may_hold([node.site], stage.start, end=self.index in (0, len(stages) - 1)):
+            return None
+        if node.site in self.network.lossless_sites and DEFAULT_CODE in (stages[self.index - 1].code, stage.code):
             return None
         options = [each for each in (self._copy(node), self._whole(node)) if each is not None]
         if not options:

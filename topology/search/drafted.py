@@ -54,12 +54,13 @@ def expected(candidate: Candidate, model: ModelSpec) -> Window:
     rows_s = [n * (each.prefill_layer_s + each.prefill_layer_network_s) / PREFILL_TOKENS for each, n in stages]
     if drafting is None:
         return _with_head(candidate, model, math.fsum(rows_s))
+    row_s = math.fsum(rows_s) + candidate.carried_s
     costs = DraftCosts(
         pass_s=candidate.token_s,
         step_s=candidate.slowest_s if len(stages) > 1 else math.inf,
-        row_s=math.fsum(rows_s),
+        row_s=row_s,
         draft_s=drafting.weight_bytes / _real_speed(first, model) + drafting.layers * overhead_s((first,)),
-        row_share=max(rows_s) / math.fsum(rows_s),
+        row_share=max(*rows_s, candidate.slowest_link_s) / row_s,
     )
     return best_windows([drafting.chance] * MOST, MOST, costs)
 

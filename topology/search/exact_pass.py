@@ -69,17 +69,17 @@ class SearchPass:
 
         For throughput they hold how long the link is busy, instead of the latency.
         """
-        exact, model = self.exact, self.exact.assembler.model
+        exact = self.exact
         tokens = min(PREFILL_TOKENS, exact.assembler.context) if self.policy == "prefill" else 1
-        size = tokens * model.activation_bytes
         shape = (len(exact.sites), len(exact.sites))
         hop, closing = np.full(shape, math.inf), np.full(shape, math.inf)
         for (i, a), (j, b) in itertools.product(enumerate(exact.sites), repeat=2):
             path = exact.network.path(a, b)
-            carried_s = model.activation_bytes / path.bandwidth
+            size = exact.assembler.hidden_bytes(a, b)
+            carried_s = size / path.bandwidth
             home_s = TOKEN_BYTES / path.bandwidth
             if path.reachable and carried_s <= self.limit_s:
-                hop[i, j] = carried_s if self.combine is np.maximum else exact.assembler.hop_s(a, b, size)
+                hop[i, j] = carried_s if self.combine is np.maximum else exact.assembler.hop_s(a, b, tokens * size)
             if path.reachable and home_s <= self.limit_s:
                 closing[i, j] = home_s if self.combine is np.maximum else exact.assembler.hop_s(a, b, TOKEN_BYTES)
                 if self.policy == "prefill":

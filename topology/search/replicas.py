@@ -17,6 +17,8 @@ from typing import Final
 
 from topology.constraints import Constraints
 from topology.cost.stage import TOKEN_BYTES
+from topology.model import ModelSpec
+from topology.network.encodings import coded_bytes
 from topology.network.network_model import NetworkModel
 from topology.search.pack import Packer
 from topology.search.rings.assembler import Assembler
@@ -160,7 +162,7 @@ def packed(
         if rings is None or any(ring.excess for ring in rings):
             continue
         rings.sort(key=lambda ring: sort_key(ring, requested.effective_objective))
-        own = rates(search.network, search.model.activation_bytes, rings)
+        own = rates(search.network, search.model, rings)
         found = ReplicaSet(tuple(rings), own, (search,) * count)
         better = best is None or found.worth(requested.effective_objective, search.network) < best.worth(
             requested.effective_objective, search.network
@@ -263,18 +265,18 @@ def _rings(
             return None
         rings.append(ring)
         searches.append(search)
-    return ReplicaSet(tuple(rings), rates(network, searches[0].model.activation_bytes, rings), tuple(searches))
+    return ReplicaSet(tuple(rings), rates(network, searches[0].model, rings), tuple(searches))
 
 
-def rates(network: NetworkModel, activation_bytes: int, rings: Sequence[Candidate]) -> tuple[float, ...]:
+def rates(network: NetworkModel, model: ModelSpec, rings: Sequence[Candidate]) -> tuple[float, ...]:
     """The tokens/s of each replica ring when all run at once, maximising the sum within stage and shared link
     limits.
     """
     links: dict[tuple[str, str], Counter[int]] = {}  # bytes of a token, by link and ring
     for index, ring in enumerate(rings):
         ends = [each.nodes[0].site for each in ring.fits]
-        for pair in itertools.pairwise(ends):
-            links.setdefault(pair, Counter())[index] += activation_bytes
+        for pair, stage in zip(itertools.pairwise(ends), ring.stages, strict=False):
+            links.setdefault(pair, Counter())[index] += round(coded_bytes(model, stage.code))
         if len(ends) > 1:
             links.setdefault((ends[-1], ends[0]), Counter())[index] += TOKEN_BYTES
     shared = sorted((pair, uses) for pair, uses in links.items() if len(uses) > 1)

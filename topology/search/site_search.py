@@ -175,8 +175,8 @@ class SiteSearch:
         requested = self.constraints
         if requested.forced or (self.strategy == "tensor_parallelism" and requested.effective_objective != "latency"):
             return []
-        if requested.pinned or requested.codes:
-            return []  # the exact solver models neither devices that hold both ends nor encoded hops
+        if requested.pinned:
+            return []  # the exact solver does not model devices that hold both ends
         if not self.network.sites:
             return []
         widest = 1 if self.strategy == "pipeline" else self.model.max_shards

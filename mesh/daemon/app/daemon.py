@@ -234,6 +234,7 @@ def _control_plane(config: PeerConfig, base: Bootstrap, guard: Guard, data: Data
         control.view,
         control.view.remote,
         stepping=lambda: control.service.stepping,
+        bandwidth=control.view.bandwidth,
         cut=reaching.is_cut,
         listener=reaching.listener,
     )

@@ -50,6 +50,8 @@ def capabilities(config: PeerConfig, devices: list[LocalDevice]) -> dict[str, An
     between = {"local_rtt_s": max(rtts_s)} if rtts_s else {}
     entries = device_entries([local.device for local in devices])
     entry = {"region": config.region, "devices": entries, "relays": config.relay_mbps > 0, "ggml_shards": True}
+    entry["relay_bandwidth"] = config.relay_mbps * 1e6 / 8
+    entry["encodes"] = not config.emulate  # a busy machine's loopback would pass for a slow line
     if config.location is not None:
         entry["location"] = list(config.location)
     if config.serve:

@@ -170,6 +170,7 @@ _ASSIGNED: Mapping[str, tuple[tuple[type, ...], FieldBounds]] = MappingProxyType
         "fetch_bytes_per_row": ((float, int), FieldBounds(0, 1e18)),
         "tells_held": ((bool,), FieldBounds(0, 1)),
         "onward_bytes_per_s": ((float, int), FieldBounds(0, 1e18)),
+        "link_row_s": ((float, int), FieldBounds(0, 1e18)),
         "onward_s": ((float, int), FieldBounds(0, MAX_DELAY_S)),
     }
 )

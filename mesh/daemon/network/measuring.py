@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import random
 import secrets
 import subprocess
@@ -25,7 +26,7 @@ import trio
 
 from mesh.daemon.host.places import Listener, anywhere, inside, refusal
 from mesh.errors import DeadlineExceeded, MeshError, RequestError, WorkerError
-from mesh.gossip.links import MAX_BANDWIDTH, MAX_RTT_S
+from mesh.gossip.links import MAX_BANDWIDTH, MAX_RTT_S, MIN_TRANSFER_BYTES
 from mesh.gossip.protocol.rtt import Rtt
 from mesh.processes.interpreter import python_module
 from transport.place import BindAddress
@@ -170,19 +171,22 @@ class LinkMeasurer:
         makes one.
 
         Without a measurement the choice is TCP between sites, because UCX needs RDMA there, and the first backend
-        within a site. Raises RequestError if `backends` is empty.
+        within a site. Asking about TCP alone has a wide link's bandwidth measured. Raises RequestError if `backends` is
+        empty.
         """
         if not backends:
             raise RequestError(f"{self._site} and {site} share no transport")
         candidates = self._comparable(site, backends)
-        if len(candidates) > 1 and site not in self._chosen and self._measuring is not None:
+        rtt = self._gossip.rtts().get(site)
+        measures = len(candidates) > 1 or (tuple(backends) == ("tcp",) and rtt is not None and rtt.min_s >= WIDE_RTT_S)
+        if measures and site not in self._chosen and self._measuring is not None:
             with trio.move_on_after(START_S + LIMIT_S):  # a probe under way may be of this link, and bars another
                 await self._measuring.wait()
         known = self._chosen.get(site)
         if known is not None and known[1] >= set(candidates) and trio.current_time() - known[0] < CHOICE_AGE_S:
             return known[2] if known[2] in candidates else candidates[0]
         unmeasured = "tcp" if site != self._site and "tcp" in candidates else candidates[0]
-        if len(candidates) > 1 and self._enabled and not (self._on_nodes and site == self._site):
+        if measures and self._enabled and not (self._on_nodes and site == self._site):
             try:
                 return best_of(await self._measure(site, candidates)) or unmeasured
             except MeshError as error:
@@ -214,7 +218,9 @@ class LinkMeasurer:
         if not best:
             raise WorkerError(f"no transport works between {self._site} and {site}")
         if site != self._site:
-            self._gossip.transferred(site, found[best].size_bytes, found[best].seconds)
+            # Gossip ignores short transfers, but on a slow line a few timed packet trains are all that a burst needs.
+            times = math.ceil(MIN_TRANSFER_BYTES / max(found[best].size_bytes, 1))
+            self._gossip.transferred(site, times * found[best].size_bytes, times * found[best].seconds)
             self._gossip.chose(site, best if len(found) > 1 else None, found[best].rtt_s + 2 * self._delay_s(site))
         # One failure may be that of a busy moment, so the next job compares again. A second one stands.
         compared = frozenset(backends if site in self._failed_once else found)

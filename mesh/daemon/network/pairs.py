@@ -12,7 +12,7 @@ Either end may report that a direction is broken: a site that lies about that on
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import combinations
 from statistics import median
 from typing import Final
@@ -21,6 +21,7 @@ import numpy as np
 
 from mesh.gossip.links import LinkReport
 from mesh.gossip.protocol.coordinates import Coordinate, estimate_s
+from topology.network.encodings import LINE_RTT_S
 from topology.network.paths import MAX_LOSS, UNMEASURED_BANDWIDTH, UNMEASURED_RTT_S
 from topology.snapshot import Link
 
@@ -107,7 +108,25 @@ def links_between(
         rtt_s = estimates.of(one, other)
         if rtt_s is not None:
             links += _both(one, other, rtt_s)
-    return tuple(links)
+    return _within_uplinks(links)
+
+
+def _within_uplinks(links: list[Link]) -> tuple[Link, ...]:
+    """Assume of a far link without a measured bandwidth no more than its site has sent to any far site.
+
+    Plans would otherwise prefer exactly those links of a home line that nobody has measured.
+    """
+    sent: dict[str, float] = {}
+    for link in links:
+        if link.bandwidth_measured and link.rtt_s >= LINE_RTT_S:
+            sent[link.source] = max(link.bandwidth, sent.get(link.source, 0.0))
+
+    def bounded(link: Link) -> Link:
+        is_guess = not link.bandwidth_measured and link.rtt_s >= LINE_RTT_S
+        uplink = sent.get(link.source, link.bandwidth)
+        return replace(link, bandwidth=uplink) if is_guess and uplink < link.bandwidth else link
+
+    return tuple(map(bounded, links))
 
 
 def transport_of(link: Link, only_ucx: set[str]) -> str:

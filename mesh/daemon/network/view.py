@@ -239,6 +239,10 @@ class MeshView:
         pair = {one, other}
         return all(link.reachable for link in self.snapshot().links if {link.source, link.target} == pair)
 
+    def bandwidth(self, site: str) -> float:
+        """The bytes/s that this site has measured to another; 0 if it has not."""
+        return self._gossip.links().get(site, LinkReport()).bandwidth or 0.0
+
     def detour(self, site: str, address: str) -> None:
         """Reach a site's peer at a relay's `address` from now on, or directly again if `address` is empty."""
         if address:
@@ -446,7 +450,8 @@ def _site(name: str, entry: Mapping[str, Any], load: Mapping[str, Any], held: tu
         raise ValueError("two devices have one name")  # no plan could be made of a mesh with such a site
     drained = isinstance(load, Mapping) and load.get("drained") is True
     site = Site(name, str(entry["region"]), found, relays=entry.get("relays") is True, drained=drained)
-    site = replace(site, ggml_shards=entry.get("ggml_shards") is True)
+    site = replace(site, ggml_shards=entry.get("ggml_shards") is True, lossless=entry.get("encodes") is not True)
+    site = replace(site, relay_bandwidth=_number(entry.get("relay_bandwidth", 0), MAX_SPEED))
     if entry.get("local_rtt_s") is None:
         return site
     return replace(site, local_rtt_s=_number(entry["local_rtt_s"], MAX_LOCAL_RTT_S))

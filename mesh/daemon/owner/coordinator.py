@@ -482,6 +482,7 @@ class Coordinator(Workload):
 
         Returns the plan, and the progress of the download if there was one. Raises MeshError.
         """
+        plan = await self.planning.on_measured_links(self._model, plan)
         info, drafted = await self.planning.drafted(self._model, plan)
         try:
             self._admit(drafted)

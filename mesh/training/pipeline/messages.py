@@ -54,8 +54,8 @@ class BatchSums(NamedTuple):
 def pack(tensor: torch.Tensor, code: str = "") -> tuple[list[Any], bytes]:
     """Return a tensor's form (dtype and shape) and bytes. With a `code`, its last dimension is quantised."""
     if code:
-        coded = activation_quantisation.encode(tensor.flatten(0, -2), code)
-        return [_CODED, *tensor.shape], coded.numpy().tobytes()
+        coded = activation_quantisation.encode(tensor.detach().flatten(0, -2).cpu().float().numpy(), code)
+        return [_CODED, *tensor.shape], coded.tobytes()
     flat = tensor.detach().cpu().contiguous().view(-1)
     return [_NAMES[tensor.dtype], *tensor.shape], flat.view(torch.uint8).numpy().tobytes()
 
@@ -67,4 +67,4 @@ def unpack(form: Sequence[Any], payload: bytes) -> torch.Tensor:
     if name != _CODED:
         return data.view(_DTYPES[name]).view(shape)
     rows, length, hidden = shape
-    return activation_quantisation.decode(data, rows * length, hidden, torch.float32).reshape(shape)
+    return torch.from_numpy(activation_quantisation.decode(data.numpy(), rows * length, hidden)).reshape(shape)

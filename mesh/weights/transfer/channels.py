@@ -26,6 +26,7 @@ class _Ticket(NamedTuple):
     find: Callable[[], BlockHolder]
     site: str
     ends_at: float
+    bytes_per_s: float
 
 
 class Channels:
@@ -69,10 +70,12 @@ class Channels:
         site: str,
         delay_s: float,
         address: bytes = b"",
+        bytes_per_s: float = 0.0,
     ) -> dict[str, Any]:
         """Register a ticket for a site, and return the address that the site should connect to.
 
-        If `address` is given, connect to the site there instead. Raises ModelError, or what `find` raises.
+        If `address` is given, connect to the site there instead. `bytes_per_s` is the measured rate to it, or 0.
+        Raises ModelError, or what `find` raises.
         """
         held = find()
         if address:
@@ -82,11 +85,11 @@ class Channels:
                 )
             except TransportError as error:
                 raise ModelError(f"cannot connect to {site}: {error}") from error
-            self._nursery.start_soon(self._give, channel, held, site)
+            self._nursery.start_soon(self._give, channel, held, site, bytes_per_s)
             return {"address": b""}
         now = trio.current_time()
         self._forget(lambda ticket: ticket.ends_at < now)
-        self._tickets[hello] = _Ticket(find, site, now + TICKET_S)
+        self._tickets[hello] = _Ticket(find, site, now + TICKET_S, bytes_per_s)
         self._acceptor.expect(hello, name=site, key=key, delay_s=delay_s)
         return {"address": self.address}
 
@@ -134,9 +137,9 @@ class Channels:
                 if ticket is None or held is None:
                     channel.close()
                 else:
-                    self._nursery.start_soon(self._give, channel, held, ticket.site)
+                    self._nursery.start_soon(self._give, channel, held, ticket.site, ticket.bytes_per_s)
 
-    async def _give(self, channel: Channel, held: BlockHolder, site: str) -> None:
+    async def _give(self, channel: Channel, held: BlockHolder, site: str, bytes_per_s: float) -> None:
         def report(count: int, seconds: float) -> None:
             self._emit({"sent": site, "bytes": count, "seconds": seconds})
 
@@ -144,7 +147,15 @@ class Channels:
         self._giving[scope] = site
         try:
             with scope:
-                gave = await serve(self._driver, channel, held, self._bucket, report=report, busy=self._busy)
+                gave = await serve(
+                    self._driver,
+                    channel,
+                    held,
+                    self._bucket,
+                    report=report,
+                    busy=self._busy,
+                    line_bytes_per_s=bytes_per_s,
+                )
                 self._emit({"gave": site, "bytes": gave})
         finally:
             del self._giving[scope]

@@ -37,6 +37,7 @@ from mesh.weights.transfer.messages import (
 )
 from transport import Channel, TransportError
 from transport.channels.trio_shell import Driver
+from transport.tcp.line_pacing import cautious
 
 #: A fetching site that requests nothing for this long is gone or has all it needs.
 IDLE_S = 120.0
@@ -161,11 +162,13 @@ async def serve(
     *,
     report: Callable[[int, float], None] = lambda count, seconds: None,
     busy: Callable[[], bool] = lambda: False,
+    line_bytes_per_s: float = 0.0,
 ) -> int:
     """Serve block requests until the other end disconnects or goes idle. Returns the bytes of blocks sent.
 
     Closes the channel, and does not raise. `report(bytes, seconds)` receives bandwidth samples, unless a `bucket`
-    limits the rate. `busy()` returns whether this site is serving tokens.
+    limits the rate. `busy()` returns whether this site is serving tokens. `line_bytes_per_s` is the link's measured
+    rate, or 0.
     """
     stretch = Stretch()
     waiting: OrderedDict[int, None] = OrderedDict()
@@ -180,6 +183,7 @@ async def serve(
             report(*seen)
 
     async def send(kind: int, meta: bytes, payload: bytes = b"") -> None:
+        channel.spare_line(cautious(line_bytes_per_s))
         channel.send(meta, payload, kind=kind, bulk=True)
         driver.fabric.wake()
         await driver.room(channel, AHEAD_BYTES, SEND_S)

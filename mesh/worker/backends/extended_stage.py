@@ -33,9 +33,11 @@ def without_first(former: Backend, before: Assignment, after: Assignment) -> tup
     the backend cannot drop layers without a reload.
     """
     if before.start >= after.start:
-        return former, before
+        return None if before.start == after.start and before.code_in != after.code_in else (former, before)
     # A stage now precedes this one, even if this one was the first.
-    left = replace(before.alone, start=after.start, stage=before.stage + 1, stages=before.stages + 1)
+    left = replace(
+        before.alone, start=after.start, stage=before.stage + 1, stages=before.stages + 1, code_in=after.code_in
+    )
     kept = former.narrow(left)
     return None if kept is None else (kept, left)
 
@@ -157,6 +159,7 @@ class ExtendedStage:
             output = _forward(backend, parts, given, on_device=on_device and last)
             non_finite.update(output.non_finite)
             given = output.states
+        self.quantisation_error = max(part.quantisation_error for part in self._parts)
         return output._replace(non_finite=tuple(sorted(non_finite)))
 
     def _beside(self, part: BatchSlice, given: Any) -> BatchOutput:
@@ -189,7 +192,7 @@ class ExtendedStage:
         if self._known:
             return None
         stays = [(own, part) for own, part in self._stages if own.end > a.start]
-        found = without_first(stays[0][1], stays[0][0], replace(stays[0][0], start=max(a.start, stays[0][0].start)))
+        found = without_first(stays[0][1], stays[0][0], a)
         if found is None:
             return None
         for own, part in self._stages:

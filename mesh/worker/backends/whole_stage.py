@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -15,29 +15,28 @@ from mesh.errors import RequestError
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.work import DecodingWork
 from mesh.protocol.worker import ProtocolError
+from mesh.worker.activation_quantisation import ActivationQuantiser, decode, from_bfloat16, to_bfloat16
 from mesh.worker.backends.contract import BatchOutput, BatchSlice
-
-if TYPE_CHECKING:
-    from mesh.worker.activation_quantisation import ActivationQuantiser
 
 
 class BoundaryStates:
-    """Converts hidden states between float32 inside a stage and the wire's dtype or quantisation outside.
-
-    `quantisation_error` is the last measured error of that quantisation.
-    """
+    """Converts hidden states between float32 inside a stage and the wire's dtype or quantisation outside."""
 
     def __init__(self, assignment: Assignment, hidden: int) -> None:
-        self.quantisation_error: tuple[float, float] = (0.0, 0.0)
         self._dtype = assignment.wire_dtype or assignment.dtype
         self._code, self._code_in = assignment.code, assignment.code_in
         self._hidden = hidden
-        self._coder: ActivationQuantiser | None = None
+        self._coder = ActivationQuantiser(assignment.code)
+
+    @property
+    def quantisation_error(self) -> tuple[float, float]:
+        """The last measured `QuantisationError` of the hidden states that are sent on."""
+        return self._coder.error
 
     def pack(self, states: np.ndarray) -> memoryview:
         """Serialise float32 [n, hidden] for the wire, with the same size for each row."""
         if self._code:
-            return self._encode(states)
+            return self._coder.pack(states)
         if self._dtype == "bfloat16":
             return to_bfloat16(states).data.cast("B")
         return np.ascontiguousarray(states, dtype=self._dtype).data.cast("B")
@@ -45,32 +44,13 @@ class BoundaryStates:
     def unpack(self, payload: memoryview, rows: int) -> np.ndarray:
         """Deserialise a payload to float32 [rows, hidden]. Raises ProtocolError if its size does not match."""
         if self._code_in:
-            return self._decode(payload, rows)
+            return decode(np.frombuffer(payload, np.uint8), rows, self._hidden)
         size = 4 if self._dtype == "float32" else 2
         if payload.nbytes != rows * self._hidden * size:
             raise ProtocolError(f"{payload.nbytes} bytes of activations arrived for {rows} positions of {self._hidden}")
         if self._dtype == "bfloat16":
             return from_bfloat16(np.frombuffer(payload, np.uint16)).reshape(rows, -1)
         return np.frombuffer(payload, self._dtype).astype(np.float32, copy=False).reshape(rows, -1)
-
-    def _encode(self, states: np.ndarray) -> memoryview:
-        import torch
-
-        from mesh.worker.activation_quantisation import ActivationQuantiser
-
-        self._coder = self._coder or ActivationQuantiser(self._code)
-        packed = self._coder.pack(torch.from_numpy(states))
-        self.quantisation_error = self._coder.error
-        return packed
-
-    def _decode(self, payload: memoryview, rows: int) -> np.ndarray:
-        import torch
-
-        from mesh.worker.activation_quantisation import decode
-
-        data = torch.frombuffer(bytearray(payload), dtype=torch.uint8)
-        found: np.ndarray = decode(data, rows, self._hidden, torch.float32).numpy()
-        return found
 
 
 class BatchRows(NamedTuple):
@@ -157,18 +137,6 @@ class WholeStage:
         packed = self._states.pack(out)
         self.quantisation_error = self._states.quantisation_error
         return BatchOutput(states=packed, non_finite=non_finite)
-
-
-def to_bfloat16(values: np.ndarray) -> np.ndarray:
-    """Convert float32 to bfloat16 bits in uint16, rounding to nearest even."""
-    bits = np.ascontiguousarray(values, dtype=np.float32).view(np.uint32)
-    rounded = (bits + 0x7FFF + ((bits >> 16) & 1)) >> 16
-    return np.where(np.isnan(values), 0x7FC0, rounded).astype(np.uint16)
-
-
-def from_bfloat16(bits: np.ndarray) -> np.ndarray:
-    """Convert bfloat16 bits in uint16 to float32."""
-    return (bits.astype(np.uint32) << 16).view(np.float32)
 
 
 def damaged_rows(values: np.ndarray) -> np.ndarray:

@@ -93,7 +93,7 @@ class StepFrame(NamedTuple):
     code_worst: float = 0.0
     #: For a standby: how many rows it still lags after this step.
     lag_rows: int = 0
-    #: For a draft-only step: how many positions of its sequence were confirmed when it entered the ring.
+    #: For a draft-only step or a chunk: how many positions of its sequence were confirmed when it entered the ring.
     confirmed: int = 0
     #: For the last stage's draft head: the seconds of a pass, and of one more row in it. Not sent if empty.
     draft_costs: list[float] = []  # noqa: RUF012 - never changed

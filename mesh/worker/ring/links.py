@@ -9,9 +9,11 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext
 from typing import NamedTuple
 
 from mesh.errors import WorkerError
+from mesh.protocol.limits import SHORTEST_CHUNK
 from mesh.protocol.worker import BACKGROUND_ROLES, Neighbour
 from mesh.worker.inbox import Interrupted
 from mesh.worker.ring.epoch_channel import EpochChannel
@@ -28,6 +30,7 @@ from transport import (
     open_fabric,
     wait_any,
 )
+from transport.channels.pump import pumping
 from transport.place import LOOPBACK, BindAddress
 
 #: How long a worker that exits waits for its close messages to be sent.
@@ -111,6 +114,9 @@ class RingChannels:
         #: Whether all shards of the stage are workers of this host.
         self.beside = False
         self.guarded = False
+        #: A count that grows while a message from the previous stage arrives, which may take minutes on a slow line.
+        self.arrivals = 0
+        self._missing_bytes = 0
         self._interrupted = interrupted
         self._open_fabric = fabrics
         self._usable = usable
@@ -266,12 +272,29 @@ class RingChannels:
         used = (each.hello for each in (self.previous, self.next, *self._background) if each is not None)
         return (*used, *self._spare)
 
+    def spare_lines(self, onward_bytes_per_s: float) -> None:
+        """Pace what this stage sends to other sites. `onward_bytes_per_s` is the rate to the next stage, or 0."""
+        for each in (self.next, *self._background):
+            if each is not None:
+                each.channel.spare_line(onward_bytes_per_s)
+
+    def overlapping(self, rows: int) -> AbstractContextManager[None]:
+        """Keep wide-area channels moving while the block computes so many rows. The block must use no channel."""
+        if rows >= SHORTEST_CHUNK and not self.shards:
+            for channel in self.channels:
+                if channel.is_wide:
+                    return pumping(self._fabrics[channel.fabric.name].inner)
+        return nullcontext()
+
     def wait(self, timeout_s: float) -> None:
         """Block until a message may have arrived, `wake` is called, or the timeout expires."""
         if not self._fabric_list:
             self._idle.wait(timeout_s)
             self._idle.clear()
             return
+        if self.previous is not None:
+            before, self._missing_bytes = self._missing_bytes, self.previous.channel.missing_bytes
+            self.arrivals += before != self._missing_bytes
         for channel in (*self.channels, *(each.channel for each in self._background)):
             due_s = channel.due_s
             if due_s is not None and due_s < timeout_s:

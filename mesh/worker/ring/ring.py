@@ -155,7 +155,8 @@ class Ring:
                 disk=self._disk,
                 prefix_ttl_rows=backend.prefix_ttl_rows,
                 speculates=assignment.drafts,
-                link_row_s=_row_bytes(assignment, backend) / (assignment.onward_bytes_per_s or math.inf),
+                link_row_s=assignment.link_row_s
+                or _row_bytes(assignment, backend) / (assignment.onward_bytes_per_s or math.inf),
                 drafts=self._drafts,
                 completions=completions,
                 resumed=resumed,

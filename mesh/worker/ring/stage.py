@@ -229,14 +229,15 @@ class StageRunner:
         on_device = onward is not None and onward.takes_device and not mirrored
         self.caches.enter(step)
         began = self._clock()
-        output = self._backend.forward(
-            step.parts_with_drafts,
-            tokens=data if first else None,
-            states=None if first else data,
-            group=self._group,
-            timeout_s=self._collective_s,
-            on_device=on_device,
-        )
+        with self._links.overlapping(step.rows):
+            output = self._backend.forward(
+                step.parts_with_drafts,
+                tokens=data if first else None,
+                states=None if first else data,
+                group=self._group,
+                timeout_s=self._collective_s,
+                on_device=on_device,
+            )
         self.caches.computed(step)
         self.steps += 1
         if not on_device or self._a.device == "cpu":  # an accelerator may still be computing what stays on it

@@ -104,9 +104,9 @@ class StepLoop(EpochLoop):
 
     @property
     def layers(self) -> int:
-        """Layers computed by the present model, also in a step that is under way."""
+        """Layers computed by the present model, also in a step that is under way. Arriving rows count too."""
         model = self._model
-        return 0 if model is None else model.layers_computed
+        return 0 if model is None else model.layers_computed + self.links.arrivals
 
     @property
     def decoded(self) -> DecodeTotals:
@@ -365,6 +365,7 @@ class StepLoop(EpochLoop):
             self.links.drop_standby(follower)
 
     def _met(self, command: Connect) -> None:
+        self.links.spare_lines(self._prepared().onward_bytes_per_s)
         if not is_background(command):
             self._ring = self._opened(command)
         elif isinstance(self._ring, Ring):

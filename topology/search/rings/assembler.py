@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
-from topology.constraints import CODES, Constraints
+from topology.constraints import Constraints
 from topology.cost.computing import PREFILL_TOKENS, overhead_s
 from topology.cost.layer_balance import balance
 from topology.cost.memory import least_bytes
@@ -16,7 +16,9 @@ from topology.cost.prefill import overlap_s
 from topology.cost.stage import MAX_PREFILL_SLOWDOWN, POLICIES, TOKEN_BYTES, Fit, all_reduces_s, fit, prefill_slowdown
 from topology.cost.weights import kv_bytes, states_bytes
 from topology.model import ModelSpec
+from topology.network.encodings import coded_bytes, link_code
 from topology.network.network_model import Group, NetworkModel, Path
+from topology.network.paths import relay_busy_s
 from topology.network.trust import Trust
 from topology.plan import device_of
 from topology.search.rings.candidate import Candidate
@@ -48,6 +50,7 @@ class Assembler:
         self._ladders: dict[tuple[Group, str, bool, bool], tuple[Fit, ...]] = {}
         self._rings: dict[tuple[str, ...], list[tuple[int, ...]]] = {}
         self._hops: dict[tuple[str, str, float], float] = {}
+        self._codes: dict[tuple[str, str], str] = {}
 
     def best(self, groups: Sequence[Group]) -> Candidate | None:
         """The best candidate that uses exactly these groups, or None where they cannot hold the model together."""
@@ -78,8 +81,7 @@ class Assembler:
         """The orders in which these device groups could form a ring, lowest latency first."""
         rank0s = tuple(group[0].site for group in groups)
         if rank0s not in self._rings:
-            size = self.model.activation_bytes
-            cost = [[self.hop_s(a, b, size) for b in rank0s] for a in rank0s]
+            cost = [[self.hop_s(a, b, self.hidden_bytes(a, b)) for b in rank0s] for a in rank0s]
             home = [[self.hop_s(a, b, TOKEN_BYTES) for b in rank0s] for a in rank0s] if len(rank0s) <= LISTED else None
             self._rings[rank0s] = rings(cost, home)
             self.work += len(rank0s) ** 2 * (2 ** len(rank0s) / 256 if len(rank0s) <= EXACT else 0.08)
@@ -305,6 +307,7 @@ class Assembler:
         waking_s = [self.network.waking_s(target) for _, target in around]
         head_s = math.fsum(each.head_s + each.head_network_s for each in fits)
         carried_s = [size / self.network.path(a, b).bandwidth for (a, b), size in zip(around, sizes, strict=True)]
+        relay_s = relay_busy_s(self.network.paths, around[:-1], sizes[:-1])
         stage_s: dict[str, float] = {}
         prefill_s: dict[str, float] = {}
         for each, n in pairs:  # a device that holds the first and the last stage works for both
@@ -314,7 +317,7 @@ class Assembler:
             stage_s[key] = stage_s.get(key, 0.0) + spent_s
             prefill_s[key] = prefill_s.get(key, 0.0) + n * (each.prefill_layer_s + each.prefill_layer_network_s)
         busy_s = [*prefill_s.values(), *(tokens * each for each in carried_s[:-1])]
-        saved_s = overlap_s(busy_s, tokens, computing_s=max(prefill_s.values()))
+        saved_s = overlap_s(busy_s, tokens, computing_s=max(prefill_s.values()), shared_s=tokens * relay_s)
         candidate = Candidate(
             fits=fits,
             counts=counts,
@@ -326,7 +329,8 @@ class Assembler:
             first_token_s=math.fsum([*prefill_s.values(), *prefill_hops_s]) + head_s - saved_s,
             overlap_s=saved_s,
             carried_s=math.fsum(carried_s[:-1]),
-            slowest_s=max([*stage_s.values(), *carried_s]),
+            slowest_link_s=max([*carried_s[:-1], relay_s]),
+            slowest_s=max([*stage_s.values(), *carried_s, relay_s]),
             price_per_hour=self.network.price_per_hour(node for each in fits for node in each.nodes),
             requests=self.constraints.concurrency,
             codes=codes if any(codes) else (),
@@ -345,13 +349,11 @@ class Assembler:
         )
 
     def _code(self, source: str, target: str) -> str:
-        """The smallest allowed activation encoding if sending a prompt over this hop is bandwidth-bound, else ""."""
-        if not self.constraints.codes or source == target:
-            return ""
-        path, plain = self.network.path(source, target), self.model.activation_bytes
-        smaller = [code for code in CODES if code in self.constraints.codes and coded_bytes(self.model, code) < plain]
-        bound_by_latency = min(PREFILL_TOKENS, self.context) * plain / path.bandwidth <= path.one_way_s
-        return "" if bound_by_latency or not smaller else min(smaller, key=lambda code: coded_bytes(self.model, code))
+        """The encoding of hidden states on this hop; empty for none."""
+        if (hop := (source, target)) not in self._codes:
+            tokens = min(PREFILL_TOKENS, self.context)
+            self._codes[hop] = link_code(self.network, self.model, self.constraints, hop, tokens)
+        return self._codes[hop]
 
     def hidden_bytes(self, source: str, target: str) -> float:
         """Bytes of one token's hidden state between two sites, in the encoding used on that hop."""
@@ -361,9 +363,3 @@ class Assembler:
         """Use the cached results of another assembler of the same network, model, context and number of requests."""
         self._fits, self._rings, self._hops = other._fits, other._rings, other._hops
         self._ladders, self._alike, self._like = other._ladders, other._alike, other._like
-
-
-def coded_bytes(model: ModelSpec, code: str) -> float:
-    """Bytes of one token's hidden state in the lossy encoding `code`; uncompressed if `code` is empty."""
-    exact_bytes = model.boundary_exact_bytes + model.tap_bytes
-    return model.boundary_width * CODES[code] + exact_bytes if code else float(model.activation_bytes)

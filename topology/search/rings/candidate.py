@@ -27,8 +27,9 @@ class Candidate:
     codes: tuple[str, ...] = ()
     #: What `first_token_s` is shorter than the sum of its stages and hops, which work at the same time.
     overlap_s: float = 0.0
-    #: What the links between the stages take for one more row.
+    #: What the links between the stages take for one more row, and what the slowest link or relay does.
     carried_s: float = 0.0
+    slowest_link_s: float = 0.0
 
     @property
     def serial_first_token_s(self) -> float:

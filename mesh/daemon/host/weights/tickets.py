@@ -58,6 +58,8 @@ class Tickets:
 
     def __init__(self, site: str, store: StoreProcess, delay_s: Callable[[str], float]) -> None:
         self.site = site
+        #: Returns the measured bytes/s to a site, or 0.
+        self.bandwidth: Callable[[str], float] = lambda site: 0.0
         self._store = store
         self._delay_s = delay_s
         self._view: Ways | None = None
@@ -83,10 +85,8 @@ class Tickets:
         """
         address = await self._reachable(site, address) if address else b""
         key, hello = secrets.token_bytes(32), b"weights/" + secrets.token_hex(8).encode()
-        delay_s = self._delay_s(site)
-        answer = await self._store.call(
-            operation, STORE_S, key=key, hello=hello, site=site, delay_s=delay_s, address=address, **what
-        )
+        what |= {"delay_s": self._delay_s(site), "bytes_per_s": self.bandwidth(site)}
+        answer = await self._store.call(operation, STORE_S, key=key, hello=hello, site=site, address=address, **what)
         return peer_pb2.WeightsTicket(address=answer["address"], key=key, hello=hello)
 
     async def _reachable(self, site: str, address: bytes) -> bytes:

@@ -164,15 +164,17 @@ class SiteWeights:
         stepping: Callable[[], bool] = lambda: False,
         cut: Callable[[str], bool] = lambda site: False,
         listener: Listener = anywhere,
+        bandwidth: Callable[[str], float] = lambda site: 0.0,
     ) -> None:
         """Set the network view and the RPC client factory, which are created after this object.
 
         `stepping()` returns whether local workers are running steps, whose traffic takes priority over weights.
         `cut(site)` returns whether a drill has cut the link to a site. `listener` returns the address to dial for a
-        site's listener.
+        site's listener. `bandwidth(site)` returns the measured bytes/s to a site, or 0.
         """
         self.local.alive, self._stepping = view.alive, stepping
         self._tickets.attach(view, peer, cut, listener)
+        self._tickets.bandwidth = bandwidth
         self._fetches.attach(view, peer)
         self.hub_models.peer = self._peer = peer
 

@@ -23,6 +23,8 @@ def partial_step(plan: Plan, following: Plan, ready: Collection[str]) -> Plan | 
     """
     if plan.model.head is not None and following.model.head is None:
         return None  # the step would keep the head, whose token ids the new sites may not read or must not see
+    if len({stage.code for each in (plan, following) for stage in each.stages[:-1]}) > 1:
+        return None  # a worker might get rows in an encoding that it was not loaded for
     now, then = ([stage for stage in each.stages for _ in range(stage.start, stage.end)] for each in (plan, following))
     owners = [new if new.rank0.key in ready else old for old, new in zip(now, then, strict=True)]
     runs = [[layer for layer, _ in run] for _, run in groupby(enumerate(owners), lambda each: each[1].rank0.key)]

@@ -14,6 +14,7 @@ from mesh.protocol.limits import SHORTEST_CHUNK
 from mesh.protocol.sequences import common
 from mesh.wire.v1 import peer_pb2
 from topology import Plan
+from topology.network.encodings import coded_bytes
 
 #: Each shard's cached requests, by `site/device`.
 HeldBy = Mapping[str, Sequence[peer_pb2.Held]]
@@ -105,12 +106,12 @@ def followed(
 def surviving(plan: Plan, resumed: Sequence[peer_pb2.Resumed]) -> SurvivingState:
     """Sum up the cached and recomputed positions of the `resumed` requests."""
     lacking = [[max(each.starts) - start for start in each.starts] for each in resumed]
-    sent = sum(sum(each[1:]) for each in lacking)
+    sizes = [round(coded_bytes(plan.model, stage.code)) for stage in plan.stages]
     return SurvivingState(
         requests=len(resumed),
         positions=sum(sum(each.starts) for each in resumed),
         replayed=sum(map(sum, lacking)),
-        replayed_bytes=sent * plan.model.activation_bytes,
+        replayed_bytes=sum(rows * size for each in lacking for rows, size in zip(each[1:], sizes, strict=False)),
     )
 
 

@@ -18,6 +18,7 @@ import trio
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.errors import JobFailed, MeshError
 from mesh.wire.v1 import peer_pb2
+from topology.network.paths import relay_limit
 from topology.snapshot import Snapshot
 
 logger = logging.getLogger(__name__)
@@ -84,7 +85,7 @@ def carries(snapshot: Snapshot, source: str, target: str) -> tuple[float, float]
     if link.via:
         legs = [links[leg] for leg in ((source, link.via), (link.via, target)) if leg in links]
     bytes_per_s = min(leg.bandwidth for leg in legs) if len(legs) == 1 + bool(link.via) else 0.0
-    return bytes_per_s, sum(leg.rtt_s for leg in legs) / 2
+    return min(bytes_per_s, relay_limit(snapshot, link.via)), sum(leg.rtt_s for leg in legs) / 2
 
 
 class Routes:

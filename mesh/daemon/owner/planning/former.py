@@ -38,5 +38,5 @@ def former_if_alike(former: Plan, found: Plan, snapshot: Snapshot) -> Plan:
 def _outline(plan: Plan) -> tuple[object, ...]:
     model = plan.model
     drafts = model.drafting and model.drafting.name, model.head and model.head.name
-    sizes = plan.context, plan.concurrency, len(plan.stages), len(plan.standbys)
+    sizes = plan.context, plan.concurrency, sorted(stage.code for stage in plan.stages), len(plan.standbys)
     return {(each.key, each.held) for each in plan.shards}, replace(model, drafting=None, head=None), drafts, sizes

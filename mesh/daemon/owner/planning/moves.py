@@ -80,7 +80,7 @@ class Moves:
             if cause.how == DRAIN:
                 self._goal = following, job.counter + 1
                 return following, cause
-            if cause.how == CALIBRATION and following.index != own.index:
+            if cause.how == CALIBRATION and (following.index != own.index or _codes(following) != _codes(own)):
                 return following, cause
             if cause.how == REBALANCING and self._pays(plan, following, requested):
                 self._changes.note_move(trio.current_time())
@@ -110,6 +110,8 @@ class Moves:
             return Cause(f"{_are(drained)} drained", DRAIN)
         if calibrated := self._planning.calibrated():
             return Cause(f"{_are(calibrated)} calibrated now", CALIBRATION)
+        if requested.rebalance and not change and (link := self._planning.slow_link(plan)):
+            return Cause(f"{link} is slow", CALIBRATION)
         return Cause(change, REBALANCING) if change else None
 
     def _pays(self, plan: Plan, following: Plan, requested: Constraints) -> bool:
@@ -126,6 +128,10 @@ class Moves:
         if following.displaces or lacks(following) > lacks(plan):
             return False
         return lacks(following) < lacks(plan) or following.predicted.gain > STAY
+
+
+def _codes(plan: Plan) -> list[str]:
+    return [stage.code for stage in plan.stages]
 
 
 def _are(names: Sequence[str]) -> str:

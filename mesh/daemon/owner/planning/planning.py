@@ -21,6 +21,7 @@ from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.draft_choice import DraftChoice, objection
 from mesh.daemon.owner.planning.drafting import chance_of, planned, token_bytes, with_counted_head
 from mesh.daemon.owner.planning.dropped import dropped
+from mesh.daemon.owner.planning.encodings import measure_hops, slow_lossless_hop, with_former_codes
 from mesh.daemon.owner.planning.former import former_if_alike
 from mesh.daemon.owner.planning.head_choice import with_head_beside
 from mesh.daemon.owner.planning.learning import Learning
@@ -40,6 +41,9 @@ from topology.plan import device_of
 from topology.snapshot import Snapshot
 
 logger = logging.getLogger(__name__)
+
+#: How many first plans in a row have their links measured: each may prefer links that are still unknown.
+_MEASURED_PLANS = 3
 
 
 class RingPlanner:
@@ -73,6 +77,7 @@ class RingPlanner:
         self._doubts_memory = False
         #: Why the model's draft head is left out of all further plans; else empty.
         self._no_head = ""
+        self._slow_in: int | None = None
         self.sizing = CacheSizer(job, view, serving, replicas)
         self.learning = Learning(job, serving)
         self._preliminary: frozenset[str] = frozenset()
@@ -175,7 +180,25 @@ class RingPlanner:
         if job.plan is None:
             return found
         found = in_place(found, job.plan)
-        return await self._spread(found, job.plan, snapshot) if holds and not self._serving.ready else found
+        found = await self._spread(found, job.plan, snapshot) if holds and not self._serving.ready else found
+        return with_former_codes(found, job.plan, snapshot) if self._serving.live and not constraints.codes else found
+
+    async def on_measured_links(self, info: ModelInfo, plan: Plan) -> Plan:
+        """A job's first `plan`, or a new one if its encodings depend on links that had to be measured first."""
+        with contextlib.suppress(TopologyError):
+            for _ in range(0 if Constraints.parse(self._job.constraints).codes else _MEASURED_PLANS):
+                if not await measure_hops(plan, self._view):
+                    break
+                plan = await self.following(info)
+        return plan
+
+    def slow_link(self, plan: Plan) -> str:
+        """Name a lossless link of the ring that has turned out slow, once an epoch. Empty while requests run."""
+        if self._serving.live or self._slow_in == self._job.counter or Constraints.parse(self._job.constraints).codes:
+            return ""
+        if link := slow_lossless_hop(plan, self._view.recent()):
+            self._slow_in = self._job.counter
+        return link
 
     async def _spread(self, plain: Plan, former: Plan, snapshot: Snapshot) -> Plan:
         """The plan after a loss that recomputes long texts soonest: `plain`, or one that spreads the lost layers."""

@@ -8,7 +8,7 @@ from hashlib import blake2b
 from typing import Any, Final
 
 from topology import Constraints, Plan
-from topology.constraints import PYTORCH
+from topology.constraints import DEFAULT_CODE, LOSSLESS, PYTORCH
 from topology.network.eligible import allowed_sites
 from topology.snapshot import Snapshot
 
@@ -60,6 +60,7 @@ def successors(
         may &= frozenset(constraints.trusted_sites)
     if needs_protocol_2(submitted, plan):
         may -= {site.name for site in snapshot.sites if site.widens}  # set for the sites of protocol 1
-    if "disk_cache" in submitted or (plan is not None and plan.has_ggml_shards):  # both are unknown to 0.2
+    is_new = "disk_cache" in submitted or {LOSSLESS, DEFAULT_CODE} & set(constraints.codes)
+    if is_new or (plan is not None and plan.has_ggml_shards):  # both are unknown to 0.2
         may &= {site.name for site in snapshot.sites if site.ggml_shards}
     return first(job, may)

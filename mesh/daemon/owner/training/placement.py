@@ -57,7 +57,8 @@ class StagePlacer:
         options = spec.options
         self.costs = TrainingCosts(model, options.lora, options.batch, options.context, options.micro_batch)
         #: The lossy code of what stages send to other sites: the smallest that the user allows.
-        self.code = min(constraints.codes, key=CODES.__getitem__, default="int8" if 0 < options.bits < 32 else "")
+        allowed = constraints.codes or (("int8",) if 0 < options.bits < 32 else ())
+        self.code = min((code for code in allowed if code in CODES), key=CODES.__getitem__, default="")
         self._spec, self._constraints, self._planner, self._owner = spec, constraints, planner, owner
         self._plan: Plan | None = None
         self._stages: Stages = ()

@@ -15,10 +15,10 @@ import numpy as np
 from mesh.errors import WorkerError
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.worker import ProtocolError
+from mesh.worker.activation_quantisation import from_bfloat16, to_bfloat16
 from mesh.worker.backends.ggml.abi import FLAG_OUTPUT, GgmlTensor
 from mesh.worker.backends.ggml.graph import ComputeGraph, storage_of
 from mesh.worker.backends.ggml.library import Library
-from mesh.worker.backends.whole_stage import from_bfloat16, to_bfloat16
 
 
 class GraphTaps:

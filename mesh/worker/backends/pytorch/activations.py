@@ -48,7 +48,7 @@ class Activations:
             flat = on_host(states.detach(), self._dtype).contiguous().view(-1)
             whole: memoryview = flat.view(torch.uint8).numpy().data
             return whole
-        return self._coder.pack(states)
+        return self._coder.pack(on_host(states.detach(), torch.float32).numpy())
 
     def unpack(self, payload: memoryview, rows: int) -> torch.Tensor:
         """Deserialise a payload to [rows, hidden + exact]. Raises ProtocolError if its size does not match."""
@@ -63,7 +63,7 @@ class Activations:
 
     def _unpack_floats(self, data: torch.Tensor, rows: int) -> torch.Tensor:
         if self._a.code_in:
-            return decode(data, rows, self._hidden, self._dtype)
+            return torch.from_numpy(decode(data.numpy(), rows, self._hidden)).to(self._dtype)
         if data.numel() != rows * self._hidden * self._dtype.itemsize:
             raise ProtocolError(f"{data.numel()} bytes of activations arrived for {rows} positions")
         return data.view(self._dtype).view(rows, self._hidden)

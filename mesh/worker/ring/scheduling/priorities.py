@@ -9,7 +9,8 @@ chunk, however short. Its decode steps need not be bulk: the first is sent after
 when every chunk has passed every stage. Only the END of a cancelled request can overtake its chunks. That END then
 announces more frames, the receiver skips them, and a second END, itself bulk, is the sequence's last frame.
 
-A forked sequence is never bulk, because the END of its source could overtake it.
+A step with a fork is never bulk, because the END of its source could overtake it. So a long prompt that continues a
+cached one begins with a few rows (`opening_rows`), and its rest becomes bulk once those have come around the ring.
 """
 
 from __future__ import annotations
@@ -27,6 +28,12 @@ LONG_S: Final = 0.1
 #: A sequence counts as decoding for this long after a decode step. A finished one gets no END while it is in the
 #: prefix cache, so nothing else shows the later stages that it has stopped.
 DECODING_S: Final = 5.0
+_OPENING_S: Final = 0.01
+
+
+def opening_rows(rows: int, link_row_s: float) -> int:
+    """How many of a forked prompt's `rows` go ahead of the others while requests decode; 0 if it needs no bulk."""
+    return math.ceil(_OPENING_S / link_row_s) if min(rows, CHUNK) * link_row_s >= 2 * LONG_S else 0
 
 
 class BulkClassifier:
@@ -37,6 +44,7 @@ class BulkClassifier:
 
     def __init__(self, bytes_per_s: float) -> None:
         self._long_bytes = LONG_S * bytes_per_s if bytes_per_s > 0 else math.inf
+        self._row_bytes = 0.0
         self._bulk: set[int] = set()
         #: Sequences whose last prefill chunk was sent, and when each sequence that may be decoding last had a step.
         self._prompted: set[int] = set()
@@ -51,13 +59,14 @@ class BulkClassifier:
             self._prompted.discard(source)
             self._decoding.pop(source, None)
         seq_ids = set(step.seq_ids)
+        self._row_bytes = size_bytes / step.rows or self._row_bytes  # a step that the next stage caches has no bytes
         if seq_ids <= self._prompted:
             self._decoding |= dict.fromkeys(seq_ids, step.sent_s)
             self._bulk -= seq_ids
             return False
-        begins = all(part.position == 0 for part in step.parts) and not step.forks
+        begins = all(part.position in (0, step.confirmed) for part in step.parts) and not step.forks
         decodes = any(step.sent_s - last_s < DECODING_S for last_s in self._decoding.values())
-        if begins and decodes and _largest(step, size_bytes) >= self._long_bytes:
+        if begins and decodes and _most_rows(step) * self._row_bytes >= self._long_bytes:
             self._bulk |= seq_ids
         # With prompt log probabilities every chunk has logits, so logits alone do not mark the last chunk.
         self._prompted |= {
@@ -74,8 +83,9 @@ class BulkClassifier:
         return overtaken
 
 
-def _largest(step: StepFrame, size_bytes: int) -> float:
-    """Estimate the bytes of a prompt's largest chunk from its first chunk, which is short in a new ring."""
+def _most_rows(step: StepFrame) -> int:
+    """Estimate the rows of a prompt's largest chunk from its first chunk, which is short in a new ring."""
     # Tokens sampled in an earlier epoch are prefilled like the prompt.
     positions = sum(each.prompt_tokens + each.ordinal for each in step.sampling)
-    return size_bytes / step.rows * max(step.rows, min(positions, CHUNK))
+    positions = positions or sum(part.prompt_len - part.position for part in step.parts)
+    return max(step.rows, min(positions, CHUNK))

@@ -37,6 +37,7 @@ from mesh.worker.ring.scheduling.chunks import CHUNK, SCORED_CHUNK, PrefillChunk
 from mesh.worker.ring.scheduling.disk_tier import DiskTier
 from mesh.worker.ring.scheduling.kv_cache import KVCacheManager
 from mesh.worker.ring.scheduling.micro_batches import MicroBatches
+from mesh.worker.ring.scheduling.priorities import opening_rows
 from mesh.worker.ring.scheduling.sequence import SequenceState, check
 from mesh.worker.ring.scheduling.speculation import Speculation
 from mesh.worker.ring.scheduling.trees import TreeSpeculation
@@ -96,6 +97,7 @@ class Scheduler:
         self._disk = disk
         self._context = context
         self._vocabulary = vocabulary
+        self._link_row_s = link_row_s
         self._clock = clock
         # Enough chunks in flight to keep every stage busy, plus one on each link; fewer while requests decode.
         self._window, self._stages = 2 * stages + 2, stages
@@ -445,6 +447,8 @@ class Scheduler:
                 seq.prefix_donor = None
             if self._disk is not None and self._disk.holds_back(seq, self._cache.in_memory):
                 continue
+            if seq.chunks and self._opening_rows(seq):
+                continue
             if seq is not self._served:
                 return seq
             served = seq
@@ -471,7 +475,7 @@ class Scheduler:
         step = StepFrame([], [], [], [], [])
         packs = (not seq.entered or bool(seq.bounds)) and not seq.loads
         self._enter(seq, step)
-        step = step._replace(load=seq.next_load)
+        step = step._replace(load=seq.next_load, confirmed=seq.num_computed_tokens)
         tokens = self._add_chunk(seq, size, step)
         while packs and len(step.parts) < MAX_SEQUENCES:
             follower = self._next_prompt()
@@ -516,6 +520,7 @@ class Scheduler:
     def _add_chunk(self, seq: SequenceState, size: int, step: StepFrame) -> list[int]:
         self._prefill.remove(seq)
         self._served = seq
+        size = min(size, self._opening_rows(seq) or size)
         if seq.wants_prompt_logprobs:
             size = min(size, SCORED_CHUNK)
         start = seq.position
@@ -535,6 +540,11 @@ class Scheduler:
         seq.chunks.append(end - start)
         self._chunks_in_flight += 1
         return seq.tokens[start:end]
+
+    def _opening_rows(self, seq: SequenceState) -> int:
+        """The rows of a fork that must come around the ring before its others may follow as bulk; 0 for none."""
+        opens = self._streams and not seq.bounds and 0 < seq.prefill_start == seq.num_computed_tokens
+        return opening_rows(len(seq.tokens) - seq.prefill_start, self._link_row_s) if opens else 0
 
     def _part(self, seq: SequenceState, count: int, *, wanted: int) -> BatchSlice:
         self._cache.computed(count)
