@@ -1,7 +1,7 @@
 """Measures a long prompt between homes: its first token, the plan's prediction, and what it costs everybody else.
 
     python -m benchmarks.jobs.home_line [--sites N] [--rtt-ms MS] [--up-mbits N] [--tokens N] [--congestion NAME]
-        [--constraint KEY=VALUE ...]
+        [--constraint KEY=VALUE ...] [--uncalibrated]
 
 Each site is a network namespace behind a `HomeLine`. The model is the thin one (`benchmarks.jobs.thin_model`), and is
 submitted at default settings with a stage at each site. Datagrams between the sites stand for the households' traffic.
@@ -26,7 +26,7 @@ from benchmarks.jobs.linked_sites import FIRST, TIMEOUT_S, connect, namespaces, 
 from benchmarks.transport.household import added_delays, spread
 from mesh.cli.tables import say
 from mesh.client.blocking import Job
-from simulations.processes import Place, ending_on_signals, wait_calibrated
+from simulations.processes import Place, ending_on_signals, wait_calibrated, wait_converged
 from simulations.wide_area import HomeLine, Line, enter, host
 from topology.cost.computing import PREFILL_TOKENS
 
@@ -75,7 +75,7 @@ def main() -> int:
             Path("/proc/sys/net/ipv4/tcp_congestion_control").write_text(options.congestion)
         places = [Place(host(site), space) for site, space in enumerate(sites.spaces)]
         with peers(places, None) as fleet, ExitStack() as stack:
-            wait_calibrated(fleet, FIRST, TIMEOUT_S)
+            (wait_converged if options.uncalibrated else wait_calibrated)(fleet, FIRST, TIMEOUT_S)
             client = stack.enter_context(mesh.connect(fleet.address(FIRST)))
             alone = client.submit(model, "auto", {"sites": [FIRST]})
             alone.wait(TIMEOUT_S)
@@ -108,6 +108,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--tokens", type=int, default=1500, metavar="N")
     add("--congestion", default="reno", metavar="NAME", help="the sites' default; reno fills a queue as CUBIC does")
     add("--constraint", action="append", default=[], metavar="KEY=VALUE", help="such as codes=lossless")
+    add("--uncalibrated", action="store_true", help="do not wait for calibration, which is slow on a busy machine")
     return parser
 
 
