@@ -26,8 +26,8 @@ _BODY: Final = "http.response.body"
 class SlowAnswer:
     """An ASGI application that sends the JSON response which `make` returns, and keep-alives until then.
 
-    It raises what `make` raises. After a keep-alive it first sends the error as `describe` formats it, and over
-    HTTP/1.1 leaves the body unfinished, so that the client sees a failure in spite of the status.
+    It raises what `make` raises. After a keep-alive it first sends the error as `describe` formats it, and
+    leaves the body unfinished, so that the client sees a failure in spite of the status.
     """
 
     def __init__(self, make: Callable[[], Awaitable[ASGIApp]], describe: Describe) -> None:
@@ -39,7 +39,8 @@ class SlowAnswer:
         made: ASGIApp | Exception
         is_made = trio.Event()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._keep_alive, send, is_made)
+            if scope["http_version"] == "1.1":  # in 1.0 a late error would pass for a whole answer
+                nursery.start_soon(self._keep_alive, send, is_made)
             try:
                 made = await self._make()
             except Exception as error:
@@ -48,7 +49,7 @@ class SlowAnswer:
         if isinstance(made, Exception):
             if self._begun:
                 body = to_json(self._describe(made))
-                await send({"type": _BODY, "body": body, "more_body": scope["http_version"] == "1.1"})
+                await send({"type": _BODY, "body": body, "more_body": True})
             raise made
 
         async def send_rest(message: Message) -> None:
