@@ -475,7 +475,8 @@ class Scheduler:
         step = StepFrame([], [], [], [], [])
         packs = (not seq.entered or bool(seq.bounds)) and not seq.loads
         self._enter(seq, step)
-        step = step._replace(load=seq.next_load, confirmed=seq.num_computed_tokens)
+        # With `confirmed` a prompt may turn bulk. A resumed one must not: others' chunks travel in its steps.
+        step = step._replace(load=seq.next_load, confirmed=0 if seq.bounds else seq.num_computed_tokens)
         tokens = self._add_chunk(seq, size, step)
         while packs and len(step.parts) < MAX_SEQUENCES:
             follower = self._next_prompt()
