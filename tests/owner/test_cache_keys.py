@@ -67,7 +67,7 @@ async def test_only_the_sites_that_a_job_trusts_write_entries(tmp_path, monkeypa
     assert {key[0] for key, part in parts.items() if part.disk_tier} == set(sites) & {key[0] for key in parts}
 
 
-@pytest.mark.parametrize(("slower", "is_gone", "returns"), [(1.1, False, True), (2, False, False), (1.1, True, False)])
+@pytest.mark.parametrize(("slower", "is_gone", "returns"), [(1.1, False, True), (3, False, False), (1.1, True, False)])
 async def test_a_model_returns_to_its_former_split_unless_the_mesh_has_changed(tmp_path, slower, is_gone, returns):
     async with running(tmp_path, memory_bytes=ALL_NEEDED) as world:
         snapshot = world.snapshot()

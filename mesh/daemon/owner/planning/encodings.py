@@ -64,12 +64,15 @@ async def measure_hops(plan: Plan, view: ClusterView) -> bool:
 
 
 def with_former_codes(plan: Plan, former: Plan, snapshot: Snapshot) -> Plan:
-    """Give each cut that `former` has too the encoding it had, so that the stages beside it keep their KV caches."""
+    """Give each cut that `former` has too the encoding it had, so that the stages beside it keep their KV caches.
+
+    A ring that was lossless stays so.
+    """
     had = {stage.end: stage.code for stage in former.stages}
     unable = {site.name for site in snapshot.sites if site.lossless}
     stages, why = list(plan.stages), plan.why
     for index, (stage, hop) in enumerate(zip(plan.stages, pairwise(plan.ring), strict=False)):
-        code = had.get(stage.end, stage.code)
+        code = had.get(stage.end, stage.code if any(had.values()) else "")
         if code != stage.code and not (code and unable & {*hop, *(each.site for each in plan.standbys)}):
             stages[index], said = replace(stage, code=code), ENCODED.format(stage.rank0.key)
             why = tuple(line for line in why if not line.startswith(said))

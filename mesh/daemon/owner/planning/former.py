@@ -13,8 +13,8 @@ from typing import Final
 from topology import Plan, Snapshot
 from topology.cache_size import smallest
 
-#: Predictions that differ by less than this share show no real change of the mesh.
-_NOISE: Final = 0.2
+#: Predictions that differ by less than this share show no clear change: the former one was corrected by real steps.
+_NOISE: Final = 0.5
 _WHY: Final = "the layers lie where they were before, because the sites have their prefix caches on disk"
 
 

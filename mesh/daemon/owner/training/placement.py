@@ -13,7 +13,7 @@ from typing import NamedTuple, Protocol
 from mesh.daemon.owner.training.spec import TrainingSpec
 from mesh.errors import PlanError
 from topology import Constraints, ModelSpec, Plan, Snapshot, TopologyError
-from topology.constraints import CODES, PYTORCH
+from topology.constraints import CODES, DEFAULT_CODE, PYTORCH
 from topology.explain.eviction import RunningJob
 from topology.learners import device_groups
 from topology.network.eligible import allowed_sites, computes
@@ -58,6 +58,7 @@ class StagePlacer:
         self.costs = TrainingCosts(model, options.lora, options.batch, options.context, options.micro_batch)
         #: The lossy code of what stages send to other sites: the smallest that the user allows.
         allowed = constraints.codes or (("int8",) if 0 < options.bits < 32 else ())
+        allowed = tuple("int8" if code == DEFAULT_CODE else code for code in allowed)  # which 0.2 knows too
         self.code = min((code for code in allowed if code in CODES), key=CODES.__getitem__, default="")
         self._spec, self._constraints, self._planner, self._owner = spec, constraints, planner, owner
         self._plan: Plan | None = None
