@@ -11,6 +11,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -27,8 +28,15 @@ from mesh.cli.tables import table
 from simulations.processes import Fleet, SiteSpec, ending_on_signals, wait_converged
 
 
-def _bare_s(bare: Bare, prompt: np.ndarray, core: int) -> float:
-    os.sched_setaffinity(0, {core})
+def pin(thread: int) -> None:
+    """Keep a thread, or with 0 this one, on this process's last core."""
+    if sys.platform != "linux":
+        raise SystemExit("error: this benchmark needs Linux")
+    os.sched_setaffinity(thread, {max(os.sched_getaffinity(0))})
+
+
+def _bare_s(bare: Bare, prompt: np.ndarray) -> float:
+    pin(0)
     began_s = time.thread_time()
     for position in range(0, len(prompt), PREFILL):
         bare.step(position, prompt[None, position : position + PREFILL])
@@ -36,7 +44,7 @@ def _bare_s(bare: Bare, prompt: np.ndarray, core: int) -> float:
 
 
 def _measure(options: argparse.Namespace) -> dict[str, float]:
-    prompt, core = 100 + np.arange(options.text) % 1000, max(os.sched_getaffinity(0))
+    prompt = 100 + np.arange(options.text) % 1000
     with Fleet([SiteSpec("a", (DEVICE,))]) as fleet:
         wait_converged(fleet, "a", TIMEOUT_S)
         with mesh.connect(fleet.address("a")) as client:
@@ -45,9 +53,9 @@ def _measure(options: argparse.Namespace) -> dict[str, float]:
             job.generate([7, 8], max_tokens=8, ignore_eos=True)  # a job that has answered knows the time of a pass
             worker = max(fleet.workers("a"), key=lambda each: each.memory_info().rss)  # another may be a spare
             for thread in worker.threads():
-                os.sched_setaffinity(thread.id, {core})
+                pin(thread.id)
             with closing(Bare(options.model, 1, 1, options.text)) as bare, ThreadPoolExecutor(1) as pool:
-                began_s, library = sum(worker.cpu_times()[:2]), pool.submit(_bare_s, bare, prompt, core)
+                began_s, library = sum(worker.cpu_times()[:2]), pool.submit(_bare_s, bare, prompt)
                 job.generate(prompt.tolist(), max_tokens=1)
                 job_s = sum(worker.cpu_times()[:2]) - began_s
     return {"job_s": job_s, "library_s": library.result(), "ratio": library.result() / job_s}

@@ -11,7 +11,6 @@ from __future__ import annotations
 import argparse
 import itertools
 import json
-import os
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -20,6 +19,7 @@ import mesh
 from benchmarks.command import command
 from benchmarks.compute.llama_cpp import DEFAULT_MODEL
 from benchmarks.jobs.linked_sites import DEVICE, TIMEOUT_S
+from benchmarks.prefill.alone import pin
 from mesh.cli.tables import table
 from mesh.protocol.disk_tier import MIN_DISK_TOKENS
 from simulations.processes import Fleet, SiteSpec, ending_on_signals, wait_converged
@@ -63,7 +63,7 @@ def _writing(fleet: Fleet, model: Path, tokens: int) -> dict[str, float]:
             job.generate(prompt := _prompt(MIN_DISK_TOKENS)[::-1], max_tokens=1)
             worker = max(fleet.workers(site), key=lambda each: each.create_time())
             for thread in worker.threads():
-                os.sched_setaffinity(thread.id, {max(os.sched_getaffinity(0))})
+                pin(thread.id)
             began_s = sum(worker.cpu_times()[:2])
             job.generate(prompt, max_tokens=tokens, temperature=0, ignore_eos=True)
             return float(sum(worker.cpu_times()[:2]) - began_s)
