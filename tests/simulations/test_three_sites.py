@@ -35,6 +35,7 @@ FOUND = {
     "a stage gains layers twice before it resumes": 20178,
     "the only peer that a program still knows moves": 20281,
     "a forwarded call with a token meets a change of owner": 23075,
+    "a site follows two owners, and takes over from both": 40100,
 }
 
 

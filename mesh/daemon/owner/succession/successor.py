@@ -363,7 +363,7 @@ class Successor:
         assert followed.job is not None
         successors, earlier_until = followed.job.successors, trio.current_time() + EARLIER_S
         earlier = tuple(takewhile(self._site.__ne__, successors))
-        while followed.id not in self._withdrawn():
+        while self._may_take(followed.id):
             too_late = trio.current_time() >= earlier_until
             lost = {site for site in earlier if too_late or await self._is_lost(site, followed)}
             is_sure = followed.is_handed_over or (
@@ -392,13 +392,20 @@ class Successor:
                         return False
                     if (hosts := await self._claim_workers(followed, only_silent=not is_sure)) is not None:
                         is_heard = is_sure or hosts - {self._site} or await self._reaches_others(followed.owner)
-                        self._take_over(followed, info, provisional=not is_heard)
+                        if self._may_take(followed.id):
+                            self._take_over(followed, info, provisional=not is_heard)
                         return False
                     if not is_gone:  # other peers still hear the owner, so it may answer again
                         await trio.sleep(RETRY_S)
                         return True
             await trio.sleep(RETRY_S)
         return False
+
+    def _may_take(self, job: str) -> bool:
+        """Whether a job has neither ended for good nor come here meanwhile: a site may follow two of its owners."""
+        if job in self._registry and ((own := self._registry.get(job).job).withdrawn or not (own.ended or own.dormant)):
+            return False
+        return job not in self._withdrawn()
 
     def _is_silent(self, followed: _FollowedJob) -> bool:
         """Whether the owner has been silent for long enough to ask its workers' peers whether they still hear from it.
