@@ -9,7 +9,8 @@ from benchmarks.transport.faults import run
 
 
 @pytest.mark.parametrize("name", BACKENDS)
-def test_random_faults_end_in_time_and_deliver_nothing_wrong(name):
+def test_random_faults_end_in_time_and_deliver_nothing_wrong(name, monkeypatch):
+    monkeypatch.setattr("transport.tcp.bulk_streams.WIDE_RTT_S", 0.0)  # `run` sets it for good, and this restores it
     found = run(name, 25, seed=1)
     assert found["wrong"] == []
     assert sum(found["outcomes"].values()) == 25
