@@ -56,8 +56,7 @@ class BulkClassifier:
         The step's `sent_s` is the present time.
         """
         for source in (fork.source for fork in step.forks if fork.move):  # it ends without an END
-            self._prompted.discard(source)
-            self._decoding.pop(source, None)
+            self.end(source)
         seq_ids = set(step.seq_ids)
         self._row_bytes = size_bytes / step.rows or self._row_bytes  # a step that the next stage caches has no bytes
         if seq_ids <= self._prompted:
