@@ -1,6 +1,7 @@
 """Replays an agent's conversation to Isthmus and to llama.cpp's RPC, over three sites on home lines.
 
     python -m benchmarks.jobs.agent [--llama-bin DIR] [--model FILE] [--tools N] [--turns N] [--tokens N] [--json]
+        [--uncalibrated]
 
 A system prompt describes the tools. Each turn adds the last answer, a call of a tool and its result. After a third of
 the turns the model is unloaded and loaded. After two thirds all sites are killed and started.
@@ -102,10 +103,12 @@ class Conversation:
         return " ".join(self._chance.choices(chats.PROMPTS, k=sentences))
 
 
-def _isthmus(conversation: Conversation, model: Path, spaces: Sites, places: Sequence[Place]) -> None:
+def _isthmus(conversation: Conversation, model: Path, spaces: Sites, places: Sequence[Place], *, waits: bool) -> None:
     connect(spaces, LINE, HomeLine())
     with peers(places, None) as fleet:
-        wait_measured(fleet, LINE)
+        wait_converged(fleet, FIRST, TIMEOUT_S)
+        if waits:
+            wait_measured(fleet, LINE)
         headers, job_id = {"Authorization": f"Bearer {fleet.token}"}, ""
         for event in EVENTS:
             if event == "restart":
@@ -139,7 +142,7 @@ def _replay(options: argparse.Namespace, model: Path) -> Iterator[tuple[str, lis
     ours, theirs = (Conversation(options.tools, options.turns, options.tokens) for _ in range(2))
     with namespaces(SITES) as spaces:
         places = [Place(host(site), space) for site, space in enumerate(spaces.spaces)]
-        _isthmus(ours, model, spaces, places)
+        _isthmus(ours, model, spaces, places, waits=not options.uncalibrated)
         yield OURS, ours.turns
         if options.llama_bin is not None:
             _llama_cpp(theirs, options.llama_bin, model, spaces, places)
@@ -188,6 +191,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--tools", type=int, default=20, metavar="N", help="tools in the system prompt, of about 150 tokens each")
     add("--turns", type=int, default=10, metavar="N", help="turns of the conversation")
     add("--tokens", type=int, default=32, metavar="N", help="the most tokens of an answer")
+    add("--uncalibrated", action="store_true", help="submit before the peers have measured their devices and links")
     add("--json", action="store_true", help="print the figures as JSON")
     return parser
 
