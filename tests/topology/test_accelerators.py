@@ -200,7 +200,7 @@ def test_a_quantised_kv_cache_takes_34_bytes_for_32_elements():
 
 def test_a_gpu_without_llama_cpp_widens_the_weights_and_the_plan_names_the_alternative():
     snapshot = joined(desktop("a", card(ggml=False)))
-    assert says(planned(snapshot, QWEN_8B), "warning: on a/cuda0", "widened to float32", "`mesh doctor`")
+    assert says(planned(snapshot, QWEN_8B), "warning: on a/cuda0", "widened to float32", "`mesh kernels`")
     mixed = planned(snapshot, QWEN_32B, {"dtype": "bfloat16", "formats": "lossless"})
     assert places(mixed) == [("a/cpu0", "ggml q4_k"), ("a/cuda0", "")] and mixed.model.dtype == "bfloat16"
     checkpoint = replace(IN_BFLOAT16, file_bytes_per_weight=0.52)
@@ -209,7 +209,7 @@ def test_a_gpu_without_llama_cpp_widens_the_weights_and_the_plan_names_the_alter
 
 
 def test_a_refusal_speaks_of_memory_in_the_format_that_the_devices_have():
-    with pytest.raises(NoFeasiblePlan, match=r"needs 1\d\d.\d GiB, 22.5 GiB available.*`mesh doctor`") as refused:
+    with pytest.raises(NoFeasiblePlan, match=r"needs 1\d\d.\d GiB, 22.5 GiB available.*`mesh kernels`") as refused:
         partition(joined(site("a", card(ggml=False))), QWEN_32B)
     assert [each.constraint for each in refused.value.shortfalls] == ["memory"]
     with pytest.raises(NoFeasiblePlan, match=r"memory: needs 4\d(\.\d)? GiB, 22.5 GiB available"):
