@@ -14,7 +14,7 @@ from mesh.errors import ModelError
 from topology.cache_size import smallest
 
 
-async def keys_of(tmp_path, *, roots=(b"r",), salt=b"salt", user="", **world_options):
+async def keys_of(tmp_path, *, roots=(b"r",), salt=b"salt", user="", caller="local@a", **world_options):
     """The cache keys of a request for each of `roots`, where None is a failure to hash the model."""
     left = [*roots]
 
@@ -29,7 +29,7 @@ async def keys_of(tmp_path, *, roots=(b"r",), salt=b"salt", user="", **world_opt
         for _ in roots:
             message = request(2)
             message.cache_salt, message.user = salt, user
-            await tokens_of(world, message)
+            await world.coordinator.requests.serve(message, lambda event: None, caller=caller)
     return [each.cache_key for peer in world.peers.values() for each in peer.started]
 
 
@@ -38,9 +38,10 @@ def every_prompt_is_long(monkeypatch, autojump_clock):
     monkeypatch.setattr(cache_keys, "MIN_DISK_TOKENS", 1)
 
 
-async def test_a_key_depends_on_weights_salt_user_and_codes_but_not_on_the_split(tmp_path):
+async def test_a_key_depends_on_weights_salt_user_and_codes_but_not_on_split_or_owner(tmp_path):
     (key,) = await keys_of(tmp_path)
-    assert key and await keys_of(tmp_path, memory_bytes=ALL_NEEDED) == [key]
+    assert key and await keys_of(tmp_path, memory_bytes=ALL_NEEDED, caller="local@b") == [key]
+    assert await keys_of(tmp_path, caller="kim") != [key]
     for change in ({"roots": [b"s"]}, {"salt": b"other"}, {"user": "sam"}, {"constraints": {"codes": "int8"}}):
         assert (await keys_of(tmp_path, **change))[0] not in (key, b"")
 

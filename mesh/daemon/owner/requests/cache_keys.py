@@ -16,6 +16,7 @@ import trio
 
 from mesh.daemon.host.weights.contents import WeightsOffer
 from mesh.daemon.jobs.peers import ClusterView
+from mesh.daemon.jobs.rights import LOCAL
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.requests.request import Request
 from mesh.errors import MeshError, RequestError
@@ -70,7 +71,9 @@ class CacheKeys:
             return b""
         formats = sorted({(each.backend, each.format, each.dtype or plan.model.dtype) for each in plan.shards})
         numerics = formats, plan.model.dtype, plan.model.kv_cache, Constraints.parse(self._job.constraints).codes
-        return self._root[:MODEL_BYTES] + derive(request.message.cache_salt, request.user, self._root, numerics)
+        # The salt tells the sites' accounts apart. Without identities their names change with the job's owner.
+        user = LOCAL if request.caller.startswith(LOCAL) else request.caller, request.message.user
+        return self._root[:MODEL_BYTES] + derive(request.message.cache_salt, user, self._root, numerics)
 
     async def late_key(self, request: Request, plan: Plan) -> bytes:
         """Return a request's key once the hashing under way has ended, which has its own deadline."""

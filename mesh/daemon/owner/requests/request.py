@@ -102,6 +102,7 @@ class Request(ABC):
         if self.images:
             self.protocol, self.lack = IMAGES_PROTOCOL, "takes no images"
         self.prefixes = prompt.get("prefixes", [])
+        self.caller = caller
         self.user = _tenant(caller, message.user)
         #: The tokens generated so far.
         self.tokens: list[int] = []
