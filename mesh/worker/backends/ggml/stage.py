@@ -63,8 +63,8 @@ class GgmlStage(WholeStage):
         self.numeric_class += f" on {context.backend}" if context.backend else ""
         self.numeric_class += f" with a {a.cache_format} KV cache" if a.cache_format else ""
         self.cache_layout = _cache_layout(a, held, context)
-        #: The sequences that `export_cache` and `import_cache` borrow.
-        self.scratch_slots = 2 if context.recurrent else 1
+        #: The state slots of a recurrent model that `export_cache` borrows, so that no snapshot may have them.
+        self.scratch_slots = 2
         #: The bytes that llama.cpp has allocated, by buffer type ("CUDA0", "CPU") and use, and by type alone.
         self.buffer_uses = context.buffers
         self.buffers: dict[str, int] = {}

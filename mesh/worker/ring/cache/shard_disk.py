@@ -26,12 +26,13 @@ class ShardDisk:
         self._a, self._caches = a, caches
         self._backend = cast("StoringBackend", backend)
         self._store: EntryStore | None = None
-        self._layout = ""
-        if a.disk_tier and a.prefix_folder and (layout := cache_layout(backend)):
+        layout = ""
+        if a.disk_tier and a.prefix_folder and cache_layout(backend):
             self._store = EntryStore(PrefixFolder(*a.prefix_folder))
             share = (a.kv_heads, a.heads, a.columns) if a.size > 1 else ()
-            self._layout = name_of(_FORMAT, backend.numeric_class, layout, share)
-        self._rows_layout = name_of(self._layout, a.wire_dtype or a.dtype, a.code, a.taps, a.images)
+            layout = name_of(_FORMAT, backend.numeric_class, cache_layout(backend), share)
+        rows_layout = name_of(layout, a.wire_dtype or a.dtype, a.code, a.taps, a.images)
+        self._own = Inventory(a.start, a.end, layout, rows_layout, a.size > 1, {})
 
     def close(self) -> None:
         """Let the pending writes finish in the background."""
@@ -57,16 +58,16 @@ class ShardDisk:
         """
         if not cache_layout(self._backend):
             raise RequestError("this backend has no prefix cache on disk")
-        records = {kind: self._read(segment, self._entry(segment, kind)) for kind in segment.kinds}
+        records = {kind: self._read(segment, self._own.entry(segment, kind)) for kind in segment.kinds}
         try:
             # Also without records: all shards of a recurrent model must plan the same snapshots.
             self._backend.import_cache(part, records[KV], records.get(STATE))
         except Exception as error:
             if self._store is not None and not isinstance(error, MemoryError) and all(records.values()):
                 for kind in records:
-                    self._store.delete(segment, self._entry(segment, kind))
+                    self._store.delete(segment, self._own.entry(segment, kind))
             raise
-        rows = b"".join(self._read(segment, self._entry(segment, ROWS))) if self._sends_rows else b""
+        rows = b"".join(self._read(segment, self._own.entry(segment, ROWS))) if self._sends_rows else b""
         if needs_rows and not rows:
             raise RequestError("the prefix cache has lost an entry")
         return rows
@@ -75,18 +76,13 @@ class ShardDisk:
     def _sends_rows(self) -> bool:
         return self._a.rank0 and not self._a.last
 
-    def _entry(self, segment: Segment, kind: str) -> Entry:
-        if kind == ROWS:
-            return segment.entry(kind, self._rows_layout, self._a.end - 1, self._a.end)
-        return segment.entry(kind, self._layout, self._a.start, self._a.end)
-
     def _read(self, segment: Segment, entry: Entry) -> list[bytes]:
         return [] if self._store is None else self._store.read(segment, entry)
 
     def _inventory(self, lookup: Lookup) -> Inventory:
         found = () if self._store is None else map(self._store.entries, lookup.folders)
         files = {entry.name: size for entries in found for entry, size in entries.items()}
-        return Inventory(self._a.start, self._a.end, self._layout, self._rows_layout, self._a.size > 1, files)
+        return self._own._replace(files=files)
 
     def _fetch(self, fetch: Fetch) -> Fetch:
         segment, entry = fetch.segment, fetch.segment.entry(*fetch.entry[2:])  # only its key reaches an entry
@@ -103,7 +99,7 @@ class ShardDisk:
             return
         part = BatchSlice(seq_id, segment.start, segment.length)
         for kind in (*segment.kinds, *[ROWS] * self._sends_rows):
-            entry = self._entry(segment, kind)
+            entry = self._own.entry(segment, kind)
             if (self._store.touch(segment, entry) and not overwrites) or self._store.is_behind:
                 continue
             try:

@@ -10,7 +10,7 @@ import msgpack
 
 from mesh.protocol.disk_tier import KEY_BYTES, MODEL_BYTES
 from mesh.protocol.worker import ProtocolError
-from mesh.worker.ring.disk.keys import NAME_BYTES, Entry, Segment
+from mesh.worker.ring.disk.keys import NAME_BYTES, ROWS, Entry, Segment
 
 _FOLDER: Final = re.compile(f"[0-9a-f]{{{2 * MODEL_BYTES}}}/[0-9a-f]{{{2 * NAME_BYTES}}}")
 #: In place of a `Fetch`'s source or target, once that stage has done its part.
@@ -27,6 +27,12 @@ class Inventory(NamedTuple):
     is_sharded: bool
     #: The size of each file in bytes, by `Entry.name`.
     files: Mapping[str, int]
+
+    def entry(self, segment: Segment, kind: str) -> Entry:
+        """Return the entry of this kind that the stage reads and writes for a segment."""
+        if kind == ROWS:
+            return segment.entry(kind, self.rows_layout, self.stop - 1, self.stop)
+        return segment.entry(kind, self.layout, self.first, self.stop)
 
 
 class Lookup(NamedTuple):

@@ -92,7 +92,7 @@ class DiskTier:
             seq, cached = progress.seq, progress.cached or 0
             planner = LoadPlanner(seq, progress.keys, message.inventories, cached=cached, recurrent=self._recurrent)
             progress.fetches = planner.fetches(self._fetch_bytes_per_row) if progress.may_fetch else []
-            progress.may_fetch, seq.loads = False, planner.loads()
+            progress.may_fetch, seq.loads = False, planner.loads
         elif not (progress.fetches or progress.in_flight):
             self._look_up(progress)
         while progress.fetches and progress.in_flight < _WINDOW:

@@ -29,10 +29,8 @@ class LoadPlanner:
         self._cached, self._recurrent = cached, recurrent
         self._resumed = seq.bounds or [0] * len(inventories)
         self._entries = [self._of_text(each.files) for each in inventories]
-
-    def loads(self) -> dict[int, Load]:
-        """Return what the stages can load from their own disks, by the first position."""
-        return self._plan(self._entries)
+        #: What the stages can load from their own disks, by the first position.
+        self.loads = self._plan(self._entries)
 
     def fetches(self, bytes_per_row: float) -> list[Fetch]:
         """Return the layers to copy between stages; none if computing is faster.
@@ -49,7 +47,7 @@ class LoadPlanner:
             [own if each.is_sharded else pooled for each, own in zip(self._stages, self._entries, strict=True)]
         )
         copies = [each for load in best.values() if load.is_whole for each in self._copies(load)]
-        gained = _whole_rows(best) - _whole_rows(self.loads())
+        gained = _whole_rows(best) - _whole_rows(self.loads)
         pays = gained > 0 and sum(size for _, size in copies) <= gained * bytes_per_row
         return [fetch for fetch, _ in copies] if pays else []
 
@@ -106,7 +104,7 @@ class LoadPlanner:
         for target in load.stages:
             stage = self._stages[target]
             for kind in load.segment.kinds:
-                wanted = load.segment.entry(kind, stage.layout, stage.first, stage.stop)
+                wanted = stage.entry(load.segment, kind)
                 first = stage.first
                 for (source, size), run in groupby(
                     self._holder(wanted, each, target) for each in range(first, stage.stop)
@@ -133,10 +131,8 @@ def needs_prefix(seq: SequenceState, *, recurrent: bool) -> bool:
 
 
 def _has(stage: Inventory, entries: _Entries, segment: Segment, *, rows: bool) -> bool:
-    wanted = [segment.entry(kind, stage.layout, stage.first, stage.stop) for kind in segment.kinds]
-    if rows:
-        wanted.append(segment.entry(ROWS, stage.rows_layout, stage.stop - 1, stage.stop))
-    return all(each.cover(entries.get(segment.end, ())) for each in wanted)
+    kinds = (*segment.kinds, ROWS) if rows else segment.kinds
+    return all(stage.entry(segment, kind).cover(entries.get(segment.end, ())) for kind in kinds)
 
 
 def _whole_rows(loads: Mapping[int, Load]) -> int:
