@@ -1,7 +1,7 @@
 """The key under which a ring keeps a request's prefixes on disk (`mesh.worker.ring.disk`).
 
-It depends on the request's salt and user, and on what changes the values at every stage: the weights, and the formats
-in which the plan computes and sends. It does not depend on the job, its owner or its split.
+It depends on the request's salt and user, and on what changes the values at every stage: the weights, the plan's
+formats and the constraint `codes`. It does not depend on the job, its owner, its split or its default encodings.
 """
 
 from __future__ import annotations
