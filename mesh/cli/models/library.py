@@ -10,6 +10,7 @@ import typer
 from mesh.cli.answer import Watch, answer, versioned
 from mesh.cli.frame import Debug, Json, Peer, note, print_json
 from mesh.cli.models.jobs import cancel
+from mesh.errors import ConfigError
 from mesh.names.listing import listing, usable_bytes
 
 if TYPE_CHECKING:
@@ -61,7 +62,7 @@ def remove(
     from mesh.client.spec import model_name
 
     if prefix_cache == bool(model):
-        raise typer.BadParameter("give either a MODEL or --prefix-cache")
+        raise ConfigError("give either a MODEL or --prefix-cache")
     with Mesh(peer) as mesh:
         removed = mesh.clear_prefix_cache() if prefix_cache else mesh.remove(model_name(model))
     if json:
