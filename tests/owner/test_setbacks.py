@@ -27,6 +27,7 @@ class Tried:
     def __init__(self, breaks=0, started_with=None, tokens=0, over=False):
         self.breaks, self.started_with, self.finished = breaks, started_with, over
         self.tokens = list(range(tokens))
+        self.acquitted = False
 
 
 def test_all_start_at_once_while_nobody_is_suspected():
@@ -53,9 +54,28 @@ def test_suspects_start_one_by_one_once_the_others_have_proven_sound():
 def test_only_a_request_that_got_nowhere_is_blamed_for_a_break():
     got_on = Tried(breaks=2, started_with=4, tokens=4 + PROOF_TOKENS)
     got_nowhere = Tried(breaks=2, started_with=4, tokens=5)
-    waited = Tried(breaks=2)
+    waited = Tried(breaks=1)
     assert count_break([got_on, got_nowhere, waited]) == [got_nowhere]
-    assert (got_on.breaks, waited.breaks) == (0, 2)
+    assert (got_on.breaks, waited.breaks) == (0, 1)
+
+
+def test_a_bystander_of_a_poison_request_survives_the_next_break():
+    bystander = Tried(breaks=2)
+    assert count_break([poison := Tried(breaks=2, started_with=0), bystander]) == [poison]
+    bystander.started_with = 0
+    assert count_break([bystander]) == []
+
+
+def test_poison_requests_excuse_each_other_only_once():
+    left, breaks = [Tried() for _ in range(5)], 0
+    while left:
+        for each in startable(left, new_epoch=True):
+            each.started_with = 0
+        ended, breaks = count_break(left), breaks + 1
+        left = [each for each in left if each not in ended]
+        for each in left:
+            each.started_with = None
+    assert breaks == 2 + 1 + 5
 
 
 def test_pauses_double_up_to_the_longest():

@@ -2,7 +2,8 @@
 
 After a break every live request starts again. A request is a suspect if the ring broke twice in a row before it made
 progress. It then starts alone, when all others have proven sound. If the ring breaks again, that request is the cause
-and ends. So a request that always breaks the ring costs the others three recoveries. Pure.
+and ends, and the other suspects start together again. So a request that always breaks the ring costs the others three
+recoveries. Pure.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ class SuspectRequest(Protocol):
 
     tokens: list[int]
     breaks: int
+    acquitted: bool
     started_with: int | None
 
     @property
@@ -59,9 +61,14 @@ def unproven(request: SuspectRequest) -> bool:
 def count_break(requests: Sequence[R]) -> list[R]:
     """Count an unexplained ring failure against each request that had made little progress since it started.
 
-    Returns the requests that have reached `MAX_BREAKS` and must be failed.
+    Returns the requests that have reached `MAX_BREAKS` and must be failed. They explain the breaks of the other
+    suspects, which lose one. That happens once to a request, so that many poison requests do not excuse each other.
     """
     for request in requests:
         if request.started_with is not None:
             request.breaks = request.breaks + 1 if unproven(request) else 0
-    return [request for request in requests if request.breaks >= MAX_BREAKS and not request.finished]
+    poisoned = [request for request in requests if request.breaks >= MAX_BREAKS and not request.finished]
+    for request in requests:
+        if poisoned and request.breaks == SUSPECT_BREAKS and not request.acquitted:
+            request.breaks, request.acquitted = SUSPECT_BREAKS - 1, True
+    return poisoned

@@ -117,6 +117,8 @@ class Request(ABC):
         self.recoveries = 0
         #: How often in a row the ring broke before it made progress.
         self.breaks = 0
+        #: Whether another request was once found to have caused those breaks.
+        self.acquitted = False
         #: How many tokens it had when it was started in the present epoch of its job; None before that.
         self.started_with: int | None = None
         #: Why its results may differ in their last bits from those of an undisturbed run; empty if they do not.
