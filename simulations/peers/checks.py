@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 
 from mesh.daemon.owner.coordinator import Coordinator
 from mesh.daemon.owner.job import OwnedJob
+from mesh.daemon.owner.requests import quarantine
 from mesh.errors import (
     DeadlineExceeded,
     IdentityError,
@@ -58,7 +59,7 @@ MAX_BREAKS = 6
 RACES = 3
 #: While a fault lasts, a job may recover once in this many seconds.
 RECOVERY_S = 5.0
-#: Maximum messages per second and site, including tokens and heartbeats. A message storm has thousands.
+#: Maximum messages per second and site, including rings' frames and heartbeats. A message storm has thousands.
 MAX_MESSAGES = 400.0
 
 
@@ -251,8 +252,10 @@ def plans_use_living_sites(simulation: CheckedRun) -> Iterator[str]:
 
 def breaks_are_bounded(simulation: CheckedRun) -> Iterator[str]:
     """A poison request (one that makes a worker fail, and so forces a recovery) is not retried for ever."""
+    owners = {(site, starts) for site, starts, _ in simulation.owned}
+    restarts = sum(simulation.sites[site].starts > starts for site, starts in owners)  # no request is stored on disk
     for times in simulation.floor.breaks.values():
-        if times > MAX_BREAKS:
+        if times > MAX_BREAKS + restarts * quarantine.MAX_BREAKS:
             yield f"a request has broken its ring {times} times"
 
 
@@ -280,10 +283,15 @@ def failures_are_of_their_epoch(simulation: CheckedRun) -> Iterator[str]:
 
 
 def messages_are_bounded(simulation: CheckedRun) -> Iterator[str]:
-    """The message rate per site stays below `MAX_MESSAGES`."""
+    """The message rate per site stays below `MAX_MESSAGES`, apart from the answers that clients wait for.
+
+    A client that comes back gets its whole buffered answer at once: a message a token, over at most two hops.
+    """
     sent, before = simulation.network.sent, simulation.sent_before
     simulation.sent_before = sent
-    rate = (sent - before) / len(simulation.sites)
+    since_s = simulation.clock.now_s - 1.0
+    awaited = sum(each.asked for each in simulation.answers() if each.ended_s is None or each.ended_s > since_s)
+    rate = (sent - before - 2 * awaited) / len(simulation.sites)
     if rate > MAX_MESSAGES:
         yield f"{rate:.0f} messages a second for each site"
 

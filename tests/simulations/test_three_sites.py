@@ -36,6 +36,9 @@ FOUND = {
     "the only peer that a program still knows moves": 20281,
     "a forwarded call with a token meets a change of owner": 23075,
     "a site follows two owners, and takes over from both": 40100,
+    "a poison request outlasts two restarts of owners": 50038,
+    "a worker is killed under a bystander of a poison request": 50117,
+    "thirty clients come back for their buffered answers": 50340,
 }
 
 
