@@ -61,6 +61,12 @@ def rings(*shares, ready=True, missing=0):
     return replicas, spawned
 
 
+def test_the_replicas_of_a_later_owner_have_new_names():
+    replicas = Replicas(OwnedJob("j", "toy", "auto", {}, "a", counter=4), Ring, [].append)
+    replicas.start_all(plan(0.5))
+    assert [ring.job.id for ring in replicas] == ["j-r1e4"]
+
+
 def test_every_replica_runs_its_ring_under_a_name_of_its_own():
     replicas, spawned = rings(0.25, 0.25)
     assert [ring.job.id for ring in replicas] == ["j-r1", "j-r2"]

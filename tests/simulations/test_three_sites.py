@@ -39,6 +39,7 @@ FOUND = {
     "a poison request outlasts two restarts of owners": 50038,
     "a worker is killed under a bystander of a poison request": 50117,
     "thirty clients come back for their buffered answers": 50340,
+    "a site owns a job again while its former replica lives": 60204,
 }
 
 

@@ -72,6 +72,7 @@ class Replicas:
         self._spawn = spawn
         self._slots: list[_ReplicaSlot] = []
         self._started = 0
+        self._suffix = ""
         #: Tokens, and requests by recoveries, of rings that have ended.
         self.former_tokens = 0
         self.former_recoveries: Counter[int] = Counter()
@@ -84,6 +85,9 @@ class Replicas:
 
         Also start any requested replicas that are missing from a plan inherited from a former owner.
         """
+        if self._job.counter > 1:
+            # A replica's epochs begin at 1, so it must not take the name of a former owner's, whose workers may live.
+            self._suffix = f"e{self._job.counter}"
         rings: list[tuple[float, Plan | None]] = [(each.share, _alone(plan, each)) for each in plan.replicas]
         if isinstance(requested := self._job.constraints.get("replicas"), int):
             rings += [(1 / requested, None)] * (requested - 1 - len(rings))
@@ -97,7 +101,7 @@ class Replicas:
         whole = ("replicas", "standbys", "mirror")
         requested = {key: value for key, value in self._job.constraints.items() if key not in whole}
         self._started += 1
-        name = f"{self._job.id}-r{self._started}"
+        name = f"{self._job.id}-r{self._started}{self._suffix}"
         job = OwnedJob(name, self._job.model, self._job.strategy, requested, self._job.owner)
         slot.first = plan
         slot.ring = self._make(job, plan, partial(self.taken, job))
