@@ -369,9 +369,9 @@ class GossipCore:
         """
         return self._distances.links.to_probe(now)
 
-    def probe_failed(self, site: str, now: float) -> None:
+    def probe_failed(self, site: str, now: float, *, refused: bool = False) -> None:
         """Record that the transfer requested by `bandwidth_probe` failed."""
-        self._distances.links.probe_failed(site, now)
+        self._distances.links.probe_failed(site, now, refused=refused)
 
     def chose(self, site: str, transport: str | None, rtt_s: float | None = None) -> None:
         """Store which transport was fastest to `site`, and its round trip."""

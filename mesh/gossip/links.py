@@ -279,11 +279,15 @@ class LinkPublisher:
             return rtt
         return rtt._replace(min_s=own_s)
 
-    def probe_failed(self, site: str, now: float) -> None:
-        """Record that the bandwidth probe requested by `to_probe` failed, and back off from `site`."""
+    def probe_failed(self, site: str, now: float, *, refused: bool = False) -> None:
+        """Record that the bandwidth probe requested by `to_probe` failed, and back off from `site`.
+
+        A probe that was `refused` has cost no burst, and is repeated soon: two sites often ask a third at once.
+        """
         transfers = self._of(site)
         transfers.failures += 1
-        transfers.after_s = now + min(MAX_BACKOFF_S, PROBE_GAP_S * 2.0 ** min(transfers.failures - 1, 16))
+        first_s = FIRST_GAP_S if refused else PROBE_GAP_S
+        transfers.after_s = now + min(MAX_BACKOFF_S, first_s * 2.0 ** min(transfers.failures - 1, 16))
 
     def bandwidth(self, site: str) -> float | None:
         """Return the bandwidth to a site in bytes/s: the median of the last transfers, or None before the first."""

@@ -131,9 +131,9 @@ class Gossip:
         """
         return self._core.bandwidth_probe(self._clock())
 
-    def probe_failed(self, site: str) -> None:
+    def probe_failed(self, site: str, *, refused: bool = False) -> None:
         """Record that the transfer requested by `bandwidth_probe` failed, and back off from `site`."""
-        self._core.probe_failed(site, self._clock())
+        self._core.probe_failed(site, self._clock(), refused=refused)
 
     def chose(self, site: str, transport: str | None, rtt_s: float | None = None) -> None:
         """Store which transport was fastest to `site`, and its round trip; None clears either."""

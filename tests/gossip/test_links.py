@@ -169,6 +169,16 @@ def test_probes_of_a_mesh_cost_no_more_than_their_budget_and_one_that_fails_is_l
         assert all(later - earlier >= PROBE_GAP_S for earlier, later in pairwise(times))
 
 
+def test_a_site_that_refuses_a_probe_is_asked_again_within_seconds_and_then_ever_more_rarely():
+    links, asked = LinkPublisher("me"), []
+    links.changed({"a": report()}, 0.0)
+    for now in range(100):
+        if links.to_probe(now):
+            asked.append(now)
+            links.probe_failed("a", now, refused=True)
+    assert asked == [0, 2, 6, 14, 30, 62]
+
+
 def test_a_transport_that_proved_best_is_told():
     links = LinkPublisher("me")
     links.changed({"a": report()}, 0.0)

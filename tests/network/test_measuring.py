@@ -31,7 +31,7 @@ class FakeGossip:
     def bandwidth_probe(self):
         return self.due.pop(0) if self.due else None
 
-    def probe_failed(self, site):
+    def probe_failed(self, site, refused):
         self.failed.append(site)
 
     def transferred(self, site, size_bytes, seconds):
