@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given, settings
@@ -12,6 +13,9 @@ from ring_fakes import EPOCH, Cast, FakeBackend, expected
 from mesh.protocol.worker import FailureEvent, StopGeneration
 from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.ring.frames import Fork, FrameKind, SamplingSetup, StepFrame
+from mesh.worker.ring.group import TimedGroup
+from mesh.worker.ring.links import RingChannels
+from mesh.worker.ring.scheduling.chunks import PrefillChunker
 from mesh.worker.ring.scheduling.priorities import DECODING_S, LONG_S, BulkClassifier
 
 LONG = [token % 50 for token in range(1100)]  # several chunks, of which one a stage is in the ring beside others
@@ -207,6 +211,38 @@ def test_a_long_turn_after_a_cached_one_lets_tokens_pass_too(cast):
     assert StepFrame.decode(way.held[0][0]).parts[0].position == 205
     ring.until(lambda: way.let_go() or ring.last.tokens())
     assert (ring.finish(), broken(ring)) == (expected(LONG, 5), [])
+
+
+def test_a_prompt_that_began_alone_lets_the_tokens_of_a_later_request_pass(cast):
+    ring = cast(2, link_row_s=0.004)
+    (way,) = overtaking(ring)
+    ring.start(2 * LONG, 5).check()
+    ring.until(lambda: way.sent)
+    ring.start(SHORT, 400, request="other").check()
+    ring.until(lambda: way.held)
+    assert ring.finish("other") == expected(SHORT, 400)
+    assert not ring.last.tokens()
+    ring.until(lambda: way.let_go() or ring.last.tokens())
+    assert (ring.finish(), broken(ring)) == (expected(2 * LONG, 5), [])
+
+
+@pytest.mark.parametrize(("row_s", "rows"), [(0.001, 64), (0.0035, 512)])
+def test_chunks_are_short_only_where_the_line_is_the_limit(row_s, rows):
+    chunker = PrefillChunker(beside=2, link_row_s=0.0033)
+    chunker.took(512, 512 * row_s)
+    assert chunker.size_alone(0.0, 15000, 15000) == rows
+
+
+@pytest.mark.parametrize(("rows", "polls"), [(1, 0), (64, 1)])
+def test_shards_keep_a_line_moving_at_each_sum_of_a_chunk(rows, polls):
+    fabric = Mock(**{"progress.return_value": False})
+    fabric.name = "tcp"
+    links = RingChannels(fabrics=lambda name: fabric, usable=lambda: ["tcp"])
+    links.listen(["tcp"], None)
+    links.next, links.shards = Mock(channel=Mock(is_wide=True, fabric=fabric)), {1: Mock(is_wide=False)}
+    with links.overlapping(rows):
+        TimedGroup(Mock(), lambda: 0.0, before_sum=links.keep_moving).all_reduce_(None, None)
+    assert fabric.progress.call_count == polls
 
 
 def test_over_tcp_a_prompt_and_what_decodes_beside_it_get_their_tokens(cast):

@@ -19,9 +19,18 @@ GGML_SPIN_S: Final = 1e-3
 
 
 class TimedGroup:
-    """A wrapper around a collective group that adds up the time spent in collectives, in `spent_s`."""
+    """A wrapper around a collective group that adds up the time spent in collectives, in `spent_s`.
 
-    def __init__(self, inner: Any, clock: Callable[[], float], protocol: int = PROTOCOL) -> None:
+    It calls `before_sum` before each all-reduce.
+    """
+
+    def __init__(
+        self,
+        inner: Any,
+        clock: Callable[[], float],
+        protocol: int = PROTOCOL,
+        before_sum: Callable[[], None] = lambda: None,
+    ) -> None:
         #: The ring's protocol version in this epoch. A backend outlives epochs, so its own assignment may be stale.
         self.protocol = protocol
         self.rank: int = inner.rank
@@ -29,6 +38,7 @@ class TimedGroup:
         self.spent_s = 0.0
         self._inner = inner
         self._clock = clock
+        self._before_sum = before_sum
         self._has_logged = False
 
     def meet(self) -> None:
@@ -55,6 +65,7 @@ class TimedGroup:
 
     def all_reduce_(self, tensor: Tensor, timeout_s: float | None) -> object:
         """Run the wrapped group's in-place all-reduce and time it."""
+        self._before_sum()
         began = self._clock()
         result: object = self._inner.all_reduce_(tensor, timeout_s)
         self.spent_s += self._clock() - began
@@ -90,4 +101,4 @@ def open_group(assignment: Assignment, links: RingChannels, clock: Callable[[], 
     # llama.cpp's shards sum in host memory.
     options: dict[str, Any] = {"message_spin_s": GGML_SPIN_S} if assignment.backend == GGML else {"device": device}
     group = Group(assignment.rank, assignment.size, links.shards, beside=links.beside, stream_ordered=True, **options)
-    return TimedGroup(group, clock, assignment.protocol)
+    return TimedGroup(group, clock, assignment.protocol, links.keep_moving)

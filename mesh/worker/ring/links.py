@@ -117,6 +117,8 @@ class RingChannels:
         #: A count that grows while a message from the previous stage arrives, which may take minutes on a slow line.
         self.arrivals = 0
         self._missing_bytes = 0
+        #: The fabric of the wide-area channels, if the present step is long enough to poll it.
+        self._moving: Fabric | None = None
         self._interrupted = interrupted
         self._open_fabric = fabrics
         self._usable = usable
@@ -279,12 +281,18 @@ class RingChannels:
                 each.channel.spare_line(onward_bytes_per_s)
 
     def overlapping(self, rows: int) -> AbstractContextManager[None]:
-        """Keep wide-area channels moving while the block computes so many rows. The block must use no channel."""
-        if rows >= SHORTEST_CHUNK and not self.shards:
-            for channel in self.channels:
-                if channel.is_wide:
-                    return pumping(self._fabrics[channel.fabric.name].inner)
-        return nullcontext()
+        """Keep wide-area channels moving while the block computes so many rows.
+
+        Alone in its stage, the block must use no channel. Shards need theirs, so they call `keep_moving` at each sum.
+        """
+        wide = (self._fabrics[each.fabric.name].inner for each in self.channels if each.is_wide)
+        self._moving = next(wide, None) if rows >= SHORTEST_CHUNK else None
+        return nullcontext() if self._moving is None or self.shards else pumping(self._moving)
+
+    def keep_moving(self) -> None:
+        """Send and receive what the wide-area channels can, without waiting: see `overlapping`."""
+        while self._moving is not None and self._moving.progress():
+            pass
 
     def wait(self, timeout_s: float) -> None:
         """Block until a message may have arrived, `wake` is called, or the timeout expires."""

@@ -31,12 +31,18 @@ TILE: Final = 64
 TILE_S: Final = 15.0
 #: The least that a chunk costs beside its rows, in rows: on a CPU, chunks of 128 take an eighth longer than of 256.
 OVERHEAD_ROWS: Final = 32.0
+#: A chunk's time on a line that is slower than the stages. A longer chunk would only delay new requests.
+LINE_S: Final = 0.25
 
 
 class PrefillChunker:
-    """Chooses the size of the next prefill chunk. Up to `beside` chunks may be ahead of a token in the ring."""
+    """Chooses the size of the next prefill chunk. Up to `beside` chunks may be ahead of a token in the ring.
 
-    def __init__(self, *, longest: int = CHUNK, beside: int = 1) -> None:
+    `link_row_s` is the time of one row's hidden state on a link.
+    """
+
+    def __init__(self, *, longest: int = CHUNK, beside: int = 1, link_row_s: float = 0.0) -> None:
+        self._link_row_s = link_row_s
         self._longest = longest
         self._shortest = min(longest, SHORTEST_CHUNK)
         self._stages = beside
@@ -85,6 +91,8 @@ class PrefillChunker:
 
     def _fitting(self, within_s: float, step_s: float, rows: float) -> int:
         in_time = max(within_s - step_s, 0.0) / self._row_s(step_s)
+        if self._link_row_s > self.position_s:
+            in_time = min(in_time, max(TILE, LINE_S / self._link_row_s))
         return int(min(in_time, GROWTH * self._positions, self._longest, self._pipelined(rows, step_s)))
 
     def _pipelined(self, rows: float, step_s: float) -> float:

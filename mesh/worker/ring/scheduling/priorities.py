@@ -10,7 +10,8 @@ when every chunk has passed every stage. Only the END of a cancelled request can
 announces more frames, the receiver skips them, and a second END, itself bulk, is the sequence's last frame.
 
 A step with a fork is never bulk, because the END of its source could overtake it. So a long prompt that continues a
-cached one begins with a few rows (`opening_rows`), and its rest becomes bulk once those have come around the ring.
+cached one begins with a few rows (`opening_rows`), and its rest becomes bulk once those have come around the ring. A
+prompt that began alone turns bulk in the same way when another request begins to decode.
 """
 
 from __future__ import annotations

@@ -101,7 +101,7 @@ class Scheduler:
         self._clock = clock
         # Enough chunks in flight to keep every stage busy, plus one on each link; fewer while requests decode.
         self._window, self._stages = 2 * stages + 2, stages
-        self._chunks = PrefillChunker(longest=chunk, beside=stages)
+        self._chunks = PrefillChunker(longest=chunk, beside=stages, link_row_s=link_row_s)
         self._micro_batches = MicroBatches(stages)
         self._speculation = Speculation(
             drafts,
@@ -447,7 +447,7 @@ class Scheduler:
                 seq.prefix_donor = None
             if self._disk is not None and self._disk.holds_back(seq, self._cache.in_memory):
                 continue
-            if seq.chunks and self._opening_rows(seq):
+            if seq.chunks and self._must_drain(seq):
                 continue
             if seq is not self._served:
                 return seq
@@ -538,9 +538,15 @@ class Scheduler:
         wanted = end - start if seq.wants_prompt_logprobs else int(end == len(seq.tokens) and not seq.pooled)
         step.parts.append(self._part(seq, end - start, wanted=wanted))
         seq.position = end
+        seq.is_bulk |= bool(self._streams) and not (seq.chunks or step.forks)
         seq.chunks.append(end - start)
         self._chunks_in_flight += 1
         return seq.tokens[start:end]
+
+    def _must_drain(self, seq: SequenceState) -> bool:
+        """Whether a prompt's chunks in flight must come around the ring, so that its others may follow as bulk."""
+        holds_up = self._streams and not (seq.bounds or seq.is_bulk)
+        return bool(holds_up and opening_rows(len(seq.tokens) - seq.position, self._link_row_s))
 
     def _opening_rows(self, seq: SequenceState) -> int:
         """The rows of a fork that must come around the ring before its others may follow as bulk; 0 for none."""

@@ -40,6 +40,8 @@ class SequenceState:
         self.prefill_start = 0
         #: Whether the sequence's first chunk has entered the ring.
         self.entered = False
+        #: Whether its chunks let streams' steps overtake on a slow link (`mesh.worker.ring.scheduling.priorities`).
+        self.is_bulk = False
         #: The positions up to which the stages cache the sequence from an earlier epoch. No prefill chunk crosses one.
         self.bounds: tuple[int, ...] = ()
         #: A position at which a prefill chunk ends, so that a recurrent model takes a snapshot there; 0 for none.
@@ -79,7 +81,7 @@ class SequenceState:
         """Prepare the request to enter the ring as `seq_id`. The stages already cache it up to the positions
         `starts`.
         """
-        self.seq_id, self.entered, self.bounds = seq_id, False, tuple(starts)
+        self.seq_id, self.entered, self.is_bulk, self.bounds = seq_id, False, False, tuple(starts)
         self.position = self.num_computed_tokens = self.prefill_start = min(starts, default=0)
         self.forked_from, self.moved_from, self.loads = 0, 0, {}
 
