@@ -95,7 +95,7 @@ def measure(sites: Sites, case: RingCase) -> dict[str, float]:
             pipes.append(ours)
         addresses = [pipe.recv() for pipe in pipes]
         if case.relayed:
-            addresses = stack.enter_context(_relayed(sites.spaces[_STAGES], addresses))
+            addresses = stack.enter_context(through_relay(sites, _STAGES, addresses))
         for stage, pipe in enumerate(pipes):
             pipe.send(addresses[(stage + 1) % _STAGES])
         upload = stack.enter_context(_upload(sites)) if case.beside else lambda: math.nan
@@ -159,10 +159,10 @@ def _inside(space: str, function: Callable[[], T]) -> T:
 
 
 @contextmanager
-def _relayed(space: str, addresses: list[bytes]) -> Iterator[list[bytes]]:
-    """Run a relay in the namespace `space`, and yield the addresses through it."""
-    arguments = [sys.executable, "-m", "transport.links.relay", json.dumps([host(_STAGES)]), "1e9"]
-    with _inside(space, lambda: subprocess.Popen(arguments, stdin=PIPE, stdout=PIPE, text=True)) as relay:
+def through_relay(sites: Sites, site: int, addresses: list[bytes]) -> Iterator[list[bytes]]:
+    """Run a relay at a site, and yield the addresses through it."""
+    arguments = [sys.executable, "-m", "transport.links.relay", json.dumps([host(site)]), "1e9"]
+    with _inside(sites.spaces[site], lambda: subprocess.Popen(arguments, stdin=PIPE, stdout=PIPE, text=True)) as relay:
         assert relay.stdin is not None and relay.stdout is not None
         try:
             through = []
@@ -170,7 +170,7 @@ def _relayed(space: str, addresses: list[bytes]) -> Iterator[list[bytes]]:
                 target = endpoint(address)
                 order = {"id": number, "open": target[:2], "cookie": target.cookie.hex()}
                 print(json.dumps(order), file=relay.stdin, flush=True)
-                through.append(readdressed(address, host(_STAGES), json.loads(relay.stdout.readline())["port"]))
+                through.append(readdressed(address, host(site), json.loads(relay.stdout.readline())["port"]))
             yield through
         finally:
             relay.kill()

@@ -2,7 +2,8 @@
 
     python -m benchmarks.transport.household [--rtt-ms MS ...] [--up-mbits N] [--loss SHARE] [--seconds S]
 
-One site sends to one or two others, each a network namespace behind a `HomeLine`.
+One site sends to one or two others, each a network namespace behind a `HomeLine`. Last, it relays for a site
+with a fast line.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from typing import Final
 import numpy as np
 
 from benchmarks.command import command
+from benchmarks.transport.hops import through_relay
 from mesh.cli.tables import say
 from simulations.wide_area import HomeLine, Line, Sites, enter, host
 from transport import Acceptor, Channel, connect_channel, open_fabric
@@ -73,14 +75,18 @@ def spread(delays_s: Sequence[float]) -> str:
     return "{:.0f} ms (p99 {:.0f}, max {:.0f})".format(*1e3 * np.percentile(delays_s, [50, 99, 100]))
 
 
-def _transfer(sites: Sites, target: int, known: float | None, seconds: float) -> int:
-    """Send from site 0 for so long, and return the bytes that arrived. `known` is for `spare_line`; None: unpaced."""
+def _transfer(sites: Sites, target: int, known: float | None, seconds: float, source: int) -> int:
+    """Send from or through site 0 for so long, and return the bytes that arrived.
+
+    `known` is for `spare_line`; None: unpaced.
+    """
     enter(sites.spaces[target])
-    with closing(open_fabric("tcp")) as fabric:
+    with closing(open_fabric("tcp")) as fabric, ExitStack() as stack:
         acceptor = Acceptor(fabric, fabric.listen(BindAddress(host(target))))
         acceptor.expect(b"bulk", name="sender", key=_KEY)
-        enter(sites.spaces[0])
-        sender = connect_channel(fabric, acceptor.address, name="receiver", key=_KEY, hello=b"bulk")
+        (address,) = stack.enter_context(through_relay(sites, 0, [acceptor.address])) if source else [acceptor.address]
+        enter(sites.spaces[source])
+        sender = connect_channel(fabric, address, name="receiver", key=_KEY, hello=b"bulk")
         receivers: list[Channel] = []
         arrived, end = 0, time.monotonic() + seconds
         while time.monotonic() < end:
@@ -107,14 +113,17 @@ def main() -> int:
     options = parser.parse_args()
     home = HomeLine(up=options.up_mbits * 1e6)
     rate = home.up / 8
-    cases = {"without": (None, 1), "one transfer": (rate, 1), "two transfers": (rate, 2)}
-    for rtt_ms, (name, (known, count)) in itertools.product(options.rtt_ms, cases.items()):
+    cases = {"without": (None, 1, 0), "one transfer": (rate, 1, 0), "two transfers": (rate, 2, 0)}
+    cases["relayed"] = (rate, 1, 2)
+    for rtt_ms, (name, (known, count, source)) in itertools.product(options.rtt_ms, cases.items()):
         with Sites(3) as sites:
             for one, other in itertools.permutations(range(3), 2):
                 sites.set(one, other, Line(1e9, rtt_ms / 1e3, options.loss))
-                sites.set_home(one, home)
+                sites.set_home(one, HomeLine(1e9, 1e9) if 0 < one == source else home)
             with added_delays(sites, rtt_ms / 1e3) as delays, ThreadPoolExecutor(count) as threads:
-                sent = [threads.submit(_transfer, sites, 1 + each, known, options.seconds) for each in range(count)]
+                sent = [
+                    threads.submit(_transfer, sites, 1 + each, known, options.seconds, source) for each in range(count)
+                ]
         share = sum(each.result() for each in sent) / options.seconds / rate
         say(f"{rtt_ms:g} ms, {name}: {share:.0%} of the line; others wait {spread(delays)}")
     return 0

@@ -58,6 +58,13 @@ def test_losses_without_a_queue_call_for_more_streams():
     assert pacer.streams >= 8 and pacer.rate == RATE
 
 
+def test_the_limit_stays_near_a_rate_at_which_tcp_itself_holds_back():
+    pacer = LinePacer(RATE)
+    for step in range(200):
+        pacer.sample(step * STEP_S, rtt_s=0.034, min_rtt_s=0.03, acked_bytes=round(step * STEP_S * RATE))
+    assert pacer.streams == 1 and pacer.rate < 1.16 * RATE
+
+
 def test_a_pump_ends_with_a_block_that_fails():
     with pytest.raises(KeyError), pumping(SimpleNamespace(progress=lambda: True)):
         raise KeyError

@@ -76,6 +76,7 @@ class LegTuner:
     def __init__(self, *legs: TunableSocket) -> None:
         self._legs = legs
         self._opening = b""
+        self.is_subflow = False
 
     def see(self, data: bytes) -> bool:
         """Look at bytes of either direction before they are forwarded. True if they complete a subflow's preface.
@@ -88,7 +89,8 @@ class LegTuner:
         if len(opening) < PREFACE_BYTES and MAGIC.startswith(opening[: len(MAGIC)]):
             return False
         legs, self._legs = self._legs, ()
-        if opens_subflow(opening):
+        self.is_subflow = opens_subflow(opening)
+        if self.is_subflow:
             for leg in legs:
                 with suppress(OSError):
                     leg.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, _SUBFLOW_PROBES)

@@ -34,6 +34,7 @@ import trio
 from transport.deadlines import allowance_s
 from transport.errors import AddressError
 from transport.links.forwarding import LegTuner, dial_unpaced
+from transport.links.leg_pacing import HostPacers
 from transport.place import BindAddress, listening
 from transport.tcp.congestion import unpaced
 from transport.tcp.preface import COOKIE_BYTES, MAGIC, PREFACE_BYTES, QUESTION, answered, question
@@ -105,7 +106,7 @@ class Relay:
     async def run(self, orders: trio.abc.ReceiveStream) -> None:
         """Execute the commands read from `orders` until that stream closes."""
         async with trio.open_nursery() as nursery:
-            rest = b""
+            self._pacers, rest = HostPacers(nursery), b""
             while data := await orders.receive_some(1 << 16):
                 *lines, rest = (rest + data).split(b"\n")
                 for line in lines:
@@ -215,12 +216,15 @@ class Relay:
         return None
 
     async def _pump(self, source: trio.SocketStream, target: trio.SocketStream, tuner: LegTuner) -> None:
+        pacer = self._pacers.of(target)
         while data := await source.receive_some(BUFFER_BYTES):
             if tuner.see(data) and self._connections > MAX_CONNECTIONS // 2:
                 raise ConnectionRefusedError("the other half is kept for connections that a channel cannot do without")
             wait_s = self._rate.wait_s(len(data), trio.current_time())
             if wait_s > 0:
                 await trio.sleep(wait_s)
+            if not tuner.is_subflow:
+                pacer.watch(target)
             with trio.fail_after(allowance_s(len(data))):  # a stalled reader must not hold a connection slot
                 await target.send_all(data)
         await target.send_eof()

@@ -26,6 +26,7 @@ from typing import Final
 import trio
 
 from transport.links.forwarding import LegTuner
+from transport.links.leg_pacing import HostPacers
 from transport.links.relay import BUFFER_BYTES, Rate, keep_alive
 from transport.tcp.handover import receive
 
@@ -54,6 +55,7 @@ class SpliceLoop:
     async def run(self, orders: socket.socket) -> None:
         """Execute the commands read from `orders` until that socket closes."""
         async with trio.open_nursery() as nursery:
+            self._pacers = HostPacers(nursery)
             while True:
                 await trio.lowlevel.wait_readable(orders)
                 try:
@@ -116,11 +118,14 @@ class SpliceLoop:
         pair: trio.CancelScope,
         tuner: LegTuner,
     ) -> None:
+        pacer = self._pacers.of(target)
         while data := await source.receive_some(BUFFER_BYTES):
             if tuner.see(data) and payer and self._paid[payer] > MAX_PAIRS_OF_PAYER // 2:
                 raise ConnectionRefusedError("the other half is kept for connections that a channel cannot do without")
             if payer and (wait_s := self._rate.wait_s(len(data), trio.current_time())) > 0:
                 await trio.sleep(wait_s)
+            if not tuner.is_subflow:
+                pacer.watch(target)
             await target.send_all(data)
         await target.send_eof()
         pair.deadline = trio.current_time() + HALF_CLOSED_S

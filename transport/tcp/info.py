@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 import struct
 from collections.abc import Iterable
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 #: Offsets of the fields that are read; the structure only ever grows at its end.
 _BACKOFF, _UNACKED, _LAST_DATA_RECV, _LAST_ACK_RECV = 4, 24, 52, 56
@@ -14,6 +14,12 @@ _UNSENT, _REORDERED = 144, 224
 _SIZE = 232
 _U32, _U64 = struct.Struct("=I"), struct.Struct("=Q")
 _OPTION = getattr(socket, "TCP_INFO", None)
+
+
+class InspectableSocket(Protocol):
+    """A socket of the standard library or of trio, or a trio stream."""
+
+    def getsockopt(self, level: int, option: int, size: int, /) -> bytes: ...
 
 
 class TcpInfo(NamedTuple):
@@ -37,6 +43,7 @@ class TcpInfo(NamedTuple):
     in_flight: bool = False
     #: Bytes that the kernel has accepted and not yet sent.
     unsent_bytes: int = 0
+    unacked_segments: int = 0
 
 
 def silence_s(infos: Iterable[TcpInfo | None]) -> float:
@@ -52,7 +59,7 @@ def silence_s(infos: Iterable[TcpInfo | None]) -> float:
     return max((info.received_s for info in known if info.in_flight), default=any_s)
 
 
-def raw_info(sock: socket.socket) -> bytes:
+def raw_info(sock: InspectableSocket) -> bytes:
     """The structure as the kernel gives it; empty where it gives none."""
     try:
         return b"" if _OPTION is None else sock.getsockopt(socket.IPPROTO_TCP, _OPTION, _SIZE)
@@ -66,7 +73,7 @@ def reordered_segments(sock: socket.socket) -> int:
     return int(_U32.unpack_from(data, _REORDERED)[0]) if len(data) >= _REORDERED + 4 else 0
 
 
-def tcp_info(sock: socket.socket) -> TcpInfo | None:
+def tcp_info(sock: InspectableSocket) -> TcpInfo | None:
     """Read a connection's statistics; None where the kernel provides none."""
     data = raw_info(sock)
     if len(data) < _DELIVERY + 8:
@@ -92,4 +99,5 @@ def tcp_info(sock: socket.socket) -> TcpInfo | None:
         data[_BACKOFF] > 0 and unacked == 0,
         unacked > 0,
         _U32.unpack_from(data, _UNSENT)[0],
+        unacked,
     )

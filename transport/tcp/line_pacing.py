@@ -20,6 +20,8 @@ _START_BYTES_PER_S, _MIN_BYTES_PER_S = 500e3, 32e3
 _ROUND_S: Final = 0.04
 #: What one increase of the rate may add to the queue in a round, and the least increase.
 _STEP_S, _MIN_STEP = 0.005, 0.05
+#: The rate rises to at most this multiple of the best. While TCP itself holds back, no queue shows a limit too high.
+_HEADROOM: Final = 1.15
 #: The rounds over which the queue is brought to its target. A new rate shows only in the second.
 _ROUNDS: Final = 3
 #: The rate stays above this share of the best. A queue that outlasts `_FOREIGN_S` of that is somebody else's.
@@ -82,7 +84,7 @@ class LinePacer:
         if queue_s < TARGET_S / 3 or has_paused:
             self._yielded_s, self._held = 0.0, self._held + 1 if delivered < 0.85 * rate else 0
             if not self._held:
-                self._set(rate * (1 + max(_MIN_STEP, _STEP_S / round_s)))
+                self._set(min(rate * (1 + max(_MIN_STEP, _STEP_S / round_s)), max(rate, _HEADROOM * self._best)))
             elif self._held % _HELD_ROUNDS == 0:
                 self.streams += min(self.streams, 8)
             return
