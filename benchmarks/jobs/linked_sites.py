@@ -10,11 +10,13 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from simulations.processes import Fleet, Place, SiteSpec, wait_calibrated
+from simulations.processes import Fleet, Place, SiteSpec, wait_calibrated, wait_converged
 from simulations.wide_area import HomeLine, Line, Sites, WideAreaUnavailable, enter
 
 DEVICE: Final = "cpu,threads=1,memory=6GiB"
 TIMEOUT_S: Final = 600.0
+#: How long calibrated peers may take to measure their links.
+MEASURING_S: Final = 120
 #: The links while llama.cpp sends its weights, which takes round trips for each tensor.
 LOADING: Final = Line(1e10, 0.0, queue_bytes=1 << 24)
 LOADING_HOME: Final = HomeLine(1e10, 1e10, 0.01)
@@ -50,17 +52,18 @@ def peers(places: Sequence[Place], llama_library: Path | None, speeds: Sequence[
     return Fleet(sites, settings=settings, places=named, http=True)
 
 
-def wait_measured(fleet: Fleet, line: Line) -> None:
-    """Wait until the peers have calibrated, as they would during llama.cpp's turns, and measured `line`. Exits if they
-    do not.
+def wait_measured(fleet: Fleet, line: Line, *, calibrated: bool = True) -> None:
+    """Wait until the peers are `calibrated`, which would disturb llama.cpp's turns, and have measured `line`.
+
+    Exits if they do not.
     """
-    deadline = time.monotonic() + TIMEOUT_S
-    while (left_s := deadline - time.monotonic()) > 0:
-        links = wait_calibrated(fleet, FIRST, left_s).links
-        if all(
-            link.bandwidth_measured and math.isclose(link.rtt_s, line.rtt_s, rel_tol=0.25, abs_tol=0.005)
-            for link in links
-        ):
+    for _ in range(MEASURING_S):
+        unmeasured = [
+            link
+            for link in (wait_calibrated if calibrated else wait_converged)(fleet, FIRST, TIMEOUT_S).links
+            if not (link.bandwidth_measured and math.isclose(link.rtt_s, line.rtt_s, rel_tol=0.25, abs_tol=0.005))
+        ]
+        if not unmeasured:
             return
         time.sleep(1)
-    raise SystemExit(f"the peers did not measure round trips of {line.rtt_s * 1e3:g} ms")
+    raise SystemExit(f"the peers did not measure a bandwidth and {line.rtt_s * 1e3:g} ms: {unmeasured[0]}")

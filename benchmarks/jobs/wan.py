@@ -87,7 +87,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             connect(spaces, LOADING, LOADING_HOME)
             with _llama_cpp(options, places) as theirs:
                 connect(spaces, line, None if options.mbits else HomeLine())
-                with peers(places, options.llama_library) as fleet, _isthmus(fleet, options.model, line) as ours:
+                with peers(places, options.llama_library) as fleet, _isthmus(fleet, options, line) as ours:
                     rows += _race(options, [*ours, *theirs], prompts, count, line)
     if options.json:
         print(json.dumps(rows, indent=2))
@@ -103,10 +103,13 @@ def _llama_cpp(options: argparse.Namespace, places: Sequence[Place]) -> Iterator
     if options.llama_bin is not None:
         rpc.rpc_server(options.llama_bin)
         settings = {PEER: (places, []), ONE_DEVICE: (places[:1], [])}
-        settings |= {ALL_RPC: (places, [])} if max(options.streams) > 1 else {}
+        settings |= {ALL_RPC: (places, [])} if max(options.streams) > 1 or not options.mbits else {}
         windows = WINDOWS[:1] if options.brief else WINDOWS
         for tokens, confidence in windows if options.draft else ():
-            settings[f"{PEER}, {tokens} drafts"] = (places, rpc.drafting(options.draft, tokens, confidence))
+            settings[f"{PEER if options.mbits else ALL_RPC}, {tokens} drafts"] = (
+                places,
+                rpc.drafting(options.draft, tokens, confidence),
+            )
     with contextlib.ExitStack() as stack:
         yield [
             stack.enter_context(
@@ -117,7 +120,7 @@ def _llama_cpp(options: argparse.Namespace, places: Sequence[Place]) -> Iterator
                     at,
                     max(options.streams),
                     options=more,
-                    all_rpc=name == ALL_RPC,
+                    all_rpc=name.startswith(ALL_RPC),
                 )
             )
             for name, (at, more) in settings.items()
@@ -125,13 +128,13 @@ def _llama_cpp(options: argparse.Namespace, places: Sequence[Place]) -> Iterator
 
 
 @contextlib.contextmanager
-def _isthmus(fleet: Fleet, model: Path, line: Line) -> Iterator[list[ChatServer]]:
+def _isthmus(fleet: Fleet, options: argparse.Namespace, line: Line) -> Iterator[list[ChatServer]]:
     """Serve the model over all sites, once they know their links: by default, and without drafts."""
-    wait_measured(fleet, line)
+    wait_measured(fleet, line, calibrated=not options.uncalibrated)
     headers, servers = {"Authorization": f"Bearer {fleet.token}"}, []
     with mesh.connect(fleet.address(FIRST)) as client, contextlib.ExitStack() as jobs:
         for name, constraints in ((DEFAULT, {}), (UNDRAFTED, {"draft": "off"})):
-            job = client.submit(model.resolve(), "auto", {"stages": len(fleet.sites), **constraints})
+            job = client.submit(options.model.resolve(), "auto", {"stages": len(fleet.sites), **constraints})
             jobs.callback(job.cancel)
             job.wait(TIMEOUT_S)
             servers.append(ChatServer(name, fleet.http_address(FIRST), job.id, headers))
@@ -206,6 +209,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--streams", type=int, nargs="+", default=[1, 16], metavar="N", help="requests at once")
     add("--count", type=int, default=4, metavar="N", help="prompts of the single stream")
     add("--tokens", type=int, default=64, metavar="N", help="the most tokens of an answer")
+    add("--uncalibrated", action="store_true", help="do not wait for calibration, which is slow on a busy machine")
     add("--mbits", type=float, metavar="N", help="what each link carries, in Mbit/s, in place of home lines")
     add("--temperature", type=float, nargs="+", default=[0.0], metavar="T", help="0 is greedy; others have top-k 40")
     add("--brief", action="store_true", help="one setting of llama.cpp's drafts; for several streams only the defaults")
