@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from mesh.errors import JobNotFound, ModelError, RequestError
+from mesh.names.forms import listed_name, name_key
 from mesh.protocol.job_states import ENDED
 
 if TYPE_CHECKING:
@@ -25,7 +26,7 @@ def job_named(mesh: Mesh, name: str) -> Job:
         return Job(mesh, find(name, jobs))
     except JobNotFound:
         listed = listed_as(mesh, name, jobs) if name and jobs else name
-        if not any(listed.casefold() in _names(job) for job in jobs):
+        if not any(name_key(listed) in _names(job) for job in jobs):
             raise
     return Job(mesh, find(listed, jobs))
 
@@ -37,7 +38,7 @@ def listed_as(mesh: Mesh, typed: str, jobs: Iterable[JobStatus]) -> str:
 
     served = [KnownModel(job.model, job.model, job.names) for job in jobs if job.state not in ENDED]
     try:
-        return shown(NameResolver(mesh.models().get("aliases") or {}, served).resolve(typed))
+        return listed_name(shown(NameResolver(mesh.models().get("aliases") or {}, served).resolve(typed)))
     except ModelError:
         return typed
 
@@ -48,7 +49,7 @@ def find(name: str, jobs: Iterable[JobStatus]) -> JobStatus:
     for job in known:
         if job.id == name:
             return job
-    called = [job for job in known if not name or name.casefold() in _names(job)]
+    called = [job for job in known if not name or name_key(name) in _names(job)]
     meant = [job for job in called if job.state not in ENDED] or (called if name else [])
     if len(meant) > 1:
         several = ", ".join(f"{job.id} ({job.model}, {job.state})" for job in meant[:10])
@@ -63,4 +64,4 @@ def find(name: str, jobs: Iterable[JobStatus]) -> JobStatus:
 
 
 def _names(job: JobStatus) -> set[str]:
-    return {each.casefold() for each in (*job.names, job.model, job.model.rstrip("/").rpartition("/")[2])}
+    return {name_key(each) for each in (*job.names, job.model, job.model.rstrip("/").rpartition("/")[2])}

@@ -19,7 +19,7 @@ KNOWN = tuple(
         *("trust_weights", "trust_texts", "aliases", "tasks", "task_data", "training", "learn_drafts"),
         *("engine", "nodes", "engine_options", "mdns", "port_mapping", "trusted_fabric", "ucx_dir"),
         *("weights_rate", "reserve", "llama_library", "enforce_eager", "logs"),
-        *("inbound", "proxy", "download_drafts"),
+        *("inbound", "proxy", "download_drafts", "model_stores"),
     )
 )
 #: Variables that Kubernetes sets in every pod beside a service called "mesh".

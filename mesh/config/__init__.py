@@ -41,6 +41,7 @@ from mesh.config.values import (
     Http,
     Location,
     MaybePlace,
+    MaybeSitePatterns,
     Name,
     Place,
     Ports,
@@ -116,7 +117,7 @@ class PeerConfig(BaseSettings):
     http_certificate: MaybePlace = None
     http_key: MaybePlace = None
     #: If above 0, an HTTP request loads on demand a model that some site has, which stops after this many idle seconds.
-    keep_alive: float = Field(default=0.0, ge=0.0, le=1e6)
+    keep_alive: float = Field(default=300.0, ge=0.0, le=1e6)
     #: How long a stopping peer keeps serving while jobs load their weights elsewhere. After that, the jobs treat the
     #: site as lost and finish loading while their requests wait.
     move_s: float = Field(default=15.0, ge=0.0, le=1e6)
@@ -154,6 +155,8 @@ class PeerConfig(BaseSettings):
     trusted_fabric: SitePatterns = ()
     #: The folder that this site's own models must be under. If unset, they may be anywhere.
     models: MaybePlace = None
+    #: Further GGUF files that this site offers where they are: those of "ollama", of "lmstudio", or below a folder.
+    model_stores: Words = ()
     #: Extra short names of models, each mapped to a Hugging Face id or URL, a path, or another short name.
     aliases: Aliases = {}
     #: Patterns of models, by name or path, whose weights this site does not share.
@@ -162,8 +165,9 @@ class PeerConfig(BaseSettings):
     #: the hash that the job's owner or user gave.
     trust_weights: SitePatterns = ("*",)
     #: Patterns of the sites whose model, with its tokenizer and chat template, is accepted for a name that is unknown
-    #: here. None by default, because a chat template can inject text into the user's prompt.
-    trust_texts: SitePatterns = ()
+    #: here. A chat template can inject text into the user's prompt, so if this is unset only an open cluster's sites
+    #: are, whose jobs answer each other's requests anyway.
+    trust_texts: MaybeSitePatterns = None
     #: The disk limit for weights fetched from other sites; empty for half of the free space.
     weights_cache: Size = ""
     #: The disk space for the prefix cache, or "off", and for how many days an unused entry stays.
@@ -208,6 +212,14 @@ class PeerConfig(BaseSettings):
     def _port_of_listen(cls, value: object, info: ValidationInfo) -> object:
         port = split_address(info.data.get("listen", DEFAULT_ADDRESS))[1]
         return with_port(value.strip(), port or PORT) if isinstance(value, str) else value
+
+    @field_validator("model_stores")
+    @classmethod
+    def _stores_are_known(cls, stores: tuple[str, ...]) -> tuple[str, ...]:
+        for store in stores:
+            if store not in ("ollama", "lmstudio") and not store.startswith(("/", "~/")):
+                raise ValueError(f"{store!r:.80} is no store: write ollama, lmstudio or a folder's full path")
+        return stores
 
     @field_validator("training")
     @classmethod

@@ -253,6 +253,7 @@ Location = Annotated[tuple[float, float] | None, NoDecode, BeforeValidator(_loca
 Words = Annotated[tuple[str, ...], NoDecode, BeforeValidator(_words)]
 #: Names of sites, or patterns of them.
 SitePatterns = Annotated[tuple[str, ...], NoDecode, BeforeValidator(_addresses)]
+MaybeSitePatterns = Annotated[tuple[str, ...] | None, NoDecode, BeforeValidator(_addresses)]
 Devices = Annotated[tuple[str, ...], NoDecode, BeforeValidator(_devices), AfterValidator(_checked_devices)]
 Aliases = Annotated[dict[str, str], NoDecode, BeforeValidator(_table), AfterValidator(_checked_aliases)]
 Table = Annotated[dict[str, Any], NoDecode, BeforeValidator(_table)]

@@ -18,7 +18,7 @@ from mesh.helper import body_options, grammars
 from mesh.helper.anthropic_body import MessagesBody
 from mesh.helper.body_options import TextFields
 from mesh.helper.forms import Form, TranslatedBody, content_of, unknown_content
-from mesh.helper.ollama_body import OllamaChatBody, OllamaGenerateBody, OllamaShowBody
+from mesh.helper.ollama_body import OllamaChatBody, OllamaGenerateBody, OllamaPullBody, OllamaShowBody
 from mesh.helper.pooling_bodies import EmbeddingsBody, OllamaEmbedBody, OllamaEmbeddingsBody, PoolingBody, RerankBody
 from mesh.helper.responses_body import ResponsesBody
 from mesh.models.text.schemas import argument_types
@@ -177,6 +177,8 @@ BODIES: Mapping[str, tuple[type[BaseModel], ...]] = {
     "/api/chat": (OllamaChatBody,),
     "/api/generate": (OllamaGenerateBody,),
     "/api/show": (OllamaShowBody,),
+    "/api/pull": (OllamaPullBody,),
+    "/api/delete": (OllamaShowBody,),
     "/v1/embeddings": (EmbeddingsBody,),
     "/v1/rerank": (RerankBody,),
     "/api/embed": (OllamaEmbedBody,),
@@ -191,6 +193,7 @@ _KINDS: Mapping[str, type[_Body | TranslatedBody]] = {
     "ollama-chat": OllamaChatBody,
     "ollama-generate": OllamaGenerateBody,
     "ollama-show": OllamaShowBody,
+    "ollama-pull": OllamaPullBody,
 }
 _POOLING_KINDS: Mapping[str, type[PoolingBody]] = {
     "embeddings": EmbeddingsBody,
@@ -215,6 +218,8 @@ def read(kind: str, body: bytes, response_id: str = "") -> ParsedBody | BodyRefu
             parsed["namespaced"] = given.namespaced()
         elif isinstance(given, OllamaChatBody | OllamaGenerateBody):
             parsed["unloads"] = given.expires_at_once and not parsed["requests"]
+        elif isinstance(given, OllamaPullBody):
+            parsed["stream"] = given.stream is not False
         return parsed
     except ValidationError as error:
         # Among the errors of a union's members, the deepest comes from the member that the client meant.

@@ -129,7 +129,7 @@ class OllamaGenerateBody(_Generation):
 
 
 class OllamaShowBody(TranslatedBody):
-    """The body of `/api/show`."""
+    """The body of `/api/show` and `/api/delete`."""
 
     model: str | None = None
     name: str | None = None
@@ -137,6 +137,12 @@ class OllamaShowBody(TranslatedBody):
     def translated(self) -> Document:
         """A body that only names the model."""
         return {"model": self.model or self.name}
+
+
+class OllamaPullBody(OllamaShowBody):
+    """The body of `/api/pull`."""
+
+    stream: bool | None = None
 
 
 def _tool_of(call: dict[str, Any]) -> object:

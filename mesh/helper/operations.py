@@ -12,6 +12,7 @@ from typing import Any
 
 from mesh.errors import MeshError, ModelError, PlanError, RequestError, one_line
 from mesh.helper.prompts import TokenisedPrompt, prepare, prepare_inputs
+from mesh.models.details import read_details
 from mesh.models.text.detokenizer import Detokenizer
 from mesh.models.text.tokenizer import Text
 from mesh.wire.v1 import mesh_pb2
@@ -30,6 +31,7 @@ _BLAMED: dict[str, type[MeshError]] = {
     "decode": RequestError,
     "tokenize": RequestError,
     "compare": ModelError,
+    "details": ModelError,
     "read": RequestError,
     "plan": PlanError,
     "spread": PlanError,
@@ -64,6 +66,7 @@ class HelperOperations:
             "tokenize": self.tokenize,
             "compare": self.compare,
             "read": read,
+            "details": lambda path: list(read_details(path)),
             "plan": plan,
             "spread": spread,
             "mirrors": mirrors,

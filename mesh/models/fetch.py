@@ -1,7 +1,7 @@
 """`python -m mesh.models.fetch --outlines DIR OWNER/NAME` fetches a model's outline from the Hugging Face hub.
 
-If the local Hugging Face cache already has the weights, only missing small files are fetched. The process prints JSON
-lines; an error, if any, is the last:
+If the local Hugging Face cache already has the weights, only missing small files are fetched. Without `--outlines` the
+whole model goes into that cache. The process prints JSON lines; an error, if any, is the last:
 
     {"done": BYTES, "total": BYTES}         progress; a total of 0 means unknown
     {"waiting": TEXT}                       waiting for a rate limit; empty when the wait is over
@@ -18,7 +18,7 @@ from pathlib import Path
 
 from mesh.errors import MeshError, ModelError
 from mesh.models.remote.client import HubUnavailable
-from mesh.models.resolve import resolve_outline
+from mesh.models.resolve import resolve, resolve_outline
 from mesh.processes.limits import limit_memory
 
 #: The memory limit of this process, which parses an index and headers that may be hostile.
@@ -32,7 +32,7 @@ def main() -> int:
     """
     parser = argparse.ArgumentParser(prog="python -m mesh.models.fetch")
     parser.add_argument("model")
-    parser.add_argument("--outlines", type=Path, required=True)
+    parser.add_argument("--outlines", type=Path)
     options = parser.parse_args()
     out, sys.stdout = sys.stdout, sys.stderr  # libraries may print
 
@@ -47,7 +47,10 @@ def main() -> int:
         say(done=done, total=total)
 
     try:
-        resolve_outline(options.model, options.outlines, on_progress, lambda what: say(waiting=what))
+        if options.outlines is None:
+            resolve(options.model, on_progress, lambda what: say(waiting=what))
+        else:
+            resolve_outline(options.model, options.outlines, on_progress, lambda what: say(waiting=what))
     except MeshError as error:
         say(error=error.code, message=str(error), unavailable=isinstance(error, HubUnavailable))
     except Exception as error:  # nobody would see a traceback from this process

@@ -7,8 +7,8 @@ from functools import cache
 from importlib.resources import files
 from typing import NamedTuple
 
-#: Bytes per weight in bfloat16, and in llama.cpp's Q4_K_M including its scales.
-FULL_BYTES, Q4_BYTES = 2.0, 0.61
+#: Bytes per weight in bfloat16, and in llama.cpp's Q8_0 and Q4_K_M including their scales.
+FULL_BYTES, Q8_BYTES, Q4_BYTES = 2.0, 1.0625, 0.61
 
 
 class CatalogEntry(NamedTuple):
@@ -35,8 +35,12 @@ def catalog() -> tuple[CatalogEntry, ...]:
             model,
             entry["billions"],
             tuple(entry["names"]),
-            f"{entry['gguf']}/{model.partition('/')[2]}-GGUF" if "gguf" in entry else "",
+            _gguf_repository(model, entry.get("gguf", "")),
             entry.get("draft", ""),
         )
         for model, entry in table.items()
     )
+
+
+def _gguf_repository(model: str, given: str) -> str:
+    return given if not given or "/" in given else f"{given}/{model.partition('/')[2]}-GGUF"

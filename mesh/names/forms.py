@@ -6,12 +6,13 @@ A hub name is `OWNER/NAME`, then optionally `:QUANTISATION` or `/FILE.gguf`, the
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 from typing import Final
 from urllib.parse import parse_qs, unquote, urlsplit
 
 from mesh.errors import ModelError
-from mesh.models.gguf_names import QUANTISATION, is_gguf
-from mesh.models.hub import REPOSITORY
+from mesh.models.gguf_names import QUANTISATION, is_gguf, quantisation_of, without_gguf
+from mesh.models.hub import REPOSITORY, HubName
 
 _HUB_HOSTS: Final = ("huggingface.co", "www.huggingface.co", "hf.co", "www.hf.co")
 _OLLAMA_HOSTS: Final = ("ollama.com", "www.ollama.com", "registry.ollama.ai", "ollama.ai")
@@ -26,6 +27,8 @@ _WORD: Final = re.compile(r"[^\W\d_]+|\d+(?:\.\d+)?")
 #: A folder or file of the hub's cache: the owner, the name, and the path below the snapshot.
 _SNAPSHOT: Final = re.compile(r"(?<![^\s'\"(])/[^\s'\"]*?/models--([^\s/]+?)--([^\s/]+)/snapshots/[0-9a-f]+")
 
+#: Ollama's clients add this tag to a name that has none.
+LATEST: Final = ":latest"
 EXAMPLE: Final = "such as HuggingFaceTB/SmolLM2-135M-Instruct"
 
 
@@ -95,19 +98,47 @@ def last_part(name: str) -> str:
     return model.rstrip("/").rpartition("/")[2] + at + revision
 
 
+def listed_name(model: str) -> str:
+    """The one name under which a model is listed. That of a GGUF file on a site's disk has no folder and no suffix."""
+    is_at_hub = bool(repository_of(model)) and model.count("/") > 1
+    return without_gguf(model.rpartition("/")[2]) or model if is_gguf(model) and not is_at_hub else model
+
+
+def name_key(name: str) -> str:
+    """What is left of a name without letter case, `:latest` and `.gguf`, none of which tell models apart."""
+    return without_gguf(name.casefold().removesuffix(LATEST))
+
+
+def meant(name: str, listed: Collection[str]) -> str | None:
+    """The one of the `listed` names that a resolved `name` stands for; None if there is none, or several."""
+    for is_same in (str.__eq__, lambda one, other: name_key(one) == name_key(other), _selects, may_mean):
+        if found := [each for each in listed if is_same(name, each)]:
+            return None if found[1:] else found[0]
+    return None
+
+
+def _selects(name: str, listed: str) -> bool:
+    """Whether `name` is the repository or the file of GGUF weights that are `listed` by their quantisation."""
+    one, other = HubName.parse(name), HubName.parse(listed)
+    if one is None or other is None or one.quantisation or not other.quantisation:
+        return False
+    quantisation = quantisation_of(one.file) if one.file else other.quantisation
+    return one._replace(file="", quantisation=quantisation).key == other.key
+
+
 def may_mean(name: str, held: str) -> bool:
     """Whether `name` stands for the model `held`, ignoring case: the last parts agree, and the owners if both have one.
 
     Fine-tunes and re-uploads often keep the last part of their base model's name.
     """
-    name, held = name.casefold(), held.casefold()
+    name, held = name_key(name), name_key(held)
     owners = {each.partition("/")[0] for each in (name, held) if repository_of(each)}
     return last_part(name) == last_part(held) and len(owners) < 2
 
 
 def words(name: str) -> tuple[str, ...]:
     """Split a model name into lower-case words for comparison: `llama3.1:8b` and `Llama-3.1-8B` give the same words."""
-    return tuple(_WORD.findall(name.casefold().removesuffix(":latest").removesuffix(".gguf")))
+    return tuple(_WORD.findall(name_key(name)))
 
 
 def split_quantisation(name: str) -> tuple[str, str]:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
-from mesh.models.gguf_names import without_gguf
 from mesh.names.catalog import Q4_BYTES, CatalogEntry, catalog
+from mesh.names.forms import listed_name
 from mesh.protocol.job_states import ENDED
 
 if TYPE_CHECKING:
@@ -29,6 +29,7 @@ def listing(jobs: Iterable[JobStatus], known: Mapping[str, Any], free_bytes: int
     models: dict[str, dict[str, Any]] = {}
 
     def row(name: str) -> dict[str, Any]:
+        name = listed_name(name)
         return models.setdefault(name, {"name": name, "bytes": 0, "jobs": [], "sites": [], "partly": []})
 
     for site in known.get("sites") or ():
@@ -40,9 +41,7 @@ def listing(jobs: Iterable[JobStatus], known: Mapping[str, Any], free_bytes: int
                 sites.append(site["site"])
     for job in jobs:
         if job.state not in ENDED and not job.workload:
-            # A GGUF file is held under its name without the suffix.
-            name = without_gguf(job.model) if without_gguf(job.model) in models else job.model
-            row(name)["jobs"].append({"id": job.id, "state": job.state, "names": list(job.names)})
+            row(job.model)["jobs"].append({"id": job.id, "state": job.state, "names": list(job.names)})
     for found in models.values():
         found["fits"] = bool(found["jobs"]) or (found["bytes"] * OVERHEAD <= free_bytes if found["bytes"] else None)
     return {

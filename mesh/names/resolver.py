@@ -9,7 +9,16 @@ from typing import Final, NamedTuple
 
 from mesh.errors import ModelError
 from mesh.names.catalog import CatalogEntry, catalog
-from mesh.names.forms import EXAMPLE, is_path, last_part, repository_of, split_quantisation, without_url, words
+from mesh.names.forms import (
+    EXAMPLE,
+    is_path,
+    last_part,
+    name_key,
+    repository_of,
+    split_quantisation,
+    without_url,
+    words,
+)
 
 #: How many candidates an error lists.
 MAX_LISTED: Final = 12
@@ -52,6 +61,8 @@ class NameResolver:
     remote: Sequence[KnownModel] = ()
     #: The URL of a mirror of the Hugging Face hub.
     endpoint: str = ""
+    #: The models of the sites whose texts are trusted. Spelt as they are listed, they come before the catalog.
+    trusted: Sequence[KnownModel] = ()
 
     def resolve(self, typed: str) -> str:
         """Resolve what the user typed to a path, a hub name, a `root:` hash, or the name of another site's model.
@@ -71,7 +82,9 @@ class NameResolver:
                 return name
         if "/" in name:
             return self._hub_name(name.rstrip("/").removesuffix(":latest"))
-        found = _find(name, self.served) or _find(name, self.held) or self._listed(name) or _find(name, self.remote)
+        spelt = [each for each in self.trusted if name_key(each.name) == name_key(name)]
+        found = _find(name, self.served) or _find(name, self.held) or _find(name, spelt)
+        found = found or self._listed(name) or _find(name, self.remote)
         if found is None:
             raise self._unknown(name)
         return found

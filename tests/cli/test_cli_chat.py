@@ -10,6 +10,9 @@ import sys
 import pytest
 
 from mesh.cli import main
+from mesh.client.blocking import Mesh
+from mesh.errors import ModelError
+from mesh.names.quantised import with_suggestion
 
 MESH = [sys.executable, "-m", "mesh.cli"]
 ANSWER = "The sea is wide and old."
@@ -42,6 +45,21 @@ def test_run_uses_another_sites_job_where_there_is_no_room_for_a_second(peer, ca
     assert main(["run", "large/model", "Hello", "--constraint", "max_sites=1"]) == 6
     peer.jobs["job-1"].model = "model"  # of a path other sites tell the last part
     assert main(["run", "./large/model", "Hello"]) == 0
+
+
+@pytest.mark.parametrize(("is_terminal", "typed", "code"), [(True, "y", 0), (True, "", 5), (False, "y", 5)])
+def test_a_terminal_offers_the_quantised_file_that_an_error_names(peer, capsys, monkeypatch, is_terminal, typed, code):
+    def gated(mesh, model, *more, submit=Mesh.submit, **options):
+        if model == "llama3.2":
+            raise with_suggestion(ModelError("set HF_TOKEN"), "meta-llama/Llama-3.2-3B-Instruct", 3 << 30)
+        return submit(mesh, model, *more, **options)
+
+    monkeypatch.setattr(Mesh, "submit", gated)
+    monkeypatch.setattr("sys.stdin", io.StringIO(typed))
+    for stream in (sys.stdin, sys.stderr):
+        monkeypatch.setattr(stream, "isatty", lambda: is_terminal)
+    assert main(["run", "llama3.2", "Hello"]) == code
+    assert [job.model for job in peer.jobs.values()] == ["llama3.2:3b-q4_k_m"] * (not code)
 
 
 def test_run_takes_the_name_that_a_job_was_given(peer, capsys):

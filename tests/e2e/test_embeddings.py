@@ -89,7 +89,7 @@ async def test_the_async_client_embeds(fleet, decoder, states):
 
 def test_the_official_clients_embed_at_a_peer_that_does_not_own_the_job(fleet, decoder, states):
     url, expected = f"http://{fleet.http_address('b')}", unit([each[-1] for each in states])
-    eventually(lambda: httpx.get(f"{url}/v1/models").json()["data"])
+    eventually(lambda: decoder.id in httpx.get(f"{url}/v1/models").text)
     with OpenAI(base_url=f"{url}/v1", api_key="any") as client:
         for more in ({}, {"encoding_format": "float"}):  # the client asks for base64 by itself
             answer = client.embeddings.create(model="tiny", input=TEXTS, **more)

@@ -54,7 +54,7 @@ def _served(tmp_path_factory):
         wait_converged(fleet, "a", CONVERGE_TIMEOUT_S)
         constraints = {"stages": 2, "sites": ["b", "c"], "draft": "off"}
         with mesh.connect(fleet.address("a")) as client, running(client, folder, constraints) as fleet.job:
-            eventually(lambda: "seeing" in str(ollama.Client(fleet.http_address("b")).list()), what="the job's gossip")
+            eventually(lambda: "seeing" in str(ollama.Client(fleet.http_address("b")).ps()), what="the job's gossip")
             yield fleet
 
 

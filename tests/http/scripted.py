@@ -2,9 +2,10 @@
 
 import json
 from collections import Counter
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import create_autospec
 
 import httpx
 import numpy as np
@@ -20,11 +21,13 @@ from mesh.daemon.http.server import HTTP_CLIENT, HttpClient
 from mesh.daemon.owner.helpers import Helpers
 from mesh.daemon.owner.requests.request import TextRequest, check_options
 from mesh.daemon.services.any_job import JobLocation
+from mesh.daemon.services.library import Library, LoadedModel
 from mesh.daemon.services.open_calls import OpenCalls
 from mesh.daemon.services.slots import Slots
 from mesh.daemon.trust.guard import Guard
 from mesh.errors import IdentityError
 from mesh.helper.operations import HelperOperations
+from mesh.models.details import ModelDetails
 from mesh.models.text.grammar import Grammar
 from mesh.models.text.tokenizer import Text
 from mesh.sampling import SamplingParams
@@ -76,6 +79,10 @@ class ScriptedJob:
             return operations.answer(operation, dict(body()))
 
         self.helpers = Helpers(call)
+        self.library = create_autospec(Library, instance=True)
+        self.library.stored.return_value = {}
+        self.library.details.return_value = ModelDetails()
+        self.library.loaded.return_value = LoadedModel(context=context)
         self.app = cache(self._app)
 
     def noise(self, seed):
@@ -130,7 +137,7 @@ class ScriptedJob:
         door = AuthMiddleware(Guard(admit or refuse), Slots(), OpenCalls())
         routes = [
             route
-            for api in (OpenAI, Anthropic, Ollama, PoolingApi)
+            for api in (OpenAI, Anthropic, partial(Ollama, library=self.library), PoolingApi)
             for route in api(self, self.helpers.read).routes(door)
         ]
         app = build_app(SimpleNamespace(served=dict), routes)

@@ -2,18 +2,17 @@
 
 import io
 import json
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
 from PIL import Image
 from tokenizers import Tokenizer, models, pre_tokenizers, processors
 
-from mesh.daemon.services.on_demand import OnDemand
 from mesh.helper.bodies import read
 from mesh.helper.prompts import prepare_inputs
 from mesh.models.text.tokenizer import Text
 from mesh.models.vision.decoding import decode
+from mesh.names.forms import meant
 from mesh.wire.v1 import mesh_pb2
 
 WORDS = ["?", "<", ">", "see", "the", "harbour", "oslo"]
@@ -67,8 +66,18 @@ def test_a_grey_image_of_16_bits_is_the_same_image_in_8():
 
 
 @pytest.mark.parametrize(
-    ("name", "started"), [("acme/e5", None), ("E5", "/e5"), ("IntFloat/e5", "/e5"), ("acme/own", "/own")]
+    ("name", "started"),
+    [
+        ("acme/e5", None),
+        ("E5", "intfloat/e5"),
+        ("IntFloat/e5", "intfloat/e5"),
+        ("acme/own", "own"),
+        ("own.gguf", "own"),
+        ("a/m", "a/m:Q4_0"),
+        ("a/m/m-q4_0.gguf", "a/m:Q4_0"),
+        ("a/m:Q8_0", None),
+        ("twin", None),
+    ],
 )
-def test_a_request_never_starts_another_owners_model_of_the_same_name(name, started):
-    rows = [{"name": "intfloat/e5", "path": "/e5"}, {"name": "own", "path": "/own"}]
-    assert OnDemand("a", None, SimpleNamespace(describe=lambda: rows, holdings=list), 60)._model(name) == started
+def test_a_request_never_starts_another_model_of_a_like_name(name, started):
+    assert meant(name, ["intfloat/e5", "own", "a/m:Q4_0", "a/twin", "b/twin"]) == started

@@ -524,17 +524,19 @@ async def test_an_unknown_model_may_be_started():
     jobs = Jobs()
 
     class Startable:
-        def names(self):
+        keep_alive_s = 300
+
+        async def names(self, caller):
             return ["new", "tiny"]
 
-        async def submit(self, name, caller):
-            if name == "new":
-                jobs.jobs.append(JobLocation("4444", ("new",), "/models/new", "planning", True, True, True))
-            return name == "new"
+        async def start(self, name, caller, credential):
+            jobs.jobs.append(JobLocation("4444", (name,), "/models/new", "planning", True, True, True))
+            return "4444"
 
     async with client(jobs, startable=Startable()) as http:
         listed = {each["id"]: each["state"] for each in (await http.get("/v1/models")).json()["data"]}
         assert listed["new"] == "startable" and "tiny" not in listed
+        assert (await http.get("/v1/models/new")).json()["state"] == "startable"
         assert (await http.post("/v1/chat/completions", json={**CHAT, "model": "new"})).status_code == 200
         assert jobs.asked[0].job == "4444"
         assert (await http.post("/v1/chat/completions", json={**CHAT, "model": "newer"})).status_code == 404

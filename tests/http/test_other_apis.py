@@ -218,7 +218,7 @@ def test_ollamas_client_lists_and_shows_models(llama):
 
 def test_ollamas_client_is_told_what_is_not_served(llama):
     for call, words, status in (
-        (partial(llama.pull, "tiny"), "mesh serve", 400),
+        (partial(llama.push, "tiny"), "not made or uploaded", 400),
         (partial(llama.generate, "tiny", "x", images=[b"png"]), "reads only text", 400),
         (partial(llama.generate, "tiny", "x", suffix="y"), "suffix is not supported", 400),
         (partial(llama.chat, "tiny", [USER], options={"mirostat": 2}), "mirostat is not supported", 400),
@@ -233,12 +233,14 @@ async def test_showing_a_model_does_not_start_it(tmp_path, monkeypatch):
     started = []
 
     class Startable:
-        def names(self):
+        keep_alive_s = 300
+
+        async def names(self, caller):
             return ["own/Idle"]
 
-        async def submit(self, name, caller):
+        async def start(self, name, caller, credential):
             started.append(name)
-            return False
+            return "1111"
 
     monkeypatch.setattr("scripted.Ollama", partial(Ollama, startable=Startable()))
     job = ScriptedJob(write_tokenizer(tmp_path))
@@ -248,7 +250,7 @@ async def test_showing_a_model_does_not_start_it(tmp_path, monkeypatch):
         assert "isthmus.context_length" not in shown.json()["model_info"]
     assert (await job.post("/api/show", model="other")).status_code == 404 and not started
     await job.post("/api/generate", model="idle")
-    assert started == ["idle"]
+    assert started == ["own/Idle"]
 
 
 def slowed(job, wait_s, error=None):

@@ -64,7 +64,7 @@ def test_a_name_resolves_at_the_peer_with_or_without_the_client(typed, meant):
         ("lama3:70b", "did you mean llama3:70b"),
         ("xyzzy", f"no model is called 'xyzzy': give .* such as {SMOL}"),
         (":::", "no model is called"),
-        ("llama3:70b-q4_0", "OWNER/Meta-Llama-3-70B-Instruct-GGUF:Q4_0"),
+        ("distilgpt2-q4_0", "OWNER/distilgpt2-GGUF:Q4_0"),
         (f"{HUB}/datasets/a/b", "not the page of a model"),
         (HUB, "not the page of a model"),
         ("https://example.org/a/b.gguf", "'example.org' is not the Hugging Face hub"),

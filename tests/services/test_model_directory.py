@@ -29,6 +29,7 @@ def directory(tmp_path, *, jobs=(), opened=(), remote=(), models=None, publish=l
     local = LocalModels("here", withhold=(), publish=publish, held=lambda: held)
     local.alive, local.opened = (lambda site: True), dict(opened)
     weights = SimpleNamespace(site="here", local=local, published=PublishedModels(tmp_path / "published"))
+    weights.names = SimpleNamespace(trusts=lambda site: False)
     weights.forget_outline = lambda model: None
     registry = [SimpleNamespace(job=job) for job in jobs]
     return ModelDirectory(registry, weights, None, elsewhere, models=models, aliases={})
@@ -39,6 +40,7 @@ async def test_a_folder_that_a_job_opened_is_found_by_its_name_for_administrator
     folder.mkdir(parents=True)
     found = directory(tmp_path, opened={str(folder): "Parrot"})
     assert await found.resolve("parrot", ADMIN) == str(folder)
+    assert list(await found.held(ADMIN)) == ["Parrot"] and not await found.held(ADA)
     with pytest.raises(ModelError, match="no model is called 'parrot': give"):
         await found.resolve("parrot", ADA)
 
@@ -124,6 +126,24 @@ async def test_a_site_that_alone_holds_a_model_is_asked_for_its_root(tmp_path, m
     )
     with pytest.raises(ModelError, match=said):
         names.root("Parrot", "no model")
+
+
+@pytest.mark.parametrize(
+    ("trust_texts", "is_open", "is_taken"),
+    [(None, True, True), (None, False, False), ((), True, False), (("oslo",), True, False), (("li*",), False, True)],
+)
+async def test_another_sites_model_is_offered_by_name_only_if_its_texts_are_trusted(
+    tmp_path, trust_texts, is_open, is_taken
+):
+    found = directory(tmp_path, remote=["llama3.2:3b"])
+    names = found._weights.names = ModelNames(
+        "here", None, found._weights.published, announced=list, trust_texts=trust_texts
+    )
+    names.is_open = lambda: is_open
+    assert list(await found.held(ADA)) == ["llama3.2:3b"] * is_taken
+    assert await found.resolve("llama3.2:3b", ADA) == (
+        "llama3.2:3b" if is_taken else "meta-llama/Llama-3.2-3B-Instruct"
+    )
 
 
 LONG, FILE = "an-organisation/" + "long-" * 9 + "GGUF", "m-" * 40 + "Q4_0.gguf"

@@ -19,7 +19,7 @@ from mesh.cli.models.timings import Timings, show_timings
 from mesh.cli.pauses import reporting_pauses
 from mesh.cli.progress import KEEP_ALIVE_S, drop, load_or_drop, load_or_leave, ring_of, waiting
 from mesh.errors import NO_CHAT_TEMPLATE, DeadlineExceeded, MeshError, ModelError, PlanError, RequestError
-from mesh.names.forms import is_path, last_part
+from mesh.names.forms import is_path, last_part, listed_name, repository_of
 from mesh.protocol.job_states import ENDED
 
 if TYPE_CHECKING:
@@ -88,12 +88,17 @@ def run(
             # A mistyped path must not fall back to a job whose model has the same base name.
             is_mistake = isinstance(error, ModelError) and is_path(model_name(model))
             served = None if constraints or is_mistake else _served(mesh, model)
-            if served is None:
+            if served is not None:
+                why = (
+                    "there is no room to load" if isinstance(error, PlanError) else "this site lacks the files to load"
+                )
+                note(f"{why} {model} again: job {served.id} of {served.last.owner} answers")
+                _talk(served, question, system, options)
+                return
+            if not (model := _accepted_instead(error)):
                 raise
-            why = "there is no room to load" if isinstance(error, PlanError) else "this site lacks the files to load"
-            note(f"{why} {model} again: job {served.id} of {served.last.owner} answers")
-            _talk(served, question, system, options)
-            return
+            with waiting(f"looking where {model} can run"):
+                job = mesh.submit(model, strategy, constraints, foreground=not keep)
         note_resolved(model, job)
         if keep:
             load_or_leave(job, timeout_s)
@@ -184,6 +189,17 @@ def note_idle_gpus(mesh: Mesh) -> None:
                 note(f"{what} at {status['site']}: {found}; {advice or 'run `mesh kernels`'}")
 
 
+def _accepted_instead(error: MeshError) -> str:
+    """Offer the quantised file that an error names, on a terminal. Returns its name if the user agrees, else ""."""
+    from mesh.names.quantised import suggested
+
+    if not (name := suggested(error)) or not (sys.stdin.isatty() and sys.stderr.isatty()):
+        return ""
+    note(str(error))
+    print(f"download and run {name}? [y/N] ", end="", file=sys.stderr, flush=True)
+    return name if sys.stdin.readline().strip().lower() in ("y", "yes") else ""
+
+
 def _named(mesh: Mesh, model: str) -> Job | None:
     """Find a live job that was given the name `model`. A file or folder of that name takes precedence."""
     from mesh.client.spec import model_name
@@ -193,8 +209,9 @@ def _named(mesh: Mesh, model: str) -> Job | None:
 
 
 def _serving(mesh: Mesh, model: str) -> Job | None:
-    """Find a running job whose model has the short name `model`, that has no idle timeout, and that this user
-    may use.
+    """Find a running job whose model has the short name `model`, and that this user may use.
+
+    One with an idle timeout is left to a submission, which holds it, unless that would copy another site's own file.
     """
     from mesh.cli.named import listed_as
     from mesh.client.blocking import Job
@@ -204,10 +221,10 @@ def _serving(mesh: Mesh, model: str) -> Job | None:
     if "/" in model_name(model) or not jobs:
         return None
     name = listed_as(mesh, model, jobs)
-    for job in (Job(mesh, each) for each in jobs if each.model == name):
+    for job in (Job(mesh, each) for each in jobs if listed_name(each.model) == name):
         with suppress(MeshError):
             job.tokenize("?")
-            if not job.refresh().keep_alive_s:
+            if not job.refresh().keep_alive_s or (not repository_of(name) and job.last.owner != mesh.status()["site"]):
                 return job
     return None
 
@@ -221,7 +238,7 @@ def _served(mesh: Mesh, model: str) -> Job | None:
     from mesh.client.spec import model_name
 
     name = listed_as(mesh, model_name(model), mesh.jobs())
-    return _live(mesh, lambda job: job.model == name and not job.workload)
+    return _live(mesh, lambda job: listed_name(job.model) == name and not job.workload)
 
 
 def _live(mesh: Mesh, is_meant: Callable[[JobStatus], bool]) -> Job | None:

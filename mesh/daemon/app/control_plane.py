@@ -59,6 +59,7 @@ from mesh.daemon.trust.guard import Guard
 from mesh.devices.local import LocalDevice
 from mesh.gossip import Gossip
 from mesh.gossip.membership.absent import KnownSite
+from mesh.names.folders import find_models
 from mesh.protocol.job_states import TRAINING
 from mesh.version import RELEASE_KEY, THIS_RELEASE
 from mesh.wire.v1 import mesh_pb2_grpc, peer_pb2, peer_pb2_grpc
@@ -223,6 +224,7 @@ class ControlPlane:
         #: Resolves the names of models; None in a simulation, which has no files.
         self.directory: ModelDirectory | None = None
         if weights is not None:
+            weights.names.is_open = self.registry.is_open
             self.directory = ModelDirectory(
                 self.registry,
                 weights,
@@ -230,6 +232,9 @@ class ControlPlane:
                 self.peer.elsewhere,
                 models=config.models,
                 aliases=config.aliases,
+                find_files=partial(
+                    find_models, config.models, config.model_stores, config.data_dir.absolute() / "stores"
+                ),
                 prefixes=s.prefixes,
             )
         self.owner = JobReplicator(self.registry, self.view, s.appointments, self._publish_jobs)

@@ -26,7 +26,7 @@ COMMAND = python_module("mesh.helper")
 #: Longest an operation may take. 8 MiB of text take 10 s to tokenise on a slow core; plans of 64 sites take seconds.
 LIMIT_S = {
     **dict.fromkeys(("open", "read", "decode"), 10.0),
-    **dict.fromkeys(("compare", "prepare", "prepare_inputs", "tokenize"), 30.0),
+    **dict.fromkeys(("compare", "details", "prepare", "prepare_inputs", "tokenize"), 30.0),
     **dict.fromkeys(("plan", "spread", "mirrors", "losses", "load_planner"), 120.0),
 }
 #: Additional time for a helper that has to start and load a tokenizer: 2 s on a quiet machine.
@@ -39,7 +39,7 @@ MAX_SLOW = 256
 #: The kinds of helpers, and how many of each there are. A process starts when all running ones are busy, so the last
 #: one starts only for a second user. The streams share one: each of their calls takes 0.1 ms.
 _KIND = {
-    **dict.fromkeys(("open", "compare", "prepare", "prepare_inputs", "tokenize", "read"), "prompts"),
+    **dict.fromkeys(("open", "compare", "details", "prepare", "prepare_inputs", "tokenize", "read"), "prompts"),
     "decode": "texts",
     **dict.fromkeys(("plan", "spread", "mirrors", "losses", "load_planner"), "plans"),
 }

@@ -12,6 +12,7 @@ from mesh.daemon.app.control_plane import ControlPlane
 from mesh.daemon.app.sharing import SharingServicer
 from mesh.daemon.http.anthropic import Anthropic
 from mesh.daemon.http.app import app_of, build_app
+from mesh.daemon.http.endpoints import ApiHandlers
 from mesh.daemon.http.middleware import AuthMiddleware
 from mesh.daemon.http.monitoring.traces import tracer
 from mesh.daemon.http.ollama import Ollama
@@ -19,10 +20,12 @@ from mesh.daemon.http.openai import OpenAI
 from mesh.daemon.http.pooling import PoolingApi
 from mesh.daemon.http.server import serve
 from mesh.daemon.http.tls import Certificate
+from mesh.daemon.jobs.fetch import HubFetch
 from mesh.daemon.page.documents import Documents
 from mesh.daemon.page.losses import LossForecast
 from mesh.daemon.page.models import ModelControls
 from mesh.daemon.page.page import Page
+from mesh.daemon.services.library import Library
 from mesh.daemon.services.mesh_service import MeshServicer
 from mesh.daemon.services.on_demand import OnDemand
 from mesh.daemon.sharing.guest_port import GuestPort
@@ -52,17 +55,28 @@ async def open_http(
         ModelControls(service, control.directory, control.view),
         sharing.usage.report,
     )
-    on_demand = OnDemand(config.site, control.registry, base.weights.local, config.keep_alive)
+    jobs, directory = control.any_job, control.directory
+    assert directory is not None, "only a simulated peer has no files, and it has no HTTP port"
+    on_demand = OnDemand(
+        config.site, service, control.registry, jobs, directory, nursery=base.nursery, keep_alive_s=config.keep_alive
+    )
+    library = Library(
+        service,
+        jobs,
+        directory,
+        base.weights,
+        control.view,
+        on_demand=on_demand,
+        read_details=control.helpers.details,
+        download=HubFetch(None),
+    )
 
     async def listed_as(model: str, caller: Caller) -> str:
-        directory = control.directory
-        return model if directory is None else await directory.listed_as(model, user_of(caller, config.site))
+        return await directory.listed_as(model, user_of(caller, config.site))
 
-    traces = tracer(config.site)
-    apis = [
-        api(control.any_job, control.helpers.read, on_demand, traces, listed_as=listed_as)
-        for api in (OpenAI, Anthropic, Ollama, PoolingApi)
-    ]
+    common = jobs, control.helpers.read, on_demand, tracer(config.site)
+    apis: list[ApiHandlers] = [api(*common, listed_as=listed_as) for api in (OpenAI, Anthropic, PoolingApi)]
+    apis.append(Ollama(*common, listed_as=listed_as, library=library))
     app = build_app(control.peer, [*(route for api in apis for route in api.routes(auth)), *page.routes(auth)])
     certificate = _certificate(config, base.cluster)
     first, otherwise = (DEFAULT_HTTP, "127.0.0.1:0") if config.http == AUTO else (config.http, "")

@@ -47,6 +47,8 @@ _SUMMARIES = {
     "/api/chat": "Answer a chat, in Ollama's format",
     "/api/generate": "Answer a prompt, in Ollama's format",
     "/api/show": "What a model can do, in Ollama's format",
+    "/api/pull": "Download a model to this site, in Ollama's format",
+    "/api/delete": "Delete this site's copy of a model, in Ollama's format",
     "/v1/embeddings": "Embed texts",
     "/v1/rerank": "Rank documents by their relevance to a query",
     "/api/embed": "Embed texts, in Ollama's format",
@@ -84,7 +86,7 @@ def document() -> dict[str, Any]:
             }
             schema = {"allOf": [schema, {"type": "object", "properties": more}]}
         fields = {"required": True, "content": {"application/json": {"schema": schema}}}
-        paths[path] = {"post": {**_operation(path), "requestBody": fields}}
+        paths[path] = {"delete" if path == "/api/delete" else "post": {**_operation(path), "requestBody": fields}}
     key = {
         "type": "http",
         "scheme": "bearer",

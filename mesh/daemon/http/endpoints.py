@@ -24,8 +24,9 @@ from mesh.daemon.http.slow_answers import SlowAnswer
 from mesh.daemon.http.tool_calls import ToolCalls
 from mesh.daemon.services.any_job import JobLocation
 from mesh.daemon.trust.guard import Caller
-from mesh.errors import JobNotFound, MeshError, PlanError, RequestError
+from mesh.errors import JobNotFound, MeshError, NotAllowed, PlanError, RequestError
 from mesh.models.text.reasoning import ReasoningParser
+from mesh.names.forms import LATEST, meant
 from mesh.protocol.pooling import in_order
 from mesh.wire.v1 import mesh_pb2
 
@@ -54,8 +55,11 @@ T = TypeVar("T")
 class Startable(Protocol):
     """Starts models on demand. Implemented by `mesh.daemon.services.on_demand.OnDemand`."""
 
-    def names(self) -> list[str]: ...
-    async def submit(self, name: str, caller: Caller) -> bool: ...
+    keep_alive_s: float
+
+    async def names(self, caller: Caller) -> list[str]: ...
+    def share(self, name: str, caller: Caller) -> str: ...
+    async def start(self, name: str, caller: Caller, credential: str) -> str: ...
 
 
 class Jobs(Protocol):
@@ -124,11 +128,11 @@ class ApiHandlers:
         """The Starlette routes of this API, each behind `auth`."""
         raise NotImplementedError
 
-    def _models(self, caller: Caller) -> dict[str, JobLocation | None]:
+    async def _models(self, caller: Caller) -> dict[str, JobLocation | None]:
         """Map each model name to the job that serves it, or to None if the model would be started on demand."""
+        startable = [] if self._startable is None else await self._startable.names(caller)
         jobs = list(self._jobs.known(caller))
         found = {name: models.find(name, jobs) for name in models.names(models.live(jobs))}
-        startable = [] if self._startable is None else self._startable.names()
         idle = [name for name in startable if not any(models.is_called(job, name) for job in found.values())]
         return {**found, **dict.fromkeys(idle)}
 
@@ -145,7 +149,7 @@ class ApiHandlers:
     async def _with_job(
         self, kind: str, call: AuthenticatedRequest, body: ParsedBody, response_id: str
     ) -> RoutedRequest:
-        job = await self._find(body["model"], call.caller)
+        job = await self._find(body["model"], call)
         requests = [mesh_pb2.GenerateRequest.FromString(request) for request in body["requests"]]
         for request in requests:
             request.job = job.job
@@ -155,22 +159,51 @@ class ApiHandlers:
                 _log.info("HTTP requests have an unknown field %r, which is ignored", name[:_SHOWN])
         return RoutedRequest(kind, body, job, requests, response_id)
 
-    async def _listed_name(self, model: str, caller: Caller) -> str:
-        """`model` if a live job has that name; otherwise the name that it resolves to as a short name or a URL."""
-        if not model or self._listed_as is None:
-            return model
-        is_served = any(models.is_called(job, model) for job in models.live(self._jobs.known(caller)))
-        return model if is_served else await self._listed_as(model, caller)
+    async def _look_up(self, model: str, caller: Caller) -> JobLocation | str:
+        """The job that serves `model`, or else the name under which a request may start it. Raises as `models.find`."""
 
-    async def _find(self, model: str, caller: Caller) -> JobLocation:
-        """Return the job that serves `model`. If there is none, start one on demand where that is allowed."""
-        model = await self._listed_name(model, caller)
+        def is_served(name: str) -> bool:
+            return not name or any(models.is_called(job, name) for job in models.live(self._jobs.known(caller)))
+
+        name = model
+        if not is_served(name) and self._listed_as is not None:
+            name = await self._listed_as(model.removesuffix(LATEST) or model, caller)
+        if not is_served(name) and self._startable is not None:
+            listed = meant(name, await self._startable.names(caller))
+            if listed is not None and not is_served(listed):
+                return listed
+            name = listed or name
         try:
-            return models.find(model, self._jobs.known(caller))
-        except JobNotFound:
-            if not model or self._startable is None or not await self._startable.submit(model, caller):
+            return models.find(name, self._jobs.known(caller))
+        except JobNotFound as error:
+            if self._startable is None or not name:
                 raise
-        return models.find(model, self._jobs.known(caller))
+            raise models.not_startable(model, name, error, is_on=self._startable.keep_alive_s > 0) from None
+
+    async def _find(self, model: str, call: AuthenticatedRequest) -> JobLocation:
+        """Return the job that serves `model`. If there is none, start one on demand where that is allowed."""
+        found, startable, caller = await self._look_up(model, call.caller), self._startable, call.caller
+        if isinstance(found, str):
+            assert startable is not None
+            return models.find(await startable.start(found, caller, call.credential), self._jobs.known(caller))
+        if found.usable or startable is None or not (found.own or found.gives_way) or model == found.job:
+            return found
+        # Somebody else's request must not lock the caller out of a model that the caller could have started.
+        name = found.names[-1]
+        if name not in await startable.names(caller):
+            return found
+        job = startable.share(name, caller)
+        if not job and found.gives_way:
+            try:
+                await self._probe(found, call)  # only its owner knows all grants
+            except NotAllowed:
+                job = await startable.start(name, caller, call.credential)
+        return models.find(job, self._jobs.known(caller)) if job else found
+
+    async def _probe(self, job: JobLocation, call: AuthenticatedRequest) -> mesh_pb2.Tokenized:
+        """Ask a job what it can do. Raises NotAllowed if the caller may not use it."""
+        request = mesh_pb2.GenerateRequest(job=job.job, tokens=mesh_pb2.GenerateRequest.Tokens(ids=[0]))
+        return await self._jobs.tokenize(request, call.caller, call.credential)
 
     async def _tokenized(self, routed: RoutedRequest, call: AuthenticatedRequest) -> mesh_pb2.Tokenized:
         """Tokenise the body's first prompt with the job's tokenizer."""

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable
 from typing import Any
 
 from mesh.daemon.services.any_job import JobLocation
 from mesh.errors import JobNotFound, RequestError
+from mesh.names.catalog import catalog
+from mesh.names.forms import LATEST, name_key
 from mesh.protocol.job_states import ENDED
 from mesh.protocol.options import nearest
 
@@ -37,6 +40,15 @@ def find(model: str, jobs: Iterable[JobLocation]) -> JobLocation:
     raise JobNotFound(f"no job of this mesh serves {model!r:.200}{nearest(model, names(there))}")
 
 
+def not_startable(typed: str, name: str, error: JobNotFound, *, is_on: bool) -> JobNotFound:
+    """The error for a model that is neither served nor may be started. `name` is what `typed` has resolved to."""
+    is_known = name != typed.removesuffix(LATEST) or any(name == each.model for each in catalog())
+    advice = f"{name:.200} is not served: start it with `mesh submit {shlex.quote(typed[:200])}`" if is_known else error
+    if is_on:
+        return JobNotFound(f"{advice} (a request starts only the models that /v1/models lists)")
+    return JobNotFound(f"{advice} (requests start no models at this peer, because its `keep_alive` is 0)")
+
+
 def live(jobs: Iterable[JobLocation]) -> list[JobLocation]:
     """The jobs that have not ended."""
     return [job for job in jobs if job.state not in ENDED]
@@ -45,7 +57,9 @@ def live(jobs: Iterable[JobLocation]) -> list[JobLocation]:
 def is_called(job: JobLocation, name: str) -> bool:
     """Whether `name` is one of the job's names, ignoring case. The last part of a model's name is enough."""
     called = {job.job, job.path, *job.names, job.names[-1].rpartition("/")[2]}
-    return name.casefold() in {each.casefold() for each in called}
+    # Gossip carries only the end of a long name.
+    is_cut = job.names[-1].startswith("...") and not job.own and name.endswith(job.names[-1].removeprefix("..."))
+    return is_cut or name_key(name) in map(name_key, filter(None, called))
 
 
 def names(jobs: Iterable[JobLocation]) -> list[str]:

@@ -4,51 +4,49 @@ from __future__ import annotations
 
 import json
 import secrets
-from collections.abc import Sequence
-from contextlib import suppress
+import time
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
 from hashlib import sha256
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import trio
 from pydantic_core import to_json
-from starlette.responses import JSONResponse
+from starlette.responses import JSONResponse, Response
 from starlette.routing import BaseRoute, Route
-from starlette.types import ASGIApp
+from starlette.types import ASGIApp, Receive, Scope, Send
 
-from mesh.daemon.http import models
 from mesh.daemon.http.answers import chat_logprobs
 from mesh.daemon.http.choice import ChoiceState, Piece
-from mesh.daemon.http.endpoints import ApiHandlers
+from mesh.daemon.http.endpoints import ApiHandlers, Jobs, ListedAs, Read, Startable
 from mesh.daemon.http.errors import message_of
-from mesh.daemon.http.events import Event, Framing
+from mesh.daemon.http.events import Event, EventStream, Framing
 from mesh.daemon.http.middleware import AuthenticatedRequest, AuthMiddleware, Handler
 from mesh.daemon.http.pooling import with_list
-from mesh.daemon.http.slow_answers import kept_alive
+from mesh.daemon.http.slow_answers import SlowAnswer, kept_alive
 from mesh.daemon.http.tool_calls import ToolCall
 from mesh.daemon.services.any_job import JobLocation
-from mesh.daemon.trust.guard import Caller
-from mesh.errors import JobNotFound, RequestError
+from mesh.daemon.services.library import Library, StoredModel
+from mesh.errors import MeshError, NotAllowed, RequestError
+from mesh.models.details import ModelDetails
+from mesh.models.gguf_names import quantisation_of
 from mesh.models.text.reasoning import ReasoningText
-from mesh.names.forms import may_mean
 from mesh.protocol.pooling import vector_of
 from mesh.version import VERSION
 from mesh.wire.v1 import mesh_pb2
 
+if TYPE_CHECKING:
+    from opentelemetry.trace import Tracer
+
 #: The Ollama release whose API is implemented. Clients compare it with their minimum version.
 _API_VERSION = "0.12.11"
-#: Ollama's own clients add this tag to a name that has none.
-_LATEST = ":latest"
 _NDJSON = "application/x-ndjson"
 _FAMILY = "isthmus"
-_DETAILS = {
-    **dict.fromkeys(("parent_model", "format", "parameter_size", "quantization_level"), ""),
-    "family": _FAMILY,
-    "families": [_FAMILY],
-}
-_NO_FILES = "models are not managed over HTTP: use `mesh serve MODEL` and `mesh list`"
+_NO_FILES = "models are not made or uploaded here: put a GGUF file into a site's `models`, or name one in `aliases`"
+#: Ollama's client shows a time this far away as "Forever".
+_FOREVER_S = 100 * 365 * 86400.0
 
 
 def _error(error: Exception) -> Event:
@@ -57,6 +55,19 @@ def _error(error: Exception) -> Event:
 
 class Ollama(ApiHandlers):
     """The handlers of Ollama's API."""
+
+    def __init__(
+        self,
+        jobs: Jobs,
+        read: Read,
+        startable: Startable | None = None,
+        tracer: Tracer | None = None,
+        *,
+        listed_as: ListedAs | None = None,
+        library: Library,
+    ) -> None:
+        super().__init__(jobs, read, startable, tracer, listed_as=listed_as)
+        self._library = library
 
     def routes(self, auth: AuthMiddleware) -> list[BaseRoute]:
         """The Starlette routes of this API, each behind `auth`."""
@@ -73,8 +84,9 @@ class Ollama(ApiHandlers):
             route("GET", "version", _version, "Jobs"),
             route("POST", "embed", kept_alive(self.embed, _error), "Generate"),
             route("POST", "embeddings", kept_alive(self.embedding, _error), "Generate"),
-            *(route("POST", path, partial(_refuse, _NO_FILES), "Jobs") for path in ("pull", "push", "create", "copy")),
-            route("DELETE", "delete", partial(_refuse, _NO_FILES), "Jobs"),
+            *(route("POST", path, partial(_refuse, _NO_FILES), "Jobs") for path in ("push", "create", "copy")),
+            route("POST", "pull", self.pull, "Submit"),
+            route("DELETE", "delete", self.delete, "Remove"),
         ]
 
     async def generate(self, kind: str, call: AuthenticatedRequest) -> ASGIApp:
@@ -85,7 +97,8 @@ class Ollama(ApiHandlers):
 
         body, response_id = await self._parse(f"ollama-{kind}", call)
         if body.get("unloads"):
-            await self._running_job(body["model"], call.caller)
+            if not isinstance(job := await self._look_up(_named(body["model"]), call.caller), str):
+                await self._library.stop(job.job, call.caller, call.credential)
             return done(body["model"], "unload")
         routed = await self._with_job(f"ollama-{kind}", call, body, response_id)
         if not routed.requests:
@@ -105,21 +118,35 @@ class Ollama(ApiHandlers):
         return JSONResponse({"embedding": vectors[0] if vectors else []})
 
     async def show(self, call: AuthenticatedRequest) -> ASGIApp:
-        """What a model can do, and its job's context. Starts no model: one without a job has no context."""
+        """What a model is and can do, and its job's context. Starts no model."""
         model = (await self._read("ollama-show", call.body, ""))["model"]
-        found = mesh_pb2.Tokenized()
-        if (job := await self._running_job(model, call.caller)) is not None:
-            request = mesh_pb2.GenerateRequest(job=job.job, tokens=mesh_pb2.GenerateRequest.Tokens(ids=[0]))
-            found = await self._jobs.tokenize(request, call.caller, call.credential)
-            model = model or job.names[-1]
-        info = {"general.architecture": _FAMILY, "general.basename": model}
+        job = await self._look_up(model, call.caller)
+        name = job if isinstance(job, str) else job.names[-1]
+        details = await self._library.details(name, call.caller)
+        found = mesh_pb2.Tokenized(is_encoder=details.is_encoder, embeds=details.is_encoder)
+        if not isinstance(job, str):
+            try:
+                found = await self._probe(job, call)
+            except NotAllowed:
+                if self._startable is None or name not in await self._startable.names(call.caller):
+                    raise
+        family = details.architecture or _FAMILY
+        info = {
+            "general.architecture": family,
+            "general.basename": model or name,
+            "general.parameter_count": details.parameters,
+            f"{_FAMILY}.context_length": found.context,
+            f"{family}.context_length": found.context or details.context,
+            f"{family}.embedding_length": details.hidden,
+        }
+        stored = (await self._library.stored()).get(name, StoredModel())
         return JSONResponse(
             {
                 **dict.fromkeys(("modelfile", "template"), ""),
-                "parameters": f"num_ctx {found.context}" if job else "",
-                "modified_at": _time(self._since_s),
-                "details": _DETAILS,
-                "model_info": {**info, f"{_FAMILY}.context_length": found.context} if job else info,
+                "parameters": f"num_ctx {found.context}" if found.context else "",
+                "modified_at": _time(stored.modified_s or self._since_s),
+                "details": _details(name, details),
+                "model_info": {key: value for key, value in info.items() if value},
                 "capabilities": [
                     *["completion", "tools"] * (not found.is_encoder),
                     *["embedding"] * found.embeds,
@@ -131,41 +158,95 @@ class Ollama(ApiHandlers):
 
     async def tags(self, call: AuthenticatedRequest) -> ASGIApp:
         """The models that are served, or that a request may start."""
-        return JSONResponse({"models": [self._entry(name) for name in self._models(call.caller)]})
+        jobs, stored = await self._models(call.caller), await self._library.stored()
+        return JSONResponse({"models": [self._entry(name, job, stored) for name, job in jobs.items()]})
 
     async def running(self, call: AuthenticatedRequest) -> ASGIApp:
-        """The models that are served."""
-        found = [
-            {**self._entry(name), **({"context_length": job.context} if job.context else {})}
-            for name, job in self._models(call.caller).items()
-            if job is not None
-        ]
+        """The models that are served, with their memory at all sites."""
+        jobs, stored = await self._models(call.caller), await self._library.stored()
+        found = []
+        for name, job in jobs.items():
+            if job is not None:
+                loaded = await self._library.loaded(job, call.caller, call.credential)
+                figures = {
+                    "size": loaded.memory_bytes,
+                    "size_vram": loaded.accelerator_bytes,
+                    "expires_at": _time(time.time() + min(loaded.ends_in_s, _FOREVER_S)),
+                    **({"context_length": loaded.context} if loaded.context else {}),
+                }
+                found.append(self._entry(name, job, stored) | figures)
         return JSONResponse({"models": found})
 
-    async def _running_job(self, model: str, caller: Caller) -> JobLocation | None:
-        """The job for `model`; None if it has none and a request may start it. Raises as `models.find`."""
-        with suppress(JobNotFound):
-            return models.find(model, self._jobs.known(caller))
-        name = await self._listed_name(model.removesuffix(_LATEST), caller)
-        try:
-            return models.find(name, self._jobs.known(caller))
-        except JobNotFound:
-            startable = [] if self._startable is None else self._startable.names()
-            if not any(may_mean(name, each) for each in startable):
-                raise
-        return None
+    async def delete(self, call: AuthenticatedRequest) -> ASGIApp:
+        """Delete this site's copy of a model."""
+        await self._library.remove(_named((await self._read("ollama-show", call.body, ""))["model"]), call.caller)
+        return Response()
 
-    async def _find(self, model: str, caller: Caller) -> JobLocation:
-        with suppress(JobNotFound):
-            return models.find(model, self._jobs.known(caller))
-        return await super()._find(model.removesuffix(_LATEST), caller)
+    async def pull(self, call: AuthenticatedRequest) -> ASGIApp:
+        """Download a model to this site, and stream the progress. The download ends with the request."""
+        body = await self._read("ollama-pull", call.body, "")
+        model = _named(body["model"])
+        progress: Event = {"status": "pulling manifest"}
 
-    def _entry(self, name: str) -> dict[str, Any]:
-        """A model's entry in Ollama's lists. This peer may lack the files, so the size is 0 and the digest hashes the
-        name.
-        """
-        described = {"modified_at": _time(self._since_s), "size": 0, "digest": sha256(name.encode()).hexdigest()}
-        return {"name": name, "model": name, **described, "details": _DETAILS}
+        def on_progress(done: int, total: int, waiting: str = "") -> None:
+            if total:
+                progress.update(status="pulling", digest=f"sha256:{_digest(model)}", total=total, completed=done)
+
+        async def whole() -> ASGIApp:
+            await self._library.pull(model, call.caller, on_progress)
+            return JSONResponse({"status": "success"})
+
+        async def stream(scope: Scope, receive: Receive, send: Send) -> None:
+            events = EventStream(send, _framing(lambda: progress))
+            failure = None
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(events.beat)
+                try:
+                    await self._library.pull(model, call.caller, on_progress)
+                except MeshError as error:
+                    failure = error
+                nursery.cancel_scope.cancel()
+            if failure is not None and not events.begun:
+                raise failure
+            on_progress(progress.get("total", 0), progress.get("total", 0))
+            await events.events([progress, {"status": "success"}] if failure is None else [_error(failure)])
+            await events.end()
+
+        return stream if body["stream"] else SlowAnswer(whole, _error)
+
+    def _entry(self, name: str, job: JobLocation | None, stored: Mapping[str, StoredModel]) -> dict[str, Any]:
+        """A model's entry in Ollama's lists."""
+        model = name if job is None else job.names[-1]
+        size_bytes, modified_s = stored.get(model, StoredModel())
+        described = {"modified_at": _time(modified_s or self._since_s), "size": size_bytes, "digest": _digest(name)}
+        return {"name": name, "model": name, **described, "details": _details(model, ModelDetails())}
+
+
+def _named(model: str) -> str:
+    if not model:
+        raise RequestError("model: name one", field="model")
+    return model
+
+
+def _digest(name: str) -> str:
+    """An id made of a model's name, because its files may not be hashed yet."""
+    return sha256(name.encode()).hexdigest()
+
+
+def _details(name: str, details: ModelDetails) -> dict[str, Any]:
+    count, family = details.parameters, details.architecture or _FAMILY
+    return {
+        "parent_model": "",
+        "format": details.format,
+        "family": family,
+        "families": [family],
+        "parameter_size": f"{count / 1e9:.1f}B" if count >= 1e9 else f"{count / 1e6:.2f}M" if count else "",
+        "quantization_level": details.quantisation or quantisation_of(name).upper(),
+    }
+
+
+def _framing(idle: Callable[[], Event]) -> Framing:
+    return Framing(lambda event, _: _line(event), _error, lambda _: _line(idle()), content_type=_NDJSON)
 
 
 async def _version(call: AuthenticatedRequest) -> ASGIApp:
@@ -187,7 +268,7 @@ class OllamaReply:
     @property
     def framing(self) -> Framing:
         """Lines of JSON. Clients parse every line, so a keep-alive is a piece of the answer without text."""
-        return Framing(lambda event, _: _line(event), _error, lambda _: _line(self._document()), content_type=_NDJSON)
+        return _framing(self._document)
 
     def whole(self) -> Event:
         """Build the JSON body of a non-streaming response."""
@@ -242,5 +323,5 @@ def _line(event: Event) -> str:
     return f"{to_json(event).decode()}\n"
 
 
-def _time(unix_s: int) -> str:
+def _time(unix_s: float) -> str:
     return datetime.fromtimestamp(unix_s, UTC).isoformat()

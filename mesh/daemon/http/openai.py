@@ -38,15 +38,16 @@ class OpenAI(ApiHandlers):
         """List the models."""
         data = [
             models.startable(name, self._since_s) if job is None else models.described(name, job, self._since_s)
-            for name, job in self._models(call.caller).items()
+            for name, job in (await self._models(call.caller)).items()
         ]
         return JSONResponse({"object": "list", "data": [_for_client(each, call) for each in data], "has_more": False})
 
     async def model(self, call: AuthenticatedRequest) -> ASGIApp:
         """Describe one model."""
         name = call.request.path_params["model"]
-        job = models.find(await self._listed_name(name, call.caller), self._jobs.known(call.caller))
-        return JSONResponse(_for_client(models.described(name, job, self._since_s), call))
+        job, since_s = await self._look_up(name, call.caller), self._since_s
+        entry = models.startable(name, since_s) if isinstance(job, str) else models.described(name, job, since_s)
+        return JSONResponse(_for_client(entry, call))
 
     async def complete(self, kind: str, call: AuthenticatedRequest) -> ASGIApp:
         """Generate: `kind` is "chat", "response" or "completion"."""

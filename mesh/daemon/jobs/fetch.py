@@ -50,14 +50,14 @@ class HubFetch:
     Two jobs of the same model wait for one download.
     """
 
-    def __init__(self, outlines: Path, open_process: OpenProcess = trio.lowlevel.open_process) -> None:
-        """`outlines` is the folder that stores the downloaded outlines (a model's files without its weights)."""
+    def __init__(self, outlines: Path | None, open_process: OpenProcess = trio.lowlevel.open_process) -> None:
+        """`outlines` is the folder for the outlines. With None, whole models go into the hub's cache instead."""
         self._outlines = outlines
         self._open_process = open_process
         self._fetching: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
 
     async def __call__(self, model: str, listener: FetchListener) -> None:
-        """Download all of the model but its weights, and report progress to the callback `listener`.
+        """Download the model, and report progress to the callback `listener`.
 
         Raises ModelError and DeadlineExceeded.
         """
@@ -86,7 +86,8 @@ class HubFetch:
             raise failure
 
     async def _run(self, model: str, listener: FetchListener) -> None:
-        command = python_module("mesh.models.fetch", "--outlines", str(self._outlines), "--", model)
+        where = () if self._outlines is None else ("--outlines", str(self._outlines))
+        command = python_module("mesh.models.fetch", *where, "--", model)
         process = await self._open_process(
             list(command), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
         )

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
+from mesh.daemon.owner.idle import ends_in_s
 from mesh.protocol.advice import happening, next_step
 from mesh.protocol.job_states import JobState
 from mesh.protocol.values import JobStatus
@@ -72,6 +73,7 @@ def described(coordinator: Workload, snapshot: Snapshot, wall: Callable[[], floa
         "serving": serving(coordinator),
         "requests": requests(coordinator, wall),
         "advice": advice(job),
+        **({} if job.held else {"ends_in_s": ends_in_s(coordinator)}),
         **progress(job),
         "left_out": [each._asdict() for each in excluded if each.what not in used],
         "strategy": job.strategy,

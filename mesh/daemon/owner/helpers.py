@@ -22,6 +22,7 @@ from mesh.errors import (
 )
 from mesh.helper.operations import TOPOLOGY
 from mesh.helper.prompts import TokenisedPrompt
+from mesh.models.details import ModelDetails
 from mesh.wire.v1 import mesh_pb2
 from topology import Constraints, Plan, Snapshot, TopologyError
 from topology.explain.eviction import RunningJob
@@ -69,6 +70,10 @@ class Helpers:
             _checked(await self._call_with_retry("open", lambda: {"folder": str(folder)}, near=str(folder)))
         except (WorkerError, DeadlineExceeded) as error:
             raise ModelError(f"the tokenizer of {folder.name} cannot be loaded: {error}") from None
+
+    async def details(self, path: str) -> ModelDetails:
+        """Read the details of a model's folder or GGUF file. Raises MeshError."""
+        return ModelDetails(*_checked(await self._call("details", lambda: {"path": path})))
 
     async def same_tokens(self, folder: Path, other: Path, models: str) -> None:
         """Check that two tokenizers map each id to the same token. Raises ModelError, which names the `models`."""

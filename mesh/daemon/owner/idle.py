@@ -7,9 +7,19 @@ from typing import Final
 import trio
 
 from mesh.daemon.owner.coordinator import Coordinator
+from mesh.daemon.owner.workload import Workload
 
 #: The minimum polling interval: a tiny `keep_alive_s` must not keep the daemon's loop busy.
 POLL_S: Final = 0.5
+
+
+def ends_in_s(coordinator: Workload) -> float:
+    """The seconds until a job that nobody holds ends, if no further request comes."""
+    job, requests = coordinator.job, coordinator.requests
+    if requests.running or not job.is_ready:
+        return job.keep_alive_s
+    used_at_s = max([job.used_at_s, *(ended_s for ended_s, _ in requests.reports[:1])])
+    return job.keep_alive_s - (trio.current_time() - used_at_s)
 
 
 async def end_when_idle(coordinator: Coordinator) -> None:
@@ -18,13 +28,13 @@ async def end_when_idle(coordinator: Coordinator) -> None:
     The cancellation may be late by a tenth of that time, or by half a second if that is longer.
     """
     job, requests = coordinator.job, coordinator.requests
-    tokens, since_s = -1, 0.0
+    tokens = -1
     while not job.ended:
         await requests.idle()
         now_s = trio.current_time()
         if job.held or not job.is_ready or requests.tokens_total != tokens:
-            tokens, since_s = requests.tokens_total, now_s
-        elif now_s - since_s >= job.keep_alive_s:
+            tokens, job.used_at_s = requests.tokens_total, now_s
+        elif ends_in_s(coordinator) <= 0:
             coordinator.cancel()
             return
         await trio.sleep(max(POLL_S, job.keep_alive_s / 10))

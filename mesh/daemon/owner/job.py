@@ -14,6 +14,7 @@ from mesh.daemon.jobs.progress import SiteProgress
 from mesh.daemon.jobs.rights import Rights
 from mesh.daemon.owner.recovery import RecoveryLog
 from mesh.errors import JobCancelled, JobFailed, MeshError, RequestError
+from mesh.names.forms import listed_name
 from mesh.protocol.job_states import ENDED, JobState, next_state
 from mesh.weights.locate import root_of, shown
 from mesh.wire.v1 import mesh_pb2, peer_pb2
@@ -82,6 +83,8 @@ class OwnedJob:
     waiting: str = ""
     #: The error for requests while the job has been waiting for capacity for longer than a request may.
     overdue: MeshError | None = None
+    #: When the job was last seen held or in use, on trio's clock (`mesh.daemon.owner.idle`).
+    used_at_s: float = 0.0
     #: Why the job has failed.
     error: MeshError | None = None
     #: Whether a user has ended the job, or it has done its work. That also ends it at every other site that owns it.
@@ -141,7 +144,7 @@ class OwnedJob:
     @property
     def model_name(self) -> str:
         """The model's name as users see it: never a path, and not a root hash once the model's own name is known."""
-        return self.plan.model.name if self.plan is not None and root_of(self.model) else shown(self.model)
+        return self.plan.model.name if self.plan is not None and root_of(self.model) else listed_name(shown(self.model))
 
     @property
     def draft_name(self) -> str:

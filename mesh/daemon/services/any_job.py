@@ -25,11 +25,13 @@ from mesh.daemon.owner.training.run import TrainingRun
 from mesh.daemon.services.search import LOST, NotForwarded, OwnerSearch
 from mesh.daemon.trust.guard import Caller, user_of
 from mesh.errors import MeshError, RequestError
+from mesh.names.forms import listed_name
 from mesh.rpc.channel import CANCEL_S, PLAN_S, PUBLISH_S, Connection
 from mesh.rpc.client_bridge import ReplyStream, unary
 from mesh.rpc.credentials import Credentials
 from mesh.rpc.errors import ConnectionLost
 from mesh.wire.v1 import mesh_pb2
+from topology.constraints import PRIORITIES
 
 #: The pause after a refresh of the jobs' owners: in a large mesh gossip always has an update for some job.
 REFRESH_S = 0.05
@@ -62,6 +64,8 @@ class JobLocation(NamedTuple):
     error: MeshError | None = None
     #: See `OwnedJob.lacking`.
     lacking: str = ""
+    #: Whether any other job may evict it, as when nobody holds it.
+    gives_way: bool = False
 
 
 class AnyJob:
@@ -134,19 +138,42 @@ class AnyJob:
             rights, names = job.rights, (*job.names, job.model_name)
             mine = rights.submitter == user.name
             yield JobLocation(
-                job.id, names, job.model, job.state, True, mine, rights.may_use(user), context, job.error, job.lacking
+                job.id,
+                names,
+                job.model,
+                job.state,
+                True,
+                mine,
+                rights.may_use(user),
+                context,
+                job.error,
+                job.lacking,
+                not job.held,
             )
         for job_id, (_, entry) in self._elsewhere().items():
             if entry.get("workload"):
                 continue
             listed = entry.get("names")
-            names = (*(listed if isinstance(listed, list) else ())[:MAX_NAMES], entry.get("model", ""))
+            names = (
+                *(listed if isinstance(listed, list) else ())[:MAX_NAMES],
+                listed_name(str(entry.get("model", ""))),
+            )
             mine = entry.get("user") == user.name
             is_account = caller.kind == "local" and self._has_identity
             usable = self._account_may_use(user.name, entry) if is_account else mine or user.administrator
             state = str(entry.get("state", ""))
             lacking = str(entry.get("waiting", "")) if state == "recovering" else ""
-            yield JobLocation(job_id, tuple(map(str, names)), "", state, False, mine, usable, lacking=lacking)
+            yield JobLocation(
+                job_id,
+                tuple(map(str, names)),
+                "",
+                state,
+                False,
+                mine,
+                usable,
+                lacking=lacking,
+                gives_way=entry.get("priority") == PRIORITIES[0],
+            )
 
     def _account_may_use(self, account: str, entry: Mapping[str, Any]) -> bool:
         """Whether an account may use another peer's job, going by its gossip entry. The owner decides."""
@@ -372,7 +399,7 @@ def status_from_gossip(job: str, owner: str, entry: Mapping[str, Any]) -> mesh_p
     return mesh_pb2.JobStatus(
         job=job,
         owner=owner,
-        model=str(entry.get("model", "")),
+        model=listed_name(str(entry.get("model", ""))),
         state=str(entry.get("state", "")),
         epoch=counter,
         submitter=str(entry.get("user", "")),

@@ -6,8 +6,8 @@ A request for a job of another peer is forwarded to that peer, so clients may ca
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
+from contextlib import aclosing, contextmanager
 from dataclasses import replace
 from typing import Any, Protocol, TypeVar, cast
 
@@ -23,7 +23,9 @@ from mesh.daemon.services.any_job import AnyJob, Elsewhere, status_from_gossip
 from mesh.daemon.services.model_directory import ModelDirectory
 from mesh.daemon.services.server import CallContext
 from mesh.daemon.trust.guard import Caller, user_of
-from mesh.errors import NotAllowed, RequestError
+from mesh.errors import ModelError, NotAllowed, PlanError, RequestError
+from mesh.names.listing import usable_bytes
+from mesh.names.quantised import with_suggestion
 from mesh.protocol.job_states import TRAINING
 from mesh.rpc.channel import CANCEL_S, Connection
 from mesh.rpc.client_bridge import unary
@@ -115,7 +117,8 @@ class MeshServicer:
         user = user_of(caller, self._view.site)
         await self._resolve_names(request, user)
         await self._check_names(_models(request), user, fetches=caller.role != "observe")
-        plan = await self._registry.plan(request.model, request.strategy, _constraints(request))
+        with self._suggesting(request.model):
+            plan = await self._registry.plan(request.model, request.strategy, _constraints(request))
         return await _document(plan.to_dict())
 
     async def Models(self, request: mesh_pb2.ModelsRequest, context: CallContext) -> mesh_pb2.Document:
@@ -150,7 +153,8 @@ class MeshServicer:
         if request.foreground:
             job.rights.foreground[user.name] += 1
         self._registry.remember_call(request.request, job)
-        await self._registry.wait_planned(user, job)
+        with self._suggesting(request.model):
+            await self._registry.wait_planned(user, job)
         status = job.status()
         status.shared = shared
         status.peers[:] = self._view.others()
@@ -293,6 +297,14 @@ class MeshServicer:
     async def Tokenize(self, request: mesh_pb2.GenerateRequest, context: CallContext) -> mesh_pb2.Tokenized:
         """Tokenise a prompt with a job's tokenizer."""
         return await self._jobs.tokenize(request, *self._authenticated(context))
+
+    @contextmanager
+    def _suggesting(self, model: str) -> Iterator[None]:
+        """Name a quantised file in the error of a checkpoint that cannot run."""
+        try:
+            yield
+        except (ModelError, PlanError) as error:
+            raise with_suggestion(error, model, usable_bytes(self._view.snapshot())) from None
 
     async def _resolve_names(self, request: mesh_pb2.JobSpec, user: User) -> None:
         """Resolve the names of a submission's model and draft model, in place. Raises ModelError."""

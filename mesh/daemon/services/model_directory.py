@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -16,17 +16,18 @@ import trio
 
 from mesh.daemon.host.prefixes import SitePrefixes
 from mesh.daemon.host.weights.contents import on_disk
-from mesh.daemon.host.weights.holdings import ROOT_BYTES
+from mesh.daemon.host.weights.holdings import ROOT_BYTES, models_below
 from mesh.daemon.host.weights.weights import SiteWeights
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.network.view import MeshView
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.services.any_job import Elsewhere
 from mesh.errors import JobNotFound, MeshError, ModelError, RequestError
-from mesh.models.gguf_names import GGUF_GLOB, is_gguf
+from mesh.models.gguf_names import GGUF_GLOB, is_gguf, without_gguf
 from mesh.models.hub import cache_folder, gguf_paths, offline, repository_folders
 from mesh.names import hub_cache
-from mesh.names.forms import is_path, repository_of
+from mesh.names.folders import FoundModel
+from mesh.names.forms import is_path, listed_name, repository_of
 from mesh.names.resolver import MAX_NAME_CHARACTERS, KnownModel, NameResolver, UnknownModel
 from mesh.weights.locate import places, root_of, shown, there
 from mesh.wire.v1 import peer_pb2
@@ -39,6 +40,8 @@ SCAN_S: Final = 30.0
 REMOVE_S: Final = 300.0
 #: How long a submission waits for another site to hash a model, and the pause for gossip to deliver the root hash.
 HASH_S, GOSSIP_S = 20.0, 0.5
+#: A large model gets the time that a slow disk takes on top, up to a limit.
+HASH_BYTES_PER_S, MAX_HASH_S = 100e6, 120.0
 #: The most entries of the site's folder of models that are matched against a name.
 MAX_ENTRIES: Final = 1000
 
@@ -47,6 +50,7 @@ class ModelDirectory:
     """Resolves, lists and removes the models that a peer knows of.
 
     `models` is the site's folder of models, and `aliases` are names that its operator defined: see `PeerConfig`.
+    `find_files()` lists the GGUF models that the site offers, and blocks on disk.
     """
 
     def __init__(
@@ -59,7 +63,9 @@ class ModelDirectory:
         models: Path | None,
         aliases: Mapping[str, str],
         prefixes: SitePrefixes | None = None,
+        find_files: Callable[[], dict[str, FoundModel]] = dict,
     ) -> None:
+        self._find_files = find_files
         self._prefixes = prefixes
         self._elsewhere = elsewhere
         self._registry = registry
@@ -69,10 +75,27 @@ class ModelDirectory:
         self._aliases = aliases
 
     async def run(self) -> None:
-        """Publish the contents of the Hugging Face cache now and every `SCAN_S`, until cancelled."""
+        """Publish the models on this site's disk now and every `SCAN_S`, until cancelled."""
+        await self._scan()
+        self._weights.local.warn_of_unmatched()
         while True:
-            await self._scan()
             await trio.sleep(SCAN_S)
+            await self._scan()
+
+    async def held(self, user: User) -> dict[str, str]:
+        """The models that some site holds and that the user may submit here: what to submit, by listed name."""
+        resolver = await self._resolver(user)
+        names = [each.name for each in (*resolver.held, *resolver.trusted)]
+        if self._models is not None:
+            folders = await on_disk(str(self._models), partial(models_below, self._models))
+            names += [folder.name for folder in folders]
+        else:
+            sites = self._weights.local.holdings()[: 1 if offline() else None]
+            at_hub = (row["name"] for site in sites for row in site["models"] if repository_of(row["name"]))
+            names += filter(_is_plain, at_hub)
+        paths = self._aliases.items() if self._may_name_paths(user) else ()
+        aliases = {listed_name(shown(target)): alias for alias, target in paths if is_path(target)}
+        return aliases | {listed_name(name): name for name in names}
 
     async def resolve(self, typed: str, user: User) -> str:
         """Resolve a model name that a user typed to a path, a hub name, a root hash or a published name.
@@ -91,16 +114,18 @@ class ModelDirectory:
     async def find_root(self, model: str) -> None:
         """If a resolved model exists only at another site, which has not hashed it yet, ask that site to hash it.
 
-        A model cannot be fetched without its root hash. Waits `HASH_S` at most; the hashing continues after that.
+        A model cannot be fetched without its root hash. The hashing continues when the wait is over.
         """
         names = self._weights.names
-        unhashed = [(site, row["name"]) for site, row in names.elsewhere(model) if not row.get("hub")]
+        unhashed = [
+            (site, row["name"], row["total_bytes"]) for site, row in names.elsewhere(model) if not row.get("hub")
+        ]
         if not unhashed or self._has_root(model) or await on_disk(model, partial(self._can_open, model)):
             return
-        site, name = unhashed[0]
+        site, name, size_bytes = unhashed[0]
         # Asked for an unknown root hash, a site hashes its folders of that name, and then refuses the request.
         request = peer_pb2.WeightsRequest(root=bytes(ROOT_BYTES), site=self._weights.site, name=name)
-        with trio.move_on_after(HASH_S):
+        with trio.move_on_after(min(HASH_S + size_bytes / HASH_BYTES_PER_S, MAX_HASH_S)):
             while not self._has_root(model):
                 try:
                     await self._view.remote(site).weights(request, HASH_S)
@@ -130,12 +155,12 @@ class ModelDirectory:
             return typed
         except ModelError as error:
             raise JobNotFound(str(error)) from None
-        return typed if model == typed else shown(model)
+        return typed if model == typed else listed_name(shown(model))
 
     async def describe(self) -> dict[str, Any]:
         """The document of `Mesh.Models`: what each site holds, this one first, and the operator's aliases."""
         await self._scan()
-        aliases = {alias: shown(target) for alias, target in self._aliases.items()}
+        aliases = {alias: listed_name(shown(target)) for alias, target in self._aliases.items()}
         return {"sites": self._weights.local.holdings(), "aliases": aliases, "hub": self._models is None}
 
     async def remove(self, typed: str, user: User) -> dict[str, Any]:
@@ -152,8 +177,9 @@ class ModelDirectory:
             if typed in self._weights.published
             else await on_disk(typed, partial(self._resolve, resolver, typed, user))
         )
+        listed = listed_name(shown(name))
         if users := await self._jobs_using(name):
-            raise RequestError(f"{shown(name)} is in use: end job {users[0]} first, with `mesh stop {users[0]}`")
+            raise RequestError(f"{listed} is in use: end job {users[0]} first, with `mesh stop {users[0]}`")
         freed = [await self._remove_received(name)]
         try:
             freed.append(await trio.to_thread.run_sync(self._remove_files, name))
@@ -166,10 +192,8 @@ class ModelDirectory:
             path = await on_disk(name, partial(self._own_path, name, user))
             if path is not None:
                 note = "; its prefix cache is deleted" if await self._remove_prefixes(name) else ""
-                raise ModelError(
-                    f"{shown(name)} was not downloaded and may be the only copy: delete {path} yourself{note}"
-                )
-            raise ModelError(f"{site} has no copy of {shown(name)}: `mesh list` shows which sites do")
+                raise ModelError(f"{listed} was not downloaded and may be the only copy: delete {path} yourself{note}")
+            raise ModelError(f"{site} has no copy of {listed}: `mesh list` shows which sites do")
         return {"model": name, "freed_bytes": sum(each or 0 for each in freed) + await self._remove_prefixes(name)}
 
     async def clear_prefix_cache(self) -> dict[str, Any]:
@@ -223,6 +247,14 @@ class ModelDirectory:
         return await on_disk(name, lambda: [job for job, names in models.items() if any(map(uses, names))])
 
     async def _scan(self) -> None:
+        local = self._weights.local
+        try:
+            before = local.found
+            local.found_changed(await on_disk("this site's models", self._find_files))
+            if before.keys() - local.found.keys():
+                await self._forget_deleted()
+        except MeshError as error:
+            logger.warning("this site's GGUF files are not listed: %s", error)
         if self._models is not None:  # such a site opens nothing outside that folder
             return
         cache = cache_folder()
@@ -244,31 +276,44 @@ class ModelDirectory:
             for job in jobs
             if job.rights.may_use(user) and (self._may_name_paths(user) or not is_path(job.model))
         ]
+        served = [each._replace(target=self._spelt_once(each.target)) for each in served]
         held = [KnownModel(name, name) for name in (*local.hub, *self._weights.published)]
+        held += [KnownModel(name, f"{name}.gguf") for name in local.found if name not in self._weights.published]
         for path, name in (
             *local.opened.items(),
             *((row["path"], row["name"]) for row in local.rows if not row["cached"]),
         ):
             if repository_of(name):
                 held.append(KnownModel(name, name))
-            elif self._models is None and user.administrator and name not in self._weights.published:
+            elif self._models is None and user.administrator and name not in (*self._weights.published, *local.found):
                 held.append(KnownModel(name, path))
         names = {row["name"] for site in local.holdings()[1:] for row in site["models"]}
         remote = [KnownModel(name, name) for name in sorted(names) if _is_plain(name)]
-        return NameResolver(self._aliases, served, held, remote=remote, endpoint=os.environ.get("HF_ENDPOINT", ""))
+        sites = (site for site in local.holdings()[1:] if self._weights.names.trusts(site["site"]))
+        sent = {row["name"] for site in sites for row in site["models"] if row["whole"] and not row.get("hub")}
+        trusted, endpoint = [each for each in remote if each.name in sent], os.environ.get("HF_ENDPOINT", "")
+        return NameResolver(self._aliases, served, held, remote=remote, endpoint=endpoint, trusted=trusted)
+
+    def _spelt_once(self, model: str) -> str:
+        """A found file's name in place of its path, so that jobs of both spellings count as one model."""
+        found = self._weights.local.found.get(name := listed_name(model))
+        return f"{name}.gguf" if found is not None and model in (name, found.path) else model
 
     def _resolve(self, resolver: NameResolver, typed: str, user: User) -> str:
         """Do the blocking part of resolving a typed model name, which reads the disk. Called by `resolve`."""
+        found = self._weights.local.found
         held = [_as_submitted(each) for each in resolver.held if not is_path(each.target) or there(each.target)]
-        held += [KnownModel(name, name) for name in _entries(self._models)]
+        held += [KnownModel(name, name) for name in _entries(self._models) if listed_name(name) not in found]
         # Another site's name must not lead to a file of this one.
         remote = [each for each in resolver.remote if not self._is_file_here(each.name, user)]
-        return replace(resolver, held=held, remote=remote).resolve(typed)
+        trusted = [each for each in resolver.trusted if each in remote]
+        return replace(resolver, held=held, remote=remote, trusted=trusted).resolve(typed)
 
     def _own_path(self, name: str, user: User) -> str | None:
         if self._is_file_here(name, user):
             return str(Path(self._models or "", name))
-        return self._weights.published.path(name)
+        found = self._weights.local.found.get(without_gguf(name))
+        return self._weights.published.path(name) or (found and os.path.realpath(found.path))
 
     def _may_name_paths(self, user: User) -> bool:
         return user.administrator or self._models is not None
@@ -300,7 +345,7 @@ def _unshortened(model: str, name: str) -> set[str]:
 
 def _covers(name: str, model: str) -> bool:
     """Whether `name` names `model` itself, or the repository that contains it."""
-    return name == model or (
+    return without_gguf(name) == without_gguf(model) or (
         bool(repository_of(name)) and name.casefold() in (model.casefold(), repository_of(model).casefold())
     )
 
@@ -318,7 +363,8 @@ def _has_weights(folder: Path) -> bool:
 
 def _is_plain(name: str) -> bool:
     """Whether a model name from another site is a hub name or a single word, and not a path, a URL or a root hash."""
-    return name.isprintable() and not is_path(name) and (bool(repository_of(name)) or not {"/", ":"} & set(name))
+    is_word = "/" not in name and not name.startswith("root:")
+    return name.isprintable() and not is_path(name) and (bool(repository_of(name)) or is_word)
 
 
 def _entries(folder: Path | None) -> list[str]:

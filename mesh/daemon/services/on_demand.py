@@ -2,66 +2,126 @@
 
 from __future__ import annotations
 
-from typing import Any, Protocol
+import json
+from contextlib import suppress
+from typing import Final
 
 import trio
 
+from mesh.daemon.jobs.rights import User
+from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.registry import Registry
+from mesh.daemon.services.any_job import AnyJob
+from mesh.daemon.services.mesh_service import MeshServicer
+from mesh.daemon.services.model_directory import ModelDirectory
 from mesh.daemon.trust.guard import Caller, check, user_of
-from mesh.errors import DeadlineExceeded
-from mesh.names.forms import may_mean, repository_of
+from mesh.errors import DeadlineExceeded, MeshError, PlanError
+from mesh.protocol.job_states import ENDED
 from mesh.rpc.channel import PLAN_S
-from mesh.weights.locate import shown
+from mesh.wire.v1 import mesh_pb2
 
-
-class LocalModelSource(Protocol):
-    """Lists the models that sites hold. Implemented by `mesh.daemon.host.weights.local_models.LocalModels`."""
-
-    def describe(self) -> list[dict[str, Any]]: ...
-    def holdings(self) -> list[dict[str, Any]]: ...
+#: How often a request that waits for room looks whether the models in its way have become idle.
+POLL_S: Final = 0.5
+#: After this long a model that is still loading may be evicted like an idle one.
+LOAD_S: Final = 3600.0
 
 
 class OnDemand:
-    """Starts a model that some site holds when a request names it.
+    """Starts a model that some site holds when a request names it, with the rights of `mesh submit`.
 
     `keep_alive_s` is how long such a model may stay idle; with 0 no model is started.
     """
 
-    def __init__(self, site: str, registry: Registry, held: LocalModelSource, keep_alive_s: float) -> None:
+    def __init__(
+        self,
+        site: str,
+        service: MeshServicer,
+        registry: Registry,
+        jobs: AnyJob,
+        directory: ModelDirectory,
+        *,
+        nursery: trio.Nursery,
+        keep_alive_s: float,
+    ) -> None:
+        self.keep_alive_s = keep_alive_s
         self._site = site
+        self._service = service
         self._registry = registry
-        self._held = held
-        self._keep_alive_s = keep_alive_s
+        self._jobs = jobs
+        self._directory = directory
+        self._nursery = nursery
+        #: One model is placed at a time, or two would count on the same memory.
+        self._placing = trio.Lock()
+        #: The last job that a request has started, by the model's name, and the ids of those that are not ready yet.
+        self._started: dict[str, OwnedJob] = {}
+        self.loading: set[str] = set()
 
-    async def submit(self, name: str, caller: Caller) -> bool:
-        """Submit a job for the model `name`. Returns False if starting on demand is off here, or no site has the model.
+    async def names(self, caller: Caller) -> list[str]:
+        """List the names of the models that the caller's requests may start at this peer."""
+        return sorted(await self._directory.held(user_of(caller, self._site))) if self.keep_alive_s else []
 
-        Raises NotAllowed for a caller who may not submit, and any error of the submission.
+    def share(self, name: str, caller: Caller) -> str:
+        """Let the caller use the job that a request has started here for one of `names`. Returns its id, or ""."""
+        job, user = self._started.get(name), user_of(caller, self._site)
+        if job is None or job.ended or job.id not in self._registry or (job.held and job.id not in self.loading):
+            return ""
+        if not job.rights.may_use(user):
+            self._registry.grant(User(job.rights.submitter), job.id, [user.name])
+        return job.id
+
+    async def start(self, name: str, caller: Caller, credential: str) -> str:
+        """Start a job for one of `names`, and return its id. Waits for busy models whose memory it needs.
+
+        Raises NotAllowed for a caller who may not submit, DeadlineExceeded, and any error of the submission.
         """
-        model = self._model(name) if self._keep_alive_s else None
-        if model is None:
-            return False
         check("/mesh.wire.v1.Mesh/Submit", caller)
-        user = user_of(caller, self._site)
-        job, _ = await self._registry.share(user, model, "auto", {}, name="" if name == shown(model) else name)
-        with trio.move_on_after(PLAN_S) as scope:
-            await self._registry.wait_planned(user, job)
-        if scope.cancelled_caught:
-            raise DeadlineExceeded(f"{name} has no plan after {PLAN_S:.0f} s: try again")
-        self._registry.cancel(user, job.id, unless_shared=True, keep_alive_s=self._keep_alive_s)
-        return True
+        model = (await self._directory.held(user_of(caller, self._site))).get(name, name)
+        with trio.move_on_after(PLAN_S):
+            while True:
+                async with self._placing:
+                    if job := self.share(name, caller):
+                        return job
+                    in_the_way = await self._in_the_way(model, caller)
+                    if not await self._any_busy(in_the_way, caller, credential):
+                        return await self._submit(name, model, caller)
+                while await self._any_busy(in_the_way, caller, credential):  # noqa: ASYNC110 - it may be another site's
+                    await trio.sleep(POLL_S)
+        raise DeadlineExceeded(f"{name} has no plan after {PLAN_S:.0f} s: see in `mesh ps` what is busy, and try again")
 
-    def names(self) -> list[str]:
-        """List the names of the models that a request may start on demand at this peer."""
-        rows = [*self._held.describe(), *(row for site in self._held.holdings() for row in site["models"])]
-        return sorted({str(row["name"]) for row in rows}) if self._keep_alive_s else []
+    async def _in_the_way(self, model: str, caller: Caller) -> list[str]:
+        """The jobs that `model` would evict. If it does not fit, those that it may evict once they are ready."""
+        loading = list(self.loading)
+        if not loading and not any(job.gives_way and job.state not in ENDED for job in self._jobs.known(caller)):
+            return []
+        try:
+            plan = await self._service.plan(mesh_pb2.JobSpec(model=model, strategy="auto"), caller)
+        except PlanError:
+            return loading
+        return list(json.loads(plan.json).get("displaces", ()))
 
-    def _model(self, name: str) -> str | None:
-        """Resolve a requested name to the model to submit: a local path, or the name under which other sites publish
-        it.
-        """
-        if repository_of(name) and name in self.names():
-            return name
-        held = [(row["name"], row["name"]) for site in self._held.holdings() for row in site["models"]]
-        held += [(row["name"], row["path"]) for row in self._held.describe()]
-        return next((str(model) for called, model in reversed(held) if may_mean(name, called)), None)
+    async def _any_busy(self, jobs: list[str], caller: Caller, credential: str) -> bool:
+        for job in jobs:
+            with suppress(MeshError):
+                found = await self._jobs.describe(mesh_pb2.JobRef(job=job), caller, credential)
+                serving = json.loads(found.json)["serving"]
+                if job in self.loading or serving["running"] or serving["waiting"]:
+                    return True
+        return False
+
+    async def _submit(self, name: str, model: str, caller: Caller) -> str:
+        status = await self._service.submit(mesh_pb2.JobSpec(model=model, strategy="auto", foreground=True), caller)
+        job = self._registry.get(status.job).job
+        if not status.shared:
+            self._started[name] = job
+            self.loading.add(job.id)
+        self._nursery.start_soon(self._hold_until_ready, job, user_of(caller, self._site))
+        return job.id
+
+    async def _hold_until_ready(self, job: OwnedJob, user: User) -> None:
+        """A job that nobody holds evicts no other, so the submission is taken back only when it has its memory."""
+        with trio.move_on_after(LOAD_S), suppress(MeshError):
+            await job.wait_ready()
+        self.loading.discard(job.id)
+        if not job.ended:
+            with suppress(MeshError):
+                self._registry.cancel(user, job.id, unless_shared=True, keep_alive_s=self.keep_alive_s)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 import trio
 
@@ -14,14 +14,22 @@ from mesh.errors import MeshError
 
 logger = logging.getLogger(__name__)
 
+#: How soon a found file is inspected again. A site that waits for its root asks twice a second.
+AGAIN_S = 30.0
+
 
 class FolderHasher:
     """Hashes model folders in the background. Does nothing until the running peer has set `nursery`."""
 
-    def __init__(self, store: StoreProcess, local: LocalModels) -> None:
+    def __init__(
+        self, store: StoreProcess, local: LocalModels, open_found: Callable[[str], Awaitable[list[str]]]
+    ) -> None:
+        """`open_found(name)` makes the folder of a GGUF file that no job has opened yet."""
+        self._open_found = open_found
         self._store = store
         self._local = local
         self._under_way: dict[str, trio.Event] = {}
+        self._opening: dict[str, trio.Event] = {}
         self.nursery: trio.Nursery | None = None
 
     def begin(self, paths: Sequence[str], name: str) -> None:
@@ -39,12 +47,27 @@ class FolderHasher:
         """
         if any(row["root"] == root for row in self._local.rows) or self.nursery is None:
             return
+        if name in self._local.found and name not in self._opening:
+            self._opening[name] = trio.Event()
+            self.nursery.start_soon(self._open, name)
         paths = [path for path, known in self._local.opened.items() if known == name]
         self.begin(paths, name)
         with trio.move_on_after(timeout_s):
-            for path in paths:
-                if path in self._under_way:
-                    await self._under_way[path].wait()
+            if name in self._opening:
+                await self._opening[name].wait()
+            await self._wait(paths)
+
+    async def _wait(self, paths: Sequence[str]) -> None:
+        for path in paths:
+            if path in self._under_way:
+                await self._under_way[path].wait()
+
+    async def _open(self, name: str) -> None:
+        self.begin(paths := await self._open_found(name), name)
+        await self._wait(paths)
+        self._opening[name].set()
+        await trio.sleep(AGAIN_S)
+        del self._opening[name]
 
     async def _hash(self, path: str, name: str) -> None:
         try:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import fnmatch
 import logging
+import os
 from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +20,9 @@ from mesh.daemon.host.weights.holdings import (
     size_of,
 )
 from mesh.daemon.host.weights.withheld import effective, fits, unmatched
+from mesh.models.gguf_names import is_gguf, without_gguf
+from mesh.names.drafts import source_of
+from mesh.names.folders import FoundModel
 
 logger = logging.getLogger(__name__)
 
@@ -47,6 +52,8 @@ class LocalModels:
         #: The sizes of the models in the Hugging Face cache, by name. They are published, but other sites can fetch
         #: only those that a job has opened.
         self.hub: dict[str, int] = {}
+        #: The GGUF models in the site's folder and stores, by name.
+        self.found: dict[str, FoundModel] = {}
         self._cache: dict[str, int] = {}
         self._sizes: dict[str, int] = {}
         #: Whether a site is in the mesh now.
@@ -88,6 +95,12 @@ class LocalModels:
             self.hub = sizes
             self._tell()
 
+    def found_changed(self, found: dict[str, FoundModel]) -> None:
+        """Record the GGUF models in the site's folder and stores."""
+        if found != self.found:
+            self.found = found
+            self._tell()
+
     def forget(self, paths: Collection[str]) -> None:
         """Stop announcing model folders that jobs once opened and that have since been deleted."""
         self.opened = {path: name for path, name in self.opened.items() if path not in paths}
@@ -103,8 +116,10 @@ class LocalModels:
         """Whether the setting `withhold` forbids sending a model to other sites."""
         if not self._withhold:
             return False
-        patterns = effective(self._withhold, [name, path, *self._names_and_paths()])
-        return any(fits(name, pattern) or fits(path, pattern) for pattern in patterns)
+        found = self.found.get(without_gguf(name))
+        texts = [name, without_gguf(name), *_paths_of(path), *(_paths_of(found.path) if found else ())]
+        patterns = effective(self._withhold, [*texts, *self._names_and_paths()])
+        return any(fits(text, pattern) for text in texts for pattern in patterns)
 
     def warn_of_unmatched(self) -> None:
         """Log the patterns of `withhold` that match no local model, because they may be misspelt."""
@@ -112,7 +127,9 @@ class LocalModels:
             logger.warning("withhold: %r matches no model that is here so far", pattern)
 
     def _names_and_paths(self) -> list[str]:
-        return [*self.opened, *self.opened.values(), *(row[key] for row in self.rows for key in ("name", "path"))]
+        names = [*self.opened.values(), *self.found, *(row["name"] for row in self.rows)]
+        paths = [*self.opened, *(each.path for each in self.found.values()), *(row["path"] for row in self.rows)]
+        return [*names, *(each for path in paths for each in _paths_of(path))]
 
     def _tell(self) -> None:
         entry = self._announcement()
@@ -130,8 +147,19 @@ class LocalModels:
                 if path not in self._sizes:
                     self._sizes[path] = size_of(path)
                 announced.append(of_folder(name, self._sizes[path]))
+        named = {row["name"] for row in announced if row["whole"]}
+        for name, found in self.found.items():
+            if len(announced) < MAX_HELD and name not in named and not self.withheld(name, found.path):
+                announced.append(of_folder(name, found.size_bytes))
         hub = [[name, size] for name, size in self.hub.items() if not self.withheld(name, name)]
         return {"models": announced, "cache": self._cache, **({"hub": of_hub(hub)} if hub else {})}
+
+
+@lru_cache(maxsize=4096)
+def _paths_of(path: str) -> tuple[str, ...]:
+    """A model's path, and for a GGUF model the paths and the name of its file, which jobs open through links."""
+    file = source_of(Path(path)) if path else Path()
+    return (path, str(file), os.path.realpath(file), file.name) if is_gguf(file.name) else (path,)
 
 
 def matches(name: str, patterns: Sequence[str]) -> bool:

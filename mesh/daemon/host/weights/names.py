@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 from mesh.daemon.host.weights.local_models import matches
 from mesh.daemon.host.weights.published import PublishedModels
 from mesh.errors import ModelError, ModelMissing, NotAllowed
+from mesh.models.gguf_names import without_gguf
 from mesh.models.hub import MAIN, parse
 from mesh.models.resolve import lacking
+from mesh.names.folders import FoundModel
+from mesh.names.forms import is_path
 from mesh.weights.locate import locate, root_of, shown, there
 
 #: How many of other sites' models an error lists when the requested model is not here.
@@ -22,7 +25,8 @@ class ModelNames:
 
     `models` is the site's folder of models, if set (see `locate`). `trust_texts` is the setting of `PeerConfig`.
     `announced()` returns the models that other sites gossip, and `holdings` lists every site's models.
-    `is_outlined(model)` returns whether a hub model can be inspected without contacting the hub.
+    `is_outlined(model)` returns whether a hub model can be inspected without contacting the hub. `found()` returns
+    the GGUF models that this site offers.
     """
 
     def __init__(
@@ -32,17 +36,32 @@ class ModelNames:
         published: PublishedModels,
         *,
         announced: Callable[[], list[tuple[str, list[dict[str, Any]]]]],
-        trust_texts: Sequence[str],
+        trust_texts: Sequence[str] | None,
         is_outlined: Callable[[str], bool] = lambda model: False,
         holdings: Callable[[], list[dict[str, Any]]] = list,
+        found: Callable[[], Mapping[str, FoundModel]] = dict,
     ) -> None:
+        #: Whether the cluster's policy lets members use each other's models.
+        self.is_open: Callable[[], bool] = lambda: False
+        self._found = found
         self._holdings = holdings
         self._site = site
         self._models = models
         self._published = published
         self._announced = announced
         self._is_outlined = is_outlined
-        self._trust_texts = tuple(trust_texts)
+        self._trust_texts = trust_texts
+
+    def trusts(self, site: str) -> bool:
+        """Whether another site's model is accepted by its name, with its tokenizer and chat template."""
+        return self.is_open() if self._trust_texts is None else matches(site, self._trust_texts)
+
+    def found(self, model: str) -> str | None:
+        """The file of the GGUF model that this site offers under a name. Raises ModelError as `locate`."""
+        found = None if model in self._published else self._found().get(without_gguf(model))
+        if found is not None and self._models is not None and Path(found.path).is_relative_to(self._models):
+            return locate(str(Path(found.path).absolute()), self._models)
+        return None if found is None else found.path
 
     def check(self, model: str, administrator: bool, fetches: bool = True) -> None:
         """Raise NotAllowed if a user may not use this model name: only administrators may name arbitrary paths.
@@ -54,7 +73,9 @@ class ModelNames:
             raise NotAllowed(f"{model} is not at {self._site}: fetching it needs the role 'submit'")
         if administrator or self._models is not None or root_of(model) or (parse(model) and not there(model)):
             return
-        if model in self._published:
+        if model in self._published or self.found(model):
+            return
+        if "/" not in model and any(self.trusts(site) for site, _ in self.elsewhere(model)) and not there(model):
             return
         raise NotAllowed(
             f"{self._site} has no folder of models for its users (`models` in its configuration): "
@@ -70,7 +91,7 @@ class ModelNames:
         site.
         """
         try:
-            return locate(model, self._models)
+            return self.found(model) or locate(model, self._models)
         except ModelMissing:
             if (path := self._published.path(model)) is None:
                 raise
@@ -94,7 +115,7 @@ class ModelNames:
     def root(self, model: str, missing: str) -> tuple[bytes, str]:
         """Find the root hash and the name of a model that is not stored here.
 
-        The root is the one that the user gave, a published model's, or the only one that the sites in `trust_texts`
+        The root is the one that the user gave, a published model's, or the only one that the trusted sites
         hold under this name. Otherwise raises ModelError, which lists other sites' models of that name, or says
         `missing` if there are none.
         """
@@ -105,11 +126,12 @@ class ModelNames:
         names = (model, model.removesuffix(f"@{MAIN}"), Path(model).name)
         sites: dict[bytes, str] = {}
         for site, row in announced:
-            if row["name"] in names and (row["root"] not in sites or matches(site, self._trust_texts)):
+            if row["name"] in names and (row["root"] not in sites or self.trusts(site)):
                 sites[row["root"]] = site
-        trusted = [root for root, site in sites.items() if matches(site, self._trust_texts)]
-        if len(trusted) == 1:
-            return trusted[0], Path(model).name
+        trusted = [root for root, site in sites.items() if self.trusts(site)]
+        is_mistyped = is_path(model) and self._trust_texts is None
+        if len(trusted) == 1 and not is_mistyped:
+            return trusted[0], model if parse(model) else Path(model).name
         if not sites:
             raise ModelError(self._without_root(model) or missing)
         which = ", ".join(f"that of {site} is root:{root.hex()}" for root, site in list(sites.items())[:_NAMED])

@@ -42,7 +42,7 @@ async def open_weights(
     held: Callable[[], Mapping[str, Any]],
     sent: Callable[[str, int, float], None],
     trust_weights: Sequence[str],
-    trust_texts: Sequence[str],
+    trust_texts: Sequence[str] | None,
     outlines: Path,
     download_drafts: bool = False,
 ) -> AsyncIterator[SiteWeights]:

@@ -39,7 +39,7 @@ from mesh.daemon.jobs.model import Inspector, JobModel, ModelInfo
 from mesh.daemon.jobs.peers import ProgressListener, unheard
 from mesh.daemon.jobs.progress import LoadStep
 from mesh.errors import MeshError, ModelError, ModelMissing, NotAllowed, RequestError, WorkerError
-from mesh.models.gguf_names import GGUF_GLOB
+from mesh.models.gguf_names import GGUF_GLOB, without_gguf
 from mesh.models.gguf_parts import is_bare
 from mesh.models.hub import HubName, revision_of
 from mesh.models.remote.client import HubUnavailable
@@ -93,7 +93,7 @@ class SiteWeights:
         held: Callable[[], Mapping[str, Any]],
         beside: SameMachine | None = None,
         trust_weights: Sequence[str] = ("*",),
-        trust_texts: Sequence[str] = (),
+        trust_texts: Sequence[str] | None = (),
         hub: Fetch = nothing_to_fetch,
         outlines: Path | None = None,
         online: bool = False,
@@ -112,7 +112,7 @@ class SiteWeights:
         self.site = site
         self.published = PublishedModels(published)
         self.local = LocalModels(site, withhold=withhold, publish=publish, held=held)
-        self._hashing = FolderHasher(store, self.local)
+        self._hashing = FolderHasher(store, self.local, self._open_found)
         self._tickets = Tickets(site, store, delay_s)
         self._fetches = Fetches(
             site, store, self._tickets, held=held, trusted=lambda other: matches(other, trust_weights)
@@ -126,6 +126,7 @@ class SiteWeights:
             trust_texts=trust_texts,
             is_outlined=self._is_outlined,
             holdings=self.local.holdings,
+            found=lambda: self.local.found,
         )
         self.states = StateExchange(trainings, site, self._tickets, self._fetches)
         self.hub_models = HubModels(
@@ -186,7 +187,6 @@ class SiteWeights:
         if self._models is not None:
             self.local.publish_folder(self._models)
         self.local.publish_folder(self.published.folder)
-        self.local.warn_of_unmatched()
 
     async def _warn_of_tokens(self) -> None:
         warned = False
@@ -471,14 +471,14 @@ class SiteWeights:
         for path in paths:
             if await self._is(path, a.content):
                 yield ModelLocation(path, cached=False, files=a.content)
-                self.local.note_opened(path, Path(a.model).name if known is None else known.name)
+                self.local.note_opened(path, without_gguf(Path(a.model).name) if known is None else known.name)
                 if known is not None and a.disk_tier and await on_disk(path, partial(_hashes_ahead, path, a)):
                     self._hashing.begin([path], known.name)
                 return
         if offer:
             wanted = WeightsOffer.read(offer)
         elif known is None:
-            self._hashing.begin(paths, Path(a.model).name)
+            self._hashing.begin(paths, without_gguf(Path(a.model).name))
             raise ModelMissing(f"{self.site} has to know by its content which model {a.model} is")
         else:
             wanted = WeightsOffer.read(await self.offer(a.model, a.content, progress))
@@ -551,7 +551,7 @@ class SiteWeights:
 
     async def _candidates(self, model: str) -> list[str]:
         """The local folders that may hold the model that another site calls `model`."""
-        found = []
+        found = await self._open_found(Path(model).name)
         for path in await trio.to_thread.run_sync(candidates, model, self._models):
             try:
                 found.append(
@@ -559,9 +559,20 @@ class SiteWeights:
                 )
             except MeshError as error:
                 logger.info("%s is not used: %s", path, error)
-        names = (model, Path(model).name)
+        names = (model, without_gguf(Path(model).name))
         found += [path for path, name in self.local.opened.items() if name in names]
         return list(dict.fromkeys(found))
+
+    async def _open_found(self, name: str) -> list[str]:
+        """The folder that workers open for the GGUF model that this site offers under `name`, or an empty list."""
+        try:
+            if without_gguf(name) in self.local.found and (
+                path := await on_disk(name, partial(self.names.found, name))
+            ):
+                return [(await self._inspector(path)).path]
+        except MeshError as error:
+            logger.info("%s is not used: %s", name, error)
+        return []
 
     # -- a source's side
 

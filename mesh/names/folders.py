@@ -1,0 +1,114 @@
+"""Finds the GGUF models in a site's folder and in the stores of ollama and LM Studio. Reads none of their bytes."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from mesh.models.gguf_names import HEAD_MARK, first_part, is_accessory, is_gguf, without_gguf
+from mesh.models.gguf_parts import part_files
+from mesh.names.forms import LATEST, is_path
+
+#: The most entries that are looked at below one folder.
+MAX_ENTRIES: Final = 10_000
+#: LM Studio keeps PUBLISHER/MODEL/FILE, and the parts of a split model may have a folder of their own.
+_DEPTH: Final = 4
+_MAX_MANIFEST_BYTES: Final = 1 << 16
+_LAYER: Final = "application/vnd.ollama.image."
+_DIGEST: Final = re.compile(r"sha256:([0-9a-f]{64})")
+
+
+class FoundModel(NamedTuple):
+    """A GGUF model on this site's disk: its first file, and the size of all its files."""
+
+    path: str
+    size_bytes: int
+
+
+def find_models(models: Path | None, stores: Iterable[str], links: Path) -> dict[str, FoundModel]:
+    """List the complete GGUF models below `models` and in `stores`, by name. Of two with one name the first counts.
+
+    A store is "ollama", "lmstudio" or a folder. ollama names its files by their hashes, so each gets a symlink with its
+    model's name in the folder `links`. What cannot be read is left out.
+    """
+    files = [] if models is None else list(_files_below(models))
+    blobs: dict[str, Path] = {}
+    for folder in (folder for store in stores for folder in folders_of(store)):
+        if os.path.isdir(folder / "manifests"):  # noqa: PTH112 - that of Path raises without permission
+            blobs = dict(_ollama_blobs(folder)) | blobs
+        else:
+            files += _files_below(folder)
+    found: dict[str, FoundModel] = {}
+    for file in (*files, *_linked(blobs, links)):
+        name = without_gguf(file.name)
+        with suppress(OSError):
+            is_taken = models is not None and (models / name).exists() and not file.is_relative_to(models / name)
+            if name.isprintable() and not is_path(name) and not is_taken:
+                found.setdefault(name, FoundModel(str(file), sum(part.stat().st_size for part in part_files(file))))
+    return found
+
+
+def folders_of(store: str) -> list[Path]:
+    """The folders in which a store may be."""
+    own = os.environ.get("OLLAMA_MODELS")
+    usual = {
+        "ollama": [own] if own else ["~/.ollama/models", "/usr/share/ollama/.ollama/models"],
+        "lmstudio": ["~/.lmstudio/models"],
+    }
+    return [Path(os.path.expanduser(each)).absolute() for each in usual.get(store, [store])]  # noqa: PTH111
+
+
+def _files_below(top: Path) -> Iterator[Path]:
+    """Yield the first file of each GGUF model, the least deep first. Links are not followed."""
+    folders, left = [(top, 1)], MAX_ENTRIES
+    for folder, depth in folders:
+        with suppress(OSError), os.scandir(folder) as listing:
+            entries = {each.name: each for each in islice(listing, left)}
+            left -= len(entries)
+            if depth > 1 and "config.json" in entries and not any(map(is_gguf, entries)):
+                continue
+            for name, entry in sorted(entries.items()):
+                if name.startswith((".", "models--")) or entry.is_symlink():
+                    continue
+                if entry.is_dir() and depth < _DEPTH:
+                    folders.append((folder / name, depth + 1))
+                elif entry.is_file() and _is_model(name):
+                    yield folder / name
+
+
+def _is_model(name: str) -> bool:
+    return is_gguf(name) and first_part(name) == name and not is_accessory(name) and not HEAD_MARK.search(name.lower())
+
+
+def _ollama_blobs(store: Path) -> Iterator[tuple[str, Path]]:
+    """Yield the name and the file of each model that has a manifest, which is at HOST/OWNER/MODEL/TAG."""
+    for manifest in sorted(islice(store.glob("manifests/*/*/*/*"), MAX_ENTRIES)):
+        owner, model, tag = manifest.parts[-3:]
+        with suppress(OSError, ValueError, LookupError, TypeError, RecursionError):
+            with manifest.open("rb") as file:
+                layers = json.loads(file.read(_MAX_MANIFEST_BYTES))["layers"]
+            # With an adapter there are two, and the weights alone would be another model.
+            (weights,) = (each for each in layers if each["mediaType"] in (f"{_LAYER}model", f"{_LAYER}adapter"))
+            if digest := _DIGEST.fullmatch(weights["digest"]):
+                name = f"{owner}-{model}:{tag}".removeprefix("library-").removesuffix(LATEST)
+                yield name, store / "blobs" / f"sha256-{digest[1]}"
+
+
+def _linked(blobs: dict[str, Path], links: Path) -> list[Path]:
+    """Make `links` hold a symlink NAME.gguf to each blob and no other, and return them."""
+    wanted = {links / f"{name}.gguf": blob for name, blob in blobs.items()}
+    for link in links.glob("*.gguf"):
+        with suppress(OSError):
+            if link.readlink() != wanted.get(link):
+                link.unlink()
+    for link, blob in wanted.items():
+        with suppress(OSError):  # mostly because it is there
+            links.mkdir(mode=0o700, exist_ok=True)
+            link.symlink_to(blob)
+    return list(wanted)

@@ -1,0 +1,79 @@
+"""Ollama's client at a hub without a device, and GGUF files that only a home has. Nobody submits anything."""
+
+import json
+from contextlib import suppress
+from datetime import UTC, datetime
+
+import httpx
+import ollama
+import pytest
+import vulkan
+from friends import Friends, until
+from mock_hub import MockHub
+
+import mesh
+from mesh.cli import main
+from mesh.client.admin import Admin
+from mesh.rpc.credentials import api_key
+from simulations.processes import SiteSpec
+
+#: The catalog would read this name as a file at the hub.
+NAME = "SmolLM2-135M-Instruct.F32"
+PULLED = "own/tern-GGUF:F32"
+DEVICE = "cpu,threads=1,memory=1GiB,flops=50e9,bandwidth=10e9"
+
+
+@pytest.mark.timeout(600)
+def test_a_request_is_enough(tmp_path, monkeypatch, capsys):
+    def have_met():
+        with (
+            suppress(mesh.MeshError, ConnectionError, httpx.TransportError),
+            mesh.connect(fleet.address("hub")) as peer,
+        ):
+            seen = peer.topology()
+            return len(seen.links) == 2 and any(site.devices for site in seen.sites) and client.list().models
+
+    def ask(user, name):
+        assert user.generate(name, "123", raw=True, options={"num_predict": 2, "temperature": 0}).eval_count == 2
+
+    def guest(name):
+        with Admin(fleet.address("hub")) as admin:
+            key = api_key(admin.create_token(name, "submit", 3600), fleet.address("hub"))
+        return ollama.Client(url, headers={"authorization": f"Bearer {key}"})
+
+    (tmp_path / "models").mkdir()
+    file = vulkan.write_model(tmp_path / "models" / f"{NAME}.gguf")
+    sites = [SiteSpec("hub", ("none",)), SiteSpec("kim", (DEVICE,), settings={"models": str(file.parent)})]
+    with MockHub() as hub:
+        hub.repositories["own/tern-GGUF"] = {"tern-F32.gguf": file.read_bytes()}
+        hub.use(monkeypatch, tmp_path / "hf")
+        with (
+            Friends(sites, http=True, settings={"download_drafts": False, "probes": False}) as fleet,
+            ollama.Client(url := f"http://{fleet.http_address('hub')}") as client,
+        ):
+            until(have_met)
+            assert [(each.model, each.size) for each in client.list().models] == [(NAME, file.stat().st_size)]
+            until(lambda: client.show(NAME).details.family == "llama")
+            assert client.show(NAME).modelinfo["llama.embedding_length"] == vulkan.HIDDEN and not client.ps().models
+
+            with guest("sam") as sam, guest("eve") as eve:
+                ask(sam, NAME)
+                ask(eve, f"{NAME.lower()}.gguf:latest")
+                for call in (eve.pull, eve.delete, lambda name: eve.generate(name, keep_alive=0)):
+                    with pytest.raises(ollama.ResponseError, match="403"):
+                        call(NAME)
+            (loaded,) = client.ps().models
+            assert loaded.model == NAME and loaded.size > 0 and loaded.size_vram == 0 and loaded.context_length
+            assert 0 < (loaded.expires_at - datetime.now(UTC)).total_seconds() <= 300
+            assert main(["list", "--json", "--peer", fleet.address("hub")]) == 0
+            (row,) = json.loads(capsys.readouterr().out)["models"]
+            assert (row["name"], len(row["jobs"])) == (NAME, 1)
+            client.generate(NAME, keep_alive=0)
+            assert not client.ps().models
+
+            with pytest.raises(ollama.ResponseError, match=r"start it with `mesh submit smollm2:360m`.*404"):
+                ask(client, "smollm2:360m")
+            assert [each.status for each in client.pull(f"hf.co/{PULLED}", stream=True)][-1] == "success"
+            assert [each.model for each in client.list().models] == [NAME, PULLED]
+            client.delete(PULLED)
+            assert [each.model for each in client.list().models] == [NAME]

@@ -1,0 +1,66 @@
+"""Which GGUF files a site finds, and under which names."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from mesh.daemon.host.weights.local_models import LocalModels
+from mesh.names.folders import find_models
+
+
+def write(path, text="GGUF"):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+    return path
+
+
+def manifest(store, name, digest, kinds=("template", "model")):
+    layers = [{"mediaType": f"application/vnd.ollama.image.{kind}", "digest": f"sha256:{digest}"} for kind in kinds]
+    return write(store / "manifests/registry.ollama.ai" / name, json.dumps({"layers": layers}))
+
+
+def test_each_whole_model_in_the_folder_is_found_once(tmp_path):
+    whole = ("gull.Q4_0.gguf", "own/repo/Tern.GGUF", "big-00001-of-00002.gguf", "big-00002-of-00002.gguf")
+    others = ("half-00001-of-00002.gguf", "mmproj-gull.gguf", "gull-eagle3.gguf", ".hidden.gguf", "a/gull.Q4_0.gguf")
+    for name in (*whole, *others, "taken/config.json", "taken.gguf"):
+        write(tmp_path / "models" / name)
+    (tmp_path / "models/outside.gguf").symlink_to(write(tmp_path / "private.gguf"))
+    found = find_models(tmp_path / "models", (), tmp_path / "links")
+    sizes = {name: each.size_bytes for name, each in found.items()}
+    assert sizes == {"gull.Q4_0": 4, "Tern": 4, "big-00001-of-00002": 8}
+    assert found["gull.Q4_0"].path == str(tmp_path / "models/gull.Q4_0.gguf")
+
+
+def test_other_programs_models_are_found_only_on_request_and_stay_where_they_are(tmp_path, monkeypatch):
+    store, links = tmp_path / "ollama", tmp_path / "links"
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("OLLAMA_MODELS", str(store))
+    write(tmp_path / ".lmstudio/models/own/repo/tern-Q8_0.gguf")
+    old, new = (write(store / "blobs" / f"sha256-{digit * 64}") for digit in "ab")
+    for name in ("library/gull/3b", "library/gull/latest", "ada/gull/3b"):
+        last = manifest(store, name, "a" * 64)
+    manifest(store, "library/tuned/1b", "a" * 64, ("model", "adapter"))
+    manifest(store, "library/absent/1b", "c" * 64)
+    manifest(store, "library/astray/1b", "../../x")
+    write(store / "manifests/registry.ollama.ai/library/damaged/1b", "[")
+    assert find_models(None, (), links) == {}
+    found = find_models(None, ("ollama", "lmstudio"), links)
+    assert set(found) == {"gull:3b", "gull", "ada-gull:3b", "tern-Q8_0"} and Path(found["gull"].path).samefile(old)
+    last.unlink()
+    manifest(store, "library/gull/latest", "b" * 64)
+    found = find_models(None, (str(store),), links)
+    assert set(found) == {"gull:3b", "gull"} and Path(found["gull"].path).samefile(new)
+    assert find_models(None, (), links) == {} and not any(links.iterdir()) and old.exists()
+
+
+@pytest.mark.parametrize("pattern", ["clinic", "clinic.gguf", "*/private"])
+def test_a_withheld_file_is_not_announced_before_or_after_a_job_has_opened_it(tmp_path, pattern):
+    file, _ = write(tmp_path / "models/private/clinic.gguf"), write(tmp_path / "models/gull.gguf")
+    opened = write(tmp_path / "7951d53a/config.json").parent
+    (opened / "model.gguf").symlink_to(file)
+    entries = []
+    local = LocalModels("a", withhold=[pattern], publish=entries.append, held=dict)
+    local.found_changed(find_models(tmp_path / "models", (), tmp_path / "links"))
+    local.note_opened(str(opened), "clinic")
+    assert [[row["name"] for row in entry["models"]] for entry in entries] == [["gull"], ["gull"]]
