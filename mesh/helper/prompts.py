@@ -145,6 +145,8 @@ def _pooling_params(given: SamplingParams, model: PoolingSettings, *, ranks: boo
     """
     if ranks and model.pooling != "score":
         raise RequestError("this model is no reranker: serve a cross-encoder, or compare embeddings", field="model")
+    if ranks and model.unsupported:
+        raise RequestError(f"this model's scores are not supported: {model.unsupported}", field="model")
     if ranks:
         return SamplingParams(pooling="score", normalize=int(model.sigmoid))
     if model.pooling == "score":
@@ -155,7 +157,7 @@ def _pooling_params(given: SamplingParams, model: PoolingSettings, *, ranks: boo
     if own and model.unsupported:
         raise RequestError(f"this model's own embeddings are not supported: {model.unsupported}", field="model")
     pooling = model.pooling if own else given.pooling
-    return SamplingParams(pooling=pooling, normalize=given.normalize, dimensions=given.dimensions)
+    return SamplingParams(pooling=pooling, normalize=given.normalize, dimensions=given.dimensions or model.dimensions)
 
 
 def _messages(message: mesh_pb2.GenerateRequest) -> list[dict[str, object]]:

@@ -11,14 +11,18 @@ from mesh.models.families import text_part
 
 #: Where transformers keeps chat templates beside the default one.
 TEMPLATES = "additional_chat_templates"
-#: The settings of sentence-transformers: its modules, the longest input, and the pooling.
-POOLING_FILES = ("modules.json", "sentence_bert_config.json", "1_Pooling/config.json")
+#: Where sentence-transformers saves its defaults for requests, beside versions and prompts that are not read here.
+POOLING_DEFAULTS = "config_sentence_transformers.json"
+#: The keys of that file that change results. The inspector writes the last for a GGUF file that names its pooling.
+_DEFAULT_KEYS = ("activation_fn", "default_prompt_name", "truncate_dim", "pooling_mode")
+#: The settings of sentence-transformers: its modules, the longest input, those defaults, and the pooling.
+POOLING_FILES = ("modules.json", "sentence_bert_config.json", POOLING_DEFAULTS, "1_Pooling/config.json")
 #: The settings of a vision-language model's image processor. The first that has them counts, as in transformers.
 IMAGE_FILES = ("processor_config.json", "preprocessor_config.json")
 #: The name of the pooling's file in a manifest and in the weight cache, which have no subfolders.
 FLAT_POOLING = "1_Pooling.config.json"
 #: The small files that are read: configs, vocabularies, templates. Other files, such as a README, are not transferred
-#: and do not affect the model's identity.
+#: and do not affect the model's identity. For one more, see `has_pooling_defaults`.
 SMALL_NAMES = frozenset({
     "config.json", "generation_config.json", "tokenizer.json", "tokenizer_config.json", "special_tokens_map.json",
     "added_tokens.json", "chat_template.json", "vocab.json", "vocab.txt", "merges.txt", "tekken.json",
@@ -30,6 +34,8 @@ MAX_SMALL_BYTES = 64 << 20
 MAX_JSON_BYTES = 16 << 20
 #: An index takes 100 bytes a tensor: the 208,215 tensors of Kimi K2 in INT4 make 19.5 MiB.
 MAX_INDEX_BYTES = 64 << 20
+#: The daemon itself parses `POOLING_DEFAULTS`, which has some hundred bytes.
+_MAX_DEFAULTS_BYTES = 256 << 10
 
 
 def flat_name(folder: Path, path: Path) -> str:
@@ -41,6 +47,23 @@ def file_in(folder: Path, name: str) -> Path:
     """The path of a model's file whose `flat_name` is `name`."""
     nested = folder / POOLING_FILES[-1]
     return nested if name == FLAT_POOLING and nested.is_file() else folder / name
+
+
+def has_pooling_defaults(folder: Path) -> bool:
+    """Whether a model's `POOLING_DEFAULTS` may change its results. Raises OSError.
+
+    Only then is the file part of the model's content, so that all other models have the root hash of release 0.2.
+    """
+    path = folder / POOLING_DEFAULTS
+    if not path.is_file():
+        return False
+    if (size := path.stat().st_size) > _MAX_DEFAULTS_BYTES:
+        return size <= MAX_SMALL_BYTES
+    try:
+        found = read_json(path)
+    except ModelError:
+        return True  # every site then refuses the same requests
+    return isinstance(found, dict) and any(map(found.get, _DEFAULT_KEYS))
 
 
 def read_json(path: Path) -> Any:

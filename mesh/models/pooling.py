@@ -1,7 +1,7 @@
 """Reads how a model's hidden states are pooled into embeddings or scores. Imports neither torch nor transformers.
 
 The settings come from the files of sentence-transformers. Without them, an encoder uses mean pooling and a decoder the
-last token.
+last token, or what its GGUF header names.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from mesh.errors import ModelError
 from mesh.models.families import encoder_positions, is_encoder, is_reranker
 from mesh.models.files import FLAT_POOLING, POOLING_FILES, file_in, read_json
 
-_MODULES, _LIMITS, _POOLING = POOLING_FILES
+_MODULES, _LIMITS, _DEFAULTS, _POOLING = POOLING_FILES
 #: transformers writes 1e30 for a tokenizer without a limit.
 _NO_LIMIT: Final = 2**31
 #: The ways of pooling, by their names in sentence-transformers: the values of `pooling_mode`, and older flags.
@@ -35,7 +35,7 @@ class PoolingSettings(NamedTuple):
     max_tokens: int = 0
     #: Whether a reranker's score goes through a sigmoid.
     sigmoid: bool = False
-    #: Why the model's own embeddings cannot be computed; empty if they can.
+    #: Why the model's own embeddings or scores cannot be computed; empty if they can.
     unsupported: str = ""
     #: Whether the model is made for embeddings. Any other decoder gives them too.
     embeds: bool = False
@@ -43,6 +43,10 @@ class PoolingSettings(NamedTuple):
     truncates_left: bool = False
     #: Whether an input is put in lower case before it is tokenised.
     lower_case: bool = False
+    #: The text that goes before each input, or before a reranker's query.
+    prompt: str = ""
+    #: The length to which an embedding is cut unless a request names one; 0 keeps all.
+    dimensions: int = 0
 
 
 def pooling_settings(folder: Path) -> PoolingSettings:
@@ -52,11 +56,12 @@ def pooling_settings(folder: Path) -> PoolingSettings:
     positions = encoder_positions(config) if encoder else 0
     tokenizer = _document(folder / "tokenizer_config.json", dict)
     left, longest = tokenizer.get("truncation_side") == "left", tokenizer.get("model_max_length")
-    if is_reranker(config):
-        sigmoid = not _activation(config).endswith("Identity")
-        return PoolingSettings("score", True, _within(longest, positions), sigmoid, truncates_left=left)
     default = PoolingSettings("mean" if encoder else "last", encoder, positions, embeds=encoder, truncates_left=left)
+    if is_reranker(config):
+        default = default._replace(pooling="score", embeds=False)
     try:
+        saved = _document(folder / _DEFAULTS, dict)
+        default = default._replace(prompt=_prompt(saved), dimensions=_dimensions(saved, config))
         modules, limits = _document(folder / _MODULES, list), _document(folder / _LIMITS, dict)
         pooling = _document(file_in(folder, FLAT_POOLING), dict)
     except ModelError as error:  # such a model may still generate
@@ -67,13 +72,41 @@ def pooling_settings(folder: Path) -> PoolingSettings:
     kinds = {str(each.get("type")).rpartition(".")[2] for each in modules if isinstance(each, dict)}
     if others := kinds - {"Transformer", "Pooling", "Normalize"}:
         return default._replace(unsupported=f"its module {min(others):.40} is not computed")
+    if is_reranker(config):
+        activation = _activation(saved, config)
+        why = "" if activation in ("Identity", "Sigmoid") else f"its activation {activation:.40} is not computed"
+        return default._replace(sigmoid=activation == "Sigmoid", unsupported=why)
     if "Pooling" in kinds and not pooling:
         return default._replace(unsupported=f"it lacks {_POOLING}; name the pooling in the request")
+    return _with_pooling(default, saved if "pooling_mode" in saved else pooling)
+
+
+def _with_pooling(default: PoolingSettings, pooling: Mapping[str, Any]) -> PoolingSettings:
+    """Apply the settings of a model's module `Pooling`, which are empty if it has none."""
     modes = [key for key, value in pooling.items() if key.startswith("pooling_mode_") and value]
     mode = str(pooling.get("pooling_mode") or " and ".join(modes))
     if mode and mode not in _MODES:
         return default._replace(unsupported=f"it pools by {mode:.80}")
-    return default._replace(pooling=_MODES.get(mode, default.pooling), embeds=encoder or bool(pooling))
+    found = default._replace(pooling=_MODES.get(mode, default.pooling), embeds=default.encoder or bool(pooling))
+    if found.prompt and pooling.get("include_prompt") is False and found.pooling != "last":
+        return found._replace(unsupported="it pools without the tokens of its default prompt")
+    return found
+
+
+def _prompt(saved: Mapping[str, Any]) -> str:
+    """A model's default prompt; empty if it names none. Raises ModelError if it lacks the one that it names."""
+    name, prompts = saved.get("default_prompt_name"), saved.get("prompts")
+    if not name:
+        return ""
+    if not isinstance(prompts, dict) or str(name) not in prompts:
+        raise ModelError(f"{_DEFAULTS} lacks its default prompt {name!r:.40}")
+    return str(prompts[str(name)] or "")
+
+
+def _dimensions(saved: Mapping[str, Any], config: Mapping[str, Any]) -> int:
+    """The length to which a model's embeddings are cut; 0 if they are not."""
+    length, hidden = saved.get("truncate_dim"), config.get("hidden_size") or config.get("dim")
+    return _within(length, hidden if isinstance(hidden, int) else 0) if length else 0
 
 
 def _within(limit: object, positions: int) -> int:
@@ -81,10 +114,12 @@ def _within(limit: object, positions: int) -> int:
     return min(limit, positions or limit) if isinstance(limit, int) and 0 < limit < _NO_LIMIT else positions
 
 
-def _activation(config: Mapping[str, Any]) -> str:
+def _activation(saved: Mapping[str, Any], config: Mapping[str, Any]) -> str:
+    """The class of a reranker's activation. sentence-transformers has kept it in three places, and reads the newest."""
     settings = config.get("sentence_transformers")
     named = settings.get("activation_fn") if isinstance(settings, dict) else None
-    return str(named or config.get("sbert_ce_default_activation_function") or "")
+    named = saved.get("activation_fn") or named or config.get("sbert_ce_default_activation_function")
+    return str(named or "Sigmoid").rpartition(".")[2]
 
 
 def _document(path: Path, kind: type) -> Any:

@@ -31,7 +31,7 @@ class EmbedOptions(TypedDict, total=False):
 
     pooling: "last", "mean" or "cls"; "auto" is the model's own, else "last" for a decoder and "mean" for an encoder
         (default "auto").
-    dimensions: truncate each vector to this length; 0 keeps all (default 0).
+    dimensions: truncate each vector to this length; 0 is the model's own (default 0).
     normalize: scale each vector to length 1 (default True).
     truncate: cut an input that is too long, or refuse it. None cuts it only at the model's own limit, as
         sentence-transformers does (default None).

@@ -43,16 +43,21 @@ class OwnModels:
         for local in await trio.to_thread.run_sync(known):
             self.models.setdefault(local.manifest.root, local)
 
+    def find(self, root: bytes) -> LocalModel | None:
+        """The indexed model with this root hash, which may be that of its `former_manifest`."""
+        former = (each.former for each in self.models.values() if each.former and each.former.manifest.root == root)
+        return self.models.get(root) or next(former, None)
+
     async def with_root(self, root: bytes) -> LocalModel | None:
         """Look up a local model by root hash. None if it is unknown or its files have changed.
 
         A changed model is dropped from the index, or it would hide a valid copy in the cache from this site and others.
         """
-        local = self.models.get(root)
+        local = self.find(root)
         if local is None or await trio.to_thread.run_sync(lambda: local.unchanged):
             return local
-        if self.models.get(root) is local:
-            del self.models[root]
+        for changed in [key for key, each in self.models.items() if local in (each, each.former)]:
+            del self.models[changed]
         return None
 
     async def hashed(self, folder: Path, name: str, on_progress: Progress = lambda done, total: None) -> LocalModel:

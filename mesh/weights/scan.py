@@ -37,10 +37,12 @@ from mesh.models.blocks.manifest import (
 from mesh.models.files import (
     FLAT_POOLING,
     MAX_SMALL_BYTES,
+    POOLING_DEFAULTS,
     SMALL_NAMES,
     SMALL_SUFFIXES,
     file_in,
     flat_name,
+    has_pooling_defaults,
     read_json,
     weight_files,
 )
@@ -78,7 +80,19 @@ def parts(folder: Path) -> tuple[list[Path], list[Path]]:
         and path.is_file()
         and path.stat().st_size <= MAX_SMALL_BYTES
     ]
-    return weights, small
+    return weights, small + _defaults(folder)
+
+
+def _defaults(folder: Path) -> list[Path]:
+    return [folder / POOLING_DEFAULTS] if has_pooling_defaults(folder) else []
+
+
+def former_manifest(manifest: Manifest) -> Manifest | None:
+    """The manifest that release 0.2 makes of the same folder, which lacks the pooling's defaults; None if it is equal.
+
+    Stored jobs, peers of that release and `root:` names still ask for its root hash.
+    """
+    return replace(manifest, files=manifest.files[:-1]) if manifest.files[-1].name == POOLING_DEFAULTS else None
 
 
 def _files(folder: Path) -> list[Path]:
@@ -120,7 +134,7 @@ def same_files(folder: Path) -> str:
     end a job.
     """
     machine = boot_id() or uuid.getnode().to_bytes(6, "big")
-    files = [path for path in _files(folder) if is_weights(path.name) or _is_small(path)]
+    files = [path for path in _files(folder) if is_weights(path.name) or _is_small(path)] + _defaults(folder)
     there = [(path.name, path.stat()) for path in files if path.is_file()]
     found = [(name, each.st_size, each.st_mtime_ns, each.st_ino, each.st_dev) for name, each in there]
     return hashlib.blake2b(msgpack.packb([VERSION, machine, found]), digest_size=16).hexdigest()
@@ -231,8 +245,15 @@ def remembered(kept: Path, folder: Path) -> Manifest | None:
     try:
         document = msgpack.unpackb((kept / _key(folder)).read_bytes())
         version, path, name, known, encoded = document
-        if version == VERSION and path == str(folder) and [tuple(each) for each in known] == stats(folder):
-            return Manifest.decode(encoded, hashlib.sha256(encoded).digest(), name)
+        if version != VERSION or path != str(folder):
+            return None
+        manifest = Manifest.decode(encoded, hashlib.sha256(encoded).digest(), name)
+        then, now = [tuple(each) for each in known], stats(folder)
+        if then == now:
+            return manifest
+        last, size, *_ = now.pop()
+        if then == now and last == POOLING_DEFAULTS:  # see `former_manifest`
+            return replace(manifest, files=(*manifest.files, _entry(folder / last, size, lambda count: None)))
     except (OSError, ValueError, TypeError, ModelError):
         pass
     return None

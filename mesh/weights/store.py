@@ -128,6 +128,7 @@ class Store:
 
     def _row(self, root: bytes, manifest: Manifest, cached: CachedModel | None) -> dict[str, Any]:
         folder = self._own.models[root].folder if cached is None else cached.folder
+        former = self._own.models[root].former if cached is None else None
         layers = layers_present(manifest, lambda block: cached is None or block in cached.have)
         return {
             "root": root,
@@ -138,12 +139,13 @@ class Store:
             "total_bytes": manifest.total_bytes,
             "layers": [list(run) for run in layers],
             "in_use": cached is not None and self._cache.in_use(root),
+            **({"former_root": former.manifest.root.hex()} if former else {}),
             **({"staged": True} if cached is not None and cached.is_staged else {}),
         }
 
     def _holding(self, root: bytes, relay: bool) -> BlockHolder:
-        if root in self._own.models:
-            return self._own.models[root]
+        if (local := self._own.find(root)) is not None:
+            return local
         cached = self._cache.models.get(root)
         if cached is None or cached.is_staged:
             raise ModelMissing(f"nothing of the model {root.hex()[:12]} is here")
@@ -289,8 +291,8 @@ class Store:
             except ModelError as error:
                 logger.info("%s is not used: %s", path, error)
                 continue
-            if local.manifest.root == root:
-                found = [local]
+            if (known := self._own.find(root)) is not None:
+                found = [known]
                 break
             found.append(local)
         self.publish()

@@ -27,8 +27,16 @@ from typing import TYPE_CHECKING, Any
 
 from mesh.errors import MeshError, ModelError
 from mesh.models.families import check_served, is_encoder
-from mesh.models.files import FLAT_POOLING, IMAGE_FILES, POOLING_FILES, TEMPLATES, read_config, weight_files
-from mesh.models.gguf_config import config_of, untranslated
+from mesh.models.files import (
+    FLAT_POOLING,
+    IMAGE_FILES,
+    POOLING_DEFAULTS,
+    POOLING_FILES,
+    TEMPLATES,
+    read_config,
+    weight_files,
+)
+from mesh.models.gguf_config import config_of, pooling_of, untranslated
 from mesh.models.gguf_header import Header
 from mesh.models.gguf_parts import gguf_of, part_files, parts, parts_and_head
 from mesh.models.head_files import is_head_file
@@ -281,6 +289,8 @@ def _keep_gguf(headers: Sequence[Header], config: Mapping[str, Any], part: Path)
     A worker can then open the model without parsing the vocabulary in the GGUF header.
     """
     (part / "config.json").write_text(json.dumps(config))
+    if pooling := pooling_of(headers[0]):
+        (part / POOLING_DEFAULTS).write_text(json.dumps({"pooling_mode": pooling}))
     write_tokenizer(headers[0], part)
     for number, header in enumerate(headers, start=1):
         of = f"-{number:05d}-of-{len(headers):05d}" if len(headers) > 1 else ""

@@ -11,8 +11,10 @@ import pytest
 import torch
 import transformers
 from drills import CONVERGE_TIMEOUT_S, running, site
+from gguf_files import write_gguf
 from openai import BadRequestError, OpenAI
 from small import HIDDEN, eventually
+from small_models import build
 
 import mesh
 import mesh.client.aio
@@ -151,6 +153,15 @@ def test_an_encoder_pools_and_cuts_its_inputs_as_its_files_say(fleet, tmp_path):
             job.embed(TEXTS, truncate=False)
         with pytest.raises(mesh.RequestError, match="generates no text"):
             job.generate("the sea")
+
+
+def test_a_gguf_decoder_pools_as_its_header_says_over_two_sites(fleet, tmp_path):
+    model, ids = build("qwen3"), [3, 14, 15, 9, 26]
+    write_gguf(tmp_path / "mean.gguf", "qwen3", model=model, keys={"{arch}.pooling_type": 1})
+    with torch.inference_mode():
+        expected = unit(model.model(torch.tensor([ids])).last_hidden_state.mean(1).numpy())
+    with running(fleet.client, tmp_path / "mean.gguf", {"stages": 2, "backend": "ggml", "context": POSITIONS}) as job:
+        assert np.array(job.embed([ids])) == pytest.approx(expected, abs=5e-3)
 
 
 def test_a_cross_encoder_ranks_documents(fleet, tmp_path):

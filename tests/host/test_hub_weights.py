@@ -4,6 +4,7 @@ import json
 import threading
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -21,6 +22,7 @@ from mesh.daemon.jobs.peers import unheard
 from mesh.daemon.owner.job import OwnedJob
 from mesh.errors import MeshError, ModelError, RequestError
 from mesh.models.hub import HubName, snapshot
+from mesh.models.pooling import pooling_settings
 from mesh.models.remote.outline import fetch_outline, find_outline, prune_outlines
 from mesh.models.resolve import resolve
 from mesh.protocol.assignment import Assignment
@@ -67,7 +69,8 @@ class Sites:
             outline = find_outline(model, home / "outlines")
             spec = ModelSpec(ID, LAYERS, 64, 4, 2, 16, 128, 128, False, "float32", 256)
             if outline is None:
-                return ModelInfo(spec, snapshot(model), frozenset(), str(snapshot(model)))
+                folder = snapshot(model) or Path(model)
+                return ModelInfo(spec, folder, frozenset(), str(folder))
             return ModelInfo(
                 spec, outline.path, frozenset(), str(outline.path), outline.content, outline=str(outline.home)
             )
@@ -308,3 +311,18 @@ async def test_the_hashes_of_a_model_may_together_exceed_the_pipes_limit(hub, tm
         request = peer_pb2.HubFilesRequest(name=ID, listing=listing.packed(), files=[0, 1], download=download)
         events = await s.weights["a"].hub_models.answer(request, ignore_progress)
     assert {event.file: event.hashes for event in events if event.HasField("file")} == dict(enumerate(hashes))
+
+
+async def test_a_default_prompt_reaches_other_sites_and_the_root_of_release_0_2_is_still_served(hub, tmp_path):
+    former = scan(hub.folder, ID).root
+    (hub.folder / "config_sentence_transformers.json").write_text(
+        '{"prompts": {"q": "q: "}, "default_prompt_name": "q"}'
+    )
+    async with sites(tmp_path, "a", "b") as s:
+        a, b = s.weights.values()
+        info = await a.inspect(str(hub.folder))
+        await a.offer(ID, info.content)
+        for root, prompt in ((scan(hub.folder, ID).root, "q: "), (former, "")):
+            assert pooling_settings((await b.inspect(f"root:{root.hex()}")).tokenizer).prompt == prompt
+            assert (await a.inspect(f"root:{root.hex()}")).path == str(hub.folder)
+        assert len(s.held["a"]["models"]) == 1

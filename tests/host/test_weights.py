@@ -296,3 +296,10 @@ async def test_text_is_made_with_the_files_that_the_job_began_with(tmp_path):
         (folder / "tokenizer.json").write_text("other")
         assert (info.tokenizer / "tokenizer.json").read_text() == "first"
         assert ((await s.weights.inspect(str(folder))).tokenizer / "tokenizer.json").read_text() == "other"
+
+
+async def test_a_copy_under_its_former_root_does_not_make_a_name_ambiguous(tmp_path):
+    held = {"lima": told(OTHER), "oslo": told(ROOT)}
+    held["oslo"]["models"][0]["former_root"] = OTHER.hex()
+    async with site(tmp_path, held=held, trust_texts=("*",)) as s:
+        assert s.weights.names.root("m", "missing") == (ROOT, "m")

@@ -55,6 +55,17 @@ def test_the_pooling_in_its_subfolder_travels_with_a_model(tmp_path):
     assert scan(tmp_path / "b", "m").root == manifest.root
 
 
+def test_the_poolings_defaults_are_content_only_if_they_change_results(tmp_path):
+    path = folder(tmp_path / "a", rows=1)
+    former, files, defaults = scan(path, "m"), same_files(path), path / "config_sentence_transformers.json"
+    remember(tmp_path / "kept", path, former, stats(path))
+    defaults.write_text('{"prompts": {"query": "query: "}, "default_prompt_name": null}')
+    assert (scan(path, "m"), same_files(path)) == (former, files)
+    defaults.write_text('{"prompts": {"query": "query: "}, "default_prompt_name": "query"}')
+    served = LocalModel(path, remembered(tmp_path / "kept", path))
+    assert served.manifest == scan(path, "m") != former == served.former.manifest and same_files(path) != files
+
+
 def test_only_weights_settings_and_vocabularies_are_in_it(tmp_path):
     manifest = scan(folder(tmp_path / "a"), "m")
     assert [file.name for file in manifest.files] == ["model.safetensors", "config.json", "tokenizer.json"]

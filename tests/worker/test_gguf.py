@@ -163,6 +163,7 @@ def test_short_and_long_rotary_factors_are_used(tmp_path, length):
         ({"{arch}.logit_scale": 0.0625}, "llama.logit_scale changes the model"),
         ({"{arch}.expert_count": 8}, "llama.expert_count is 8, and 0 of them are used"),
         ({"{arch}.attention.causal": False}, "llama.attention.causal changes the model"),
+        ({"{arch}.pooling_type": 4}, "llama.pooling_type changes the model"),
         ({"{arch}.something_new": 2.0}, "llama.something_new is unknown here"),
         ({"{arch}.rope.scaling.type": "ntk"}, "llama.rope.scaling.type of this name"),
         ({"{arch}.rope.scaling.type": "longrope"}, "llama.rope.scaling.type"),
@@ -380,3 +381,10 @@ def test_a_draft_head_or_projector_in_a_folder_is_no_second_model(tmp_path, besi
     assert resolve(str(tmp_path)) == tmp_path / f"{beside}.gguf"
     (tmp_path / "m-MTP-Q4_0.gguf").touch()
     assert resolve(str(tmp_path)) == tmp_path / "m-MTP-Q4_0.gguf"
+
+
+@pytest.mark.parametrize(("number", "pooling"), [(0, "last"), (1, "mean"), (2, "cls"), (3, "last")])
+def test_a_file_pools_as_its_header_says(tmp_path, number, pooling):
+    write_gguf(tmp_path / "m.gguf", "qwen3", keys={"{arch}.pooling_type": number})
+    found = Text.load(inspect_model(str(tmp_path / "m.gguf"), tmp_path / "cache")["tokenizer"]).pooling
+    assert (found.pooling, found.embeds, found.unsupported) == (pooling, number > 0, "")

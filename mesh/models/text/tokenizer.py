@@ -146,8 +146,12 @@ class Text:
         """Tokenise one input of an embedding or rerank request, with special tokens, to at most `limit` ids.
 
         A longer input is cut if `truncate`. With a `query`, the pair is encoded, and `vocab` is added to each id of
-        token type 1. Raises RequestError.
+        token type 1. The model's default prompt goes before the first text. Raises RequestError.
         """
+        if query is not None:
+            query = self.pooling.prompt + query
+        elif isinstance(item, str):
+            item = self.pooling.prompt + item
         if not isinstance(item, str):
             ids = [self._checked(token) for token in item[: limit + (not truncate)]]
             count = len(ids) if truncate else len(item)

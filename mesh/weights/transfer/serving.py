@@ -7,6 +7,7 @@ job, it sends THROTTLE messages. The transport then paces blocks to the link's r
 
 from __future__ import annotations
 
+import copy
 import functools
 import math
 import os
@@ -21,7 +22,7 @@ from mesh.errors import MeshError, ModelError, RequestError
 from mesh.models.blocks.have import BlockMap
 from mesh.models.blocks.manifest import Manifest
 from mesh.models.files import file_in
-from mesh.weights.scan import stat_of, stats
+from mesh.weights.scan import former_manifest, stat_of, stats
 from mesh.weights.transfer.messages import (
     BLOCK,
     CANCEL,
@@ -83,6 +84,11 @@ class LocalModel:
         self.manifest = manifest
         self.files = files
         self._stats = stats(folder)
+        #: The same files under their `former_manifest`, if they have one.
+        self.former: LocalModel | None = None
+        if (former := former_manifest(manifest)) is not None:
+            self.former = copy.copy(self)
+            self.former.manifest = former
 
     @property
     def unchanged(self) -> bool:

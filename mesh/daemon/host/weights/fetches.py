@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, Protocol
 
 import trio
 
-from mesh.daemon.host.weights.holdings import ROOT_BYTES, read_held
+from mesh.daemon.host.weights.holdings import ROOT_BYTES, has_root, read_held
 from mesh.daemon.host.weights.store_process import StoreProcess
 from mesh.daemon.host.weights.tickets import STORE_S, Tickets, Ways
 from mesh.daemon.jobs.deadlines import DOWNLOAD_DEADLINE_S
@@ -110,7 +110,7 @@ class Fetches:
         """
 
         def may(row: dict[str, Any]) -> bool:
-            return bool(row["root"] == root[:ROOT_BYTES] if row["root"] else row["name"] == name)
+            return bool(has_root(row, root[:ROOT_BYTES]) if row["root"] else row["name"] == name)
 
         announcing = [site for site, rows in self.announced() if any(may(row) for row in rows)]
         return [

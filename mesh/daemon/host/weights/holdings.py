@@ -37,7 +37,17 @@ def of_store(row: Mapping[str, Any]) -> dict[str, Any]:
         "bytes": row["bytes"],
         "total": row["total_bytes"],
         "cached": row["cached"],
+        **_former_root(row),
     }
+
+
+def has_root(row: Mapping[str, Any], root: bytes) -> bool:
+    """Whether a row's model has this root hash, now or by its `mesh.weights.scan.former_manifest`."""
+    return bool(row["root"] == root or row.get("former_root") == root.hex())
+
+
+def _former_root(row: Mapping[str, Any]) -> dict[str, str]:
+    return {"former_root": row["former_root"]} if isinstance(row.get("former_root"), str) else {}
 
 
 def of_folder(name: str, size: int) -> dict[str, Any]:
@@ -89,7 +99,7 @@ def read_held(entry: Any) -> list[dict[str, Any]]:
         if len(root) in (0, ROOT_BYTES) and len(name) <= _MAX_NAME and all(0 <= a < b <= _MAX_LAYERS for a, b in runs):
             found.append({
                 "root": root, "name": name, "layers": runs, "whole": bool(row.get("whole")),
-                "bytes": size, "total": total, "cached": row.get("cached") is True,
+                "bytes": size, "total": total, "cached": row.get("cached") is True, **_former_root(row),
             })  # fmt: skip
     return found
 

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from mesh.daemon.host.weights.holdings import has_root
 from mesh.daemon.host.weights.local_models import matches
 from mesh.daemon.host.weights.published import PublishedModels
 from mesh.errors import ModelError, ModelMissing, NotAllowed
@@ -122,13 +123,15 @@ class ModelNames:
         announced = [(site, row) for site, rows in self._announced() for row in rows if row["root"]]
         wanted = root_of(model) or self._published.root(model)
         if wanted is not None:
-            return wanted, next((row["name"] for _, row in announced if row["root"] == wanted), "model")
+            return wanted, next((row["name"] for _, row in announced if has_root(row, wanted)), "model")
         names = (model, model.removesuffix(f"@{MAIN}"), Path(model).name)
         sites: dict[bytes, str] = {}
         for site, row in announced:
             if row["name"] in names and (row["root"] not in sites or self.trusts(site)):
                 sites[row["root"]] = site
-        trusted = [root for root, site in sites.items() if self.trusts(site)]
+        # A copy that release 0.2 hashed is not a second model of that name.
+        former = {row.get("former_root") for site, row in announced if row["name"] in names and self.trusts(site)}
+        trusted = [root for root, site in sites.items() if self.trusts(site) and root.hex() not in former]
         is_mistyped = is_path(model) and self._trust_texts is None
         if len(trusted) == 1 and not is_mistyped:
             return trusted[0], model if parse(model) else Path(model).name

@@ -26,7 +26,7 @@ from mesh.daemon.host.weights.draft_search import DraftSearch
 from mesh.daemon.host.weights.fetches import SCAN_S, TICKET_S, Fetches, HolderView, Remote
 from mesh.daemon.host.weights.files import FileExchange
 from mesh.daemon.host.weights.hashing import FolderHasher
-from mesh.daemon.host.weights.holdings import MAX_HELD, ROOT_BYTES, size_of
+from mesh.daemon.host.weights.holdings import MAX_HELD, ROOT_BYTES, has_root, size_of
 from mesh.daemon.host.weights.hub_models import HubModels, load_outline
 from mesh.daemon.host.weights.local_models import LocalModels, matches
 from mesh.daemon.host.weights.names import ModelNames
@@ -585,8 +585,8 @@ class SiteWeights:
             "admit", request.site, request.address, root=request.root, relay=not request.held_only
         )
         # The store reports its models before any reply, so a model that it issued a ticket for is among the rows.
-        row = next((row for row in self.local.rows if row["root"] == request.root), None)
-        if row is None or self.local.withheld(row["name"], row["path"]):
+        rows = [row for row in self.local.rows if has_root(row, request.root)]
+        if not rows or any(self.local.withheld(row["name"], row["path"]) for row in rows):
             raise NotAllowed(f"{self.site} does not send this model")
         return ticket
 
