@@ -17,6 +17,7 @@ from pathlib import Path
 
 from mesh.common.atomic_file import write_atomically
 from mesh.errors import ModelError
+from mesh.models.files import POOLING_DEFAULTS
 from mesh.models.hub import repository_folders
 from mesh.models.remote.client import HubClient
 from mesh.models.remote.listing import PARALLEL, Checksum, HubFile, Listing
@@ -25,19 +26,32 @@ from mesh.models.remote.listing import PARALLEL, Checksum, HubFile, Listing
 OnProgress = Callable[[int, int], None]
 
 #: Small files that a model may lack. The cache records their absence, so that the hub is not asked again.
-OPTIONAL = ("generation_config.json", "tokenizer_config.json", "chat_template.jinja")
+OPTIONAL = ("generation_config.json", "tokenizer_config.json", "chat_template.jinja", POOLING_DEFAULTS)
 _CHUNK_BYTES = 1 << 20
 
 
-def download(client: HubClient, listing: Listing, revision: str, on_progress: OnProgress | None = None) -> Path:
+def download(
+    client: HubClient, listing: Listing, revision: str, on_progress: OnProgress | None = None, *, verify: bool = False
+) -> Path:
     """Download a hub model's missing files into the Hugging Face cache, and return the snapshot's folder.
 
-    Raises ModelError.
+    With `verify`, the files that are there are hashed, and the damaged ones replaced. Raises ModelError.
     """
     try:
-        return _Download(client, listing, on_progress or (lambda done, total: None)).run(revision)
+        return _Download(client, listing, on_progress or (lambda done, total: None)).run(revision, verify=verify)
     except OSError as error:
         raise ModelError(f"{listing.repository} cannot be written to the hub's cache: {error}") from error
+
+
+def is_intact(path: Path, file: HubFile) -> bool:
+    """Whether the file at `path` has the size and the hash of `file`. Raises OSError."""
+    if path.stat().st_size != file.size:
+        return False
+    checksum = Checksum(file)
+    with path.open("rb") as source:
+        while checksum.is_binding and (data := source.read(_CHUNK_BYTES)):
+            checksum.update(data)
+    return checksum.matches
 
 
 class _Download:
@@ -51,11 +65,14 @@ class _Download:
         self._home = next((home for home in homes if (home / "snapshots" / listing.commit).is_dir()), homes[0])
         self._snapshot = self._home / "snapshots" / listing.commit
         self._done: dict[HubFile, int] = {}
+        #: These stay in place until their replacements are verified.
+        self._damaged: set[HubFile] = set()
         self._counting = threading.Lock()
 
-    def run(self, revision: str) -> Path:
+    def run(self, revision: str, *, verify: bool) -> Path:
         listing = self._listing
         (self._home / "blobs").mkdir(parents=True, exist_ok=True)
+        self._damaged = {file for file in (*listing.small, *listing.weights) if verify and self._is_damaged(file)}
         self._done = {file: self._present(file) for file in (*listing.small, *listing.weights)}
         self._check_capacity()
         self._count(listing.small[0] if listing.small else listing.weights[0], None)
@@ -71,19 +88,25 @@ class _Download:
             pool.shutdown(wait=False, cancel_futures=True)
         for name in () if listing.is_gguf else set(OPTIONAL) - {file.path for file in listing.small}:
             absent = self._home / ".no_exist" / listing.commit / name
-            absent.parent.mkdir(parents=True, exist_ok=True)
-            absent.touch()
+            with suppress(OSError):  # a complete cache may be read-only
+                absent.parent.mkdir(parents=True, exist_ok=True)
+                absent.touch()
         if revision != listing.commit:
             reference = self._home / "refs" / revision
             reference.parent.mkdir(parents=True, exist_ok=True)
             write_atomically(reference, listing.commit.encode(), mode=0o666)
         return self._snapshot
 
+    def _is_damaged(self, file: HubFile) -> bool:
+        there = [path for path in (self._snapshot / file.path, self._home / "blobs" / file.etag) if path.is_file()]
+        return bool(there) and not is_intact(there[0], file)
+
     def _partial(self, file: HubFile) -> Path:
         return self._home / "blobs" / f"{file.etag}.partial"
 
     def _present(self, file: HubFile) -> int:
-        if (self._snapshot / file.path).is_file() or (self._home / "blobs" / file.etag).is_file():
+        is_there = (self._snapshot / file.path).is_file() or (self._home / "blobs" / file.etag).is_file()
+        if is_there and file not in self._damaged:
             return file.size
         with suppress(FileNotFoundError):
             return min(file.size, self._partial(file).stat().st_size)
@@ -108,16 +131,17 @@ class _Download:
         link, blob = self._snapshot / file.path, self._home / "blobs" / file.etag
         # The lock that the hub's library takes for the same file.
         lock = self._home.parent / ".locks" / self._home.name / f"{file.etag}.lock"
-        if link.is_file():
+        is_damaged = file in self._damaged
+        if link.is_file() and not is_damaged:
             return
         lock.parent.mkdir(parents=True, exist_ok=True)
         with lock.open("a") as held:
             fcntl.flock(held, fcntl.LOCK_EX)
-            if not blob.is_file():
+            if is_damaged or not blob.is_file():
                 self._fill(file).replace(blob)
-            if not link.is_file():
+            if is_damaged or not link.is_file():
                 link.parent.mkdir(parents=True, exist_ok=True)
-                link.unlink(missing_ok=True)  # its blob was deleted
+                link.unlink(missing_ok=True)  # a damaged copy, or a link whose blob was deleted
                 link.symlink_to(os.path.relpath(blob, link.parent))
         self._count(file, file.size)
 

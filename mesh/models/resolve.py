@@ -8,13 +8,13 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from mesh.errors import ModelError
-from mesh.models.download import OPTIONAL, OnProgress, download
-from mesh.models.files import MAX_SMALL_BYTES, weight_files
+from mesh.models.download import OPTIONAL, OnProgress, download, is_intact
+from mesh.models.files import MAX_SMALL_BYTES, POOLING_DEFAULTS, POOLING_FILES, weight_files
 from mesh.models.gguf_names import is_gguf
 from mesh.models.gguf_parts import gguf_of, part_files
 from mesh.models.hub import HubName, gguf_paths, offline, snapshot
 from mesh.models.remote.client import HubClient, HubUnavailable
-from mesh.models.remote.listing import Listing, list_model
+from mesh.models.remote.listing import HubFile, Listing, list_model, listing_of_cached
 from mesh.models.remote.outline import Outline, fetch_outline
 
 OnWait = Callable[[str], None]
@@ -74,12 +74,54 @@ def resolve_outline(
         )
 
 
-def _download(name: str, at_hub: HubName, on_progress: OnProgress | None, on_wait: OnWait) -> Path:
+def pull_model(name: str, on_progress: OnProgress | None = None, on_wait: OnWait = _ignore) -> Path:
+    """Like `resolve` for a Hugging Face id, but also hashes the cached files, and fetches the damaged ones again.
+
+    A cached model stays at its commit. Raises ModelError, also for a damaged file that the hub does not send.
+    """
+    at_hub = HubName.parse(name)
+    assert at_hub is not None
+    if lacking(name):
+        return _download(name, at_hub, on_progress, on_wait, verify=True)
+    found = _cached(name)
+    try:
+        cached = listing_of_cached(weight_files(found) if found.is_dir() else part_files(found))
+        if cached is None:
+            return _download(name, at_hub, on_progress, on_wait)
+        pinned = HubName(
+            at_hub.repository, revision=cached.commit, file=cached.weights[0].path if cached.is_gguf else ""
+        )
+        try:
+            client = HubClient(at_hub.repository, on_wait)
+            listing = _listing_to_cache(client, pinned)
+            if listing.commit != cached.commit:
+                raise ModelError(f"{client.endpoint} no longer has its commit")
+        except ModelError as error:
+            _check_cached(found, error)
+        else:
+            download(client, listing, listing.commit, on_progress, verify=True)
+    except OSError as error:
+        raise ModelError(f"{found} cannot be read: {error.strerror}") from error
+    return found
+
+
+def _check_cached(found: Path, why: ModelError) -> None:
+    """Verify a cached model without the hub, as a blob is named after its hash. Raises ModelError, OSError."""
+    for path in sorted(found.rglob("*")) if found.is_dir() else part_files(found):
+        if path.is_file() and not is_intact(path, HubFile(path.name, path.stat().st_size, path.resolve().name)):
+            raise ModelError(f"{path} is damaged, and cannot be fetched again: {why}")
+    if found.is_dir() and not offline() and not _has_tokenizer(found):
+        raise why
+
+
+def _download(
+    name: str, at_hub: HubName, on_progress: OnProgress | None, on_wait: OnWait, *, verify: bool = False
+) -> Path:
     if lacking(name):
         with _explained(name):
             client = HubClient(at_hub.repository, on_wait)
             listing = _listing_to_cache(client, at_hub)
-            folder = download(client, listing, at_hub.revision, on_progress).resolve()
+            folder = download(client, listing, at_hub.revision, on_progress, verify=verify).resolve()
         return folder / listing.weights[0].path if listing.is_gguf else folder
     found = _cached(name)
     if may_lack_small_files(name):
@@ -159,6 +201,8 @@ def may_lack_small_files(name: str) -> bool:
             return False
         absent = found.parents[1] / ".no_exist" / found.name
         unknown = {file for file in OPTIONAL if not (found / file).is_file() and not (absent / file).exists()}
+        if not (found / POOLING_FILES[0]).is_file():  # not a model of sentence-transformers
+            unknown.discard(POOLING_DEFAULTS)
         if unknown == {"chat_template.jinja"} and (found / "tokenizer_config.json").is_file():
             with (found / "tokenizer_config.json").open("rb") as settings:
                 unknown = set() if b'"chat_template"' in settings.read(MAX_SMALL_BYTES) else unknown

@@ -271,3 +271,62 @@ def test_a_model_quantised_with_an_importance_matrix_is_no_calibration_data(mode
     ]
     for name in (HubName(ID), HubName(ID, quantisation="IQ4_XS")):
         assert name.choose_gguf([model, *others]) == [model]
+
+
+@pytest.mark.parametrize(
+    ("status", "code", "said"),
+    [
+        (401, "GatedRepo", "is gated, and .* is not sent your token"),
+        (401, "", "was not found: .* is not sent your token"),
+        (404, "RevisionNotFound", "has no such revision"),
+        (403, "", r"which refuses it \(403\)"),
+    ],
+)
+def test_a_refusal_behind_a_mirrors_redirect_is_no_outage(hub, monkeypatch, status, code, said):
+    monkeypatch.setenv("HF_TOKEN", hub.token)
+    moved = (308, {"Location": f"{hub.storage}/behind"})
+    hub.refuse = lambda method, path: (status, {"X-Error-Code": code}) if path == "/behind" else moved
+    with pytest.raises(ModelError, match=said):
+        resolve(ID)
+    assert all(("Authorization" in headers) == (path != "/behind") for _, path, headers in hub.requests)
+
+
+def test_storage_is_asked_a_few_times_for_a_file_that_it_refuses(hub):
+    refusals = [(403,)] * 3 + [(404,)] * 4
+    hub.refuse = lambda _, path: refusals.pop() if refusals and "/storage" in path and SECOND in path else None
+    with pytest.raises(ModelError, match=f"{SECOND} .* which does not have it"):
+        resolve(ID)
+    assert files_of(resolve(ID)) == NEEDED and not refusals
+
+
+@pytest.mark.parametrize("file", [FIRST, "tokenizer.json"])
+@pytest.mark.parametrize("damage", ["cut", "changed", "copied", "beside a missing file"])
+def test_pull_fetches_a_damaged_file_again_and_no_other(hub, monkeypatch, file, damage):
+    monkeypatch.setattr(pull, "inspected", str)
+    folder, missing = resolve(ID), {SECOND} if "missing" in damage else set()
+    for name in {file} if damage == "copied" else missing:
+        (folder / name).resolve().unlink()
+        (folder / name).unlink()
+    (folder / file).write_bytes(NEEDED[file][::-1] if damage == "changed" else NEEDED[file][:5])
+    hub.sent.clear()
+    pull.pull(ID)
+    assert files_of(folder) == NEEDED
+    assert {path for path, _, _ in hub.sent if "index" not in path} == {file, *missing}
+
+
+def test_pull_names_a_damaged_gguf_file_offline_and_mends_it_online(hub, monkeypatch):
+    last = resolve(f"{ID}-GGUF:Q8_0").parents[1] / SPLIT[1]
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    pull.pull(f"{ID}-GGUF")
+    last.write_bytes(b"cut")
+    with pytest.raises(ModelError, match=f"{SPLIT[1]} is damaged, and cannot be fetched again"):
+        pull.pull(f"{ID}-GGUF")
+    monkeypatch.setenv("HF_HUB_OFFLINE", "0")
+    pull.pull(f"{ID}-GGUF")
+    assert last.read_text() == SPLIT[1] and {path for path, _, _ in hub.sent} == set(SPLIT)
+
+
+def test_an_embedding_model_that_was_cached_without_its_defaults_gets_them(hub):
+    hub.repositories[ID] = files = NEEDED | {"modules.json": b"[]", "config_sentence_transformers.json": b"{  }"}
+    (resolve(ID) / "config_sentence_transformers.json").unlink()
+    assert files_of(resolve(ID)) == files

@@ -34,7 +34,7 @@ def pull(
     from mesh.cli.tables import size_of
     from mesh.models.gguf_parts import part_files
     from mesh.models.hub import parse
-    from mesh.models.resolve import lacking, resolve
+    from mesh.models.resolve import lacking, pull_model
     from mesh.names.local import resolve_here
     from mesh.weights.locate import there
 
@@ -44,7 +44,7 @@ def pull(
     if lacking(name):
         inspected(name)  # refuses what cannot run
     with _progress(name) as on_progress:
-        path = resolve(name, on_progress, say_wait)
+        path = pull_model(name, on_progress, say_wait)
     size = sum(
         file.stat().st_size for file in (path.iterdir() if path.is_dir() else part_files(path)) if file.is_file()
     )

@@ -31,7 +31,7 @@ RETRY_S, MAX_RETRY_S = 0.25, 8.0
 MAX_RATE_WAIT_S: Final = 930.0
 #: The most that a document of the hub's API may have: a listing of 100,000 files.
 MAX_DOCUMENT_BYTES: Final = 64 << 20
-#: The number of attempts if the hub has so far returned only server errors.
+#: The number of attempts if the hub has so far returned only server errors, or if its storage refuses.
 _FIRST_ATTEMPTS: Final = 4
 _REDIRECTS: Final = 10
 _TOKEN_ADVICE: Final = "set HF_TOKEN where the peer runs, or run `hf auth login` there"
@@ -48,13 +48,17 @@ class NotAtHub(ModelError):
 class _Retry(Exception):
     """A hub request failed and may be retried.
 
-    `wait_s` is set only for a rate limit: the seconds to wait, or 0 if the hub gives no duration.
+    `wait_s` is set only for a rate limit: the seconds to wait, or 0 if the hub gives no duration. `refusal` is the
+    error to raise if the server keeps to its answer.
     """
 
-    def __init__(self, reason: str, *, answered: bool = True, wait_s: float | None = None) -> None:
+    def __init__(
+        self, reason: str, *, answered: bool = True, wait_s: float | None = None, refusal: ModelError | None = None
+    ) -> None:
         super().__init__(reason)
         self.answered = answered
         self.wait_s = wait_s
+        self.refusal = refusal
 
 
 class HubClient:
@@ -127,6 +131,7 @@ class HubClient:
         `position()` reports the download's progress. Raises ModelError if that does not advance for `SILENT_S` seconds.
         """
         reached, moved_at, pause_s, limited_s, attempts = position(), time.monotonic(), RETRY_S, 0.0, 0
+        refusals = 0
         while True:
             self.check_running()
             try:
@@ -136,6 +141,9 @@ class HubClient:
             attempts += 1
             if position() > reached:
                 reached, moved_at, pause_s, limited_s = position(), time.monotonic(), RETRY_S, 0.0
+            refusals = refusals + 1 if failure.refusal else 0
+            if failure.refusal and refusals >= _FIRST_ATTEMPTS:
+                raise failure.refusal
             if failure.wait_s is not None:
                 limited_s += self._wait_for_limit(failure.wait_s or max(1.0, limited_s), limited_s)
                 moved_at = time.monotonic()
@@ -166,7 +174,7 @@ class HubClient:
         """
         for _ in range(_REDIRECTS):
             # Storage behind a redirect has its own signature, and must not see the token.
-            at_hub = urlsplit(url)[:2] == urlsplit(self.endpoint)[:2]
+            at_hub = self._is_hub(url)
             headers = {"Accept-Encoding": "identity", "User-Agent": "isthmus"}
             if self._token and at_hub:
                 headers["Authorization"] = f"Bearer {self._token}"
@@ -185,7 +193,7 @@ class HubClient:
                 return response
             response.close()
             if status >= 400 or "location" not in response.headers:
-                raise self._refusal(status, response.headers, what, at_hub=at_hub)
+                raise self._failure(status, response.headers, what, url)
             url = urljoin(url, response.headers["location"])
         raise ModelError(f"{self.endpoint} redirects {what} of {self.repository} without end")
 
@@ -194,13 +202,30 @@ class HubClient:
         text = one_line(str(error) or type(error).__name__)
         return (text.replace(self._token, "HF_TOKEN") if self._token else text)[:120]
 
-    def _refusal(self, status: int, headers: Mapping[str, str], what: str, *, at_hub: bool) -> Exception:
-        code, message = headers.get("x-error-code", ""), one_line(headers.get("x-error-message", ""))[:200]
-        name, page = self.repository, f"{self.endpoint}/{self.repository}"
+    def _is_hub(self, url: str) -> bool:
+        return urlsplit(url)[:2] == urlsplit(self.endpoint)[:2]
+
+    def _failure(self, status: int, headers: Mapping[str, str], what: str, url: str) -> Exception:
+        """The exception for an error status from `url`, which is the hub or a host that the hub redirected to."""
         if status == 429:
             return _Retry("rate limit", wait_s=_reset_s(headers))
-        if status >= 500 or status == 408 or not at_hub:  # the signature of a storage address expires
+        if status >= 500 or status == 408:
             return _Retry(f"status {status}")
+        code, name, host = headers.get("x-error-code"), self.repository, urlsplit(url).hostname
+        if self._is_hub(url) or code in ("RevisionNotFound", "EntryNotFound"):
+            return self._refusal(status, headers, what)
+        advice = f"{self.endpoint} redirects to {host}, which is not sent your token: set HF_ENDPOINT to the hub itself"
+        unknown = ModelError(f"{name} was not found: check its spelling. If it is private, {advice}")
+        if code in ("GatedRepo", "RepoNotFound"):
+            return ModelError(f"{name} is gated, and {advice}") if code == "GatedRepo" else unknown
+        kind, does = (NotAtHub, "does not have") if status == 404 else (ModelError, "refuses")
+        refusal = kind(f"{self.endpoint} redirects {what} of {name} to {host}, which {does} it ({status})")
+        # The signature of a storage address expires, and the next attempt gets a new one.
+        return _Retry(f"status {status}", refusal=unknown if status == 401 else refusal)
+
+    def _refusal(self, status: int, headers: Mapping[str, str], what: str) -> ModelError:
+        code, message = headers.get("x-error-code", ""), one_line(headers.get("x-error-message", ""))[:200]
+        name, page = self.repository, f"{self.endpoint}/{self.repository}"
         if code == "GatedRepo":
             lacking = "the account of this site's HF_TOKEN" if self._token else f"your account, then {_TOKEN_ADVICE}"
             return ModelError(f"{name} is gated: request access at {page} with {lacking}")

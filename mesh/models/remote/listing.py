@@ -74,9 +74,14 @@ class Checksum:
         for each in self._hashes:
             each.update(data)
 
+    @property
+    def matches(self) -> bool:
+        """Whether the data so far has the hub's hash, or the hub gives none."""
+        return not self._hashes or self._file.etag in [each.hexdigest() for each in self._hashes]
+
     def check(self, repository: str) -> None:
         """Raise ModelError if the data does not match the hub's hash."""
-        if self._hashes and self._file.etag not in [each.hexdigest() for each in self._hashes]:
+        if not self.matches:
             raise ModelError(
                 f"{self._file.path} of {repository} does not have the hash that the hub publishes for it: "
                 f"it was discarded; try again, and check any mirror or proxy in between"
