@@ -1,4 +1,4 @@
-# Every target sets itself up on a bare machine with Python 3.11 or newer and a C compiler.
+# Every target sets itself up on a bare machine with Python 3.11 to 3.14 and a C compiler.
 #
 #   make setup    .venv with the pinned dependencies, and the small model in .models/
 #   make demo     three sites on this machine, a real model over them, one of them killed in mid-stream
@@ -34,7 +34,7 @@ EXTRAS ?= dev,ucx
 ARGS ?=
 # One more than there are cores: tests of real daemons often wait.
 WORKERS ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 1)))
-PYTHON ?= $(shell scripts/find_python)
+PYTHON ?= $(shell scripts/find_python 2>/dev/null)
 # With bytecode, pytest rewrites the assertions of each file once, and not in each worker of each run.
 PYTEST = PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 
@@ -50,15 +50,27 @@ setup: $(VENV)/.installed $(MODEL).Q4_1.gguf
 	@$(BIN)/python -m compileall -q mesh transport topology simulations benchmarks
 
 $(VENV)/.created:
-	@test -n "$(PYTHON)" || { echo "no Python 3.11 or newer was found; name one with: make PYTHON=/path/to/python3" >&2; exit 1; }
+	@test -n "$(PYTHON)" || scripts/find_python
 	$(PYTHON) -m venv $(VENV)
 	@touch $@
+
+# A TORCH that is named replaces another build, which pip would take for the same version. It then stays.
+ifneq ($(origin TORCH),file)
+ifneq ($(strip $(TORCH)),$(shell cat $(VENV)/.installed 2>/dev/null))
+$(VENV)/.installed: remove-torch
+endif
+endif
+
+.PHONY: remove-torch
+remove-torch: | $(VENV)/.created
+	@rm -f $(VENV)/.installed
+	$(BIN)/python -m pip uninstall --quiet --quiet --yes torch triton
 
 # PyTorch first and alone: with it in place the rest installs nothing of its size again.
 $(VENV)/.installed: pyproject.toml constraints.txt | $(VENV)/.created
 	$(BIN)/python -m pip install --quiet -c constraints.txt $(TORCH)
 	PYTHONWARNINGS=ignore $(BIN)/python -m pip install --quiet -c constraints.txt -e ".[$(EXTRAS)]"
-	@touch $@
+	@echo $(TORCH) > $@
 
 $(MODEL)/.complete: scripts/fetch_small_model.py | $(VENV)/.installed
 	HF_HUB_OFFLINE=0 $(BIN)/python scripts/fetch_small_model.py

@@ -25,6 +25,7 @@ from pydantic import Field, ValidationError, ValidationInfo, field_serializer, f
 from pydantic_settings import BaseSettings, EnvSettingsSource, PydanticBaseSettingsSource, SettingsConfigDict
 
 from mesh.common.address import DEFAULT_ADDRESS, PORT, split_address, with_port
+from mesh.common.atomic_file import write_atomically
 from mesh.common.environment import PREFIX
 from mesh.common.prefix_folder import PrefixFolder
 from mesh.common.stored_formats import newer_format
@@ -84,9 +85,24 @@ def is_loopback(host: str) -> bool:
 
 def default_site(hostname: str | None = None) -> str:
     """A site name from the machine's name: its first label, with invalid characters replaced."""
-    label = (platform.node() if hostname is None else hostname).partition(".")[0]
+    label = (_machine_name() if hostname is None else hostname).partition(".")[0]
     name = re.sub(r"[^A-Za-z0-9_-]+", "-", label).strip("-_").lower()[:63]
     return name or "site"
+
+
+def _machine_name() -> str:
+    """The host name. A Mac takes a new one from each network, so its first is saved and kept.
+
+    Other machines may share a home folder, and only their host names tell them apart.
+    """
+    if platform.system() == "Darwin":
+        saved = platformdirs.user_data_path("isthmus", appauthor=False) / ".hostname"
+        with suppress(OSError):
+            if not saved.exists():
+                saved.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+                write_atomically(saved, platform.node().encode(errors="replace"))
+            return saved.read_text("utf-8", "replace")
+    return platform.node()
 
 
 def _default_data_dir(values: dict[str, Any]) -> Path:

@@ -40,20 +40,27 @@ def discover(
 
     `accelerators` is called only if an accelerator may be needed, and may append to the notices that it is given. CPU
     threads and device memory are split evenly among the specs that do not set them. An accelerator that does not work
-    is left out, with a notice.
+    is left out, with a notice. So are unnamed integrated graphics beside a card: they would take the memory in which
+    the card keeps its experts.
 
     Raises ConfigError if a spec names a missing device or too much memory, and WorkerError if no device is left.
     """
     hardware, notices = [cpu], list[DeviceNotice]()
     if not specs or any(spec.kind != "cpu" for spec in specs):
         hardware = [*accelerators(notices), cpu]
-    specs = named(specs or [DeviceSpec(found.kind, found.index) for found in hardware])
-    chosen = [(spec, _matching(spec, hardware, notices)) for spec in specs]
+    wanted = named(specs or [DeviceSpec(found.kind, found.index) for found in hardware])
+    chosen = [(spec, _matching(spec, hardware, notices)) for spec in wanted]
     share_memory(chosen, cpu)  # a mistake in the options is reported before anything is measured
     sharers = Counter(found for _, found in chosen)
     threads = {spec: spec.threads or max(1, found.threads // sharers[found]) for spec, found in chosen}
-    speeds = {spec: _working_speed(spec, found, threads[spec], measure, notices) for spec, found in chosen}
-    working = [(spec, found, speed) for spec, found in chosen if (speed := speeds[spec]) is not None]
+    speeds: dict[DeviceSpec, Speed | None] = {}
+    for spec, found in sorted(chosen, key=lambda each: each[1].is_integrated):
+        if not specs and found.is_integrated and any(other.is_card and speeds[its] for its, other in chosen):
+            why = "left out: integrated graphics beside a card are used only if --device names them"
+            notices.append(DeviceNotice(label_of(found.kind, found.index), why))
+        else:
+            speeds[spec] = _working_speed(spec, found, threads[spec], measure, notices)
+    working = [(spec, found, speed) for spec, found in chosen if (speed := speeds.get(spec)) is not None]
     if not working:
         raise WorkerError(f"{notices[-1].what}: {notices[-1].found}; name another device with --device")
     memory = share_memory([(spec, found) for spec, found, _ in working], cpu)

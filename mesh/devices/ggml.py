@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -118,10 +119,10 @@ def main() -> int:
         document = inventory().to_dict() if sys.argv[1] == "--list" else _measure(sys.argv[1:])
     except (MeshError, MemoryError, RuntimeError) as error:
         document = {"error": str(error)}
-    print(json.dumps(document))
+    print(json.dumps(document), flush=True)
     return 0
 
 
 if __name__ == "__main__":
     end_with_parent()
-    sys.exit(main())
+    os._exit(main())  # at a normal exit, llama.cpp's Metal backend aborts if a buffer is left

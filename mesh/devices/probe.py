@@ -9,6 +9,7 @@ takes a `ProbeRequest` as JSON, and prints one line of JSON: {"logits": [...], "
 from __future__ import annotations
 
 import json
+import os
 import sys
 import time
 from dataclasses import replace
@@ -145,10 +146,10 @@ def main() -> int:
         document = {"logits": logits(request), "bytes_per_s": bytes_per_s(request) if request.free_bytes else None}
     except Exception as error:  # whatever a library raises on this device is the result
         document = {"error": str(error).partition("\n")[0] or type(error).__name__}
-    print(json.dumps(document))
+    print(json.dumps(document), flush=True)
     return 0
 
 
 if __name__ == "__main__":
     end_with_parent()
-    sys.exit(main())
+    os._exit(main())  # at a normal exit, llama.cpp's Metal backend aborts if a buffer is left

@@ -98,11 +98,20 @@ class AccountAuthenticator:
             and proof.isascii()
             and any(hmac.compare_digest(mac, self._mac(callee, claim)) for callee in callees)
         ):
-            raise IdentityError(f"this peer answers only the account that runs it: call as that one, or see {VARIABLE}")
+            raise IdentityError(
+                f"this peer answers only the account that runs it: call as that one, or see {VARIABLE}; "
+                "over HTTP, give the API key that `mesh token key` prints"
+            )
         site, _, made = claim.partition(" ")
         if not max(since_s, self._clock() - PROOF_S) <= int(made) / 1e6:
             raise IdentityError("the credential of this call is too old")
         return AccountCaller("" if site == _NOBODY else site)
+
+    def api_key(self, site: str) -> str:
+        """The API key for the peer of `site`, for tools that the kernel does not show as this account's."""
+        from mesh.identity.users.access import KEY_PREFIX  # imports cryptography, which other calls do without
+
+        return KEY_PREFIX + hmac.digest(self._secret, f"isthmus API key 1\n{site}".encode(), "sha256").hex()
 
     def _mac(self, callee: str, claim: str) -> str:
         return hmac.digest(self._secret, f"isthmus call 1\n{callee}\n{claim}".encode(), "sha256").hex()

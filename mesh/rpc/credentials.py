@@ -124,13 +124,16 @@ def has_token(token: str | None) -> bool:
 def api_key(token: str | None, address: str) -> str:
     """The user's API key for the HTTP port of the peer whose control port is `address`; `token` as for `for_user`.
 
-    Connects to the peer and blocks. Raises a MeshError without a token, or if no peer of its cluster answers.
+    Connects to the peer and blocks. Raises a MeshError if no peer of its cluster answers, or without a token unless
+    the peer is this account's.
     """
     from mesh.identity.users.access import Access
 
     text = next((_text(key, text) for key, text in _given(token)), None)
     if text is None:
         if (left := _left(address)) is None:
+            if (peer := running_at(address)) is not None and (secret := find()) is not None:
+                return AccountAuthenticator(secret).api_key(peer.site)
             raise ConfigError("an API key is made of an access token: set MESH_TOKEN, or ask on the peer's machine")
         text = _read("local token", left)
     access = Access.parse(text)

@@ -19,6 +19,7 @@ from pathlib import Path
 import platformdirs
 
 from mesh.common.address import join_address, split_address
+from mesh.common.peer_lock import LOCK_FILE
 
 #: The file in the data directory with an access token for the running peer.
 LOCAL_TOKEN = "identity/local.token"
@@ -96,7 +97,7 @@ def running(ending: str = READY) -> Iterator[RunningPeer]:
         if ending == STARTING and not 0 <= time.time() - written < START_S:
             continue
         found = _read(path)
-        if found is not None and found.host == socket.gethostname() and _lives(found.pid):
+        if found is not None and _lives(found.pid) and (found.host == socket.gethostname() or _has_lock(found)):
             yield found
 
 
@@ -164,6 +165,20 @@ def _read(path: Path) -> RunningPeer | None:
         return found if isinstance(found.pid, int) and isinstance(found.data_dir, str) else None
     except (OSError, ValueError, TypeError, AttributeError):
         return None  # a file of another version, or deleted meanwhile
+
+
+def _has_lock(peer: RunningPeer) -> bool:
+    """Whether this machine's process of the peer's id has its data directory's lock file open.
+
+    That tells a renamed machine from another one with the same home folder.
+    """
+    import psutil  # imported here because few commands get this far
+
+    lock = os.path.realpath(Path(peer.data_dir, LOCK_FILE))
+    try:
+        return any(file.path == lock for file in psutil.Process(peer.pid).open_files())
+    except (psutil.Error, OSError, ValueError):
+        return False
 
 
 def _lives(pid: int) -> bool:

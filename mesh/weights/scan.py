@@ -11,7 +11,6 @@ import logging
 import os
 import struct
 import time
-import uuid
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -133,11 +132,10 @@ def same_files(folder: Path) -> str:
     Unlike `stats`, it ignores the ctime, which also changes when a backup adds or removes a hard link. That must not
     end a job.
     """
-    machine = boot_id() or uuid.getnode().to_bytes(6, "big")
     files = [path for path in _files(folder) if is_weights(path.name) or _is_small(path)] + _defaults(folder)
     there = [(path.name, path.stat()) for path in files if path.is_file()]
     found = [(name, each.st_size, each.st_mtime_ns, each.st_ino, each.st_dev) for name, each in there]
-    return hashlib.blake2b(msgpack.packb([VERSION, machine, found]), digest_size=16).hexdigest()
+    return hashlib.blake2b(msgpack.packb([VERSION, boot_id(), found]), digest_size=16).hexdigest()
 
 
 def scan(

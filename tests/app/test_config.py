@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from mesh.common.address import join_address, split_address
 from mesh.common.environment import KNOWN, PREFIX, unknown_variables
 from mesh.config import KEYS, default_site, is_loopback, load
+from mesh.config.remembered import recalled
 from mesh.errors import ConfigError, IdentityRequired
 
 
@@ -221,3 +222,15 @@ def test_a_location_is_read_from_every_source_and_lies_on_earth(tmp_path: Path) 
 )
 def test_an_advertised_host_has_the_port_of_listen(given, meant):
     assert load({"listen": "127.0.0.1:443"}, {"MESH_ADVERTISE": given}).advertise == meant
+
+
+@pytest.mark.parametrize(("system", "site"), [("Darwin", "air"), ("Linux", "dhcp-17")])
+def test_a_mac_keeps_its_site_in_another_network(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, system: str, site: str
+) -> None:
+    monkeypatch.setattr("platformdirs.user_data_path", lambda *_, **__: tmp_path / "isthmus")
+    monkeypatch.setattr("platform.system", lambda: system)
+    monkeypatch.setattr("platform.node", lambda: "Air.local")
+    assert load({}, {}).site == "air"
+    monkeypatch.setattr("platform.node", lambda: "dhcp-17.example")
+    assert load({}, {}).data_dir.name == site and recalled({}, {}, None) == {}

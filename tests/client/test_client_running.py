@@ -121,3 +121,10 @@ def test_without_a_peer_a_command_asks_where_one_would_listen(leave, monkeypatch
     monkeypatch.delenv("MESH_PEER", raising=False)
     monkeypatch.setenv("MESH_LISTEN", listen)
     assert resolve(None) == asked
+
+
+def test_a_peer_is_found_after_its_machine_was_renamed(leave, tmp_path):
+    peer = leave("127.0.0.1:7700", host="the-former-name", data_dir=str(tmp_path))
+    with (tmp_path / "peer.lock").open("w"):
+        assert list(running.running()) == [peer]
+    assert not list(running.running())

@@ -13,7 +13,7 @@ import pytest
 from test_discovery import GIB, cpu_found, fake_torch
 
 from mesh.cli import main
-from mesh.devices import local
+from mesh.devices import ggml_process, local
 from mesh.devices.calibration import Speed
 from mesh.devices.cgroup import Cgroup
 from mesh.devices.device import LocalDevice
@@ -117,8 +117,40 @@ def test_an_integrated_gpu_keeps_what_the_firmware_set_aside_for_it():
 def test_a_mac_computes_on_its_performance_cores(monkeypatch):
     monkeypatch.setattr(cpu, "sys", SimpleNamespace(platform="darwin"))
     monkeypatch.setattr(cpu.psutil, "cpu_count", lambda logical: 10)
-    monkeypatch.setattr(cpu, "_sysctl", {"hw.perflevel0.physicalcpu": "4"}.get)
+    monkeypatch.setattr(cpu, "sysctl", {"hw.perflevel0.physicalcpu": "4"}.get)
     assert cpu.usable_threads(Cgroup()) == 4
+
+
+@pytest.mark.parametrize(("system", "free_gib"), [("darwin", 11), ("linux", 5)])
+def test_a_mac_s_active_pages_count_as_free(monkeypatch, tmp_path, system, free_gib):
+    monkeypatch.setattr(cpu, "sys", SimpleNamespace(platform=system))
+    monkeypatch.setattr(cpu.psutil, "virtual_memory", lambda: SimpleNamespace(available=5 * GIB, active=6 * GIB))
+    assert cpu.free_bytes(tmp_path) == free_gib * GIB
+
+
+def test_integrated_graphics_beside_a_working_card_are_used_only_if_named():
+    both = [*merged([], [in_ggml("Vulkan0", RADEON, A, "igpu")]), in_torch(1, B)]
+    found = site_of(both)
+    assert list(found) == ["cuda1", "cpu0"] and found["cpu0"].device.memory_bytes == HOST.usable_bytes
+    assert "vulkan:0: left out" in str(found["cuda1"].notices[0])
+    assert list(site_of(both, "vulkan:0", "cuda:1")) == ["vulkan0", "cuda1"]
+    assert list(site_of(both, measure=without_kernels)) == ["vulkan0", "cpu0"]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads Linux's files")
+@pytest.mark.parametrize(("gib", "beside", "listed"), [(2, "0x10de", [A]), (16, "0x10de", [A, B]), (2, "0x1a03", [B])])
+def test_a_ryzen_s_graphics_beside_a_card_need_no_library(tmp_path, gib, beside, listed):
+    root = machine(tmp_path, (A, beside, "0x030000"), (B, "0x1002", "0x030000"))
+    (root / "sys/bus/pci/devices" / B / "mem_info_vram_total").write_text(f"{gib * GIB}\n")
+    assert [card.pci_id for card in cards(root)] == listed
+
+
+def test_a_library_that_aborts_at_exit_does_not_cost_the_result(monkeypatch):
+    script = "import atexit, os, runpy; atexit.register(os._exit, 134); runpy.run_module({!r}, run_name='__main__')"
+    monkeypatch.setattr(
+        ggml_process, "python_module", lambda name, *rest: [sys.executable, "-c", script.format(name), *rest]
+    )
+    assert "CPU" in ggml_process.listed().build.backends
 
 
 def without_kernels(found, threads):
@@ -231,7 +263,7 @@ def test_a_build_that_leaves_out_the_processors_avx512_is_named(monkeypatch):
 
 
 def test_free_memory_is_read_once_for_each_pool_that_no_worker_uses(monkeypatch, tmp_path):
-    devices = list(site_of([in_torch(), *mac(monkeypatch)]).values())
+    devices = list(site_of([in_torch(), *mac(monkeypatch)], "cuda:0", "mps", "cpu").values())
 
     def read(each):
         return 3 * GIB if each.pci_id else 19 * GIB

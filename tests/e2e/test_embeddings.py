@@ -18,6 +18,7 @@ from small_models import build
 
 import mesh
 import mesh.client.aio
+from mesh.rpc.credentials import api_key
 from simulations.processes import Fleet, wait_converged
 
 #: The last one takes several prefill chunks.
@@ -122,6 +123,14 @@ def test_the_official_clients_embed_at_a_peer_that_does_not_own_the_job(fleet, d
 def test_what_cannot_be_embedded_is_refused_in_one_line(decoder, call, words):
     with pytest.raises(mesh.RequestError, match=words):
         call(decoder)
+
+
+@pytest.mark.parametrize("name", ["a", "b"])
+def test_a_tool_that_does_not_count_as_the_account_embeds_with_its_key(fleet, decoder, name):
+    url, body = f"http://{fleet.http_address(name)}/v1/embeddings", {"model": decoder.id, "input": "x"}
+    for key, status in (("any", 401), (api_key(None, fleet.address(name)), 200)):
+        headers = {"Via": "1.1 relay", "Authorization": f"Bearer {key}"}
+        assert httpx.post(url, json=body, headers=headers, timeout=60).status_code == status
 
 
 def test_embeddings_survive_the_loss_of_a_worker(fleet, decoder, states):

@@ -55,6 +55,14 @@ def test_a_user_and_a_peer_of_the_account_are_told_apart(peer, clock):
     assert fra.id != osl.id
 
 
+def test_an_api_key_submits_at_its_own_site_only(peer):
+    user = peer.authenticate(f"Bearer {AccountAuthenticator(SECRET).api_key('ams')}")
+    assert (user.kind, user.role) == ("local", "submit")
+    for wrong in (AccountAuthenticator(SECRET).api_key("fra"), AccountAuthenticator(b"other").api_key("ams"), "\xe9"):
+        with pytest.raises(IdentityError, match="mesh token key"):
+            peer.authenticate(f"Bearer {wrong}")
+
+
 def test_a_client_that_began_before_the_accounts_first_peer_is_served(folder):
     credentials = of_account(HERE)()
     assert credentials.metadata() == ()

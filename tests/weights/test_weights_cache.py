@@ -231,3 +231,9 @@ async def test_a_cache_that_was_deleted_is_no_longer_listed(tmp_path, autojump_c
     with trio.move_on_after(3 * SWEEP_S):
         await store.forget_deleted()
     assert [[row["name"] for row in each["held"]] for each in told] == [["m"], []]
+
+
+def test_a_mac_knows_its_boot_without_proc(tmp_path, monkeypatch):
+    monkeypatch.setattr(have, "_BOOT_ID", tmp_path / "none")
+    monkeypatch.setattr(have, "sysctl", {"kern.bootsessionuuid": "0A1B"}.get)
+    assert have.boot_id.__wrapped__() == b"0A1B"

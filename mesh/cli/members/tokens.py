@@ -61,7 +61,7 @@ def create(
 def key(*, peer: Peer = None, json: Json = False, debug: Debug = False) -> None:
     """Create an API key for HTTP tools from your access token.
 
-    It is valid at this peer only, and for as long as the token.
+    It is valid at this peer only, and for as long as the token. Your own peer needs no token.
 
     Example: mesh token key --peer ams.example
     """

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import platform
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -44,6 +45,8 @@ def greeting(peer: Peer) -> Iterator[str]:
     if peer.http:
         yield f"see the mesh and chat with its models at {peer.http}"
         yield f"tools that speak OpenAI's API find it at {peer.http}/v1"
+        if "microsoft" in platform.release().lower():  # WSL relays their connections under another account
+            yield "a browser or tool on the Windows side needs the API key that `mesh token key` prints"
     yield _joining(peer.address, document.get("identity"))
     yield from _lost_hubs(peer)
     yield "ready"

@@ -11,6 +11,7 @@ import os
 import secrets
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 from mesh.common.address import split_address
@@ -18,6 +19,7 @@ from mesh.daemon.trust.guard import OF_TASK
 from mesh.errors import ConfigError
 from mesh.gossip.protocol.sealing import Forged, Malformed, Plaintext, Replayed
 from mesh.identity.keys import private_folder
+from mesh.identity.users.access import BEARER
 from mesh.identity.users.tokens import LOCAL, Principal
 from mesh.rpc.account import SECRET_BYTES, VARIABLE, AccountAuthenticator, find, places
 from mesh.rpc.credentials import Credentials
@@ -73,12 +75,15 @@ class LocalPeers:
         self.sealer = AccountSealer(secret, addresses, clock=clock)
         self._secret = secret
         self._account = AccountAuthenticator(secret, clock=clock)
+        self._key = BEARER + self._account.api_key(site)
         self._site = site
         self._addresses = addresses
         self._since_s = clock()
 
     def authenticate(self, proof: str) -> Principal:
         """Verify an `authorization` header and return the caller. Thread safe. Raises IdentityError."""
+        if proof.isascii() and hmac.compare_digest(proof, self._key):
+            return replace(LOCAL, role="submit")  # tools send it in the clear, so it must not run code
         site = self._account.check(proof, self._addresses, self._since_s).site
         if not site:
             return LOCAL

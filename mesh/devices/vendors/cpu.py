@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 import platform
-import subprocess
 import sys
 from pathlib import Path
 
 import psutil
 
+from mesh.common.sysctl import sysctl
 from mesh.devices.cgroup import Cgroup, read_cgroup
 from mesh.devices.vendors.hardware import Hardware
 
@@ -41,7 +41,9 @@ def find(root: Path = Path("/")) -> Hardware:
 
 def free_bytes(root: Path = Path("/")) -> int:
     """The main memory that is available now, within the control groups' limits."""
-    available, limited = int(psutil.virtual_memory().available), read_cgroup(root).memory_free_bytes
+    memory, limited = psutil.virtual_memory(), read_cgroup(root).memory_free_bytes
+    # macOS drops or compresses active pages on demand, and its memory pressure counts them as available too.
+    available = int(memory.available + (memory.active if sys.platform == "darwin" else 0))
     return available if limited is None else min(available, limited)
 
 
@@ -52,7 +54,7 @@ def usable_threads(cgroup: Cgroup) -> int:
     if sys.platform == "linux":
         allowed = len(os.sched_getaffinity(0))
     else:
-        performance = _sysctl("hw.perflevel0.physicalcpu")
+        performance = sysctl("hw.perflevel0.physicalcpu")
         allowed = int(performance) if performance.isdigit() else os.cpu_count() or 1
     cores = min(allowed, psutil.cpu_count(logical=False) or allowed)
     if cgroup.cpus is not None:
@@ -80,19 +82,10 @@ def identity(root: Path = Path("/")) -> tuple[str, str]:
     return vendor, f"{name} ({numbers})" if numbers else name
 
 
-def _sysctl(name: str) -> str:
-    """Read a macOS sysctl value; empty if it does not exist."""
-    try:
-        done = subprocess.run(["/usr/sbin/sysctl", "-n", name], capture_output=True, text=True, timeout=5, check=True)
-    except (OSError, subprocess.SubprocessError):
-        return ""
-    return done.stdout.strip()
-
-
 def _identity_elsewhere() -> tuple[str, str]:
     """The CPU's vendor and model without /proc/cpuinfo: from sysctl on macOS, else from Python's `platform`."""
     if platform.system() == "Darwin":
-        name = _sysctl("machdep.cpu.brand_string") or platform.processor() or platform.machine()
+        name = sysctl("machdep.cpu.brand_string") or platform.processor() or platform.machine()
         return ("apple" if name.startswith("Apple") else "intel"), name
     name = platform.processor() or platform.machine() or "unknown"
     return next((short for long, short in _VENDORS.items() if long in name), "unknown"), name

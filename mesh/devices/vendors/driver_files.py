@@ -13,11 +13,14 @@ from typing import Final, NamedTuple
 
 from mesh.devices.vendors import VENDORS
 from mesh.devices.vendors.hardware import Vendor
+from mesh.devices.vendors.rocm import vram_bytes
 
 #: The PCI class prefixes of display controllers and processing accelerators.
 _CLASSES: Final = ("0x03", "0x12")
 #: The address of the graphics in Intel's processors. Most machines have it, and few want to compute on it.
 _INTEL_GRAPHICS: Final = "0000:00:02."
+#: The graphics in AMD's processors have no fixed address. They are known by how little memory they have of their own.
+_AMD_GRAPHICS_BYTES: Final = 2 << 30
 
 
 class Card(NamedTuple):
@@ -37,7 +40,7 @@ def may_have_accelerator(root: Path = Path("/")) -> bool:
 
 
 def cards(root: Path = Path("/")) -> list[Card]:
-    """List the GPUs of known makers that are installed in this machine, usable or not."""
+    """List the GPUs of known makers in this machine, usable or not, but no integrated graphics beside a card."""
     if platform.system() == "Darwin":
         return [Card(VENDORS["mps"], "", True)] if platform.machine() == "arm64" else []
     if (root / "usr/lib/wsl/lib/libcuda.so.1").exists():  # WSL shows Windows' driver, and not the card
@@ -56,7 +59,7 @@ def cards(root: Path = Path("/")) -> list[Card]:
             and not (vendor.kind == "xpu" and folder.name.startswith(_INTEL_GRAPHICS))
         ):
             found.append(Card(vendor, folder.name, _has_driver(vendor, root)))
-    return found
+    return [card for card in found if not 0 < (vram_bytes(card.pci_id, root=root) or 0) <= _AMD_GRAPHICS_BYTES] or found
 
 
 def makers(found: Sequence[Card]) -> list[Vendor]:

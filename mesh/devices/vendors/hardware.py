@@ -41,6 +41,16 @@ class Hardware:
     #: Whether it is a GPU that the CPU emulates, such as Mesa's lavapipe.
     software: bool = False
 
+    @property
+    def is_integrated(self) -> bool:
+        """Whether it is a real GPU that works in main memory."""
+        return self.shared_memory and not self.software
+
+    @property
+    def is_card(self) -> bool:
+        """Whether it is an accelerator with its own memory."""
+        return self.kind != "cpu" and not self.shared_memory and not self.software
+
 
 class DeviceNotice(NamedTuple):
     """Something that a site's operator should know about its devices, and what to do about it."""

@@ -10,7 +10,10 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
+
+from mesh.common.sysctl import sysctl
 
 logger = logging.getLogger(__name__)
 
@@ -20,6 +23,7 @@ _HEADER_BYTES = len(_MAGIC) + _BOOT_BYTES
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
+@cache
 def boot_id() -> bytes:
     """The operating system's id of the current boot, used to detect reboots.
 
@@ -28,7 +32,7 @@ def boot_id() -> bytes:
     try:
         return _BOOT_ID.read_bytes().strip()[:_BOOT_BYTES]
     except OSError:
-        return b""
+        return sysctl("kern.bootsessionuuid").encode()[:_BOOT_BYTES]
 
 
 class BlockMap:

@@ -139,7 +139,7 @@ function Key({ why }) {
     location.reload();
   };
   return html`<main class="alone"><section><h1><img src="/page/icon.svg" alt="" />Isthmus</h1>
-    <p>This peer needs to know who you are. <code>mesh token key</code> prints a key from your access token.</p>
+    <p>This peer needs to know who you are. <code>mesh token key</code> prints a key: run it where the peer runs, or with your access token.</p>
     <form class="row" onSubmit=${enter}>
       <input type="password" aria-label="API key" placeholder="API key" autocomplete="off" value=${text} onInput=${(event) => setText(event.target.value)} />
       <button type="submit" class="main">Enter</button>
