@@ -17,6 +17,7 @@ KNOWN = tuple(
         *("emulate", "transport", "probes", "preload", "relay_mbps", "seal", "models", "withhold", "weights_cache"),
         *("prefix_cache", "prefix_cache_days"),
         *("trust_weights", "trust_texts", "aliases", "tasks", "task_data", "training", "learn_drafts"),
+        *("resources", "resource_files"),
         *("engine", "nodes", "engine_options", "mdns", "port_mapping", "trusted_fabric", "ucx_dir"),
         *("weights_rate", "reserve", "llama_library", "enforce_eager", "logs"),
         *("inbound", "proxy", "download_drafts", "model_stores"),

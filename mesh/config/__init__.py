@@ -36,9 +36,11 @@ from mesh.config.values import (
     NO_DEVICE,
     OFF,
     Aliases,
+    Amounts,
     Bind,
     Delays,
     Devices,
+    FilesByName,
     Http,
     Location,
     MaybePlace,
@@ -198,6 +200,10 @@ class PeerConfig(BaseSettings):
     tasks: Literal["off", "trusted", "on"] = "off"
     #: The folder of data that tasks may read.
     task_data: MaybePlace = None
+    #: What each machine of this site has for tasks to hold, such as `fpga=1`.
+    resources: Amounts = {}
+    #: By resource, the device files that a task may open while it holds some of it.
+    resource_files: FilesByName = {}
     #: Whose programs may train here. "trusted" are those of administrators, as the peer that owns the job says, and
     #: "on" also those of users with the role `execute`. They can do what this peer's account can.
     training: Literal["off", "trusted", "on"] = "off"
@@ -347,6 +353,8 @@ def load(
         raise ConfigError(_explained(error, values, origins)) from None
     if (config.http_certificate is None) != (config.http_key is None):
         raise ConfigError("http_certificate and http_key: give both files, or neither")
+    if unknown := config.resource_files.keys() - config.resources.keys():
+        raise ConfigError(f"resource_files {origins['resource_files']}: declare {min(unknown)!r} in `resources` too")
     for key in ("listen", "http"):
         address = getattr(config, key)
         if (

@@ -15,6 +15,7 @@ from pydantic import AfterValidator, BeforeValidator
 from pydantic_settings import NoDecode
 
 from mesh.common.address import DEFAULT_ADDRESS, HTTP_PORT, PORT, join_address, split_address, with_port
+from mesh.common.resources import read_resources
 from mesh.devices.spec import KINDS, parse_specs
 from mesh.devices.units import parse_bytes, parse_rate
 from mesh.errors import ConfigError
@@ -106,6 +107,24 @@ def _delays(value: object) -> object:
     if not all(equals for _, equals, _ in pairs):
         raise ValueError("write HOST:PORT=MILLISECONDS, such as 127.0.0.1:7701=80")
     return {address: delay for address, _, delay in pairs}
+
+
+def _amounts(value: object) -> dict[str, float]:
+    """Parse resources from `NAME=AMOUNT` words, JSON or a table."""
+    if isinstance(value, str | list | tuple):
+        text = value if isinstance(value, str) else " ".join(map(str, value))
+        try:
+            pairs = (word.split("=") for word in re.findall(r"[^,;\s]+", text))
+            value = json.loads(text) if "{" in text else {name: float(amount) for name, amount in pairs}
+        except ValueError:
+            raise ValueError("write NAME=AMOUNT, such as fpga=1") from None
+    return dict(read_resources(value))
+
+
+def _file_pattern(value: str) -> str:
+    if not value.startswith("/") or not Path(value).name or "**" in value:
+        raise ValueError('write absolute paths, such as "/dev/xdma0_*"')
+    return value
 
 
 def _table(value: object) -> object:
@@ -256,6 +275,9 @@ SitePatterns = Annotated[tuple[str, ...], NoDecode, BeforeValidator(_addresses)]
 MaybeSitePatterns = Annotated[tuple[str, ...] | None, NoDecode, BeforeValidator(_addresses)]
 Devices = Annotated[tuple[str, ...], NoDecode, BeforeValidator(_devices), AfterValidator(_checked_devices)]
 Aliases = Annotated[dict[str, str], NoDecode, BeforeValidator(_table), AfterValidator(_checked_aliases)]
+Amounts = Annotated[dict[str, float], NoDecode, BeforeValidator(_amounts)]
+FilePatterns = Annotated[tuple[Annotated[str, AfterValidator(_file_pattern)], ...], BeforeValidator(patterns_in_file)]
+FilesByName = Annotated[dict[str, FilePatterns], NoDecode, BeforeValidator(_table)]
 Table = Annotated[dict[str, Any], NoDecode, BeforeValidator(_table)]
 #: Bytes, such as "200GB", or empty.
 Size = Annotated[str, AfterValidator(_size)]

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
+from mesh.common.resources import Resources, read_resources
 from mesh.errors import RequestError
 from topology.documents import known_items
 from topology.units import format_bytes
@@ -68,12 +69,15 @@ class Needs(NamedTuple):
     device_bytes: int = 0
     #: The accelerator's min speed, in FLOP/s.
     flops: float = 0.0
+    #: What it holds of the resources that its site declares. Sites of release 0.2 declare none, and ignore this.
+    resources: Resources = ()
 
     def __str__(self) -> str:
         parts = ["a core" if self.cpu == 1 else f"{self.cpu} cores", format_bytes(self.memory_bytes)]
         if self.device_bytes:
             speed = f" of {self.flops:.3g} FLOP/s" if self.flops else ""
             parts.append(f"an accelerator{speed} with {format_bytes(self.device_bytes)}")
+        parts += (f"{name}={amount:g}" for name, amount in self.resources)
         if self.network:
             parts.append("the network")
         return f"{', '.join(parts[:-1])} and {parts[-1]}"
@@ -195,6 +199,8 @@ class Settings(NamedTuple):
     confined: bool
     #: A `mesh.tasks.accelerators.AcceleratorShare`, or empty.
     accelerator: Sequence[Any]
+    #: Patterns of the files that belong to the resources that it holds.
+    resource_files: Sequence[str] = ()
 
 
 class TaskOrder(NamedTuple):
@@ -260,9 +266,14 @@ def read_failure(data: bytes) -> TaskFailure:
 _ENDS = frozenset(TaskEnd)
 
 
+def _needs(fields: Any) -> Needs:
+    needs = known_items(Needs, fields)
+    return needs._replace(resources=read_resources(dict(needs.resources)) if needs.resources else ())
+
+
 def _task(fields: Sequence[Any]) -> Task:
     number, name, function, payload, inputs, needs, priority, timeout_s, stays, *_ = fields
-    read = Task(number, name, function, payload, inputs, known_items(Needs, needs), priority, timeout_s, stays)
+    read = Task(number, name, function, payload, inputs, _needs(needs), priority, timeout_s, stays)
     if not (
         type(number) is int
         and type(name) is str

@@ -192,6 +192,7 @@ def _enter(settings: Settings, pipe: TaskPipe) -> CapturedOutput:
     peers = os.getuid()
     folder, data = Path(settings.folder), [Path(settings.data)] if settings.data else []
     devices = [] if accelerator is None else drivers(accelerator.kind)
+    devices += (path.resolve() for each in settings.resource_files for path in Path("/").glob(each.lstrip("/")))
     kept = ""
     if accounts.are_given():
         try:

@@ -50,17 +50,21 @@ def _three(tmp_path_factory):
     data = tmp_path_factory.mktemp("data")
     data.chmod(0o755)  # where the peer is root, tasks run under other accounts
     (data / "scans.txt").write_text("one\ntwo\nthree\n")
-    tasks = {"tasks": "on"}
+    tasks, board = {"tasks": "on"}, tmp_path_factory.mktemp("dev") / "board0"
+    board.touch()
+    board.chmod(0o666)
+    board.parent.chmod(0o755)
+    fpga = {"resources": "fpga=1", "resource_files": f'{{"fpga": ["{board.parent}/board*"]}}'}
     sites = [
         SiteSpec("ams", device(), settings=tasks),
         SiteSpec("clinic", device(), settings={**tasks, "task_data": str(data)}),
-        SiteSpec("fra", device(), settings=tasks),
+        SiteSpec("fra", device(), settings=tasks | fpga),
     ]
     with Fleet(sites) as fleet:
         wait_converged(fleet, "ams", CONVERGE_TIMEOUT_S)
         with mesh.Executor(fleet.address("ams")) as executor:
             homes = {site: executor.task(where, sites=[site]).result(WAIT_S) for site in fleet.sites}
-            yield SimpleNamespace(fleet=fleet, executor=executor, homes=homes, data=data)
+            yield SimpleNamespace(fleet=fleet, executor=executor, homes=homes, data=data, board=board)
 
 
 def test_a_function_goes_to_data_that_stays(three):
@@ -78,6 +82,17 @@ def test_a_function_goes_to_data_that_stays(three):
     for path in ("nothing.txt", "../../etc/passwd", "a\0b", "a" * 5000):
         with pytest.raises(RequestError, match="nothing at"):
             three.executor.put(path, site="clinic")
+
+
+def test_a_task_goes_to_the_site_with_its_resource_and_only_a_holder_opens_its_files(three):
+    def program(board):
+        board.write_text("bitstream")
+        return where()
+
+    held = three.executor.task(program, three.board, needs={"resources": {"fpga": 1}})
+    assert held.result(WAIT_S) == three.homes["fra"] and three.board.read_text() == "bitstream"
+    with pytest.raises((PermissionError, FileNotFoundError)):
+        three.executor.task(program, three.board, sites=["fra"]).result(WAIT_S)
 
 
 def test_results_go_from_site_to_site_and_arguments_of_any_size_and_depth_arrive(three):

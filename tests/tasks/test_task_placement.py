@@ -16,6 +16,7 @@ PATHS = {(one, other): NEAR if {one, other} <= {"ams", "fra"} else FAR for one i
 gpus = st.builds(
     lambda gib, flops: Accelerator("gpu", gib * GIB, gib * GIB, flops), st.integers(1, 3), st.sampled_from((1e12, 1e15))
 )
+resources = st.sampled_from(((), (), (("fpga", 0.5),), (("fpga", 1.0), ("licence", 2.0))))
 hosts = st.lists(
     st.builds(
         TaskSite,
@@ -25,6 +26,7 @@ hosts = st.lists(
         speed=st.floats(1e8, 1e11),
         price=st.floats(0, 10),
         accelerators=st.lists(gpus, max_size=2),
+        resources=resources,
     ),
     unique_by=lambda host: host.name,
 )
@@ -37,6 +39,7 @@ demands = st.builds(
         st.integers(1, 8).map(lambda count: count * GIB),
         device_bytes=st.sampled_from((0, 0, GIB, 3 * GIB)),
         flops=st.sampled_from((0.0, 1e14)),
+        resources=resources,
     ),
     data,
     st.none() | st.floats(1e6, 1e12),
@@ -59,6 +62,7 @@ def test_what_is_asked_for_holds_wherever_a_task_is_placed(demand, hosts, waits)
         if host.cores >= demand.needs.cpu
         and host.memory_bytes >= demand.needs.memory_bytes
         and (not demand.needs.device_bytes or any(_has(each, demand.needs) for each in host.accelerators))
+        and all(dict(host.resources).get(name, 0) >= amount for name, amount in demand.needs.resources)
         and (not demand.sites or host.name in demand.sites)
         and all(datum.movable or datum.site == host.name for datum in demand.data)
     ]

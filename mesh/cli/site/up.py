@@ -63,6 +63,10 @@ def up(
         typer.Option(metavar="MODE", help="Whose Python functions run here: off, trusted or on [default: off]."),
     ] = None,
     task_data: Annotated[str | None, typer.Option(metavar="DIR", help="The data that those may read.")] = None,
+    resources: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME=N", help="What tasks can ask for and hold, such as fpga=1; repeatable."),
+    ] = None,
     config: Annotated[
         Path | None, typer.Option(metavar="FILE.toml", help="The same options as keys; MESH_* variables override it.")
     ] = None,
@@ -91,6 +95,7 @@ def up(
         "device": device or None,
         "tasks": tasks,
         "task_data": task_data,
+        "resources": resources or None,
     }
     options = {key: value for key, value in given.items() if value is not None}
     _start(options, config, secret("--invite", invite, "MESH_INVITE"), must_enrol=invite is not None, detach=detach)

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
+from mesh.common.resources import read_resources
 from mesh.config import PeerConfig
 from mesh.daemon.launchers.nodes import Nodes
 from mesh.daemon.tasks.host import TaskHost, open_host
@@ -70,6 +71,8 @@ async def open_tasks(
     `devices` are all devices of this machine. Tasks run on them, or else on the site's cluster nodes: see `shared`.
     """
     if config.tasks == "off":
+        if config.resources:
+            logger.warning("resources are for tasks, which are off here: add --tasks trusted")
         yield None
         return
     if config.engine == "local":
@@ -109,6 +112,8 @@ def _offer(
         confined=not unconfined,
         devices=accelerators(devices),
         open_process=open_process,
+        resources=read_resources(config.resources),
+        resource_files=config.resource_files,
     )
 
 

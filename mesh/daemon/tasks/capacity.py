@@ -1,10 +1,11 @@
-"""Accounts for the cores, memory and accelerators that a machine offers to tasks. No I/O."""
+"""Accounts for the cores, memory, accelerators and declared resources that a machine offers to tasks. No I/O."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from typing import Protocol, TypeVar
 
+from mesh.common.resources import Resources, covers, in_parts
 from mesh.tasks.messages import Accelerator, Needs
 
 
@@ -25,13 +26,22 @@ H = TypeVar("H", bound=CapacityHolder)
 class TaskCapacity:
     """The allocator for the cores, memory and accelerator memory that the machine `name` offers to tasks."""
 
-    def __init__(self, cores: int, memory_bytes: int, accelerators: Iterable[Accelerator] = (), name: str = "") -> None:
+    def __init__(
+        self,
+        cores: int,
+        memory_bytes: int,
+        accelerators: Iterable[Accelerator] = (),
+        name: str = "",
+        resources: Resources = (),
+    ) -> None:
         self.name = name
         self.cores = cores
         self.memory_bytes = memory_bytes
         self.accelerators = {each.name: each for each in accelerators}
         self._free_cores = set(range(cores))
         self._free_bytes = memory_bytes
+        self._resources = resources
+        self._free_parts = in_parts(resources)
         self._held_bytes = dict.fromkeys(self.accelerators, 0)
         #: The part of each accelerator's `free_bytes` that jobs have to give up before a task can use it.
         self._spare_bytes = dict.fromkeys(self.accelerators, 0)
@@ -41,6 +51,7 @@ class TaskCapacity:
         return (
             needs.cpu <= self.cores
             and needs.memory_bytes <= self.memory_bytes
+            and covers(self._resources, needs.resources)
             and (not needs.device_bytes or any(each.suits(needs) for each in self.accelerators.values()))
         )
 
@@ -80,13 +91,19 @@ class TaskCapacity:
             or any(each.suits(needs) and needs.device_bytes <= each.free_bytes for each in self.accelerators.values())
         )
 
+    def has_resources(self, needs: Needs, ended: Iterable[CapacityHolder] = ()) -> bool:
+        """Whether the declared resources that a task needs are free, or would be without the processes `ended`."""
+        if not needs.resources:
+            return True
+        return in_parts(needs.resources) <= sum((in_parts(each.needs.resources) for each in ended), self._free_parts)
+
     def crowded(self) -> list[str]:
         """List the accelerators on which tasks hold more memory than jobs leave free."""
         return [name for name in self.accelerators if self._unused_bytes(name) < 0]
 
     def device_for(self, needs: Needs) -> str | None:
         """Choose the accelerator for a new process. Returns "" if it needs none, and None if it does not fit."""
-        if len(self._free_cores) < needs.cpu or self._free_bytes < needs.memory_bytes:
+        if len(self._free_cores) < needs.cpu or self._free_bytes < needs.memory_bytes or not self.has_resources(needs):
             return None
         if not needs.device_bytes:
             return ""
@@ -104,6 +121,7 @@ class TaskCapacity:
         """Release the resources of a process that has ended."""
         self._free_cores.update(holder.cores)
         self._free_bytes += holder.needs.memory_bytes
+        self._free_parts.update(in_parts(holder.needs.resources))
         if holder.device:
             self._held_bytes[holder.device] -= holder.needs.device_bytes
 
@@ -137,5 +155,6 @@ class TaskCapacity:
     def _hold(self, cores: Iterable[int], needs: Needs, device: str) -> None:
         self._free_cores.difference_update(cores)
         self._free_bytes -= needs.memory_bytes
+        self._free_parts.subtract(in_parts(needs.resources))
         if device:
             self._held_bytes[device] += needs.device_bytes

@@ -2,9 +2,9 @@
 
 It does no I/O: `take` returns actions, which `mesh.daemon.tasks.processes` carries out.
 
-A process serves one user and one set of needs. It holds its cores, memory and accelerator, all on one machine, for its
-whole life. So the processes together never exceed what the site offers. An idle process is kept for the next task until
-its resources are needed.
+A process serves one user and one set of needs. It holds its cores, memory, accelerator and declared resources, all on
+one machine, for its whole life. So the processes together never exceed what the site offers. An idle process is kept
+for the next task until its resources are needed.
 
 A waiting task preempts a lower-priority task of the same user. Jobs take accelerator memory from tasks whenever they
 need it. A preempted task is returned to its client, which schedules it again.
@@ -17,6 +17,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from mesh.common.resources import Resources, overlap
 from mesh.daemon.tasks.capacity import TaskCapacity
 from mesh.tasks.messages import Needs, Task
 
@@ -208,7 +209,10 @@ class Dispatcher:
         # Users get fair shares. Priority only orders the tasks of one user.
         turns = {kind.user: (busy[kind.user], self._served[kind.user]) for kind, _ in firsts}
         firsts.sort(key=lambda each: (turns[each[0].user], -each[1].task.priority, each[1].order))
+        reserved: Resources = ()
         for kind, first in firsts:
+            if reserved and overlap(reserved, kind.needs.resources):
+                continue
             waited_s = now - first.arrived_s
             if not any(capacity.is_left(kind.needs) for capacity in self.rooms):
                 if waited_s > OVERTAKEN_S:
@@ -228,8 +232,15 @@ class Dispatcher:
             if best is not None and len(best.tasks) <= self._ahead(first) / 2 and self._ends_soon(best):
                 return [self._feed(best, now)]
             if best is None and waited_s > OVERTAKEN_S:
-                break
+                if not self._awaits_resources(kind.needs):
+                    break
+                reserved += kind.needs.resources  # idle cores would not bring its turn nearer
         return []
+
+    def _awaits_resources(self, needs: Needs) -> bool:
+        """Whether, on every machine, running tasks hold declared resources that a task needs."""
+        idle = self._idle()
+        return not any(room.has_resources(needs, (each for each in idle if each.room is room)) for room in self.rooms)
 
     def _clear(self) -> list[Action]:
         """Evict processes from accelerators whose memory a job has claimed: idle ones first, then by lowest

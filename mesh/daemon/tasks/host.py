@@ -75,10 +75,15 @@ class TaskHost:
     def use(self, offers: Sequence[TaskResources]) -> None:
         """Replace the set of machines that run tasks. The tasks on a removed machine end when that machine does."""
         if offers != self._offers:
+            # A machine that stays keeps the record of what its running tasks hold.
+            kept = {room.name: room for room in self._dispatcher.rooms if self._processes.machines[room.name] in offers}
             self._offers = offers
             self._processes.machines = {each.name: each for each in offers}
             self._dispatcher.rooms = [
-                TaskCapacity(each.cores, each.memory_bytes, map(offered, each.devices.values()), each.name)
+                kept.get(each.name)
+                or TaskCapacity(
+                    each.cores, each.memory_bytes, map(offered, each.devices.values()), each.name, each.resources
+                )
                 for each in offers
             ]
             self._processes.turn()
@@ -231,6 +236,7 @@ class TaskHost:
         The load is rounded to a power of two, because each change costs a gossip message.
         """
         load_s, capacities = self._dispatcher.load_s, self._dispatcher.rooms
+        resources = dict(self._offers[0].resources) if self._offers else {}  # every machine has the same
         return {
             "machines": len(self._offers) if self.staying else 0,
             "cores": min((each.cores for each in self._offers), default=0),
@@ -238,6 +244,7 @@ class TaskHost:
             "speed": min((each.speed for each in self._offers), default=0.0),
             "load_s": float(1 << int(load_s).bit_length()) if load_s >= 1 else 0.0,
             "python": python_version(),
+            **({"resources": resources} if resources else {}),
             "accelerators": [each for capacity in capacities for each in capacity.accelerators.values()][
                 :MAX_SITE_DEVICES
             ],

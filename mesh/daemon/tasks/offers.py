@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from mesh.common.resources import read_resources
 from mesh.tasks.messages import Accelerator
 from topology.network.paths import paths_between
 from topology.snapshot import Snapshot
@@ -54,7 +55,11 @@ def _sound(entry: Mapping[str, Any]) -> dict[str, Any]:
         return {}
     published = entry.get("accelerators")
     sound = [each for each in published if _is_accelerator(each)] if isinstance(published, list | tuple) else []
-    return {**figures, "python": str(entry.get("python")), "accelerators": sound}
+    try:
+        resources = dict(read_resources(entry.get("resources", {})))
+    except ValueError:
+        resources = {}
+    return {**figures, "python": str(entry.get("python")), "accelerators": sound, "resources": resources}
 
 
 def _is_accelerator(row: Any) -> bool:

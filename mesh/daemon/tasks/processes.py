@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import psutil
 import trio
 
+from mesh.common.resources import Resources, overlap
 from mesh.daemon.tasks.calls import Calls
 from mesh.daemon.tasks.dispatcher import (
     Dispatcher,
@@ -51,6 +52,8 @@ logger = logging.getLogger(__name__)
 
 #: The max backlog of RPC replies that a process has not read. The peer buffers as many bytes of requests per caller.
 MAX_UNREAD_BYTES = 64 << 20
+#: How long a killed process may take to close its devices.
+RELEASED_S = 30.0
 
 #: Called with a task and how it ended.
 OnEnd = Callable[[QueuedTask, TaskOutcome], None]
@@ -70,6 +73,9 @@ class TaskResources(NamedTuple):
     devices: Mapping[str, LocalDevice] = MappingProxyType({})
     #: Starts processes on the machine, with `sandbox.environment`. None means the local machine.
     open_process: OpenProcess | None = None
+    #: What the site's operator declares, and by name the patterns of the files that its holders may open.
+    resources: Resources = ()
+    resource_files: Mapping[str, Sequence[str]] = MappingProxyType({})
 
 
 @dataclass(eq=False)
@@ -201,6 +207,7 @@ class Processes:
         """Start a process, serve it until it exits, then report its interrupted task and clean up."""
         why = "its process could not be started"
         try:
+            await self._released(running.process)
             running.folder.mkdir(mode=0o700)
             child = await Child.spawn(
                 python_module("mesh.tasks.worker", running.process.kind.user),
@@ -239,6 +246,17 @@ class Processes:
                 await trio.to_thread.run_sync(remove, running.folder)
             self._removing -= 1
         self.turn()
+
+    async def _released(self, process: ProcessState) -> None:
+        """Wait up to `RELEASED_S` for the killed holders of a new process's resources, which may have a device open."""
+
+        def is_in_the_way(other: ProcessState) -> bool:
+            is_earlier = other.room is process.room and other.number < process.number
+            return is_earlier and overlap(other.needs.resources, process.needs.resources)
+
+        with trio.move_on_after(RELEASED_S):
+            while any(each.ending and is_in_the_way(each.process) for each in self._running.values()):
+                await self._gone.wait()
 
     def _output_handler(self, running: TaskProcess) -> Callable[[bytes | bytearray], None]:
         """Return the callback that parses and handles a process's output. A ValueError from it kills the process."""
@@ -304,6 +322,7 @@ class Processes:
             network=needs.network,
             confined=machine.confined,
             accelerator=() if device is None else part_of(device, needs),
+            resource_files=[each for name, _ in needs.resources for each in machine.resource_files.get(name, ())],
         )
 
 

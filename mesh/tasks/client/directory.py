@@ -6,6 +6,7 @@ import json
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from mesh.common.resources import read_resources
 from mesh.errors import MeshError, NotAllowed, PeerUnreachable
 from mesh.rpc import in_task as within
 from mesh.rpc.address import resolve
@@ -101,6 +102,7 @@ def _offers(document: Any) -> Offers:
                     site["price"],
                     [known_items(Accelerator, each) for each in site["accelerators"]],
                     site["machines"],
+                    read_resources(site.get("resources", {})),
                 )
                 for name, site in sites.items()
                 if name not in other

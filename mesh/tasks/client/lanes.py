@@ -1,7 +1,8 @@
 """The client's per-site task queues, with flow control. No I/O.
 
-Each site has one queue for tasks that need an accelerator and one for the rest. A task's expected wait counts only
-tasks of the same or a higher priority, because at the site it preempts the others.
+Each site has one queue for tasks that need an accelerator, one for each demand for its declared resources, and one for
+the rest, so that no task waits behind others for what it does not need. A task's expected wait counts only tasks of the
+same or a higher priority, because at the site it preempts the others.
 """
 
 from __future__ import annotations
@@ -9,8 +10,9 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
+from mesh.common.resources import Resources, in_parts
 from mesh.tasks.client.placement import TaskSite
 from mesh.tasks.client.work import Work
 from mesh.tasks.messages import MAX_PRIORITY
@@ -24,11 +26,23 @@ MAX_SENT_BYTES: Final = 32 << 20
 TAKEN_S: Final = 60.0
 
 
-class Queue:
-    """A priority queue of tasks for a site's cores or for its accelerators. It also counts the tasks in flight."""
+class QueueKind(NamedTuple):
+    """What the tasks of one queue wait for."""
 
-    def __init__(self, *, accelerated: bool) -> None:
-        self.accelerated = accelerated
+    accelerated: bool
+    #: The declared resources that each holds, and its cores if it holds any.
+    resources: Resources = ()
+    cpu: int = 0
+
+
+_PLAIN: Final = QueueKind(False), QueueKind(True)
+
+
+class Queue:
+    """A priority queue of tasks for a site's cores, accelerators or resources. It also counts the tasks in flight."""
+
+    def __init__(self, kind: QueueKind) -> None:
+        self.kind = kind
         #: The capacity: a number of cores, or bytes of accelerator memory.
         self.width = 0.0
         self.looked_s = -math.inf
@@ -45,7 +59,11 @@ class Queue:
     def offered(self, host: TaskSite) -> None:
         """Update the queue's capacity from the cores or accelerator memory that the site now advertises."""
         free = sum(each.free_bytes for each in host.accelerators)
-        self.width = float(free if self.accelerated else host.cores * host.machines)
+        cores, declared = host.cores, in_parts(host.resources)
+        for name, parts in in_parts(self.kind.resources).items():
+            # At least one task is sent, so that a site which has lost the resource says so.
+            cores = min(cores, self.kind.cpu * max(1, declared[name] // parts))
+        self.width = float(free if self.kind.accelerated else cores * host.machines)
         self._changed()
 
     @property
@@ -95,7 +113,7 @@ class Queue:
         self._count(self._sent, work, sign)
 
     def _count(self, sums: dict[int, float], work: Work, amount: float) -> None:
-        width = work.needs.device_bytes if self.accelerated else work.needs.cpu
+        width = work.needs.device_bytes if self.kind.accelerated else work.needs.cpu
         sums[work.priority] = sums.get(work.priority, 0.0) + amount * width
         self._changed()
 
@@ -108,21 +126,31 @@ class Lane:
     """The client's tasks for one site, waiting or in flight."""
 
     def __init__(self, host: TaskSite) -> None:
-        self.queues = Queue(accelerated=False), Queue(accelerated=True)
+        self.queues = {kind: Queue(kind) for kind in _PLAIN}
         #: The tasks in flight, by number.
         self.sent: dict[int, Work] = {}
         self._sent_bytes = 0
         self.offered(host)
 
     def offered(self, host: TaskSite) -> None:
-        """Update the capacity of the site's CPU and accelerator queues from the resources that it now advertises."""
+        """Update the capacity of the site's queues from the resources that it now advertises."""
         self.host = host
-        for queue in self.queues:
+        for queue in self.queues.values():
             queue.offered(host)
 
     def queue(self, work: Work) -> Queue:
-        """Return the queue for this task: the one for accelerators or the one for cores."""
-        return self.queues[bool(work.needs.device_bytes)]
+        """Return the queue for this task."""
+        needs = work.needs
+        if not needs.resources:
+            return self.queues[_PLAIN[bool(needs.device_bytes)]]
+        return self.open(QueueKind(bool(needs.device_bytes), needs.resources, needs.cpu))
+
+    def open(self, kind: QueueKind) -> Queue:
+        """Return the queue of this kind, which is made if there is none."""
+        if kind not in self.queues:
+            self.queues[kind] = Queue(kind)
+            self.queues[kind].offered(self.host)
+        return self.queues[kind]
 
     def wait_s(self, work: Work) -> float:
         """Estimate the seconds until this task could start at the site."""
@@ -157,11 +185,11 @@ class Lane:
     @property
     def busy(self) -> bool:
         """Whether any task is waiting or in flight."""
-        return bool(self.sent) or any(queue.first is not None for queue in self.queues)
+        return bool(self.sent) or any(queue.first is not None for queue in self.queues.values())
 
     def waiting(self) -> list[Work]:
         """List the tasks that have not been sent yet."""
-        return [work for queue in self.queues for work in queue.heads()]
+        return [work for queue in self.queues.values() for work in queue.heads()]
 
 
 def _from(sums: dict[int, float], priority: int) -> float:

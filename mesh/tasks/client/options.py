@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any, Final, TypedDict
 
+from mesh.common.resources import read_resources
 from mesh.devices.units import parse_bytes
 from mesh.errors import RequestError
 from mesh.protocol.options import nearest
@@ -12,7 +13,7 @@ from mesh.tasks.client.placement import PREFERENCES
 from mesh.tasks.messages import MAX_FLOPS, MAX_PRIORITY, MAX_TIMEOUT_S, MIN_MEMORY_BYTES, Needs
 from topology.units import format_bytes
 
-_NEEDS: Final = ("cpu", "memory", "network", "matmul-throughput", "device-memory")
+_NEEDS: Final = ("cpu", "memory", "network", "matmul-throughput", "device-memory", "resources")
 #: The defaults for a task with an accelerator: device memory, and host memory. Drivers and their libraries take a
 #: gigabyte or two of host memory before the first tensor.
 DEVICE_BYTES: Final = 4 << 30
@@ -25,6 +26,7 @@ class Options(TypedDict, total=False):
     - `needs`: its resource limits, such as `{"cpu": 2, "memory": "2GiB"}`; by default one core and 512 MiB.
       `"matmul-throughput"` requests an accelerator: True for any, or a number for the min FLOP/s. `"device-memory"` is
       the memory on it, by default 4 GiB. `"network": True` allows connections, for administrators only.
+      `"resources": {"fpga": 1}` holds that much of what a site declares.
     - `near`: a site's name, a task or a data reference. The task runs at that site, or as near to it as possible.
     - `prefer`: "time" for the earliest finish, "data" for the least data to move, "price" for the cheapest site.
     - `sites`: run only at one of these.
@@ -77,7 +79,8 @@ def read_needs(given: Mapping[str, Any] | None) -> Needs:
     given = given or {}
     for key in given:
         if key not in _NEEDS:
-            raise RequestError(f"needs has the unknown key {key!r}{nearest(str(key), _NEEDS)}")
+            hint = nearest(str(key), _NEEDS)
+            raise RequestError(f"needs has the unknown key {key!r}{hint} (what a site declares goes below 'resources')")
     cpu, throughput = given.get("cpu", 1), given.get("matmul-throughput", False)
     if not isinstance(cpu, int) or isinstance(cpu, bool):
         raise RequestError(f"needs: cpu is a whole number of cores, not {cpu!r}")
@@ -91,7 +94,11 @@ def read_needs(given: Mapping[str, Any] | None) -> Needs:
     memory_bytes = _size(given.get("memory"), ACCELERATED_BYTES if device else Needs().memory_bytes)
     device_bytes = _size(given.get("device-memory"), DEVICE_BYTES) if device else 0
     flops = 0.0 if isinstance(throughput, bool) else float(throughput)
-    needs = Needs(cpu, memory_bytes, bool(network), device_bytes, flops)
+    try:
+        resources = read_resources(given.get("resources") or {})
+    except ValueError as error:
+        raise RequestError(f"needs: resources: {error}") from None
+    needs = Needs(cpu, memory_bytes, bool(network), device_bytes, flops, resources)
     if not needs.plausible:
         raise RequestError(f"needs: a task takes a core and {format_bytes(MIN_MEMORY_BYTES)} at least, not {needs}")
     return needs

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
+from mesh.common.resources import Resources, covers
 from mesh.tasks.messages import Accelerator, Needs
 from topology.network.paths import Path
 
@@ -35,6 +36,8 @@ class TaskSite(NamedTuple):
     price: float = 0.0
     accelerators: Sequence[Accelerator] = ()
     machines: int = 1
+    #: What each machine declares.
+    resources: Resources = ()
 
     def speed_for(self, needs: Needs) -> float:
         """Return the FLOP/s that a task with these needs gets: of one core, or of the fastest suitable accelerator."""
@@ -123,6 +126,7 @@ def may_run(demand: TaskDemand, host: TaskSite, paths: Paths) -> bool:
         host.cores >= demand.needs.cpu
         and host.memory_bytes >= demand.needs.memory_bytes
         and (not demand.needs.device_bytes or any(each.suits(demand.needs) for each in host.accelerators))
+        and covers(host.resources, demand.needs.resources)
         and (not demand.sites or host.name in demand.sites)
         and (
             not demand.data

@@ -16,6 +16,7 @@ from typing import Final
 
 import msgpack
 
+from mesh.common.resources import covers
 from mesh.tasks.client.lanes import Lane, Queue
 from mesh.tasks.client.placement import DEFAULT_ESTIMATE_S, Paths, TaskDemand, TaskSite, place
 from mesh.tasks.client.work import GOOD, Ref, Work
@@ -95,6 +96,9 @@ class TaskScheduler:
             for work in self._lanes[name].waiting():
                 self._lanes[name].queue(work).remove(work)
                 self._place(work, now)
+        for kind in dict.fromkeys(kind for lane in self._lanes.values() for kind in lane.queues if kind.resources):
+            for lane in self._open.values():
+                lane.open(kind)  # a new site takes work from others only for the queues that it has
         homeless, self._homeless = self._homeless, {}
         for work, until_s in homeless.items():
             named = self._demand(work).named
@@ -130,7 +134,7 @@ class TaskScheduler:
             if (neighbour := self._neighbours.popleft()).outcome is None:
                 self._place(neighbour, now)
         for name, lane in list(self._open.items()):
-            stirred = [queue for queue in lane.queues if now >= queue.quiet_until_s]
+            stirred = [queue for queue in lane.queues.values() if now >= queue.quiet_until_s]
             if not stirred:
                 continue
             path = self._paths.get((self._here, name))
@@ -255,10 +259,10 @@ class TaskScheduler:
             return False
         busy, longest_s = idle, 0.0
         for lane in self._lanes.values():
-            first = lane.queues[queue.accelerated].first
+            first = lane.open(queue.kind).first
             if first is not None and lane.wait_s(first) >= longest_s:
                 busy, longest_s = lane, lane.wait_s(first)
-        others = busy.queues[queue.accelerated]
+        others = busy.open(queue.kind)
         for _, work in zip(range(LOOKED_AT), others.heads(), strict=False):
             hosts = [(lane.host, lane.wait_s(work)) for lane in (idle, busy)]
             if place(self._demand(work), hosts, self._paths) is idle.host:
@@ -328,6 +332,11 @@ class TaskScheduler:
         if not there or len(fixed) > 1:
             why = "; ".join(self._refusals[name] for name in sorted(allowed) if name in self._refusals)
             return f"{where} which cannot be now{why and f': {why}'}"
+        declared = ", ".join(f"{name}={amount:g} at {host.name}" for host in there for name, amount in host.resources)
+        there = [host for host in there if covers(host.resources, demand.needs.resources)]
+        if not there:
+            have = f"the sites where it may run declare {declared or 'no resources':.300}"
+            return f"{work.name} needs {demand.needs}, and {have}: see `mesh up --resources`"
         offers = {host.name: _offer(host, accelerated=demand.needs.device_bytes > 0) for host in there}
         maximum = max(offers, key=lambda name: (offers[name].device_bytes, offers[name]))
         return f"{where} needs {demand.needs}: the most that one site can give it is {offers[maximum]}, at {maximum}"
@@ -337,4 +346,6 @@ def _offer(host: TaskSite, *, accelerated: bool) -> Needs:
     """Express a site's capacity as a resource request (`Needs`), with its largest accelerator if `accelerated`."""
     devices = host.accelerators if accelerated else ()
     best = max(devices, key=lambda each: each.memory_bytes, default=Accelerator("", 0, 0, 0.0))
-    return Needs(host.cores, host.memory_bytes, device_bytes=best.memory_bytes, flops=best.flops)
+    return Needs(
+        host.cores, host.memory_bytes, device_bytes=best.memory_bytes, flops=best.flops, resources=host.resources
+    )
