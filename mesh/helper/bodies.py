@@ -18,7 +18,7 @@ from mesh.helper import body_options, grammars
 from mesh.helper.anthropic_body import MessagesBody
 from mesh.helper.body_options import TextFields
 from mesh.helper.forms import Form, TranslatedBody, content_of, unknown_content
-from mesh.helper.ollama_body import OllamaChatBody, OllamaGenerateBody, OllamaPullBody, OllamaShowBody
+from mesh.helper.ollama_body import OllamaChatBody, OllamaGenerateBody, OllamaPullBody, OllamaShowBody, duration_s
 from mesh.helper.pooling_bodies import EmbeddingsBody, OllamaEmbedBody, OllamaEmbeddingsBody, PoolingBody, RerankBody
 from mesh.helper.responses_body import ResponsesBody
 from mesh.models.text.schemas import argument_types
@@ -66,6 +66,8 @@ class ParsedBody(TypedDict):
     namespaced: NotRequired[dict[str, list[str]]]
     #: The body asks Ollama to unload the model.
     unloads: NotRequired[bool]
+    #: How long Ollama's client wants the model to stay loaded while idle.
+    keep_alive_s: NotRequired[float | None]
 
 
 class BodyRefusal(TypedDict):
@@ -211,13 +213,17 @@ def read(kind: str, body: bytes, response_id: str = "") -> ParsedBody | BodyRefu
     """
     try:
         if kind in _POOLING_KINDS:
-            return _pooling(_POOLING_KINDS[kind].model_validate_json(body), response_id)
+            parsed = _pooling(inputs := _POOLING_KINDS[kind].model_validate_json(body), response_id)
+            if isinstance(inputs, OllamaEmbedBody | OllamaEmbeddingsBody):
+                parsed["keep_alive_s"] = duration_s(inputs.keep_alive)
+            return parsed
         given = _validated(kind, body)
         parsed = _generation(given if isinstance(given, _Body) else _translated(given), len(body), response_id)
         if isinstance(given, ResponsesBody):
             parsed["namespaced"] = given.namespaced()
         elif isinstance(given, OllamaChatBody | OllamaGenerateBody):
-            parsed["unloads"] = given.expires_at_once and not parsed["requests"]
+            parsed["keep_alive_s"] = duration_s(given.keep_alive)
+            parsed["unloads"] = parsed["keep_alive_s"] == 0 and not parsed["requests"]
         elif isinstance(given, OllamaPullBody):
             parsed["stream"] = given.stream is not False
         return parsed

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from typing import Annotated, Any, Literal
 
@@ -13,6 +14,20 @@ from mesh.helper.forms import Document, Form, TranslatedBody, content_of, image_
 _LOADING = frozenset(
     "num_ctx num_batch num_gpu num_thread num_keep main_gpu numa low_vram f16_kv use_mmap use_mlock".split()  # noqa: SIM905
 )
+_UNITS_S = {"ns": 1e-9, "us": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0, "": 1.0}
+_TERM = rf"(\d++\.?+\d*+|\.\d++)({'|'.join(_UNITS_S)})"
+
+
+def duration_s(keep_alive: float | str | None) -> float | None:
+    """Read seconds or a duration such as "1h30m". A negative one is infinite, and anything else gives None."""
+    if isinstance(keep_alive, str):
+        if not re.fullmatch(f"[+-]?(?:{_TERM}){{1,8}}", keep_alive):
+            return None
+        sign = -1 if keep_alive.startswith("-") else 1
+        keep_alive = sign * sum(float(count) * _UNITS_S[unit] for count, unit in re.findall(_TERM, keep_alive))
+    if keep_alive is None or math.isnan(keep_alive):
+        return None
+    return math.inf if keep_alive < 0 else keep_alive
 
 
 class _OllamaMessage(Form):
@@ -34,11 +49,6 @@ class _Generation(TranslatedBody):
     keep_alive: float | str | None = None
     logprobs: bool | None = None
     top_logprobs: int | None = None
-
-    @property
-    def expires_at_once(self) -> bool:
-        """Whether `keep_alive` is zero, as a number or as a duration such as "0s"."""
-        return re.fullmatch(r"(?:[0.]++[a-z]*+)++", str(self.keep_alive)) is not None
 
     def common(self) -> Document:
         """The translated fields that chats and text prompts share: all but the prompt. Raises RequestError."""

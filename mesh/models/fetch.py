@@ -18,7 +18,7 @@ from pathlib import Path
 
 from mesh.errors import MeshError, ModelError
 from mesh.models.remote.client import HubUnavailable
-from mesh.models.resolve import resolve, resolve_outline
+from mesh.models.resolve import pull_model, resolve_outline
 from mesh.processes.limits import limit_memory
 
 #: The memory limit of this process, which parses an index and headers that may be hostile.
@@ -48,7 +48,7 @@ def main() -> int:
 
     try:
         if options.outlines is None:
-            resolve(options.model, on_progress, lambda what: say(waiting=what))
+            pull_model(options.model, on_progress, lambda what: say(waiting=what))
         else:
             resolve_outline(options.model, options.outlines, on_progress, lambda what: say(waiting=what))
     except MeshError as error:

@@ -48,10 +48,18 @@ def find_models(models: Path | None, stores: Iterable[str], links: Path) -> dict
     for file in (*files, *_linked(blobs, links)):
         name = without_gguf(file.name)
         with suppress(OSError):
-            is_taken = models is not None and (models / name).exists() and not file.is_relative_to(models / name)
+            is_taken = models is not None and _is_taken(name, file, models)
             if name.isprintable() and not is_path(name) and not is_taken:
                 found.setdefault(name, FoundModel(str(file), sum(part.stat().st_size for part in part_files(file))))
     return found
+
+
+def _is_taken(name: str, file: Path, models: Path) -> bool:
+    """Whether `name` is the path of another model below `models`, such as the checkpoint that `file` was made of."""
+    folder, namesake = models / name, models / f"{name}.gguf"
+    if namesake.exists() and not namesake.samefile(file):
+        return True
+    return any(folder.glob("*.safetensors")) if file.is_relative_to(folder) else folder.exists()
 
 
 def folders_of(store: str) -> list[Path]:

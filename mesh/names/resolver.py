@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -61,7 +62,7 @@ class NameResolver:
     remote: Sequence[KnownModel] = ()
     #: The URL of a mirror of the Hugging Face hub.
     endpoint: str = ""
-    #: The models of the sites whose texts are trusted. Spelt as they are listed, they come before the catalog.
+    #: The models of the sites whose texts are trusted. Spelt as they are listed, they come before a download.
     trusted: Sequence[KnownModel] = ()
 
     def resolve(self, typed: str) -> str:
@@ -82,11 +83,19 @@ class NameResolver:
                 return name
         if "/" in name:
             return self._hub_name(name.rstrip("/").removesuffix(":latest"))
-        spelt = [each for each in self.trusted if name_key(each.name) == name_key(name)]
-        found = _find(name, self.served) or _find(name, self.held) or _find(name, spelt)
+        found = _find(name, self.served) or _find(name, self.held) or self._trusted(name)
         found = found or self._listed(name) or _find(name, self.remote)
         if found is None:
             raise self._unknown(name)
+        return found
+
+    def _trusted(self, name: str) -> str | None:
+        """A trusted site's model of this spelling, unless any site has the model that the catalog calls so."""
+        found = _find(name, [each for each in self.trusted if name_key(each.name) == name_key(name)])
+        with suppress(ModelError):
+            if found and (listed := self._listed(name)):
+                present = {each.target.casefold() for each in (*self.served, *self.held, *self.remote)}
+                return listed if listed.casefold() in present else found
         return found
 
     def _hub_name(self, name: str) -> str:

@@ -76,6 +76,11 @@ def test_a_guest_is_served_and_counted_and_a_home_keeps_its_hours_through_a_rest
 
         with mesh.connect(fleet.address("kim")) as kim:
             kim.job(kim.jobs()[0].id).cancel()
+        until(lambda: "startable" in httpx.get(f"http://{fleet.http_address('hub')}/v1/models/{model.name}.Q4_1").text)
+        key = {"authorization": f"Bearer {pasted.partition('OPENAI_API_KEY=')[2].split()[0]}"}
+        with httpx.Client(base_url=f"http://{fleet.http_address('hub')}", headers=key, timeout=WAIT_S) as sam:
+            assert sam.get("/v1/models").json()["data"] == []
+            assert sam.post("/api/generate", json={"model": f"{model.name}.Q4_1"}).status_code == 404
         run("kim", "submit", f"{model}.Q4_1.gguf", "--for", "local@hub")
         until(lambda: "ready" in run("hub", "ps"))
         second = json.loads(run("hub", "guest", "add", "eve", "--json"))

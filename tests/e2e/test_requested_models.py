@@ -33,10 +33,10 @@ def test_a_request_is_enough(tmp_path, monkeypatch, capsys):
             seen = peer.topology()
             return len(seen.links) == 2 and any(site.devices for site in seen.sites) and client.list().models
 
-    def ask(user, name):
-        assert user.generate(name, "123", raw=True, options={"num_predict": 2, "temperature": 0}).eval_count == 2
+    def ask(caller, name):
+        assert caller.generate(name, "123", raw=True, options={"num_predict": 2, "temperature": 0}).eval_count == 2
 
-    def guest(name):
+    def user(name):
         with Admin(fleet.address("hub")) as admin:
             key = api_key(admin.create_token(name, "submit", 3600), fleet.address("hub"))
         return ollama.Client(url, headers={"authorization": f"Bearer {key}"})
@@ -56,7 +56,7 @@ def test_a_request_is_enough(tmp_path, monkeypatch, capsys):
             until(lambda: client.show(NAME).details.family == "llama")
             assert client.show(NAME).modelinfo["llama.embedding_length"] == vulkan.HIDDEN and not client.ps().models
 
-            with guest("sam") as sam, guest("eve") as eve:
+            with user("sam") as sam, user("eve") as eve:
                 ask(sam, NAME)
                 ask(eve, f"{NAME.lower()}.gguf:latest")
                 for call in (eve.pull, eve.delete, lambda name: eve.generate(name, keep_alive=0)):
@@ -68,12 +68,20 @@ def test_a_request_is_enough(tmp_path, monkeypatch, capsys):
             assert main(["list", "--json", "--peer", fleet.address("hub")]) == 0
             (row,) = json.loads(capsys.readouterr().out)["models"]
             assert (row["name"], len(row["jobs"])) == (NAME, 1)
+            client.generate(NAME, keep_alive="2h")
+            assert 3600 < (client.ps().models[0].expires_at - datetime.now(UTC)).total_seconds() <= 7200
             client.generate(NAME, keep_alive=0)
             assert not client.ps().models
 
             with pytest.raises(ollama.ResponseError, match=r"start it with `mesh submit smollm2:360m`.*404"):
                 ask(client, "smollm2:360m")
+            with pytest.raises(ollama.ResponseError, match="404"):
+                ask(client, f"makers/{NAME}")
             assert [each.status for each in client.pull(f"hf.co/{PULLED}", stream=True)][-1] == "success"
             assert [each.model for each in client.list().models] == [NAME, PULLED]
+            (cached,) = (tmp_path / "hf").rglob("tern-F32.gguf")
+            cached.write_bytes(b"cut")
+            client.pull(PULLED)
+            assert cached.read_bytes() == file.read_bytes()
             client.delete(PULLED)
             assert [each.model for each in client.list().models] == [NAME]

@@ -64,3 +64,10 @@ def test_a_withheld_file_is_not_announced_before_or_after_a_job_has_opened_it(tm
     local.found_changed(find_models(tmp_path / "models", (), tmp_path / "links"))
     local.note_opened(str(opened), "clinic")
     assert [[row["name"] for row in entry["models"]] for entry in entries] == [["gull"], ["gull"]]
+
+
+def test_a_found_file_takes_no_name_that_is_another_models_path(tmp_path):
+    for name in ("gull/model.safetensors", "gull/gull.gguf", "old/tern.gguf", "auk/auk.gguf"):
+        write(tmp_path / name)
+    (tmp_path / "tern.gguf").symlink_to(write(tmp_path / "tern-2.gguf"))
+    assert set(find_models(tmp_path, (), tmp_path / "links")) == {"auk", "tern-2"}

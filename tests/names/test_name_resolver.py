@@ -1,7 +1,10 @@
 """What users type for a model, and what it comes to."""
 
+from types import SimpleNamespace
+
 import pytest
 
+from mesh.cli.models.jobs import note_resolved
 from mesh.client.spec import model_name
 from mesh.errors import ModelError
 from mesh.names.catalog import catalog
@@ -125,3 +128,14 @@ def test_a_served_model_is_one_candidate_and_not_also_its_short_name():
     name = "HuggingFaceTB/SmolLM2-135M-Instruct"
     with pytest.raises(ModelError, match=rf"name one of {name}, smollm2:360m, smollm2:1\.7b$"):
         NameResolver(served=[KnownModel(name, name)]).resolve("smollm2")
+
+
+@pytest.mark.parametrize("where", ["served", "held", "remote"])
+def test_a_members_model_does_not_take_the_name_of_a_model_that_the_group_has(where):
+    theirs = [KnownModel("smollm2:135m", "smollm2:135m")]
+    assert NameResolver(trusted=theirs, **{where: [KnownModel(SMOL, SMOL)]}).resolve("smollm2:135m") == SMOL
+
+
+def test_a_user_is_told_when_a_name_of_the_catalog_means_a_sites_own_model(capsys):
+    note_resolved("smollm2:135m", SimpleNamespace(model="smollm2:135m"))
+    assert SMOL in capsys.readouterr().err

@@ -9,8 +9,10 @@ from mesh.daemon.host.weights.holdings import of_folder
 from mesh.daemon.host.weights.local_models import LocalModels
 from mesh.daemon.host.weights.names import ModelNames
 from mesh.daemon.host.weights.published import PublishedModels
+from mesh.daemon.http.models import find
 from mesh.daemon.jobs.rights import Rights, User
 from mesh.daemon.owner.job import OwnedJob
+from mesh.daemon.services.any_job import JobLocation
 from mesh.daemon.services.model_directory import ModelDirectory
 from mesh.errors import ModelError, RequestError
 from mesh.names import hub_cache
@@ -182,3 +184,19 @@ async def test_a_model_that_drafts_or_has_a_long_name_is_not_removed_under_a_job
     with pytest.raises(RequestError, match="is in use: end job j first"):
         await found.remove(removed, ADMIN)
     assert (await found.remove(f"{LONG}-2", ADMIN))["freed_bytes"] and used.exists()
+
+
+def test_a_members_folder_does_not_stand_in_for_a_model_of_the_hub(tmp_path):
+    rows = [("lima", [of_folder("Parrot", 1) | {"root": b"r" * 32}])]
+    names = ModelNames("here", None, PublishedModels(tmp_path), announced=lambda: rows, trust_texts=None)
+    names.is_open = lambda: True
+    assert names.root("Parrot", "") == (b"r" * 32, "Parrot")
+    with pytest.raises(ModelError, match="Submit it by that root"):
+        names.root("makers/Parrot", "")
+
+
+def test_a_folder_and_a_file_of_one_name_keep_the_ids_of_release_0_2():
+    jobs = [OwnedJob(name, f"/models/{name}", "auto", {}, "a") for name in ("gull", "gull.gguf")]
+    ids = [_entry(job)["model"] for job in jobs]
+    known = [JobLocation("1", ("gull",), each, "ready", False, True, True) for each in ids]
+    assert [find(each, known).path for each in ids] == ids == ["gull", "gull.gguf"]

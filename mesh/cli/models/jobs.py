@@ -254,8 +254,13 @@ def prompt_from(text: str) -> str:
 
 def note_resolved(typed: str, job: Job) -> None:
     """If the user typed a short name, print the model that it resolved to."""
+    from mesh.names.catalog import catalog
+    from mesh.names.forms import split_quantisation
+
     if "/" not in typed and typed != job.model and not typed.startswith("."):
         note(f"{typed} is {job.model}")
+    elif entry := next((each for each in catalog() if split_quantisation(typed)[0] in each.names), None):
+        note(f"{typed} is a site's own model of that name, not the catalog's {entry.model}: see `mesh list`")
 
 
 def full_context(generation: Generation) -> None:

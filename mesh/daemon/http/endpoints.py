@@ -26,7 +26,7 @@ from mesh.daemon.services.any_job import JobLocation
 from mesh.daemon.trust.guard import Caller
 from mesh.errors import JobNotFound, MeshError, NotAllowed, PlanError, RequestError
 from mesh.models.text.reasoning import ReasoningParser
-from mesh.names.forms import LATEST, meant
+from mesh.names.forms import LATEST, meant, repository_of
 from mesh.protocol.pooling import in_order
 from mesh.wire.v1 import mesh_pb2
 
@@ -58,6 +58,8 @@ class Startable(Protocol):
     keep_alive_s: float
 
     async def names(self, caller: Caller) -> list[str]: ...
+    def may_stand_in(self, name: str) -> bool: ...
+    def keep(self, job_id: str, caller: Caller, seconds: float) -> None: ...
     def share(self, name: str, caller: Caller) -> str: ...
     async def start(self, name: str, caller: Caller, credential: str) -> str: ...
 
@@ -150,6 +152,8 @@ class ApiHandlers:
         self, kind: str, call: AuthenticatedRequest, body: ParsedBody, response_id: str
     ) -> RoutedRequest:
         job = await self._find(body["model"], call)
+        if self._startable is not None and (keep_alive_s := body.get("keep_alive_s")) is not None:
+            self._startable.keep(job.job, call.caller, keep_alive_s)
         requests = [mesh_pb2.GenerateRequest.FromString(request) for request in body["requests"]]
         for request in requests:
             request.job = job.job
@@ -170,6 +174,8 @@ class ApiHandlers:
             name = await self._listed_as(model.removesuffix(LATEST) or model, caller)
         if not is_served(name) and self._startable is not None:
             listed = meant(name, await self._startable.names(caller))
+            if listed and repository_of(name) and not (repository_of(listed) or self._startable.may_stand_in(listed)):
+                listed = None
             if listed is not None and not is_served(listed):
                 return listed
             name = listed or name

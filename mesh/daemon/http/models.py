@@ -8,6 +8,7 @@ from typing import Any
 
 from mesh.daemon.services.any_job import JobLocation
 from mesh.errors import JobNotFound, RequestError
+from mesh.models.gguf_names import is_gguf
 from mesh.names.catalog import catalog
 from mesh.names.forms import LATEST, name_key
 from mesh.protocol.job_states import ENDED
@@ -17,6 +18,7 @@ from mesh.protocol.options import nearest
 def find(model: str, jobs: Iterable[JobLocation]) -> JobLocation:
     """The job for `model`. Among several it prefers usable ones, then the caller's own, then ready ones.
 
+    Of a folder `NAME` and a file `NAME.gguf`, each gets the requests that spell it so.
     An empty `model` is allowed if only one model is served. Raises JobNotFound, and a failed job's error.
     """
     known = list(jobs)
@@ -28,7 +30,9 @@ def find(model: str, jobs: Iterable[JobLocation]) -> JobLocation:
     else:
         meant = [job for job in there if is_called(job, model)]
     if meant:
-        return max(meant, key=lambda job: (job.usable, job.mine, job.state == "ready", job.own))
+        return max(
+            meant, key=lambda job: (job.usable, _has_same_suffix(job, model), job.mine, job.state == "ready", job.own)
+        )
     for job in reversed(known):
         if job.error is not None and job.usable and (not model or is_called(job, model)):
             raise type(job.error)(str(job.error))
@@ -38,6 +42,11 @@ def find(model: str, jobs: Iterable[JobLocation]) -> JobLocation:
             "or see in `mesh status` if sites are missing"
         )
     raise JobNotFound(f"no job of this mesh serves {model!r:.200}{nearest(model, names(there))}")
+
+
+def _has_same_suffix(job: JobLocation, model: str) -> bool:
+    is_by_model = name_key(model) == name_key(job.names[-1]) and model not in job.names[:-1]
+    return not is_by_model or is_gguf(job.path) == is_gguf(model.removesuffix(LATEST))
 
 
 def not_startable(typed: str, name: str, error: JobNotFound, *, is_on: bool) -> JobNotFound:

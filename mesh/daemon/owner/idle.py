@@ -11,6 +11,8 @@ from mesh.daemon.owner.workload import Workload
 
 #: The minimum polling interval: a tiny `keep_alive_s` must not keep the daemon's loop busy.
 POLL_S: Final = 0.5
+#: The maximum, because a request may shorten a long `keep_alive_s`.
+MAX_POLL_S: Final = 30.0
 
 
 def ends_in_s(coordinator: Workload) -> float:
@@ -37,4 +39,4 @@ async def end_when_idle(coordinator: Coordinator) -> None:
         elif ends_in_s(coordinator) <= 0:
             coordinator.cancel()
             return
-        await trio.sleep(max(POLL_S, job.keep_alive_s / 10))
+        await trio.sleep(min(max(POLL_S, job.keep_alive_s / 10), MAX_POLL_S))

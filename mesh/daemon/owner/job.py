@@ -144,7 +144,12 @@ class OwnedJob:
     @property
     def model_name(self) -> str:
         """The model's name as users see it: never a path, and not a root hash once the model's own name is known."""
-        return self.plan.model.name if self.plan is not None and root_of(self.model) else listed_name(shown(self.model))
+        return listed_name(self.published_name)
+
+    @property
+    def published_name(self) -> str:
+        """The model's name in gossip. A GGUF file's keeps its suffix, by which peers of release 0.2 find the job."""
+        return self.plan.model.name if self.plan is not None and root_of(self.model) else shown(self.model)
 
     @property
     def draft_name(self) -> str:

@@ -27,6 +27,8 @@ class Spend(Protocol):
 
 def check_jobs(user: User, jobs: int) -> None:
     """Raise QuotaExceeded if the user's quota allows no job beyond those that the user already has."""
+    if not user.quota.allows_jobs:
+        raise QuotaExceeded(f"{user.name} has no quota of memory for a job: ask a member for `mesh grant`")
     maximum = user.quota.jobs
     if maximum and jobs >= maximum:
         raise QuotaExceeded(

@@ -50,7 +50,7 @@ class JobLocation(NamedTuple):
     job: str
     #: The names that the submitter chose, then the model's name.
     names: tuple[str, ...]
-    #: The model as it was submitted; known only for this peer's own jobs.
+    #: The model as it was submitted, or the `OwnedJob.published_name` of another peer's job.
     path: str
     state: str
     #: Whether this peer owns the job.
@@ -166,7 +166,7 @@ class AnyJob:
             yield JobLocation(
                 job_id,
                 tuple(map(str, names)),
-                "",
+                str(entry.get("model", "")),
                 state,
                 False,
                 mine,

@@ -115,12 +115,11 @@ class Library:
             if found["plan"]:
                 plan, sites = Plan.from_dict(found["plan"]), self._view.recent().sites
                 others = {f"{site.name}/{each.name}" for site in sites for each in site.devices if each.kind != "cpu"}
-                is_starting = job.job in self._on_demand.loading
                 return LoadedModel(
                     sum(plan.memory_bytes.values()),
                     sum(size for device, size in plan.memory_bytes.items() if device in others),
                     plan.context,
-                    self._on_demand.keep_alive_s if is_starting else found.get("ends_in_s", math.inf),
+                    self._on_demand.loading.get(job.job, found.get("ends_in_s", math.inf)),
                 )
         return LoadedModel(context=job.context)
 
@@ -147,7 +146,9 @@ class Library:
             why = f"{site} is offline or has a folder of `models`" if repository_of(model) else "it is not at the hub"
             raise ModelError(f"{listed_name(model):.200} cannot be pulled: {why}")
         try:
-            await self._weights.inspect(model)  # refuses what cannot run
+            # A cached model is not inspected, because it may be damaged.
+            if await on_disk(model, partial(self._weights.names.is_at_hub, model)):
+                await self._weights.inspect(model)  # refuses what cannot run
             await self._download(model, listener)
         except ModelError as error:
             raise with_suggestion(error, model, usable_bytes(self._view.recent())) from None

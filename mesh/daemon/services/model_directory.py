@@ -97,6 +97,16 @@ class ModelDirectory:
         aliases = {listed_name(shown(target)): alias for alias, target in paths if is_path(target)}
         return aliases | {listed_name(name): name for name in names}
 
+    def may_stand_in(self, name: str) -> bool:
+        """Whether a held model may answer for a Hugging Face id that ends with its name.
+
+        One of another site may only if `trust_texts` lists that site.
+        """
+        names, local = self._weights.names, self._weights.local
+        sites = [site for site, _ in names.elsewhere(name)]
+        is_here = name in (*local.found, *local.opened.values())
+        return is_here or not sites or any(names.trusts(site, is_exact=False) for site in sites)
+
     async def resolve(self, typed: str, user: User) -> str:
         """Resolve a model name that a user typed to a path, a hub name, a root hash or a published name.
 

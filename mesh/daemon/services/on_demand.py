@@ -9,13 +9,14 @@ from typing import Final
 import trio
 
 from mesh.daemon.jobs.rights import User
-from mesh.daemon.owner.job import OwnedJob
+from mesh.daemon.owner.job import MAX_KEEP_ALIVE_S, OwnedJob
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.services.any_job import AnyJob
 from mesh.daemon.services.mesh_service import MeshServicer
 from mesh.daemon.services.model_directory import ModelDirectory
 from mesh.daemon.trust.guard import Caller, check, user_of
 from mesh.errors import DeadlineExceeded, MeshError, PlanError
+from mesh.names.forms import is_path
 from mesh.protocol.job_states import ENDED
 from mesh.rpc.channel import PLAN_S
 from mesh.wire.v1 import mesh_pb2
@@ -24,6 +25,8 @@ from mesh.wire.v1 import mesh_pb2
 POLL_S: Final = 0.5
 #: After this long a model that is still loading may be evicted like an idle one.
 LOAD_S: Final = 3600.0
+#: The least idle time that a request may ask for. The job has to last until that request has reached it.
+MIN_KEEP_ALIVE_S: Final = 5.0
 
 
 class OnDemand:
@@ -52,13 +55,19 @@ class OnDemand:
         self._nursery = nursery
         #: One model is placed at a time, or two would count on the same memory.
         self._placing = trio.Lock()
-        #: The last job that a request has started, by the model's name, and the ids of those that are not ready yet.
+        #: The last job that a request has started, by the model's name.
         self._started: dict[str, OwnedJob] = {}
-        self.loading: set[str] = set()
+        #: The idle time that each of them will get, by id, while it is not ready yet.
+        self.loading: dict[str, float] = {}
 
     async def names(self, caller: Caller) -> list[str]:
         """List the names of the models that the caller's requests may start at this peer."""
-        return sorted(await self._directory.held(user_of(caller, self._site))) if self.keep_alive_s else []
+        user = user_of(caller, self._site)
+        return sorted(await self._directory.held(user)) if self.keep_alive_s and user.quota.allows_jobs else []
+
+    def may_stand_in(self, name: str) -> bool:
+        """See `ModelDirectory.may_stand_in`."""
+        return self._directory.may_stand_in(name)
 
     def share(self, name: str, caller: Caller) -> str:
         """Let the caller use the job that a request has started here for one of `names`. Returns its id, or ""."""
@@ -66,8 +75,23 @@ class OnDemand:
         if job is None or job.ended or job.id not in self._registry or (job.held and job.id not in self.loading):
             return ""
         if not job.rights.may_use(user):
+            if is_path(job.model):  # an administrator's own file may have the name of a model that the caller may load
+                return ""
             self._registry.grant(User(job.rights.submitter), job.id, [user.name])
         return job.id
+
+    def keep(self, job_id: str, caller: Caller, seconds: float) -> None:
+        """Set how long a job may stay idle from now on, if a request has started it here and the caller may end it."""
+        job = next((each for each in self._started.values() if each.id == job_id), None)
+        user = user_of(caller, self._site)
+        if job is None or job.ended or job_id not in self._registry or not job.rights.owned_by(user):
+            return
+        seconds = min(max(seconds, MIN_KEEP_ALIVE_S), MAX_KEEP_ALIVE_S)
+        job.used_at_s = trio.current_time()
+        if job_id in self.loading:
+            self.loading[job_id] = seconds
+        elif not job.held and seconds != job.keep_alive_s:
+            self._registry.cancel(user, job_id, unless_shared=True, keep_alive_s=seconds)
 
     async def start(self, name: str, caller: Caller, credential: str) -> str:
         """Start a job for one of `names`, and return its id. Waits for busy models whose memory it needs.
@@ -113,7 +137,7 @@ class OnDemand:
         job = self._registry.get(status.job).job
         if not status.shared:
             self._started[name] = job
-            self.loading.add(job.id)
+            self.loading[job.id] = self.keep_alive_s
         self._nursery.start_soon(self._hold_until_ready, job, user_of(caller, self._site))
         return job.id
 
@@ -121,7 +145,7 @@ class OnDemand:
         """A job that nobody holds evicts no other, so the submission is taken back only when it has its memory."""
         with trio.move_on_after(LOAD_S), suppress(MeshError):
             await job.wait_ready()
-        self.loading.discard(job.id)
+        keep_alive_s = self.loading.pop(job.id, self.keep_alive_s)
         if not job.ended:
             with suppress(MeshError):
-                self._registry.cancel(user, job.id, unless_shared=True, keep_alive_s=self.keep_alive_s)
+                self._registry.cancel(user, job.id, unless_shared=True, keep_alive_s=keep_alive_s)

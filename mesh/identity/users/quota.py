@@ -13,6 +13,8 @@ from mesh.identity.packing import listing, number
 
 #: The largest allowed limit: above any real need, and still exact as a double or a 64-bit integer.
 MOST = 1 << 53
+#: The memory quota of a guest. No model fits it, so peers of every release refuse to load one.
+GUEST_BYTES = 1
 
 
 @dataclass(frozen=True)
@@ -27,6 +29,11 @@ class Quota:
     tokens_per_minute: int = 0
     #: Device memory that the user's jobs occupy across the mesh.
     memory_bytes: int = 0
+
+    @property
+    def allows_jobs(self) -> bool:
+        """Whether the user may start jobs, and not only use those of others."""
+        return self.memory_bytes != GUEST_BYTES
 
     def check(self) -> Quota:
         """Validate the limits and return self. Raises ConfigError if one is out of bounds."""

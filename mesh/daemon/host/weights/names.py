@@ -53,9 +53,12 @@ class ModelNames:
         self._is_outlined = is_outlined
         self._trust_texts = trust_texts
 
-    def trusts(self, site: str) -> bool:
-        """Whether another site's model is accepted by its name, with its tokenizer and chat template."""
-        return self.is_open() if self._trust_texts is None else matches(site, self._trust_texts)
+    def trusts(self, site: str, *, is_exact: bool = True) -> bool:
+        """Whether another site's model is accepted by its name, with its tokenizer and chat template.
+
+        An open cluster's default needs the exact name, and not only the last part of a path or a Hugging Face id.
+        """
+        return (is_exact and self.is_open()) if self._trust_texts is None else matches(site, self._trust_texts)
 
     def found(self, model: str) -> str | None:
         """The file of the GGUF model that this site offers under a name. Raises ModelError as `locate`."""
@@ -131,9 +134,13 @@ class ModelNames:
                 sites[row["root"]] = site
         # A copy that release 0.2 hashed is not a second model of that name.
         former = {row.get("former_root") for site, row in announced if row["name"] in names and self.trusts(site)}
-        trusted = [root for root, site in sites.items() if self.trusts(site) and root.hex() not in former]
-        is_mistyped = is_path(model) and self._trust_texts is None
-        if len(trusted) == 1 and not is_mistyped:
+        exact = {row["root"] for _, row in announced if row["name"] in names[:2] and not is_path(model)}
+        trusted = [
+            root
+            for root, site in sites.items()
+            if self.trusts(site, is_exact=root in exact) and root.hex() not in former
+        ]
+        if len(trusted) == 1:
             return trusted[0], model if parse(model) else Path(model).name
         if not sites:
             raise ModelError(self._without_root(model) or missing)
