@@ -124,13 +124,14 @@ def _answer(path: Path, cache: Path, *, pytorch: bool) -> dict[str, Any]:
     kept = cache / _key(path)
     answer = kept / "answer.json"
     remade = {}
-    if answer.is_file():
+    if kept.is_dir():
         try:
             found: dict[str, Any] = json.loads(answer.read_bytes())
             if Path(found["tokenizer"]).is_dir():
                 return found
-        except (ValueError, KeyError, TypeError):
+        except (FileNotFoundError, ValueError, KeyError, TypeError):
             remade = {"warning": f"{answer} was damaged, and is made again"}
+        shutil.rmtree(kept, ignore_errors=True)  # now: a folder that appears later is another job's, and in use
     cache.mkdir(mode=0o700, parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=cache) as scratch:
         part = Path(scratch) / "part"
@@ -138,8 +139,6 @@ def _answer(path: Path, cache: Path, *, pytorch: bool) -> dict[str, Any]:
         found = _inspect_gguf(path, part, kept) if path.is_file() else _inspect(path, part, kept, pytorch=pytorch)
         (part / "answer.json").write_text(json.dumps(found))
         part.chmod(0o755)
-        if kept.exists():
-            shutil.rmtree(kept)
         try:
             part.replace(kept)
         except OSError:

@@ -66,6 +66,21 @@ def test_an_answer_is_kept_until_the_model_changes(folder, tmp_path, monkeypatch
     assert calls
 
 
+def test_the_slower_of_two_inspections_leaves_the_files_of_the_quicker_alone(folder, tmp_path, monkeypatch):
+    look, inodes = inspection._inspect, []
+
+    def overtaken(path, part, kept, **options):
+        monkeypatch.setattr(inspection, "_inspect", look)
+        inspect_model(str(folder), tmp_path / "cache")
+        inodes.append((kept, kept.stat().st_ino))
+        return look(path, part, kept, **options)
+
+    monkeypatch.setattr(inspection, "_inspect", overtaken)
+    inspect_model(str(folder), tmp_path / "cache")
+    ((kept, inode),) = inodes
+    assert kept.stat().st_ino == inode
+
+
 def test_a_damaged_answer_is_made_again_with_a_warning(folder, tmp_path):
     first = inspect_model(str(folder), tmp_path / "cache")
     (kept,) = (tmp_path / "cache").glob("*/answer.json")
