@@ -40,6 +40,7 @@ FOUND = {
     "a worker is killed under a bystander of a poison request": 50117,
     "thirty clients come back for their buffered answers": 50340,
     "a site owns a job again while its former replica lives": 60204,
+    "a stage gains layers and loses some of them before it resumes": 61113,
 }
 
 

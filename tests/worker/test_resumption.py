@@ -315,6 +315,7 @@ def test_a_stage_that_gains_layers_twice_before_it_resumes_offers_nothing_of_its
     caches.resume([ResumeRequest("request", 1, (32,))], 0, 1)
     caches.extend()
     assert [(each.positions, each.partial) for each in caches.held()] == [(32, True)]
+    caches.forget_partial()
     caches.extend()
     assert not caches.held() and caches.resume([], 0, 3) == [1]
 

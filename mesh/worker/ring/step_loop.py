@@ -321,6 +321,7 @@ class StepLoop(EpochLoop):
             return whole
         if not extends(before, after) or (migration is None and not self._caches.sequences()):
             return None
+        self._caches.forget_partial()
         stays = without_first(former, before, after)
         if stays is None or not lacking(stays[1], after):
             return stays and stays[0]

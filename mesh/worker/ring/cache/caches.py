@@ -82,13 +82,16 @@ class SequenceTable:
         for held in (self._requests, self._filled, self._partial, self._drafted, self._last, self.forks):
             held.pop(seq_id, None)
 
+    def forget_partial(self) -> None:
+        """Count as empty what only some layers cache. After another change of layers, nobody knows which those are."""
+        self._partial = dict.fromkeys(self._partial, 0)
+
     def extend(self, added: Sequence[SequenceTable] = (), outputs: ActivationStore | None = None) -> None:
         """Update the table after the stage gained layers before or after its own.
 
         `added` are the new layers' tables; without any, the new layers cache nothing. `outputs` are the outputs of new
         layers at the end of the stage.
         """
-        self._partial = dict.fromkeys(self._partial, 0)  # not even all of the former layers cache these
         for seq_id in tuple(self._filled):
             held = min((each.filled(seq_id) for each in added), default=0)
             if not held:
