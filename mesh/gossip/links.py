@@ -226,11 +226,11 @@ class PublishLimit:
 
 @dataclass(slots=True)
 class _Transfers:
-    """The bandwidth samples for one site. After `failures` in a row the next probe waits until `after_s`."""
+    """The bandwidth samples for one site. After a failure the next probe waits `backoff_s`, until `after_s`."""
 
     rates: deque[float] = field(default_factory=lambda: deque(maxlen=TRANSFERS))
     last_s: float = -math.inf
-    failures: int = 0
+    backoff_s: float = 0.0
     after_s: float = -math.inf
     rtt_s: float | None = None
     transport: str | None = None
@@ -256,7 +256,7 @@ class LinkPublisher:
         transfers = self._of(site)
         transfers.rates.append(size_bytes / seconds)
         transfers.last_s = now
-        transfers.failures = 0
+        transfers.backoff_s = 0.0
 
     def _of(self, site: str) -> _Transfers:
         if site not in self._transfers and len(self._transfers) >= MAX_TRANSFERRED:
@@ -285,9 +285,8 @@ class LinkPublisher:
         A probe that was `refused` has cost no burst, and is repeated soon: two sites often ask a third at once.
         """
         transfers = self._of(site)
-        transfers.failures += 1
-        first_s = FIRST_GAP_S if refused else PROBE_GAP_S
-        transfers.after_s = now + min(MAX_BACKOFF_S, first_s * 2.0 ** min(transfers.failures - 1, 16))
+        transfers.backoff_s = min(MAX_BACKOFF_S, max(2 * transfers.backoff_s, FIRST_GAP_S if refused else PROBE_GAP_S))
+        transfers.after_s = now + transfers.backoff_s
 
     def bandwidth(self, site: str) -> float | None:
         """Return the bandwidth to a site in bytes/s: the median of the last transfers, or None before the first."""
@@ -309,12 +308,12 @@ class LinkPublisher:
         waited_s = now - self._probed_s
         if waited_s < min(PROBE_GAP_S, FIRST_GAP_S * len(links)):
             return None
-        due: list[tuple[int, str]] = []
+        due: list[tuple[float, str]] = []
         for site, report in links.items():
             seen = self._transfers.get(site) or _Transfers()
             aged = now - seen.last_s > BANDWIDTH_AGE_S and now >= seen.after_s
             if aged and not report.cut and (not seen.rates or (self.refreshes and waited_s >= PROBE_GAP_S)):
-                due.append((seen.failures, site))
+                due.append((seen.backoff_s, site))
         if not due:
             return None
         self._probed_s = now

@@ -63,6 +63,10 @@ def test_a_request_that_finished_into_the_prefix_cache_makes_no_later_prompt_bul
     assert not found.bulk(step(3, 0, 512)._replace(sent_s=DECODING_S), LARGE)
 
 
+def test_a_prompt_turns_bulk_although_its_chunks_held_a_stream_up_for_long():
+    assert decoding().bulk(step(2, 512, 512)._replace(confirmed=512, sent_s=2 * DECODING_S), LARGE)
+
+
 def test_a_cached_sequence_that_another_takes_over_has_ended():
     found = decoding()
     assert not found.bulk(step(2, 4, 8)._replace(forks=[Fork(2, 1, 4, True)]), 100)

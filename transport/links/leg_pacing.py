@@ -7,18 +7,22 @@ from __future__ import annotations
 
 import math
 from contextlib import suppress
+from statistics import fmean
 from typing import Final
 from weakref import WeakValueDictionary
 
 import trio
 
+from transport.tcp.bulk_streams import WIDE_RTT_S
 from transport.tcp.congestion import UNPACED, limit_rate
 from transport.tcp.info import tcp_info
-from transport.tcp.line_pacing import LinePacer
+from transport.tcp.line_pacing import TARGET_S, LinePacer
 
 _SAMPLE_S: Final = 0.01
 #: Fewer segments in flight are tokens or calls, whose rate says nothing about the line.
 _BACKLOG_SEGMENTS: Final = 32
+#: A limit that has met no queue for this long is lifted: it may stem from one stall.
+_EXPIRY_S: Final = 5.0
 
 
 class HostPacer:
@@ -30,6 +34,7 @@ class HostPacer:
         #: The acknowledged bytes of each leg that is sending, as of its last sample; and the sum of their increases.
         self._legs: dict[trio.SocketStream, float] = {}
         self._acked_bytes = 0
+        self._queued_at = 0.0
 
     def watch(self, leg: trio.SocketStream) -> None:
         """Note that bytes are about to be sent on `leg`."""
@@ -43,10 +48,14 @@ class HostPacer:
             self._sample()
 
     def _sample(self) -> None:
-        infos = {leg: info for leg in self._legs if (info := tcp_info(leg))}
+        infos = {leg: info for leg in self._legs if (info := tcp_info(leg)) and info.min_rtt_s >= WIDE_RTT_S}
         self._acked_bytes += int(sum(max(0, info.acked_bytes - self._legs[leg]) for leg, info in infos.items()))
-        infos = {leg: info for leg, info in infos.items() if info.in_flight or info.unsent_bytes}
+        infos = {leg: info for leg, info in infos.items() if (info.in_flight or info.unsent_bytes) and not info.probing}
         self._legs = {leg: info.acked_bytes for leg, info in infos.items()}
+        if any(info.rtt_s - info.min_rtt_s > TARGET_S / 3 for info in infos.values()):
+            self._queued_at = trio.current_time()
+        elif self._line.rate is not None and trio.current_time() - self._queued_at > _EXPIRY_S:
+            self._line = LinePacer(math.inf)
         is_limited = self._line.rate is not None
         backlogged = {
             leg: info
@@ -61,8 +70,8 @@ class HostPacer:
             return
         self._line.sample(
             trio.current_time(),
-            rtt_s=sum(info.rtt_s for info in backlogged.values()) / len(backlogged),
-            min_rtt_s=min(info.min_rtt_s for info in backlogged.values()),
+            rtt_s=fmean(info.rtt_s for info in backlogged.values()),
+            min_rtt_s=fmean(info.min_rtt_s for info in backlogged.values()),
             acked_bytes=self._acked_bytes,
         )
         if self._line.rate is not None:

@@ -50,6 +50,7 @@ class BulkClassifier:
         #: Sequences whose last prefill chunk was sent, and when each sequence that may be decoding last had a step.
         self._prompted: set[int] = set()
         self._decoding: dict[int, float] = {}
+        self._was_decode = False
 
     def bulk(self, step: StepFrame, size_bytes: int) -> bool:
         """Whether to send a step with `size_bytes` of hidden states at low priority. Call once per step, in order.
@@ -60,12 +61,14 @@ class BulkClassifier:
             self.end(source)
         seq_ids = set(step.seq_ids)
         self._row_bytes = size_bytes / step.rows or self._row_bytes  # a step that the next stage caches has no bytes
-        if seq_ids <= self._prompted:
+        follows_decode, self._was_decode = self._was_decode, seq_ids <= self._prompted
+        if self._was_decode:
             self._decoding |= dict.fromkeys(seq_ids, step.sent_s)
             self._bulk -= seq_ids
             return False
         begins = all(part.position in (0, step.confirmed) for part in step.parts) and not step.forks
         decodes = any(step.sent_s - last_s < DECODING_S for last_s in self._decoding.values())
+        decodes |= follows_decode and not step.sampling and step.confirmed > 0  # however long the earlier chunks took
         if begins and decodes and _most_rows(step) * self._row_bytes >= self._long_bytes:
             self._bulk |= seq_ids
         # With prompt log probabilities every chunk has logits, so logits alone do not mark the last chunk.
