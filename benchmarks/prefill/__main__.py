@@ -27,7 +27,7 @@ from mesh.errors import MeshError
 from simulations.processes import ending_on_signals
 from simulations.wide_area import FAR_HOST, NEAR_HOST, Line, WideArea, WideAreaUnavailable
 
-LINES: Final = (Line(1e9, 0.020), Line(100e6, 0.050))
+LINES: Final = (Line(20e6, 0.030), Line(100e6, 0.050), Line(1e9, 0.020))
 HIDDEN: Final = 8192
 PROMPT: Final = 2048
 #: The warm-up before timing, the pause after each prompt, and the timeout of any reply.

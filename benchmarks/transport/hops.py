@@ -1,6 +1,6 @@
 """Measures what a hop of a ring costs beyond its latency and its bytes, over emulated packet links.
 
-    python -m benchmarks.transport.hops [--kb 8,64] [--rtt-ms 80] [--mbits 100] [--loss 0.01] [--plain]
+    python -m benchmarks.transport.hops [--kb 8,64] [--rtt-ms 80] [--mbits 20] [--loss 0.01] [--plain]
 
 Three processes form a ring of encrypted channels, and sleep where stages would compute. Two hops carry hidden states,
 and the third a token. Each size gets new connections, so its first turn meets TCP's initial window. The floor of a hop
@@ -265,7 +265,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     parser.add_argument("--kb", type=_sizes, default="8,16,64,128", help="sizes of the states (8,16,64,128)")
     parser.add_argument("--rtt-ms", type=float, default=80.0, help="round trip of each link (80)")
-    parser.add_argument("--mbits", type=float, default=100.0, help="rate of each link (100)")
+    parser.add_argument("--mbits", type=float, default=20.0, help="rate of each link (20, a home's uplink)")
     parser.add_argument("--loss", type=float, default=0.0, help="share of lost packets, in each direction (0)")
     parser.add_argument("--compute-ms", type=float, default=35.0, help="time of each stage (35)")
     parser.add_argument("--turns", type=int, default=40, help="turns without a pause (40)")

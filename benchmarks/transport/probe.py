@@ -15,6 +15,7 @@ from benchmarks.transport.rows import LeftOut, Options, Row
 from simulations.wide_area import FAR_HOST, Line, WideArea, WideAreaUnavailable
 
 LINES = (
+    Line(20e6, 0.030),
     Line(10e6, 0.200),
     Line(100e6, 0.010),
     Line(100e6, 0.100, 0.01),

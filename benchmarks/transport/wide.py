@@ -22,6 +22,7 @@ _ANSWER_S = 120.0
 #: A round of all links takes ten minutes.
 ROUNDS = 1
 LINES = (
+    Line(20e6, 0.030),
     Line(100e6, 0.010),
     Line(100e6, 0.100),
     Line(100e6, 0.100, 0.01),
@@ -31,7 +32,7 @@ LINES = (
     Line(1e9, 0.100, 0.01),
     Line(1e9, 0.200),
 )
-_QUICK = (LINES[1], LINES[2])
+_QUICK = (LINES[0], LINES[3])
 
 OURS, BESIDE_PLAIN, PLAIN, LINK = "wide tcp", "wide tcp beside one plain stream", "wide plain {}", "wide link"
 IDLE, IDLE_LATE, DURING, LATE, SHARED = (
