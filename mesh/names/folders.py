@@ -29,6 +29,8 @@ class FoundModel(NamedTuple):
 
     path: str
     size_bytes: int
+    #: Whether it is in ollama's store, where a model's name is not that of a file.
+    is_blob: bool = False
 
 
 def find_models(models: Path | None, stores: Iterable[str], links: Path) -> dict[str, FoundModel]:
@@ -50,7 +52,8 @@ def find_models(models: Path | None, stores: Iterable[str], links: Path) -> dict
         with suppress(OSError):
             is_taken = models is not None and _is_taken(name, file, models)
             if name.isprintable() and not is_path(name) and not is_taken:
-                found.setdefault(name, FoundModel(str(file), sum(part.stat().st_size for part in part_files(file))))
+                size_bytes = sum(part.stat().st_size for part in part_files(file))
+                found.setdefault(name, FoundModel(str(file), size_bytes, file.parent == links))
     return found
 
 

@@ -99,7 +99,7 @@ def last_part(name: str) -> str:
 
 
 def listed_name(model: str) -> str:
-    """The one name under which a model is listed. That of a GGUF file on a site's disk has no folder and no suffix."""
+    """The name under which sites list a model that they hold. That of a GGUF file has no folder and no suffix."""
     is_at_hub = bool(repository_of(model)) and model.count("/") > 1
     return without_gguf(model.rpartition("/")[2]) or model if is_gguf(model) and not is_at_hub else model
 

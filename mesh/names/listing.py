@@ -29,19 +29,21 @@ def listing(jobs: Iterable[JobStatus], known: Mapping[str, Any], free_bytes: int
     models: dict[str, dict[str, Any]] = {}
 
     def row(name: str) -> dict[str, Any]:
-        name = listed_name(name)
         return models.setdefault(name, {"name": name, "bytes": 0, "jobs": [], "sites": [], "partly": []})
 
     for site in known.get("sites") or ():
         for held in site["models"]:
-            found = row(held["name"])
+            found = row(listed_name(held["name"]))
             found["bytes"] = max(found["bytes"], held["total_bytes"])
             sites = found["sites" if held["whole"] else "partly"]
             if site["site"] not in sites:
                 sites.append(site["site"])
     for job in jobs:
         if job.state not in ENDED and not job.workload:
-            row(job.model)["jobs"].append({"id": job.id, "state": job.state, "names": list(job.names)})
+            name = listed_name(job.model)
+            row(name if name in models else job.model)["jobs"].append(
+                {"id": job.id, "state": job.state, "names": list(job.names)}
+            )
     for found in models.values():
         found["fits"] = bool(found["jobs"]) or (found["bytes"] * OVERHEAD <= free_bytes if found["bytes"] else None)
     return {

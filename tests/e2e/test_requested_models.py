@@ -1,4 +1,4 @@
-"""Ollama's client at a hub without a device, and GGUF files that only a home has. Nobody submits anything."""
+"""Ollama's client at a hub without a device, and GGUF files that only a home has."""
 
 import json
 from contextlib import suppress
@@ -19,6 +19,7 @@ from simulations.processes import SiteSpec
 
 #: The catalog would read this name as a file at the hub.
 NAME = "SmolLM2-135M-Instruct.F32"
+FILE = f"{NAME}.gguf"
 PULLED = "own/tern-GGUF:F32"
 DEVICE = "cpu,threads=1,memory=1GiB,flops=50e9,bandwidth=10e9"
 
@@ -42,7 +43,7 @@ def test_a_request_is_enough(tmp_path, monkeypatch, capsys):
         return ollama.Client(url, headers={"authorization": f"Bearer {key}"})
 
     (tmp_path / "models").mkdir()
-    file = vulkan.write_model(tmp_path / "models" / f"{NAME}.gguf")
+    file = vulkan.write_model(tmp_path / "models" / FILE)
     sites = [SiteSpec("hub", ("none",)), SiteSpec("kim", (DEVICE,), settings={"models": str(file.parent)})]
     with MockHub() as hub:
         hub.repositories["own/tern-GGUF"] = {"tern-F32.gguf": file.read_bytes()}
@@ -52,7 +53,7 @@ def test_a_request_is_enough(tmp_path, monkeypatch, capsys):
             ollama.Client(url := f"http://{fleet.http_address('hub')}") as client,
         ):
             until(have_met)
-            assert [(each.model, each.size) for each in client.list().models] == [(NAME, file.stat().st_size)]
+            assert [(each.model, each.size) for each in client.list().models] == [(FILE, file.stat().st_size)]
             until(lambda: client.show(NAME).details.family == "llama")
             assert client.show(NAME).modelinfo["llama.embedding_length"] == vulkan.HIDDEN and not client.ps().models
 
@@ -63,7 +64,7 @@ def test_a_request_is_enough(tmp_path, monkeypatch, capsys):
                     with pytest.raises(ollama.ResponseError, match="403"):
                         call(NAME)
             (loaded,) = client.ps().models
-            assert loaded.model == NAME and loaded.size > 0 and loaded.size_vram == 0 and loaded.context_length
+            assert loaded.model == FILE and loaded.size > 0 and loaded.size_vram == 0 and loaded.context_length
             assert 0 < (loaded.expires_at - datetime.now(UTC)).total_seconds() <= 300
             assert main(["list", "--json", "--peer", fleet.address("hub")]) == 0
             (row,) = json.loads(capsys.readouterr().out)["models"]
@@ -78,10 +79,20 @@ def test_a_request_is_enough(tmp_path, monkeypatch, capsys):
             with pytest.raises(ollama.ResponseError, match="404"):
                 ask(client, f"makers/{NAME}")
             assert [each.status for each in client.pull(f"hf.co/{PULLED}", stream=True)][-1] == "success"
-            assert [each.model for each in client.list().models] == [NAME, PULLED]
+            assert [each.model for each in client.list().models] == [FILE, PULLED]
             (cached,) = (tmp_path / "hf").rglob("tern-F32.gguf")
             cached.write_bytes(b"cut")
             client.pull(PULLED)
             assert cached.read_bytes() == file.read_bytes()
             client.delete(PULLED)
-            assert [each.model for each in client.list().models] == [NAME]
+            assert [each.model for each in client.list().models] == [FILE]
+
+            with mesh.connect(fleet.address("kim")) as kim, user("ida") as ida:
+                job = kim.submit(file)
+                job.wait()
+                job.grant("ida")
+                until(lambda: client.ps().models)
+                for caller in (client, ida):
+                    assert caller.generate(FILE, "123", raw=True, options={"num_predict": 1}, keep_alive=0).eval_count
+                assert (job.refresh().state, job.last.keep_alive_s, job.model) == ("ready", 0, FILE)
+                assert [each["id"] for each in httpx.get(f"{url}/v1/models").json()["data"]] == [FILE]

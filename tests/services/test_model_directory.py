@@ -16,6 +16,7 @@ from mesh.daemon.services.any_job import JobLocation
 from mesh.daemon.services.model_directory import ModelDirectory
 from mesh.errors import ModelError, RequestError
 from mesh.names import hub_cache
+from mesh.names.folders import FoundModel
 
 ADMIN, ADA, BOB = User("root", administrator=True), User("ada"), User("bob")
 
@@ -186,6 +187,14 @@ async def test_a_model_that_drafts_or_has_a_long_name_is_not_removed_under_a_job
     assert (await found.remove(f"{LONG}-2", ADMIN))["freed_bytes"] and used.exists()
 
 
+@pytest.mark.parametrize(("is_blob", "name"), [(False, "gull.gguf"), (True, "gull")])
+async def test_a_held_model_has_the_name_that_its_job_gets(tmp_path, is_blob, name):
+    found = directory(tmp_path)
+    found._find_files = lambda: {"gull": FoundModel("/store/gull.gguf", 1, is_blob)}
+    assert list(await found.held(ADA)) == [name]
+    assert {await found.resolve(typed, ADA) for typed in ("gull", "gull.gguf")} == {name}
+
+
 def test_a_members_folder_does_not_stand_in_for_a_model_of_the_hub(tmp_path):
     rows = [("lima", [of_folder("Parrot", 1) | {"root": b"r" * 32}])]
     names = ModelNames("here", None, PublishedModels(tmp_path), announced=lambda: rows, trust_texts=None)
@@ -198,5 +207,5 @@ def test_a_members_folder_does_not_stand_in_for_a_model_of_the_hub(tmp_path):
 def test_a_folder_and_a_file_of_one_name_keep_the_ids_of_release_0_2():
     jobs = [OwnedJob(name, f"/models/{name}", "auto", {}, "a") for name in ("gull", "gull.gguf")]
     ids = [_entry(job)["model"] for job in jobs]
-    known = [JobLocation("1", ("gull",), each, "ready", False, True, True) for each in ids]
-    assert [find(each, known).path for each in ids] == ids == ["gull", "gull.gguf"]
+    known = [JobLocation("1", (each,), "", "ready", False, True, True) for each in ids]
+    assert [find(each, known).names[-1] for each in ids] == ids == ["gull", "gull.gguf"]

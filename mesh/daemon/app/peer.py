@@ -398,7 +398,7 @@ def _entry(job: OwnedJob) -> dict[str, Any]:
     if job.withdrawn:
         return {"state": FINISHED if job.state == FINISHED else WITHDRAWN, **proof}
     return {
-        "model": _shortened(job.published_name),
+        "model": _shortened(job.model_name),
         **({"draft": _shortened(job.draft_name)} if job.draft_name else {}),
         "state": str(job.state),
         **({"epoch": 0, "dormant": job.counter} if job.has_weak_claim else {"epoch": job.counter}),

@@ -46,7 +46,7 @@ def find(model: str, jobs: Iterable[JobLocation]) -> JobLocation:
 
 def _has_same_suffix(job: JobLocation, model: str) -> bool:
     is_by_model = name_key(model) == name_key(job.names[-1]) and model not in job.names[:-1]
-    return not is_by_model or is_gguf(job.path) == is_gguf(model.removesuffix(LATEST))
+    return not is_by_model or is_gguf(job.names[-1]) == is_gguf(model.removesuffix(LATEST))
 
 
 def not_startable(typed: str, name: str, error: JobNotFound, *, is_on: bool) -> JobNotFound:

@@ -33,6 +33,7 @@ from mesh.errors import MeshError, NotAllowed, RequestError
 from mesh.models.details import ModelDetails
 from mesh.models.gguf_names import quantisation_of
 from mesh.models.text.reasoning import ReasoningText
+from mesh.names.forms import listed_name
 from mesh.protocol.pooling import vector_of
 from mesh.version import VERSION
 from mesh.wire.v1 import mesh_pb2
@@ -139,7 +140,7 @@ class Ollama(ApiHandlers):
             f"{family}.context_length": found.context or details.context,
             f"{family}.embedding_length": details.hidden,
         }
-        stored = (await self._library.stored()).get(name, StoredModel())
+        stored = (await self._library.stored()).get(listed_name(name), StoredModel())
         return JSONResponse(
             {
                 **dict.fromkeys(("modelfile", "template"), ""),
@@ -217,7 +218,7 @@ class Ollama(ApiHandlers):
     def _entry(self, name: str, job: JobLocation | None, stored: Mapping[str, StoredModel]) -> dict[str, Any]:
         """A model's entry in Ollama's lists."""
         model = name if job is None else job.names[-1]
-        size_bytes, modified_s = stored.get(model, StoredModel())
+        size_bytes, modified_s = stored.get(listed_name(model), StoredModel())
         described = {"modified_at": _time(modified_s or self._since_s), "size": size_bytes, "digest": _digest(name)}
         return {"name": name, "model": name, **described, "details": _details(model, ModelDetails())}
 

@@ -14,7 +14,6 @@ from mesh.daemon.jobs.progress import SiteProgress
 from mesh.daemon.jobs.rights import Rights
 from mesh.daemon.owner.recovery import RecoveryLog
 from mesh.errors import JobCancelled, JobFailed, MeshError, RequestError
-from mesh.names.forms import listed_name
 from mesh.protocol.job_states import ENDED, JobState, next_state
 from mesh.weights.locate import root_of, shown
 from mesh.wire.v1 import mesh_pb2, peer_pb2
@@ -144,11 +143,6 @@ class OwnedJob:
     @property
     def model_name(self) -> str:
         """The model's name as users see it: never a path, and not a root hash once the model's own name is known."""
-        return listed_name(self.published_name)
-
-    @property
-    def published_name(self) -> str:
-        """The model's name in gossip. A GGUF file's keeps its suffix, by which peers of release 0.2 find the job."""
         return self.plan.model.name if self.plan is not None and root_of(self.model) else shown(self.model)
 
     @property

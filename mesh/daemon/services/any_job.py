@@ -25,7 +25,6 @@ from mesh.daemon.owner.training.run import TrainingRun
 from mesh.daemon.services.search import LOST, NotForwarded, OwnerSearch
 from mesh.daemon.trust.guard import Caller, user_of
 from mesh.errors import MeshError, RequestError
-from mesh.names.forms import listed_name
 from mesh.rpc.channel import CANCEL_S, PLAN_S, PUBLISH_S, Connection
 from mesh.rpc.client_bridge import ReplyStream, unary
 from mesh.rpc.credentials import Credentials
@@ -50,7 +49,7 @@ class JobLocation(NamedTuple):
     job: str
     #: The names that the submitter chose, then the model's name.
     names: tuple[str, ...]
-    #: The model as it was submitted, or the `OwnedJob.published_name` of another peer's job.
+    #: The model as it was submitted; known only for this peer's own jobs.
     path: str
     state: str
     #: Whether this peer owns the job.
@@ -154,10 +153,7 @@ class AnyJob:
             if entry.get("workload"):
                 continue
             listed = entry.get("names")
-            names = (
-                *(listed if isinstance(listed, list) else ())[:MAX_NAMES],
-                listed_name(str(entry.get("model", ""))),
-            )
+            names = (*(listed if isinstance(listed, list) else ())[:MAX_NAMES], entry.get("model", ""))
             mine = entry.get("user") == user.name
             is_account = caller.kind == "local" and self._has_identity
             usable = self._account_may_use(user.name, entry) if is_account else mine or user.administrator
@@ -166,7 +162,7 @@ class AnyJob:
             yield JobLocation(
                 job_id,
                 tuple(map(str, names)),
-                str(entry.get("model", "")),
+                "",
                 state,
                 False,
                 mine,
@@ -399,7 +395,7 @@ def status_from_gossip(job: str, owner: str, entry: Mapping[str, Any]) -> mesh_p
     return mesh_pb2.JobStatus(
         job=job,
         owner=owner,
-        model=listed_name(str(entry.get("model", ""))),
+        model=str(entry.get("model", "")),
         state=str(entry.get("state", "")),
         epoch=counter,
         submitter=str(entry.get("user", "")),

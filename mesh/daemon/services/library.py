@@ -80,7 +80,7 @@ class Library:
         self._download = download
 
     async def stored(self) -> dict[str, StoredModel]:
-        """The models that any site holds, by name."""
+        """The models that any site holds, by `listed_name`."""
         local = self._weights.local
         sizes = {name: each.size_bytes for name, each in local.found.items()}
         for row in (row for site in local.holdings() for row in site["models"]):
@@ -94,7 +94,7 @@ class Library:
         """The details of a listed model. They are empty if its headers cannot be had in `HEADERS_S`."""
         user = user_of(caller, self._view.site)
         with trio.move_on_after(HEADERS_S), suppress(MeshError):
-            if path := self._own_paths().get(name):
+            if path := self._own_paths().get(listed_name(name)):
                 for place in await on_disk(name, partial(places, path)):
                     return await self._read_details(place)
             if held := (await self._directory.held(user)).get(name):
@@ -141,7 +141,7 @@ class Library:
             raise NotAllowed(f"only an administrator may pull a model to {site}: `mesh submit {name:.200}` serves it")
         model = await self._directory.resolve(name, user)
         if not (repository_of(model) and self._weights.hub_models.online):
-            if listed_name(model) in await self._directory.held(user):
+            if listed_name(model) in map(listed_name, await self._directory.held(user)):
                 return
             why = f"{site} is offline or has a folder of `models`" if repository_of(model) else "it is not at the hub"
             raise ModelError(f"{listed_name(model):.200} cannot be pulled: {why}")

@@ -83,9 +83,11 @@ class ModelDirectory:
             await self._scan()
 
     async def held(self, user: User) -> dict[str, str]:
-        """The models that some site holds and that the user may submit here: what to submit, by listed name."""
+        """The models that some site holds and that the user may submit here: what to submit, by its job's name."""
         resolver = await self._resolver(user)
-        names = [each.name for each in (*resolver.held, *resolver.trusted)]
+        files = self._weights.local.files()
+        own = {each.name: _job_name(each.name, files) for each in resolver.held}
+        names = [*own.values(), *(each.target for each in resolver.trusted if each.name not in own)]
         if self._models is not None:
             folders = await on_disk(str(self._models), partial(models_below, self._models))
             names += [folder.name for folder in folders]
@@ -94,8 +96,8 @@ class ModelDirectory:
             at_hub = (row["name"] for site in sites for row in site["models"] if repository_of(row["name"]))
             names += filter(_is_plain, at_hub)
         paths = self._aliases.items() if self._may_name_paths(user) else ()
-        aliases = {listed_name(shown(target)): alias for alias, target in paths if is_path(target)}
-        return aliases | {listed_name(name): name for name in names}
+        aliases = {shown(target): alias for alias, target in paths if is_path(target)}
+        return aliases | {name: name for name in names}
 
     def may_stand_in(self, name: str) -> bool:
         """Whether a held model may answer for a Hugging Face id that ends with its name.
@@ -104,7 +106,7 @@ class ModelDirectory:
         """
         names, local = self._weights.names, self._weights.local
         sites = [site for site, _ in names.elsewhere(name)]
-        is_here = name in (*local.found, *local.opened.values())
+        is_here = without_gguf(name) in (*local.found, *local.opened.values())
         return is_here or not sites or any(names.trusts(site, is_exact=False) for site in sites)
 
     async def resolve(self, typed: str, user: User) -> str:
@@ -165,12 +167,12 @@ class ModelDirectory:
             return typed
         except ModelError as error:
             raise JobNotFound(str(error)) from None
-        return typed if model == typed else listed_name(shown(model))
+        return typed if model == typed else shown(model)
 
     async def describe(self) -> dict[str, Any]:
         """The document of `Mesh.Models`: what each site holds, this one first, and the operator's aliases."""
         await self._scan()
-        aliases = {alias: listed_name(shown(target)) for alias, target in self._aliases.items()}
+        aliases = {alias: shown(target) for alias, target in self._aliases.items()}
         return {"sites": self._weights.local.holdings(), "aliases": aliases, "hub": self._models is None}
 
     async def remove(self, typed: str, user: User) -> dict[str, Any]:
@@ -288,7 +290,10 @@ class ModelDirectory:
         ]
         served = [each._replace(target=self._spelt_once(each.target)) for each in served]
         held = [KnownModel(name, name) for name in (*local.hub, *self._weights.published)]
-        held += [KnownModel(name, f"{name}.gguf") for name in local.found if name not in self._weights.published]
+        files, elsewhere = local.files(), local.files_elsewhere()
+        held += [
+            KnownModel(name, _job_name(name, files)) for name in local.found if name not in self._weights.published
+        ]
         for path, name in (
             *local.opened.items(),
             *((row["path"], row["name"]) for row in local.rows if not row["cached"]),
@@ -298,7 +303,7 @@ class ModelDirectory:
             elif self._models is None and user.administrator and name not in (*self._weights.published, *local.found):
                 held.append(KnownModel(name, path))
         names = {row["name"] for site in local.holdings()[1:] for row in site["models"]}
-        remote = [KnownModel(name, name) for name in sorted(names) if _is_plain(name)]
+        remote = [KnownModel(name, _job_name(name, elsewhere)) for name in sorted(names) if _is_plain(name)]
         sites = (site for site in local.holdings()[1:] if self._weights.names.trusts(site["site"]))
         sent = {row["name"] for site in sites for row in site["models"] if row["whole"] and not row.get("hub")}
         trusted, endpoint = [each for each in remote if each.name in sent], os.environ.get("HF_ENDPOINT", "")
@@ -307,7 +312,9 @@ class ModelDirectory:
     def _spelt_once(self, model: str) -> str:
         """A found file's name in place of its path, so that jobs of both spellings count as one model."""
         found = self._weights.local.found.get(name := listed_name(model))
-        return f"{name}.gguf" if found is not None and model in (name, found.path) else model
+        if found is None or model not in (name, found.path):
+            return model
+        return name if found.is_blob else f"{name}.gguf"
 
     def _resolve(self, resolver: NameResolver, typed: str, user: User) -> str:
         """Do the blocking part of resolving a typed model name, which reads the disk. Called by `resolve`."""
@@ -315,7 +322,7 @@ class ModelDirectory:
         held = [_as_submitted(each) for each in resolver.held if not is_path(each.target) or there(each.target)]
         held += [KnownModel(name, name) for name in _entries(self._models) if listed_name(name) not in found]
         # Another site's name must not lead to a file of this one.
-        remote = [each for each in resolver.remote if not self._is_file_here(each.name, user)]
+        remote = [each for each in resolver.remote if not self._is_file_here(each.target, user)]
         trusted = [each for each in resolver.trusted if each in remote]
         return replace(resolver, held=held, remote=remote, trusted=trusted).resolve(typed)
 
@@ -333,6 +340,11 @@ class ModelDirectory:
         if self._models is None:
             return user.administrator and there(name)
         return ".." not in name and not is_path(name) and there(str(self._models / name))
+
+
+def _job_name(name: str, files: set[str]) -> str:
+    """What a held model's job is called: one of the `files` has its suffix, as when its path is submitted."""
+    return f"{name}.gguf" if name in files and not repository_of(name) else name
 
 
 def _unshortened(model: str, name: str) -> set[str]:

@@ -1,10 +1,10 @@
 """Builds and parses the gossip entry "held", in which a site lists the models that it holds.
 
     {"models": [{"root", "name", "layers": [[start, end]...], "whole", "bytes", "total", "cached"}...],
-     "cache": {"used", "limit"}, "hub": [[name, bytes]...]}
+     "cache": {"used", "limit"}, "hub": [[name, bytes]...], "files": [index...]}
 
 `root` is empty for files that have not been hashed yet. `total` is 0 if unknown. `hub` lists the models in the site's
-Hugging Face cache, if there are any.
+Hugging Face cache, if there are any. `files` has the indices of the models that are a file NAME.gguf.
 """
 
 from __future__ import annotations
@@ -73,6 +73,14 @@ def read_hub(entry: Any) -> dict[str, int]:
             if isinstance(name, str) and len(name) <= _MAX_HUB_NAME:
                 found[name] = _bytes(size)
     return found
+
+
+def read_files(entry: Any) -> set[str]:
+    """The names of a site's models that are a file NAME.gguf, from its gossip entry. Empty if that is invalid."""
+    try:
+        return {str(entry["models"][index]["name"]) for index in entry["files"][:MAX_HELD]}
+    except (LookupError, TypeError):
+        return set()
 
 
 def given_bytes(value: Any) -> bytes:

@@ -17,6 +17,7 @@ from mesh.daemon.host.weights.holdings import (
     of_folder,
     of_hub,
     of_store,
+    read_files,
     size_of,
 )
 from mesh.daemon.host.weights.withheld import effective, fits, unmatched
@@ -83,6 +84,16 @@ class LocalModels:
             if site != self.site and self.alive(site)
         ]
         return [described(self.site, self._announcement()), *others]
+
+    def files(self) -> set[str]:
+        """The names of this site's models that are a file NAME.gguf."""
+        opened = (*self.opened.items(), *((row["path"], row["name"]) for row in self.rows if not row["cached"]))
+        names = {name for path, name in opened if name not in self.found and f"{name}.gguf" in _paths_of(path)}
+        return names | {name for name, found in self.found.items() if not found.is_blob}
+
+    def files_elsewhere(self) -> set[str]:
+        """The `files` of the other sites."""
+        return {name for site, entry in self._held().items() if site != self.site for name in read_files(entry)}
 
     def store_changed(self, rows: list[dict[str, Any]], cache: dict[str, int]) -> None:
         """Record the store's latest list of models and its cache usage, and publish them."""
@@ -152,7 +163,9 @@ class LocalModels:
             if len(announced) < MAX_HELD and name not in named and not self.withheld(name, found.path):
                 announced.append(of_folder(name, found.size_bytes))
         hub = [[name, size] for name, size in self.hub.items() if not self.withheld(name, name)]
-        return {"models": announced, "cache": self._cache, **({"hub": of_hub(hub)} if hub else {})}
+        files = self.files()
+        more = {"hub": of_hub(hub), "files": [index for index, row in enumerate(announced) if row["name"] in files]}
+        return {"models": announced, "cache": self._cache, **{key: value for key, value in more.items() if value}}
 
 
 @lru_cache(maxsize=4096)

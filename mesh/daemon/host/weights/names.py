@@ -103,7 +103,7 @@ class ModelNames:
 
     def elsewhere(self, model: str) -> list[tuple[str, dict[str, Any]]]:
         """The other sites that hold a model of this name, each with its description of that model."""
-        names = (model, model.removesuffix(f"@{MAIN}"), Path(model).name)
+        names = (model, model.removesuffix(f"@{MAIN}"), without_gguf(model), Path(model).name)
         others = [each for each in self._holdings() if each["site"] != self._site]
         return [(each["site"], row) for each in others for row in each["models"] if row["name"] in names]
 
@@ -127,21 +127,21 @@ class ModelNames:
         wanted = root_of(model) or self._published.root(model)
         if wanted is not None:
             return wanted, next((row["name"] for _, row in announced if has_root(row, wanted)), "model")
-        names = (model, model.removesuffix(f"@{MAIN}"), Path(model).name)
+        names = (model, model.removesuffix(f"@{MAIN}"), without_gguf(model), Path(model).name)
         sites: dict[bytes, str] = {}
         for site, row in announced:
             if row["name"] in names and (row["root"] not in sites or self.trusts(site)):
                 sites[row["root"]] = site
         # A copy that release 0.2 hashed is not a second model of that name.
         former = {row.get("former_root") for site, row in announced if row["name"] in names and self.trusts(site)}
-        exact = {row["root"] for _, row in announced if row["name"] in names[:2] and not is_path(model)}
+        exact = {row["root"] for _, row in announced if row["name"] in names[:-1] and not is_path(model)}
         trusted = [
             root
             for root, site in sites.items()
             if self.trusts(site, is_exact=root in exact) and root.hex() not in former
         ]
         if len(trusted) == 1:
-            return trusted[0], model if parse(model) else Path(model).name
+            return trusted[0], model if parse(model) else without_gguf(Path(model).name)
         if not sites:
             raise ModelError(self._without_root(model) or missing)
         which = ", ".join(f"that of {site} is root:{root.hex()}" for root, site in list(sites.items())[:_NAMED])

@@ -31,7 +31,6 @@ from mesh.daemon.owner.restart.store import MAX_TOMBSTONES, JobStore
 from mesh.daemon.owner.restart.stored import StoredJob
 from mesh.daemon.owner.succession.successor import Adopt
 from mesh.errors import MeshError
-from mesh.names.forms import listed_name
 from mesh.protocol.job_states import JobState
 
 logger = logging.getLogger(__name__)
@@ -312,7 +311,7 @@ class JobKeeper:
     def _is_only(self, job: OwnedJob) -> bool:
         """Whether this job is the only one in the mesh that serves a model of its name."""
         names = {each.job.id: each.job.model_name for each in self._registry if not each.job.ended}
-        names |= {other: listed_name(str(entry.get("model"))) for other, (_, entry) in self._claimed().items()}
+        names |= {other: str(entry.get("model")) for other, (_, entry) in self._claimed().items()}
         ending = job.model_name[-_NAME_END:]
         return not any(other != job.id and name[-_NAME_END:] == ending for other, name in names.items())
 
