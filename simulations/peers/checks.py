@@ -227,6 +227,8 @@ def owners_are_lost_before_they_are_succeeded(simulation: CheckedRun) -> Iterato
     for site in simulation.sites.values():
         for coordinator in site.registry or ():
             job, former = coordinator.job, simulation.owners.get(coordinator.job.id)
+            if job.dormant and former is not None and former[1].provisional and former[1].yielded:
+                del simulation.owners[job.id]  # a site that had reached nobody has left the job to its restarted owner
             if job.dormant or (site.name, site.starts, job.id) in simulation.owned:
                 continue
             simulation.owned.add((site.name, site.starts, job.id))
