@@ -38,6 +38,8 @@ FOUND = {
     "a site follows two owners, and takes over from both": 40100,
     "a poison request outlasts two restarts of owners": 50038,
     "a worker is killed under a bystander of a poison request": 50117,
+    "a provisional owner yields to a restarted one, which then plans": 66818,
+    "a request is abandoned and asked again while its ring connects": 69738,
     "thirty clients come back for their buffered answers": 50340,
     "a site owns a job again while its former replica lives": 60204,
     "a stage gains layers and loses some of them before it resumes": 61113,

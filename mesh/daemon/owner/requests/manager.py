@@ -102,6 +102,8 @@ class RequestManager:
         self._left: list[tuple[float, Request]] = []
         #: The requests that `begin_epoch` started.
         self._begun: list[tuple[Request, peer_pb2.StartRequest]] = []
+        #: The names of ended requests that the workers may still compute in this epoch.
+        self._unstopped: set[str] = set()
         #: Whether the quarantine keeps an admitted request from starting.
         self._held_back = False
         self._changed, self._token, self._start_due = trio.Event(), trio.Event(), trio.Event()
@@ -464,7 +466,7 @@ class RequestManager:
         for request in self.live:
             request.started_with = None
             request.progress_at = trio.current_time()
-        self._begun, self._left = [], []
+        self._begun, self._left, self._unstopped = [], [], set()
         self._refuse_unsupported()
         tokens_left = AT_ONCE_TOKENS
         for request in startable(self.live, new_epoch=True)[:AT_ONCE]:
@@ -562,6 +564,8 @@ class RequestManager:
             if len(request.tokens) != request.started_with:
                 break
             try:
+                if request.name in self._unstopped:
+                    await self._send_stop(request.name)
                 await self._view.peer(rank0.site).start_request(message)
                 break
             except RequestError as error:
@@ -579,18 +583,23 @@ class RequestManager:
 
     async def _stop(self, request: Request) -> None:
         """Free a request's KV cache at the workers, unless the workers have already freed it."""
-        started = request.started_with is not None and not request.ended_by_worker
-        if not started or self.handed_over or self._job.plan is None or not self.ready:
+        if request.started_with is None or request.ended_by_worker or self.handed_over:
             return
-        rank0 = self._job.plan.stages[0].rank0
-        message = peer_pb2.StopRequest(
-            job=self._job.id, epoch=wire_epoch(self._job.epoch), device=rank0.device, request=request.name
+        self._unstopped.add(request.name)
+        if self.ready:
+            with trio.move_on_after(STOP_DEADLINE_S, shield=True):
+                try:
+                    await self._send_stop(request.name)
+                except MeshError:
+                    pass  # the worker is gone, and with it what it held
+
+    async def _send_stop(self, name: str) -> None:
+        rank0 = self._plan.stages[0].rank0
+        epoch = wire_epoch(self._job.epoch)
+        await self._view.peer(rank0.site).stop_request(
+            peer_pb2.StopRequest(job=self._job.id, epoch=epoch, device=rank0.device, request=name)
         )
-        with trio.move_on_after(STOP_DEADLINE_S, shield=True):
-            try:
-                await self._view.peer(rank0.site).stop_request(message)
-            except MeshError:
-                pass  # the worker is gone, and with it what it held
+        self._unstopped.discard(name)
 
 
 def _more_context(context: int, longest: int) -> str:
