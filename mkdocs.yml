@@ -33,49 +33,48 @@ plugins:
             heading_level: 3
 nav:
   - Ten minutes: index.md
-  - Using:
-      - Jobs: jobs.md
-      - Strategies: strategies.md
-      - Constraints: constraints.md
-      - Models: models.md
-      - Names of models: names.md
-      - The Hugging Face hub: hub.md
-      - HTTP API: api.md
-      - Images: images.md
-      - Python: python.md
-      - Tasks: tasks.md
-      - Training: training.md
-      - Training through a pipeline: training-pipeline.md
-  - Operating:
-      - Operations: operations.md
-      - Configuration: configuration.md
-      - Networks: networks.md
-      - RDMA: rdma.md
-      - Hardware: hardware.md
-      - Devices: devices.md
-      - llama.cpp on GPUs: llama-cpp.md
-      - How models reach sites: weights.md
-      - Sharing with friends: sharing.md
-      - Keep long prompts cached: prefix-cache.md
-      - Users and quotas: users.md
-      - When a site is lost: failover.md
-      - Upgrading: upgrading.md
-  - Security:
-      - Threat model: security.md
-      - Identity and encryption: security-identity.md
-      - Who may do what: security-access.md
-      - Models and weights: security-models.md
-      - Users' code: security-code.md
-      - Tested attacks: security-tests.md
-  - Internals:
-      - Architecture: architecture.md
-      - Gossip: design-gossip.md
-      - Transport and weights: design-transport.md
-      - Sites behind NAT: design-nat.md
-      - The planner: design-planner.md
-      - Inference: design-inference.md
-      - Recovery: design-recovery.md
-      - Tasks, training and cluster nodes: design-workloads.md
-      - Contributing: contributing.md
+  - Guide:
+      - guide/run-a-model.md
+      - guide/use-your-gpu.md
+      - guide/use-your-tools.md
+      - guide/connect-sites.md
+      - guide/sharing.md
+      - guide/faster.md
+      - guide/keep-it-running.md
+      - guide/run-tasks.md
+      - guide/train.md
+  - Reference:
+      - reference/commands.md
+      - reference/configuration.md
+      - reference/constraints.md
+      - reference/api.md
+      - reference/python.md
+      - reference/metrics.md
+      - reference/jobs.md
+      - reference/models.md
+      - reference/model-files.md
+      - reference/drafts.md
+      - reference/failover.md
+      - reference/hardware.md
+      - reference/networks.md
+      - reference/clusters.md
+      - reference/deployment.md
+      - reference/upgrading.md
+      - reference/tasks.md
+      - reference/training.md
+      - reference/security.md
+      - reference/tested-attacks.md
+  - Design:
+      - design/architecture.md
+      - design/gossip.md
+      - design/transport.md
+      - design/nat.md
+      - design/identity.md
+      - design/planner.md
+      - design/inference.md
+      - design/recovery.md
+      - design/workloads.md
+      - design/alternatives.md
   - Benchmarks: benchmarks.md
   - Known limitations: limitations.md
+  - Contributing: contributing.md

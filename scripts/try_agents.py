@@ -3,7 +3,8 @@
     npm install --prefix /tmp/agents @anthropic-ai/claude-code @openai/codex opencode-ai
     unshare -rn sh -c 'ip link set lo up && python scripts/try_agents.py /tmp/agents/node_modules/.bin'
 
-`unshare` (Linux) leaves the agents no network but loopback. Each gets an empty home and the settings of docs/api.md.
+`unshare` (Linux) leaves the agents no network but loopback. Each gets an empty home and the settings of
+docs/guide/use-your-tools.md.
 The model reasons, has the agent's shell print a file, and repeats the word that the tool's result shows. It writes
 Qwen3.5's format, under a template that allows one system message. Exits with 1 if an agent does not print that word.
 """

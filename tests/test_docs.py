@@ -1,12 +1,13 @@
 """What the pages tell people to type works: every command, every piece of Python, every configuration.
 
-Each page is walked in its own empty folder, with addresses mapped to free ports. `mesh up` starts a real peer that
-lives until the page ends; other commands of a block run as one shell script; Python runs as a script of its own. `make`
-targets, `mesh demo` and drills are only checked to exist: CI runs some beside the tests. A block that must not run says
-why, as in "```sh skip=needs two machines".
+A page that has `mesh up` is walked in its own empty folder, with addresses mapped to free ports. Its real peers live
+until it ends. All other pages share the two sites that the guide's "Connect sites" starts. Other commands of a block
+run as one shell script; Python runs as a script of its own. `make` targets, `mesh demo` and drills are only checked to
+exist: CI runs some beside the tests. A block that must not run says why, as in "```sh skip=needs two machines".
 """
 
 import contextlib
+import dataclasses
 import itertools
 import json
 import os
@@ -20,11 +21,15 @@ from pathlib import Path
 import pytest
 
 from mesh.common.address import DEFAULT_HTTP
-from mesh.config import load
+from mesh.config import PeerConfig, load
 from simulations.processes import free_ports
+from topology.constraints import Constraints
 
 ROOT = Path(__file__).resolve().parent.parent
-PAGES = sorted([ROOT / "README.md", *(ROOT / "docs").glob("*.md")])
+DOCS, README = ROOT / "docs", ROOT / "README.md"
+PAGES = sorted([README, *DOCS.rglob("*.md")])
+#: The page whose two sites the pages without peers of their own go on with.
+TWO_SITES = DOCS / "guide" / "connect-sites.md"
 FENCE = re.compile(r"^```(?P<info>[^\n]*)\n(?P<body>.*?)^```$", re.MULTILINE | re.DOTALL)
 ADDRESS = re.compile(r"127\.0\.0\.1:(\d+)")
 LINK = re.compile(r"\]\((?!https?://)([^)#]*)(?:#([^)]*))?\)")
@@ -33,16 +38,27 @@ HEADING = re.compile(r"^#+ (.*)$", re.MULTILINE)
 PLACE = re.compile(r"`((?:benchmarks|docs|mesh|proto|scripts|simulations|tests|topology|transport)/[^`\s]*)`")
 DEFAULT_PORT = "7700"
 HUB_ID, FOLDER = "HuggingFaceTB/SmolLM2-135M-Instruct", ".models/SmolLM2-135M-Instruct"
+#: A mirror of the hub may have no GGUF repositories, so the file that `make setup` converts stands in.
+GGUF_NAME, GGUF_FILE = "smollm2:135m-q4_K_M", ".models/SmolLM2-135M-Instruct.Q4_1.gguf"
 #: CI has the pages' model fetched from the hub, as a newcomer does. Elsewhere tests need no network.
 FROM_HUB = os.environ.get("ISTHMUS_TEST_HUB") == "1"
 #: The pages whose peers find and calibrate their devices. That takes each peer seconds, so the others are given speeds.
-AS_FOR_A_NEWCOMER = ("README.md", "index.md")
+AS_FOR_A_NEWCOMER = (README, DOCS / "index.md")
 SPEEDS = "flops=50e9,bandwidth=10e9"
 UP_TIMEOUT_S = 600.0
 COMMAND_TIMEOUT_S = 600.0
 LEAVE_TIMEOUT_S = 30.0
 #: Languages of blocks that are shown, not run.
 SHOWN = {"text", "json", "toml", "yaml"}
+END_JOBS = """
+import mesh
+from mesh.protocol.job_states import ENDED
+
+with mesh.connect() as client:
+    for job in client.jobs():
+        if job.state not in ENDED:
+            client.job(job.id).cancel()
+"""
 
 
 def blocks(page):
@@ -50,6 +66,19 @@ def blocks(page):
     for match in FENCE.finditer(page.read_text()):
         language, _, rest = match["info"].partition(" ")
         yield language, rest.removeprefix("skip=") if rest.startswith("skip") else None, match["body"]
+
+
+def typed(page):
+    """(language, body) of each block that is run."""
+    return [(language, body) for language, skipped, body in blocks(page) if language not in SHOWN and skipped is None]
+
+
+def starts_peers(body):
+    return re.search(r"^mesh up\b", body, re.MULTILINE) is not None
+
+
+def name_of(page):
+    return str(page.relative_to(ROOT)).removeprefix("docs/")
 
 
 class Reader:
@@ -71,6 +100,7 @@ class Reader:
         }
 
     def mapped(self, text):
+        text = text.replace(GGUF_NAME, GGUF_FILE)
         if not FROM_HUB:
             text = text.replace(HUB_ID, FOLDER)
 
@@ -81,6 +111,9 @@ class Reader:
             return f"127.0.0.1:{self.ports[number]}"
 
         return ADDRESS.sub(port, text)
+
+    def type(self, language, body):
+        {"sh": self.shell, "python": self.python}[language](body)
 
     def shell(self, body):
         script = []
@@ -126,6 +159,10 @@ class Reader:
         )  # fmt: skip
         assert result.returncode == 0, f"{command}\n{result.stdout}\n{result.stderr}"
 
+    def end_jobs(self):
+        """Leave the sites empty for the next page."""
+        self.python(END_JOBS)
+
     def close(self):
         """Every peer leaves when it is told to, with exit code 0."""
         codes = []
@@ -141,38 +178,62 @@ class Reader:
         assert codes == [0] * len(codes)
 
 
-@pytest.fixture
-def reader(tmp_path, page):
-    reader = Reader(tmp_path, calibrates=page.name in AS_FOR_A_NEWCOMER)
-    with contextlib.closing(reader):
+@pytest.fixture(scope="module")
+def two_sites(tmp_path_factory):
+    with contextlib.closing(Reader(tmp_path_factory.mktemp("two-sites"), calibrates=False)) as reader:
+        (start,) = (body for _, body in typed(TWO_SITES) if starts_peers(body))
+        reader.shell(start)
         yield reader
 
 
-def first_peers():
-    """The blocks that start the peers which other pages go on with: one alone, and two that know each other."""
-    shown = blocks(ROOT / "docs" / "operations.md")
-    return list(itertools.islice((body for _, skipped, body in shown if "mesh up" in body and not skipped), 2))
+OWN_PEERS = [
+    page for page in PAGES if page == README or (page != TWO_SITES and any(starts_peers(b) for _, b in typed(page)))
+]
 
 
 @pytest.mark.e2e
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_what_a_page_tells_to_type_works(page, reader):
-    todo = [block for block in blocks(page) if block[0] not in SHOWN]
-    typed = "".join(body for _, skipped, body in todo if skipped is None)
-    if "--peer 127.0.0.1:7701" in typed and "mesh up" not in typed:
-        for body in first_peers():
-            reader.shell(body)
-    needs_peer = any("mesh.submit(" in body for _, _, body in todo)
-    if needs_peer and not any(line.startswith("mesh up") for line in typed.splitlines()):
-        reader.up(["mesh", "up"])
-    for language, skipped, body in todo:
-        if skipped is None:
-            {"sh": reader.shell, "python": reader.python}[language](body)
+@pytest.mark.parametrize("page", OWN_PEERS, ids=name_of)
+def test_what_a_page_with_peers_of_its_own_tells_to_type_works(page, tmp_path):
+    with contextlib.closing(Reader(tmp_path, calibrates=page in AS_FOR_A_NEWCOMER)) as reader:
+        if page == README:  # `mesh run` starts no peer where MESH_PEER names one
+            reader.up(["mesh", "up"])
+        for language, body in typed(page):
+            reader.type(language, body)
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize("page", [page for page in PAGES if typed(page) and page not in OWN_PEERS], ids=name_of)
+def test_what_a_page_tells_to_type_works_with_the_two_sites(page, two_sites):
+    try:
+        for language, body in typed(page):
+            if not starts_peers(body):
+                two_sites.type(language, body)
+    finally:
+        two_sites.end_jobs()
+
+
+def test_the_generated_tables_are_current():
+    command = [sys.executable, ROOT / "scripts" / "generate_reference.py", "--check"]
+    checked = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
+    assert (checked.returncode, checked.stdout + checked.stderr) == (0, "")
+
+
+@pytest.mark.parametrize(
+    ("page", "keys"),
+    [
+        ("configuration.md", list(PeerConfig.model_fields)),
+        ("constraints.md", [field.name for field in dataclasses.fields(Constraints)]),
+    ],
+    ids=["configuration", "constraints"],
+)
+def test_the_reference_has_a_row_for_every_key(page, keys):
+    first_cells = " ".join(re.findall(r"^\| (`.*?) \|", (DOCS / "reference" / page).read_text(), re.MULTILINE))
+    assert [key for key in keys if f"`{key}`" not in first_cells] == []
 
 
 def test_the_first_tour_needs_both_of_its_sites(tmp_path):
     """Neither device has room for the model."""
-    sizes = re.findall(r"^mesh up .*memory=(\d+)MiB", (ROOT / "docs" / "index.md").read_text(), re.MULTILINE)
+    sizes = re.findall(r"^mesh up .*memory=(\d+)MiB", (DOCS / "index.md").read_text(), re.MULTILINE)
     speeds = {"flops": {"float32": 5e10, "bfloat16": 5e10}, "memory_bandwidth_bytes_per_s": 1e10}
     sites = [
         {"name": name, "devices": [{"name": "cpu0", "memory_bytes": int(size) << 20, **speeds}]}
@@ -191,17 +252,17 @@ def test_the_pages_build_as_a_site_without_a_warning(tmp_path):
     command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--quiet", "--site-dir", str(tmp_path)]
     built = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
     assert (built.returncode, built.stdout + built.stderr) == (0, "")
-    assert "min_latency" in (tmp_path / "python.html").read_text()
+    assert "unless_shared" in (tmp_path / "reference" / "python.html").read_text()  # only docstrings have it
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", PAGES, ids=name_of)
 def test_every_block_has_a_language_and_a_skipped_one_a_reason(page):
     for language, skipped, body in blocks(page):
         assert language in {"sh", "python", *SHOWN}, body
         assert skipped is None or len(skipped.split()) > 1, f"say why this block is not run:\n{body}"
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", PAGES, ids=name_of)
 def test_every_configuration_shown_is_accepted(page, tmp_path):
     for language, _, body in blocks(page):
         if language == "toml":
@@ -210,7 +271,7 @@ def test_every_configuration_shown_is_accepted(page, tmp_path):
             assert load({}, {}, path).site
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", [*PAGES, ROOT / "CHANGELOG.md"], ids=name_of)
 def test_every_link_between_pages_leads_somewhere(page):
     for name, anchor in LINK.findall(page.read_text()):
         target = page.parent / name if name else page
@@ -224,9 +285,9 @@ def anchors(page):
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in HEADING.findall(text)}
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", PAGES, ids=name_of)
 def test_every_file_that_a_page_names_exists(page):
-    """Also the test of each tried attack in security-tests.md."""
+    """Also the test of each tried attack in tested-attacks.md."""
     assert [place for place in PLACE.findall(page.read_text()) if not any(ROOT.glob(place))] == []
 
 
@@ -240,7 +301,7 @@ def test_nothing_tells_to_install_the_project_by_its_name():
 
 
 def test_every_tried_attack_names_what_tries_it_again():
-    page = (ROOT / "docs" / "security-tests.md").read_text()
+    page = (DOCS / "reference" / "tested-attacks.md").read_text()
     _, _, table = page.partition("| attacker | attempt | result | test |\n|---|")
     attacks = list(itertools.takewhile(lambda line: line.startswith("|"), table.splitlines()[1:]))
     assert attacks
@@ -250,7 +311,8 @@ def test_every_tried_attack_names_what_tries_it_again():
 
 def test_the_architecture_page_names_every_folder_of_modules_in_one_line():
     """It has a line of its own, or the line of the folder around it names it."""
-    lines = re.findall(r"^\| (`[^|]*/.*?`) \| (.*) \|$", (ROOT / "docs" / "architecture.md").read_text(), re.MULTILINE)
+    page = (DOCS / "design" / "architecture.md").read_text()
+    lines = re.findall(r"^\| (`[^|]*/.*?`) \| (.*) \|$", page, re.MULTILINE)
     listed = [(name.rstrip("/"), about) for names, about in lines for name in re.findall(r"`([^`]+)`", names)]
     about = dict(listed)
     assert len(about) == len(listed)

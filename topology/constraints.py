@@ -33,7 +33,7 @@
 | `disk_cache` | true or false | the prefix cache has a tier on the sites' disks; default true |
 | `rebalance` | true or false | a running job moves when another place has become clearly better; default true |
 | `recovery_timeout` | number > 0 | seconds to wait for capacity when no plan is left after a loss, before the job fails; by default a served model waits until it is stopped |
-| `draft` | a model, "auto" or "off" | a small model of the same tokenizer that drafts tokens beside the first stage, or the file of a draft head. "auto" (default): the model's own draft head, or one that the owner finds and that is predicted to pay, else only what the text repeats; "off": nothing |
+| `draft` | a model, "auto" or "off" | a small model of the same tokenizer that drafts tokens beside the first stage, or the file of a draft head. "auto" (default): the model's own draft head, or one that the owner finds and that is predicted to be faster, else only what the text repeats; "off": nothing |
 | `priority` | integer from -100 to 100 | a job may displace those of lower priority where nothing fits otherwise; default 0 |
 | `stages` | integer >= 1 | expert override: exactly so many pipeline stages |
 | `shards` | integer >= 1, or a list, one a stage | expert override: exactly so many tensor-parallel shards |

@@ -8,8 +8,8 @@ refused with the reason, or wrong. "batch" is the operator count of a decode ste
 stream; it is wrong if batching changes the logits. Each type runs in its own process with a deadline, so that a crash
 or a hang does not affect the others.
 
-"chat" is what `benchmarks.families.chats` finds with the family's own templates. The Markdown table says "yes" only
-where that works too.
+"chat" is what `benchmarks.families.chats` finds with the family's own templates. The Markdown table has a type in bold
+only where that works too.
 
 `--gguf` does the same for the architectures of the installed llama.cpp, as tiny GGUF files on its own backend.
 """
@@ -51,7 +51,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.families", description=__doc__.splitlines()[0])
     parser.add_argument("types", nargs="*", metavar="TYPE", help="all where none is named")
     parser.add_argument("--json", action="store_true", help="rows as JSON, one a line")
-    parser.add_argument("--markdown", action="store_true", help="the table of docs/models.md")
+    parser.add_argument("--markdown", action="store_true", help="the table of docs/reference/models.md")
     parser.add_argument("--gguf", action="store_true", help="llama.cpp's architectures, whole, in stages and in shards")
     options = parser.parse_args(arguments)
     layouts = (*LAYOUTS[:3], CHAT) if options.gguf else (*LAYOUTS, BATCH, CHAT)
@@ -79,25 +79,31 @@ def summary(rows: list[dict[str, Any]]) -> str:
 
 
 def markdown(rows: list[dict[str, Any]]) -> str:
-    """The rows as a Markdown table. A reason that several layouts share appears once."""
+    """The rows as a Markdown table, with one line for all types that have the same results and reasons.
+
+    A type whose chat works is bold, and followed by its templates. A reason that several layouts share appears once.
+    """
     titles = {"whole": "whole", "stages": "two stages", "shards": "two shards", "unequal": "1 : 3 shards"}
     layouts = [layout for layout in LAYOUTS if layout in rows[0]]
-    heads = [
-        "type",
-        *(titles[each] for each in layouts),
-        *(["16 streams"] if BATCH in rows[0] else []),
-        CHAT,
-        "why not",
-    ]
-    lines = [f"| {' | '.join(heads)} |", "|---" * len(heads) + "|"]
+    alike: dict[tuple[str, ...], list[str]] = {}
     for row in rows:
         found = [row[layout] for layout in layouts]
-        reasons = list(dict.fromkeys(each.partition(": ")[2] for each in found if each != EQUAL))
-        marks = ["yes" if each.startswith(EQUAL) and _chats(row) else each.partition(":")[0] for each in found]
-        marks += [row[BATCH].partition(":")[0]] if BATCH in row else []
-        marks.append(row[CHAT].removeprefix("yes: "))
-        lines.append(f"| {row['type']} | {' | '.join(marks)} | {'; '.join(reasons)} |")
+        if row.get(BATCH, "").startswith("wrong"):
+            found.append(f"wrong: batches are {row[BATCH]}")
+        reasons = "; ".join(dict.fromkeys(each.partition(": ")[2] for each in found if each != EQUAL))
+        marks = [row[layout].partition(":")[0] for layout in layouts]
+        alike.setdefault((*marks, reasons.replace(f"architecture {row['type']} ", "it ")), []).append(_named(row))
+    heads = ["types", *(titles[each] for each in layouts), "why not"]
+    lines = [f"| {' | '.join(heads)} |", "|---" * len(heads) + "|"]
+    lines += [f"| {', '.join(types)} | {' | '.join(results)} |" for results, types in sorted(alike.items())]
     return "\n".join(lines)
+
+
+def _named(row: dict[str, Any]) -> str:
+    """A type's name, with what the check of its chat found."""
+    if _chats(row):
+        return f"**{row['type']}** ({row[CHAT].removeprefix('yes: ')})"
+    return str(row["type"]) if row[CHAT] in {"", UNCHECKED} else f"{row['type']} (chat: {row[CHAT]})"
 
 
 def _chats(row: dict[str, Any]) -> bool:

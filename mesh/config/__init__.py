@@ -116,7 +116,7 @@ class PeerConfig(BaseSettings):
 
     model_config = SettingsConfigDict(env_prefix=PREFIX, extra="forbid", frozen=True, validate_default=True)
 
-    #: The site's name, unique in the mesh.
+    #: The site's name, unique in the mesh. The default is the machine's name.
     site: Name = Field(default_factory=default_site)
     #: Where gossip (UDP) and control (TCP) listen.
     listen: Bind = DEFAULT_ADDRESS
@@ -127,27 +127,29 @@ class PeerConfig(BaseSettings):
     join: Targets = ()
     #: Whether other sites can connect to this one. With "auto" a member is asked to try.
     inbound: Literal["auto", "on", "off"] = "auto"
-    #: An HTTP proxy for every connection to other sites.
+    #: An HTTP proxy for every connection to other sites: `http://HOST:PORT` or `http://USER:PASSWORD@HOST:PORT`.
     proxy: ProxyUrl = ""
-    #: The HTTP address for the web page, the OpenAI API and metrics.
+    #: The HTTP address for the dashboard, the APIs and metrics.
     http: Http = AUTO
-    #: The TLS certificate and key for the HTTP port, instead of the site's own.
+    #: The TLS certificate and key for the HTTP port, instead of the site's own. Read again when they change.
     http_certificate: MaybePlace = None
     http_key: MaybePlace = None
     #: If above 0, an HTTP request loads on demand a model that some site has, which stops after this many idle seconds.
     keep_alive: float = Field(default=300.0, ge=0.0, le=1e6)
-    #: How long a stopping peer keeps serving while jobs load their weights elsewhere. After that, the jobs treat the
-    #: site as lost and finish loading while their requests wait.
+    #: Seconds for which a stopping peer keeps serving while jobs load their weights elsewhere. After that, they treat
+    #: the site as lost and finish loading while their requests wait.
     move_s: float = Field(default=15.0, ge=0.0, le=1e6)
     #: Models that the mesh serves whenever this site is up.
     serve: ServedModels = ()
-    #: How long a served model waits after a restart for the sites that it had, before it goes on without them.
+    #: Seconds for which a served model waits after a restart for its former sites, before it goes on without them.
     restart_wait_s: float = Field(default=120.0, ge=0.0, le=1e6)
-    #: The range of all other TCP ports that other sites connect to; empty for any.
+    #: The range of all other TCP ports that other sites connect to, such as `7710-7799`; empty for any.
     worker_ports: Ports = ""
+    #: The folder for the identity, served jobs, calibration, cached weights and prefixes, and checkpoints.
     data_dir: Place = Field(default_factory=_default_data_dir)
+    #: The region that the constraint `regions` matches.
     region: Name = "default"
-    #: Latitude and longitude, for the map on the page. Plans do not use it.
+    #: Latitude and longitude, such as `52.4,4.9`, for the dashboard's map. Every member sees it; plans ignore it.
     location: Location = None
     #: Devices to use (`mesh.devices.spec`), instead of discovery; "none" for a site that only relays and coordinates.
     device: Devices = ()
@@ -155,13 +157,14 @@ class PeerConfig(BaseSettings):
     cut: Targets = ()
     #: For drills: round-trip times in milliseconds that are added on the way to other peers, by their address.
     emulate: Delays = {}
+    #: The backend of channels. "auto" is TCP, or the faster one where near ends both have accelerators or RDMA.
     transport: Literal["auto", "tcp", "ucx"] = "auto"
     #: Whether short bursts may measure the bandwidth of this site's links.
     probes: bool = True
     #: What to import before there is a job. "auto" is what GGUF models need. True adds torch and transformers, which
     #: take 400 MB and let the first job in PyTorch start 7 s earlier.
     preload: bool | Literal["auto"] = "auto"
-    #: The bandwidth that this peer may relay for sites that cannot reach each other; 0 disables relaying.
+    #: The Mbit/s that this peer may relay for sites that cannot reach each other; 0 disables relaying.
     relay_mbps: float = Field(default=1000.0, ge=0.0, le=1e6)
     #: Whether a peer that listens beyond loopback announces itself in its local networks, and looks for members there.
     mdns: bool = True
@@ -188,10 +191,11 @@ class PeerConfig(BaseSettings):
     trust_texts: MaybeSitePatterns = None
     #: The disk limit for weights fetched from other sites; empty for half of the free space.
     weights_cache: Size = ""
-    #: The disk space for the prefix cache, or "off", and for how many days an unused entry stays.
+    #: The disk space for the prefix cache, or "off"; empty for a quarter of the free space, and at most 32 GiB.
     prefix_cache: SizeOrOff = ""
+    #: For how many days an unused entry of the prefix cache stays.
     prefix_cache_days: float = Field(default=7.0, gt=0.0, le=1e5)
-    #: The maximum rate, in bytes per second, at which this site sends weights to others; empty for no limit.
+    #: The maximum rate, such as `50MB/s`, at which this site sends weights to others; empty for no limit.
     weights_rate: Rate = ""
     #: The share of each device's memory that is kept free for recovery from the loss of another site.
     reserve: float = Field(default=0.2, ge=0.0, lt=1.0)

@@ -1,7 +1,7 @@
 """Decides whether a model is supported from config.json alone, so a rejection takes milliseconds and imports no torch.
 
 Supported are the causal decoders of the installed transformers that can decode incrementally, and some encoders.
-`docs/models.md` lists the results for each family: which can be split by layers across devices, and which also support
+`docs/reference/models.md` lists which families can be split by layers across devices, and which also support
 tensor parallelism.
 """
 

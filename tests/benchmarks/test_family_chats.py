@@ -13,13 +13,21 @@ TEMPLATE = (
 )
 
 
-def test_yes_needs_equal_tokens_and_a_chat_that_works():
+def test_only_a_type_whose_chat_works_is_bold():
     row = {"type": "t", "whole": "equal", "stages": "refused: why"}
     lines = markdown([{**row, "chat": chat} for chat in ("yes: Qwen3", "not checked", "no: marks")]).splitlines()
+    assert lines[2:] == ["| **t** (Qwen3), t, t (chat: no: marks) | equal | refused | why |"]
+
+
+def test_types_share_a_line_only_if_their_results_and_reasons_are_the_same():
+    row = {"whole": "equal", "stages": "equal", "batch": "1.05", "chat": "not checked"}
+    others = {"c": {"stages": "refused: why"}, "d": {"stages": "refused: other"}, "e": {"batch": "wrong: logits"}}
+    lines = markdown([{**row, "type": name, **others.get(name, {})} for name in "abcde"]).splitlines()
     assert lines[2:] == [
-        "| t | yes | refused | Qwen3 | why |",
-        "| t | equal | refused | not checked | why |",
-        "| t | equal | refused | no: marks | why |",
+        "| a, b | equal | equal |  |",
+        "| e | equal | equal | batches are wrong: logits |",
+        "| d | equal | refused | other |",
+        "| c | equal | refused | why |",
     ]
 
 

@@ -127,7 +127,7 @@ class Namespace:
 @pytest.fixture
 def role():
     """The documentation's."""
-    text = Path(__file__).parents[2].joinpath("docs/operations.md").read_text()
+    text = Path(__file__).parents[2].joinpath("docs/reference/deployment.md").read_text()
     (found,) = map(yaml.safe_load, re.findall(r"```yaml\n(.*?kind: Role\n.*?)```", text, re.DOTALL))
     return found
 

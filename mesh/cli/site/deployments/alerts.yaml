@@ -65,7 +65,7 @@ groups:
     labels:
       severity: critical
     annotations:
-      summary: '{{ $labels.site }} gets gossip that its sender has not signed. Somebody may have a key: see docs/security.md'
+      summary: '{{ $labels.site }} gets gossip that its sender has not signed. Somebody may have a key: see docs/reference/security.md'
   - alert: IsthmusCertificateExpires
     expr: isthmus_certificate_expiry_timestamp_seconds - time() < 60 * 86400
     for: 1h

@@ -1,0 +1,136 @@
+"""Writes the tables of docs/reference that come from the code: `python scripts/generate_reference.py`.
+
+A page marks each table's place with `<!-- generated: NAME -->` and `<!-- end -->`. To change a table, change its
+source: a command's docstring, the `#:` comment of a key of `PeerConfig`, the docstring of `topology.constraints`, or a
+metric's help. With `--check` nothing is written, and the exit code is 1 if a page is out of date.
+"""
+
+from __future__ import annotations
+
+import argparse
+import inspect
+import json
+import re
+import sys
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, Final, Literal, cast, get_args, get_origin
+
+import typer.main
+
+import topology.constraints
+from mesh.cli.app import application
+from mesh.cli.verbs import SECTIONS, SYNONYMS
+from mesh.config import PeerConfig
+from mesh.daemon.http.monitoring.metrics import Observer, build_registry
+
+REFERENCE: Final = Path(__file__).resolve().parent.parent / "docs" / "reference"
+_PLACE: Final = re.compile(r"(<!-- generated: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
+#: A pointer to a module, which helps a reader of the source only.
+_MODULE: Final = re.compile(r"(?:[;:,] see | \()`(?:mesh|topology)(?:\.\w+)+`\)?")
+#: Options that nearly every command has, and that the page explains once.
+_COMMON: Final = ("--peer", "--debug", "--help")
+
+
+def commands() -> str:
+    """Each command with its arguments, the first sentence of its help and its options, by section of `mesh --help`."""
+    every = cast("Any", typer.main.get_command(application())).commands
+    return "\n\n".join(
+        f"## {title}\n\n"
+        + _table(
+            ["command", "what it does", "options"],
+            (row for verb in verbs if verb not in SYNONYMS for row in _command(f"mesh {verb}", every[verb])),
+        )
+        for title, verbs in SECTIONS.items()
+    )
+
+
+def _command(name: str, command: Any) -> Iterator[list[str]]:
+    if within := getattr(command, "commands", None):
+        for verb, each in within.items():
+            yield from _command(f"{name} {verb}", each)
+        return
+    shown = [each for each in command.params if not getattr(each, "hidden", False)]
+    arguments = [_argument(each) for each in shown if each.param_type_name == "argument"]
+    flags = [flag for each in shown for flag in (*each.opts, *each.secondary_opts) if flag.startswith("--")]
+    summary = re.split(r"(?<=\.) (?=[A-Z`])", " ".join(command.help.partition("\n\n")[0].split()))[0]
+    yield [f"`{' '.join([name, *arguments])}`", summary, " ".join(f"`{flag}`" for flag in flags if flag not in _COMMON)]
+
+
+def _argument(argument: Any) -> str:
+    name = str(argument.metavar or argument.name.upper())
+    return name if argument.required or name.startswith("[") else f"[{name}]"
+
+
+def configuration() -> str:
+    """Each key with its default and its comment. Keys below one comment share a row."""
+    rows = []
+    for comment, lines in re.findall(r"((?:^    #: .*\n)+)((?:^    \w.*\n)+)", inspect.getsource(PeerConfig), re.M):
+        keys = [key for key in re.findall(r"^    (\w+):", lines, re.M) if key in PeerConfig.model_fields]
+        meaning = _MODULE.sub("", " ".join(comment.replace("#:", "").split()))
+        if keys:
+            rows.append([", ".join(f"`{key}`" for key in keys), "; ".join(filter(None, map(_default, keys))), meaning])
+    return _table(["key", "default", "meaning"], rows)
+
+
+def _default(key: str) -> str:
+    """A key's default as TOML, and its other choices. Nothing if it is empty or depends on the machine."""
+    field = PeerConfig.model_fields[key]
+    if field.default_factory is not None or field.default in (None, "", (), {}):
+        return ""
+    choices = get_args(field.annotation) if get_origin(field.annotation) is Literal else ()
+    others = ", ".join(f"`{choice}`" for choice in choices if choice != field.default)
+    text = field.default if isinstance(field.default, str) else json.dumps(field.default).removesuffix(".0")
+    return f"`{text}` (or {others})" if others else f"`{text}`"
+
+
+def constraints() -> str:
+    """The table in the docstring of `topology.constraints`."""
+    lines = (line for line in str(topology.constraints.__doc__).splitlines() if line.startswith("|"))
+    return re.sub(r'"([\w-]+)"', r"`\1`", _MODULE.sub("", "\n".join(lines)))
+
+
+class _Idle:
+    """An `Observer` of a peer that has nothing to report."""
+
+    def __getattr__(self, name: str) -> Callable[[], dict[str, Any]]:
+        return dict
+
+
+def metrics() -> str:
+    """Each metric with its labels and its help."""
+    rows = []
+    for family in build_registry(cast("Observer", _Idle())).collect():
+        name = f"{family.name}_total" if family.type == "counter" else family.name
+        labels = ",".join(vars(family)["_labelnames"])
+        rows.append([f"`{name}{{{labels}}}`" if labels else f"`{name}`", family.documentation])
+    return _table(["metric", "meaning"], rows)
+
+
+def _table(heads: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    lines = ["| " + " | ".join(cell.replace("|", r"\|") for cell in row) + " |" for row in (heads, *rows)]
+    return "\n".join([lines[0], "|---" * len(heads) + "|", *lines[1:]])
+
+
+TABLES: Final = {table.__name__: table for table in (commands, configuration, constraints, metrics)}
+
+
+def main() -> int:
+    """Bring the pages up to date, or with `--check` name those that are not."""
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--check", action="store_true", help="write nothing, and fail if a page is out of date")
+    check = parser.parse_args().check
+    stale = False
+    for page in sorted(REFERENCE.glob("*.md")):
+        text = page.read_text()
+        current = _PLACE.sub(lambda place: f"{place[1]}\n{TABLES[place[2]]()}\n\n{place[3]}", text)
+        if current != text and check:
+            stale = True
+            print(f"docs/reference/{page.name} is out of date: run python scripts/generate_reference.py")
+        elif current != text:
+            page.write_text(current)
+    return int(stale)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
