@@ -1,0 +1,146 @@
+"""Encodes and decodes messages, stored records and children's replies by their declared types. Pure.
+
+    class Failure(NamedTuple):
+        seq_ids: Annotated[list[Natural], Meta(min_length=1)]
+        reason: str = ""
+
+    failure = decode(encode(failure), Failure)
+
+A named tuple travels as an array. A dataclass, a `TypedDict` or a `msgspec.Struct` travels as a map. Readers skip the
+trailing items and the keys that they do not know, so a later release may add some. A bound on one value is part of its
+type. A rule between fields raises ValueError in `__post_init__`, or follows the call of `decode`.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from functools import cache
+from typing import Annotated, Any, Final, TypeVar, overload
+
+import msgspec
+from msgspec import Meta, inspect
+
+_T = TypeVar("_T")
+
+#: An integer that is not negative, and fits 64 bits with a sign.
+Natural = Annotated[int, Meta(ge=0, le=2**63 - 1)]
+Positive = Annotated[int, Meta(ge=1, le=2**63 - 1)]
+#: Like every float with bounds, these refuse NaN.
+Finite = Annotated[float, Meta(ge=-sys.float_info.max, le=sys.float_info.max)]
+Amount = Annotated[float, Meta(ge=0, le=sys.float_info.max)]
+Share = Annotated[float, Meta(ge=0, le=1)]
+
+
+class Malformed(ValueError):
+    """Data does not have its declared type. The text names the place: "Expected `int` >= 0 - at `$[0][2]`"."""
+
+
+def _builtin(value: object) -> object:
+    """Convert a value of a subclass of a builtin type, such as numpy's float64, which msgspec refuses."""
+    for kind in (float, int, str, bytes):
+        if isinstance(value, kind):
+            return kind(value)
+    raise TypeError(f"{type(value).__name__} cannot be part of a message")
+
+
+_MSGPACK: Final = msgspec.msgpack.Encoder(enc_hook=_builtin)
+_JSON: Final = msgspec.json.Encoder(enc_hook=_builtin)
+
+
+def encode(value: object) -> bytes:
+    """Serialise a value as msgpack. Raises TypeError, or OverflowError for an integer of more than 64 bits."""
+    return _MSGPACK.encode(value)
+
+
+def encode_json(value: object) -> bytes:
+    """Serialise a value as one line of JSON. A float that is not finite becomes null. Raises TypeError."""
+    return _JSON.encode(value)
+
+
+def trimmed(row: Any, always: int) -> tuple[Any, ...]:
+    """The fields of a named tuple: its first `always`, and the others up to the last that is not empty or zero."""
+    end = len(row)
+    while end > always and not row[end - 1]:
+        end -= 1
+    return tuple(row[:end])
+
+
+@overload
+def decode(data: bytes | bytearray | memoryview, kind: type[_T]) -> _T: ...
+@overload
+def decode(data: bytes | bytearray | memoryview, kind: Any = Any) -> Any: ...
+def decode(data: bytes | bytearray | memoryview, kind: Any = Any) -> Any:
+    """Parse one msgpack value of the type `kind`. Raises Malformed."""
+    return _read(_msgpack_reader(kind), data, kind, _msgpack_reader(Any))
+
+
+@overload
+def decode_json(data: bytes | str, kind: type[_T]) -> _T: ...
+@overload
+def decode_json(data: bytes | str, kind: Any = Any) -> Any: ...
+def decode_json(data: bytes | str, kind: Any = Any) -> Any:
+    """Parse one JSON value of the type `kind`. Raises Malformed."""
+    return _read(_json_reader(kind), data, kind, _json_reader(Any))
+
+
+@overload
+def convert(value: object, kind: type[_T]) -> _T: ...
+@overload
+def convert(value: object, kind: Any) -> Any: ...
+def convert(value: object, kind: Any) -> Any:
+    """Build a `kind` from the lists, dicts and scalars of a value that is decoded already. Raises Malformed."""
+    return _read(lambda plain: _converted(plain, kind), value, kind, lambda plain: plain)
+
+
+def _read(typed: Callable[[Any], Any], data: Any, kind: Any, untyped: Callable[[Any], Any]) -> Any:
+    try:
+        try:
+            return typed(data)
+        except msgspec.ValidationError as error:
+            # msgspec refuses a named tuple with more items than it has fields, which only a later release sends.
+            if not str(error).startswith("Expected `array` of length"):
+                raise
+            return _converted(_known(untyped(data), _shape(kind)), kind)
+    except (msgspec.MsgspecError, UnicodeError) as error:
+        raise Malformed(str(error)) from None
+    except RecursionError:
+        raise Malformed("it is nested too deeply") from None
+
+
+def _converted(value: object, kind: Any) -> Any:
+    return msgspec.convert(value, kind, builtin_types=(bytes, bytearray))
+
+
+def _known(value: Any, shape: inspect.Type) -> Any:
+    """Return a decoded value without the items that its named tuples do not declare."""
+    match shape, value:
+        case inspect.UnionType(types=options), _:
+            for option in options:
+                value = _known(value, option)
+        case inspect.NamedTupleType(fields=fields), [*items]:
+            return [_known(item, field.type) for field, item in zip(fields, items, strict=False)]
+        case inspect.TupleType(item_types=types), [*items] if len(items) == len(types):
+            return list(map(_known, items, types))
+        case inspect.CollectionType(item_type=each), [*items]:
+            return [_known(item, each) for item in items]
+        case inspect.DictType(value_type=each), dict():
+            return {key: _known(item, each) for key, item in value.items()}
+        case inspect.DataclassType() | inspect.TypedDictType() | inspect.StructType(), dict():
+            return value | {
+                f.encode_name: _known(value[f.encode_name], f.type) for f in shape.fields if f.encode_name in value
+            }
+    return value
+
+
+_shape: Final = cache(inspect.type_info)
+
+
+@cache
+def _msgpack_reader(kind: Any) -> Callable[[Any], Any]:
+    return msgspec.msgpack.Decoder(kind).decode
+
+
+@cache
+def _json_reader(kind: Any) -> Callable[[Any], Any]:
+    return msgspec.json.Decoder(kind).decode
