@@ -19,7 +19,7 @@ from mesh.errors import ConfigError, MeshError
 from simulations.processes import MESH, POLL_S, DrillError, Fleet, SiteSpec
 
 #: The commit of the release before this one.
-PREVIOUS_RELEASE: Final = "1cbf9761"
+PREVIOUS_RELEASE: Final = "2d406f38"
 #: Seconds for one command of the earlier release, and for its first peer to start.
 COMMAND_S: Final = 90.0
 

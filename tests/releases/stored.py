@@ -10,6 +10,7 @@ import tempfile
 import zlib
 from dataclasses import asdict
 from pathlib import Path
+from unittest.mock import MagicMock
 
 import numpy as np
 from safetensors.numpy import save_file
@@ -47,7 +48,7 @@ def cluster(root):
     authority, members = kind.load(root / "ams"), {}
     for name in ("fra", "nyc"):
         invitation = invitations.Invitation.parse(authority.invite(NOW, ["127.0.0.1:7700"]))
-        joining = sites.Joining(root / name, invitation, name)
+        joining = first_name(sites, "Joiner", "Joining")(root / name, invitation, name)
         members[name] = joining.finish(authority.redeem(joining.request, NOW), NOW)
     tokens = {name: authority.create_token(name, "submit", NOW) for name in ("ada", "bob")}
     rows = json.loads((root / "ams" / "authority" / "tokens.json").read_text())
@@ -142,6 +143,34 @@ def plans(root):
     return {}
 
 
+def served(root):
+    """The record of a served job, with the plan of `plans`."""
+    if (records := first_module("mesh.daemon.owner.restart.stored")) is None:
+        return {}
+    plan = first_module("topology").Plan.from_dict(json.loads((root / "plan.json").read_text()))
+    info = first_module("mesh.daemon.jobs.model").ModelInfo(plan.model, Path(), frozenset({2}), content="00ff")
+    held = {"id": "0123456789ab", "model": "toy", "strategy": "auto", "constraints": {"priority": 3}, "owner": "ams"}
+    held |= {"names": ("house",), "submitter": "ada", "submissions": {"ada": 1}, "keep_alive_s": 60.0, "counter": 7}
+    held |= {"successors": ("fra",), "listed": "key", "listed_by": "fra", "path": "/models/toy"}
+    binary = {"appointments": (b"\x00\xff",), "offer": b"\x01", "granted": frozenset({"bob"})}
+    record = records.StoredJob(**held, **binary, plan=plan, info=info, quota_bytes=float("inf"))
+    (root / "ams" / "served").mkdir()
+    (root / "ams" / "served" / f"{record.id}.json").write_bytes(record.encode())
+    return {"served": held}
+
+
+def outline(root):
+    """What a site keeps of a model of the hub that has no files to fetch."""
+    if (outlines := first_module("mesh.models.remote.outline")) is None:
+        return {}
+    listings = first_module("mesh.models.remote.listing")
+    listing = listings.Listing("lab/toy", "c" * 40, (listings.HubFile("model.safetensors", 1024, "e" * 64),))
+    home = root / "ams" / "models" / "hub" / "toy"
+    outlines._fetch_header = lambda client, listing, file, path: path.write_bytes(b"")
+    outlines._fill(outlines.Outline(home, "lab/toy", listing), MagicMock(), lambda done: None)
+    return {"listing": listing}
+
+
 def recording(root):
     if (recordings := first_module("simulations.peers.records.recording")) is None:
         return {}
@@ -157,6 +186,6 @@ def recording(root):
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as folder:
         held = {}
-        for write in (cluster, peer, weights, training, plans, recording):
+        for write in (cluster, peer, weights, training, plans, served, outline, recording):
             held |= write(Path(folder))
         print(json.dumps({"held": held, "files": pack(Path(folder))}, indent=1))

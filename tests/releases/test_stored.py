@@ -4,6 +4,7 @@ import errno
 import hashlib
 import json
 import logging
+import math
 import subprocess
 from dataclasses import asdict
 from pathlib import Path
@@ -22,6 +23,7 @@ from mesh.common import logs
 from mesh.common.stored_formats import FORMAT_FILE
 from mesh.daemon.app.datadir import DataDir
 from mesh.daemon.host.weights.published import PublishedModels
+from mesh.daemon.owner.restart.store import JobFolder
 from mesh.devices.cache import SpeedCache
 from mesh.errors import ConfigError, IdentityError, NotAllowed, PeerUnreachable
 from mesh.identity.authority import takeover
@@ -30,6 +32,7 @@ from mesh.identity.errors import TokenRevoked
 from mesh.identity.invitation import Invitation
 from mesh.identity.site import Joiner, SiteIdentity
 from mesh.identity.users.access import Access, read_key
+from mesh.models.remote.outline import Outline
 from mesh.processes.interpreter import python_module
 from mesh.training import checkpoint
 from mesh.weights import cache
@@ -199,6 +202,21 @@ def test_plans_snapshots_and_cluster_files_open(old):
     for path in (old.root / "snapshot.json", *old.root.glob("cluster.json")):
         assert read_cluster(json.loads(path.read_text())) == (snapshot, ())
     assert partition(snapshot, plan.model).sites == plan.sites == ("ams", "fra")
+
+
+@releases_with("served")
+def test_a_served_job_opens_and_is_written_as_it_was(old):
+    (job,) = JobFolder(old.ams / "served").load().served
+    assert {key: json.loads(json.dumps(getattr(job, key))) for key in old.served} == old.served
+    assert (job.appointments, job.offer, job.granted, job.quota_bytes) == ((b"\x00\xff",), b"\x01", {"bob"}, math.inf)
+    assert job.plan == Plan.from_dict(read(old, "plan.json")) and (job.info.spec, job.info.eos) == (job.plan.model, {2})
+    assert within(read(old, f"ams/served/{job.id}.json"), json.loads(job.encode()))
+
+
+@releases_with("listing")
+def test_the_outline_of_a_model_of_the_hub_opens(old):
+    outline = Outline.load(old.ams / "models" / "hub" / "toy")
+    assert (outline.name, json.loads(json.dumps(outline.listing))) == ("lab/toy", old.listing)
 
 
 # -- a later format
