@@ -47,7 +47,7 @@ class RequestError(MeshError):
     """A request is malformed: an empty prompt, an unknown option, a prompt longer than the context.
 
     `field` names the invalid field, where that is known. `reason` names a fault that programs handle by themselves:
-    `CONTEXT_EXCEEDED`, `NO_CHAT_TEMPLATE`, `EMPTY_DATA`, or empty. Peers of 0.1.0 name no `field`.
+    `CONTEXT_EXCEEDED`, `NO_CHAT_TEMPLATE`, `EMPTY_DATA`, or empty.
     """
 
     code = "request"

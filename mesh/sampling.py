@@ -155,7 +155,7 @@ class SamplingParams:
     normalize: int = _option(0, 0, 1)
     #: Truncate an embedding to this many elements; 0 keeps all.
     dimensions: int = _option(0, 0, _UINT32)
-    #: 1: the prompt has images. Release 0.1.0 would drop those silently, but refuses an option that it does not know.
+    #: 1: the prompt has images.
     images: int = _option(0, 0, 1)
 
     @classmethod

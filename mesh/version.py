@@ -1,7 +1,7 @@
 """The number of this release, and the versions of the protocol between sites that it speaks. Pure.
 
 The package's metadata is built from `VERSION`. To find out what another site understands, ask the peer's view of the
-mesh: `view.release(site).speaks(2)`. docs/contributing.md has the rules for changing a wire format.
+mesh: `view.release(site).speaks(3)`. docs/contributing.md has the rules for changing a wire format.
 
     protocol  first release  what it added
     1         0.1.0          refuses unknown fields, and does not publish its release
@@ -15,10 +15,10 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
-VERSION = "0.2.0"
+VERSION = "0.3.0"
 #: The newest protocol of this release, and the oldest that it still speaks: that of the release before.
 PROTOCOL: Final = 3
-OLDEST_PROTOCOL: Final = 1
+OLDEST_PROTOCOL: Final = 2
 #: The key of the gossip entry in which a peer publishes its `Release`.
 RELEASE_KEY: Final = "release"
 
@@ -61,6 +61,8 @@ class Release(NamedTuple):
 THIS_RELEASE: Final = Release(VERSION, OLDEST_PROTOCOL, PROTOCOL)
 #: The last release whose peers did not publish their version.
 UNVERSIONED: Final = Release("0.1.0", 1, 1)
+#: Ends the advice to upgrade a peer of that release.
+BY_WAY_OF: Final = " by way of Isthmus 0.2"
 
 
 def common_protocol(releases: Iterable[Release]) -> int | None:
@@ -76,4 +78,5 @@ def mismatch(releases: Mapping[str, Release]) -> str:
     """
     old = min(releases, key=lambda name: releases[name].newest)
     new = max(releases, key=lambda name: releases[name].oldest)
-    return f"{old} runs {releases[old]} and {new} runs {releases[new]}, which share no protocol: upgrade {old}"
+    advice = f"upgrade {old}{BY_WAY_OF if releases[old] == UNVERSIONED else ''}"
+    return f"{old} runs {releases[old]} and {new} runs {releases[new]}, which share no protocol: {advice}"

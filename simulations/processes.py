@@ -349,8 +349,7 @@ class Fleet:
 
 def _is_worker(process: psutil.Process) -> bool:
     try:
-        # The second is the module of release 0.1.0, which drills of an upgrade run.
-        return any("mesh.worker.process" in word or "mesh.runtime.worker" in word for word in process.cmdline())
+        return any("mesh.worker.process" in word for word in process.cmdline())
     except (psutil.NoSuchProcess, psutil.ZombieProcess):
         return False
 

@@ -83,11 +83,11 @@ def test_ring_frames_are_read_without_later_fields(frame):
     assert type(frame).decode(msgpack.packb(longer(frame))) == frame
 
 
-def test_ring_frames_are_no_longer_than_protocol_1_reads():
+def test_ring_frames_leave_out_the_fields_that_few_steps_set():
     """A field that is added must be left out where `Assignment.protocol` is 1, for as long as that is spoken."""
     step, result, about, failed = (msgpack.unpackb(frame.encode()) for frame in FRAMES)
     lists = [step, step[0][0], step[1][0], step[3][0], step[5][0], result, result[0][0], about, failed]
-    assert (OLDEST_PROTOCOL, [*map(len, lists)]) == (1, [11, 6, 8, 4, 4, 4, 5, 2, 2])
+    assert [*map(len, lists)] == [11, 6, 8, 4, 4, 4, 5, 2, 2]
 
 
 def test_plans_snapshots_and_devices_are_read_without_later_fields(plan):
@@ -104,15 +104,20 @@ def test_what_users_write_stays_strict():
         TrainingOptions.parse({"rounds": 1, "stpes": 2})
 
 
-def test_an_assignment_has_the_protocol_of_its_ring_and_the_first_if_it_names_none(plan):
+def test_an_assignment_has_the_protocol_of_its_ring_and_an_owner_that_names_none_is_told_to_upgrade(plan):
     sent = assignments(plan, job="j", epoch=(1, "a"), model="toy")["a/cpu0"].to_dict()
     del sent["protocol"]
 
-    def read(**more):
-        return read_assignment(msgpack.packb(wider(sent) | more), "j", (1, "a"))
+    def read(files_only=False, **more):
+        return read_assignment(msgpack.packb(wider(sent) | more), "j", (1, "a"), files_only=files_only)
 
-    assert (read().protocol, read(protocol=PROTOCOL).protocol) == (1, PROTOCOL)
-    assert read().same_shard(read(protocol=PROTOCOL)), "a worker keeps its caches when its ring is upgraded"
+    assert read(protocol=PROTOCOL).protocol == PROTOCOL
+    assert read(protocol=2).same_shard(read(protocol=PROTOCOL)), "a worker keeps its caches when its ring is upgraded"
+    assert read(protocol=1, files_only=True).model == "toy", "0.2 asks so for files"
+    with pytest.raises(RequestError, match=r"owner Isthmus 0\.1\.0 .*: upgrade it by way of Isthmus 0\.2$"):
+        read()
+    with pytest.raises(RequestError, match="ring speaks protocol 1,"):
+        read(protocol=1)
     with pytest.raises(RequestError, match=f"ring speaks protocol 90, and this site runs Isthmus {VERSION}"):
         read(protocol=90)
 
@@ -213,9 +218,14 @@ def test_plans_take_the_protocol_that_most_sites_speak_and_name_who_is_left_out(
     assert list(incompatible_sites("me", {"me": own, "a": UNVERSIONED, "b": later})) == ["a"]
     found = incompatible_sites("me", {"me": own, "a": UNVERSIONED, "b": later, "c": UNVERSIONED, "d": FAR})
     assert found == {
-        "b": f"a runs {UNVERSIONED} and b runs {later}, which share no protocol: upgrade a",
+        "b": f"a runs {UNVERSIONED} and b runs {later}, which share no protocol: upgrade a by way of Isthmus 0.2",
         "d": f"me runs {own} and d runs {FAR}, which share no protocol: upgrade me",
     }
+
+
+def test_a_peer_of_the_first_release_is_left_out_and_told_the_way():
+    (why,) = incompatible_sites("me", {"me": THIS_RELEASE, "a": UNVERSIONED, "b": Release("0.2.0", 1, 2)}).values()
+    assert why.endswith("which share no protocol: upgrade a by way of Isthmus 0.2")
 
 
 def test_a_caller_without_a_common_protocol_is_refused_with_both_versions():
@@ -241,7 +251,7 @@ def test_a_refusal_by_a_peer_of_another_release_names_both_versions():
 
     assert str(from_rpc(RpcFailure(*ending(RequestError("no"))), "a:1", "submit", 1.0)) == "no"
     assert shown() == f"no (the peer runs Isthmus 0.1.0 or earlier, the caller {VERSION})"
-    assert shown(("mesh-release", "0.3.0 2 3")) == f"no (the peer runs Isthmus 0.3.0, the caller {VERSION})"
+    assert shown(("mesh-release", "0.2.0 1 2")) == f"no (the peer runs Isthmus 0.2.0, the caller {VERSION})"
 
 
 def test_members_are_shown_with_their_versions_and_who_is_incompatible(capsys):

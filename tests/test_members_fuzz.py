@@ -18,6 +18,7 @@ from mesh.daemon.services.any_job import status_from_gossip
 from mesh.gossip.distances import COORDINATES, LINKS
 from mesh.gossip.protocol.coordinates import DIMENSIONS, Coordinate
 from mesh.gossip.state.values import pack_value, unpack_value
+from mesh.version import RELEASE_KEY, THIS_RELEASE
 
 DEVICE = {
     "name": "cpu0", "kind": "cpu", "vendor": "amd", "memory_bytes": 1000, "free_bytes": 1000, "reserve": 0.2,
@@ -33,6 +34,7 @@ PUBLISHED = {
     "failures": {"0123456789ab": {"model": "toy", "names": ["small"], "user": "ada", "error": "no plan is left"}},
     "capabilities": {"region": "eu", "relays": True, "ports": "1-2", "local_rtt_s": 1e-4, "devices": [DEVICE]},
     "load": {"free": {"cpu0": 250}, "slowdown": {"cpu0": 1.5}, "drained": True},
+    RELEASE_KEY: THIS_RELEASE.to_dict(),
     LINKS: {"a": [20_000, 21_000, 1_000, 0, True, True, 1e6, 2, "tcp"]},
     COORDINATES: {"at": Coordinate((0.0,) * DIMENSIONS, 0.01, 1.0).pack()},
     HELD: {

@@ -190,7 +190,7 @@ class Constraints:
             if value != f.default:
                 document[f.name] = list(value) if isinstance(value, tuple) else value
         if not self.mirror and document.pop("auto_mirror", None) is False:
-            document["mirror"] = False  # the key that release 0.1.0 knows too
+            document["mirror"] = False  # the key that clients of 0.1.0 know too
         return document
 
     @property

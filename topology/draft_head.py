@@ -15,7 +15,6 @@ from topology.units import format_bytes
 if TYPE_CHECKING:
     from topology.constraints import Constraints
     from topology.plan import Plan
-    from topology.snapshot import Snapshot
 
 #: A head must leave this share of the rate of a full ring, where that is the objective: drafts gain nothing there.
 _KEPT_THROUGHPUT: Final = 0.9
@@ -26,7 +25,6 @@ _NEEDS_GGML: Final = "it needs llama.cpp at every stage"
 def with_or_without_head(
     plan_of: Callable[[ModelSpec], Plan],
     model: ModelSpec,
-    snapshot: Snapshot,
     requested: Constraints,
     previous: Plan | None,
 ) -> Plan:
@@ -54,7 +52,7 @@ def with_or_without_head(
                 raise
             why = _NEEDS_GGML  # any other fault is raised by the plan without the head
         else:
-            why = head_obstacle(plan, snapshot, requested)
+            why = head_obstacle(plan, requested)
             why = why or ("" if is_settled else _drawback(plan, without(), requested))
             if not why:
                 return replace(plan, why=(*plan.why, _reason(plan, model.head)))
@@ -71,13 +69,9 @@ def _allows_ggml(model: ModelSpec, requested: Constraints) -> bool:
     return GGML in (requested.backends or (GGML,)) and any(each.backend == GGML for each in model.formats)
 
 
-def head_obstacle(plan: Plan, snapshot: Snapshot, requested: Constraints) -> str:
+def head_obstacle(plan: Plan, requested: Constraints) -> str:
     """Why a plan's rings cannot run the head; empty if they can."""
     rings = (plan.stages, *(replica.stages for replica in plan.replicas))
-    sites = {shard.site for stages in rings for stage in stages for shard in stage.shards}
-    sites |= {standby.site for standby in plan.standbys}
-    if old := sorted(site.name for site in snapshot.sites if site.widens and site.name in sites):
-        return f"{old[0]} runs release 0.1.0"
     if requested.pinned and any(len(stages) > 2 for stages in rings):
         return "it needs the prompt's token ids, which would pass the stages in between"
     if any(len(stages[-1].shards) > 1 for stages in rings):

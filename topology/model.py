@@ -13,6 +13,7 @@ from dataclasses import MISSING, asdict, dataclass, fields, replace
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
+from topology.compat import split_formats, whole_formats
 from topology.documents import known_fields
 
 #: Bytes of one element, by torch's dtype name.
@@ -166,7 +167,7 @@ class Format:
     dense_bytes: int = 0
     #: Whether the KV cache can be in `QUANTISED_CACHE`.
     quantised_cache: bool = False
-    #: Whether workers of release 0.1.0 refuse the model in this format, although they may run it in another.
+    #: Has no effect. Release 0.2 set it for formats that 0.1.0 refuses.
     new: bool = False
     #: None if a stage in this format is on one device. `no_sharding` may then say why.
     sharding: Sharding | None = None
@@ -176,10 +177,6 @@ class Format:
     def held(self) -> str:
         """The format's name with its backend, such as "ggml q4_1". PyTorch's formats are named by dtype."""
         return f"{self.backend} {self.name}"
-
-
-#: Release 0.1.0 rejects these fields in a format, so documents carry them separately, in `format_details`.
-_LATER_FIELDS: Final = ("expert_bytes", "dense_bytes", "quantised_cache", "new", "sharding", "no_sharding")
 
 
 @dataclass(frozen=True, slots=True)
@@ -287,7 +284,7 @@ class ModelSpec:
     boundary_exact_bytes: int = 0
     #: Whether a row has the token's id or its embedding, so that every stage can read the text.
     boundary_has_tokens: bool = False
-    #: Whether workers of release 0.1.0 lack the model's family, or cannot split it.
+    #: Has no effect. Release 0.2 set it for families that 0.1.0 lacks.
     new_family: bool = False
     #: Bytes of one sequence's recurrent state in the layer that has the largest; 0 for a model of attention alone.
     state_bytes: int = 0
@@ -316,7 +313,7 @@ class ModelSpec:
 
     @property
     def needs_protocol_2(self) -> bool:
-        """Whether sites of release 0.1.0 can neither hold a stage of the model nor own its job."""
+        """Whether the model is beyond release 0.1.0. Only for programs that were written against 0.2."""
         return self.new_family or bool(self.boundary_elements or self.boundary_exact_bytes or self.vision_elements)
 
     @property
@@ -442,11 +439,9 @@ class ModelSpec:
     def to_dict(self) -> dict[str, Any]:
         """A JSON document, the inverse of `from_dict`."""
         document = asdict(self)
-        formats = list(document["formats"])
-        details = [{name: each.pop(name) for name in _LATER_FIELDS} for each in formats]
         if self.head is not None:
             document["head"]["taps"] = list(self.head.taps)
-        return {**document, "formats": formats, "format_details": details, "group_starts": list(self.group_starts)}
+        return {**document, **split_formats(document["formats"]), "group_starts": list(self.group_starts)}
 
     @classmethod
     def from_dict(cls, document: dict[str, Any]) -> ModelSpec:
@@ -463,9 +458,7 @@ class ModelSpec:
             head = known_fields(DraftHeadSpec, values["head"])
             values["head"] = DraftHeadSpec(**{**head, "taps": tuple(head.get("taps", ()))})
         values["group_starts"] = tuple(values.get("group_starts", ()))
-        formats = values.get("formats", ())
-        pairs = zip(formats, document.get("format_details") or [{}] * len(formats), strict=True)
-        values["formats"] = tuple(_format({**each, **details}) for each, details in pairs)
+        values["formats"] = tuple(map(_format, whole_formats(document)))
         if values.get("packing") is not None:
             values["packing"] = Packing(**known_fields(Packing, values["packing"]))
         return cls(**values)

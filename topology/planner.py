@@ -77,7 +77,7 @@ def partition(
     kinds = with_and_without_encoder(model, requested, previous)
     for variant in (each for kind in kinds for each in variants(snapshot, kind, requested, previous)):
         try:
-            plan = with_or_without_head(plan_of, variant, snapshot, requested, previous)
+            plan = with_or_without_head(plan_of, variant, requested, previous)
         except NoFeasiblePlan as refusal:
             refusals.append(((variant.vision_elements, variant.weight_bytes), refusal))
         else:
@@ -101,7 +101,7 @@ def spread_lost_layers(
     if (solution := spread(request, plain, positions)) is None:
         return None
     found = _plan(request, solution, ())
-    return None if model.head is not None and head_obstacle(found, snapshot, constraints) else found
+    return None if model.head is not None and head_obstacle(found, constraints) else found
 
 
 def _partition(

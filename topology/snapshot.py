@@ -7,8 +7,8 @@ from dataclasses import asdict, dataclass, field, fields, replace
 from functools import wraps
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from topology.compat import EXTENSIONS, extended_sites, take_extensions
 from topology.documents import known_fields
-from topology.snapshot_extensions import EXTENSIONS, extended_sites, take_extensions
 from topology.versions import DOCUMENT_VERSION, check_version
 
 if TYPE_CHECKING:
@@ -147,7 +147,7 @@ class Site:
     relays: bool = False
     #: Whether the site is about to shut down and takes no new shards.
     drained: bool = False
-    #: Whether the site runs release 0.1.0, whose workers dequantise every quantised checkpoint.
+    #: Has no effect. Release 0.2 set it for sites of 0.1.0.
     widens: bool = False
     #: Whether its release runs tensor-parallel shards of llama.cpp, and can own a job that has some.
     ggml_shards: bool = False
@@ -274,7 +274,7 @@ class Snapshot:
         return Snapshot(tuple(sites), self.links)
 
     def to_dict(self) -> dict[str, Any]:
-        """A JSON document, the inverse of `from_dict`. Release 0.1.0 reads it too: see `snapshot_extensions`."""
+        """A JSON document, the inverse of `from_dict`. Release 0.1.0 reads it too: see `topology.compat`."""
         # A link has plain fields only. `asdict` copies deeply, which takes ten times as long for thousands of links.
         links = tuple({name: getattr(link, name) for name in _OF_LINK} for link in self.links)
         sites = tuple(asdict(site) for site in self.sites)

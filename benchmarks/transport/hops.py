@@ -65,7 +65,7 @@ class RingCase:
     pause_s: float
     #: The system's congestion control; empty for this machine's.
     congestion: str
-    #: Whether each hop has one connection only, as towards release 0.1.0.
+    #: Whether each hop has one connection only.
     plain: bool
     #: Whether each hop passes a relay, half-way.
     relayed: bool

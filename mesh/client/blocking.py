@@ -17,7 +17,6 @@ from mesh.client.handle import AGAIN_S, Handle, checked_end, found, warn_of, wat
 from mesh.client.spec import job_spec
 from mesh.client.watchdog import Watchdog
 from mesh.errors import DeadlineExceeded, IdentityError, MeshError, NotAllowed, PeerBusy, PeerUnreachable, RequestError
-from mesh.protocol.content import image_files
 from mesh.protocol.options import Options, Prompt, generate_request
 from mesh.protocol.pooling import EmbedOptions, Inputs, in_order, pooling_request, vector_of
 from mesh.protocol.values import (
@@ -136,13 +135,7 @@ class Mesh(ClientBase):
         `sites` lists each site's models, the connected peer's first. `aliases` are the model names that its operator
         has set. `hub` says whether it downloads models from the Hugging Face hub.
         """
-        try:
-            return document_from(self._ask("Models", pb.ModelsRequest(), "models", PLAN_S).json)
-        except MeshError as error:
-            if type(error) is not MeshError:
-                raise
-        # A peer of release 0.1 does not have that call.
-        return {"sites": self.status().get("holdings") or [], "aliases": {}, "hub": True}
+        return document_from(self._ask("Models", pb.ModelsRequest(), "models", PLAN_S).json)
 
     def remove(self, model: str) -> dict[str, Any]:
         """Delete what the peer's site has downloaded or received of a model: `{"model", "freed_bytes"}`.
@@ -390,10 +383,7 @@ class Job(Handle):
     def tokenize(self, prompt: Prompt) -> list[int]:
         """Tokenise a prompt with the job's tokenizer. Raises NotAllowed if the job is another user's."""
         request = generate_request(self.id, prompt, {})
-        found = self.mesh._ask("Tokenize", request, "tokenize", PLAN_S)
-        if image_files(request) and not found.knows_text_options:
-            raise RequestError(f"the peer that owns job {self.id} is older than 0.2.0 and takes no images: upgrade it")
-        return list(found.token_ids)
+        return list(self.mesh._ask("Tokenize", request, "tokenize", PLAN_S).token_ids)
 
     def embed(
         self, inputs: Inputs, *, idle_timeout_s: float = IDLE_S, **options: Unpack[EmbedOptions]

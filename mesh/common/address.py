@@ -10,8 +10,7 @@ PORT, HTTP_PORT = 7700, 7780
 #: The default addresses of `mesh up`.
 DEFAULT_ADDRESS, DEFAULT_HTTP = f"127.0.0.1:{PORT}", f"127.0.0.1:{HTTP_PORT}"
 
-#: A peer of 0.1.0 tries this name. No name below `invalid` exists (RFC 6761), and the tilde makes the C library refuse
-#: it at once: lookups at a slow name server would use up that peer's limit on new addresses, and block its relay.
+#: No name below `invalid` exists (RFC 6761), and the tilde makes the C library refuse it without asking a name server.
 _OUTBOUND = f"~outbound.invalid:{PORT}"
 _NOT_A_HOST = re.compile(r"[\s/\[\]]")
 _PORT = re.compile(r"[0-9]{1,5}")

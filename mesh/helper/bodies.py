@@ -54,8 +54,6 @@ class ParsedBody(TypedDict):
     prompt_only: bool
     #: The stop string is part of the text.
     with_stop: bool
-    #: A field that owners before 0.2.0 would ignore, or empty.
-    needs: str
     #: The unknown fields.
     ignored: list[str]
     #: Embeddings are written as base64.
@@ -276,7 +274,7 @@ def _generation(body: _Body, size_bytes: int, response_id: str) -> ParsedBody:
     elif echo:
         extra["prompt_logprobs"] = extra.get("logprobs")
     fields = TextFields.take(extra)
-    text, needs = fields.options(chat=isinstance(body, _Chat))
+    text = fields.options(chat=isinstance(body, _Chat))
     constraint = grammars.constraint(extra)
     given = body_options.sampling(extra)
     text.model_defaults.extend(name for name in MODEL_DEFAULTS if name not in given)
@@ -290,14 +288,9 @@ def _generation(body: _Body, size_bytes: int, response_id: str) -> ParsedBody:
         if text.continue_final_message and (body.messages[-1].role != "assistant" or body.messages[-1].tool_calls):
             field = "continue_final_message"
             raise RequestError(f"{field}: the last message must be words of the assistant", field=field)
-        if any(isinstance(message["content"], list) for message in prompts[0]):
-            needs = "images"
         ignored |= {f"tools.{tool.type}" for tool in body.tools or () if tool.type != "function"}
         tools, required = _tools(body)
         options = _with_calls(options, tools, required, text)
-        if required is not None:
-            # Only owners before 0.2.0 read it. It makes them force the call at once: they cannot end reasoning first.
-            common.chat.begin = "\n"
         common.chat.tools_json = json.dumps(tools) if tools else ""
     common.text_options.CopyFrom(text)
     requests = [
@@ -314,7 +307,6 @@ def _generation(body: _Body, size_bytes: int, response_id: str) -> ParsedBody:
         "echo": echo,
         "prompt_only": prompt_only,
         "with_stop": bool(fields.include_stop_str_in_output),
-        "needs": needs,
         "ignored": sorted(ignored),
     }
 
@@ -360,7 +352,7 @@ def _with_calls(
 ) -> dict[str, Any]:
     """Add a grammar for the required or allowed tool calls to the options, and record the requirement in `text`.
 
-    The job's owner replaces the grammar by one in the model's own syntax. Owners before 0.2.0 use this one.
+    The job's owner replaces the grammar by one in the model's own syntax.
     """
     schema = options.get("json_schema")
     if required is not None:

@@ -78,13 +78,10 @@ class TextFields(BaseModel):
         """
         return cls.model_validate({name: extra.pop(name) for name in cls.model_fields if name in extra})
 
-    def options(self, *, chat: bool) -> tuple[mesh_pb2.TextOptions, str]:
-        """Return the `TextOptions` for the job's owner, and the name of a field that owners before 0.2.0 would ignore.
-
-        The name is empty if there is no such field. Raises RequestError.
-        """
+    def options(self, *, chat: bool) -> mesh_pb2.TextOptions:
+        """Return the `TextOptions` for the job's owner. Raises RequestError."""
         variables, effort = (self._variables(), self._effort()) if chat else ({}, "")
-        options = mesh_pb2.TextOptions(
+        return mesh_pb2.TextOptions(
             template_json=json.dumps(variables) if variables else "",
             reasoning_effort=effort,
             continue_final_message=chat and bool(self.continue_final_message),
@@ -94,19 +91,6 @@ class TextFields(BaseModel):
             stop_token_ids=self.stop_token_ids or (),
             single_call=self.parallel_tool_calls is False,
         )
-        used = {
-            "chat_template_kwargs" if self.chat_template_kwargs else "documents" if self.documents else "thinking": (
-                variables
-            ),
-            "reasoning_effort": effort,
-            "continue_final_message": options.continue_final_message,
-            "add_generation_prompt": options.no_generation_prompt,
-            "add_special_tokens": options.HasField("add_special_tokens"),
-            "skip_special_tokens": options.keep_special_tokens,
-            "stop_token_ids": self.stop_token_ids,
-            "include_stop_str_in_output": self.include_stop_str_in_output,
-        }
-        return options, next((name for name, value in used.items() if value), "")
 
     def _variables(self) -> dict[str, Any]:
         given = self.chat_template_kwargs or {}

@@ -6,7 +6,7 @@ from dataclasses import asdict, dataclass, field, fields, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from mesh.errors import ModelError
-from mesh.version import UNVERSIONED
+from mesh.version import OLDEST_PROTOCOL
 from topology.cost.heads import belong, kv_span, whole_groups
 from topology.cost.weights import end_bytes, kv_bytes, layer_bytes
 from topology.model import GGML, JAX, PACKED
@@ -75,7 +75,7 @@ class Assignment:
     tells_held: bool = False
     #: The protocol version of the whole ring (`mesh.version`): a worker uses no feature of a later version. The version
     #: may change while a worker keeps its caches.
-    protocol: int = field(default=UNVERSIONED.newest, compare=False)
+    protocol: int = field(default=OLDEST_PROTOCOL, compare=False)
     #: The part of `memory_bytes` that the site may reclaim (`mesh.daemon.host.spare_memory`).
     spare_bytes: int = 0
     #: llama.cpp's name of the GPU ("CUDA0", "Vulkan0"); empty for the CPU. The host fills it in, as it does `device`.

@@ -11,8 +11,6 @@ from typing import Any, Final, NamedTuple
 
 from topology.documents import known_items
 
-#: The first protocol version whose workers take images: see `mesh.version`.
-IMAGES_PROTOCOL: Final = 2
 #: The most images in one request, as in Anthropic's API.
 MAX_IMAGES: Final = 100
 #: The most bytes of one request's image files. With its tokens they fit into one message between peers.

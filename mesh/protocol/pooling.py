@@ -18,8 +18,6 @@ from mesh.wire.v1 import mesh_pb2 as pb
 
 #: The maximum number of inputs in one request, as in OpenAI's API.
 MAX_INPUTS: Final = 2048
-#: The first protocol version whose workers support pooling: see `mesh.version`.
-POOLING_PROTOCOL: Final = 2
 
 #: One text, several texts, or several lists of token ids.
 Inputs = str | Sequence[str] | Sequence[Sequence[int]]

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable
-from typing import Any, Final
+from typing import Any
 
 import grpc
 
 from mesh.errors import (
     BY_CODE,
-    CONTEXT_EXCEEDED,
-    NO_CHAT_TEMPLATE,
     ConfigError,
     DeadlineExceeded,
     IdentityError,
@@ -19,20 +16,12 @@ from mesh.errors import (
     MeshError,
     PeerBusy,
     PeerUnreachable,
-    QuotaExceeded,
     RequestError,
 )
 from mesh.rpc.proxy import shown_address, split_ticket
-from mesh.version import UNVERSIONED, VERSION
+from mesh.version import VERSION
 from mesh.wire.errors import METADATA_KEY, one_line, read_details
-from mesh.wire.release import other_release, release_in
-
-#: For protocol 1, whose errors have no `reason` and no `retry_after_s`: the fixed texts of release 0.1.0 for them.
-_REASONS: Final = {
-    NO_CHAT_TEMPLATE: re.compile(r" has (no chat template|chat templates .* and no default): give the prompt as text"),
-    CONTEXT_EXCEEDED: re.compile(r"the prompt has \d+ (tokens|characters): the context of this job holds \d"),
-}
-_RETRY_AFTER: Final = re.compile(r": try again in (\d{1,9}) s")
+from mesh.wire.release import other_release
 
 
 class ConnectionLost(PeerUnreachable):
@@ -102,8 +91,6 @@ def from_rpc(error: grpc.RpcError, address: str, what: str, deadline_s: float, *
         raised = kind(details + other_release(error.trailing_metadata()) if doubtful else details)
         if isinstance(error, grpc.Call):
             read_details(raised, error.trailing_metadata())
-            if release_in(error.trailing_metadata()) is UNVERSIONED:
-                _derive_details(raised, details)
         return raised
     if status is grpc.StatusCode.UNAVAILABLE:
         if "too many pings" in details.lower().replace("_", " "):  # peers have allowed any number since 0.1.0
@@ -128,14 +115,6 @@ def from_rpc(error: grpc.RpcError, address: str, what: str, deadline_s: float, *
         )
     name = status.name if status is not None else "UNKNOWN"
     return MeshError(f"{what} failed in the peer at {address}: {details or name} ({name})")
-
-
-def _derive_details(error: MeshError, text: str) -> None:
-    """Fill in an error's `reason` or `retry_after_s` from its message `text`, since protocol 1 peers omit them."""
-    if isinstance(error, RequestError) and not error.reason:
-        error.reason = next((reason for reason, pattern in _REASONS.items() if pattern.search(text)), "")
-    elif isinstance(error, QuotaExceeded) and not error.retry_after_s and (found := _RETRY_AFTER.search(text)):
-        error.retry_after_s = int(found[1])
 
 
 def _parts(error: grpc.RpcError) -> tuple[grpc.StatusCode | None, str, str | None]:

@@ -15,7 +15,7 @@ from mesh.training.arithmetic.sparse import BITS, SparseCode
 #: `data_parallel` averages the gradients of every step. With `diloco` sites take many local steps, then synchronise.
 #: `streaming` is `diloco` that keeps training while it synchronises (Douillard et al., 2025, arXiv:2501.18512). With
 #: `auto` the job's owner chooses among these three, once the sites have measured their step times. `sparse` is `diloco`
-#: that sends only the largest changes (`mesh.training.arithmetic.sparse`), which release 0.1 cannot.
+#: that sends only the largest changes (`mesh.training.arithmetic.sparse`).
 _AUTOMATIC: Final = ("data_parallel", "diloco", "streaming")
 #: For a model that no site holds: sites hold some layers each (`mesh.training.pipeline`).
 PIPELINE: Final = "pipeline"
@@ -33,15 +33,6 @@ _DEFAULTS: Final[Mapping[str, Mapping[str, float]]] = {
     "streaming": STREAMED,
     "data_parallel": {"steps": 1},
     "sparse": {"bits": BITS, "density": DENSITY},
-}
-#: Options that release 0.1 refuses, with their defaults. They are sent only where the user has set them.
-_NEWER: Final[Mapping[str, object]] = {
-    "loss": "assistant",
-    "held_out": 0.0,
-    "density": 1.0,
-    "decay": DECAY,
-    "devices": 0,
-    "micro_batch": 1,
 }
 _LARGEST: Final = 1 << 40
 
@@ -133,11 +124,6 @@ class TrainingOptions:
         return self.steps if self.strategy == "data_parallel" else 1
 
     @property
-    def needs_protocol_2(self) -> bool:
-        """Whether release 0.1 would refuse these options."""
-        return self.strategy == "sparse" or not self.to_dict().keys().isdisjoint(_NEWER)
-
-    @property
     def candidates(self) -> tuple[str, ...]:
         """The training strategies that are compatible with these options, for the strategy `auto` to choose from."""
         return tuple(name for name in _AUTOMATIC if name != "data_parallel" or self.fragments <= 1)
@@ -155,7 +141,7 @@ class TrainingOptions:
 
     def to_dict(self) -> dict[str, Any]:
         """Convert the options to a mapping of plain values, which `parse` reads back."""
-        return {name: value for name, value in asdict(self).items() if (name, value) not in _NEWER.items()}
+        return asdict(self)
 
     @classmethod
     def parse(cls, said: Mapping[str, Any]) -> TrainingOptions:

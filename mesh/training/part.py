@@ -9,7 +9,7 @@ from typing import Any, Final
 from mesh.training.options import TrainingOptions
 from topology.documents import known_fields
 
-#: The messages of errors with the reason `EMPTY_DATA`. Release 0.1.0 has no reasons and goes by these words.
+#: The messages of errors with the reason `EMPTY_DATA`.
 NO_TEXT: Final = "the data of this site holds no text"
 NO_BATCH: Final = "there is no batch: the site's data is empty, or too short for one"
 NO_GGUF: Final = "a GGUF file cannot be trained: name the model of transformers that it was made from"
@@ -59,7 +59,7 @@ class TrainingAssignment:
 
     def to_dict(self) -> dict[str, Any]:
         """Convert the assignment to a dict that msgpack can serialise and `from_dict` reads back."""
-        return {name: value for name, value in asdict(self).items() if value or name != "stage"}  # 0.1.0 refuses it
+        return {name: value for name, value in asdict(self).items() if value or name != "stage"}
 
     @classmethod
     def from_dict(cls, document: Mapping[str, Any]) -> TrainingAssignment:

@@ -47,7 +47,6 @@ from mesh.models.tensor_names import check_headers
 from mesh.models.text.gguf_tokenizer import check_tokenizer, write_tokenizer
 from mesh.models.text.tokenizer_class import check_there, write_as_loaded
 from mesh.models.text.tokenizer_files import PROCESSOR_TEMPLATE
-from mesh.models.vision.families import SmolVision
 from mesh.models.vision.settings import read_vision
 from mesh.processes.libraries import EXIT_NEEDS_PYTORCH, NO_PYTORCH, has_pytorch, needs_pytorch, set_up_libraries
 from mesh.processes.limits import limit_memory, limit_time
@@ -262,8 +261,6 @@ def _with_vision(spec: ModelSpec, source: ModelSource) -> ModelSpec:
         from mesh.worker.backends.pytorch.vision.encoder import VisionEncoder
         from mesh.worker.loader.shard import TORCH_DTYPES
 
-        if isinstance(family, SmolVision):  # release 0.1.0 does not find its decoder's tensors
-            spec = replace(spec, new_family=True)
         encoder = VisionEncoder(source.path, family, TORCH_DTYPES[spec.dtype])
         return replace(spec, vision_elements=encoder.elements if encoder.is_stored else 0)
     except ModelError as error:

@@ -69,7 +69,7 @@ class SimulatedSwitch:
         return address
 
     def forward(self, site: str, address: bytes) -> str:
-        """Does nothing: only peers of release 0.1.0 need a forwarded port."""
+        """Does nothing: the simulated switch needs no forwarded port."""
         return ""
 
     async def dial_back(self, site: str, address: str) -> str:

@@ -46,9 +46,9 @@ def test_pytorch_drafts_with_the_head_of_a_checkpoint(tmp_path):
 
 
 @pytest.mark.long
-def test_a_ring_with_a_site_of_the_earlier_release_serves_without_the_head(tmp_path):
+def test_a_ring_with_a_site_of_the_earlier_release_drafts_with_the_head(tmp_path):
     expected = write_with_head("glm4moe", path := tmp_path / "model.gguf", 16, vocab=1000, noise=0.25)
     with far_fleet(earlier=["c"]) as (_, client):
         job, why = served(client, path)
-        assert "draft head is not used: c runs release 0.1.0" in why
+        assert "also runs the model's draft head" in why
         assert job.generate(PROMPT, max_tokens=16, **GREEDY).token_ids == expected

@@ -51,7 +51,7 @@ def test_sharded_stages_verify_the_trees_of_a_draft_model(pair):
 
 
 @pytest.mark.long
-def test_a_ring_with_a_site_of_the_earlier_release_drafts_chains_where_another_drafts_trees(tmp_path, sites, pair):
+def test_a_ring_with_a_site_of_the_earlier_release_drafts_trees(tmp_path, sites, pair):
     path, draft, expected = pair
     with far_fleet(sites, earlier=["c"], rtt_ms=240.0) as (fleet, _):
         for ring in ("ab", "ac", "abc", "cb"):
@@ -62,7 +62,7 @@ def test_a_ring_with_a_site_of_the_earlier_release_drafts_chains_where_another_d
                 job, _ = served(client, path, draft=str(draft), sites=list(ring), stages=len(ring))
                 assert job.plan.ring[0] == ring[0]
                 check_drafts(job, expected)
-                assert fleet.log(ring[0]).count(TREES) - logged == ("c" not in ring)
+                assert fleet.log(ring[0]).count(TREES) - logged == 1
                 job.cancel()
 
 

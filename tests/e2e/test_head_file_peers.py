@@ -83,9 +83,9 @@ def test_the_head_drafts_on_after_a_site_is_lost(sites, model, lost):
 
 
 @pytest.mark.long
-def test_a_ring_with_a_site_of_the_earlier_release_serves_without_taps(sites, model):
+def test_a_ring_with_a_site_of_the_earlier_release_hands_on_taps(sites, model):
     path, expected = model
     with far_fleet(sites, earlier=["c"]) as (_, client):
         job, why = served(client, path)
-        assert "draft head is not used: c runs release 0.1.0" in why
+        assert job.plan.model.head is not None, why
         assert job.generate(PROMPT, max_tokens=TOKENS, **GREEDY).token_ids == expected

@@ -10,12 +10,10 @@ import pytest
 from drills import CONVERGE_TIMEOUT_S, running, site
 from openai import BadRequestError, OpenAI
 from small import eventually
-from test_rolling_upgrade import in_history
 from vision_models import generated, picture, processor_of, user, write_model
 
 import mesh
-from simulations.drills.earlier import PREVIOUS_RELEASE, earlier_command
-from simulations.processes import MESH, Fleet, wait_converged
+from simulations.processes import Fleet, wait_converged
 
 NAME, LENGTH = "qwen3_vl", 12
 CAT, DOG = picture(1), picture(2, 30, 60, "JPEG")
@@ -137,34 +135,3 @@ def test_an_answer_goes_on_at_a_standby_and_then_under_a_successor(tmp_path):
                     if victim := {30: lost, 150: "a"}.get(len(tokens)):
                         fleet.kill(victim)
     assert tokens == expected
-
-
-@pytest.mark.long
-def test_a_site_of_the_first_release_passes_an_image_on_or_refuses_it(tiny, tmp_path):
-    if not in_history(PREVIOUS_RELEASE):
-        pytest.skip(f"this copy of the source has no git history with {PREVIOUS_RELEASE}")
-
-    class Mixed(Fleet):
-        def _entered(self, site):
-            return earlier if site == "old" else MESH
-
-    chat, sites = [user(CAT, "What is it?")], [site("new", memory="100MiB"), site("old", memory="100MiB")]
-    with earlier_command(None) as earlier, Mixed(sites, http=True) as fleet:
-        _, tokens, _ = reference("smolvlm", tmp_path / "seeing")(chat)
-        wait_converged(fleet, "new", CONVERGE_TIMEOUT_S)
-        with mesh.connect(fleet.address("new")) as new, mesh.connect(fleet.address("old")) as old:
-            with running(new, tmp_path / "seeing", {}) as job:
-                assert list(job.plan.sites) == ["new"]
-                eventually(lambda: job.id in [each.id for each in old.jobs()], what="the job's gossip")
-                assert list(old.job(job.id).generate(chat, max_tokens=LENGTH, ignore_eos=True).token_ids) == tokens
-            with running(old, tiny, {"sites": ["old"]}) as job:
-                eventually(lambda: job.id in [each.id for each in new.jobs()], what="the job's gossip")
-                for call in (job.generate, job.tokenize, new.job(job.id).generate):
-                    with pytest.raises(mesh.RequestError, match="images"):
-                        call(chat)
-                with anthropic.Anthropic(base_url=f"http://{fleet.http_address('new')}", api_key="any") as client:
-                    source = {"type": "base64", "media_type": "image/png", "data": encoded(CAT)}
-                    messages = [{"role": "user", "content": [{"type": "image", "source": source}]}]
-                    for call in (partial(client.messages.create, max_tokens=1), client.messages.count_tokens):
-                        with pytest.raises(anthropic.BadRequestError, match="images"):
-                            call(model="tiny", messages=messages)

@@ -382,31 +382,13 @@ async def test_a_tool_is_called_and_its_result_told(monkeypatch):
 
 
 @pytest.mark.parametrize("choice", ["any", "required", TOOL])
-async def test_an_owner_of_an_earlier_release_gets_a_grammar_for_a_required_call(monkeypatch, choice):
+async def test_the_owner_gets_a_grammar_for_a_required_call(monkeypatch, choice):
     monkeypatch.setattr("test_openai.WORDS", ('{"name": "rain", ', '"arguments": {}}'))
     jobs = Jobs()
     body = {**CHAT, "tools": [TOOL], "tool_choice": choice}
     (answer,) = (await post(jobs, "/v1/chat/completions", body)).json()["choices"]
     assert answer["message"]["tool_calls"][0]["function"] == {"name": "rain", "arguments": "{}"}
-    assert "%json" in params(jobs.asked[-1]).grammar and jobs.asked[-1].chat.begin
-
-
-@pytest.mark.parametrize("path", ["/v1/chat/completions", "/tokenize"])
-@pytest.mark.parametrize(
-    ("field", "used", "default"),
-    [
-        ("chat_template_kwargs", {"enable_thinking": False}, {}),
-        ("reasoning_effort", "low", None),
-        ("add_generation_prompt", False, True),
-        ("add_special_tokens", True, False),
-        ("skip_special_tokens", False, True),
-        ("stop_token_ids", [1], []),
-    ],
-)
-async def test_what_an_owner_of_an_earlier_release_would_ignore_is_refused(path, field, used, default):
-    assert (await post(Jobs(), path, {**CHAT, field: default})).status_code == 200
-    error = (await post(Jobs(), path, {**CHAT, field: used, "stream": True})).json()["error"]
-    assert error["param"] == field and "older than 0.2.0" in error["message"]
+    assert "%json" in params(jobs.asked[-1]).grammar
 
 
 async def test_a_call_is_streamed_whole(monkeypatch):

@@ -12,6 +12,7 @@ from mesh.daemon.network.calls import RemotePeer
 from mesh.daemon.network.view import APART_S, COMPLAINT_S, MeshView
 from mesh.errors import PeerUnreachable
 from mesh.gossip.protocol.coordinates import DIMENSIONS, Coordinate
+from mesh.version import THIS_RELEASE
 from topology.model import ModelSpec
 from topology.planner import partition
 from topology.snapshot import Link, Site, Snapshot
@@ -56,7 +57,7 @@ def test_present_sites_with_their_load_and_links_make_the_snapshot():
     snapshot = view(
         {
             "capabilities": {"a": capabilities(), "b": capabilities()},
-            "load": {"b": {"free": {"cpu0": 250}, "slowdown": {"cpu0": 1.5}}},
+            "load": {"b": {"free": {"cpu0": 250}, "slowdown": {"cpu0": 1.5}, "lent": {}}},
             "links": {"a": {"b": [20_000, 21_000, 1_000, 0, True, True, None, 2, None]}},
         }
     ).snapshot()
@@ -141,6 +142,7 @@ json = st.recursive(
 @given(json, json, json)
 def test_whatever_a_peer_publishes_makes_a_snapshot(caps, load, links):
     entries = {"capabilities": {"a": capabilities(), "b": caps}, "load": {"b": load}, "links": {"b": links}}
+    entries["release"] = {"b": THIS_RELEASE.to_dict()}
     assert view(entries).snapshot().sites[0].name == "a"
 
 
@@ -261,19 +263,19 @@ def test_nonsense_that_one_site_publishes_is_one_line_a_minute_in_the_log(caplog
     assert len(caplog.records) == 2
 
 
-def test_a_site_without_a_common_protocol_is_left_out_and_one_that_names_no_release_is_not():
-    sites = dict.fromkeys("abc", "alive")
+def test_a_site_without_a_common_protocol_is_left_out_and_one_whose_release_is_still_under_way_is_not():
+    sites = dict.fromkeys("abcd", "alive")
     seen = view(
         {
             "capabilities": {site: capabilities() for site in sites},
-            "load": {site: {} for site in sites},
+            "load": {site: {} if site == "d" else {"lent": {}} for site in sites},
             "release": {"c": {"version": "9.0.0", "protocols": [90, 91]}},
         },
         sites,
     )
     assert [site.name for site in seen.snapshot().sites] == ["a", "b"]
-    assert (seen.release("b").version, seen.release("b").speaks(2)) == ("0.1.0", False)
-    assert list(seen.incompatible()) == ["c"]
+    assert sorted(seen.incompatible()) == ["c", "d"]
+    assert seen.incompatible()["d"].endswith("upgrade d by way of Isthmus 0.2")
     assert seen.incompatible()["c"].endswith(
         "c runs Isthmus 9.0.0 (protocols 90 to 91), which share no protocol: upgrade a"
     )

@@ -14,7 +14,6 @@ from mesh.daemon.owner.job import OwnedJob
 from mesh.errors import JobCancelled, JobFailed, ModelError, PeerBusy, PlanError, RequestError, WorkerError
 from mesh.protocol import admission
 from mesh.protocol.pooling import pooling_request, vector_of
-from mesh.version import UNVERSIONED
 from mesh.wire.v1 import mesh_pb2, peer_pb2
 from topology.explain.eviction import RunningJob
 
@@ -416,18 +415,6 @@ async def test_each_of_many_inputs_gets_its_vector_once_through_a_recovery(tmp_p
         assert sorted(outputs) == [(at, [len(each)]) for at, each in enumerate(inputs)]
         assert event.finish_reason == "stop" and lost not in job.plan.sites
         assert sum(spent) == sum(map(len, inputs)) and world.coordinator.requests.tokens_total == 0
-
-
-async def test_a_ring_with_a_site_of_the_earlier_release_refuses_embeddings_and_still_generates(
-    tmp_path, autojump_clock
-):
-    async with running(tmp_path) as world:
-        await world.coordinator.job.wait_ready()
-        site = world.coordinator.job.plan.sites[-1]
-        world.releases[site] = UNVERSIONED
-        with pytest.raises(RequestError, match=f"runs at {site}, whose Isthmus 0.1.0 computes no embeddings: upgrade"):
-            await tokens_of(world, pooling_request("j", ["w1", "w2 w3"], {}))
-        assert (await tokens_of(world, request(5)))[0] == expected(5)
 
 
 async def test_a_generation_says_whether_the_context_ended_it(tmp_path, autojump_clock):

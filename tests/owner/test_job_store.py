@@ -106,9 +106,6 @@ def test_keys_of_a_later_release_are_skipped_on_the_disk_and_in_a_successors_rec
     said = msgpack.unpackb(pack_job(owned, INFO, b"x"))
     kept = RecordedJob.read(msgpack.packb(said | {"later": [1]}), owned.id, "b").job
     assert (kept.listed, kept.listed_by, kept.rights) == ("key", "b", owned.rights)
-    del said["foreground"], said["listed"]  # as release 0.1 sends it
-    kept = RecordedJob.read(msgpack.packb(said), owned.id, "b").job
-    assert (kept.listed, kept.rights.lasting) == ("", {"ada": 1})
 
 
 def test_a_dormant_job_has_the_weakest_claim_also_for_a_peer_that_reads_only_state_and_epoch():

@@ -4,10 +4,10 @@ import pytest
 from test_coordinator import ALL_NEEDED, expected, request, running, tokens_of
 
 from mesh.errors import MeshError
-from mesh.version import PROTOCOL, UNVERSIONED
+from mesh.version import PROTOCOL, Release
 
 
-@pytest.mark.parametrize(("releases", "protocol"), [({}, PROTOCOL), ({"c": UNVERSIONED}, 1)])
+@pytest.mark.parametrize(("releases", "protocol"), [({}, PROTOCOL), ({"c": Release("0.2.0", 1, 2)}, 2)])
 async def test_a_ring_is_formed_in_the_newest_protocol_of_all_its_sites(tmp_path, autojump_clock, releases, protocol):
     async with running(tmp_path, memory_bytes=ALL_NEEDED) as world:
         world.releases = releases

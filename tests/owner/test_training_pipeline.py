@@ -16,7 +16,6 @@ from mesh.daemon.owner.training.spec import TrainingSpec
 from mesh.errors import EMPTY_DATA, JobFailed, NotAllowed, PlanError, RequestError
 from mesh.protocol.job_states import TRAINING, JobState
 from mesh.training.options import TrainingOptions
-from mesh.version import UNVERSIONED
 from mesh.wire.v1 import peer_pb2
 from topology import Constraints, Device, ModelSpec, Site, Snapshot, TopologyError, partition
 from topology.training_stages import TrainingCosts
@@ -142,9 +141,7 @@ async def test_a_model_that_no_site_holds_is_split_among_the_sites_with_data_and
 
 async def test_a_model_that_a_site_holds_is_trained_whole_unless_a_pipeline_is_asked_for(make, autojump_clock):
     whole = await make(mib=2000).ready()
-    assert "stages" not in whole.job.report and not whole.job.work_needs_protocol_2
-    assert msgpack.unpackb(whole.job.work).keys().isdisjoint({"shape", "why_pipeline"}), "0.1.0 would refuse them"
-    assert "stage" not in msgpack.unpackb(whole["a"].requests[0].assignment)
+    assert "stages" not in whole.job.report
     for asked, count in (({"strategy": "pipeline"}, 3), ({"constraints": {"stages": 2}}, 2)):
         piped = await make(mib=2000, **asked).ready()
         assert len(set(piped.sites)) == len(piped.sites) == count and "as asked" in piped.job.report["why"]
@@ -164,22 +161,18 @@ async def test_trusted_sites_also_hold_where_the_model_needs_no_pipeline(make, a
     for data in ("", "abc"):
         whole = await make(data, mib=2000, constraints={"trusted_sites": ["a", "c"]}).ready()
         assert "stages" not in whole.job.report and [site for site in "abcd" if whole[site].requests] == ["a", "c"]
-        assert whole.job.work_needs_protocol_2, "a successor of 0.1.0 would invite the others"
     assert whole.job.report["left_out"]["b"].startswith("trusted_sites does not name it")
 
 
-async def test_sites_that_are_excluded_too_old_or_refuse_get_no_stage_and_a_reason(make, autojump_clock):
-    training = make("abc", sites="abcdefg", constraints={"exclude_sites": "b"})
-    training.world.releases["d"] = UNVERSIONED
+async def test_sites_that_are_excluded_or_refuse_get_no_stage_and_a_reason(make, autojump_clock):
+    training = make("abc", sites="abcdefg", constraints={"exclude_sites": ["b", "d"]})
     training["e"].error = NotAllowed("e takes no training")
     training.world.drained.add("g")
     training.world.rtts_s |= {frozenset((site, "f")): 0.2 for site in "ac"}
     await training.ready()
     left_out = training.job.report["left_out"]
     assert training.sites == "afc" and not training["d"].requests
-    assert left_out["d"] == "it runs Isthmus 0.1.0 (protocol 1), which trains through no pipeline: upgrade it"
     assert left_out["e"] == "e takes no training" and left_out["b"].startswith("the constraints do not allow it")
-    assert training.job.work_needs_protocol_2, "d must not succeed its owner"
 
 
 async def test_a_spare_site_takes_the_place_of_a_lost_one_and_the_report_goes_back_to_the_copy(make, autojump_clock):
@@ -222,13 +215,13 @@ async def test_it_never_begins_anew_in_silence_when_the_checkpoint_is_gone(make,
 async def test_a_successor_goes_on_with_the_pipeline(make, autojump_clock):
     training = await make("bc").ready()
     await training.tell("b", round=1, **ROUND)
-    taken = replace(training.job, owner="b", state=JobState.RECOVERING, work_needs_protocol_2=False)
+    taken = replace(training.job, owner="b", state=JobState.RECOVERING)
     training.run.hand_over()
     training["a"].dead = True
     training.begin(taken)
     training.run.take_over("a", 0.0)
     await training.ready(3)
-    assert training.sites == "bdc" and taken.report["round"] == 1 and taken.work_needs_protocol_2
+    assert training.sites == "bdc" and taken.report["round"] == 1
 
 
 async def test_a_site_without_texts_reads_none_and_other_faults_of_the_data_end_the_job(make, autojump_clock):

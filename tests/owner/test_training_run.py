@@ -16,7 +16,6 @@ from mesh.daemon.owner.training.spec import TrainingSpec
 from mesh.errors import EMPTY_DATA, JobFailed, NotAllowed, PlanError, RequestError
 from mesh.protocol.job_states import TRAINING, JobState
 from mesh.training.part import NO_TEXT
-from mesh.version import THIS_RELEASE, UNVERSIONED
 from mesh.wire.v1 import peer_pb2
 
 MEMORY = 1 << 20
@@ -219,15 +218,6 @@ async def test_a_site_without_data_is_left_out_with_a_warning_as_is_a_pattern_th
     assert pattern.startswith("exclude_regions=usa-* excludes no site")
 
 
-@pytest.mark.parametrize(("release", "state"), [(UNVERSIONED, "ready"), (THIS_RELEASE, "failed")])
-async def test_only_a_site_of_the_first_release_has_no_data_by_its_words(make, autojump_clock, release, state):
-    mesh = make(data={"a": "x", "b": "y"})
-    mesh.world.releases["b"] = release
-    mesh["b"].error = RequestError(f"cpu0: {NO_TEXT}")
-    await mesh.until(lambda: mesh.job.state in ("ready", "failed"))
-    assert mesh.job.state == state
-
-
 async def test_a_training_without_data_at_any_site_fails(make, autojump_clock):
     mesh = make(data={"a": "x"})
     mesh["a"].error = RequestError(f"cpu0: {NO_TEXT}", reason=EMPTY_DATA)
@@ -365,21 +355,11 @@ async def test_when_its_only_site_is_lost_it_says_so_and_goes_on_when_that_is_ba
     assert meanwhile == ("recovering", [], ["b"])
 
 
-async def test_a_site_of_the_last_release_is_left_out_of_sparse_rounds_and_is_no_successor(make, autojump_clock):
-    mesh = make(data=dict.fromkeys("abc", "x"), options={"strategy": "sparse"})
-    mesh.world.releases = {"c": UNVERSIONED}
-    await mesh.ready()
-    assert mesh.job.report["sites"] == ["a", "b"] and not mesh["c"].prepared
-    assert "Isthmus 0.1.0 (protocol 1), which has no sparse rounds" in mesh.job.report["left_out"]["c"]
-    assert mesh.job.work_needs_protocol_2
-
-
-async def test_all_devices_of_a_site_are_reserved_unless_it_runs_the_last_release(make, autojump_clock):
+async def test_all_devices_of_a_site_are_reserved(make, autojump_clock):
     mesh = make()
-    mesh.world.releases = {"c": UNVERSIONED}
     found = mesh.world.snapshot()
     sites = [replace(site, devices=(site.devices[0], replace(site.devices[0], name="cpu1"))) for site in found.sites]
     mesh.world.recent = lambda: replace(found, sites=tuple(sites))
     await mesh.ready()
-    assert mesh.job.held_bytes == dict.fromkeys(["a/cpu0", "a/cpu1", "b/cpu0", "b/cpu1", "c/cpu0"], MEMORY)
+    assert mesh.job.held_bytes == dict.fromkeys(["a/cpu0", "a/cpu1", "b/cpu0", "b/cpu1", "c/cpu0", "c/cpu1"], MEMORY)
     assert mesh["a"].together == [(1, ["b/cpu0", "c/cpu0"])], "a site is one member"

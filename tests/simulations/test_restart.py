@@ -10,7 +10,6 @@ from mesh.daemon.host.service import PeerService
 from mesh.daemon.owner.planning import capacity
 from mesh.daemon.owner.planning.planning import RingPlanner
 from mesh.daemon.owner.restart.stored import StoredJob
-from mesh.daemon.owner.succession.record import pack_job
 from mesh.errors import ModelError, NotAllowed, PeerUnreachable, PlanError
 from mesh.wire.v1.mesh_pb2 import DrainRequest
 from simulations.peers import peer
@@ -335,19 +334,6 @@ def test_a_model_that_several_sites_list_is_served_once_and_keeps_its_job_over_a
         mesh.start(sorted(SITES, key=before.owner.__eq__), 10)  # its owner is the last
         job = mesh.served()
         assert (job.id, job.plan.stages) == (before.id, before.plan.stages)
-
-
-def test_a_listed_model_is_not_begun_again_while_an_owner_that_publishes_no_key_serves_it(monkeypatch):
-    def without_key(job, *rest):  # a successor of release 0.1 skips it
-        return pack_job(replace(job, listed="", listed_by=""), *rest)
-
-    monkeypatch.setattr("mesh.daemon.owner.succession.replication.pack_job", without_key)
-    with running(a={"serve": [LISTED]}) as mesh:
-        mesh.served()
-        mesh.stop("a")
-        job = mesh.served()
-        mesh.start("a", 15)
-        assert mesh.jobs() == [job]
 
 
 def test_a_listed_model_stays_cancelled_until_a_site_that_lists_it_starts():

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from meshes import site
-from test_accelerators import GIB, QWEN_8B, QWEN_32B, card, desktop, device, joined, places, planned, says
+from test_accelerators import GIB, QWEN_8B, QWEN_32B, desktop, device, joined, places, planned, says
 
 from mesh.protocol.assignment import assignments
 from topology import ModelSpec, Plan, partition
@@ -63,10 +63,3 @@ def test_cpus_widen_what_fits_and_keep_packed_what_does_not():
     roomy, tight = (joined(site("a", device("cpu0", "cpu", gib, 60e9, 1e12))) for gib in (57, 14))
     assert says(planned(roomy, FP8_8B), "widened to bfloat16", "a GGUF file")
     assert planned(tight, FP8_8B).model.packed and planned(tight, FP8_8B).shards[0].memory_bytes < 14 * GIB
-
-
-def test_a_site_of_the_first_release_is_never_asked_to_keep_weights_packed():
-    old = replace(desktop("old", card()), widens=True)
-    assert places(planned(joined(old, desktop("new")), GPTQ_32B)) == [("new/cuda0", "ggml q4_0")]
-    alone = planned(joined(old), GPTQ_32B)
-    assert not alone.model.packed and formats_of(alone) == {""} and not any(each.held for each in alone.shards)

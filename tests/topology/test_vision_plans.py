@@ -3,11 +3,10 @@
 from dataclasses import replace
 
 import pytest
-from test_accelerators import QWEN_8B, card, desktop, joined, places, planned, says
+from test_accelerators import QWEN_8B, card, desktop, joined, planned, says
 
-from mesh.daemon.owner.succession.order import needs_protocol_2
 from mesh.protocol.assignment import assignments, weight_bytes
-from topology import ConstraintError, NoFeasiblePlan
+from topology import ConstraintError
 
 BLIND = replace(QWEN_8B, dtype="bfloat16")
 SEEING = replace(BLIND, vision_elements=10**9)
@@ -24,7 +23,6 @@ def test_only_the_first_stage_counts_the_encoder_and_all_stages_are_pytorchs():
     assert more == [2 * 10**9, 0]
     assert [(a.images, a.backend) for a in parts(plan)] == [(True, "")] * 2
     assert says(plan, f"{plan.stages[0].rank0.key} also runs the vision encoder")
-    assert needs_protocol_2({}, plan)
 
 
 @pytest.mark.parametrize("asked", [{"images": False}, {"backend": "ggml"}])
@@ -33,14 +31,6 @@ def test_a_job_for_text_only_has_no_encoder_and_stays_so(asked):
     assert says(plan, "it serves text only")
     assert "images" not in parts(plan)[0].to_dict()
     assert not planned(TWO, SEEING, previous=plan).model.vision_elements
-
-
-def test_sites_of_the_first_release_serve_only_its_text():
-    old = replace(desktop("a", card()), widens=True)
-    assert [key[0] for key, _ in places(planned(joined(old, desktop("b")), SEEING))] == ["b"]
-    assert says(planned(joined(old), SEEING), "it serves text only")
-    with pytest.raises(NoFeasiblePlan):
-        planned(joined(old), SEEING, {"images": True})
 
 
 def test_images_that_are_required_and_cannot_be_had_are_refused():

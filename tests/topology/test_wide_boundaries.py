@@ -4,9 +4,8 @@ from dataclasses import replace
 
 import pytest
 from meshes import site
-from test_accelerators import QWEN_8B, card, desktop, device, joined, places, planned, says
+from test_accelerators import QWEN_8B, device, joined
 
-from mesh.daemon.owner.succession.order import needs_protocol_2
 from topology import ModelSpec, NoFeasiblePlan, partition
 from topology.network.encodings import coded_bytes
 
@@ -21,25 +20,9 @@ def test_a_hop_carries_the_whole_row_and_a_code_shrinks_only_its_floats():
     assert ModelSpec.from_dict(WIDE.to_dict()) == WIDE
 
 
-@pytest.mark.parametrize("model", [WIDE, replace(PLAIN, new_family=True)], ids=["wide", "new"])
-def test_a_site_of_the_first_release_gets_no_stage_and_succeeds_no_owner(model):
-    plan = planned(joined(replace(desktop("a", card()), widens=True), desktop("b")), model)
-    assert places(plan) == [("b/cuda0", "")]
-    assert says(plan, "a/cuda0 left out: its release cannot compute stages of this model")
-    assert needs_protocol_2({}, plan)
-
-
 @pytest.mark.parametrize("asked", [{"private": True}, {"trusted_sites": ["a"]}], ids=["private", "trusted"])
 def test_token_ids_in_a_row_reach_no_site_that_must_not_see_them(asked):
     snapshot = joined(*(site(name, device("cuda0", "cuda", 12, 900e9, 40e12)) for name in "ab"))
     assert set(partition(snapshot, WIDE, asked, origin="a").sites) == {"a", "b"}
     with pytest.raises(NoFeasiblePlan, match="b left out: every stage of this model sees the token ids"):
         partition(snapshot, replace(WIDE, boundary_has_tokens=True), asked, origin="a")
-
-
-def test_a_site_of_the_first_release_succeeds_no_owner_of_a_model_with_a_format_that_it_refuses():
-    model = replace(QWEN_8B, dtype="bfloat16", formats=tuple(replace(form, new=True) for form in QWEN_8B.formats))
-    plan = planned(joined(replace(desktop("a", card()), widens=True)), model)
-    assert places(plan) == [("a/cuda0", "")]
-    assert needs_protocol_2({}, plan)
-    assert not needs_protocol_2({"backend": "pytorch"}, plan)

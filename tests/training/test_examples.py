@@ -188,8 +188,7 @@ def test_a_program_is_read_in_its_encoding(encoding):
     assert TrainingSpec.parse(text.encode(encoding), said, trusted=True).program == text
 
 
-def test_options_that_an_earlier_release_refuses_are_sent_only_where_they_are_set():
-    assert not {"loss", "held_out"} & TrainingOptions(1).to_dict().keys()
+def test_options_are_read_as_they_were_sent():
     options = TrainingOptions.parse({"rounds": 1, "loss": "ALL", "held_out": 0.1, "strategy": "Data-Parallel"})
     assert TrainingOptions.parse(options.to_dict()) == TrainingOptions(1, "data_parallel", 1, loss="all", held_out=0.1)
 

@@ -146,4 +146,4 @@ def test_options_that_do_not_go_together_are_refused_and_auto_stays_with_what_ev
     with pytest.raises(RequestError, match="density=0 is out of bounds"):
         options(density=0)
     automatic = options(strategy="auto")
-    assert "sparse" not in automatic.candidates and not automatic.needs_protocol_2 and options().needs_protocol_2
+    assert "sparse" not in automatic.candidates

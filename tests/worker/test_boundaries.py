@@ -13,7 +13,6 @@ from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.backends.pytorch.activations import Activations
 from mesh.worker.backends.pytorch.boundary_rows import BoundaryRows
 from mesh.worker.loader.boundary import Boundary, CarriedState
-from mesh.worker.ring.cache.rewinding import ring_rewinds
 
 PROMPTS = [list(range(3, 3 + 2 * length, 2)) for length in (2, 13, 24)]
 KEYS = Boundary((CarriedState("floats", (2, 4), output=0), CarriedState("keys", (4,), output=1)))
@@ -70,13 +69,6 @@ def test_chosen_keys_survive_every_dtype_and_code_and_another_padding(tmp_path, 
     assert hidden.shape == (1, 1, 2, 4) and set(keys.flatten().tolist()) == {0, 65_537}
     with pytest.raises(ProtocolError):
         wire.unpack(payload[2:], 2)
-
-
-def test_indexer_keys_are_not_cut_back_in_a_ring_with_the_first_release(tmp_path):
-    write("deepseek_v32", tmp_path)
-    a = whole(tmp_path, end=4, kv_heads=(0, 1), columns=(0, 1))
-    ((stage,),) = Ring([[a]]).stages
-    assert [ring_rewinds(stage, replace(a, protocol=protocol)) for protocol in (1, 2)] == [False, True]
 
 
 def test_sixteen_bits_keep_in_float32_what_transformers_does_and_give_its_logits(written):

@@ -7,7 +7,7 @@ from itertools import pairwise
 import msgpack
 import numpy as np
 import pytest
-from head_rings import COUNT, MESH, SITES, answer, ring_of, with_trees
+from head_rings import COUNT, MESH, answer, ring_of, with_trees
 from recurrent_fakes import total
 
 from benchmarks.families import tiny_heads
@@ -199,17 +199,9 @@ def test_a_longer_context_grows_the_heads_cache_too(spec):
     assert resized(short, CacheSize(128, 1)).memory_bytes == long.memory_bytes
 
 
-@pytest.mark.parametrize(
-    ("mesh", "constraints", "why"),
-    [
-        (replace(MESH, sites=(*SITES[:2], replace(SITES[2], widens=True))), {}, "c runs release 0.1.0"),
-        (MESH, {"trusted_sites": ["a", "b"]}, "token ids"),
-    ],
-)
-def test_a_ring_that_cannot_run_the_head_says_why(spec, mesh, constraints, why):
-    old = replace(spec, new_family=False, formats=tuple(replace(each, new=False) for each in spec.formats))
-    plan = partition(mesh, old, {"stages": 3, "context": 64, **constraints})
-    assert why in plan.why[-1]
+def test_a_ring_that_cannot_run_the_head_says_why(spec):
+    plan = partition(MESH, spec, {"stages": 3, "context": 64, "trusted_sites": ["a", "b"]})
+    assert "token ids" in plan.why[-1]
     assert not any("head" in each.to_dict() for each in assignments(plan, job="", epoch=(0, ""), model="").values())
 
 

@@ -68,18 +68,16 @@ def test_a_step_of_prompts_drafts_and_streams_keeps_the_order_of_its_rows(tmp_pa
     np.testing.assert_allclose(together, np.concatenate([each for each in alone if each is not None]), atol=1e-4)
 
 
-@pytest.mark.parametrize(("protocol", "rows"), [(2, {3}), (1, {1})])
-def test_beside_a_shard_of_the_first_release_each_stream_has_its_own_sums(tmp_path, monkeypatch, protocol, rows):
+def test_the_streams_of_a_sharded_step_share_their_sums(tmp_path, monkeypatch):
     build("gemma2").save_pretrained(tmp_path)
     ring = Ring(
         [shards(whole(tmp_path, requests=3), cuts=[0, 2, 3], columns=[0, 50, COLUMNS], vocabulary=[0, 40, VOCAB])]
     )
     ring.greedy_together([[1, 2], [3, 4, 5], [6]], 1)
     summed, all_reduce = set(), ThreadGroup.all_reduce_
-    monkeypatch.setattr(ThreadGroup, "protocol", protocol, raising=False)
     monkeypatch.setattr(ThreadGroup, "all_reduce_", lambda group, x, s: summed.add(len(x)) or all_reduce(group, x, s))
     ring.turn([BatchSlice(1, 2, 1, 1), BatchSlice(2, 3, 1, 1), BatchSlice(3, 1, 1, 1)], [7, 8, 9])
-    assert summed == rows
+    assert summed == {3}
 
 
 def test_one_long_stream_does_not_make_all_others_as_long():

@@ -21,7 +21,6 @@ from mesh.worker.backends.ggml.sizes import layers_of
 from mesh.worker.backends.ggml.stage import GgmlStage
 from mesh.worker.inspect import inspect_model
 from topology import ModelSpec, partition
-from topology.errors import NoFeasiblePlan
 
 PROMPT = [5, 17, 33, 60, 8, 91, 44, 23, 71, 12, 50, 3, 77]
 #: llama.cpp reports each buffer to 0.01 MiB, and aligns tensors in it.
@@ -146,30 +145,6 @@ def test_a_model_without_cuts_is_planned_whole(model_of):
     plan = partition(MESH, spec_of(parts(path), path), {"context": 64})
     [shard] = assignments(plan, job="", epoch=(0, ""), model=str(path)).values()
     assert greedy_of([GgmlStage.load(replace(shard, device="cpu"))], PROMPT, 8) == expected
-
-
-@pytest.mark.parametrize(
-    ("architecture", "changes", "is_new"),
-    [("falcon", {}, False), ("smollm3", {}, True), ("deepseek2", {"block_count": 27}, True)],
-)
-def test_sites_of_the_first_release_get_only_what_they_run(tmp_path, architecture, changes, is_new):
-    write(architecture, path := tmp_path / "tiny.gguf", PROMPT, 1, changes)
-    model, old = spec_of(parts(path), path), replace(MESH, sites=(replace(MESH.sites[0], widens=True), MESH.sites[1]))
-    if is_new:
-        with pytest.raises(NoFeasiblePlan):
-            partition(old, model, {"sites": ["a"]})
-    else:
-        assert partition(old, model, {"sites": ["a"]}).shards[0].site == "a"
-
-
-def test_gemma_2_of_46_layers_stays_with_pytorch_at_a_site_of_the_first_release(tmp_path):
-    """That release refuses it for llama.cpp, which scales its attention differently."""
-    write("gemma2", path := tmp_path / "tiny.gguf", PROMPT, 1, {"block_count": 46})
-    model = replace(spec_of(parts(path), path), new_family=False, no_pytorch="")
-    for widens, backend in ((False, "ggml"), (True, "pytorch")):
-        mesh = replace(MESH, sites=(replace(MESH.sites[0], widens=widens), MESH.sites[1]))
-        shard = partition(mesh, model, {"sites": ["a"], "backend": ["ggml", "pytorch"][: 1 + widens]}).shards[0]
-        assert (shard.backend or "pytorch") == backend
 
 
 @vulkan.needed

@@ -5,7 +5,7 @@ from itertools import pairwise
 
 import numpy as np
 import pytest
-from head_rings import COUNT, MESH, SITES, answer, ring_of, with_trees
+from head_rings import COUNT, MESH, answer, ring_of, with_trees
 from recurrent_fakes import total
 
 from benchmarks.families import tiny_head_files
@@ -243,18 +243,9 @@ def test_plans_count_the_taps_on_a_narrow_link_and_the_heads_acceptance(spec):
     assert good.tokens_per_turn > 2 * poor.tokens_per_turn
 
 
-@pytest.mark.parametrize(
-    ("mesh", "constraints", "why"),
-    [
-        (replace(MESH, sites=(*SITES[:2], replace(SITES[2], widens=True))), {}, "c runs release 0.1.0"),
-        (MESH, {"backend": "pytorch"}, "it needs llama.cpp at every stage"),
-    ],
-)
-def test_a_ring_that_cannot_carry_taps_says_why_and_carries_none(spec, mesh, constraints, why):
-    old = replace(
-        spec, no_pytorch="", new_family=False, formats=tuple(replace(each, new=False) for each in spec.formats)
-    )
-    plan = partition(mesh, old, {"stages": 3, "context": 64, "draft": "head.gguf", **constraints})
-    assert why in plan.why[-1]
+def test_a_ring_that_cannot_carry_taps_says_why_and_carries_none(spec):
+    asked = {"stages": 3, "context": 64, "draft": "head.gguf", "backend": "pytorch"}
+    plan = partition(MESH, replace(spec, no_pytorch=""), asked)
+    assert "it needs llama.cpp at every stage" in plan.why[-1]
     documents = [each.to_dict() for each in assignments(plan, job="", epoch=(0, ""), model="").values()]
     assert not any({"head", "head_model", "head_content", "taps"} & each.keys() for each in documents)

@@ -178,19 +178,6 @@ def test_shards_replay_alike_and_their_stage_is_computed_again_after_a_loss(draf
         assert [bool(held) for held in cast.held.values()] == [True, False, False]
 
 
-def test_beside_a_worker_of_the_first_release_nothing_goes_back(drafting):
-    cast = connected([1, 1], protocol=1)
-    prompt = text(100)
-    answer(cast, prompt, 60)
-    answer(cast, prompt + prompt, 1, "second")
-    assert rows(cast) == [100 + 59 + 200] * 2
-    cast.start(prompt, 1000, request="third").check()
-    cast.until(lambda: cast.last.tokens("third"))
-    cast.epoch = (2, "owner")
-    cast.prepare()
-    assert not any(cast.held.values())
-
-
 def test_frames_do_not_carry_the_number_of_drafts():
     step = StepFrame([BatchSlice(1, 10, 3, 3), BatchSlice(2, 20, 2, 2)], drafts=[[5, 6], [7, 8]], confirmed=15)
     assert [part.num_drafts for part in step.parts_with_drafts] == [2, 7]

@@ -1,12 +1,10 @@
 """Draft trees keep a request's text when a branch fails, and stay within the KV cache and the ring's protocol."""
 
 import zlib
-from dataclasses import replace
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from ring_fakes import Cast, expected
 
 from benchmarks.emulated import ring as emulated
 from benchmarks.emulated.backend import EmulatedModel, linear
@@ -14,7 +12,6 @@ from mesh.protocol.worker import TokenEvent, WorkerRequest
 from mesh.worker.ring.scheduling.kv_cache import KVCacheManager
 from mesh.worker.ring.scheduling.sequence import SequenceState
 from mesh.worker.ring.scheduling.trees import TreeSpeculation
-from mesh.worker.ring.stage import StageRunner
 from mesh.worker.speculative.tree import is_branch
 from topology.cost.drafts import TreeCosts
 
@@ -70,19 +67,3 @@ def test_the_rejected_drafts_of_a_trunk_stay_allocated_until_its_next_step():
     trees = TreeSpeculation(drafts, cache, [].append, seq_id_base=0, clock=float)
     assert trees.open(seq, TreeCosts(0.15, 0.008, 3, 0.0002, 0.0, 0.002))
     assert seq.num_allocated == len(PROMPT) + 10
-
-
-def test_the_shards_of_a_first_stage_of_protocol_1_get_no_field_for_trees(monkeypatch):
-    sent, compute = [], StageRunner.compute  # which sends its step to the stage's other shards
-    monkeypatch.setattr(StageRunner, "compute", lambda own, step, data: sent.append(step) or compute(own, step, data))
-    ring = Cast([1, 1])
-    try:
-        for seat in ring.seats:
-            seat.a = replace(seat.a, protocol=1)
-        ring.connect()
-        ring.first.loop._ring._drafts = object()
-        ring.start(PROMPT, 3).check()
-        assert ring.finish() == expected(PROMPT, 3)
-    finally:
-        ring.close()
-    assert sent and not any(step.takes_trees for step in sent)

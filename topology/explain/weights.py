@@ -54,7 +54,7 @@ def widened(nodes: Iterable[Node], model: ModelSpec, asked: Constraints) -> list
     if model.packing is not None and asked.dtype not in (None, "auto"):
         instead = "without dtype they stay packed"
     elif model.packing is not None and own is None and wide[0].format is None and not model.packed:
-        instead = f"CPUs keep them packed only where they do not fit so, sites of 0.1.0 never; {_GGUF}"
+        instead = f"CPUs keep them packed only where they do not fit so; {_GGUF}"
     elif own is None:
         instead = _GGUF
     elif _is_requested(asked):

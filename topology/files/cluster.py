@@ -157,7 +157,7 @@ class SiteEntry(Document):
     price_per_hour: float = Field(0.0, ge=0, le=MAX_PRICE, description="paid where any of its devices is used")
     relays: bool = Field(False, description="Relays between sites that cannot reach each other directly")
     drained: bool = Field(False, description="Takes no new shards")
-    widens: bool = Field(False, description="Runs release 0.1.0, which widens every quantised checkpoint")
+    widens: bool = Field(False, description="Has no effect; files of release 0.2 may have it")
     ggml_shards: bool = Field(False, description="Its release runs tensor-parallel shards of llama.cpp")
     lossless: bool = Field(False, description="Its links get no default encoding, as those of release 0.2.0")
     relay_bandwidth: float = Field(0.0, ge=0, le=MAX_LINK_BANDWIDTH, description="bytes/s that it relays; 0: no limit")

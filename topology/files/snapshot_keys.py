@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final
 
-from topology.snapshot_extensions import EXTENSIONS, extended_sites
+from topology.compat import EXTENSIONS, extended_sites
 
 #: By kind of entry: the key of a snapshot, and the one that a cluster file has for it.
 SNAPSHOT_KEYS: Final = {

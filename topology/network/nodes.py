@@ -164,16 +164,6 @@ def node_of(  # noqa: PLR0917 - `_node` with one thing more
     Its speed and memory are converted to bytes of the model's own dtype.
     """
     form = model.format(dtype)
-    if site.widens and model.needs_protocol_2:
-        if dtype == model.dtype:
-            notes.append(f"{site.name}/{device.name} left out: its release cannot compute stages of this model")
-        return None
-    if site.widens and model.packing is not None and (form.own if form else model.packed):
-        if form is None:
-            notes.append(f"{site.name}/{device.name} left out: its release cannot keep {model.packing.method} packed")
-        return None
-    if site.widens and form is not None and form.new:
-        return None
     if dtype == model.dtype:
         return _node(site, device, model, reserve, notes)
     if form is not None:

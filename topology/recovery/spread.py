@@ -100,7 +100,7 @@ def _idle_device(request: PlanRequest, constraints: Constraints, plain: Plan) ->
         return {}
     lost, snapshot = previous.stages[index], around(snapshot, previous) or snapshot
     held = held_by(previous)[device_of(lost.rank0.key)]
-    others = (site for site in snapshot.sites if site.name not in {*previous.sites, *plain.sites} and not site.widens)
+    others = (site for site in snapshot.sites if site.name not in {*previous.sites, *plain.sites})
     formats = {f"{site.name}/{d.name}": held for site in others for d in site.devices if d.kind == lost.rank0.kind}
     request = replace(request, snapshot=snapshot)
     network = request.look(constraints, reserve=False, dtypes=formats | held_by(plain))

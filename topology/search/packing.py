@@ -37,7 +37,7 @@ def variants(snapshot: Snapshot, model: ModelSpec, asked: Constraints, previous:
         packed = replace(packed, formats=tuple(each for each in packed.formats if each.backend != GGML))
     if not (previous.model.packed if previous is not None else devices):
         return [wide, packed]
-    return [packed, wide] if any(site.widens for site in sites) else [packed]
+    return [packed]
 
 
 def _grows(packed: ModelSpec) -> bool:

@@ -22,8 +22,8 @@ DATA, GOODBYE, CREDIT, STREAMS = 1, 2, 4, 5
 POSITION, LOSSES = 6, 7
 #: On a subflow. READY: the accepting end has taken it. STRIPE: see `transport.tcp.stripes`.
 READY, STRIPE = 8, 9
-#: The accepting end offers subflows by a CREDIT of one of these figures, for a short and a long round trip. Release
-#: 0.1.0 breaks a pipe at an unknown kind of record, but ignores a credit below the one it has.
+#: The accepting end offers subflows by a CREDIT of one of these figures, for a short and a long round trip.
+#: The other end ignores a credit below the one it has.
 OFFER_NEAR, OFFER_WIDE = 1, 2
 MAX_STRIPE_BYTES: Final = 128 * 1024
 #: Bytes are read into a staging buffer of this size. The rest of a longer record is read in place.

@@ -22,7 +22,7 @@ from mesh.errors import ConfigError
 from mesh.gossip import Gossip
 from mesh.gossip.distances import LINKS
 from mesh.gossip.membership.absent import KnownSite
-from mesh.version import RELEASE_KEY, THIS_RELEASE
+from mesh.version import RELEASE_KEY, THIS_RELEASE, UNVERSIONED
 
 logger = logging.getLogger(__name__)
 
@@ -91,10 +91,15 @@ async def watch_members(gossip: Gossip, registry: Registry, view: MeshView) -> N
     Jobs are notified of sites that are suspected, dead or gone, and the view of new link reports. Sites with an
     incompatible release are logged.
     """
+    logged: dict[str, str] = {}
     with gossip.events(LINKS, RELEASE_KEY) as events:
         async for event in events:
-            compatible = event.key != RELEASE_KEY or view.release(event.site) == THIS_RELEASE
-            if not compatible and (reason := view.incompatible().get(event.site)):
+            # A peer of 0.1.0 publishes no release, so any event may be the first sign of it.
+            release = view.release(event.site)
+            is_doubtful = release is UNVERSIONED or (event.key == RELEASE_KEY and release != THIS_RELEASE)
+            reason = view.incompatible().get(event.site) if is_doubtful else None
+            if reason and reason != logged.get(event.site):
+                logged[event.site] = reason
                 logger.warning("%s", reason)
             if (event.kind, event.key) == ("updated", LINKS):
                 view.links_published(event.site)

@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 from google.protobuf.message import Message
 
+from mesh import compat
 from mesh.daemon.jobs.appointments import MAX_APPOINTMENT_BYTES
 from mesh.errors import NotAllowed, RequestError
 from mesh.gossip.config import MAX_COUNTER, MAX_STREAM_BYTES
@@ -24,7 +25,6 @@ from mesh.protocol.assignment import Assignment
 from mesh.protocol.images import MAX_IMAGE_BYTES, MAX_IMAGES
 from mesh.protocol.limits import MAX_PROGRAM_BYTES
 from mesh.sampling import MAX_SAMPLING_BYTES
-from mesh.version import THIS_RELEASE
 from topology.constraints import PRIORITIES
 
 #: The prefix of the service's full method names.
@@ -217,7 +217,7 @@ def _within(name: str, value: Any, bounds: FieldBounds) -> None:
         raise RequestError(f"{name} has characters that names cannot have: {value!r:.80}")
 
 
-def read_assignment(packed: bytes, job: str, epoch: tuple[int, str]) -> Assignment:
+def read_assignment(packed: bytes, job: str, epoch: tuple[int, str], *, files_only: bool = False) -> Assignment:
     """Parse and validate the assignment in a `PrepareRequest`, using the request's own `job` and `epoch`.
 
     The device, the threads, `learns` and `prefix_folder` are left for this peer to fill in. Raises RequestError.
@@ -231,8 +231,7 @@ def read_assignment(packed: bytes, job: str, epoch: tuple[int, str]) -> Assignme
             raise ValueError("it has both a draft model and a head's file")
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise RequestError(f"the assignment is invalid: {error}") from None
-    if not THIS_RELEASE.speaks(found.protocol):
-        raise RequestError(f"the ring speaks protocol {found.protocol}, and this site runs {THIS_RELEASE}")
+    compat.check_protocol(document.get("protocol"), files_only=files_only)
     return found
 
 

@@ -240,7 +240,7 @@ class PeerService:
         local = self._devices.of(request.device)
         if request.workload == FILES:
             await self._loader.fetch(
-                read_assignment(request.assignment, job.name, job.epoch), request.weights, progress
+                read_assignment(request.assignment, job.name, job.epoch, files_only=True), request.weights, progress
             )
             return LoadedShard({FILES: b""})  # an event with addresses ends the call
         if request.workload:

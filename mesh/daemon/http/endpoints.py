@@ -214,9 +214,7 @@ class ApiHandlers:
     async def _tokenized(self, routed: RoutedRequest, call: AuthenticatedRequest) -> mesh_pb2.Tokenized:
         """Tokenise the body's first prompt with the job's tokenizer."""
         with _naming_prompt(routed.kind):
-            found = await self._jobs.tokenize(routed.requests[0], call.caller, call.credential)
-        _check_release(routed, knows=found.knows_text_options)
-        return found
+            return await self._jobs.tokenize(routed.requests[0], call.caller, call.credential)
 
     async def _answer(
         self, routed: RoutedRequest, call: AuthenticatedRequest, reply: Callable[[list[ChoiceState], str], ApiResponse]
@@ -348,12 +346,7 @@ class ApiHandlers:
 
 
 def _adjusted(event: mesh_pb2.GenerateEvent, routed: RoutedRequest) -> mesh_pb2.GenerateEvent:
-    """Apply the body's `prompt_only` and `with_stop` to an event.
-
-    Raises RequestError if the job's owner is too old and would ignore one of the body's options.
-    """
-    if event.prompt_tokens:
-        _check_release(routed, knows=event.knows_text_options)
+    """Apply the body's `prompt_only` and `with_stop` to an event."""
     if routed.body["prompt_only"] and event.finish_reason:
         return mesh_pb2.GenerateEvent(
             finish_reason="length", prompt_logprobs=event.prompt_logprobs, timings_json=event.timings_json
@@ -364,15 +357,6 @@ def _adjusted(event: mesh_pb2.GenerateEvent, routed: RoutedRequest) -> mesh_pb2.
         whole.text += event.stop_string
         return whole
     return event
-
-
-def _check_release(routed: RoutedRequest, *, knows: bool) -> None:
-    if (field := routed.body["needs"]) and not knows:
-        raise RequestError(
-            f"{field}: the peer that owns job {routed.job.job} is older than 0.2.0 and would ignore it: upgrade that "
-            "peer, or leave it out",
-            field=field,
-        )
 
 
 @contextmanager

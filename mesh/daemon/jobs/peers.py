@@ -133,7 +133,7 @@ class ClusterView(Protocol):
         ...
 
     def release(self, site: str) -> Release:
-        """The release that a site runs: `view.release(site).speaks(2)`. A site that published none counts as 0.1.0."""
+        """The release that a site runs: `view.release(site).speaks(3)`. A site that published none counts as 0.1.0."""
         ...
 
     def incompatible(self) -> Mapping[str, str]:
@@ -143,7 +143,7 @@ class ClusterView(Protocol):
     def lent_bytes(self, site: str) -> Mapping[str, int] | None:
         """By device, the memory that counts as free but is lent to tasks and to jobs' default caches until needed.
 
-        None for a site that cannot reclaim such memory, such as one of release 0.1.0.
+        None for a site that has not published it.
         """
         ...
 

@@ -153,7 +153,7 @@ class RemotePeer(Connection):
         """Ask the peer about files at the Hugging Face hub, or have it download them, and return its results.
 
         The peer runs `mesh.daemon.host.weights.hub_models.HubModels.answer`. `listener` receives download progress.
-        Raises MeshError for a peer of 0.1.0.
+        Raises MeshError.
         """
         await self.check_place()
         timeout_s = DOWNLOAD_DEADLINE_S if request.download else STREAM_BUSY_S

@@ -1,8 +1,7 @@
 """A site's devices as gossip carries them. Pure.
 
 A device takes up to a kilobyte, and all entries of a site together 64 KiB. So a site with many devices publishes one
-document for each group of similar ones, with the names of the others under "alike". A peer of release 0.1.0 ignores
-that key, and plans with the first device of each group.
+document for each group of similar ones, with the names of the others under "alike".
 """
 
 from __future__ import annotations

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import replace
 from typing import Any, Protocol
 
+from mesh import compat
 from mesh.common.address import outbound_site
 from mesh.daemon.host.slowdown import MAX_SLOWDOWN
 from mesh.daemon.host.weights.holdings import HELD, read_held
@@ -27,7 +28,7 @@ from mesh.errors import MeshError, ModelError, PeerBusy, PeerUnreachable
 from mesh.gossip.distances import COORDINATES, LINKS, read_coordinate
 from mesh.gossip.links import LinkReport, read
 from mesh.gossip.protocol.rtt import Rtt
-from mesh.version import RELEASE_KEY, THIS_RELEASE, UNVERSIONED, Release
+from mesh.version import RELEASE_KEY, THIS_RELEASE, Release
 from topology.constraints import PRIORITIES
 from topology.explain.eviction import RunningJob
 from topology.network.nodes import MAX_LAYER_S, MAX_TOGETHER
@@ -128,8 +129,7 @@ class MeshView:
         for name, entry in self._gossip.entries("capabilities").items():
             if name in present:
                 try:
-                    site = _site(name, entry, loads.get(name, {}), _held(weights.get(name)))
-                    sites.append(site if self.release(name).newest > UNVERSIONED.newest else replace(site, widens=True))
+                    sites.append(_site(name, entry, loads.get(name, {}), _held(weights.get(name))))
                 except MALFORMED as error:
                     self._left_out(name, "capabilities", error)
         reports = {site: self._aged(site, read(entry)) for site, entry in self._gossip.entries(LINKS).items()}
@@ -296,9 +296,7 @@ class MeshView:
 
     def incompatible(self) -> dict[str, str]:
         """The sites that plans leave out because their release is incompatible, each with a message that says so."""
-        # Every peer publishes its load after its release, so a site with neither is not taken for an old one.
-        published = self._gossip.entries(RELEASE_KEY)
-        releases = {site: Release.read(published.get(site)) for site in (*self._gossip.entries("load"), *published)}
+        releases = compat.releases(self._gossip.entries(RELEASE_KEY), self._gossip.entries("load"))
         return incompatible_sites(self.site, {**releases, self.site: THIS_RELEASE})
 
     def lent_bytes(self, site: str) -> Mapping[str, int] | None:
@@ -450,7 +448,7 @@ def _site(name: str, entry: Mapping[str, Any], load: Mapping[str, Any], held: tu
         raise ValueError("two devices have one name")  # no plan could be made of a mesh with such a site
     drained = isinstance(load, Mapping) and load.get("drained") is True
     site = Site(name, str(entry["region"]), found, relays=entry.get("relays") is True, drained=drained)
-    site = replace(site, ggml_shards=entry.get("ggml_shards") is True, lossless=entry.get("encodes") is not True)
+    site = compat.with_abilities(site, entry)
     site = replace(site, relay_bandwidth=_number(entry.get("relay_bandwidth", 0), MAX_SPEED))
     if entry.get("local_rtt_s") is None:
         return site

@@ -72,7 +72,7 @@ class OwnedJob:
     plan: Plan | None = None
     #: The total memory that the first plan needs, set once the quota check has passed.
     claimed_bytes: int = 0
-    #: The submitter's memory quota: infinite if there is none, and 0 if it is unknown, as from release 0.1.0.
+    #: The submitter's memory quota: infinite if there is none, and 0 if it is unknown.
     quota_bytes: float = 0.0
     #: The progress of fetching or loading the weights, and what each site does for it.
     loaded_bytes: int = 0
@@ -101,8 +101,6 @@ class OwnedJob:
     #: In place of a plan, for a `workload`: the bytes of memory of each worker, and a report for the job's user.
     workers: dict[str, int] = field(default_factory=dict)
     report: dict[str, Any] = field(default_factory=dict)
-    #: Whether a successor that speaks only protocol 1 could not continue the `workload`.
-    work_needs_protocol_2: bool = False
 
     # Failover of its workers.
 

@@ -12,6 +12,7 @@ from typing import Any
 
 import trio
 
+from mesh import compat
 from mesh.common.fair_limiter import FairLimiter
 from mesh.daemon.jobs.drafts import Drafters
 from mesh.daemon.jobs.fetch import Download, Fetch, nothing_to_fetch
@@ -360,8 +361,7 @@ class Registry:
 
         Raises PlanError and QuotaExceeded.
         """
-        # A client of release 0.1.0 computes the index from the whole context.
-        if index not in ("", plan.index, replace(plan, elastic=None).index):
+        if index not in ("", *compat.plan_indices(plan)):
             raise PlanError(f"the plan has changed, and its index is now {plan.index}: see `mesh plan`")
         needed_bytes = sum(plan.needed_bytes.values())
         others = [other for other in self._jobs_of(user) if other is not job]

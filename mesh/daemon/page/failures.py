@@ -2,7 +2,7 @@
 
     {job: {"model", "names", "user", "error"}}
 
-A failed job is absent from the entry "jobs", because peers of 0.1.0 take every job there for a live one.
+A failed job is absent from the entry "jobs", because peers take every job there for a live one.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Pickles functions, arguments and data together with the user's own modules. References become input indices.
 
 The output is a series of pickles that share one memo. The first is the value. The others hold the user's modules that
-the value's code imports at run time and, for a memoised function, a string that identifies this program. A site of
-release 0.1 reads only the first.
+the value's code imports at run time and, for a memoised function, a string that identifies this program.
 """
 
 from __future__ import annotations

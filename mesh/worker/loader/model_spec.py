@@ -9,7 +9,6 @@ import torch
 from torch import nn
 
 from mesh.errors import ModelError
-from mesh.models.families import MULTIMODAL
 from mesh.worker.loader.cuts import ShardingRules
 from mesh.worker.loader.recurrent_state import state_bytes
 from mesh.worker.loader.structure import ModelStructure
@@ -25,7 +24,6 @@ def spec_of(
     split between layers is given one layer. If layers differ, the largest size of each kind of weights counts.
     """
     config = model.config.get_text_config(decoder=True)
-    renamed = model.config.model_type in MULTIMODAL or hasattr(config, "published_type")
     try:
         hidden, vocab = int(config.hidden_size), int(config.vocab_size)
         matrix = hidden * vocab
@@ -73,7 +71,6 @@ def spec_of(
             boundary_elements=0 if parts.boundary.elements == hidden else parts.boundary.elements,
             boundary_exact_bytes=parts.boundary.exact_bytes,
             boundary_has_tokens=any(each.argument is not None for each in parts.boundary.states),
-            new_family=renamed or not parts.boundary.plain,
         )
     except (AttributeError, TypeError, ValueError) as error:
         raise ModelError(f"{where}: its settings lack a decoder's shape ({error})") from error

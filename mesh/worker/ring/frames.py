@@ -3,8 +3,7 @@
 A frame's metadata is a small msgpack array, and its payload is hidden states. The first stage assigns a new sequence id
 every time a request starts, so a frame from an earlier run of the request is never mistaken for a current one.
 
-Unknown trailing fields are skipped, so a later release may append fields. It must omit them in a ring of protocol 1
-(`Assignment.protocol`), whose workers reject them.
+Unknown trailing fields are skipped, so a later release may append fields.
 """
 
 from __future__ import annotations
@@ -309,7 +308,7 @@ def _finite(value: Any) -> bool:
 
 
 def _sent(part: BatchSlice) -> tuple[Any, ...]:
-    """The fields of a slice on the wire. Workers of protocol 1 refuse the last two, and get no request that has any."""
+    """The fields of a slice on the wire. The last two are left out unless they are set."""
     *fields, pooled, images, _ = part
     if images:
         return *fields, pooled, [image.layout for image in images]

@@ -6,7 +6,6 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from mesh.protocol.assignment import Assignment
-from mesh.version import PROTOCOL
 from mesh.worker.log import tell
 from mesh.worker.ring.links import RingChannels
 from topology.model import GGML
@@ -24,15 +23,7 @@ class TimedGroup:
     It calls `before_sum` before each all-reduce.
     """
 
-    def __init__(
-        self,
-        inner: Any,
-        clock: Callable[[], float],
-        protocol: int = PROTOCOL,
-        before_sum: Callable[[], None] = lambda: None,
-    ) -> None:
-        #: The ring's protocol version in this epoch. A backend outlives epochs, so its own assignment may be stale.
-        self.protocol = protocol
+    def __init__(self, inner: Any, clock: Callable[[], float], before_sum: Callable[[], None] = lambda: None) -> None:
         self.rank: int = inner.rank
         self.size: int = inner.size
         self.spent_s = 0.0
@@ -101,4 +92,4 @@ def open_group(assignment: Assignment, links: RingChannels, clock: Callable[[], 
     # llama.cpp's shards sum in host memory.
     options: dict[str, Any] = {"message_spin_s": GGML_SPIN_S} if assignment.backend == GGML else {"device": device}
     group = Group(assignment.rank, assignment.size, links.shards, beside=links.beside, stream_ordered=True, **options)
-    return TimedGroup(group, clock, assignment.protocol, links.keep_moving)
+    return TimedGroup(group, clock, links.keep_moving)

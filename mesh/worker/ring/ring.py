@@ -30,7 +30,7 @@ from mesh.protocol.worker import Emit, Epoch, FailureEvent, ProtocolError, Resum
 from mesh.worker.backends.contract import MAX_SEQUENCES, Backend, BatchOutput, head_of, shares_forks
 from mesh.worker.log import tell
 from mesh.worker.ring.cache.caches import Resumption, SequenceTable
-from mesh.worker.ring.cache.rewinding import ring_rewinds, snapshots_of
+from mesh.worker.ring.cache.rewinding import snapshots_of
 from mesh.worker.ring.disk.messages import DONE, DiskMessage, Fetch, Lookup, Save, decode, encode
 from mesh.worker.ring.epoch_channel import EpochChannel
 from mesh.worker.ring.frames import EndFrame, FailureFrame, FrameKind, ResultFrame, SampledTokens, StepFrame
@@ -51,8 +51,6 @@ from topology.model import GGML, TAP_BYTES
 from transport import Channel, Message, TransportError
 
 _NOTHING: Final = memoryview(b"")
-#: The first protocol whose stages know draft trees.
-_TREES_PROTOCOL: Final = 2
 
 
 def seq_id_base(epoch: Epoch, resumed: Sequence[ResumeRequest] = ()) -> int:
@@ -130,9 +128,8 @@ class Ring:
         self._head = None if head is None else HeadDrafter(head, sample, context=assignment.context, clock=clock)
         # PyTorch's shards may differ in whether they share forks.
         alike = assignment.size == 1 or assignment.backend == GGML
-        trees = assignment.protocol >= _TREES_PROTOCOL and alike
         #: Whether this stage can hold the branches of a draft tree.
-        self._takes_trees = trees and shares_forks(backend)
+        self._takes_trees = alike and shares_forks(backend)
         #: Whether this stage has sent a branch in this epoch.
         self._has_branched = False
         self._priorities = BulkClassifier(assignment.onward_bytes_per_s)
@@ -148,7 +145,7 @@ class Ring:
                 requests=assignment.requests,
                 stages=assignment.stages,
                 vocabulary=backend.vocab,
-                can_rewind=ring_rewinds(backend, assignment),
+                can_rewind=backend.can_rewind,
                 snapshots=snapshots_of(backend),
                 # The disk tier of a llama.cpp stage borrows a sequence.
                 max_sequences=min(getattr(backend, "max_sequences", MAX_SEQUENCES), MAX_SEQUENCES - bool(self._disk)),
@@ -289,7 +286,6 @@ class Ring:
             self._end(seq_id)
         if work is None:
             return self._scheduler.draft() or bool(ended) or uses_disk
-        # This stage's other shards get the frame as it is, and those of protocol 1 refuse `takes_trees`.
         takes_trees = self._takes_trees and (self._drafts is not None or (self._a.head and not self._a.last))
         step, tokens = work.step._replace(spent=[StageTimes()], takes_trees=takes_trees), work.tokens
         if not self._has_branched and any(is_branch(fork.seq_id) for fork in step.forks):

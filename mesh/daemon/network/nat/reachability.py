@@ -90,7 +90,7 @@ class ReachabilityCheck:
         """Ask the peer at the address `member` to dial `address` back. If `site` is given, the peer must be that
         site's.
 
-        Returns why the dial-back failed, or an empty string. Raises MeshError, also for a peer of 0.1.0.
+        Returns why the dial-back failed, or an empty string. Raises MeshError.
         """
         identity, proxy = self._settings.identity, self._settings.proxy
         if split_ticket(member)[0]:

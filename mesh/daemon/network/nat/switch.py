@@ -38,7 +38,6 @@ from mesh.gossip.membership.names import Namesakes
 from mesh.gossip.udp import Datagrams
 from mesh.rpc.credentials import Credentials
 from mesh.rpc.proxy import ticket_address
-from mesh.version import RELEASE_KEY
 from transport import TransportError
 from transport.place import way_out
 from transport.tcp.preface import endpoint
@@ -250,7 +249,7 @@ class Switch:
         if self._settings.outbound is None:
             return False
         site = self._keeper.sites_at.get(address) or self._members_at.get(address, "")
-        # UDP is for peers of 0.1.0. Before the first tunnel it would announce a site that nobody can answer yet.
+        # UDP is for members without a tunnel. Before the first it would announce a site that nobody can answer yet.
         return self._tunnels.send(site, "datagram", data) or not self._tunnels
 
     def _receive(self, site: str, message: list[Any], hop: str) -> None:
@@ -391,8 +390,6 @@ class Switch:
 
         Returns why that failed, or "".
         """
-        if self._gossip.entry(site, RELEASE_KEY) is None:
-            return f"{site} runs 0.1.0, whose workers need open ports"
         self._keeper.bridged.add(site)
         self._is_needed.set()
         self._keeper.wake()

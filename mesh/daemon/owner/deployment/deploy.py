@@ -33,7 +33,6 @@ from mesh.daemon.owner.deployment.routes import Route, Routes, carries
 from mesh.daemon.owner.job import wire_epoch
 from mesh.errors import DeadlineExceeded, MeshError
 from mesh.protocol.assignment import Assignment, assignments
-from mesh.version import UNVERSIONED
 from mesh.weights.locate import shown
 from mesh.wire.v1 import peer_pb2
 from topology.constraints import Constraints
@@ -226,11 +225,8 @@ def _ring_assignments(live: LiveEpoch, spec: EpochSpec, draft: Assignment | None
     first = plan.stages[0].rank0.key
     row_bytes = slowest_bytes_per_s * plan.predicted.first_token_ms / 1000 / PREFILL_CHUNK
     parts[first] = replace(parts[first], fetch_bytes_per_row=row_bytes, draft=draft, drafts=constraints.draft != "off")
-    if protocol > UNVERSIONED.newest:
-        rows_s = (
-            coded_bytes(plan.model, a.code) / a.onward_bytes_per_s for a in parts.values() if a.onward_bytes_per_s
-        )
-        parts[first] = replace(parts[first], link_row_s=max(rows_s, default=0.0))
+    rows_s = (coded_bytes(plan.model, a.code) / a.onward_bytes_per_s for a in parts.values() if a.onward_bytes_per_s)
+    parts[first] = replace(parts[first], link_row_s=max(rows_s, default=0.0))
     return parts
 
 

@@ -17,7 +17,7 @@ from mesh.daemon.owner.deployment.deploy import pack
 from mesh.daemon.owner.helpers import Helpers
 from mesh.daemon.owner.job import OwnedJob, wire_epoch
 from mesh.daemon.owner.planning.drafting import assigned, backend_of, with_draft
-from mesh.errors import MeshError, RequestError
+from mesh.errors import MeshError
 from mesh.weights.locate import shown
 from mesh.wire.v1 import peer_pb2
 from topology import Constraints, Plan, TopologyError
@@ -220,8 +220,6 @@ class DraftChoice:
         """Have the site of a plan's first stage get the files of its draft model. Raises MeshError."""
         job, first, part = self._job, plan.stages[0].rank0, assigned(info, plan, self._job)
         assert part is not None, "the plan was made with the draft model"
-        if not self._view.release(first.site).speaks(2):
-            raise RequestError(f"the release of {first.site} fetches no files ahead")
         part = replace(part, epoch=job.epoch)
         request = peer_pb2.PrepareRequest(
             job=job.id, epoch=wire_epoch(job.epoch), device=first.device, assignment=pack(part), workload=FILES

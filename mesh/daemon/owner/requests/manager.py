@@ -26,7 +26,6 @@ from mesh.daemon.owner.requests.request import EventSink, PoolingRequest, Reques
 from mesh.errors import CONTEXT_EXCEEDED, DeadlineExceeded, MeshError, PeerBusy, PeerUnreachable, RequestError
 from mesh.protocol.admission import admission_rank, expected_positions
 from mesh.protocol.disk_tier import MIN_DISK_TOKENS
-from mesh.version import OLDEST_PROTOCOL
 from mesh.wire.v1 import mesh_pb2, peer_pb2
 from topology import Plan
 
@@ -467,7 +466,6 @@ class RequestManager:
             request.started_with = None
             request.progress_at = trio.current_time()
         self._begun, self._left, self._unstopped = [], [], set()
-        self._refuse_unsupported()
         tokens_left = AT_ONCE_TOKENS
         for request in startable(self.live, new_epoch=True)[:AT_ONCE]:
             image_bytes = request.message.ByteSize() if request.images else 0
@@ -486,7 +484,6 @@ class RequestManager:
                 nursery.start_soon(self._start, request, message, suspect, START_AGAIN_S)
             while True:
                 self._start_due = trio.Event()
-                self._refuse_unsupported()
                 now, live = trio.current_time(), self.live
                 self._left = [(until, request) for until, request in self._left if until > now]
                 for request in startable([*live, *(request for _, request in self._left)], new_epoch=False):
@@ -516,21 +513,6 @@ class RequestManager:
         """Extend the requests' stall timeouts by the time for which this process was suspended."""
         for request in self.live:
             request.progress_at += for_s
-
-    def _refuse_unsupported(self) -> None:
-        """Fail requests that are about to start but need a newer protocol than a site of the ring supports."""
-        for request in self.live:
-            if request.protocol == OLDEST_PROTOCOL or request.started_with is not None or request.finished:
-                continue
-            for site in self._plan.sites:
-                if not (release := self._view.release(site)).speaks(request.protocol):
-                    request.fail(
-                        RequestError(
-                            f"job {self._job.id} runs at {site}, whose Isthmus {release.version} "
-                            f"{request.lack}: upgrade {site}, or serve the model without it"
-                        )
-                    )
-                    break
 
     def _begin(self, request: Request) -> peer_pb2.StartRequest:
         """Mark a request as started in the current epoch, and return its message for rank 0 of the first stage."""

@@ -26,9 +26,7 @@ from mesh.helper.prompts import TokenisedPrompt
 from mesh.models.text.reasoning import ReasoningParser, ThinkTags
 from mesh.models.text.stop_strings import StopStrings
 from mesh.protocol.content import image_files
-from mesh.protocol.images import IMAGES_PROTOCOL, PromptImage, read_images
-from mesh.protocol.pooling import POOLING_PROTOCOL
-from mesh.version import OLDEST_PROTOCOL
+from mesh.protocol.images import PromptImage, read_images
 from mesh.wire.v1 import mesh_pb2, peer_pb2
 from topology.constraints import PRIORITIES
 from topology.plan import Plan
@@ -89,18 +87,12 @@ class Request(ABC):
     `drain`.
     """
 
-    #: The protocol that every site of its ring must speak (`mesh.version`), and what an older site fails to do.
-    protocol: int = OLDEST_PROTOCOL
-    lack: str = ""
-
     def __init__(self, name: str, message: mesh_pb2.GenerateRequest, prompt: TokenisedPrompt, caller: str) -> None:
         self.name = name
         self.message = message
         self.prompt = tuple(prompt["tokens"])
         #: The images of the prompt, without their files.
         self.images = read_images(prompt.get("images", ()))
-        if self.images:
-            self.protocol, self.lack = IMAGES_PROTOCOL, "takes no images"
         self.prefixes = prompt.get("prefixes", [])
         self.caller = caller
         self.user = _tenant(caller, message.user)
@@ -339,8 +331,6 @@ class TextRequest(Request):
 
 class PoolingRequest(Request):
     """Input `index` of a request for embeddings or scores. Its one result is a vector."""
-
-    protocol, lack = POOLING_PROTOCOL, "computes no embeddings"
 
     def __init__(
         self, name: str, message: mesh_pb2.GenerateRequest, prompt: TokenisedPrompt, caller: str, *, index: int

@@ -114,8 +114,6 @@ class ListedModels:
                 self._cancelled.discard(key)
             elif self._is_cancelled(last):
                 self._cancelled.add(key)
-            elif last in self._elsewhere():  # an owner of release 0.1 publishes no key
-                self._seen[key] = (last, now)
             elif key not in self._cancelled and now - seen_at >= RESTART_S:
                 self._begin(key, ())
 

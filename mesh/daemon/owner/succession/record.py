@@ -145,9 +145,8 @@ class RecordedJob:
             info = None if document["info"] is None else read_info(document["info"])
             rights = Rights(str(document["submitter"]), set(map(str, document["granted"])))
             rights.submissions.update({str(user): int(count) for user, count in document["submissions"].items()})
-            # Release 0.1 sends neither of these. Keys that a later release adds are skipped.
-            rights.foreground.update({str(user): int(count) for user, count in document.get("foreground", {}).items()})
-            listed, listed_by = (str(each)[:NAME_CHARACTERS] for each in document.get("listed", ("", "")))
+            rights.foreground.update({str(user): int(count) for user, count in document["foreground"].items()})
+            listed, listed_by = (str(each)[:NAME_CHARACTERS] for each in document["listed"])
             recorded = OwnedJob(
                 job,
                 str(document["model"]),

@@ -14,7 +14,7 @@ from mesh.daemon.jobs.appointments import Appointments
 from mesh.daemon.jobs.peers import ClusterView, unheard
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.registry import Registry
-from mesh.daemon.owner.succession.order import needs_protocol_2, successors
+from mesh.daemon.owner.succession.order import successors
 from mesh.daemon.owner.succession.record import SuccessorCursor, pack_job
 from mesh.daemon.owner.workload import Workload
 from mesh.errors import JobNotFound, MeshError, NotAllowed
@@ -46,9 +46,9 @@ class JobReplicator:
         self._view = view
         self._appointments = appointments
         self._on_change = on_change
-        self._seen: frozenset[tuple[str, str, bool, bool, bool]] = frozenset()
-        #: The jobs that have their successors, each with whether it needed protocol 2 then, and llama.cpp's shards.
-        self._appointed: set[tuple[str, bool, bool]] = set()
+        self._seen: frozenset[tuple[str, str, bool, bool]] = frozenset()
+        #: The jobs that have their successors, each with whether it had llama.cpp's shards then.
+        self._appointed: set[tuple[str, bool]] = set()
 
     async def run(self) -> None:
         """Appoint successors periodically, which also replaces lost ones. Runs until cancelled."""
@@ -62,21 +62,13 @@ class JobReplicator:
         if not jobs:
             return
         snapshot = self._view.recent()
-        sites = frozenset((s.name, s.region, s.trusted, s.widens, s.ggml_shards) for s in snapshot.sites)
+        sites = frozenset((s.name, s.region, s.trusted, s.ggml_shards) for s in snapshot.sites)
         if sites != self._seen:
             self._seen, self._appointed = sites, set()
         changed = False
-        needs = {
-            (
-                name,
-                job.work_needs_protocol_2 or needs_protocol_2(job.constraints, job.plan),
-                job.plan is not None and job.plan.has_ggml_shards,
-            )
-            for name, job in jobs.items()
-        }
-        for job in [jobs[name] for name, *_ in needs - self._appointed]:
-            unable = [site.name for site in snapshot.sites if site.widens and job.work_needs_protocol_2]
-            wanted = successors(job.id, job.owner, job.constraints, snapshot.without(unable), job.plan)
+        needs = {(name, job.plan is not None and job.plan.has_ggml_shards) for name, job in jobs.items()}
+        for job in [jobs[name] for name, _ in needs - self._appointed]:
+            wanted = successors(job.id, job.owner, job.constraints, snapshot, job.plan)
             if wanted != job.successors:
                 job.set_successors(wanted)
                 changed = True

@@ -21,9 +21,8 @@ from mesh.daemon.owner.training.spec import TrainingSpec
 from mesh.errors import EMPTY_DATA, MeshError, ModelError, PeerUnreachable, RequestError
 from mesh.protocol.job_states import TRAINING
 from mesh.training.options import PIPELINE
-from mesh.training.part import NO_BATCH, NO_TEXT, TrainingAssignment
+from mesh.training.part import TrainingAssignment
 from mesh.training.pipeline.position import StagePosition
-from mesh.version import Release
 from mesh.wire.v1 import peer_pb2
 
 #: How long a site may take to answer whether it is there.
@@ -60,7 +59,7 @@ def request_for(
         name=spec.name,
         function=spec.function,
         data=spec.data_of(site),
-        options=replace(spec.options, devices=0).to_dict(),  # that one is the owner's, and release 0.1 refuses it
+        options=replace(spec.options, devices=0).to_dict(),  # that option is the owner's
         memory_bytes=spec.memory_bytes,
         trusted=spec.trusted,
         resume=spec.resume,
@@ -77,11 +76,9 @@ def request_for(
     )
 
 
-def has_no_data(error: MeshError, release: Release) -> bool:
-    """Whether a site of this `release` refused to load a training because it has nothing to train on."""
-    if release.speaks(2):
-        return isinstance(error, RequestError) and error.reason == EMPTY_DATA
-    return str(error).endswith((NO_TEXT, NO_BATCH))  # protocol 1 has no reasons
+def has_no_data(error: MeshError) -> bool:
+    """Whether a site refused to load a training because it has nothing to train on."""
+    return isinstance(error, RequestError) and error.reason == EMPTY_DATA
 
 
 async def connect(

@@ -147,9 +147,6 @@ class PipelineSupervisor:
         now, snapshot = trio.current_time(), self._view.recent()
         usable = {site.name for site in self._placer.usable(snapshot).sites if site.devices}
         found = {site: why_not(snapshot, self._constraints, 0, site) for site in self._spec.sites - usable}
-        for site in usable:
-            if not (release := self._view.release(site)).speaks(2):
-                found[site] = f"it runs {release}, which trains through no pipeline: upgrade it"
         return found | {site: why for site, (why, until) in self._avoided.items() if now < until or site not in usable}
 
     async def _place(self) -> Stages:
@@ -278,7 +275,7 @@ class PipelineSupervisor:
     def _on_failure(self, failure: ShardFailed) -> None:
         """Decide what follows from a stage that could not be loaded or connected."""
         site, error = failure.site, failure.error
-        if site and has_no_data(error, self._view.release(site)) and len(self._spec.sites) != 1:
+        if site and has_no_data(error) and len(self._spec.sites) != 1:
             self._report.warn(f"{site} does not take part: {error}")
             self._lose(site, str(error), for_good=True)
         elif isinstance(error, NotAllowed | RequestError):

@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import NamedTuple, Protocol
 
+from mesh import compat
 from mesh.daemon.owner.training.spec import TrainingSpec
 from mesh.errors import PlanError
 from topology import Constraints, ModelSpec, Plan, Snapshot, TopologyError
@@ -58,7 +59,7 @@ class StagePlacer:
         self.costs = TrainingCosts(model, options.lora, options.batch, options.context, options.micro_batch)
         #: The lossy code of what stages send to other sites: the smallest that the user allows.
         allowed = constraints.codes or (("int8",) if 0 < options.bits < 32 else ())
-        allowed = tuple("int8" if code == DEFAULT_CODE else code for code in allowed)  # which 0.2 knows too
+        allowed = tuple(compat.TRAINING_CODE if code == DEFAULT_CODE else code for code in allowed)
         self.code = min((code for code in allowed if code in CODES), key=CODES.__getitem__, default="")
         self._spec, self._constraints, self._planner, self._owner = spec, constraints, planner, owner
         self._plan: Plan | None = None

@@ -256,7 +256,7 @@ class TrainingRun(Workload):
             why = str(error)
             if isinstance(error, NotAllowed | RequestError):
                 self._refused[site] = why
-                if has_no_data(error, self._view.release(site)):
+                if has_no_data(error):
                     self._empty.add(site)
                     self._report.warn(f"{site} does not take part: {why}")
                 elif not self._began and (site in self._spec.sites or isinstance(error, RequestError)):

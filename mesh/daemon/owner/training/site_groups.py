@@ -20,8 +20,6 @@ from topology.units import format_bytes
 
 Reply = TypeVar("Reply")
 
-#: The protocol that sparse rounds and several devices of a site need.
-_PROTOCOL: Final = 2
 _PRIVATE: Final = "noise clips each example's whole gradient"
 
 
@@ -34,7 +32,6 @@ class SiteGroups:
         self._view = view
         self._warn = warn
         self._constraints = Constraints.parse(job.constraints)
-        job.work_needs_protocol_2 |= spec.options.needs_protocol_2 or bool(self._constraints.trusted_sites)
         #: By site, the bytes to reserve on each device.
         self._groups: dict[str, Mapping[str, int]] = {}
         #: The sites at which the training has failed on several devices.
@@ -49,7 +46,7 @@ class SiteGroups:
         """Return the first device of each site that can take part, fastest site first. `invited` ones keep theirs."""
         spec = self._spec
         names = [site.name for site in snapshot.sites]
-        snapshot = snapshot.without([name for name in names if self._too_old(name) or self._is_untrusted(name)])
+        snapshot = snapshot.without([name for name in names if self._is_untrusted(name)])
         found = device_groups(snapshot, self._constraints, spec.memory_bytes, spec.sites, self._most_devices)
         for site in invited:
             self._inherited.pop(site, None)
@@ -61,22 +58,14 @@ class SiteGroups:
         """A site with the whole model is its first and last stage, and gets the program."""
         return bool(self._constraints.trusted_sites) and site not in self._constraints.trusted_sites
 
-    def _too_old(self, site: str) -> bool:
-        return self._spec.options.strategy == "sparse" and not self._view.release(site).speaks(_PROTOCOL)
-
     def _most_devices(self, site: str) -> int:
         """Return how many devices a site may use; 0 for all."""
-        return (
-            1 if site in self._alone or not self._view.release(site).speaks(_PROTOCOL) else self._spec.options.devices
-        )
+        return 1 if site in self._alone else self._spec.options.devices
 
     def why_not(self, snapshot: Snapshot, site: str) -> str:
         """Explain why `choose` omits a site."""
         if self._is_untrusted(site):
             return "trusted_sites does not name it, and without a pipeline every site reads texts"
-        release = self._view.release(site)
-        if self._too_old(site) and any(each.name == site for each in snapshot.sites):
-            return f"it runs {release}, which has no sparse rounds: upgrade it, or choose another strategy"
         return why_not(snapshot, self._constraints, self._spec.memory_bytes, site, self._most_devices)
 
     async def prepare(
@@ -86,7 +75,6 @@ class SiteGroups:
         group = self._groups.get(site, {})
         if len(group) < 2:
             return await call(request)
-        self._job.work_needs_protocol_2 |= not self._one_holds(group)
         sharded = peer_pb2.PrepareRequest()
         sharded.CopyFrom(request)
         sharded.assignment = msgpack.packb({**msgpack.unpackb(request.assignment), DEVICES: group})

@@ -21,7 +21,7 @@ from topology.documents import known_fields
 MAX_SITES: Final = 1024
 #: What each site reserves unless the user says otherwise.
 MEMORY_BYTES: Final = 1 << 30
-#: Fields that release 0.1.0 refuses, and that are left out unless they are set.
+#: The fields that the owner sets when it chooses a pipeline. They are left out otherwise.
 _OF_PIPELINE: Final = ("shape", "why_pipeline")
 
 

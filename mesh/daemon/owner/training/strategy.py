@@ -41,7 +41,6 @@ async def pipeline_for(
         return PipelineSupervisor(job, chosen, view, placer, report=report, transition=transition)
 
     if spec.shape:
-        job.work_needs_protocol_2 = True
         return supervisor(spec, ModelSpec.from_dict(dict(spec.shape)))
     is_asked = spec.options.strategy == PIPELINE or constraints.stages is not None
     if model is None or not (is_asked or spec.options.strategy == "auto"):
@@ -62,7 +61,6 @@ async def pipeline_for(
         report.warn(str(error))
         job.set_waiting("")
         return None
-    job.work_needs_protocol_2 = True
     job.set_work(chosen.packed())
     return found
 

@@ -43,7 +43,7 @@ function paced(marks = [], at, done) {
   return { marks: kept, rate: at - began > 0.5 ? (done - before) / (at - began) : 0 };
 }
 
-/** A job's loading, with a `rate` in bytes a second in all and for each step. Peers of 0.1.0 report no steps. */
+/** A job's loading, with a `rate` in bytes a second in all and for each step. Recordings of 0.1.0 have no steps. */
 export function loading(former, at, { loaded_bytes = 0, total_bytes = 0, progress = [] }) {
   const marks = ({ site, step }) => former?.steps.find((each) => each.site === site && each.step === step)?.marks;
   const steps = progress.map((step) => ({ ...step, ...paced(marks(step), at, step.done_bytes) }));

@@ -18,7 +18,7 @@ from mesh.worker.backends.ggml.files.slices import EMBEDDING, HEAD, GGUFModel, l
 from mesh.worker.backends.ggml.library import library
 from mesh.worker.backends.ggml.outline import GraphOutline, plain_outline
 from mesh.worker.backends.ggml.sizes import by_group, formats
-from mesh.worker.backends.ggml.support import is_new, is_plain
+from mesh.worker.backends.ggml.support import is_plain
 from mesh.worker.backends.ggml.survey import check_loadable, survey
 from topology.model import ModelSpec, active_share, state_slots, uncut_extras
 
@@ -61,7 +61,6 @@ def spec_of(headers: Sequence[Header], path: Path) -> ModelSpec:
         formats=formats(fields, headers, path, starts)[0],
         no_pytorch=untranslated(headers[0]),
         boundary_elements=outline.width if outline.width > hidden else 0,
-        new_family=is_new(fields),
         state_bytes=states,
         group_starts=starts if len(layers) < starts[-1] else (),
     )

@@ -26,7 +26,6 @@ from mesh.worker.backends.ggml.files.slices import (
     layer_of,
     without_weights,
 )
-from mesh.worker.backends.ggml.files.tensors import row_bytes
 from mesh.worker.backends.ggml.sharding import sharding_of
 from topology.model import QUANTISED_CACHE, Format
 
@@ -78,13 +77,12 @@ def _format(model: Model, name: str, where: str, starts: Sequence[int]) -> Forma
         own=not name,
         layer_bytes=max(layers),
         embedding_bytes=tables,
-        head_bytes=head + (sizes[EMBEDDING] if held.tied else _former_stub_bytes(model)),
+        head_bytes=head + (sizes[EMBEDDING] if held.tied else 0),
         stage_bytes=sum(sizes.values()) - sum(layers) - tables - head,
         expert_bytes=max(experts),
         dense_bytes=sum(dense) if any(experts) else 0,
-        new=support.is_new(model.settings),
     )
-    form = _evened(form, layers) if form.new else form
+    form = _evened(form, layers) if support.has_unequal_layers(model.settings) else form
     if not form.own or not isinstance(model, GGUFModel):
         return form
     try:
@@ -103,14 +101,6 @@ def _evened(form: Format, layers: Sequence[int]) -> Format:
     if margin > 2 * form.layer_bytes or sum(layers) + margin > _EVEN_BELOW * len(layers) * form.layer_bytes:
         return form
     return replace(form, layer_bytes=mean, stage_bytes=form.stage_bytes + margin, expert_bytes=0, dense_bytes=0)
-
-
-def _former_stub_bytes(model: Model) -> int:
-    """What a last stage of release 0.1.0 holds in place of the embedding: zeros, in the smallest type that fits."""
-    if model.settings["general.architecture"] not in support.STUBBED_BEFORE:
-        return 0
-    vocab, hidden = model.shapes[EMBEDDING]
-    return vocab * row_bytes("F16" if hidden % 32 else "Q4_0" if hidden % 256 else "IQ1_S", hidden)
 
 
 def layers_of(model: str, start: int, end: int, *, stage: int, stages: int) -> Assignment:

@@ -10,20 +10,13 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 #: Architectures in which every layer attends and hands on one hidden state, so that their settings give their sizes.
-#: Workers of release 0.1.0 run these and no others. Of all others llama.cpp is asked (`survey`).
+#: Of all others llama.cpp is asked (`survey`).
 PLAIN_ARCHITECTURES: Final = frozenset({
     "arcee", "bailingmoe", "bailingmoe2", "cohere2", "dbrx", "deepseek", "deepseek2", "dots1", "ernie4_5",
     "ernie4_5-moe", "exaone", "falcon", "gemma", "gemma2", "gemma3", "glm4", "glm4moe", "gpt-oss", "gpt2", "gptneox",
     "granite", "granitemoe", "hunyuan-dense", "hunyuan-moe", "internlm2", "llama", "minimax-m2", "mistral3", "nemotron",
     "olmo", "olmo2", "olmoe", "phi2", "phi3", "phimoe", "qwen2", "qwen2moe", "qwen3", "qwen3moe", "seed_oss",
     "stablelm", "starcoder2",
-})  # fmt: skip
-#: Layer counts with which release 0.1.0 refuses one of those architectures.
-_REFUSED_BEFORE: Final[Mapping[str, tuple[int, ...]]] = {"deepseek2": (26, 27), "gemma2": (46,), "gemma3": (62,)}
-#: The architectures of which a last stage of release 0.1.0 holds an embedding of zeros beside the head.
-STUBBED_BEFORE: Final = frozenset({
-    "bailingmoe", "bailingmoe2", "dbrx", "dots1", "gpt-oss", "gptneox", "internlm2", "minimax-m2", "nemotron", "olmo2",
-    "olmoe", "phi2", "phimoe", "qwen2moe", "stablelm",
 })  # fmt: skip
 _ENCODERS: Final = (
     "bert", "clef", "eurobert", "gemma-embedding", "gemma-embedding2", "jina-bert-v2", "jina-bert-v3", "llama-embed",
@@ -83,11 +76,10 @@ def attends_by_place(settings: Mapping[str, Any]) -> bool:
     return settings.get("general.architecture") == "minimax-m3"
 
 
-def is_new(settings: Mapping[str, Any]) -> bool:
-    """Whether workers of release 0.1.0 refuse the model with these GGUF fields."""
-    name = settings["general.architecture"]
-    step, layers = settings.get(f"{name}.interleave_moe_layer_step", 0), settings.get(f"{name}.block_count")
-    return not is_plain(settings) or step not in (0, 1) or layers in _REFUSED_BEFORE.get(name, ())
+def has_unequal_layers(settings: Mapping[str, Any]) -> bool:
+    """Whether layers of different kinds may alternate in the model with these GGUF fields."""
+    step = settings.get(f"{settings['general.architecture']}.interleave_moe_layer_step", 0)
+    return not is_plain(settings) or step not in (0, 1)
 
 
 def formats(settings: Mapping[str, Any]) -> tuple[str, ...]:

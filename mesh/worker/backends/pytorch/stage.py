@@ -15,7 +15,7 @@ import math
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 import torch
@@ -23,7 +23,6 @@ import torch
 from mesh.errors import ModelError, RequestError
 from mesh.protocol.assignment import Assignment, cache_bytes
 from mesh.protocol.work import DecodingWork, step_work
-from mesh.version import PROTOCOL
 from mesh.worker.backends.contract import BatchOutput, BatchSlice, Progress, check_records
 from mesh.worker.backends.kv import sequences as kv
 from mesh.worker.backends.kv.blocks import PagedSequence
@@ -48,9 +47,6 @@ if TYPE_CHECKING:
     from mesh.worker.backends.pytorch.transformers_cache import GeneralSequence
     from mesh.worker.backends.pytorch.vision.image_rows import ImageRows
 
-#: From this protocol on the general path computes several sequences in a pass. Shards of one stage must agree on that.
-_BATCHES_PROTOCOL: Final = 2
-
 
 class StageModel:
     """The PyTorch `mesh.worker.backends.contract.Backend` for one shard. Not thread-safe."""
@@ -66,8 +62,6 @@ class StageModel:
         # Only blocks are shared: a fork of a contiguous buffer, or of transformers' cache, copies the whole prefix.
         self.shares_forks = isinstance(model, FusedModel) and model.pool is not None
         self.numeric_class = f"pytorch {a.dtype} {PACKED}" if model.spec.packed else f"pytorch {a.dtype}"
-        #: Whether workers of release 0.1.0 cannot rewind the model, though this one can.
-        self.indexed: bool = getattr(model, "indexed", False)
         self._source = source
         self._model, self._images = model, images
         # Shards of a stage may hold weights in different dtypes: they exchange what they compute in one.
@@ -229,7 +223,7 @@ class StageModel:
         else:
             model.gives_final_states = a.last and parts[0].pooled
             run = model.run if self._images is None else partial(self._images.run, model.run)
-            passes = self._passes(parts, group)
+            passes = self._passes(parts)
             x, logits = _in_passes(run, passes, x, parts, sequences, all_reduce, last=a.last)
             if self.head is not None:
                 head_states = self.head.take_states([[parts[index] for index in each] for each in passes])
@@ -294,16 +288,14 @@ class StageModel:
                 sums=model.sums,
                 gathers=sum(part.num_logits for part in parts) if a.last else 0,
                 timeout_s=timeout_s,
-                runs=[sum(parts[index].num_tokens for index in each) for each in self._passes(parts, group)],
+                runs=[sum(parts[index].num_tokens for index in each) for each in self._passes(parts)],
             )
         return self._lockstep
 
-    def _passes(self, parts: Sequence[BatchSlice], group: Collectives | None) -> list[list[int]]:
+    def _passes(self, parts: Sequence[BatchSlice]) -> list[list[int]]:
         """Split a batch into forward passes, and return the indices of the batch slices in each."""
         if isinstance(self._model, FusedModel):
             return [list(range(len(parts)))]
-        if getattr(group, "protocol", PROTOCOL) < _BATCHES_PROTOCOL:
-            return [[index] for index in range(len(parts))]
         return self._model.batching.passes(parts)
 
     @torch.inference_mode()

@@ -21,7 +21,6 @@ from torch import nn
 
 from mesh.errors import ModelError, RequestError
 from mesh.protocol.assignment import Assignment
-from mesh.version import UNVERSIONED
 from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.backends.kv import sequences as kv
 from mesh.worker.backends.pytorch.accelerated.paged_attention import to_device
@@ -82,8 +81,7 @@ class NativeModel:
         looked = look(source, TORCH_DTYPES[a.dtype], where, a.device)
         self._model, self._parts, self._plan = model, parts, _ = looked.model, looked.parts, looked.plan
         self.spec = looked.spec(name="", dtype=a.dtype, tied=source.tied, where=where)
-        if a.size == 1 or a.protocol > UNVERSIONED.newest:  # shards must route alike, and those of 0.1.0 round biases
-            keep_in_float32(model, TORCH_DTYPES[a.dtype])
+        keep_in_float32(model, TORCH_DTYPES[a.dtype])
         self._packable = looked.packable(source) if a.format == PACKED else frozenset()
         if self._packable:
             self.spec = self.spec.with_packing(looked.packing(source, self.spec))
@@ -93,7 +91,7 @@ class NativeModel:
             raise ModelError(f"{where}: {model.config.model_type} runs on one device only: {parts.whole}")
         if self._plan.why and a.size > 1:
             raise ModelError(f"{where}: {model.config.model_type} runs as whole layers only: {self._plan.why}")
-        # Release 0.1.0 plans a model that it cannot split as one layer.
+        # A stored plan that began with release 0.1.0 has one layer for a model that it could not split.
         uncut = parts.whole or (not parts.boundary.plain and (a.stages, a.start, a.end) == (1, 0, 1))
         self._own = (0, len(parts.layers)) if uncut else (a.start, a.end)
         self.kv_heads, self.head_dim = self.spec.kv_heads, self.spec.head_dim
@@ -106,8 +104,6 @@ class NativeModel:
         self.can_rewind, self.takes_snapshots = self._pool.can_rewind, self._pool.takes_snapshots
         can_save = self._pool.has_fixed_rope and (self.can_rewind or self.takes_snapshots)
         self.cache_layout = f"transformers {transformers.__version__}" if can_save else ""
-        #: Whether sparse attention caches indexer keys.
-        self.indexed = any(hasattr(kind.theirs, "update_indexer") for kind in self._pool.kinds)
         #: All-reduces of one step over the shards: one for each module whose output is summed.
         self.sums = 0
         #: Layers computed so far, in all steps.

@@ -14,7 +14,6 @@ from typing import Any, Final, cast
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.images import PromptImage
 from mesh.protocol.work import DecodingWork
-from mesh.version import PROTOCOL
 from mesh.worker.backends.contract import (
     Backend,
     BatchOutput,
@@ -33,8 +32,6 @@ from mesh.worker.ring.cache.snapshots import ReplayPass, SnapshotPlanner, Snapsh
 from mesh.worker.ring.cache.spill import Spill
 from topology.model import state_slots
 
-#: From this protocol on, all workers of a ring can rewind a recurrent model.
-REWIND_PROTOCOL: Final = 2
 #: Stored inputs beyond this many bytes go to a temporary file. The KV cache's capacity bounds their number.
 _INPUT_BYTES: Final = 16 << 20
 _UNLIMITED: Final = 1 << 62
@@ -67,19 +64,12 @@ def snapshots_of(backend: Backend) -> SnapshotPlanner | None:
     return first.planner if isinstance(first, RewindingStage) else None
 
 
-def ring_rewinds(backend: Backend, a: Assignment) -> bool:
-    """Whether every stage of the ring can cut a sequence back to any position, and fork it there."""
-    first = backend.parts[0] if isinstance(backend, ExtendedStage) else backend
-    always = snapshots_of(backend) is None and not getattr(first, "indexed", False)
-    return backend.can_rewind and (a.protocol >= REWIND_PROTOCOL or always)
-
-
 def survives_epoch(backend: Backend, a: Assignment) -> bool:
     """Whether requests may resume from what this shard cached in an earlier epoch.
 
     An epoch may end between two shards' halves of a step, and they would then replay from different snapshots.
     """
-    return ring_rewinds(backend, a) and (a.size == 1 or snapshots_of(backend) is None)
+    return backend.can_rewind and (a.size == 1 or snapshots_of(backend) is None)
 
 
 class RewindingStage:
@@ -132,8 +122,6 @@ class RewindingStage:
     ) -> BatchOutput:
         """Run one step (see `Backend.forward`), after replaying what lies between each slice and its snapshot."""
         options: dict[str, Any] = {"group": group, "timeout_s": timeout_s}
-        if _has_old_shard(group):
-            return self._inner.forward(parts, tokens=tokens, states=states, on_device=on_device, **options)
         parts = [self._with_files(part) if part.images else part for part in parts]
         before, extended = self._plan(parts)
         joins = extended != list(parts)
@@ -158,13 +146,12 @@ class RewindingStage:
 
     def skip(self, parts: Sequence[BatchSlice], *, group: Any, timeout_s: float | None = None) -> None:
         """Join the collectives of all passes of a step with NaN, and record the step as the other shards do."""
-        if not _has_old_shard(group):
-            before, parts = self._plan(parts)
-            for each in before:
-                if isinstance(each, SnapshotUpdate):
-                    self._inner.keep_snapshots(*each)
-                else:
-                    self._inner.skip([each.part], group=group, timeout_s=timeout_s)
+        before, parts = self._plan(parts)
+        for each in before:
+            if isinstance(each, SnapshotUpdate):
+                self._inner.keep_snapshots(*each)
+            else:
+                self._inner.skip([each.part], group=group, timeout_s=timeout_s)
         self._inner.skip(parts, group=group, timeout_s=timeout_s)
 
     def fork(self, seq_id: int, source: int, position: int, *, max_len: int, move: bool) -> None:
@@ -305,11 +292,6 @@ class RewindingStage:
         if inputs is None:
             return {}
         return {"tokens": array(_TOKEN, inputs).tolist()} if self._a.first else {"states": memoryview(inputs)}
-
-
-def _has_old_shard(group: Any) -> bool:
-    """Whether another shard of the stage may be of a release that never replays, and so runs other passes."""
-    return bool(getattr(group, "protocol", PROTOCOL) < REWIND_PROTOCOL)
 
 
 def _without_replay(output: BatchOutput, parts: Sequence[BatchSlice], extended: Sequence[BatchSlice]) -> BatchOutput:

@@ -1,9 +1,9 @@
-"""Keeps the fields that release 0.1.0 does not know out of the sites of a snapshot's document.
+"""Keeps the planner's documents readable for clients of release 0.1.0.
 
-Its clients refuse unknown keys in sites, devices, decoding figures and links, but skip those at the top level. So later
-fields travel under `extensions`, by name, and only where they are set:
+Those refuse unknown keys in sites, devices, decoding figures, links and formats, but skip those at the top level. So a
+format's later fields travel under `format_details`, and a site's under `extensions`, by name and only where set:
 
-    {"ams": {"widens": true, "devices": {"cuda0": {"host": "cpu", "decoding": {"float16": {"launch_s": 0.0004}}}}}}
+    {"ams": {"lossless": true, "devices": {"cuda0": {"host": "cpu", "decoding": {"float16": {"launch_s": 0.0004}}}}}}
 """
 
 from __future__ import annotations
@@ -23,6 +23,21 @@ _LATER: Final = (
     "quantised_cache",
     "launch_s",
 )
+_LATER_OF_FORMAT: Final = ("expert_bytes", "dense_bytes", "quantised_cache", "new", "sharding", "no_sharding")
+
+
+def split_formats(formats: Iterable[dict[str, Any]]) -> dict[str, Any]:
+    """The entries `formats` and `format_details` of a model's document. Changes the given formats."""
+    listed = list(formats)
+    details = [{name: each.pop(name) for name in _LATER_OF_FORMAT} for each in listed]
+    return {"formats": listed, "format_details": details}
+
+
+def whole_formats(document: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """The formats of a model's document, each with its details. Raises ValueError if their counts differ."""
+    formats = document.get("formats", ())
+    pairs = zip(formats, document.get("format_details") or [{}] * len(formats), strict=True)
+    return [{**each, **details} for each, details in pairs]
 
 
 def take_extensions(entries: Iterable[tuple[str, dict[str, Any]]]) -> dict[str, Any]:

@@ -1,0 +1,58 @@
+"""What a peer does for the sake of other releases: peers of 0.2, and clients from 0.1.0 on. Pure.
+
+A peer of 0.1.0 is only told to upgrade. `topology.compat` keeps the planner's documents readable for earlier clients.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any, Final
+
+from mesh.errors import RequestError
+from mesh.version import BY_WAY_OF, THIS_RELEASE, UNVERSIONED, Release
+from topology.constraints import DEFAULT_CODE, LOSSLESS, Constraints
+from topology.plan import Plan
+from topology.snapshot import Site, Snapshot
+
+#: What a training's stages use in place of `DEFAULT_CODE`, which 0.2 lacks.
+TRAINING_CODE: Final = "int8"
+
+
+def releases(published: Mapping[str, Any], loads: Mapping[str, Any]) -> dict[str, Release]:
+    """The releases of sites, from their gossip entries `release` and `load`. A site that has not told yet is absent.
+
+    A peer of 0.1.0 publishes no release, and a load without "lent". That of a later peer may arrive before its release.
+    """
+    first = {site: UNVERSIONED for site, load in loads.items() if not (isinstance(load, Mapping) and "lent" in load)}
+    return first | {site: Release.read(entry) for site, entry in published.items()}
+
+
+def with_abilities(site: Site, capabilities: Mapping[str, Any]) -> Site:
+    """Return `site` with what its gossip entry `capabilities` says that it can do, and a site of 0.2 cannot."""
+    shards, encodes = (capabilities.get(key) is True for key in ("ggml_shards", "encodes"))
+    return replace(site, ggml_shards=shards, lossless=not encodes)
+
+
+def unable_to_own(snapshot: Snapshot, submitted: Mapping[str, Any], plan: Plan | None) -> set[str]:
+    """The sites of 0.2, if they would refuse a job's `submitted` constraints or drop part of its plan; else none."""
+    is_new = "disk_cache" in submitted or {LOSSLESS, DEFAULT_CODE} & set(Constraints.parse(submitted).codes)
+    if is_new or (plan is not None and plan.has_ggml_shards):
+        return {site.name for site in snapshot.sites if not site.ggml_shards}
+    return set()
+
+
+def plan_indices(plan: Plan) -> tuple[str, ...]:
+    """The indices by which a client may name a plan. One of 0.1.0 computes the index from the whole context."""
+    return plan.index, replace(plan, elastic=None).index
+
+
+def check_protocol(protocol: int | None, *, files_only: bool) -> None:
+    """Raise RequestError unless this release speaks the `protocol` that an assignment names.
+
+    An owner of 0.1.0 names none. One of 0.2 names protocol 1 where it only asks a site to fetch files.
+    """
+    if protocol is None:
+        raise RequestError(f"this site runs {THIS_RELEASE}, and the job's owner {UNVERSIONED}: upgrade it{BY_WAY_OF}")
+    if not (THIS_RELEASE.speaks(protocol) or (files_only and protocol == UNVERSIONED.newest)):
+        raise RequestError(f"the ring speaks protocol {protocol}, and this site runs {THIS_RELEASE}")
