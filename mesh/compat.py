@@ -37,7 +37,7 @@ def with_abilities(site: Site, capabilities: Mapping[str, Any]) -> Site:
 def unable_to_own(snapshot: Snapshot, submitted: Mapping[str, Any], plan: Plan | None) -> set[str]:
     """The sites of 0.2, if they would refuse a job's `submitted` constraints or drop part of its plan; else none."""
     is_new = "disk_cache" in submitted or {LOSSLESS, DEFAULT_CODE} & set(Constraints.parse(submitted).codes)
-    if is_new or (plan is not None and plan.has_ggml_shards):
+    if is_new or (plan is not None and (plan.has_ggml_shards or plan.model.protocol > 2)):
         return {site.name for site in snapshot.sites if not site.ggml_shards}
     return set()
 

@@ -299,6 +299,8 @@ class ModelSpec:
     no_head: str = ""
     #: Whether the files hold only `head`. `hidden`, `vocab` and `layers` are then what that needs of its model.
     only_head: bool = False
+    #: The protocol that a site must speak to hold a stage of the model, or to own its job; 0 if any does.
+    protocol: int = 0
 
     @property
     def vision_bytes(self) -> int:

@@ -157,6 +157,8 @@ def _pooling_params(given: SamplingParams, model: PoolingSettings, *, ranks: boo
     if own and model.unsupported:
         raise RequestError(f"this model's own embeddings are not supported: {model.unsupported}", field="model")
     pooling = model.pooling if own else given.pooling
+    if model.fixed and pooling != model.pooling:
+        raise RequestError(f"this model has layers after its pooling, which must be {model.pooling}", field="pooling")
     return SamplingParams(pooling=pooling, normalize=given.normalize, dimensions=given.dimensions or model.dimensions)
 
 

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from mesh.models.families import is_encoder
 from mesh.models.files import read_config, weight_files
 from mesh.models.gguf_parts import gguf_of, parts
+from mesh.models.gguf_pooling import is_gguf_encoder
 from mesh.models.safetensors_header import read_header
 
 _MAX_CHARACTERS = 64
@@ -48,7 +49,7 @@ def _of_gguf(file: Path) -> ModelDetails:
         next(stated, "") or _commonest(counts),
         _number(fields.get(f"{family}.context_length")),
         _number(fields.get(f"{family}.embedding_length")),
-        fields.get(f"{family}.attention.causal") is False,
+        is_gguf_encoder(fields),
     )
 
 

@@ -14,6 +14,7 @@ from typing import Any
 
 from mesh.errors import ModelError
 from mesh.models.gguf_header import GgufTensorInfo, Header, read_vector
+from mesh.models.gguf_pooling import is_gguf_encoder, pools_in_graph
 
 #: Architectures, with their `model_type` and class in transformers. llama.cpp stores their tensors as the checkpoint
 #: does, but for the order of llama's q and k, and for the norms of Gemma, to which it adds 1.
@@ -40,14 +41,12 @@ _NEUTRAL: dict[str, tuple[Any, ...]] = {
     "leading_dense_block_count": (0,),
     "logit_scale": (0.0, 1.0),
     "nextn_predict_layers": (0,),
-    "pooling_type": (0, 1, 2, 3),  # see `pooling_of`; a reranker's 4 needs a head of its own
+    "pooling_type": (0, 1, 2, 3),  # a reranker's 4 is left to llama.cpp
     "residual_scale": (0.0, 1.0),
     "rope.scaling.yarn_ext_factor": (1.0,),
     "rope.scaling.yarn_log_multiplier": (0.0,),
     "use_parallel_residual": (False,),
 }
-#: The values of `llama_pooling_type`, by their names in sentence-transformers.
-_POOLINGS = {1: "mean", 2: "cls", 3: "lasttoken", 4: "rank"}
 #: Modules by the names that llama.cpp gives their tensors.
 MODULES = {"token_embd": "model.embed_tokens", "output_norm": "model.norm", "output": "lm_head"}
 LAYER_MODULES = {
@@ -96,13 +95,9 @@ def untranslated(header: Header) -> str:
         return f"GGUF files of architecture {found} are computed by llama.cpp alone"
     if header.fields.get(f"{found}.expert_count"):
         return "GGUF files with experts are computed by llama.cpp alone"
+    if is_gguf_encoder(header.fields) or pools_in_graph(header):
+        return "GGUF files of encoders and rerankers are computed by llama.cpp alone"
     return ""
-
-
-def pooling_of(header: Header) -> str:
-    """The pooling that a GGUF header names; empty if it names none."""
-    found = header.fields.get(f"{header.fields.get('general.architecture')}.pooling_type")
-    return _POOLINGS.get(found, f"type {found}") if isinstance(found, int) and found > 0 else ""
 
 
 def names(headers: Sequence[Header]) -> dict[str, str]:

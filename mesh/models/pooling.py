@@ -13,8 +13,11 @@ from typing import Any, Final, NamedTuple
 from mesh.errors import ModelError
 from mesh.models.families import encoder_positions, is_encoder, is_reranker
 from mesh.models.files import FLAT_POOLING, POOLING_FILES, file_in, read_json
+from mesh.models.gguf_pooling import RANK
 
 _MODULES, _LIMITS, _DEFAULTS, _POOLING = POOLING_FILES
+#: In the config.json that the inspector writes for a GGUF encoder: the most tokens of an input.
+ENCODER_POSITIONS: Final = "encoder_positions"
 #: transformers writes 1e30 for a tokenizer without a limit.
 _NO_LIMIT: Final = 2**31
 #: The ways of pooling, by their names in sentence-transformers: the values of `pooling_mode`, and older flags.
@@ -47,13 +50,17 @@ class PoolingSettings(NamedTuple):
     prompt: str = ""
     #: The length to which an embedding is cut unless a request names one; 0 keeps all.
     dimensions: int = 0
+    #: Whether layers follow the pooling, so that a request cannot choose another.
+    fixed: bool = False
+    #: A GGUF reranker's prompt, with `{query}` and `{document}`; empty if special tokens join the two.
+    template: str = ""
 
 
 def pooling_settings(folder: Path) -> PoolingSettings:
     """Read the pooling settings of the model in `folder`. Raises ModelError for a damaged config.json."""
     config = _document(folder / "config.json", dict)
-    encoder = is_encoder(config)
-    positions = encoder_positions(config) if encoder else 0
+    positions = encoder_positions(config) if is_encoder(config) else _within(config.get(ENCODER_POSITIONS), 0)
+    encoder = is_encoder(config) or positions > 0
     tokenizer = _document(folder / "tokenizer_config.json", dict)
     left, longest = tokenizer.get("truncation_side") == "left", tokenizer.get("model_max_length")
     default = PoolingSettings("mean" if encoder else "last", encoder, positions, embeds=encoder, truncates_left=left)
@@ -76,6 +83,9 @@ def pooling_settings(folder: Path) -> PoolingSettings:
         activation = _activation(saved, config)
         why = "" if activation in ("Identity", "Sigmoid") else f"its activation {activation:.40} is not computed"
         return default._replace(sigmoid=activation == "Sigmoid", unsupported=why)
+    if saved.get("pooling_mode") == RANK:  # llama-server applies no sigmoid
+        return default._replace(pooling="score", embeds=False, template=str(saved.get("rerank_template", "")))
+    default = default._replace(fixed=saved.get("fixed_pooling") is True)
     if "Pooling" in kinds and not pooling:
         return default._replace(unsupported=f"it lacks {_POOLING}; name the pooling in the request")
     return _with_pooling(default, saved if "pooling_mode" in saved else pooling)

@@ -17,6 +17,7 @@ from __future__ import annotations
 import argparse
 import hashlib
 import json
+import re
 import shutil
 import sys
 import tempfile
@@ -36,10 +37,12 @@ from mesh.models.files import (
     read_config,
     weight_files,
 )
-from mesh.models.gguf_config import config_of, pooling_of, untranslated
+from mesh.models.gguf_config import config_of, untranslated
 from mesh.models.gguf_header import Header
 from mesh.models.gguf_parts import gguf_of, part_files, parts, parts_and_head
+from mesh.models.gguf_pooling import is_gguf_encoder, pooling_defaults
 from mesh.models.head_files import is_head_file
+from mesh.models.pooling import ENCODER_POSITIONS
 from mesh.models.remote.outline import OUTLINES, Outline, remove_outline
 from mesh.models.resolve import resolve_outline
 from mesh.models.safetensors_header import read_header
@@ -56,7 +59,7 @@ if TYPE_CHECKING:
     from topology.model import ModelSpec
 
 #: Incremented whenever the format of cached results changes.
-VERSION = 17
+VERSION = 18
 #: Memory limit of an inspection. Reading a 500 MB model took 0.5 GB, most of it for importing transformers.
 MEMORY_BYTES = 3 << 30
 #: Longer than a daemon waits: an inspection that its daemon left behind ends by itself.
@@ -148,7 +151,11 @@ def _answer(path: Path, cache: Path, *, pytorch: bool) -> dict[str, Any]:
 
 def _inspect(path: Path, part: Path, kept: Path, *, pytorch: bool) -> dict[str, Any]:
     """Inspect a folder. Files to cache with the result go to the folder `part`, which is later renamed to `kept`."""
-    check_served(config := read_config(path), path)
+    config = read_config(path)
+    if (file := gguf_of(path)) is not None and _is_kept_gguf(file, config):
+        spec = replace(_describe_gguf(*parts_and_head(file), file, config)[0], name=path.name)
+        return {"spec": spec.to_dict(), "tokenizer": str(path), "path": str(path), "eos": _eos(path)}
+    check_served(config, path)
     if not is_encoder(config):
         _check_folder(path, config)
     if not has_pytorch():
@@ -177,43 +184,44 @@ def _inspect(path: Path, part: Path, kept: Path, *, pytorch: bool) -> dict[str, 
     }
 
 
+def _is_kept_gguf(file: Path, config: Mapping[str, Any]) -> bool:
+    """Whether a GGUF file lies in a folder that `_keep_gguf` wrote, here or at the site that sent it."""
+    is_named = re.fullmatch(r"model(-00001-of-\d{5})?\.gguf", file.name) is not None
+    return is_named and "transformers_version" not in config and (file.parent / "tokenizer.json").is_file()
+
+
 def _inspect_gguf(path: Path, part: Path, kept: Path) -> dict[str, Any]:
     """Inspect a model's GGUF files, as `_inspect` does a folder. Needs neither torch nor transformers."""
     headers, head = parts_and_head(path)
-    if is_head_file(headers, head):
-        return _inspect_head(headers, head, path, part, kept)
-    if untranslated(headers[0]):
-        return _inspect_untranslated(headers, head, path, part, kept)
-    config = config_of(headers)
-    check_tokenizer(headers[0])
-    check_served(config, path)
-    from mesh.worker.loader.gguf_spec import gguf_spec
-
-    spec = _with_formats(gguf_spec(headers, config, path.stem), config, path, headers)
+    spec, config = _describe_gguf(headers, head, path)
     _keep_gguf(headers, config, part)
-    return {"spec": spec.to_dict(), "tokenizer": str(kept), "path": str(kept), "eos": _eos(part)}
+    eos = [] if spec.only_head else _eos(part)
+    return {"spec": spec.to_dict(), "tokenizer": str(kept), "path": str(kept), "eos": eos}
 
 
-def _inspect_untranslated(
-    headers: Sequence[Header], head: Header | None, path: Path, part: Path, kept: Path
-) -> dict[str, Any]:
-    """Inspect GGUF files that only llama.cpp can run."""
-    from mesh.worker.backends.ggml.head_spec import with_draft_head
+def _describe_gguf(
+    headers: Sequence[Header], head: Header | None, path: Path, config: dict[str, Any] | None = None
+) -> tuple[ModelSpec, Mapping[str, Any]]:
+    """Return the spec and the config.json of GGUF files. `config` is the one that they were given before, if any."""
+    if not is_head_file(headers, head) and not untranslated(headers[0]):
+        config = config or config_of(headers)
+        check_tokenizer(headers[0])
+        check_served(config, path)
+        from mesh.worker.loader.gguf_spec import gguf_spec
+
+        return _with_formats(gguf_spec(headers, config, path.stem), config, path, headers), config
+    from mesh.worker.backends.ggml.encoder import encoder_spec
+    from mesh.worker.backends.ggml.head_spec import head_file_spec, with_draft_head
     from mesh.worker.backends.ggml.model_spec import settings_of, spec_of
 
-    spec = with_draft_head(spec_of(headers, path), headers, head)
-    _keep_gguf(headers, settings_of(spec, headers[0]), part)
-    return {"spec": spec.to_dict(), "tokenizer": str(kept), "path": str(kept), "eos": _eos(part)}
-
-
-def _inspect_head(headers: Sequence[Header], mtp: Header | None, path: Path, part: Path, kept: Path) -> dict[str, Any]:
-    """Inspect GGUF files that hold a draft head without its model. They have that model's tokenizer."""
-    from mesh.worker.backends.ggml.head_spec import head_file_spec
-    from mesh.worker.backends.ggml.model_spec import settings_of
-
-    spec = head_file_spec(headers, mtp, path.stem)
-    _keep_gguf(headers, settings_of(spec, headers[0]), part)
-    return {"spec": spec.to_dict(), "tokenizer": str(kept), "path": str(kept), "eos": []}
+    if is_head_file(headers, head):
+        spec = head_file_spec(headers, head, path.stem)
+    elif is_gguf_encoder(headers[0].fields):
+        spec = encoder_spec(headers, path)
+        return spec, {**settings_of(spec, headers[0]), ENCODER_POSITIONS: spec.context}
+    else:
+        spec = with_draft_head(spec_of(headers, path), headers, head)
+    return spec, settings_of(spec, headers[0])
 
 
 def _inspect_encoder(path: Path, part: Path, kept: Path) -> dict[str, Any]:
@@ -285,8 +293,8 @@ def _keep_gguf(headers: Sequence[Header], config: Mapping[str, Any], part: Path)
     A worker can then open the model without parsing the vocabulary in the GGUF header.
     """
     (part / "config.json").write_text(json.dumps(config))
-    if pooling := pooling_of(headers[0]):
-        (part / POOLING_DEFAULTS).write_text(json.dumps({"pooling_mode": pooling}))
+    if pooling := pooling_defaults(headers[0]):
+        (part / POOLING_DEFAULTS).write_text(json.dumps(pooling))
     write_tokenizer(headers[0], part)
     for number, header in enumerate(headers, start=1):
         of = f"-{number:05d}-of-{len(headers):05d}" if len(headers) > 1 else ""

@@ -7,6 +7,9 @@ from collections.abc import Callable
 from mesh.errors import WorkerError
 from mesh.models.families import is_encoder
 from mesh.models.files import read_config
+from mesh.models.gguf_header import read_header
+from mesh.models.gguf_pooling import is_gguf_encoder
+from mesh.models.pooling import ENCODER_POSITIONS
 from mesh.models.resolve import resolve
 from mesh.processes.limits import limited_memory
 from mesh.protocol.assignment import Assignment
@@ -39,7 +42,11 @@ def _loader(assignment: Assignment, former: Backend | None) -> Callable[[Assignm
     load: Callable[[Assignment, Progress], Backend]
     if assignment.taps and assignment.backend != "ggml":
         raise WorkerError("only llama.cpp hands on the states that the draft head reads: plan again")
-    if assignment.backend == "ggml":
+    if assignment.backend == "ggml" and _is_encoder(assignment):
+        from mesh.worker.backends.ggml.encoder import GgmlEncoder
+
+        load = GgmlEncoder.load
+    elif assignment.backend == "ggml":
         from mesh.worker.backends.ggml.sharded_stage import GgmlShard
         from mesh.worker.backends.ggml.stage import GgmlStage
 
@@ -70,8 +77,11 @@ def _loader(assignment: Assignment, former: Backend | None) -> Callable[[Assignm
 
 
 def _is_encoder(assignment: Assignment) -> bool:
-    """Whether the model is an encoder, which is always planned as one layer. Raises ModelError."""
-    if (assignment.start, assignment.end, assignment.stages) != (0, 1, 1):
+    """Whether the model is an encoder, which is always planned as one stage. Raises ModelError."""
+    if assignment.stages > 1 or assignment.size > 1:
         return False
     path = resolve(assignment.model)
-    return path.is_dir() and is_encoder(read_config(path))
+    if path.is_file():
+        return is_gguf_encoder(read_header(path).fields)
+    config = read_config(path)
+    return is_encoder(config) or ENCODER_POSITIONS in config

@@ -17,6 +17,7 @@ from tokenizers import AddedToken, Tokenizer, decoders, models, normalizers, pre
 
 from mesh.errors import ModelError, one_line
 from mesh.models.gguf_header import Header
+from mesh.models.gguf_pooling import RANK, is_gguf_encoder, pooling_of
 from mesh.models.text.bpe import KIMI_WORDS, byte_level_bpe, merges_by_score, spelled
 from mesh.models.text.detokenizer import byte_level
 from mesh.models.text.library_tokenizer import VOCABULARY, LibraryTokenizer, write_vocabulary
@@ -115,7 +116,8 @@ def write_tokenizer(header: Header, folder: Path) -> None:
     tokens: list[str] = header.fields[_KEY + "tokens"]
     named = {f"{name}_token": tokens[each] for name, key in _NAMED.items() for each in _ids(header, key)[:1]}
     try:
-        if _is_converted(header.fields):
+        # Only llama.cpp knows which special tokens it puts around an encoder's input, and between two texts.
+        if _is_converted(header.fields) and not (is_gguf_encoder(header.fields) or pooling_of(header) == RANK):
             tokenizer, ends = _tokenizer(header.fields, tokens, named), _end_ids(header, tokens)
         else:
             tokenizer, ends = _of_library(header, folder / VOCABULARY, named)

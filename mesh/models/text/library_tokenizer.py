@@ -31,15 +31,20 @@ class LibraryTokenizer:
 
     def encode(self, text: str, *, add_special_tokens: bool) -> list[int]:
         """The token ids of `text`. Raises ModelError."""
-        ids: list[int] = self._call([text, add_special_tokens])
+        ids: list[int] = self._call("encode", text, add_special_tokens)
         return ids
+
+    def encode_pair(self, query: str, document: str, template: str) -> tuple[list[int], int]:
+        """The token ids of a reranker's input, and how many of them follow the document. Raises ModelError."""
+        ids, closing = self._call("encode_pair", query, document, template)
+        return ids, closing
 
     def describe(self) -> tuple[list[bytes], list[int]]:
         """The bytes of each token by id, and the ids that end an answer. Raises ModelError."""
-        pieces, ends = self._call(None)
+        pieces, ends = self._call("describe")
         return pieces, ends
 
-    def _call(self, request: object) -> Any:
+    def _call(self, *request: object) -> Any:
         if self._process is None or self._process.poll() is not None:
             command = python_module("mesh.worker.backends.ggml.vocabulary", str(self._path))
             self._process = subprocess.Popen(

@@ -155,8 +155,11 @@ class Text:
         if not isinstance(item, str):
             ids = [self._checked(token) for token in item[: limit + (not truncate)]]
             count = len(ids) if truncate else len(item)
+        elif self._encoder is not None and query is not None:
+            ids = self._pair(self._encoder, query, item, limit, truncate=truncate)
+            count = len(ids)
         elif self._encoder is not None:
-            longest = (limit + 1) * self._longest_token
+            longest = (limit + 1) * max(self._longest_token, _LONGEST_WORD)
             ids = self._tokenized(item[:longest] if truncate else item, None if truncate else limit + 1)
             if truncate and len(ids) > limit:
                 closing = [token for token in self._tokenized("", None)[-1:] if token == ids[-1]]
@@ -171,6 +174,19 @@ class Text:
             raise RequestError("the prompt is empty: it gives no tokens", field="prompt")
         if count > limit:
             raise context_exceeded(f"{count} tokens", limit)
+        return ids
+
+    def _pair(self, encoder: LibraryTokenizer, query: str, document: str, limit: int, *, truncate: bool) -> list[int]:
+        """Tokenise a GGUF reranker's input. Only the document is cut. Raises RequestError."""
+        longest, template = (limit + 1) * max(self._longest_token, _LONGEST_WORD), self.pooling.template
+        if len(query) > longest or (len(document) > longest and not truncate):
+            raise context_exceeded(f"{len(query) + len(document)} characters", limit, " tokens")
+        try:
+            ids, closing = encoder.encode_pair(_utf8(query), _utf8(document[:longest]), template)
+            if truncate and len(ids) > limit > len(encoder.encode_pair(query, "", template)[0]):
+                del ids[limit - closing : len(ids) - closing]
+        except ModelError as error:
+            raise RequestError(f"the tokenizer of {self._name} refuses it: {error}") from error
         return ids
 
     def _encoding(self, texts: Sequence[str], limit: int, *, truncate: bool) -> Encoding:

@@ -276,6 +276,7 @@ FUNCTIONS: Final[Mapping[str, tuple[Any, tuple[Any, ...]]]] = {
     "llama_encode": (c_int32, (c_void_p, LlamaBatch)),
     "llama_free": (None, (c_void_p,)),
     "llama_get_embeddings": (c_void_p, (c_void_p,)),
+    "llama_get_embeddings_seq": (c_void_p, (c_void_p, c_int32)),
     "llama_get_logits": (c_void_p, (c_void_p,)),
     "llama_get_memory": (c_void_p, (c_void_p,)),
     "llama_log_set": (None, (LOG, c_void_p)),

@@ -38,6 +38,11 @@ class BatchArrays:
             self._wanted.ctypes.data,
         )
 
+    @property
+    def sequences(self) -> np.ndarray:
+        """The sequence id of each row of the filled batch."""
+        return self._sequences[: self.batch.n_tokens]
+
     def spans(self, wanted: np.ndarray, max_rows: int = 0) -> Iterator[slice]:
         """Split a step's rows into slices that fit one call's limits on rows and outputs, or a lower `max_rows`."""
         before = wanted.cumsum() - wanted

@@ -38,7 +38,7 @@ ROWS: Final = 512
 SCRATCH_BYTES: Final = 32 << 20
 _NO_SLOT = 1  # llama_decode's code for a cache that is full
 _FLASH_ATTENTION_AUTO, _FLASH_ATTENTION_ON = -1, 1
-_POOLING_NONE = 0
+_POOLING_NONE, _POOLING_RANK = 0, 4
 
 
 class Context:
@@ -80,6 +80,8 @@ class Context:
         #: The all-reduces of a stage that has several shards.
         self.sums = GraphSums(held, a) if a.size > 1 else None
         self._gives_final_states = False
+        #: Whether the stage gives, in place of each row's final state, the score of its sequence so far.
+        self.ranks = held.ranks and a.last
         self.head: GgmlHead | None = None
         self._head_model: int | None = None
         #: The weights of a head `beside` the slice.
@@ -234,7 +236,7 @@ class Context:
         optional = self.backend and not a.cache_format and not attends_by_place(held.stream.settings)
         params.flash_attn_type = _FLASH_ATTENTION_AUTO if optional else _FLASH_ATTENTION_ON
         params.offload_kqv = params.op_offload = bool(self.backend)
-        params.pooling_type = _POOLING_NONE
+        params.pooling_type = _POOLING_RANK if self.ranks else _POOLING_NONE
         return params
 
     def _start(self, held: GgufSlice, gpu: int | None, params: Any) -> None:
@@ -284,10 +286,19 @@ class Context:
             self._cut.check(self._rows.batch.n_tokens)
         if self._cut is not None and not self._a.last:
             self._cut.read(out)
+        elif self._gives_final_states and self.ranks:
+            self._read_scores(out)
         elif len(out):
             self._read(self.call.llama_get_embeddings if self._gives_final_states else self.call.llama_get_logits, out)
         else:
             self.call.llama_synchronize(self._context)
+
+    def _read_scores(self, out: np.ndarray) -> None:
+        sequences = self._rows.sequences
+        for sequence in set(sequences.tolist()):
+            score = np.empty(1, np.float32)
+            self._read(lambda context, own=sequence: self.call.llama_get_embeddings_seq(context, own), score)
+            out[sequences == sequence] = score
 
     def _read(self, getter: Any, out: np.ndarray) -> None:
         """Copy one of the last batch's outputs, whose address `getter` returns."""

@@ -14,6 +14,7 @@ from typing import Any
 from mesh.errors import ModelError, WorkerError
 from mesh.models.gguf_config import untranslated
 from mesh.models.gguf_header import Header
+from mesh.models.gguf_pooling import RANK, pooling_of
 from mesh.worker.backends.ggml.files.slices import EMBEDDING, HEAD, GGUFModel, layer_of, without_weights
 from mesh.worker.backends.ggml.library import library
 from mesh.worker.backends.ggml.outline import GraphOutline, plain_outline
@@ -62,6 +63,7 @@ def spec_of(headers: Sequence[Header], path: Path) -> ModelSpec:
         no_pytorch=untranslated(headers[0]),
         boundary_elements=outline.width if outline.width > hidden else 0,
         state_bytes=states,
+        protocol=3 if pooling_of(headers[0]) == RANK else 0,
         group_starts=starts if len(layers) < starts[-1] else (),
     )
 

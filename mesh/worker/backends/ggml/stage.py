@@ -33,7 +33,7 @@ from mesh.worker.backends.ggml.recurrent_cache import RecurrentCache
 from mesh.worker.backends.ggml.support import CACHE_FORMATS, cache_refusal, is_plain
 from mesh.worker.backends.ggml.survey import survey
 from mesh.worker.backends.ggml.taps import CarriedTaps
-from mesh.worker.backends.ggml.weights import gpu_bytes, place
+from mesh.worker.backends.ggml.weights import check_device, gpu_bytes, place
 from mesh.worker.backends.whole_stage import BatchRows, WholeStage, damaged_rows
 from mesh.worker.blame import describe
 from mesh.worker.log import tell
@@ -78,8 +78,7 @@ class GgmlStage(WholeStage):
 
         Raises ModelError, and WorkerError where llama.cpp or memory is missing.
         """
-        if a.device != "cpu" and not a.ggml_device:
-            raise WorkerError(f"this site's llama.cpp does not reach {a.device}: `mesh doctor` names a build that does")
+        check_device(a)
         lib = library()
         model, head = _opened(a)
         try:
@@ -184,6 +183,10 @@ class GgmlStage(WholeStage):
         out = self._empty(rows)
         self._context.compute(given, positions, sequences, rows.wanted, out)
         return out
+
+    def _empty(self, rows: BatchRows) -> np.ndarray:
+        is_score = rows.pooled and self._context.ranks
+        return np.empty((len(rows.owners), 1), np.float32) if is_score else super()._empty(rows)
 
     def _forward_checked(self, parts: Sequence[BatchSlice], rows: BatchRows, given: np.ndarray) -> BatchOutput:
         """Compute a batch, and leave no NaN in the cache.

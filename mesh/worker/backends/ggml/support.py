@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
+from mesh.models.gguf_pooling import ENCODERS
+
 #: Architectures in which every layer attends and hands on one hidden state, so that their settings give their sizes.
 #: Of all others llama.cpp is asked (`survey`).
 PLAIN_ARCHITECTURES: Final = frozenset({
@@ -18,13 +20,10 @@ PLAIN_ARCHITECTURES: Final = frozenset({
     "olmo", "olmo2", "olmoe", "phi2", "phi3", "phimoe", "qwen2", "qwen2moe", "qwen3", "qwen3moe", "seed_oss",
     "stablelm", "starcoder2",
 })  # fmt: skip
-_ENCODERS: Final = (
-    "bert", "clef", "eurobert", "gemma-embedding", "gemma-embedding2", "jina-bert-v2", "jina-bert-v3", "llama-embed",
-    "modern-bert", "neo-bert", "nomic-bert", "nomic-bert-moe", "t5encoder",
-)  # fmt: skip
 #: What the architectures are that do not generate text on their own, one token after the other.
 _NO_DECODERS: Final[Mapping[str, str]] = {
-    **dict.fromkeys(_ENCODERS, "an encoder"),
+    **dict.fromkeys(ENCODERS, "an encoder"),
+    "clef": "a classifier of its own kind",
     **dict.fromkeys(("dream", "llada", "llada-moe", "rnd1"), "a diffusion model"),
     **dict.fromkeys(("dflash", "eagle3", "gemma4-assistant"), "a draft head for another model"),
     **dict.fromkeys(("pockettts", "qwen3tts", "wavtokenizer-dec"), "a speech model"),

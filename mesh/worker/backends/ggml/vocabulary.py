@@ -1,7 +1,6 @@
 """Runs llama.cpp's tokenizer: `python -m mesh.worker.backends.ggml.vocabulary FILE` answers msgpack on standard input.
 
-    [TEXT, ADD_SPECIAL_TOKENS]  ->  {"ok": [ID, ...]}
-    nil                         ->  {"ok": [[BYTES OF EACH TOKEN, ...], [END TOKEN, ...]]}
+    [METHOD OF LlamaVocabulary, ARGUMENT, ...]  ->  {"ok": RESULT}
 
 If the GGUF file cannot be loaded, the only answer is {"error": LINE}. The process ends with its input.
 `mesh.models.text.library_tokenizer` is the other end.
@@ -30,6 +29,8 @@ _FUNCTIONS: Final[dict[str, tuple[Any, tuple[Any, ...]]]] = {
     "llama_model_get_vocab": (c_void_p, (c_void_p,)),
     "llama_token_to_piece": (c_int32, (c_void_p, c_int32, c_void_p, c_int32, c_int32, c_bool)),
     "llama_tokenize": (c_int32, (c_void_p, c_char_p, c_int32, c_void_p, c_int32, c_bool, c_bool)),
+    **{f"llama_vocab_{name}": (c_int32, (c_void_p,)) for name in ("bos", "eos", "sep")},
+    **{f"llama_vocab_get_add_{name}": (c_bool, (c_void_p,)) for name in ("bos", "eos", "sep")},
     "llama_vocab_is_eog": (c_bool, (c_void_p, c_int32)),
     "llama_vocab_n_tokens": (c_int32, (c_void_p,)),
 }
@@ -55,22 +56,32 @@ class LlamaVocabulary:
         self._vocab = call.llama_model_get_vocab(model)
         self._size = call.llama_vocab_n_tokens(self._vocab)
 
-    def encode(self, text: str, add_special_tokens: bool) -> list[int]:
-        """The token ids of `text`, in which the names of special tokens stand for those tokens."""
-        raw = text.encode()
+    def encode(self, text: str, add_special_tokens: bool, *, reads_special_tokens: bool = True) -> list[int]:
+        """The token ids of `text`. With `reads_special_tokens`, the names of special tokens stand for those tokens."""
+        raw, options = text.encode(), (add_special_tokens, reads_special_tokens)
         count = -(len(raw) + 4)
         while count < 0:  # the negative of the length that is needed
             ids = (c_int32 * -count)()
-            count = self._call.llama_tokenize(self._vocab, raw, len(raw), ids, len(ids), add_special_tokens, True)
+            count = self._call.llama_tokenize(self._vocab, raw, len(raw), ids, len(ids), *options)
         return list(ids[:count])
 
-    def pieces(self) -> list[bytes]:
-        """The bytes of each token's text, by id."""
-        return [self._piece(token) for token in range(self._size)]
+    def encode_pair(self, query: str, document: str, template: str) -> tuple[list[int], int]:
+        """A reranker's input as llama-server makes it, and how many of its tokens follow the document."""
+        if template:
+            *_, closing = pieces = [each.replace("{query}", query) for each in template.split("{document}")]
+            return self.encode(document.join(pieces), False), len(self.encode(closing, False))
+        first, second = (self.encode(each, False, reads_special_tokens=False) for each in (query, document))
+        call, vocab = self._call, self._vocab
+        end = call.llama_vocab_eos(vocab) if call.llama_vocab_eos(vocab) >= 0 else call.llama_vocab_sep(vocab)
+        bos = [call.llama_vocab_bos(vocab)] * call.llama_vocab_get_add_bos(vocab)
+        sep = [call.llama_vocab_sep(vocab)] * call.llama_vocab_get_add_sep(vocab)
+        eos = [end] * call.llama_vocab_get_add_eos(vocab)
+        return [*bos, *first, *eos, *sep, *second, *eos], len(eos)
 
-    def ends(self) -> list[int]:
-        """The ids at which llama.cpp ends an answer."""
-        return [token for token in range(self._size) if self._call.llama_vocab_is_eog(self._vocab, token)]
+    def describe(self) -> tuple[list[bytes], list[int]]:
+        """The bytes of each token's text by id, and the ids at which llama.cpp ends an answer."""
+        ends = [token for token in range(self._size) if self._call.llama_vocab_is_eog(self._vocab, token)]
+        return [self._piece(token) for token in range(self._size)], ends
 
     def _piece(self, token: int) -> bytes:
         count = -64
@@ -101,9 +112,9 @@ def main() -> int:
     requests = msgpack.Unpacker(max_buffer_size=0)
     while data := os.read(0, _READ_BYTES):
         requests.feed(data)
-        for request in requests:
+        for method, *arguments in requests:
             limit_time(TIME_S)
-            answer(ok=[vocabulary.pieces(), vocabulary.ends()] if request is None else vocabulary.encode(*request))
+            answer(ok=getattr(vocabulary, method)(*arguments))
     return 0
 
 

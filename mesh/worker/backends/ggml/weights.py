@@ -36,6 +36,12 @@ class WeightPlacement(NamedTuple):
     tied_elsewhere: bool = False
 
 
+def check_device(a: Assignment) -> None:
+    """Raise WorkerError if the assigned accelerator is none of llama.cpp's."""
+    if a.device != "cpu" and not a.ggml_device:
+        raise WorkerError(f"this site's llama.cpp does not reach {a.device}: `mesh doctor` names a build that does")
+
+
 def place(lib: Library, held: GgufSlice, a: Assignment) -> WeightPlacement:
     """Decide which device holds each of a slice's weights. Raises WorkerError if the library lacks the assigned
     device.

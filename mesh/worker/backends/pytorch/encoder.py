@@ -1,8 +1,6 @@
 """An encoder as one whole stage, computed by transformers: for embeddings, and for a reranker's scores.
 
-Every position attends to all others, so there is no KV cache. The chunks of an input are collected, and the input is
-computed with its last one. A token id of type 1, which the second text of a pair has, arrives with the vocabulary's
-size added. See `mesh.worker.backends.contract.Backend`.
+A token id of type 1, which the second text of a pair has, arrives with the vocabulary's size added.
 """
 
 from __future__ import annotations
@@ -15,22 +13,19 @@ import numpy as np
 import torch
 from safetensors.torch import load_file
 
-from mesh.errors import ModelError, RequestError, one_line
+from mesh.errors import ModelError, one_line
 from mesh.models.families import is_reranker
 from mesh.models.files import read_config, weight_files
 from mesh.models.resolve import resolve
 from mesh.protocol.assignment import Assignment
-from mesh.worker.backends.contract import BatchOutput, BatchSlice, Progress
-from mesh.worker.backends.whole_stage import WholeStage, damaged_rows
+from mesh.worker.backends.contract import Progress
+from mesh.worker.backends.encoder_stage import WholeInputStage
 from mesh.worker.loader.shard import TORCH_DTYPES
 from mesh.worker.measures.memory import check_bytes
 
 
-class EncoderStage(WholeStage):
+class EncoderStage(WholeInputStage):
     """The backend for encoder models: embeddings and rerankers. Create it with `load`."""
-
-    can_rewind = False
-    kv_bytes = 0
 
     def __init__(self, a: Assignment, model: Any, *, scores: bool) -> None:
         self._token_ids: int = model.config.vocab_size
@@ -39,8 +34,6 @@ class EncoderStage(WholeStage):
         self.weight_bytes = sum(each.nbytes for each in model.parameters())
         self._model = model
         self._scores = scores
-        #: The tokens so far of each sequence.
-        self._inputs: dict[int, list[int]] = {}
 
     @classmethod
     def load(cls, a: Assignment, progress: Progress) -> EncoderStage:
@@ -55,29 +48,6 @@ class EncoderStage(WholeStage):
         check_bytes(a, stage.weight_bytes, 0)
         progress(stage.weight_bytes, stage.weight_bytes)
         return stage
-
-    def forward(
-        self,
-        parts: Sequence[BatchSlice],
-        *,
-        tokens: Sequence[int] | None = None,
-        states: memoryview | None = None,
-        group: Any = None,
-        timeout_s: float | None = None,
-        on_device: bool = False,
-    ) -> BatchOutput:
-        """Collect the chunks, and compute the inputs that are complete as one padded batch. Raises RequestError."""
-        if any(part.num_logits for part in parts):
-            raise RequestError("this model is an encoder, and generates no text")
-        counts = [part.num_tokens for part in parts]
-        chunks = np.split(self._given(tokens, states, sum(counts)), np.cumsum(counts)[:-1])
-        for part, chunk in zip(parts, chunks, strict=True):
-            self._inputs.setdefault(part.seq_id, [])[part.position :] = chunk.tolist()
-        complete = [part.seq_id for part in parts if part.pooled and len(self._inputs[part.seq_id]) >= part.prompt_len]
-        results = dict(zip(complete, self._encode([self._inputs[seq_id] for seq_id in complete]), strict=True))
-        found = [results.get(part.seq_id, np.empty((0, self.hidden), np.float32)) for part in parts]
-        non_finite = tuple(index for index, rows in enumerate(found) if len(damaged_rows(rows)))
-        return BatchOutput(non_finite=non_finite, final_states=found)
 
     @torch.inference_mode()
     def _encode(self, inputs: Sequence[list[int]]) -> list[np.ndarray]:
@@ -100,18 +70,6 @@ class EncoderStage(WholeStage):
             return list(output.logits[:, None].float().cpu().numpy())
         hidden = output.last_hidden_state.float().cpu().numpy()
         return [rows[: len(each)] for rows, each in zip(hidden, inputs, strict=True)]
-
-    def fork(self, seq_id: int, source: int, position: int, *, max_len: int, move: bool) -> None:
-        """Raise RequestError: an encoder has no prefix cache."""
-        raise RequestError("an encoder has no prefix cache")
-
-    def drop(self, seq_id: int) -> None:
-        """Forget a sequence's tokens."""
-        self._inputs.pop(seq_id, None)
-
-    def drop_all(self) -> None:
-        """Forget all tokens."""
-        self._inputs.clear()
 
     def close(self) -> None:
         """Free the weights. Nothing can be computed afterwards."""

@@ -17,6 +17,7 @@ import numpy as np
 from mesh.errors import ModelError
 from mesh.models.blocks.presence import Presence
 from mesh.models.gguf_header import GgufTensorInfo, Header
+from mesh.models.gguf_pooling import POOLINGS, RANK
 from mesh.models.steady_files import SteadyFiles
 from mesh.protocol.assignment import Assignment
 from mesh.worker.backends.ggml.files.gguf_stream import GGUFStream
@@ -74,6 +75,12 @@ class GgufSlice(NamedTuple):
         """Whether the file has a draft head behind the model's layers."""
         family = self.stream.settings["general.architecture"]
         return bool(self.stream.settings[f"{family}.block_count"] > self.layers)
+
+    @property
+    def ranks(self) -> bool:
+        """Whether the model is a reranker, whose classifier gives a score in place of final hidden states."""
+        settings = self.stream.settings
+        return POOLINGS.get(settings.get(f"{settings['general.architecture']}.pooling_type", 0)) == RANK
 
     @property
     def tied(self) -> bool:

@@ -1,0 +1,53 @@
+"""Reads from a GGUF header whether its model is an encoder, and how it gives embeddings or scores."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from mesh.models.gguf_header import Header
+
+#: llama.cpp's architectures in which every position attends to all others.
+ENCODERS: Final = (
+    "bert", "eurobert", "gemma-embedding", "gemma-embedding2", "jina-bert-v2", "jina-bert-v3", "llama-embed",
+    "modern-bert", "neo-bert", "nomic-bert", "nomic-bert-moe", "t5encoder",
+)  # fmt: skip
+#: A reranker's pooling, whose result is a score.
+RANK: Final = "rank"
+#: By `llama_pooling_type`, the names that sentence-transformers has.
+POOLINGS: Final = {1: "mean", 2: "cls", 3: "lasttoken", 4: RANK}
+
+
+def is_gguf_encoder(fields: Mapping[str, Any]) -> bool:
+    """Whether a GGUF header's fields are those of an encoder, or of a decoder that was trained to pool as one."""
+    family = fields.get("general.architecture")
+    return family in ENCODERS or (
+        fields.get(f"{family}.attention.causal") is False and f"{family}.pooling_type" in fields
+    )
+
+
+def pooling_of(header: Header) -> str:
+    """The pooling that a GGUF header names; empty if it names none.
+
+    llama.cpp's converter names none for most cross-encoders, which are known by their classifier.
+    """
+    found = header.fields.get(f"{header.fields.get('general.architecture')}.pooling_type")
+    if isinstance(found, int) and found > 0:
+        return POOLINGS.get(found, f"type {found}")
+    classifies = not header.tensors.keys().isdisjoint(("cls.weight", "cls.output.weight"))
+    return RANK if classifies and is_gguf_encoder(header.fields) else ""
+
+
+def pools_in_graph(header: Header) -> bool:
+    """Whether layers follow the pooling, so that llama.cpp has to pool: a classifier, or EmbeddingGemma's two."""
+    return pooling_of(header) == RANK or (bool(pooling_of(header)) and "dense_2.weight" in header.tensors)
+
+
+def pooling_defaults(header: Header) -> dict[str, Any]:
+    """The content of `mesh.models.files.POOLING_DEFAULTS` for a GGUF model; empty if it needs none."""
+    found = {
+        "pooling_mode": pooling_of(header),
+        "fixed_pooling": pools_in_graph(header),
+        "rerank_template": header.fields.get("tokenizer.chat_template.rerank") if pooling_of(header) == RANK else "",
+    }
+    return {key: value for key, value in found.items() if value}
