@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
+from mesh.errors import ModelError
 from mesh.models.gguf_header import Header
 
 #: llama.cpp's architectures in which every position attends to all others.
@@ -34,8 +35,17 @@ def pooling_of(header: Header) -> str:
     found = header.fields.get(f"{header.fields.get('general.architecture')}.pooling_type")
     if isinstance(found, int) and found > 0:
         return POOLINGS.get(found, f"type {found}")
-    classifies = not header.tensors.keys().isdisjoint(("cls.weight", "cls.output.weight"))
-    return RANK if classifies and is_gguf_encoder(header.fields) else ""
+    return RANK if _classifies(header) and is_gguf_encoder(header.fields) else ""
+
+
+def check_classifier(headers: Sequence[Header]) -> None:
+    """Raise ModelError for a reranker without a classifier. llama.cpp would give any hidden value as its score."""
+    if pooling_of(headers[0]) == RANK and not any(map(_classifies, headers)):
+        raise ModelError(f"{headers[0].path} is a reranker without its classifier, cls.output.weight: convert it again")
+
+
+def _classifies(header: Header) -> bool:
+    return "cls.weight" in header.tensors or "cls.output.weight" in header.tensors
 
 
 def pools_in_graph(header: Header) -> bool:

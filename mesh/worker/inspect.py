@@ -40,7 +40,7 @@ from mesh.models.files import (
 from mesh.models.gguf_config import config_of, untranslated
 from mesh.models.gguf_header import Header
 from mesh.models.gguf_parts import gguf_of, part_files, parts, parts_and_head
-from mesh.models.gguf_pooling import is_gguf_encoder, pooling_defaults
+from mesh.models.gguf_pooling import check_classifier, is_gguf_encoder, pooling_defaults
 from mesh.models.head_files import is_head_file
 from mesh.models.pooling import ENCODER_POSITIONS
 from mesh.models.remote.outline import OUTLINES, Outline, remove_outline
@@ -203,6 +203,7 @@ def _describe_gguf(
     headers: Sequence[Header], head: Header | None, path: Path, config: dict[str, Any] | None = None
 ) -> tuple[ModelSpec, Mapping[str, Any]]:
     """Return the spec and the config.json of GGUF files. `config` is the one that they were given before, if any."""
+    check_classifier(headers)
     if not is_head_file(headers, head) and not untranslated(headers[0]):
         config = config or config_of(headers)
         check_tokenizer(headers[0])

@@ -163,7 +163,7 @@ def test_short_and_long_rotary_factors_are_used(tmp_path, length):
         ({"{arch}.logit_scale": 0.0625}, "llama.logit_scale changes the model"),
         ({"{arch}.expert_count": 8}, "llama.expert_count is 8, and 0 of them are used"),
         ({"{arch}.attention.causal": False}, "llama.attention.causal changes the model"),
-        ({"{arch}.pooling_type": 4}, "llama.pooling_type changes the model"),
+        ({"{arch}.pooling_type": 4}, "is a reranker without its classifier"),
         ({"{arch}.something_new": 2.0}, "llama.something_new is unknown here"),
         ({"{arch}.rope.scaling.type": "ntk"}, "llama.rope.scaling.type of this name"),
         ({"{arch}.rope.scaling.type": "longrope"}, "llama.rope.scaling.type"),

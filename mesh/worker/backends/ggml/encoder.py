@@ -51,7 +51,7 @@ class GgmlEncoder(WholeInputStage):
         check_bytes(replace(a, device=a.ggml_device or a.device), held.weight_bytes, 0)
         self._gpu, self._max_rows = placement.gpu, max(a.context, ROWS)
         self._pooling = pooling_of(header) if pools_in_graph(header) else ""
-        self._rows = BatchArrays(self._max_rows, self._max_rows)
+        self._batch = BatchArrays(self._max_rows, self._max_rows)
         #: The most rows that llama.cpp has made room for among its outputs.
         self._output_rows = 0
         self.weight_bytes = held.weight_bytes
@@ -106,10 +106,10 @@ class GgmlEncoder(WholeInputStage):
     def _compute(self, inputs: Sequence[list[int]]) -> list[np.ndarray]:
         call, lengths = self._lib.call, [len(each) for each in inputs]
         tokens, positions = np.concatenate(inputs), np.concatenate([np.arange(each) for each in lengths])
-        self._rows.fill(tokens, positions, np.repeat(np.arange(len(inputs)), lengths), np.ones(len(tokens), bool))
+        self._batch.fill(tokens, positions, np.repeat(np.arange(len(inputs)), lengths), np.ones(len(tokens), bool))
         call.llama_memory_clear(call.llama_get_memory(self._context), False)  # a decoder's architecture has a cache
         with self._room_for(len(tokens)):
-            if code := call.llama_decode(self._context, self._rows.batch):
+            if code := call.llama_decode(self._context, self._batch.batch):
                 raise RuntimeError(f"llama.cpp failed with {code}: {self._lib.last_errors()}")
         self.layers_computed += 1
         if self._pooling:
