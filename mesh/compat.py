@@ -37,9 +37,14 @@ def with_abilities(site: Site, capabilities: Mapping[str, Any]) -> Site:
 def unable_to_own(snapshot: Snapshot, submitted: Mapping[str, Any], plan: Plan | None) -> set[str]:
     """The sites of 0.2, if they would refuse a job's `submitted` constraints or drop part of its plan; else none."""
     is_new = "disk_cache" in submitted or {LOSSLESS, DEFAULT_CODE} & set(Constraints.parse(submitted).codes)
-    if is_new or (plan is not None and (plan.has_ggml_shards or plan.model.protocol > 2)):
+    if is_new or is_new_plan(plan):
         return {site.name for site in snapshot.sites if not site.ggml_shards}
     return set()
+
+
+def is_new_plan(plan: Plan | None) -> bool:
+    """Whether a site of 0.2 would drop part of a plan, or could not open its model."""
+    return plan is not None and (plan.has_ggml_shards or plan.model.protocol > 2)
 
 
 def plan_indices(plan: Plan) -> tuple[str, ...]:

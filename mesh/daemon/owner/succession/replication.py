@@ -10,6 +10,7 @@ from typing import Final
 
 import trio
 
+from mesh import compat
 from mesh.daemon.jobs.appointments import Appointments
 from mesh.daemon.jobs.peers import ClusterView, unheard
 from mesh.daemon.owner.job import OwnedJob
@@ -66,7 +67,7 @@ class JobReplicator:
         if sites != self._seen:
             self._seen, self._appointed = sites, set()
         changed = False
-        needs = {(name, job.plan is not None and job.plan.has_ggml_shards) for name, job in jobs.items()}
+        needs = {(name, compat.is_new_plan(job.plan)) for name, job in jobs.items()}
         for job in [jobs[name] for name, _ in needs - self._appointed]:
             wanted = successors(job.id, job.owner, job.constraints, snapshot, job.plan)
             if wanted != job.successors:
