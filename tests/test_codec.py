@@ -54,7 +54,9 @@ def test_a_value_out_of_its_bounds_is_refused(row):
 
 
 @pytest.mark.parametrize(
-    "data", [b"", b"\x01\x01", b"\xa1\xff", b"\xdd\x7f\xff\xff\xff", b"\x91" * 100_000 + b"\x00"], ids=len
+    "data",
+    [b"", b"\x01\x01", b"\x81\x90\x01", b"\xa1\xff", b"\xdd\x7f\xff\xff\xff", b"\x91" * 100_000 + b"\x00"],
+    ids=len,
 )
 def test_bytes_that_are_not_one_value_are_refused(data):
     with pytest.raises(Malformed):

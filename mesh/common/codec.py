@@ -13,15 +13,19 @@ type. A rule between fields raises ValueError in `__post_init__`, or follows the
 
 from __future__ import annotations
 
+import json
 import sys
-from collections.abc import Callable
 from functools import cache
-from typing import Annotated, Any, Final, TypeVar, overload
+from typing import Annotated, Any, Final, TypeVar, cast, overload
 
+import msgpack
 import msgspec
 from msgspec import Meta, inspect
 
 _T = TypeVar("_T")
+Buffer = bytes | bytearray | memoryview
+#: msgspec would otherwise take base64 text for these.
+_BINARY: Final = (bytes, bytearray)
 
 #: An integer that is not negative, and fits 64 bits with a sign.
 Natural = Annotated[int, Meta(ge=0, le=2**63 - 1)]
@@ -40,22 +44,21 @@ def _builtin(value: object) -> object:
     """Convert a value of a subclass of a builtin type, such as numpy's float64, which msgspec refuses."""
     for kind in (float, int, str, bytes):
         if isinstance(value, kind):
-            return kind(value)
+            return kind(cast("Any", value))
     raise TypeError(f"{type(value).__name__} cannot be part of a message")
 
 
-_MSGPACK: Final = msgspec.msgpack.Encoder(enc_hook=_builtin)
-_JSON: Final = msgspec.json.Encoder(enc_hook=_builtin)
+_ENCODER: Final = msgspec.msgpack.Encoder(enc_hook=_builtin)
 
 
 def encode(value: object) -> bytes:
     """Serialise a value as msgpack. Raises TypeError, or OverflowError for an integer of more than 64 bits."""
-    return _MSGPACK.encode(value)
+    return _ENCODER.encode(value)
 
 
 def encode_json(value: object) -> bytes:
-    """Serialise a value as one line of JSON. A float that is not finite becomes null. Raises TypeError."""
-    return _JSON.encode(value)
+    """Serialise a value as one line of JSON. Raises TypeError."""
+    return json.dumps(msgspec.to_builtins(value, enc_hook=_builtin)).encode()
 
 
 def trimmed(row: Any, always: int) -> tuple[Any, ...]:
@@ -67,12 +70,29 @@ def trimmed(row: Any, always: int) -> tuple[Any, ...]:
 
 
 @overload
-def decode(data: bytes | bytearray | memoryview, kind: type[_T]) -> _T: ...
+def decode(data: Buffer, kind: type[_T], *, max_items: int = -1) -> _T: ...
 @overload
-def decode(data: bytes | bytearray | memoryview, kind: Any = Any) -> Any: ...
-def decode(data: bytes | bytearray | memoryview, kind: Any = Any) -> Any:
-    """Parse one msgpack value of the type `kind`. Raises Malformed."""
-    return _read(_msgpack_reader(kind), data, kind, _msgpack_reader(Any))
+def decode(data: Buffer, kind: Any = Any, *, max_items: int = -1) -> Any: ...
+def decode(data: Buffer, kind: Any = Any, *, max_items: int = -1) -> Any:
+    """Parse one msgpack value of the type `kind`, whose arrays have at most `max_items` each. Raises Malformed."""
+    try:
+        # msgspec's parser would take arrays as keys where a type is open, and a sender can make their hashes collide.
+        value = msgpack.unpackb(data, max_array_len=max_items)
+    except (ValueError, TypeError, msgpack.UnpackException) as error:
+        raise Malformed(str(error) or "it is not msgpack") from None
+    return value if kind is Any else convert(value, kind)
+
+
+@overload
+def decode_exactly(data: Buffer, kind: type[_T]) -> _T: ...
+@overload
+def decode_exactly(data: Buffer, kind: Any) -> Any: ...
+def decode_exactly(data: Buffer, kind: Any) -> Any:
+    """Parse msgpack of a layout that never grows and has no `Any`. Stops at the first wrong item. Raises Malformed."""
+    try:
+        return msgspec.msgpack.decode(data, type=kind)
+    except (msgspec.MsgspecError, UnicodeError) as error:
+        raise Malformed(str(error)) from None
 
 
 @overload
@@ -81,7 +101,12 @@ def decode_json(data: bytes | str, kind: type[_T]) -> _T: ...
 def decode_json(data: bytes | str, kind: Any = Any) -> Any: ...
 def decode_json(data: bytes | str, kind: Any = Any) -> Any:
     """Parse one JSON value of the type `kind`. Raises Malformed."""
-    return _read(_json_reader(kind), data, kind, _json_reader(Any))
+    try:
+        # Unlike msgspec's parser, this one reads the infinities and the undecodable file names that it writes.
+        value = json.loads(data)
+    except (ValueError, RecursionError):
+        raise Malformed("it is not JSON") from None
+    return convert(value, kind)
 
 
 @overload
@@ -90,26 +115,18 @@ def convert(value: object, kind: type[_T]) -> _T: ...
 def convert(value: object, kind: Any) -> Any: ...
 def convert(value: object, kind: Any) -> Any:
     """Build a `kind` from the lists, dicts and scalars of a value that is decoded already. Raises Malformed."""
-    return _read(lambda plain: _converted(plain, kind), value, kind, lambda plain: plain)
-
-
-def _read(typed: Callable[[Any], Any], data: Any, kind: Any, untyped: Callable[[Any], Any]) -> Any:
     try:
         try:
-            return typed(data)
+            return msgspec.convert(value, kind, builtin_types=_BINARY)
         except msgspec.ValidationError as error:
             # msgspec refuses a named tuple with more items than it has fields, which only a later release sends.
             if not str(error).startswith("Expected `array` of length"):
                 raise
-            return _converted(_known(untyped(data), _shape(kind)), kind)
+            return msgspec.convert(_known(value, _shape(kind)), kind, builtin_types=_BINARY)
     except (msgspec.MsgspecError, UnicodeError) as error:
         raise Malformed(str(error)) from None
     except RecursionError:
         raise Malformed("it is nested too deeply") from None
-
-
-def _converted(value: object, kind: Any) -> Any:
-    return msgspec.convert(value, kind, builtin_types=(bytes, bytearray))
 
 
 def _known(value: Any, shape: inspect.Type) -> Any:
@@ -134,13 +151,3 @@ def _known(value: Any, shape: inspect.Type) -> Any:
 
 
 _shape: Final = cache(inspect.type_info)
-
-
-@cache
-def _msgpack_reader(kind: Any) -> Callable[[Any], Any]:
-    return msgspec.msgpack.Decoder(kind).decode
-
-
-@cache
-def _json_reader(kind: Any) -> Callable[[Any], Any]:
-    return msgspec.json.Decoder(kind).decode

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass, field, fields, replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+from msgspec import Meta
 
 from mesh.errors import ModelError
+from mesh.protocol.limits import MAX_BYTES, MAX_DELAY_S, MAX_TOKENS
 from mesh.version import OLDEST_PROTOCOL
 from topology.cost.heads import belong, kv_span, whole_groups
 from topology.cost.weights import end_bytes, kv_bytes, layer_bytes
@@ -18,53 +21,65 @@ if TYPE_CHECKING:
 
 _ALL_LAYERS: Final = 1 << 20
 
+#: Empty, or a name such as "bfloat16".
+_Word = Annotated[str, Meta(max_length=32, pattern=r"\A([A-Za-z0-9_][A-Za-z0-9_.:#-]*)?\Z")]
+_Content = Annotated[str, Meta(max_length=256)]
+_Layers = Annotated[int, Meta(ge=0, le=_ALL_LAYERS)]
+_Index = Annotated[int, Meta(ge=0, lt=2**32)]
+_Span = tuple[_Index, _Index]
+_Bytes = Annotated[int, Meta(ge=0, le=MAX_BYTES)]
+_Figure = Annotated[float, Meta(ge=0, le=1e18)]
+
 
 @dataclass(frozen=True, slots=True)
 class Assignment:
-    """What one worker loads and computes: one shard of one stage. Ranges are half open, as in `topology.plan.Shard`."""
+    """What one worker loads and computes: one shard of one stage. Ranges are half open, as in `topology.plan.Shard`.
+
+    The bounds in the types hold for what an owner sends to a site (`mesh.daemon.host.requests.read_assignment`).
+    """
 
     job: str
     epoch: tuple[int, str]
     #: The path of the model on this site: a folder or a .gguf file.
-    model: str
-    dtype: str
+    model: Annotated[str, Meta(min_length=1, max_length=1024)]
+    dtype: Annotated[_Word, Meta(min_length=1)]
     #: torch's name for the device ("cpu", "cuda:0").
     device: str
     #: The maximum number of torch's threads.
     threads: int
-    memory_bytes: int
-    context: int
-    stage: int
-    stages: int
-    start: int
-    end: int
+    memory_bytes: Annotated[int, Meta(ge=1, le=MAX_BYTES)]
+    context: Annotated[int, Meta(ge=1, le=MAX_TOKENS)]
+    stage: Annotated[int, Meta(ge=0)]
+    stages: Annotated[int, Meta(ge=1, le=4096)]
+    start: _Layers
+    end: _Layers
     #: The shard's index among the `size` shards of its stage.
-    rank: int
-    size: int
-    kv_heads: tuple[int, int]
-    columns: tuple[int, int]
-    vocabulary: tuple[int, int]
+    rank: Annotated[int, Meta(ge=0)]
+    size: Annotated[int, Meta(ge=1, le=1024)]
+    kv_heads: _Span
+    columns: _Span
+    vocabulary: _Span
     #: How many sequences of `context` tokens fit in the KV cache at once.
-    requests: int = 1
+    requests: Annotated[int, Meta(ge=1, le=1 << 20)] = 1
     #: The dtype of the tensors that shards and stages exchange; empty for `dtype`.
-    wire_dtype: str = ""
+    wire_dtype: _Word = ""
     #: The lossy quantisation of the hidden states that the stage sends; empty for none.
-    code: str = ""
+    code: _Word = ""
     #: The lossy quantisation of the hidden states that the stage receives; empty for none.
-    code_in: str = ""
+    code_in: _Word = ""
     #: The range of query heads. None means all query heads that use the shard's KV heads.
-    heads: tuple[int, int] | None = None
+    heads: _Span | None = None
     #: The bandwidth of the link to the next stage; 0 within a site or if unknown.
-    onward_bytes_per_s: float = 0.0
+    onward_bytes_per_s: _Figure = 0.0
     #: Half the round-trip time of that link. The stage after the last one is the first.
-    onward_s: float = 0.0
+    onward_s: Annotated[float, Meta(ge=0, le=MAX_DELAY_S)] = 0.0
     #: Identifies the model's files at the job's owner when the job began (`mesh.daemon.jobs.model.ModelInfo`).
-    content: str = ""
+    content: _Content = ""
     #: The backend that computes the stage: "ggml", "jax" or "pytorch". Empty means "pytorch".
-    backend: str = ""
+    backend: _Word = ""
     #: The weight format for ggml or jax: "float32" or "bfloat16"; for ggml also "float16", "q8_0", or empty for the
     #: file's own format.
-    format: str = ""
+    format: _Word = ""
     #: A whole draft model, which runs beside rank 0 of the first stage. Its `memory_bytes` are part of the shard's.
     draft: Assignment | None = None
     #: Whether speculative decoding is enabled.
@@ -75,17 +90,17 @@ class Assignment:
     tells_held: bool = False
     #: The protocol version of the whole ring (`mesh.version`): a worker uses no feature of a later version. The version
     #: may change while a worker keeps its caches.
-    protocol: int = field(default=OLDEST_PROTOCOL, compare=False)
+    protocol: Annotated[int, Meta(ge=1, le=0xFFFF)] = field(default=OLDEST_PROTOCOL, compare=False)
     #: The part of `memory_bytes` that the site may reclaim (`mesh.daemon.host.spare_memory`).
-    spare_bytes: int = 0
+    spare_bytes: _Bytes = 0
     #: llama.cpp's name of the GPU ("CUDA0", "Vulkan0"); empty for the CPU. The host fills it in, as it does `device`.
     ggml_device: str = ""
     #: For a ggml stage on a GPU: how many of its first layers keep their experts in host memory.
-    host_experts: int = 0
+    host_experts: _Layers = 0
     #: The host memory that is granted for those experts, beside `memory_bytes` of the device.
-    host_bytes: int = 0
+    host_bytes: _Bytes = 0
     #: The format of a ggml stage's KV cache: "q8_0", or empty for float16.
-    cache_format: str = ""
+    cache_format: _Word = ""
     #: Whether all shards of the stage are on GPUs that NCCL may connect. They then set that up before any request.
     all_on_gpus: bool = field(default=False, compare=False)
     #: Whether the ring takes images. Rank 0 of its first stage then runs the model's vision encoder.
@@ -93,8 +108,8 @@ class Assignment:
     #: Whether the ring drafts with the model's own head. Its last stage then runs that.
     head: bool = False
     #: For the last stage, if that head is in a file of its own: its `model` and its `content`.
-    head_model: str = ""
-    head_content: str = ""
+    head_model: Annotated[str, Meta(max_length=1024)] = ""
+    head_content: _Content = ""
     #: The layers, ascending, whose inputs the head reads. Each row carries those behind it to the last stage.
     taps: tuple[int, ...] = ()
     #: For one of llama.cpp's shards: the totals of which `kv_heads` and `columns` are ranges. Otherwise empty.
@@ -104,9 +119,9 @@ class Assignment:
     #: The fields of the site's `mesh.common.prefix_folder.PrefixFolder`; empty if it has none. The host fills it in.
     prefix_folder: tuple[Any, ...] = field(default=(), compare=False)
     #: The bytes that the ring's slowest link carries while the ring prefills one position.
-    fetch_bytes_per_row: float = field(default=0.0, compare=False)
+    fetch_bytes_per_row: _Figure = field(default=0.0, compare=False)
     #: For the first stage: the seconds of one row on the ring's slowest link; 0 if unknown.
-    link_row_s: float = field(default=0.0, compare=False)
+    link_row_s: _Figure = field(default=0.0, compare=False)
 
     def query_heads(self, group: int) -> tuple[int, int]:
         """The shard's range of query heads, where `group` query heads share each KV head.
@@ -173,7 +188,7 @@ class Assignment:
 
     @classmethod
     def from_dict(cls, document: dict[str, Any]) -> Assignment:
-        """Rebuild an assignment; lists become tuples again. Raises TypeError if a required field is missing."""
+        """Rebuild an assignment of this site's own peer, without bounds. Raises TypeError if a field is missing."""
         values: dict[str, Any] = {f.name: document[f.name] for f in fields(cls) if f.name in document}
         values |= {key: tuple(value) for key, value in values.items() if isinstance(value, list)}
         if values.get("draft") is not None:

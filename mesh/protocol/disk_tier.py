@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from typing import Final
 
-import msgpack
+from mesh.common.codec import encode
 
 #: The first protocol whose workers know the disk tier.
 DISK_PROTOCOL: Final = 3
@@ -20,4 +20,4 @@ MODEL_BYTES: Final = 8
 
 def derive(*values: object) -> bytes:
     """Return a key of `KEY_BYTES` that depends on all `values`, which msgpack must be able to serialise."""
-    return hashlib.blake2b(msgpack.packb(values), digest_size=KEY_BYTES).digest()
+    return hashlib.blake2b(encode(values), digest_size=KEY_BYTES).digest()

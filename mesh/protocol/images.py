@@ -5,30 +5,34 @@ Pure. An image's rows have the model's placeholder as their token id, so token i
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import zip_longest
-from typing import Any, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
 
-from topology.documents import known_items
+from msgspec import Meta
+
+from mesh.common.codec import Malformed, convert
 
 #: The most images in one request, as in Anthropic's API.
 MAX_IMAGES: Final = 100
 #: The most bytes of one request's image files. With its tokens they fit into one message between peers.
 MAX_IMAGE_BYTES: Final = 6 << 20
 
+_Position = Annotated[int, Meta(ge=0, lt=2**32)]
+
 
 class PromptImage(NamedTuple):
     """One image of a prompt. Every stage knows the first four fields, and only the first stage the others."""
 
     #: The position of its first row, and the position after its last one.
-    start: int
-    end: int
+    start: _Position
+    end: _Position
     #: The width of its grid of rows, if the model gives them positions in two dimensions (M-RoPE); otherwise 0.
-    columns: int = 0
+    columns: _Position = 0
     #: Whether its rows attend to each other in both directions. They are then computed in one step.
     bidirectional: bool = False
     #: The first position of each tile. Tiles have equally many rows, and tokens of text may stand between them.
-    tiles: tuple[int, ...] = ()
+    tiles: tuple[_Position, ...] = ()
     #: A hash of `data`.
     digest: bytes = b""
     #: The file, such as a PNG.
@@ -47,18 +51,13 @@ class PromptImage(NamedTuple):
 Images = Sequence[PromptImage]
 
 
-def read_images(values: Any) -> tuple[PromptImage, ...]:
+def read_images(values: Iterable[Any]) -> tuple[PromptImage, ...]:
     """Parse a prompt's images from lists of their fields. Raises ValueError unless they are valid and in order."""
-    try:
-        found = [known_items(PromptImage, each) for each in values]
-        images = tuple(each._replace(tiles=tuple(each.tiles)) for each in found)
-    except TypeError as error:
-        raise ValueError(f"malformed images ({error})") from None
+    images: tuple[PromptImage, ...] = convert(list(values), tuple[PromptImage, ...])
     end = 0
     for each in images:
-        numbers = all(isinstance(number, int) and 0 <= number < 2**32 for number in (*each.layout, *each.tiles))
-        if not (numbers and end <= each.start < each.end and isinstance(each.data, bytes)):
-            raise ValueError("malformed images")
+        if not end <= each.start < each.end:
+            raise Malformed("images that are empty or out of order")
         end = each.end
     return images
 

@@ -9,3 +9,9 @@ HEADROOM: Final = 128
 SHORTEST_CHUNK: Final = 16
 #: The maximum size of a training program's source file.
 MAX_PROGRAM_BYTES: Final = 1 << 20
+#: The largest delay between two sites.
+MAX_DELAY_S = 60.0
+#: The most memory that a device may have. Gossip applies the same limit.
+MAX_BYTES = 1 << 46
+#: Tokens of one request. The longest context of a published model is ten million.
+MAX_TOKENS = 1 << 24

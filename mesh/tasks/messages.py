@@ -13,13 +13,13 @@ from __future__ import annotations
 import platform
 from collections.abc import Mapping, Sequence
 from enum import StrEnum
-from typing import Any, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
 
-import msgpack
+from msgspec import Meta
 
+from mesh.common.codec import convert, decode, encode
 from mesh.common.resources import Resources, read_resources
 from mesh.errors import RequestError
-from topology.documents import known_items
 from topology.units import format_bytes
 
 DIGEST_BYTES: Final = 32
@@ -54,7 +54,9 @@ MAX_FLOPS: Final = 1e18
 #: The min for an interpreter with a library or two.
 MIN_MEMORY_BYTES: Final = 64 << 20
 
-Input = bytes | str | Sequence[Any]
+#: bytes, a str or a list: msgspec takes no union of the first two, so `_is_input` checks it.
+Input = Any
+Digest = Annotated[bytes, Meta(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES)]
 
 
 class Needs(NamedTuple):
@@ -129,16 +131,16 @@ class Task(NamedTuple):
 
     #: The task's id, chosen by the client.
     number: int
-    name: str
+    name: Annotated[str, Meta(max_length=MAX_NAME)]
     #: The digest of the pickled function.
-    function: bytes
+    function: Digest
     #: The pickled arguments. Empty if they are too large for a message: the last input is then an object that holds the
     #: payload and the inputs.
     payload: bytes
     inputs: Sequence[Input]
     needs: Needs
-    priority: int = 0
-    timeout_s: float = 3600.0
+    priority: Annotated[int, Meta(ge=-MAX_PRIORITY, le=MAX_PRIORITY)] = 0
+    timeout_s: Annotated[float, Meta(gt=0, le=MAX_TIMEOUT_S)] = 3600.0
     #: Whether the result must not leave the site.
     stays: bool = False
 
@@ -147,14 +149,14 @@ class TaskOutcome(NamedTuple):
     """The result or failure of the task with this `number`."""
 
     number: int
-    end: str
-    data: bytes = b""
+    end: TaskEnd
+    data: Annotated[bytes, Meta(max_length=16 * INLINE_BYTES)] = b""
     #: The size of the result, in bytes.
-    size: int = 0
+    size: Annotated[int, Meta(ge=0, le=MAX_MEMORY_BYTES)] = 0
     #: The function's run time.
-    seconds: float = 0.0
+    seconds: Annotated[float, Meta(ge=0, le=2 * MAX_TIMEOUT_S)] = 0.0
     #: The end of what the task printed. The site keeps it and does not forward it to the client.
-    output: bytes = b""
+    output: Annotated[bytes, Meta(max_length=OUTPUT_BYTES)] = b""
 
 
 class TaskFailure(NamedTuple):
@@ -171,9 +173,9 @@ class TaskBatch(NamedTuple):
     """One message from a client to a site: new tasks, with the pickled functions that the site does not have yet."""
 
     tasks: Sequence[Task]
-    functions: Mapping[bytes, bytes]
+    functions: Mapping[Digest, bytes]
     #: The digests of objects that are no longer needed.
-    free: Sequence[bytes] = ()
+    free: Sequence[Digest] = ()
     #: The numbers of tasks to cancel.
     stop: Sequence[int] = ()
 
@@ -222,97 +224,42 @@ def python_version() -> str:
 
 def pack(message: object) -> bytes:
     """Serialise a message between client, daemon and task process with msgpack."""
-    packed: bytes = msgpack.packb(message)
-    return packed
+    return encode(message)
 
 
 def read_batch(data: bytes) -> TaskBatch:
     """Parse a batch of tasks from a client. Raises RequestError if any part is malformed or out of bounds."""
     try:
-        tasks, functions, free, stop, *_ = msgpack.unpackb(data, strict_map_key=False, max_array_len=MAX_INPUTS)
-        read = [_task(fields) for fields in tasks]
-        sound = (
-            all(map(_is_digest, (*functions, *free)))
-            and all(type(blob) is bytes for blob in functions.values())
-            and all(type(number) is int for number in stop)
-        )
-    except (ValueError, TypeError, AttributeError) as error:
+        batch = decode(data, TaskBatch, max_items=MAX_INPUTS)
+        return batch._replace(tasks=list(map(_checked, batch.tasks)))
+    except ValueError as error:
         raise RequestError(f"the tasks cannot be read: {error}") from None
-    if not sound:
-        raise RequestError("the tasks cannot be read: a function or an object has no digest")
-    return TaskBatch(read, functions, free, stop)
 
 
 def read_outcomes(message: Any) -> list[TaskOutcome]:
     """Validate and return the outcomes in an unpacked message from a site or a task process. Raises ValueError."""
-    try:
-        found = [known_items(TaskOutcome, fields) for fields in message]
-        if all(map(_is_outcome, found)):
-            return found
-    except TypeError:
-        pass
-    raise ValueError("outcomes of tasks that are none")
+    found = convert(message, list[TaskOutcome])
+    if any(each.end == TaskEnd.KEPT and len(each.data) != DIGEST_BYTES for each in found):
+        raise ValueError("a result that is kept without a digest")
+    return found
 
 
 def read_failure(data: bytes) -> TaskFailure:
     """Parse a packed `TaskFailure`. Raises ValueError."""
-    try:
-        pickled, line, traceback, *_ = msgpack.unpackb(data)
-    except TypeError:
-        raise ValueError("a failure that is none") from None
-    return TaskFailure(bytes(pickled), str(line), str(traceback))
+    return decode(data, TaskFailure)
 
 
-_ENDS = frozenset(TaskEnd)
-
-
-def _needs(fields: Any) -> Needs:
-    needs = known_items(Needs, fields)
-    return needs._replace(resources=read_resources(dict(needs.resources)) if needs.resources else ())
-
-
-def _task(fields: Sequence[Any]) -> Task:
-    number, name, function, payload, inputs, needs, priority, timeout_s, stays, *_ = fields
-    read = Task(number, name, function, payload, inputs, _needs(needs), priority, timeout_s, stays)
-    if not (
-        type(number) is int
-        and type(name) is str
-        and len(name) <= MAX_NAME
-        and _is_digest(function)
-        and type(payload) is bytes
-        and all(map(_is_input, inputs))
-        and len(payload) + sum(len(each) for each in inputs if type(each) is bytes) <= ARGUMENT_BYTES
-        and read.needs.plausible
-        and type(priority) is int
-        and abs(priority) <= MAX_PRIORITY
-        and 0 < timeout_s <= MAX_TIMEOUT_S
-    ):
-        raise ValueError(f"task {number!s:.20} is malformed or out of bounds")
-    return read
-
-
-def _is_outcome(each: TaskOutcome) -> bool:
-    return (
-        type(each.number) is int
-        and each.end in _ENDS
-        and type(each.data) is bytes
-        and len(each.data) <= 16 * INLINE_BYTES
-        and (each.end != TaskEnd.KEPT or _is_digest(each.data))
-        and type(each.size) is int
-        and 0 <= each.size <= MAX_MEMORY_BYTES
-        and type(each.seconds) in (int, float)
-        and 0 <= each.seconds <= 2 * MAX_TIMEOUT_S
-        and type(each.output) is bytes
-        and len(each.output) <= OUTPUT_BYTES
-    )
-
-
-def _is_digest(value: Any) -> bool:
-    return type(value) is bytes and len(value) == DIGEST_BYTES
+def _checked(task: Task) -> Task:
+    inline_bytes = len(task.payload) + sum(len(each) for each in task.inputs if type(each) is bytes)
+    if not (all(map(_is_input, task.inputs)) and inline_bytes <= ARGUMENT_BYTES and task.needs.plausible):
+        raise ValueError(f"task {task.number} is malformed or out of bounds")
+    if not task.needs.resources:
+        return task
+    return task._replace(needs=task.needs._replace(resources=read_resources(dict(task.needs.resources))))
 
 
 def _is_input(value: Any) -> bool:
-    if type(value) is list:
-        digest, site, *_ = value
-        return _is_digest(digest) and type(site) is str
+    match value:
+        case [bytes(digest), str(), *_]:
+            return len(digest) == DIGEST_BYTES
     return type(value) in (bytes, str)

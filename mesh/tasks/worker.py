@@ -23,8 +23,7 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
-import msgpack
-
+from mesh.common.codec import decode
 from mesh.processes import accounts, sandbox
 from mesh.processes.limits import give_way, limit_memory
 from mesh.processes.orphans import adopt_orphans, signal_when_orphaned
@@ -99,8 +98,8 @@ class TaskRunner:
         program, function = self._function(order)
         payload, inputs = order.payload, order.inputs
         if not payload:
-            with opened(self._settings, inputs[-1][0]) as file:  # type: ignore[arg-type]
-                payload, inputs, *_ = msgpack.unpackb(file.read())
+            with opened(self._settings, inputs[-1][0]) as file:
+                payload, inputs, *_ = decode(file.read())
         args, kwargs = program.load(payload, cache(lambda number: self._input(program, inputs[number])))
         del payload
         return program.call(function, args, kwargs)

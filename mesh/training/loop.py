@@ -20,9 +20,9 @@ from pathlib import Path
 from threading import Event as Flag
 from typing import Any, Final, NamedTuple
 
-import msgpack
 import torch
 
+from mesh.common import codec
 from mesh.common.atomic_file import replacing
 from mesh.errors import RequestError, WorkerError
 from mesh.protocol.worker import (
@@ -249,7 +249,7 @@ class TrainingLoop(EpochLoop):
     # -- messages
 
     def _send(self, to: str, kind: RoundMessageKind, head: Sequence[Any], payload: bytes) -> None:
-        channel, said = self._channels[to], msgpack.packb([kind, head, len(payload)])
+        channel, said = self._channels[to], codec.encode([kind, head, len(payload)])
         if not payload:
             channel.send(said, kind=_HEAD)
             return
@@ -267,14 +267,14 @@ class TrainingLoop(EpochLoop):
             busy = True
             try:
                 if message.kind == _HEAD:
-                    kind, head, *_ = msgpack.unpackb(message.meta)
+                    kind, head, *_ = codec.decode(message.meta)
                     circle.take(site, kind, head, b"", self._clock())
                     continue
                 if message.meta:
-                    self._arriving[site] = _Arriving(bytearray(), *msgpack.unpackb(message.meta)[:3])
+                    self._arriving[site] = _Arriving(bytearray(), *codec.decode(message.meta)[:3])
                 arriving = self._arriving[site]
                 arriving.payload.extend(message.payload)
-            except (ValueError, TypeError, KeyError, msgpack.UnpackException) as error:
+            except (ValueError, TypeError, KeyError) as error:
                 raise Broken(site, f"sent what no correct site sends: {error}") from None
             if len(arriving.payload) >= arriving.size:
                 del self._arriving[site]

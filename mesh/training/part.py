@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
+from msgspec import Meta
+
+from mesh.common.codec import convert
+from mesh.protocol.limits import MAX_BYTES
 from mesh.training.options import TrainingOptions
 from topology.documents import known_fields
 
@@ -13,6 +17,10 @@ from topology.documents import known_fields
 NO_TEXT: Final = "the data of this site holds no text"
 NO_BATCH: Final = "there is no batch: the site's data is empty, or too short for one"
 NO_GGUF: Final = "a GGUF file cannot be trained: name the model of transformers that it was made from"
+
+#: A training's id, which is part of a path; or empty.
+_Id = Annotated[str, Meta(pattern=r"\A[A-Za-z0-9_-]{0,64}\Z")]
+_Name = Annotated[str, Meta(max_length=255)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,20 +34,20 @@ class TrainingAssignment:
     epoch: tuple[int, str]
     site: str
     #: The training's id, which stays the same across epochs and owners.
-    training: str
+    training: _Id
     #: The name of the user's program file.
-    name: str
+    name: _Name
     #: The program's function that is called with `data` and returns what to train.
-    function: str
+    function: _Name
     #: Names this site's own data, as the user wrote it.
-    data: str
+    data: Annotated[str, Meta(max_length=4096)]
     #: See `mesh.training.options`.
     options: Mapping[str, Any]
-    memory_bytes: int
+    memory_bytes: Annotated[int, Meta(ge=1, le=MAX_BYTES)]
     #: Whether an administrator submitted the training, according to the job's owner.
     trusted: bool = False
     #: The id of an earlier training whose checkpoint to start from.
-    resume: str = ""
+    resume: _Id = ""
     #: The source text of the user's program.
     program: str = field(default="", repr=False)
     #: If set, the folder of a transformers model to train on the texts that `function` returns or, without a function,
@@ -63,8 +71,6 @@ class TrainingAssignment:
 
     @classmethod
     def from_dict(cls, document: Mapping[str, Any]) -> TrainingAssignment:
-        """Parse an assignment, ignoring unknown fields and options. Raises KeyError or TypeError for a missing
-        field.
-        """
-        options = known_fields(TrainingOptions, document["options"])
-        return cls(**{**known_fields(cls, document), "epoch": tuple(document["epoch"]), "options": options})
+        """Parse an assignment, ignoring unknown fields and options. Raises ValueError."""
+        part = convert(document, cls)
+        return replace(part, options=known_fields(TrainingOptions, part.options))

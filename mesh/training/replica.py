@@ -11,9 +11,9 @@ from dataclasses import replace
 from hashlib import blake2b
 from typing import Any, Final, NamedTuple, Protocol
 
-import msgpack
 import numpy as np
 
+from mesh.common import codec
 from mesh.training import checkpoint
 from mesh.training.arithmetic.codes import Feedback, QuantisedVector, Vector
 from mesh.training.arithmetic.outer import Outer
@@ -231,7 +231,7 @@ class ModelCopy:
         self.positions.update(positions)
         self.tokens += tokens
         self.sent_bytes += sent_bytes
-        said = msgpack.packb([self.lineage, witness])
+        said = codec.encode([self.lineage, witness])
         self.lineage = blake2b(said, digest_size=16).digest()
 
     def _residual(self, local: Vector) -> Vector | np.float32:

@@ -30,8 +30,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any, Final, NamedTuple, Protocol
 
-import msgpack
-
+from mesh.common import codec
 from mesh.training.checkpoint import CheckpointState
 from mesh.training.messages import Broken, RoundMessageKind, Send, nonsense
 from mesh.training.replica import ModelCopy, RoundWork
@@ -420,7 +419,7 @@ class RoundProtocol:
 
 def message_bytes(kind: RoundMessageKind, head: Sequence[Any], payload_bytes: int) -> int:
     """Return the bytes that a message takes on a channel, with its head and one frame's header and tag."""
-    return HEADER_BYTES + TAG_BYTES + len(msgpack.packb([kind, head, payload_bytes])) + payload_bytes
+    return HEADER_BYTES + TAG_BYTES + len(codec.encode([kind, head, payload_bytes])) + payload_bytes
 
 
 def _account(number: int, done: Mapping[str, RoundCompletion], late: list[str], seconds: float) -> dict[str, Any]:

@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict, replace
 from typing import Any
 
-import msgpack
 import trio
 
+from mesh.common import codec
 from mesh.config import PeerConfig
 from mesh.daemon.host.service import PeerService
 from mesh.daemon.host.weights.weights import SiteWeights
@@ -177,7 +177,7 @@ class Peer:
         jobs = [*self._registry.handed_over, *self.tombstones(), *own]
         for job in sorted((job for job in jobs if job.withdrawn or not job.ended), key=lambda job: job.withdrawn):
             entry = _entry(job)
-            size = len(msgpack.packb({job.id: entry}))
+            size = len(codec.encode({job.id: entry}))
             if size <= free_bytes:  # a later, smaller entry may still fit
                 free_bytes -= size
                 published[job.id] = entry

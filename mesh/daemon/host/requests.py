@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import fields, replace
+from dataclasses import replace
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
-import msgpack
 from google.protobuf.message import Message
 
 from mesh import compat
+from mesh.common.codec import convert, decode
 from mesh.daemon.jobs.appointments import MAX_APPOINTMENT_BYTES
 from mesh.errors import NotAllowed, RequestError
 from mesh.gossip.config import MAX_COUNTER, MAX_STREAM_BYTES
@@ -23,18 +23,12 @@ from mesh.models.head_files import MAX_LAYERS, MAX_TAPS
 from mesh.models.vision.families import MAX_TILES
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.images import MAX_IMAGE_BYTES, MAX_IMAGES
-from mesh.protocol.limits import MAX_PROGRAM_BYTES
+from mesh.protocol.limits import MAX_DELAY_S, MAX_PROGRAM_BYTES, MAX_TOKENS
 from mesh.sampling import MAX_SAMPLING_BYTES
 from topology.constraints import PRIORITIES
 
 #: The prefix of the service's full method names.
 PEER = "/mesh.wire.v1.Peer/"
-#: The largest delay between two sites.
-MAX_DELAY_S = 60.0
-#: The most memory that a device may have. Gossip applies the same limit.
-MAX_BYTES = 1 << 46
-#: Tokens of one request. The longest context of a published model is ten million.
-MAX_TOKENS = 1 << 24
 _UINT32 = (1 << 32) - 1
 #: Names of jobs, sites, devices and so on. Without "/", which joins two of them.
 _WORD = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:#-]*")
@@ -135,47 +129,6 @@ FIELDS: Mapping[str, FieldBounds] = MappingProxyType(
 #: Fields that name the caller: they must contain the authenticated name.
 CALLER_FIELDS = frozenset({"Epoch.owner", "DisplaceRequest.owner", "WeightsRequest.site"})
 
-#: Field of an assignment -> its type and bounds. Fields that the peer fills in itself are missing here.
-_ASSIGNED: Mapping[str, tuple[tuple[type, ...], FieldBounds]] = MappingProxyType(
-    {
-        "model": ((str,), FieldBounds(1, 1024, free=True)),
-        "content": ((str,), FieldBounds(0, 256, free=True)),
-        "dtype": ((str,), FieldBounds(1, 32)),
-        "wire_dtype": ((str,), FieldBounds(0, 32)),
-        "code": ((str,), FieldBounds(0, 32)),
-        "code_in": ((str,), FieldBounds(0, 32)),
-        "backend": ((str,), FieldBounds(0, 32)),
-        "format": ((str,), FieldBounds(0, 32)),
-        "cache_format": ((str,), FieldBounds(0, 32)),
-        "head": ((bool,), FieldBounds(0, 1)),
-        "head_model": ((str,), FieldBounds(0, 1024, free=True)),
-        "head_content": ((str,), FieldBounds(0, 256, free=True)),
-        "images": ((bool,), FieldBounds(0, 1)),
-        "all_on_gpus": ((bool,), FieldBounds(0, 1)),
-        "host_experts": ((int,), FieldBounds(0, 1 << 20)),
-        "host_bytes": ((int,), FieldBounds(0, MAX_BYTES)),
-        "memory_bytes": ((int,), FieldBounds(1, MAX_BYTES)),
-        "spare_bytes": ((int,), FieldBounds(0, MAX_BYTES)),
-        "context": ((int,), FieldBounds(1, MAX_TOKENS)),
-        "requests": ((int,), FieldBounds(1, 1 << 20)),
-        "stage": ((int,), FieldBounds(0, 4095)),
-        "stages": ((int,), FieldBounds(1, 4096)),
-        "start": ((int,), FieldBounds(0, 1 << 20)),
-        "end": ((int,), FieldBounds(0, 1 << 20)),
-        "rank": ((int,), FieldBounds(0, 1023)),
-        "size": ((int,), FieldBounds(1, 1024)),
-        "protocol": ((int,), FieldBounds(1, 0xFFFF)),
-        "drafts": ((bool,), FieldBounds(0, 1)),
-        "disk_tier": ((bool,), FieldBounds(0, 1)),
-        "fetch_bytes_per_row": ((float, int), FieldBounds(0, 1e18)),
-        "tells_held": ((bool,), FieldBounds(0, 1)),
-        "onward_bytes_per_s": ((float, int), FieldBounds(0, 1e18)),
-        "link_row_s": ((float, int), FieldBounds(0, 1e18)),
-        "onward_s": ((float, int), FieldBounds(0, MAX_DELAY_S)),
-    }
-)
-_SPANS = ("kv_heads", "columns", "vocabulary", "heads")
-
 
 def check(request: Message, caller: str) -> None:
     """Validate a request. `caller` is the authenticated site that sent it.
@@ -223,13 +176,13 @@ def read_assignment(packed: bytes, job: str, epoch: tuple[int, str], *, files_on
     The device, the threads, `learns` and `prefix_folder` are left for this peer to fill in. Raises RequestError.
     """
     try:
-        document = msgpack.unpackb(packed)
+        document = decode(packed, dict[str, Any])
         found = _assignment(document, job, epoch)
         if document.get("draft") is not None:
             found = replace(found, draft=_assignment(document["draft"], job, (0, "")))
         if found.draft is not None and (found.head_model or found.draft.head_model):
             raise ValueError("it has both a draft model and a head's file")
-    except (ValueError, KeyError, TypeError, AttributeError) as error:
+    except (ValueError, TypeError) as error:
         raise RequestError(f"the assignment is invalid: {error}") from None
     compat.check_protocol(document.get("protocol"), files_only=files_only)
     return found
@@ -237,31 +190,13 @@ def read_assignment(packed: bytes, job: str, epoch: tuple[int, str], *, files_on
 
 def _assignment(document: Mapping[str, Any], job: str, epoch: tuple[int, str]) -> Assignment:
     """Parse and validate one worker's shard assignment, ignoring the draft model's assignment nested in it."""
-    given = {
-        each.name: document[each.name] for each in fields(Assignment) if each.name in document and each.name != "draft"
-    }
-    for name, (kinds, bounds) in _ASSIGNED.items():
-        if name in given:
-            _typed(name, given[name], *kinds)
-            _within(name, given[name], bounds)
-    for name in _SPANS:
-        if given.get(name) is not None:
-            start, stop = given[name]
-            _typed(name, start, int)
-            _typed(name, stop, int)
-            _within(name, start, FieldBounds(0, stop))
-            _within(name, stop, FieldBounds(0, _UINT32))
-    _within("taps", len(given.get("taps", ())), FieldBounds(0, MAX_TAPS))
-    for layer in given.get("taps", ()):
-        _typed("taps", layer, int)
-        _within("taps", layer, FieldBounds(1, MAX_LAYERS))
     local = {"device": "", "ggml_device": "", "threads": 0, "learns": False, "prefix_folder": ()}
-    found = Assignment.from_dict({**given, "job": job, "epoch": epoch, **local})
-    if not (found.start <= found.end and found.stage < found.stages and found.rank < found.size):
-        raise RequestError("the assignment is invalid: its layers, stage or rank lie outside the plan")
+    found = convert({**document, "job": job, "epoch": epoch, "draft": None, **local}, Assignment)
+    spans = ((found.start, found.end), found.kv_heads, found.columns, found.vocabulary, found.heads or (0, 0))
+    if any(start > stop for start, stop in spans) or found.stage >= found.stages or found.rank >= found.size:
+        raise ValueError("its layers, stage or rank lie outside the plan")
+    if len(found.taps) > MAX_TAPS or not all(1 <= layer <= MAX_LAYERS for layer in found.taps):
+        raise ValueError("its taps lie outside the model")
+    if not all(text.isprintable() for text in (found.model, found.content, found.head_model, found.head_content)):
+        raise ValueError("its model has characters that names cannot have")
     return found
-
-
-def _typed(name: str, value: Any, *kinds: type) -> None:
-    if type(value) not in kinds:  # a bool is an int to isinstance
-        raise RequestError(f"the assignment's {name} cannot be {value!r:.80}")

@@ -7,9 +7,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
-import msgpack
-
-from mesh.daemon.host.requests import MAX_BYTES
+from mesh.common.codec import decode
 from mesh.devices.local import LocalDevice
 from mesh.errors import NotAllowed, RequestError
 from mesh.processes.interpreter import python_module
@@ -25,7 +23,6 @@ TRAINER: Final = python_module("mesh.training.worker")
 STAGE_TRAINER: Final = python_module("mesh.training.pipeline.worker")
 #: A training's id is part of a path.
 _ID: Final = re.compile(r"[A-Za-z0-9_-]{1,64}")
-_TEXTS: Final = {"name": 255, "function": 255, "data": 4096}
 
 
 @dataclass(frozen=True)
@@ -50,13 +47,13 @@ class Trainings:
         if self.policy == "off":
             raise NotAllowed(f'{self.site} takes no training: its operator has to set training = "trusted" or "on"')
         try:
-            fields = msgpack.unpackb(request.assignment)
+            fields = decode(request.assignment, dict[str, Any])
             part = TrainingAssignment.from_dict({**fields, "job": job, "epoch": epoch, "site": self.site})
             _check(part)
             program = request.program.decode()
-        except (ValueError, KeyError, TypeError, AttributeError, msgpack.UnpackException) as error:
+        except ValueError as error:
             raise RequestError(f"the part in a training is invalid: {error}") from None
-        if self.policy == "trusted" and part.trusted is not True:
+        if self.policy == "trusted" and not part.trusted:
             raise NotAllowed(f'{self.site} trains for administrators only: its operator has to set training = "on"')
         here = replace(part, device=local.torch_device, threads=local.threads, folder=str(self.folder))
         return replace(here, program=program, model="")
@@ -73,16 +70,9 @@ def folder_of(folder: Path, training: str) -> Path:
 
 
 def _check(part: TrainingAssignment) -> None:
-    """Validate a training assignment. Raises ValueError, TypeError or RequestError."""
-    for name, maximum in _TEXTS.items():
-        value: Any = getattr(part, name)
-        if type(value) is not str or len(value) > maximum or not value.isprintable():
-            raise ValueError(f"{name} is {value!r:.80}")
-    for value in filter(None, (part.training, part.resume)):
-        if type(value) is not str or not _ID.fullmatch(value):
-            raise ValueError(f"{value!r:.80} is no training")
-    if type(part.memory_bytes) is not int or not 0 < part.memory_bytes <= MAX_BYTES:
-        raise ValueError(f"memory_bytes is {part.memory_bytes!r:.80}")
+    """Check what the types of an assignment do not say. Raises ValueError or RequestError."""
+    if not all(text.isprintable() for text in (part.name, part.function, part.data)):
+        raise ValueError("its name, function or data has characters that names cannot have")
     TrainingOptions.parse(part.options)
     if part.stage:
         StagePosition.read(part.stage)

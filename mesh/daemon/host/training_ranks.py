@@ -9,19 +9,20 @@ import secrets
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from dataclasses import dataclass, field, replace
-from typing import Final
+from typing import Annotated, Any, Final
 
-import msgpack
 import trio
+from msgspec import Meta
 
+from mesh.common.codec import Malformed, convert, decode
 from mesh.daemon.host.hosted import HostedJob
 from mesh.daemon.host.loading import Loader
-from mesh.daemon.host.requests import MAX_BYTES
 from mesh.daemon.host.site_devices import SiteDevices
 from mesh.daemon.host.workers import WorkerPool
 from mesh.daemon.jobs.peers import LoadedShard, ProgressListener
 from mesh.errors import MeshError, RequestError, WorkerError
 from mesh.processes.interpreter import python_module
+from mesh.protocol.limits import MAX_BYTES
 from mesh.protocol.worker import Neighbour
 from mesh.training.part import TrainingAssignment
 from mesh.training.sharded.part import DEVICES, RankAssignment, RankSetup
@@ -36,20 +37,19 @@ CAUSE_S: Final = 2.0
 
 #: Reserves so many bytes on a device for a worker that loads in the block, and ends the worker if that fails.
 Reserve = Callable[[str, int], AbstractAsyncContextManager[None]]
+_Bytes = Annotated[int, Meta(ge=1, le=MAX_BYTES)]
+_Devices = Annotated[dict[str, _Bytes], Meta(min_length=2, max_length=MAX_SITE_DEVICES)]
 
 
 def devices_of(request: peer_pb2.PrepareRequest) -> dict[str, int]:
     """Return the bytes to reserve by device, rank 0 first; nothing for a training on one. Raises RequestError."""
-    found = msgpack.unpackb(request.assignment).get(DEVICES)
+    try:
+        found: dict[str, int] | None = convert(decode(request.assignment, dict[str, Any]).get(DEVICES), _Devices | None)
+    except Malformed as error:
+        raise RequestError(f"the devices of a training are invalid: {error}") from None
     if found is None:
         return {}
-    if not (
-        isinstance(found, dict)
-        and 1 < len(found) <= MAX_SITE_DEVICES
-        and next(iter(found)) == request.device
-        and all(type(name) is str and name == device_of(name) for name in found)
-        and all(type(size) is int and 0 < size <= MAX_BYTES for size in found.values())
-    ):
+    if next(iter(found)) != request.device or any(name != device_of(name) for name in found):
         raise RequestError(f"the devices of a training are invalid: {found!r:.80}")
     return found
 

@@ -5,8 +5,7 @@ Pure.
 
 from __future__ import annotations
 
-import msgpack
-
+from mesh.common import codec
 from mesh.errors import RequestError
 from mesh.protocol.images import read_images
 from mesh.protocol.worker import (
@@ -100,7 +99,7 @@ def from_event(device: str, event: WorkerEvent) -> peer_pb2.WorkerEvent:
                     index=event.index,
                     token=event.token,
                     finish_reason=event.finish_reason,
-                    timings=msgpack.packb(event.timings),
+                    timings=codec.encode(event.timings),
                     logprobs=[peer_pb2.TokenLogprob(token=int(each), logprob=value) for each, value in event.logprobs],
                     prompt_logprobs=event.prompt_logprobs,
                     output=event.output,
@@ -119,5 +118,5 @@ def from_event(device: str, event: WorkerEvent) -> peer_pb2.WorkerEvent:
         case HoldsEvent():
             message.holds.CopyFrom(peer_pb2.HoldsEvent(held=map(from_held, event.held), channels=event.channels))
         case ReportEvent():
-            message.report.CopyFrom(peer_pb2.ReportEvent(data=msgpack.packb(event.report)))
+            message.report.CopyFrom(peer_pb2.ReportEvent(data=codec.encode(event.report)))
     return message

@@ -8,13 +8,10 @@ peer starts workers there as it does on its own machine. Launchers differ only i
 from __future__ import annotations
 
 import base64
-from collections.abc import Sequence
 from typing import Final, NamedTuple, Protocol
 
-import msgpack
-
+from mesh.common.codec import decode, encode
 from mesh.processes.forking import OpenProcess
-from topology.documents import known_items
 from transport.place import BindAddress
 
 #: Messages to a node: start a process, write to its stdin (empty closes it), kill it, and ping.
@@ -40,10 +37,10 @@ class NodeInvitation(NamedTuple):
     gang: str
     #: The folder for calibration results, with the same path on all nodes.
     folder: str
-    device: Sequence[str] = ()
+    device: tuple[str, ...] = ()
     reserve: float = 0.2
     #: The first and the last port of `worker_ports`.
-    ports: Sequence[int] = (0, 0)
+    ports: tuple[int, int] = (0, 0)
     preload: bool = True
 
     def hello(self, rank: int) -> bytes:
@@ -52,12 +49,12 @@ class NodeInvitation(NamedTuple):
 
     def packed(self) -> str:
         """Encode the invitation as text for an environment variable."""
-        return base64.b64encode(msgpack.packb(self)).decode()
+        return base64.b64encode(encode(self)).decode()
 
     @classmethod
     def read(cls, text: str) -> NodeInvitation:
-        """Decode an invitation from the text that `packed` produced. Raises ValueError, TypeError."""
-        return known_items(cls, msgpack.unpackb(base64.b64decode(text), use_list=False))
+        """Decode an invitation from the text that `packed` produced. Raises ValueError."""
+        return decode(base64.b64decode(text), cls)
 
 
 class Launcher(Protocol):

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final
 
-import msgpack
-
+from mesh.common.codec import decode, encode
 from transport import Channel, TransportError, TransportTimeout
 from transport.channels.trio_shell import Driver
 
@@ -24,7 +23,7 @@ class NodeConnection:
     def tell(self, kind: int, *head: Any, payload: bytes = b"") -> None:
         """Send a message between a node and its peer. A send failure is raised by the next receive (`hear`)."""
         try:
-            self._channel.send(msgpack.packb(head), payload, kind=kind)
+            self._channel.send(encode(head), payload, kind=kind)
         except TransportError:
             return
         self._driver.fabric.wake()
@@ -41,7 +40,7 @@ class NodeConnection:
                 if timeout_s is not None:
                     raise
             else:
-                return kind, msgpack.unpackb(head), bytes(payload)
+                return kind, decode(head, list), bytes(payload)
 
     def close(self) -> None:
         """Close the connection between the node and its peer."""

@@ -11,8 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 from typing import Any, Final
 
-import msgpack
-
+from mesh.common import codec
 from topology.snapshot import MAX_SITE_DEVICES, Device
 
 #: Devices are listed one by one up to this size, which is that of 32 calibrated GPUs, and this number.
@@ -28,11 +27,11 @@ _OPTIONAL: Final = ("launch_s", "shared_memory", "host", "quantised_cache")
 def device_entries(devices: Sequence[Device]) -> list[dict[str, Any]]:
     """Serialise a site's devices for gossip. If they are too many or too large to list, similar devices are grouped."""
     entries = [asdict(device, dict_factory=_without_unset) for device in devices]
-    if len(entries) <= LISTED_DEVICES and len(msgpack.packb(entries)) <= LISTED_BYTES:
+    if len(entries) <= LISTED_DEVICES and len(codec.encode(entries)) <= LISTED_BYTES:
         return entries
     for factor in FACTORS:
         groups = _grouped(entries, factor)
-        if len(groups) <= LISTED_DEVICES and len(msgpack.packb(groups)) <= GROUPED_BYTES:
+        if len(groups) <= LISTED_DEVICES and len(codec.encode(groups)) <= GROUPED_BYTES:
             break
     return groups
 

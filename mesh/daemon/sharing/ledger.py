@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from datetime import date, timedelta
 from typing import Any, Final
 
-import msgpack
+from mesh.common import codec
 
 #: No user can have these names. Users beyond the `MAX_NAMES` of a site's day are counted together as `OTHERS`.
 DEVICES, OTHERS = "@devices", "@others"
@@ -51,7 +51,7 @@ class UsageLedger:
         entry, free_bytes = {}, MAX_ENTRY_BYTES
         for day in sorted(self.days, reverse=True)[:MAX_ENTRY_DAYS]:
             if record := self.days[day].get(self._site):
-                free_bytes -= len(msgpack.packb({str(day): record}))
+                free_bytes -= len(codec.encode({str(day): record}))
                 if free_bytes >= 0:
                     entry[str(day)] = record
         return entry

@@ -14,8 +14,7 @@ from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import Final
 
-import msgpack
-
+from mesh.common.codec import decode
 from mesh.common.resources import covers
 from mesh.tasks.client.lanes import Lane, Queue
 from mesh.tasks.client.placement import DEFAULT_ESTIMATE_S, Paths, TaskDemand, TaskSite, place
@@ -288,7 +287,7 @@ class TaskScheduler:
     def _without_input(self, work: Work, outcome: TaskOutcome, now: float) -> None:
         """Handle a task whose input was lost: recompute the input and retry, or fail if it came from `mesh.put`."""
         try:
-            digest, why, *_ = msgpack.unpackb(outcome.data)
+            digest, why, *_ = decode(outcome.data)
             name = digest.hex()
         except (ValueError, TypeError, AttributeError):
             self._retry(work, "the site sent a malformed reply", now)

@@ -10,9 +10,9 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 import grpc
-import msgpack
 import trio
 
+from mesh.common.codec import decode
 from mesh.errors import MeshError, PeerBusy, PeerUnreachable
 from mesh.rpc.channel import ASK_S, Connection
 from mesh.rpc.client_bridge import ReplyStream, meet, unary
@@ -180,7 +180,7 @@ class Session:
 
     def _on_update(self, update: pb.TaskNews) -> None:
         try:
-            outcomes = read_outcomes(msgpack.unpackb(update.outcomes))
+            outcomes = read_outcomes(decode(update.outcomes))
         except ValueError:
             raise PeerUnreachable(f"the peer at {self.connection.address} sent what is no news of tasks") from None
         for outcome in outcomes if self._sent_ahead else ():

@@ -16,9 +16,9 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-import msgpack
 import torch
 
+from mesh.common import codec
 from mesh.errors import MeshError, RequestError, WorkerError
 from mesh.processes.libraries import set_up_libraries
 from mesh.protocol.worker import (
@@ -196,8 +196,8 @@ class PipelineLoop(EpochLoop):
                         continue
                     payload = b"".join(self._pieces.pop(index))
                 try:
-                    kind, head, *_ = msgpack.unpackb(arrived.meta)
-                except (ValueError, TypeError, msgpack.UnpackException) as error:
+                    kind, head, *_ = codec.decode(arrived.meta)
+                except (ValueError, TypeError) as error:
                     raise nonsense(channel.name, error) from None
                 stage.inbox.append(StageMessage(index, kind, head, payload))
         return busy
@@ -205,7 +205,7 @@ class PipelineLoop(EpochLoop):
 
 def _send(channel: Channel, message: StageMessage) -> None:
     """Send a message. A large one goes in pieces, of which the last has the header."""
-    header, payload = msgpack.packb([message.kind, message.head]), memoryview(message.payload)
+    header, payload = codec.encode([message.kind, message.head]), memoryview(message.payload)
     if message.kind not in BULK_KINDS:
         channel.send(header, payload, kind=_WHOLE)
         return

@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from mesh.common.codec import convert
 from mesh.protocol.assignment import Assignment
 from topology.constraints import CODES
-from topology.documents import known_fields
 from topology.model import DTYPE_BYTES
 
 _MOST_STAGES, _MOST_LAYERS = 4096, 1 << 20
@@ -72,11 +72,10 @@ class StagePosition:
 
     @classmethod
     def read(cls, document: Mapping[str, Any]) -> StagePosition:
-        """Parse and validate a position, ignoring unknown fields. Raises TypeError or ValueError."""
-        found = cls(**known_fields(cls, document))
+        """Parse and validate a position, ignoring unknown fields. Raises ValueError."""
+        found = convert(document, cls)
         if not (
-            all(type(each) is int for each in (found.index, found.count, found.start, found.end))
-            and 0 <= found.index < found.count <= _MOST_STAGES
+            0 <= found.index < found.count <= _MOST_STAGES
             and 0 <= found.start < found.end <= _MOST_LAYERS
             and found.dtype in DTYPE_BYTES
             and found.code in ("", *CODES)

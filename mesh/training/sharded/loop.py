@@ -15,6 +15,7 @@ from typing import Final
 import numpy as np
 import torch
 
+from mesh.common.codec import convert
 from mesh.errors import DeadlineExceeded, RequestError, WorkerError
 from mesh.protocol.worker import Event, FailureEvent, Prepare
 from mesh.training.learning import program
@@ -56,7 +57,7 @@ class RankLoop(TrainingLoop):
                 self._group.close()
 
     def _prepare(self, command: Prepare) -> dict[str, object]:
-        self._command, self._setup = command, RankSetup.from_dict(command.assignment[RANK])
+        self._command, self._setup = command, convert(command.assignment[RANK], RankSetup)
         if not self._setup.neighbours:
             place = LOOPBACK if self._setup.one_machine else command.place
             return {"addresses": self._rank_links.listen(("tcp",), place)}

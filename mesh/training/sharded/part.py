@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import Any, Final
 
@@ -29,11 +28,6 @@ class RankSetup:
     tight: bool
     #: The channels to the other ranks. Empty in the first `Prepare`, which only asks for this rank's address.
     neighbours: tuple[Neighbour, ...] = ()
-
-    @classmethod
-    def from_dict(cls, document: Mapping[str, Any]) -> RankSetup:
-        """Parse the entry `RANK` of an assignment."""
-        return cls(**{**document, "neighbours": tuple(Neighbour(**each) for each in document["neighbours"])})
 
 
 @dataclass(frozen=True, slots=True)

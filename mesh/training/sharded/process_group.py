@@ -17,7 +17,6 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final
 
-import msgpack
 import psutil
 import torch
 import torch.distributed as dist
@@ -25,6 +24,7 @@ from torch._C._distributed_c10d import FileStore, HashStore, PrefixStore, Store,
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
+from mesh.common import codec
 from mesh.errors import RequestError
 from mesh.training.sharded.part import RankSetup
 from mesh.training.sharded.ranks import WAIT_S, SiteRanks
@@ -94,7 +94,7 @@ class SiteProcessGroup:
         # Left to itself, TCPStore would listen on every address of the machine.
         listener = None if self.ranks.rank else listening(place)
         offer = [place.host, listener.getsockname()[1], secrets.token_hex(16)] if listener else None
-        host, port, prefix = msgpack.unpackb(self.ranks.share(msgpack.packb(offer)))
+        host, port, prefix = codec.decode(self.ranks.share(codec.encode(offer)))
         descriptor = listener.detach() if listener else None
         store = TCPStore(
             host, port, self.ranks.size, not self.ranks.rank, _TIMEOUT, master_listen_fd=descriptor, use_libuv=False

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
+from mesh.common.codec import Natural, Positive
 from mesh.errors import RequestError
 from mesh.protocol.images import PromptImage
 from mesh.protocol.work import DecodingWork
@@ -31,25 +32,25 @@ LOST_PREFIX: Final = "the cached prefix has lost positions of its sliding window
 class BatchSlice(NamedTuple):
     """One sequence's rows in a batch. The order of the fields is that of ring frames."""
 
-    seq_id: int
+    seq_id: Natural
     #: Position of the first row. What the sequence had cached from there on is discarded.
-    position: int
-    num_tokens: int
+    position: Natural
+    num_tokens: Positive
     #: Number of trailing rows that get logits: 0 for a prefill chunk that is not the last, 1 for a decode step plus 1
     #: for each draft token, and all rows if the prompt's log probabilities are requested.
-    num_logits: int = 0
+    num_logits: Natural = 0
     #: The most positions that the sequence may fill. The same in all its slices.
-    max_len: int = 0
+    max_len: Natural = 0
     #: Tokens of its prompt, on which some rotary embeddings depend. The same in all its slices.
-    prompt_len: int = 0
+    prompt_len: Natural = 0
     #: Whether the last stage returns its final hidden states, and no logits. All slices of a batch agree in this.
     pooled: bool = False
     #: All images of its prompt. The same in all its slices; only rank 0 of the first stage has their files.
     images: tuple[PromptImage, ...] = ()
     #: How many of the sequence's last positions hold unverified drafts after this slice, those of earlier slices
     #: included. It tells a recurrent model where it may have to go back to. Each stage sets it: it is never sent, and
-    #: stays the last field.
-    num_drafts: int = 0
+    #: stays the last field. Its type is open, because a later release may send anything in its place.
+    num_drafts: Any = 0
 
 
 class BatchOutput(NamedTuple):

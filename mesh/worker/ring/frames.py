@@ -8,19 +8,18 @@ Unknown trailing fields are skipped, so a later release may append fields.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
-from typing import Any, Final, NamedTuple, Self, TypeVar
+from typing import Annotated, Any, Final, NamedTuple, Self, TypeVar
 
-import msgpack
+from msgspec import Meta
 
+from mesh.common.codec import Finite, Malformed, Natural, Share, decode, encode, trimmed
 from mesh.protocol.images import read_images
 from mesh.protocol.worker import ProtocolError
 from mesh.worker.backends.contract import MAX_SEQUENCES, BatchSlice
-from mesh.worker.ring.disk.messages import Load, read_load
+from mesh.worker.ring.disk.messages import Load
 from mesh.worker.ring.timing import StageTimes
 from mesh.worker.speculative.tree import TreeDraft
-from topology.documents import known_items
 
 _T = TypeVar("_T")
 
@@ -37,6 +36,8 @@ class FrameKind:
 
 #: The most rows in one frame; a neighbour that announces more is broken.
 MAX_ROWS: Final = 65536
+#: How many fields of a step and of a slice are sent even if they are empty.
+_ALWAYS_OF_STEP, _ALWAYS_OF_SLICE = 11, 6
 
 
 class SamplingSetup(NamedTuple):
@@ -73,29 +74,29 @@ class StepFrame(NamedTuple):
     `parts`.
     """
 
-    parts: list[BatchSlice]
+    parts: Annotated[list[BatchSlice], Meta(min_length=1, max_length=MAX_SEQUENCES)]
     #: Settings of the requests that start with this step.
     sampling: list[SamplingSetup] = []  # noqa: RUF012 - never changed
     #: For each part, the draft tokens in its last rows, which the last stage verifies; empty if no part has any. A part
     #: made only of drafts follows a step that is still in flight, and is useless if that step samples another token.
-    drafts: list[list[int]] = []  # noqa: RUF012 - never changed
+    drafts: list[list[Natural]] = []  # noqa: RUF012 - never changed
     forks: list[Fork] = []  # noqa: RUF012 - never changed
     #: For each part, the seconds it waited for this step at the first stage.
-    waits: list[float] = []  # noqa: RUF012 - never changed
+    waits: list[Finite] = []  # noqa: RUF012 - never changed
     #: The step's times at each stage so far.
     spent: list[StageTimes] = []  # noqa: RUF012 - never changed
     #: Send time by the sender's clock.
-    sent_s: float = 0.0
+    sent_s: Finite = 0.0
     #: With `code_worst`, the largest errors of activation quantisation last measured at the stages so far
     #: (`mesh.worker.activation_quantisation.QuantisationError`).
-    code_rms: float = 0.0
-    code_worst: float = 0.0
+    code_rms: Finite = 0.0
+    code_worst: Finite = 0.0
     #: For a standby: how many rows it still lags after this step.
-    lag_rows: int = 0
+    lag_rows: Natural = 0
     #: For a draft-only step or a chunk: how many positions of its sequence were confirmed when it entered the ring.
-    confirmed: int = 0
+    confirmed: Natural = 0
     #: For the last stage's draft head: the seconds of a pass, and of one more row in it. Not sent if empty.
-    draft_costs: list[float] = []  # noqa: RUF012 - never changed
+    draft_costs: list[Finite] = []  # noqa: RUF012 - never changed
     #: Whether the first stage can draft trees, and all stages so far can hold their branches. Not sent if false.
     takes_trees: bool = False
     #: For a step with one part: the stages that load its positions from disk. Not sent if None.
@@ -155,41 +156,24 @@ class StepFrame(NamedTuple):
 
     def encode(self) -> bytes:
         """Serialise the frame's metadata."""
-        end = None if self.load else -1 if self.takes_trees else -2 if self.draft_costs else -3
-        meta: bytes = msgpack.packb((list(map(_sent, self.parts)), *self[1:end]))
-        return meta
+        return encode(trimmed((list(map(_sent, self.parts)), *self[1:]), _ALWAYS_OF_STEP))
 
     @classmethod
     def decode(cls, meta: bytes) -> StepFrame:
         """Parse a step frame's metadata. Raises ProtocolError if a field is missing, mistyped or out of bounds."""
-        step = _fields(cls, meta)
-        if not all(isinstance(each, list) for each in step[:6]) or not 1 <= len(step.parts) <= MAX_SEQUENCES:
-            raise ProtocolError("step frame with malformed lists")
-        if not isinstance(step.draft_costs, list) or len(step.draft_costs) not in (0, 2):
-            raise ProtocolError("step frame with malformed costs")
-        step = step._replace(
-            parts=[_part(each) for each in step.parts],
-            sampling=[_item(SamplingSetup, each) for each in step.sampling],
-            forks=[_item(Fork, each) for each in step.forks],
-            spent=[_item(StageTimes, each) for each in step.spent],
-            load=None if step.load is None else read_load(step.load),
-        )
+        step = _read(cls, meta)
+        step = step._replace(parts=list(map(_checked, step.parts)))
+        if len(step.draft_costs) not in (0, 2) or len(step.waits) not in (0, len(step.parts)):
+            raise ProtocolError("step frame with malformed figures")
         if step.load and [part[1:4] for part in step.parts] != [(step.load.segment.start, step.load.segment.length, 0)]:
             raise ProtocolError("step frame whose rows are not those of its load")
-        figures = (*step[6:9], *step.waits, *step.draft_costs, *(value for each in step.spent for value in each))
-        right = all(map(_finite, figures)) and _natural(step.lag_rows) and _natural(step.confirmed)
-        if not right or len(step.waits) not in (0, len(step.parts)):
-            raise ProtocolError("step frame with malformed figures")
         if any(part.pooled != step.parts[0].pooled or (part.pooled and part.num_logits) for part in step.parts):
             raise ProtocolError("step frame that mixes pooling and sampling")
         if step.rows > MAX_ROWS:
             raise ProtocolError(f"step frame of {step.rows} rows: 1 to {MAX_ROWS} are allowed")
         if step.drafts and (
             len(step.drafts) != len(step.parts)
-            or not all(
-                isinstance(drafts, list) and len(drafts) <= part.num_tokens and all(map(_natural, drafts))
-                for part, drafts in zip(step.parts, step.drafts, strict=True)
-            )
+            or any(len(drafts) > part.num_tokens for part, drafts in zip(step.parts, step.drafts, strict=True))
         ):
             raise ProtocolError("step frame with malformed drafts")
         return step
@@ -198,17 +182,17 @@ class StepFrame(NamedTuple):
 class SampledTokens(NamedTuple):
     """The tokens that one step sampled for one sequence. `tokens` is empty when a prefill chunk completed."""
 
-    seq_id: int
+    seq_id: Natural
     #: Index in the output of the first of `tokens`.
-    ordinal: int = 0
-    tokens: list[int] = []  # noqa: RUF012 - never changed
+    ordinal: Natural = 0
+    tokens: list[Natural] = []  # noqa: RUF012 - never changed
     #: Applies to the last token, as in `TokenEvent`.
     finish_reason: str = ""
     #: Tokens that the request's grammar forces next. The first stage sends them as drafts.
-    forced: list[int] = []  # noqa: RUF012 - never changed
+    forced: list[Natural] = []  # noqa: RUF012 - never changed
     #: The tokens that the model's draft head expects next, and its probability for each. Not sent if empty.
-    drafts: list[int] = []  # noqa: RUF012 - never changed
-    confidences: list[float] = []  # noqa: RUF012 - never changed
+    drafts: list[Natural] = []  # noqa: RUF012 - never changed
+    confidences: list[Share] = []  # noqa: RUF012 - never changed
     #: Those drafts and the head's other choices, if the step `takes_trees`. Not sent if empty.
     tree: list[TreeDraft] = []  # noqa: RUF012 - never changed
 
@@ -221,129 +205,76 @@ class ResultFrame(NamedTuple):
     """
 
     sampled: list[SampledTokens]
-    slowest_s: float
-    queued_s: float = 0.0
-    sent_s: float = 0.0
+    slowest_s: Finite
+    queued_s: Finite = 0.0
+    sent_s: Finite = 0.0
     #: The step's `takes_trees` after all stages. Not sent if false.
     takes_trees: bool = False
 
     def encode(self) -> bytes:
         """Serialise the frame's metadata."""
-        sampled = [each[: None if each.tree else -1 if each.drafts else -3] for each in self.sampled]
-        meta: bytes = msgpack.packb((sampled, *self[1 : None if self.takes_trees else -1]))
-        return meta
+        return encode(trimmed(([trimmed(each, 5) for each in self.sampled], *self[1:]), 4))
 
     @classmethod
     def decode(cls, meta: bytes) -> ResultFrame:
         """Parse a result frame's metadata. Raises ProtocolError if a field is missing, mistyped or out of bounds."""
-        result = _fields(cls, meta)
-        if not isinstance(result.sampled, list) or not all(map(_finite, result[1:4])):
-            raise ProtocolError("result frame with malformed fields")
-        sampled = [_item(SampledTokens, each) for each in result.sampled]
-        for each in sampled:
-            lists = all(
-                isinstance(tokens, list) for tokens in (each.tokens, each.forced, each.drafts, each.confidences)
-            )
-            naturals = lists and all(
-                map(_natural, (each.seq_id, each.ordinal, *each.tokens, *each.forced, *each.drafts))
-            )
-            valid = naturals and all(_finite(value) and 0 <= value <= 1 for value in each.confidences)
-            if not valid or not isinstance(each.finish_reason, str):
-                raise ProtocolError("result frame with malformed tokens")
-        return result._replace(sampled=[each._replace(tree=_tree(each.tree)) for each in sampled])
+        result = _read(cls, meta)
+        if any(draft.parent > index for each in result.sampled for index, draft in enumerate(each.tree)):
+            raise ProtocolError("result frame with a malformed tree")
+        return result
 
 
 class EndFrame(NamedTuple):
     """The END frame, which announces that a sequence has ended."""
 
-    seq_id: int
+    seq_id: Natural
     #: Whether bulk steps of the sequence, and then a second END, are still in flight. The receiver drops them all.
     more: bool = False
 
     def encode(self) -> bytes:
         """Serialise the frame's metadata."""
-        meta: bytes = msgpack.packb(self)
-        return meta
+        return encode(self)
 
     @classmethod
     def decode(cls, meta: bytes) -> Self:
         """Parse an END frame's metadata. Raises ProtocolError if a field is missing or malformed."""
-        about = _fields(cls, meta)
-        if not _natural(about.seq_id) or not isinstance(about.more, bool):
-            raise ProtocolError("ring frame with malformed fields")
-        return about
+        return _read(cls, meta)
 
 
 class FailureFrame(NamedTuple):
     """The FAILED frame: the sequences that failed, and a one-line reason."""
 
-    seq_ids: list[int]
+    seq_ids: Annotated[list[Natural], Meta(min_length=1)]
     reason: str
 
     def encode(self) -> bytes:
         """Serialise the frame's metadata."""
-        meta: bytes = msgpack.packb(self)
-        return meta
+        return encode(self)
 
     @classmethod
     def decode(cls, meta: bytes) -> FailureFrame:
         """Parse a FAILED frame's metadata. Raises ProtocolError if a field is missing or malformed."""
-        failed = _fields(cls, meta)
-        if (
-            not isinstance(failed.seq_ids, list)
-            or not failed.seq_ids
-            or not all(map(_natural, failed.seq_ids))
-            or not isinstance(failed.reason, str)
-        ):
-            raise ProtocolError("ring frame with malformed fields")
-        return failed
-
-
-def _natural(value: Any) -> bool:
-    return isinstance(value, int) and 0 <= value < 2**63
-
-
-def _finite(value: Any) -> bool:
-    return isinstance(value, float) and math.isfinite(value)
+        return _read(cls, meta)
 
 
 def _sent(part: BatchSlice) -> tuple[Any, ...]:
-    """The fields of a slice on the wire. The last two are left out unless they are set."""
-    *fields, pooled, images, _ = part
-    if images:
-        return *fields, pooled, [image.layout for image in images]
-    return (*fields, pooled) if pooled else tuple(fields)
+    """The fields of a slice on the wire. Those from `pooled` on are left out unless they are set."""
+    if part.images:
+        part = part._replace(images=[image.layout for image in part.images])  # type: ignore[arg-type]
+    return trimmed(part[:-1], _ALWAYS_OF_SLICE)
 
 
-def _part(value: Any) -> BatchSlice:
-    part = _item(BatchSlice, value)._replace(num_drafts=0)
-    if not all(map(_natural, part[:-2])) or not part.num_tokens or part.num_logits > part.num_tokens:
+def _checked(part: BatchSlice) -> BatchSlice:
+    if part.num_logits > part.num_tokens:
         raise ProtocolError("step frame with a malformed part")
     try:
-        return part if part.images == () else part._replace(images=read_images(part.images))
-    except ValueError as error:
+        return part._replace(images=part.images and read_images(part.images), num_drafts=0)
+    except Malformed as error:
         raise ProtocolError(f"step frame with {error}") from error
 
 
-def _tree(value: Any) -> list[TreeDraft]:
-    if not isinstance(value, list):
-        raise ProtocolError("result frame with a malformed tree")
-    drafts = [_item(TreeDraft, each) for each in value]
-    for index, (parent, token, share) in enumerate(drafts):
-        if not (_natural(parent) and parent <= index and _natural(token) and _finite(share) and 0 <= share <= 1):
-            raise ProtocolError("result frame with a malformed tree")
-    return drafts
-
-
-def _item(kind: type[_T], value: Any) -> _T:
+def _read(kind: type[_T], meta: bytes) -> _T:
     try:
-        return known_items(kind, value)
-    except TypeError as error:
-        raise ProtocolError(f"ring frame that no stage sends ({error})") from error
-
-
-def _fields(kind: type[_T], meta: bytes) -> _T:
-    try:
-        return known_items(kind, msgpack.unpackb(meta))
-    except (ValueError, TypeError, msgpack.UnpackException) as error:
+        return decode(meta, kind)
+    except Malformed as error:
         raise ProtocolError(f"ring frame that no stage sends ({error})") from error

@@ -7,9 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-import msgpack
-
-from mesh.protocol.images import read_images
+from mesh.common.codec import Malformed, Natural, decode, encode
+from mesh.protocol.images import PromptImage, read_images
 from mesh.protocol.worker import ProtocolError
 from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.ring.frames import StepFrame
@@ -30,7 +29,7 @@ class ImageSender:
                 if image.overlaps(part.position, part.num_tokens) and self._sent.get(part.seq_id) != image.start:
                     self._sent[part.seq_id] = image.start
                     found.append((index, image))
-        return msgpack.packb(found) if found else b""
+        return encode(found) if found else b""
 
     def drop(self, seq_id: int) -> None:
         """Forget a sequence. Unknown ids are ignored."""
@@ -41,10 +40,10 @@ def with_files(step: StepFrame, packed: memoryview) -> StepFrame:
     """Complete the images of `step` with the output of `ImageSender.pack`. Raises ProtocolError."""
     parts = list(step.parts)
     try:
-        for index, fields in msgpack.unpackb(packed) if packed else ():
+        for index, fields in decode(packed, list[tuple[Natural, PromptImage]]) if packed else ():
             (image,) = read_images([fields])
             images = tuple(image if each.layout == image.layout else each for each in parts[index].images)
             parts[index] = parts[index]._replace(images=images)
-    except (ValueError, TypeError, IndexError, msgpack.UnpackException) as error:
+    except (Malformed, IndexError) as error:
         raise ProtocolError(f"step frame with malformed images ({error})") from error
     return step._replace(parts=parts)

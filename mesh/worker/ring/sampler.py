@@ -7,8 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
-import msgpack
-
+from mesh.common.codec import encode
 from mesh.errors import RequestError
 from mesh.protocol.worker import ProtocolError
 from mesh.sampling import SamplingParams
@@ -282,5 +281,5 @@ class Sampler:
         now = self._clock()
         timings = generation.end_pass(now, now - began, len(drafts), len(found) - 1 + known)
         scored, generation.scored = generation.scored, []
-        prompt = msgpack.packb(scored) if scored else b""
+        prompt = encode(scored) if scored else b""
         return [found[0]._replace(timings=timings, prompt_logprobs=prompt), *found[1:]]

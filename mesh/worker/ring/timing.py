@@ -12,6 +12,8 @@ import math
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
+from mesh.common.codec import Finite
+
 #: The minimum transit time is taken over the last one or two such windows: uncorrected clocks drift by 3 ms in one.
 _SPAN_S: Final = 60.0
 
@@ -22,10 +24,10 @@ class StageTimes(NamedTuple):
     `waited_s` is queueing, `compute_s` the model, `network_s` collectives, and `onward_s` the link to the next stage.
     """
 
-    waited_s: float = 0.0
-    compute_s: float = 0.0
-    network_s: float = 0.0
-    onward_s: float = 0.0
+    waited_s: Finite = 0.0
+    compute_s: Finite = 0.0
+    network_s: Finite = 0.0
+    onward_s: Finite = 0.0
 
 
 class FrameArrivals:

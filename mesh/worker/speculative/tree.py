@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from mesh.common.codec import Natural, Share
 from mesh.worker.backends.kv.blocks import BLOCK
 
 #: The least sequence id of a branch. Those of requests are below it.
@@ -39,9 +40,9 @@ class TreeDraft(NamedTuple):
     """A node of a tree that is written as a list. Siblings are adjacent, the sampled one first."""
 
     #: 0 for the root, which is not listed, and else the parent's place in the list, counted from 1.
-    parent: int
-    token: int
-    confidence: float
+    parent: Natural
+    token: Natural
+    confidence: Share
 
 
 @dataclass(slots=True, eq=False)

@@ -138,7 +138,7 @@ class SimulatedTaskProcess:
         if isinstance(each, bytes):
             return each
         assert self._settings is not None
-        data = Path(self._settings.objects, each[0].hex()).read_bytes()  # type: ignore[union-attr]
+        data = Path(self._settings.objects, each[0].hex()).read_bytes()
         if data.startswith(STAYS) and (site := data.split()[2].decode()) != self._site:
             self._wrongs.append(f"data that has to stay at {site} was read at {self._site}")
         return data

@@ -14,9 +14,9 @@ from functools import partial
 from types import MappingProxyType
 from typing import Any, NamedTuple, Protocol
 
-import msgpack
 import trio
 
+from mesh.common.codec import encode
 from mesh.daemon.jobs.deadlines import (
     CONNECT_DEADLINE_S,
     PREPARE_DEADLINE_S,
@@ -383,5 +383,4 @@ def both_ends(
 
 def pack(assignment: Assignment) -> bytes:
     """Serialise a shard's assignment with msgpack, for the Prepare request."""
-    packed: bytes = msgpack.packb(assignment.to_dict())
-    return packed
+    return encode(assignment.to_dict())

@@ -9,9 +9,9 @@ from functools import partial
 from itertools import combinations
 from typing import Any, Final, NamedTuple
 
-import msgpack
 import trio
 
+from mesh.common import codec
 from mesh.daemon.jobs.deadlines import CONNECT_DEADLINE_S
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.owner.deployment.deploy import ShardChannel, neighbours_of, on_all
@@ -69,7 +69,7 @@ def request_for(
         job=job.id,
         epoch=wire_epoch(job.epoch),
         device=device,
-        assignment=msgpack.packb(part.to_dict()),
+        assignment=codec.encode(part.to_dict()),
         workload=TRAINING,
         program=spec.program.encode(),
         weights=spec.weights,

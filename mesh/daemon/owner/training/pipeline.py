@@ -16,10 +16,10 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
-import msgpack
 import trio
 
 from mesh.common.backoff import Backoff, Setbacks
+from mesh.common.codec import decode
 from mesh.daemon.jobs.deadlines import PREPARE_DEADLINE_S
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.jobs.progress import LoadProgress, LoadStep
@@ -352,8 +352,8 @@ class PipelineSupervisor:
                 self._end_epoch(reason, JobFailed(reason) if would_repeat else None)
             case "report":
                 try:
-                    self._on_report(key, msgpack.unpackb(event.report.data))
-                except (ValueError, TypeError, KeyError, AttributeError, msgpack.UnpackException) as error:
+                    self._on_report(key, decode(event.report.data, dict[str, Any]))
+                except (ValueError, TypeError, KeyError, AttributeError) as error:
                     logger.warning("job %s: %s sent a malformed report: %r", self._job.id, site, error)
                 self._woken.set()
 

@@ -16,10 +16,10 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
-import msgpack
 import trio
 
 from mesh.common.backoff import SOUND_S, Backoff, Setbacks
+from mesh.common.codec import decode
 from mesh.daemon.jobs.model import Inspector
 from mesh.daemon.jobs.peers import ClusterView, unheard
 from mesh.daemon.owner.deployment.outcomes import ShardFailed
@@ -396,8 +396,8 @@ class TrainingRun(Workload):
                 self._invited[site].cancel()
             case "report":
                 try:
-                    self._on_report(site, msgpack.unpackb(event.report.data))
-                except (ValueError, TypeError, KeyError, msgpack.UnpackException) as error:
+                    self._on_report(site, decode(event.report.data, dict[str, Any]))
+                except (ValueError, TypeError, KeyError) as error:
                     logger.warning("job %s: %s sent a malformed report: %r", self.job.id, site, error)
 
     def _on_report(self, site: str, report: Mapping[str, object]) -> None:

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from typing import Final, TypeVar
 
-import msgpack
-
+from mesh.common import codec
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.training.spec import TrainingSpec
@@ -77,7 +76,7 @@ class SiteGroups:
             return await call(request)
         sharded = peer_pb2.PrepareRequest()
         sharded.CopyFrom(request)
-        sharded.assignment = msgpack.packb({**msgpack.unpackb(request.assignment), DEVICES: group})
+        sharded.assignment = codec.encode({**codec.decode(request.assignment), DEVICES: group})
         try:
             if self._spec.options.noise:
                 raise RequestError(_PRIVATE)

@@ -8,8 +8,7 @@ from dataclasses import asdict, dataclass, field, fields
 from importlib.util import decode_source
 from typing import Any, Final
 
-import msgpack
-
+from mesh.common import codec
 from mesh.common.user_text import EncodingError, decode, extension
 from mesh.errors import RequestError
 from mesh.protocol.limits import MAX_PROGRAM_BYTES
@@ -67,21 +66,16 @@ class TrainingSpec:
     def packed(self) -> bytes:
         """Serialise the specification for `OwnedJob.work`."""
         document = {name: value for name, value in asdict(self).items() if value or name not in _OF_PIPELINE}
-        packed: bytes = msgpack.packb({**document, "options": self.options.to_dict()})
-        return packed
+        return codec.encode({**document, "options": self.options.to_dict()})
 
     @classmethod
     def read(cls, packed: bytes) -> TrainingSpec:
         """Parse a training specification from the bytes that `packed` returns. Raises ValueError."""
         try:
-            document = msgpack.unpackb(packed)
-            return cls(
-                **{
-                    **known_fields(cls, document),
-                    "options": TrainingOptions.parse(known_fields(TrainingOptions, document["options"])),
-                }
-            )
-        except (msgpack.UnpackException, AttributeError, KeyError, TypeError, RequestError) as error:
+            document = codec.decode(packed, dict[str, Any])
+            options = TrainingOptions.parse(known_fields(TrainingOptions, document["options"]))
+            return codec.convert({**document, "options": options}, cls)
+        except (AttributeError, KeyError, RequestError) as error:
             raise ValueError(f"not the specification of a training: {error!r}") from None
 
     @classmethod

@@ -8,9 +8,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
-from typing import Final, NamedTuple
+from typing import Annotated, Final, NamedTuple
 
-from mesh.protocol.disk_tier import MODEL_BYTES, derive
+from msgspec import Meta
+
+from mesh.common.codec import Positive
+from mesh.protocol.disk_tier import KEY_BYTES, MODEL_BYTES, derive
 from mesh.protocol.images import Images
 
 #: A text that diverges from a saved one recomputes half a block on average.
@@ -19,6 +22,7 @@ BLOCK: Final = 128
 KV, STATE, ROWS = "kv", "state", "rows"
 NAME_BYTES: Final = 16
 _ENTRY: Final = re.compile(r"(\d{1,9})-([0-9a-f]{32})-(kv|state|rows)-([0-9a-f]{32})-(\d{1,6})-(\d{1,6})", re.ASCII)
+Folder = Annotated[str, Meta(pattern=rf"\A[0-9a-f]{{{2 * MODEL_BYTES}}}/[0-9a-f]{{{2 * NAME_BYTES}}}\Z")]
 
 
 def name_of(*values: object) -> str:
@@ -34,10 +38,10 @@ def block_start(end: int) -> int:
 class Segment(NamedTuple):
     """A text's positions from the start of a block up to `end`, which is at most the end of that block."""
 
-    end: int
+    end: Positive
     #: `MODEL/BLOCK`. It depends on the text before the block alone, so a listing shows where saved segments end.
-    folder: str
-    key: bytes
+    folder: Folder
+    key: Annotated[bytes, Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
     #: Whether the recurrent states at `end` belong to it.
     has_state: bool = False
 

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
-from typing import Any, Final, NamedTuple
+from typing import Annotated, Final, NamedTuple, get_args
 
-import msgpack
+from msgspec import Meta
 
-from mesh.protocol.disk_tier import KEY_BYTES, MODEL_BYTES
+from mesh.common import codec
 from mesh.protocol.worker import ProtocolError
-from mesh.worker.ring.disk.keys import NAME_BYTES, ROWS, Entry, Segment
+from mesh.worker.ring.disk.keys import ROWS, Entry, Folder, Segment
 
-_FOLDER: Final = re.compile(f"[0-9a-f]{{{2 * MODEL_BYTES}}}/[0-9a-f]{{{2 * NAME_BYTES}}}")
 #: In place of a `Fetch`'s source or target, once that stage has done its part.
 DONE: Final = -1
 
@@ -20,8 +18,8 @@ DONE: Final = -1
 class Inventory(NamedTuple):
     """What a stage with the layers `first` to `stop` has on disk. Its `layout` is empty if it has no disk tier."""
 
-    first: int
-    stop: int
+    first: codec.Natural
+    stop: Annotated[int, Meta(le=1 << 20)]
     layout: str
     rows_layout: str
     is_sharded: bool
@@ -39,7 +37,7 @@ class Lookup(NamedTuple):
     """A request to each stage to append its inventory of some `Segment.folder`s."""
 
     seq_id: int
-    folders: list[str]
+    folders: list[Folder]
     inventories: list[Inventory]
 
 
@@ -73,62 +71,30 @@ class Load(NamedTuple):
 
 
 DiskMessage = Lookup | Save | Fetch
+_KINDS: Final = {kind.__name__: kind for kind in get_args(DiskMessage)}
 
 
 def encode(message: DiskMessage) -> bytes:
     """Serialise a message."""
-    packed: bytes = msgpack.packb((type(message).__name__, *message))
-    return packed
+    return codec.encode((type(message).__name__, *message))
 
 
 def decode(payload: bytes | memoryview, stages: int) -> DiskMessage:
     """Parse a message of a ring with so many `stages`. Raises ProtocolError."""
     try:
-        fields = msgpack.unpackb(payload)
-    except (ValueError, TypeError, msgpack.UnpackException) as error:
-        raise _malformed("frame") from error
-    match fields:
-        case ["Lookup", int(seq_id), list(folders), list(inventories), *_] if len(inventories) <= stages:
-            return Lookup(seq_id, [*map(_folder, folders)], [*map(_inventory, inventories)])
-        case ["Save", int(seq_id), list(segments), bool(overwrites), *_]:
-            return Save(seq_id, [*map(_segment, segments)], overwrites)
-        case ["Fetch", int(seq_id), segment, list(named), int(source), int(target), list(layers), *_]:
-            entry = Entry.parse("-".join(map(str, named)))
-            in_ring = DONE <= source < stages and DONE <= target < stages
-            if entry is not None and in_ring and all(isinstance(each, bytes) for each in layers):
-                return Fetch(seq_id, _segment(segment), entry, source, target, layers)
-    raise _malformed("frame")
+        name, *fields = codec.decode(payload, list)
+        message: DiskMessage = codec.convert(fields, _KINDS[name])
+    except (ValueError, KeyError, TypeError) as error:
+        raise ProtocolError(f"a malformed frame of the disk tier ({error!s:.200})") from error
+    if not _fits(message, stages):
+        raise ProtocolError("a malformed frame of the disk tier")
+    return message
 
 
-def read_load(value: Any) -> Load:
-    """Parse a step's `Load`. Raises ProtocolError."""
-    match value:
-        case [segment, list(stages), bool(is_whole), *_]:
-            return Load(_segment(segment), stages, is_whole)
-    raise _malformed("load")
-
-
-def _segment(value: Any) -> Segment:
-    match value:
-        case [int(end), folder, bytes(key), bool(has_state), *_] if end > 0 and len(key) == KEY_BYTES:
-            return Segment(end, _folder(folder), key, has_state)
-    raise _malformed("segment")
-
-
-def _folder(value: Any) -> str:
-    if not (isinstance(value, str) and _FOLDER.fullmatch(value)):
-        raise _malformed("folder")
-    return value
-
-
-def _inventory(value: Any) -> Inventory:
-    match value:
-        case [int(first), int(stop), str(layout), str(rows_layout), bool(is_sharded), dict(files), *_]:
-            sizes = all(isinstance(name, str) and isinstance(size, int) for name, size in files.items())
-            if sizes and 0 <= first < stop <= 1 << 20:
-                return Inventory(first, stop, layout, rows_layout, is_sharded, files)
-    raise _malformed("inventory")
-
-
-def _malformed(what: str) -> ProtocolError:
-    return ProtocolError(f"a malformed {what} of the disk tier")
+def _fits(message: DiskMessage, stages: int) -> bool:
+    if isinstance(message, Lookup):
+        return len(message.inventories) <= stages and all(each.first < each.stop for each in message.inventories)
+    if isinstance(message, Fetch):
+        in_ring = DONE <= message.source < stages and DONE <= message.target < stages
+        return in_ring and Entry.parse(message.entry.name) is not None
+    return True

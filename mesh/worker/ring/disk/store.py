@@ -16,10 +16,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-import msgpack
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from mesh.common.codec import decode, encode
 from mesh.common.prefix_folder import PrefixFolder
 from mesh.worker.log import tell
 from mesh.worker.ring.disk.keys import Entry, Segment
@@ -81,7 +81,9 @@ class EntryStore:
             try:
                 sealed = memoryview(self._path(segment, entry).read_bytes())
                 plain = AESGCM(segment.key).decrypt(sealed[:_NONCE_BYTES], sealed[_NONCE_BYTES:], entry.name.encode())
-                records += msgpack.unpackb(plain)[wanted.first + len(records) - entry.first : wanted.stop - entry.first]
+                records += decode(plain, list[bytes])[
+                    wanted.first + len(records) - entry.first : wanted.stop - entry.first
+                ]
             except (OSError, ValueError, InvalidTag):
                 self.delete(segment, entry)
                 return []
@@ -102,7 +104,7 @@ class EntryStore:
         path, nonce = self._path(segment, entry), os.urandom(_NONCE_BYTES)
         unfinished = path.with_name(nonce.hex())
         try:
-            sealed = AESGCM(segment.key).encrypt(nonce, msgpack.packb(records), entry.name.encode())
+            sealed = AESGCM(segment.key).encrypt(nonce, encode(records), entry.name.encode())
             Path(self._folder.path).mkdir(mode=0o700, exist_ok=True)
             if self._reserve(len(nonce) + len(sealed)):
                 path.parent.mkdir(parents=True, exist_ok=True)
