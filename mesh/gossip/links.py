@@ -20,8 +20,7 @@ from hashlib import blake2b
 from statistics import median
 from typing import Any, Final, NamedTuple
 
-import msgpack
-
+from mesh.common.codec import encode
 from mesh.gossip.protocol.rtt import Rtt
 
 #: The largest mesh that gossips the whole measured matrix: 64 times 63 links are about 120 KiB in all.
@@ -353,7 +352,7 @@ class LinkPublisher:
         if old is not None and not urgent and not self._differ(old, chosen, reports, others):
             return None
         document = {site: report.row() for site, report in sorted(chosen.items())}
-        size_bytes = len(msgpack.packb(document)) + OVERHEAD_BYTES
+        size_bytes = len(encode(document)) + OVERHEAD_BYTES
         if not self._limit.pay(size_bytes, others + 1, now, urgent=urgent, fellows=fellows):
             return None
         self._published = chosen

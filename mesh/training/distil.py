@@ -8,7 +8,6 @@ rate. The result is written to `model`, with the tokenizer's files. One line of 
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
 import sys
@@ -16,15 +15,16 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-import msgpack
 import psutil
 import torch
 from torch.utils.data import DataLoader
 
-from mesh.errors import RequestError
+from mesh.common.codec import decode
+from mesh.errors import RequestError, WorkerError
 from mesh.models.gguf_names import GGUF_GLOB
 from mesh.processes.libraries import set_up_libraries
 from mesh.processes.orphans import end_with_parent
+from mesh.processes.replies import answer
 from mesh.training.learning.learner import TorchLearner
 from mesh.training.learning.text import BETAS
 from mesh.worker.blame import describe
@@ -117,17 +117,17 @@ def main(folder: Path) -> None:
     """Distil a draft model from the samples in the file `lesson` in `folder`, and print the result as JSON."""
     end_with_parent()
     os.nice(_NICE)
-    out, sys.stdout = sys.stdout, sys.stderr
     lesson = folder / "lesson"
-    said = msgpack.unpackb(lesson.read_bytes())
+    said = decode(lesson.read_bytes())
     lesson.unlink()  # keep users' text on disk no longer than necessary
-    answer: dict[str, Any]
-    try:
-        answer = distil(Path(said["draft"]), said["answers"], folder / "model")._asdict()
-    except Exception as error:
-        answer = {"error": describe(error)}
-    sys.stdout = out
-    print(json.dumps(answer), flush=True)
+
+    def work() -> dict[str, float]:
+        try:
+            return distil(Path(said["draft"]), said["answers"], folder / "model")._asdict()
+        except Exception as error:
+            raise WorkerError(describe(error)) from None
+
+    answer(work)
 
 
 if __name__ == "__main__":

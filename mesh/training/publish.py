@@ -7,15 +7,14 @@ printed: the checkpoint's `{"round": NUMBER}`, or `{"error": CODE, "message": LI
 
 from __future__ import annotations
 
-import json
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import msgpack
-
+from mesh.common.codec import decode
 from mesh.errors import MeshError, ModelError, RequestError
 from mesh.processes.libraries import set_up_libraries
+from mesh.processes.replies import answer
 from mesh.training import checkpoint
 from mesh.training.learning import program
 from mesh.training.learning.learner import TorchLearner
@@ -31,17 +30,17 @@ def main(folder: Path) -> None:
 
     The training's assignment is read from `folder/part`, and the model is written to `folder/model`.
     """
-    out, sys.stdout = sys.stdout, sys.stderr  # the program may print
-    part = TrainingAssignment.from_dict(msgpack.unpackb((folder / "part").read_bytes()))
-    answer: dict[str, Any]
-    try:
-        answer = {"round": publish(part, folder / "model")}
-    except MeshError as error:
-        answer = {"error": error.code, "message": str(error)}
-    except Exception as error:
-        answer = {"error": ModelError.code, "message": program.explained(error, part.name)}
-    sys.stdout = out
-    print(json.dumps(answer), flush=True)
+    part = TrainingAssignment.from_dict(decode((folder / "part").read_bytes()))
+
+    def work() -> dict[str, int]:
+        try:
+            return {"round": publish(part, folder / "model")}
+        except MeshError:
+            raise
+        except Exception as error:
+            raise ModelError(program.explained(error, part.name)) from None
+
+    answer(work)
 
 
 def publish(part: TrainingAssignment, target: Path) -> int:

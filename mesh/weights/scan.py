@@ -18,8 +18,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-import msgpack
-
+from mesh.common.codec import decode_exactly, encode
 from mesh.errors import ModelError, one_line
 from mesh.models import safetensors_header
 from mesh.models.blocks.have import boot_id
@@ -135,7 +134,7 @@ def same_files(folder: Path) -> str:
     files = [path for path in _files(folder) if is_weights(path.name) or _is_small(path)] + _defaults(folder)
     there = [(path.name, path.stat()) for path in files if path.is_file()]
     found = [(name, each.st_size, each.st_mtime_ns, each.st_ino, each.st_dev) for name, each in there]
-    return hashlib.blake2b(msgpack.packb([VERSION, boot_id(), found]), digest_size=16).hexdigest()
+    return hashlib.blake2b(encode([VERSION, boot_id(), found]), digest_size=16).hexdigest()
 
 
 def scan(
@@ -232,6 +231,10 @@ def _heads(config: Any) -> tuple[int, int]:
     return (heads, kv_heads) if good else (0, 0)
 
 
+#: A saved manifest: `VERSION`, the folder, the model's name, the folder's `stats`, and `Manifest.encoded`.
+_Remembered = tuple[int, str, str, list[tuple[str, int, int, int, int]], bytes]
+
+
 def _key(folder: Path) -> str:
     return hashlib.blake2b(str(folder).encode(), digest_size=16).hexdigest()
 
@@ -241,12 +244,11 @@ def remembered(kept: Path, folder: Path) -> Manifest | None:
     hashed.
     """
     try:
-        document = msgpack.unpackb((kept / _key(folder)).read_bytes())
-        version, path, name, known, encoded = document
+        version, path, name, then, encoded = decode_exactly((kept / _key(folder)).read_bytes(), _Remembered)
         if version != VERSION or path != str(folder):
             return None
         manifest = Manifest.decode(encoded, hashlib.sha256(encoded).digest(), name)
-        then, now = [tuple(each) for each in known], stats(folder)
+        now = stats(folder)
         if then == now:
             return manifest
         last, size, *_ = now.pop()
@@ -265,7 +267,7 @@ def remember(kept: Path, folder: Path, manifest: Manifest, known: list[tuple[str
     kept.mkdir(mode=0o700, parents=True, exist_ok=True)
     path = kept / _key(folder)
     part = path.with_name(f".{path.name}.part")
-    part.write_bytes(msgpack.packb([VERSION, str(folder), manifest.name, known, manifest.encoded]))
+    part.write_bytes(encode([VERSION, str(folder), manifest.name, known, manifest.encoded]))
     part.replace(path)
 
 
@@ -274,7 +276,7 @@ def folders(kept: Path) -> list[Path]:
     found = []
     for path in sorted(kept.iterdir()) if kept.is_dir() else ():
         try:
-            version, folder, _, _, _ = msgpack.unpackb(path.read_bytes())
+            version, folder, _, _, _ = decode_exactly(path.read_bytes(), _Remembered)
         except (OSError, ValueError, TypeError):
             version = None
         if version == VERSION:

@@ -19,10 +19,10 @@ import hashlib
 import json
 import re
 import shutil
-import sys
 import tempfile
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -51,6 +51,7 @@ from mesh.models.text.gguf_tokenizer import check_tokenizer, write_tokenizer
 from mesh.models.text.tokenizer_class import check_there, write_as_loaded
 from mesh.models.text.tokenizer_files import PROCESSOR_TEMPLATE
 from mesh.models.vision.settings import read_vision
+from mesh.processes import replies
 from mesh.processes.libraries import EXIT_NEEDS_PYTORCH, NO_PYTORCH, has_pytorch, needs_pytorch, set_up_libraries
 from mesh.processes.limits import limit_memory, limit_time
 
@@ -77,30 +78,22 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--cache", type=Path, required=True, help="folder for what is worth keeping")
     parser.add_argument(NO_PYTORCH, action="store_true", help=f"exit with {EXIT_NEEDS_PYTORCH} instead of importing it")
     options = parser.parse_args(arguments)
-    # Libraries below may print; the answer must stay the only line on the real stdout.
-    out, sys.stdout = sys.stdout, sys.stderr
     try:
-        answer, code = inspect_model(options.model, options.cache, pytorch=not options.no_pytorch), 0
+        return replies.answer(partial(_guarded, options.model, options.cache, pytorch=not options.no_pytorch))
     except _PyTorchWanted:
         return EXIT_NEEDS_PYTORCH
-    except MeshError as error:
-        answer, code = _refusal(error), error.exit_code
-    except MemoryError:
-        what = f"{options.model} takes too much memory to look at: it is damaged, or no model"
-        answer, code = _refusal(ModelError(what)), ModelError.exit_code
-    except (SystemExit, KeyboardInterrupt):
+
+
+def _guarded(model: str, cache: Path, *, pytorch: bool) -> dict[str, Any]:
+    """`inspect_model`, with any failure of a library as a ModelError."""
+    try:
+        return inspect_model(model, cache, pytorch=pytorch)
+    except (_PyTorchWanted, MeshError, SystemExit, KeyboardInterrupt):
         raise
+    except MemoryError:
+        raise ModelError(f"{model} takes too much memory to look at: it is damaged, or no model") from None
     except BaseException as error:  # libraries raise what they like, and those in Rust panic with no Exception
-        what = f"{options.model} cannot be read as a model ({type(error).__name__}: {error})"
-        answer, code = _refusal(ModelError(what)), ModelError.exit_code
-    finally:
-        sys.stdout = out
-    print(json.dumps(answer), flush=True)
-    return code
-
-
-def _refusal(error: MeshError) -> dict[str, Any]:
-    return {"error": error.code, "message": str(error)}
+        raise ModelError(f"{model} cannot be read as a model ({type(error).__name__}: {error})") from None
 
 
 def inspect_model(model: str, cache: Path, *, pytorch: bool = True) -> dict[str, Any]:

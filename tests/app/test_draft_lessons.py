@@ -76,7 +76,7 @@ async def test_a_job_that_needs_the_site_ends_a_training_which_begins_again_late
     assert len(site.loaded) == 1
 
 
-@pytest.mark.parametrize("found", [{"error": "no memory"}, None])
+@pytest.mark.parametrize("found", [{"error": "worker", "message": "no memory"}, None])
 async def test_what_fails_is_told_and_changes_nothing(tmp_path, autojump_clock, caplog, found):
     site = Site(tmp_path, found)
     if found is None:

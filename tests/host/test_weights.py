@@ -3,6 +3,7 @@
 import shutil
 import threading
 from contextlib import asynccontextmanager
+from dataclasses import astuple
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -240,7 +241,7 @@ async def test_a_withheld_model_is_offered_by_its_root_alone(tmp_path):
     async with site(tmp_path, "owner", withhold=("m",)) as owner, site(tmp_path / "elsewhere") as s:
         info = await owner.weights.inspect(str(folder))
         offer = await owner.weights.offer("m", info.content)
-        assert WeightsOffer.read(offer)[:4] == (ROOT, "m", "owner", ()) and WeightsOffer.read(offer).withheld
+        assert astuple(WeightsOffer.read(offer))[:4] == (ROOT, "m", "owner", ()) and WeightsOffer.read(offer).withheld
         s.store.error = "nobody"
         with pytest.raises(ModelError, match="owner withholds the weights of m"):
             await place(s.weights, shard("elsewhere", info.content), offer)

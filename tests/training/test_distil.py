@@ -65,4 +65,4 @@ def test_the_process_leaves_no_answers_behind_and_tells_errors_in_one_line(tmp_p
     out = sys.stdout
     distil.main(tmp_path)
     assert sys.stdout is out and not (tmp_path / "lesson").exists()
-    assert "\n" not in json.loads(capsys.readouterr().out)["error"]
+    assert "\n" not in json.loads(capsys.readouterr().out)["message"]

@@ -7,23 +7,23 @@ draft tokens are accepted. Draft tokens are verified, so the output is the same 
 
 from __future__ import annotations
 
-import json
 import logging
 import shutil
+import subprocess
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from tempfile import mkdtemp
 from typing import Any, Final
 
-import msgpack
-
+from mesh.common.codec import encode
 from mesh.daemon.app.idle import rest, unless_busy
 from mesh.daemon.host.hosted import HostedJob
 from mesh.daemon.host.workers import WorkerPool
 from mesh.errors import MeshError, WorkerError
 from mesh.processes.forking import RunProcess, run_process
 from mesh.processes.interpreter import python_module
+from mesh.processes.replies import NoReply, reply_of
 
 logger = logging.getLogger(__name__)
 
@@ -81,10 +81,9 @@ class DraftDistiller:
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         unused: Path | None = (folder := Path(mkdtemp(dir=self._folder)))
         try:
-            while (found := await unless_busy(self._busy, partial(self._learn, lesson, folder))) is None:
+            while (done := await unless_busy(self._busy, partial(self._learn, lesson, folder))) is None:
                 await rest(self._busy, REST_S)
-            if "error" in found:
-                raise WorkerError(found["error"])
+            found = _acceptance(done)
             better = found["after"] >= found["before"] + GAIN
             logger.info(
                 "job %s: %.0f %% of its draft tokens are accepted, and %.0f %% after learning: %s",
@@ -100,15 +99,18 @@ class DraftDistiller:
             if unused is not None:
                 shutil.rmtree(unused, ignore_errors=True)
 
-    async def _learn(self, lesson: dict[str, Any], folder: Path) -> dict[str, Any]:
-        """Run `mesh.training.distil` in a subprocess, and return the JSON result that it prints."""
-        (folder / "lesson").write_bytes(msgpack.packb(lesson))
+    async def _learn(self, lesson: dict[str, Any], folder: Path) -> subprocess.CompletedProcess[bytes]:
+        """Run `mesh.training.distil` in a subprocess, to its end."""
+        (folder / "lesson").write_bytes(encode(lesson))
         try:
-            done = await self._run_process(python_module("mesh.training.distil", str(folder)))
+            return await self._run_process(python_module("mesh.training.distil", str(folder)))
         finally:
             (folder / "lesson").unlink(missing_ok=True)  # in case the process ended before reading the file
-        try:
-            found: dict[str, Any] = json.loads(done.stdout)
-        except ValueError:
-            return {"error": f"the process that trains it ended with code {done.returncode}"}
-        return found
+
+
+def _acceptance(done: subprocess.CompletedProcess[bytes]) -> dict[str, float]:
+    """The `mesh.training.distil.Acceptance` that the subprocess printed. Raises WorkerError."""
+    try:
+        return reply_of(done, dict[str, float])
+    except NoReply as error:
+        raise WorkerError(f"the process that trains it {error}") from None

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-import json
 import subprocess
 import tempfile
 from pathlib import Path
-from typing import Any
 
-import msgpack
 import trio
 
+from mesh.common.codec import encode
 from mesh.daemon.host.weights.weights import SiteWeights
-from mesh.errors import BY_CODE, DeadlineExceeded, MeshError, ModelError, ModelMissing
+from mesh.errors import DeadlineExceeded, MeshError, ModelError, ModelMissing
 from mesh.processes.forking import RunProcess, run_process
 from mesh.processes.interpreter import python_module
+from mesh.processes.replies import NoReply, reply_of
 from mesh.training.checkpoint import CHECKPOINT
 from mesh.training.part import TrainingAssignment
 from mesh.wire.v1 import peer_pb2
@@ -46,7 +45,7 @@ async def publish(
             root = await weights.publish(request.name, request.user, Path(scratch, "model"))
     except OSError as error:
         raise ModelError(f"{part.site} cannot write the model: {error.strerror}") from error
-    return peer_pb2.Published(root=root, round=int(made["round"]))
+    return peer_pb2.Published(root=root, round=made)
 
 
 def _write(part: TrainingAssignment, folder: Path) -> None:
@@ -56,16 +55,14 @@ def _write(part: TrainingAssignment, folder: Path) -> None:
     """
     if not Path(part.folder, part.training, CHECKPOINT).is_file():
         raise ModelMissing(f"{part.site} has no checkpoint of the training {part.training}")
-    (folder / "part").write_bytes(msgpack.packb(part.to_dict()))
+    (folder / "part").write_bytes(encode(part.to_dict()))
 
 
-def _read(site: str, done: subprocess.CompletedProcess[bytes]) -> dict[str, Any]:
-    """Parse the JSON output of the subprocess that builds the model, and raise the error that it reports, if any."""
+def _read(site: str, done: subprocess.CompletedProcess[bytes]) -> int:
+    """Return the round from which the subprocess built the model, or raise the error that it reports."""
     try:
-        reply: dict[str, Any] = json.loads(done.stdout)
-    except ValueError:
-        raise ModelError(f"the process that makes the model at {site} ended with code {done.returncode}") from None
-    if "error" in reply:
-        kind: type[MeshError] = BY_CODE.get(reply["error"], ModelError)
-        raise kind(f"{site}: {reply['message']}")
-    return reply
+        return reply_of(done, dict[str, int])["round"]
+    except NoReply as error:
+        raise ModelError(f"the process that makes the model at {site} {error}") from None
+    except MeshError as error:
+        raise type(error)(f"{site}: {error}") from None

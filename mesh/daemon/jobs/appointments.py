@@ -14,8 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Protocol
 
-import msgpack
-
+from mesh.common.codec import decode, encode
 from mesh.daemon.jobs.ids import id_is_of
 
 #: The longest chain of appointments that is checked. A job that changes its owner more often has no provable owner.
@@ -45,23 +44,14 @@ class Appointment(NamedTuple):
 
     def packed(self) -> bytes:
         """Serialise the appointment as bytes for the wire."""
-        packed: bytes = msgpack.packb(tuple(self))
-        return packed
+        return encode(self)
 
     @classmethod
     def read(cls, data: Any) -> Appointment:
         """Parse an appointment from the bytes that `packed` returns. Raises ValueError."""
         if type(data) is not bytes or len(data) > MAX_APPOINTMENT_BYTES:
             raise ValueError("not the size of an appointment")
-        try:
-            owner, successors, proof, certificate, *_ = msgpack.unpackb(data)
-        except (msgpack.UnpackException, TypeError) as error:
-            raise ValueError(f"no appointment: {error}") from None
-        if [*map(type, (owner, successors, proof, certificate))] != [str, list, bytes, bytes]:
-            raise ValueError("no appointment: a field is of another type")
-        if not all(type(each) is str for each in successors):
-            raise ValueError("no appointment: a successor has no name")
-        return cls(owner, tuple(successors), proof, certificate)
+        return decode(data, cls)
 
 
 @dataclass(frozen=True)
@@ -139,5 +129,4 @@ def shortened(chain: Sequence[bytes], site: str) -> tuple[bytes, ...]:
 
 
 def _message(cluster: str, job: str, owner: str, successors: Sequence[str]) -> bytes:
-    packed: bytes = msgpack.packb(["isthmus appointment", cluster, job, owner, list(successors)])
-    return packed
+    return encode(["isthmus appointment", cluster, job, owner, list(successors)])

@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
-import json
 import logging
-import signal
+import subprocess
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol
 
 import trio
+from msgspec import Struct
 
 from mesh.common.fair_limiter import FairLimiter
-from mesh.errors import BY_CODE, DeadlineExceeded, ModelError, PeerBusy
+from mesh.errors import DeadlineExceeded, MeshError, ModelError, PeerBusy
 from mesh.names.forms import without_snapshots
 from mesh.processes.forking import RunProcess, run_process
 from mesh.processes.interpreter import python_module
 from mesh.processes.libraries import EXIT_NEEDS_PYTORCH, NO_PYTORCH
+from mesh.processes.replies import NoReply, reply_of
 from mesh.weights.locate import shown
 from topology.model import ModelSpec
 
@@ -98,30 +99,31 @@ class SubprocessInspector:
                 f"reading the model {model!r} took more than {INSPECT_DEADLINE_S:.0f} s: submit it again, as the first "
                 "time after an installation takes longest"
             )
-        return _parse(model, done.stdout.decode(errors="replace"), done.returncode)
+        return _parse(model, done)
 
 
-def _parse(model: str, output: str, returncode: int) -> ModelInfo:
-    lines = output.strip().splitlines()
+class _Inspected(Struct):
+    """The reply of `mesh.worker.inspect`. For its fields see `ModelInfo`."""
+
+    spec: dict[str, Any]
+    tokenizer: str
+    path: str
+    eos: frozenset[int]
+    content: str = ""
+    outline: str = ""
+    warning: str = ""
+
+
+def _parse(model: str, done: subprocess.CompletedProcess[bytes]) -> ModelInfo:
     try:
-        document = json.loads(lines[-1])
-    except (IndexError, ValueError):
-        how = signal.Signals(-returncode).name if returncode < 0 else f"code {returncode}"
-        raise ModelError(
-            f"the model {model!r} could not be read: its files ended the process that read them ({how})"
-        ) from None
-    if "error" in document:
-        raise BY_CODE.get(document["error"], ModelError)(without_snapshots(document["message"]))
-    if "warning" in document:
-        logger.warning("%s", document["warning"])
-    spec, path = ModelSpec.from_dict(document["spec"]), str(document["path"])
-    if spec.name == Path(path).name:  # which in the hub's cache is a commit's hash
-        spec = replace(spec, name=shown(path))
-    return ModelInfo(
-        spec,
-        Path(document["tokenizer"]),
-        frozenset(document["eos"]),
-        path,
-        content=document.get("content", ""),
-        outline=document.get("outline", ""),
-    )
+        found = reply_of(done, _Inspected)
+    except NoReply as error:
+        raise ModelError(f"the model {model!r} could not be read: the process that read its files {error}") from None
+    except MeshError as error:
+        raise type(error)(without_snapshots(str(error))) from None
+    if found.warning:
+        logger.warning("%s", found.warning)
+    spec = ModelSpec.from_dict(found.spec)
+    if spec.name == Path(found.path).name:  # which in the hub's cache is a commit's hash
+        spec = replace(spec, name=shown(found.path))
+    return ModelInfo(spec, Path(found.tokenizer), found.eos, found.path, content=found.content, outline=found.outline)

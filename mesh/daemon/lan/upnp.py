@@ -8,7 +8,6 @@ python -m mesh.daemon.lan.upnp PORT PUBLIC_PORT LIFETIME_S
 from __future__ import annotations
 
 import contextlib
-import json
 import re
 import socket
 import sys
@@ -19,6 +18,7 @@ import trio
 from mesh.daemon.lan.interfaces import check_public, default_gateway
 from mesh.errors import PeerUnreachable
 from mesh.processes.interpreter import python_module
+from mesh.processes.replies import NoReply, answer, reply_of
 
 #: The timeout for discovery, fetching the router's description, and a few calls.
 REQUEST_S: Final = 20.0
@@ -45,9 +45,9 @@ async def map_port(port: int, public_port: int, lifetime_s: int) -> tuple[str, i
     try:
         with trio.fail_after(REQUEST_S):
             done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
-        if done.returncode:
-            raise PeerUnreachable(done.stderr.decode(errors="replace").strip().rpartition("\n")[2] or "it failed")
-        host, granted = json.loads(done.stdout.splitlines()[-1])
+        host, granted = reply_of(done, tuple[str, int])
+    except NoReply as error:
+        raise PeerUnreachable(f"the process that asks the router {error}") from None
     except (OSError, trio.TooSlowError) as error:
         raise PeerUnreachable(str(error) or f"no answer within {REQUEST_S:g} s") from None
     return host, granted, lifetime_s
@@ -120,10 +120,14 @@ def _add(router: Any, port: int, public_port: int, lifetime_s: int) -> bool:
     return True
 
 
-if __name__ == "__main__":
+def _requested() -> tuple[str, int]:
     try:
-        print(json.dumps(_request(*map(int, sys.argv[1:]))))
+        return _request(*map(int, sys.argv[1:]))
     except ImportError:
-        sys.exit("it needs the package miniupnpc: pip install miniupnpc")
+        raise PeerUnreachable("it needs the package miniupnpc: pip install miniupnpc") from None
     except Exception as failure:
-        sys.exit(str(failure))
+        raise PeerUnreachable(str(failure) or "it failed") from None
+
+
+if __name__ == "__main__":
+    sys.exit(answer(_requested))

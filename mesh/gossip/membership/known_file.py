@@ -10,19 +10,24 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from hashlib import blake2b
-from typing import Any
+from typing import Annotated
 
-import msgpack
+from msgspec import Meta
 
+from mesh.common import codec
 from mesh.gossip import config
 from mesh.gossip.membership.absent import KnownSite
 from mesh.gossip.protocol.members import RANK, STATES
+from mesh.gossip.protocol.messages import Counter
 
 MAGIC = b"ISTK\x01"
 HASH_BYTES = 16
 #: Members and as many absent ones, each with the longest name and address.
 MAX_KNOWN = 2 * config.MAX_MEMBERS
 MAX_BYTES = MAX_KNOWN * (config.MAX_NAME_BYTES + config.MAX_ADDRESS_BYTES + 24) + 256
+
+_Row = tuple[str, str, Counter, Annotated[int, Meta(ge=0, lt=len(STATES))]]
+_Body = tuple[str, Annotated[list[_Row], Meta(max_length=MAX_KNOWN)]]
 
 
 class BadSnapshot(ValueError):
@@ -40,7 +45,7 @@ class NewerKnownPeers(BadSnapshot):
 def encode(cluster: str, known: Iterable[KnownSite]) -> bytes:
     """Serialise at most `MAX_KNOWN` members for the file that keeps them across a restart."""
     rows = [[site, address, incarnation, RANK[state]] for site, address, incarnation, state in known][:MAX_KNOWN]
-    body: bytes = msgpack.packb([cluster, rows])
+    body = codec.encode([cluster, rows])
     return MAGIC + blake2b(body, digest_size=HASH_BYTES).digest() + body
 
 
@@ -57,25 +62,14 @@ def decode(cluster: str, data: bytes) -> list[KnownSite]:
     if blake2b(body, digest_size=HASH_BYTES).digest() != data[len(MAGIC) : start]:
         raise BadSnapshot("snapshot of known peers: damaged or cut short")
     try:
-        written = msgpack.unpackb(body, raw=False, max_array_len=MAX_KNOWN, max_map_len=0, max_ext_len=0)
-    except Exception as error:  # msgpack raises many exception classes for invalid input
-        raise BadSnapshot(f"snapshot of known peers: {type(error).__name__}") from None
-    if type(written) is not list or len(written) != 2 or type(written[1]) is not list:
-        raise BadSnapshot("snapshot of known peers: not a list of peers")
-    if written[0] != cluster:
-        raise BadSnapshot(f"snapshot of known peers: of cluster {written[0]!r:.80}, not {cluster!r}")
-    known = {peer.site: peer for peer in map(_peer, written[1])}
+        written, rows = codec.decode_exactly(body, _Body)
+    except codec.Malformed as error:
+        raise BadSnapshot(f"snapshot of known peers: not a list of peers ({error})") from None
+    if written != cluster:
+        raise BadSnapshot(f"snapshot of known peers: of cluster {written!r:.80}, not {cluster!r}")
+    known = {}
+    for site, address, incarnation, rank in rows:
+        if not config.valid_name(site) or not config.valid_address(address):
+            raise BadSnapshot(f"snapshot of known peers: {site!r:.80} at {address!r:.80} is not a site at host:port")
+        known[site] = KnownSite(site, address, incarnation, STATES[rank])
     return [known[site] for site in sorted(known)]
-
-
-def _peer(row: Any) -> KnownSite:
-    if type(row) is not list or len(row) != 4:
-        raise BadSnapshot("snapshot of known peers: a peer has four fields")
-    site, address, incarnation, rank = row
-    if not config.valid_name(site) or not config.valid_address(address):
-        raise BadSnapshot(f"snapshot of known peers: {site!r:.80} at {address!r:.80} is not a site at host:port")
-    if type(incarnation) is not int or not 0 < incarnation <= config.MAX_COUNTER:
-        raise BadSnapshot(f"snapshot of known peers: incarnation of {site} out of bounds")
-    if type(rank) is not int or not 0 <= rank < len(STATES):
-        raise BadSnapshot(f"snapshot of known peers: state of {site} out of bounds")
-    return KnownSite(site, address, incarnation, STATES[rank])

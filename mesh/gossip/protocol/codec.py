@@ -11,20 +11,23 @@ subclasses (see `sealing`), never anything else. Peers of different versions exc
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import lru_cache
 from hashlib import blake2b
-from typing import Any, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple, TypeVar, cast
 
 import msgpack
+from msgspec import Meta
 
+from mesh.common.codec import convert, encode
 from mesh.gossip import config
 from mesh.gossip.protocol.coordinates import Coordinate
-from mesh.gossip.protocol.fingerprint import BUCKET_BYTES, LEAVES, NAME_BYTES, PRINT_BYTES, ROW_BYTES
+from mesh.gossip.protocol.fingerprint import BUCKET_BYTES, LEAVES, NAME_BYTES, ROW_BYTES
 from mesh.gossip.protocol.members import RANK, STATES, Claim
 from mesh.gossip.protocol.messages import (
     Ack,
     Buckets,
+    Counter,
     Digest,
     EntryPage,
     Message,
@@ -32,13 +35,14 @@ from mesh.gossip.protocol.messages import (
     NameConflict,
     Ping,
     PingRequest,
+    Proof,
     Rumour,
     Sender,
     Summary,
     Want,
 )
 from mesh.gossip.protocol.notice import NOTICE_VERSION, Notice, OtherVersion
-from mesh.gossip.protocol.proof import CLUSTER, MAX_PROOF_BYTES, RESERVED_PREFIX
+from mesh.gossip.protocol.proof import CLUSTER, RESERVED_PREFIX
 from mesh.gossip.protocol.sealing import Foreign, Forged, Malformed, NullSealer, Plaintext, Sealer
 
 __all__ = [
@@ -53,6 +57,8 @@ __all__ = [
     "pack_sender",
 ]
 
+_T = TypeVar("_T")
+
 MAGIC = b"ISTM"
 VERSION = 4
 #: msgpack's array 16; its length follows in two bytes.
@@ -62,12 +68,26 @@ _LIST = b"\xdc"
 MAX_MESSAGES = 256
 #: The maximum number of messages in a stream request. The smallest useful one there takes 40 bytes.
 MAX_STREAM_MESSAGES = 8192
-#: The size of the caches of validated names and addresses: enough for the largest mesh, with some to spare.
+#: The size of the cache of validated addresses: enough for the largest mesh, with some to spare.
 REMEMBERED = 2 * config.MAX_MEMBERS
-#: The longest timeout that an indirect probe may request from a helper.
-MAX_BUDGET_MS = 30_000
-#: The maximum hop count of a pushed entry: twice what the largest mesh needs.
-MAX_HOPS = 16
+#: The kinds of messages by their numbers on the wire, each with how many of its fields must be there.
+_KINDS: Final[tuple[tuple[Any, int], ...]] = (
+    (Ping, 2), (Ack, 2), (Nack, 1), (PingRequest, 4), (Rumour, 7), (Buckets, 2), (Summary, 3), (Want, 1), (Digest, 5),
+    (EntryPage, 9), (NameConflict, 1),
+)  # fmt: skip
+_NUMBERS: Final = {kind: number for number, (kind, _) in enumerate(_KINDS)}
+
+
+class _FlatRumour(NamedTuple):
+    """A `Rumour` as it travels: the fields of its claim, with the state as a number, and then its own."""
+
+    site: str
+    address: str
+    rank: Annotated[int, Meta(ge=0, lt=len(STATES))]
+    incarnation: Counter
+    accuser: str
+    proof: Proof
+    news: bool
 
 
 class DatagramContents(NamedTuple):
@@ -155,45 +175,25 @@ def _body(sender: bytes, messages: Sequence[bytes]) -> bytes:
 
 def _parse(body: bytes, maximum: int) -> tuple[Sender, list[Message]]:
     objects = _objects(body, maximum)
-    return _sender(objects[0]), [message for item in objects[1:] if (message := _message(item)) is not None]
+    return _read(objects[0], Sender, len(Sender._fields)), [
+        message for item in objects[1:] if (message := _message(item)) is not None
+    ]
 
 
 def pack_sender(sender: Sender) -> bytes:
     """Encode the sender record that starts a datagram's body."""
-    return _pack(list(sender))
+    return encode(sender)
 
 
 def pack_message(message: Message) -> bytes:
     """Encode one message for a datagram's body."""
-    return _PACKERS[type(message)](message)
-
-
-#: Shared, because creating a packer takes longer than packing a ping. It keeps no state between calls.
-_PACKER = msgpack.Packer(use_bin_type=True)
-
-
-def _pack(value: Any) -> bytes:
-    packed: bytes = _PACKER.pack(value)
-    return packed
-
-
-def _pack_claim(claim: Claim) -> list[Any]:
-    return [claim.site, claim.address, RANK[claim.state], claim.incarnation, claim.accuser, claim.proof]
-
-
-_PACKERS: dict[type, Callable[[Any], bytes]] = {
-    Ping: lambda m: _pack([0, *m] if m.asker else [0, m.seq, m.target]),
-    Ack: lambda m: _pack([1, *m] if m.proof else [1, m.seq, m.where]),
-    Nack: lambda m: _pack([2, *m]),
-    PingRequest: lambda m: _pack([3, *m]),
-    Rumour: lambda m: _pack([4, *_pack_claim(m.claim), m.news]),
-    Buckets: lambda m: _pack([5, *m]),
-    Summary: lambda m: _pack([6, *m]),
-    Want: lambda m: _pack([7, *m]),
-    Digest: lambda m: _pack([8, *m]),
-    EntryPage: lambda m: _pack([9, *m]),
-    NameConflict: lambda m: _pack([10, *m]),
-}
+    fields: tuple[Any, ...] = message
+    match message:
+        case Ping(asker="") | Ack(proof=b""):
+            fields = message[:2]
+        case Rumour(claim, news):
+            fields = (claim.site, claim.address, RANK[claim.state], *claim[3:], news)
+    return encode((_NUMBERS[type(message)], *fields))
 
 
 def _refuse_extension(code: int, data: bytes) -> Any:
@@ -221,179 +221,74 @@ def _objects(body: bytes, maximum: int) -> list[Any]:
     return objects
 
 
-def _fields(item: Any, count: int) -> list[Any]:
-    """Return the first `count` fields of a message, ignoring any that a later release has appended."""
-    if type(item) is not list or len(item) < count:
-        raise Malformed("not a list of the right length")
-    return item[:count]
-
-
-def _number(value: Any, low: int, high: int) -> int:
-    if type(value) is not int or not low <= value <= high:
-        raise Malformed("number out of bounds")
-    return value
-
-
-# The same names and addresses come with every datagram, so valid ones are cached. Invalid ones raise.
-@lru_cache(maxsize=REMEMBERED)
-def _checked_name(value: str) -> str:
-    if not config.valid_name(value) or value.startswith(RESERVED_PREFIX):
-        raise Malformed("not a name")
-    return value
-
-
-@lru_cache(maxsize=REMEMBERED)
-def _checked_address(value: str) -> str:
-    if not config.valid_address(value):
-        raise Malformed("not an address")
-    return value
-
-
-def _name(value: Any) -> str:
-    if type(value) is not str:
-        raise Malformed("not a name")
-    return _checked_name(value)
-
-
-def _owner(value: Any) -> str:
-    return CLUSTER if value == CLUSTER else _name(value)
-
-
-def _proof(value: Any) -> bytes:
-    if type(value) is not bytes or len(value) > MAX_PROOF_BYTES:
-        raise Malformed("not a proof")
-    return value
-
-
-def _key(value: Any) -> str:
-    if not config.valid_name(value, config.MAX_KEY_BYTES):
-        raise Malformed("not a key")
-    return str(value)
-
-
-def _optional_name(value: Any) -> str:
-    return "" if value == "" else _name(value)
-
-
-def _address(value: Any) -> str:
-    if type(value) is not str:
-        raise Malformed("not an address")
-    return _checked_address(value)
-
-
-def _counter(value: Any) -> int:
-    return _number(value, 1, config.MAX_COUNTER)
-
-
-def _sequence(value: Any) -> int:
-    return _number(value, 0, 2**32 - 1)
-
-
-def _claim(fields: list[Any]) -> Claim:
-    site, address, rank, incarnation, accuser, proof = fields
-    state = STATES[_number(rank, 0, len(STATES) - 1)]
-    who = _name(site), _address(address)
-    return Claim(*who, state, _counter(incarnation), _optional_name(accuser), _proof(proof))
-
-
-def _sender(item: Any) -> Sender:
-    site, address, incarnation, left, fingerprint, proof = _fields(item, 6)
-    if type(left) is not bool or type(fingerprint) is not bytes or len(fingerprint) != PRINT_BYTES:
-        raise Malformed("bad sender")
-    return Sender(_name(site), _address(address), _counter(incarnation), left, fingerprint, _proof(proof))
-
-
-def _ping(item: list[Any]) -> Message:
-    if len(item) == 3 or item[3:5] == ["", 0]:  # a later release that appends a field has to write the absent asker
-        return Ping(_sequence(item[1]), _optional_name(item[2]))
-    _, seq, target, asker, asker_seq = _fields(item, 5)
-    return Ping(_sequence(seq), _name(target), _name(asker), _sequence(asker_seq))
-
-
-def _ack(item: list[Any]) -> Message:
-    _, seq, where, proof = _fields(item, 4) if len(item) >= 4 else (*_fields(item, 3), b"")
-    if where != b"":
-        try:
-            Coordinate.unpack(where)
-        except ValueError as error:
-            raise Malformed(str(error)) from None
-    return Ack(_sequence(seq), bytes(where), _proof(proof))
-
-
-def _nack(item: list[Any]) -> Message:
-    return Nack(_sequence(_fields(item, 2)[1]))
-
-
-def _ping_request(item: list[Any]) -> Message:
-    _, seq, target, address, budget_ms = _fields(item, 5)
-    return PingRequest(_sequence(seq), _name(target), _address(address), _number(budget_ms, 1, MAX_BUDGET_MS))
-
-
-def _rumour(item: list[Any]) -> Message:
-    fields = _fields(item, 8)
-    if type(fields[7]) is not bool:
-        raise Malformed("bad rumour")
-    return Rumour(_claim(fields[1:7]), fields[7])
-
-
-def _bucket_count(value: Any) -> int:
-    count = _number(value, 1, LEAVES)
-    if LEAVES % count:
-        raise Malformed("not a number of buckets")
-    return count
-
-
-def _packed(value: Any, step: int, low: int, high: int) -> bytes:
-    """Validate a bytes field that holds `low` to `high` items of `step` bytes each."""
-    if type(value) is not bytes or len(value) % step or not low * step <= len(value) <= high * step:
-        raise Malformed("not packed as it should be")
-    return value
-
-
-def _buckets(item: list[Any]) -> Message:
-    _, total, hashes = _fields(item, 3)
-    total = _bucket_count(total)
-    return Buckets(total, _packed(hashes, BUCKET_BYTES, total, total))
-
-
-def _summary(item: list[Any]) -> Message:
-    _, total, buckets, rows = _fields(item, 4)
-    total, buckets = _bucket_count(total), _packed(buckets, 1, 1, LEAVES)
-    if max(buckets) >= total or len(set(buckets)) < len(buckets):
-        raise Malformed("not these buckets")
-    return Summary(total, buckets, _packed(rows, ROW_BYTES, 0, config.MAX_MEMBERS))
-
-
-def _want(item: list[Any]) -> Message:
-    return Want(_packed(_fields(item, 2)[1], NAME_BYTES, 1, config.MAX_MEMBERS))
-
-
-def _digest(item: list[Any]) -> Message:
-    _, site, incarnation, generation, versions, answer = _fields(item, 6)
-    if type(versions) is not dict or type(answer) is not bool or len(versions) > config.MAX_KEYS_PER_SITE:
-        raise Malformed("bad digest")
-    held = {_key(key): _counter(version) for key, version in versions.items()}
-    return Digest(_owner(site), _counter(incarnation), _number(generation, 0, config.MAX_COUNTER), held, answer)
-
-
-def _page(item: list[Any]) -> Message:
-    _, owner, generation, key, version, part, parts, data, proof, hops = _fields(item, 10)
-    if type(data) is not bytes or not 0 < len(data) <= config.PAGE_BYTES:
-        raise Malformed("bad page")
-    parts = _number(parts, 1, config.MAX_PAGES)
-    place = _owner(owner), _counter(generation), _key(key), _counter(version)
-    return EntryPage(*place, _number(part, 0, parts - 1), parts, data, _proof(proof), _number(hops, 0, MAX_HOPS))
-
-
-def _taken(item: list[Any]) -> Message:
-    return NameConflict(_address(_fields(item, 2)[1]))
-
-
-_PARSERS = (_ping, _ack, _nack, _ping_request, _rumour, _buckets, _summary, _want, _digest, _page, _taken)
-
-
 def _message(item: Any) -> Message | None:
     """Parse one message. Returns None for an unknown kind, which a later release may have added."""
     if type(item) is not list or not item or type(item[0]) is not int or item[0] < 0:
         raise Malformed("not a message")
-    return _PARSERS[item[0]](item) if item[0] < len(_PARSERS) else None
+    if item[0] >= len(_KINDS):
+        return None
+    kind, required = _KINDS[item[0]]
+    if kind is Ping and len(item) > 1 + required:
+        required = len(Ping._fields)  # an asker comes with its sequence number
+    if kind is not Rumour:
+        return cast("Message", _read(item[1:], kind, required))
+    site, address, rank, incarnation, accuser, proof, news = _read(item[1:], _FlatRumour, required)
+    return Rumour(Claim(site, address, STATES[rank], incarnation, accuser, proof), news)
+
+
+def _read(fields: Any, kind: type[_T], required: int) -> _T:
+    """Build the named tuple `kind` from a list of at least `required` fields. Raises Malformed."""
+    if type(fields) is not list or len(fields) < required:
+        raise Malformed("not a list of the right length")
+    try:
+        found = convert(fields, kind)
+        if _is_sound(found):
+            return found
+    except ValueError as error:
+        raise Malformed(str(error)) from None
+    raise Malformed(f"not a valid {kind.__name__}")
+
+
+def _is_sound(message: object) -> bool:
+    """Whether a message keeps the rules that its types cannot state. Raises ValueError for a malformed coordinate."""
+    match message:
+        case Sender(site, address) | PingRequest(_, site, address):
+            return _is_name(site) and _is_address(address)
+        case Ping(_, target, "", 0):
+            return not target or _is_name(target)
+        case Ping(_, target, asker):
+            return _is_name(target) and _is_name(asker)
+        case Ack(_, where) if where:
+            Coordinate.unpack(where)
+        case _FlatRumour(site, address, accuser=accuser):
+            return _is_name(site) and _is_address(address) and (not accuser or _is_name(accuser))
+        case Buckets(total, hashes):
+            return not LEAVES % total and len(hashes) == total * BUCKET_BYTES
+        case Summary(total, buckets, rows):
+            are_buckets = max(buckets) < total and len(set(buckets)) == len(buckets)
+            return are_buckets and not LEAVES % total and not len(rows) % ROW_BYTES
+        case Want(names):
+            return not len(names) % NAME_BYTES
+        case Digest(site, versions=versions):
+            return (site == CLUSTER or _is_name(site)) and all(map(_is_key, versions))
+        case EntryPage(site, key=key, part=part, parts=parts):
+            return (site == CLUSTER or _is_name(site)) and _is_key(key) and part < parts
+        case NameConflict(address):
+            return _is_address(address)
+    return True
+
+
+def _is_key(text: str) -> bool:
+    return config.valid_name(text, config.MAX_KEY_BYTES)
+
+
+def _is_name(text: str) -> bool:
+    return config.valid_name(text) and not text.startswith(RESERVED_PREFIX)
+
+
+def _is_address(text: str) -> bool:
+    return len(text) <= config.MAX_ADDRESS_BYTES and _is_short_address(text)
+
+
+#: The same addresses come with every datagram, and parsing one is slow.
+_is_short_address: Final = lru_cache(maxsize=REMEMBERED)(config.valid_address)

@@ -14,13 +14,10 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable
 from typing import NamedTuple, Protocol
 
-import msgpack
-
+from mesh.common.codec import encode
 from mesh.gossip.protocol.members import LEFT, Claim
 from mesh.gossip.protocol.messages import Sender
 
-#: A signature: 64 bytes of Ed25519, at most 72 of ECDSA P-256 in DER.
-MAX_PROOF_BYTES = 72
 #: The owner of entries that the cluster's authority writes. No site's name may start like this.
 CLUSTER = "@cluster"
 RESERVED_PREFIX = "@"
@@ -82,20 +79,17 @@ class Statement(NamedTuple):
 
 def entry_message(cluster: str, statement: Statement) -> bytes:
     """Return the bytes that a site signs to authenticate one of its gossip entries."""
-    packed: bytes = msgpack.packb(["isthmus entry", cluster, *statement], use_bin_type=True)
-    return packed
+    return encode(["isthmus entry", cluster, *statement])
 
 
 def claim_message(cluster: str, site: str, address: str, incarnation: int, left: bool) -> bytes:
     """Return the bytes that a site signs to authenticate its address, incarnation, and whether it has left."""
-    packed: bytes = msgpack.packb(["isthmus claim", cluster, site, address, incarnation, left])
-    return packed
+    return encode(["isthmus claim", cluster, site, address, incarnation, left])
 
 
 def answer_message(cluster: str, asker: str, seq: int) -> bytes:
     """The bytes that a site signs to acknowledge the indirect probe `seq` of `asker`."""
-    packed: bytes = msgpack.packb(["isthmus answer", cluster, asker, seq])
-    return packed
+    return encode(["isthmus answer", cluster, asker, seq])
 
 
 class Proofs:

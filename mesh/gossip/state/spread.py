@@ -12,8 +12,8 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from mesh.gossip.protocol.codec import MAX_HOPS, pack_message
-from mesh.gossip.protocol.messages import EntryPage
+from mesh.gossip.protocol.codec import pack_message
+from mesh.gossip.protocol.messages import MAX_HOPS, EntryPage
 
 #: How many times each peer pushes a new entry, to `fanout` (three) members each time.
 ROUNDS = 2

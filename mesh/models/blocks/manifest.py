@@ -16,10 +16,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import accumulate
-from typing import Any
+from typing import Annotated
 
-import msgpack
+from msgspec import Meta
 
+from mesh.common.codec import Positive, decode_exactly, encode
 from mesh.errors import ModelError, one_line
 from mesh.models.gguf_names import is_gguf
 
@@ -36,6 +37,18 @@ VERSION = 1
 SETTINGS = "config.json"
 #: A file or folder name that cannot leave the folder it is written to.
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,199}")
+
+_Count = Annotated[int, Meta(ge=0, le=MAX_TENSORS)]
+_Size = Annotated[int, Meta(ge=0, le=MAX_BYTES)]
+#: Version, block size, `FileEntry`s, `TensorRange`s, heads, KV heads. The root hash covers it, so it never grows.
+_Encoded = tuple[
+    int,
+    int,
+    Annotated[list[tuple[str, _Size, _Size, bytes]], Meta(min_length=1, max_length=MAX_FILES)],
+    Annotated[list[tuple[str, _Count, _Size, _Size, Positive]], Meta(max_length=MAX_TENSORS)],
+    _Count,
+    _Count,
+]
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,8 +98,7 @@ class Manifest:
         """The serialised manifest. Its SHA-256 is the model's root hash."""
         files = [[f.name, f.size, f.head, f.digests] for f in self.files]
         tensors = [[t.name, t.file, t.offset, t.size, t.rows] for t in self.tensors]
-        packed: bytes = msgpack.packb([VERSION, BLOCK_BYTES, files, tensors, self.heads, self.kv_heads])
-        return packed
+        return encode([VERSION, BLOCK_BYTES, files, tensors, self.heads, self.kv_heads])
 
     @cached_property
     def root(self) -> bytes:
@@ -180,22 +192,16 @@ class Manifest:
         if hashlib.sha256(data).digest() != root:
             raise ModelError(f"the manifest sent for the model {root.hex()[:12]} is another's")
         try:
-            return cls._checked(_rows(data), name)
-        except (ValueError, TypeError, OverflowError, msgpack.UnpackException) as error:
+            return cls._checked(decode_exactly(data, _Encoded), name)
+        except ValueError as error:
             reason = one_line(error)[:200]
             raise ModelError(f"the manifest of the model {root.hex()[:12]} is not one: {reason}") from None
 
     @classmethod
-    def _checked(cls, document: tuple[Any, ...], name: str) -> Manifest:
+    def _checked(cls, document: _Encoded, name: str) -> Manifest:
         version, block, files, tensors, heads, kv_heads = document
         if (version, block) != (VERSION, BLOCK_BYTES):
             raise ValueError(f"version {version} with blocks of {block} bytes is unknown here")
-        if not (
-            0 < len(files) <= MAX_FILES
-            and len(tensors) <= MAX_TENSORS
-            and 0 <= min(heads, kv_heads) <= max(heads, kv_heads) <= MAX_TENSORS
-        ):
-            raise ValueError("a count is out of bounds")
         found = tuple(_file(*entry) for entry in files)
         if len({file.name for file in found}) != len(found) or sum(file.size for file in found) > MAX_BYTES:
             raise ValueError("files of one name, or too many bytes")
@@ -203,38 +209,9 @@ class Manifest:
             name[-MAX_NAME_CHARACTERS:] or "model",
             found,
             tuple(_tensor(found, *entry) for entry in tensors),
-            int(heads),
-            int(kv_heads),
+            heads,
+            kv_heads,
         )
-
-
-def _rows(data: bytes) -> tuple[Any, ...]:
-    """Unpack an encoded manifest into its fields: numbers, and two lists of rows of scalars.
-
-    Parsing is incremental, so that a list in place of a scalar is rejected at its first byte. Unpacked at once, 64 MiB
-    of empty lists would take 4 GiB. Raises ValueError or msgpack.UnpackException.
-    """
-    unpacker = msgpack.Unpacker(max_buffer_size=len(data), max_array_len=0, max_map_len=0, max_ext_len=0)
-    unpacker.feed(data)
-
-    def rows(maximum: int, fields: int) -> list[list[Any]]:
-        count = unpacker.read_array_header()
-        if count > maximum:
-            raise ValueError(f"{count} rows where at most {maximum} can be")
-        return [row(fields) for _ in range(count)]
-
-    def row(fields: int) -> list[Any]:
-        if unpacker.read_array_header() != fields:
-            raise ValueError(f"a row has not {fields} fields")
-        return [unpacker.unpack() for _ in range(fields)]
-
-    if unpacker.read_array_header() != 6:
-        raise ValueError("it has not 6 fields")
-    version, block = unpacker.unpack(), unpacker.unpack()
-    found = (version, block, rows(MAX_FILES, 4), rows(MAX_TENSORS, 5), unpacker.unpack(), unpacker.unpack())
-    if unpacker.tell() != len(data):
-        raise ValueError("something follows it")
-    return found
 
 
 def check_size(name: str, *, files: int = 0, tensors: int = 0, total_bytes: int = 0) -> None:
@@ -272,14 +249,14 @@ def safe(name: str) -> str:
 
 
 def _file(name: str, size: int, head: int, digests: bytes) -> FileEntry:
-    if not (0 <= head <= size <= MAX_BYTES and len(digests) == blocks_in(size) * DIGEST_BYTES):
+    if not (head <= size and len(digests) == blocks_in(size) * DIGEST_BYTES):
         raise ValueError(f"the file {safe(name)} has wrong sizes")
-    return FileEntry(safe(name), int(size), int(head), bytes(digests))
+    return FileEntry(safe(name), size, head, digests)
 
 
 def _tensor(  # noqa: PLR0917 - the fields as they travel
     files: tuple[FileEntry, ...], name: str, file: int, offset: int, size: int, rows: int
 ) -> TensorRange:
-    if not (0 <= file < len(files) and offset >= 0 and size >= 0 and offset + size <= files[file].size and rows > 0):
-        raise ValueError(f"the tensor {str(name)[:80]!r} lies outside of its file")
-    return TensorRange(str(name), int(file), int(offset), int(size), int(rows))
+    if file >= len(files) or offset + size > files[file].size:
+        raise ValueError(f"the tensor {name[:80]!r} lies outside of its file")
+    return TensorRange(name, file, offset, size, rows)

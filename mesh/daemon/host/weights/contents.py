@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import Annotated, NamedTuple, TypeVar
 
-import msgpack
 import trio
+from msgspec import Meta
 
-from mesh.daemon.host.weights.holdings import MAX_HELD, ROOT_BYTES, given_bytes
+from mesh.common.codec import Malformed, decode, encode
+from mesh.daemon.host.weights.holdings import MAX_HELD, ROOT_BYTES
 from mesh.errors import ModelError, RequestError
 from mesh.models.hub import revision_of
 from mesh.weights.scan import same_files
@@ -61,15 +63,16 @@ class InspectedModels:
         return self._known.get(word)
 
 
-class WeightsOffer(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class WeightsOffer:
     """The payload of `PrepareRequest.weights`: identifies a job's model and lists the sites that can send its
     blocks.
     """
 
-    root: bytes
+    root: Annotated[bytes, Meta(min_length=ROOT_BYTES, max_length=ROOT_BYTES)]
     name: str
     owner: str
-    sources: tuple[str, ...]
+    sources: Annotated[tuple[str, ...], Meta(max_length=MAX_HELD)]
     #: The hub commit of the owner's copy, if known.
     revision: str = ""
     #: Whether the owner refuses to send the weights.
@@ -79,28 +82,16 @@ class WeightsOffer(NamedTuple):
 
     def packed(self) -> bytes:
         """Serialise the offer to the bytes of `PrepareRequest.weights`."""
-        document: bytes = msgpack.packb(self._asdict())
-        return document
+        return encode(self)
 
     @classmethod
     def read(cls, data: bytes) -> WeightsOffer:
         """Parse an offer from the bytes of `PrepareRequest.weights`. Raises RequestError."""
         try:
-            document = msgpack.unpackb(data)
-            offer = cls(
-                given_bytes(document["root"]),
-                str(document["name"]),
-                str(document["owner"]),
-                tuple(str(site) for site in document["sources"]),
-                str(document["revision"])[:64],
-                document["withheld"] is True,
-                given_bytes(document.get("origin", b"")),
-            )
-        except (ValueError, KeyError, TypeError, AttributeError) as error:
+            offer = decode(data, cls)
+        except Malformed as error:
             raise RequestError(f"the offer of weights is invalid: {error}") from None
-        if len(offer.root) != ROOT_BYTES or len(offer.sources) > MAX_HELD:
-            raise RequestError("the offer of weights is out of bounds")
-        return offer
+        return replace(offer, revision=offer.revision[:64])
 
     def refusal(self, site: str, others: dict[str, bytes], why: str) -> str:
         """Build the error message for a `site` that cannot get the model.

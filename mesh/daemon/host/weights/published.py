@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from mesh.common.atomic_file import write_atomically
+from mesh.common.codec import decode_json
 from mesh.common.stored_formats import check_folder, mark_folder
 from mesh.errors import ConfigError, NotAllowed, RequestError
 
@@ -23,13 +24,6 @@ class _Entry(NamedTuple):
 
     user: str
     root: str
-
-
-def _entry(user: object, root: str) -> _Entry:
-    """Parse a row of the index of published models. Raises TypeError or ValueError."""
-    if not isinstance(user, str):
-        raise TypeError("a user is a name")
-    return _Entry(user, bytes.fromhex(root).hex())
 
 
 class PublishedModels:
@@ -48,10 +42,11 @@ class PublishedModels:
         self._index = folder / _INDEX
         check_folder(folder)
         try:
-            self._entries = {name: _entry(*row) for name, row in json.loads(self._index.read_bytes()).items()}
+            rows = decode_json(self._index.read_bytes(), dict[str, tuple[str, str]])
+            self._entries = {name: _Entry(user, bytes.fromhex(root).hex()) for name, (user, root) in rows.items()}
         except FileNotFoundError:
             self._entries = {}
-        except (OSError, ValueError, TypeError, AttributeError, RecursionError) as error:
+        except (OSError, ValueError) as error:
             raise ConfigError(
                 f"{self._index}: the list of published models cannot be read "
                 f"({getattr(error, 'strerror', None) or 'damaged'}); restore it, or move it away and publish them again"

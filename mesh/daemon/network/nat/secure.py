@@ -21,6 +21,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from mesh.common.address import split_address
+from mesh.common.codec import Malformed, decode
 from mesh.daemon.network.nat.settings import SwitchSettings
 from mesh.daemon.network.nat.sockets import Socket, closed_on_error, receive_exactly, remote_address, send_all
 from mesh.errors import IdentityError
@@ -62,7 +63,7 @@ class SecureConnection:
 
     async def send(self, *message: object) -> None:
         """Send a message, whose first item names its kind."""
-        packed = msgpack.packb(message)
+        packed = msgpack.packb(message)  # it may echo any value that was received, also an extension
         if len(packed) > MAX_MESSAGE_BYTES:  # possible if the message echoes another site's input
             raise ProtocolViolation(f"a message for {self.site} is too long")
         self._sent += 1
@@ -74,14 +75,11 @@ class SecureConnection:
         sealed = await receive_exactly(self.sock, int.from_bytes(await receive_exactly(self.sock, 2)))
         self._received += 1
         try:
-            message = msgpack.unpackb(self._receiving.decrypt(self._received.to_bytes(12), sealed, None))
+            return decode(self._receiving.decrypt(self._received.to_bytes(12), sealed, None), list)
         except InvalidTag:
             raise ProtocolViolation(f"a message was not sealed with the key of {self.site}") from None
-        except (ValueError, TypeError, msgpack.UnpackException):
-            message = None
-        if not isinstance(message, list):
-            raise ProtocolViolation(f"{self.site} sent a malformed message")
-        return message
+        except Malformed:
+            raise ProtocolViolation(f"{self.site} sent a malformed message") from None
 
     def close(self) -> None:
         """Close this process's handle of the socket."""

@@ -15,9 +15,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any
 
-import msgpack
 import trio
 
+from mesh.common.codec import decode
 from mesh.daemon.owner.helpers import TextStream
 from mesh.daemon.owner.numeric_class import difference
 from mesh.daemon.owner.requests.timeline import Timeline
@@ -325,7 +325,7 @@ class TextRequest(Request):
         """Token ids with log probabilities for each position of the prompt; NaN for the first, which follows none."""
         if not packed:
             return []
-        scores = [[(int(token), value) for token, value in position] for position in msgpack.unpackb(packed)]
+        scores = [[(int(token), value) for token, value in position] for position in decode(packed)]
         return [[(self.prompt[0], math.nan)], *scores]
 
 

@@ -7,8 +7,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-import msgpack
 import trio
+
+from mesh.common.codec import decode
 
 #: The upper bound for a duration that another site reports: longer than any pass through a ring.
 _MAX_S: Final = 1e6
@@ -73,13 +74,13 @@ class Timeline:
         data.
         """
         try:
-            measured = msgpack.unpackb(timings) if timings else {}
+            measured = decode(timings) if timings else {}
             following = (*self.ring[1:], *self.ring[:1])
             stages = dict(zip(self.ring, map(_spent, measured.get("stages", ())), strict=False))
             links = dict(zip(zip(self.ring, following, strict=True), map(_seconds, measured["links"]), strict=False))
             rms, worst = (_seconds(measured.get(name, 0.0)) for name in ("code_rms", "code_worst"))
             counted = {name: int(measured[name]) for name in ("drafted", "accepted", "cached") if name in measured}
-        except (ValueError, TypeError, KeyError, AttributeError, OverflowError, msgpack.UnpackException):
+        except (ValueError, TypeError, KeyError, AttributeError, OverflowError):
             return {}
         self.turns += 1
         self.computed_s = sum(compute_s for _, compute_s, _ in stages.values())

@@ -6,26 +6,28 @@ the version.
 
 from __future__ import annotations
 
-import json
 from collections import Counter
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from typing import Any, Final
 
+from mesh.common.codec import Malformed, convert, decode_json, encode_json
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.rights import Rights
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.succession.record import (
+    InfoDocument,
+    Quota,
     check_job,
     info_document,
     quota_document,
     read_info,
-    read_keep_alive,
     read_quota,
 )
 from mesh.protocol.job_states import JobState
 from topology import Plan, TopologyError
 
 VERSION: Final = 1
+_OPTIONAL: Final = ("failed", "quota_bytes")
 
 
 @dataclass(frozen=True)
@@ -124,45 +126,30 @@ class StoredJob:
             "plan": None if self.plan is None else self.plan.to_dict(),
             "info": None if self.info is None else info_document(self.info),
         }
-        return json.dumps(document).encode()
+        return encode_json(document)
 
     @classmethod
     def decode(cls, data: bytes) -> StoredJob:
         """Parse a job record from the JSON content of its file. Raises ValueError, which says what is wrong."""
+        document = decode_json(data)
         try:
-            document = json.loads(data)
             if document["version"] != VERSION:
                 raise ValueError(f"it has version {document['version']!r:.20}, and this release reads {VERSION}")
-            stored = cls(
-                str(document["id"]),
-                str(document["model"]),
-                str(document["strategy"]),
-                dict(document["constraints"]),
-                str(document["owner"]),
-                alone=document["alone"] is True,
-                names=tuple(map(str, document["names"])),
-                submitter=str(document["submitter"]),
-                granted=frozenset(map(str, document["granted"])),
-                submissions={str(user): int(count) for user, count in document["submissions"].items()},
-                keep_alive_s=read_keep_alive(document["keep_alive_s"]),
-                expires_at=float(document["expires_at"]),
-                counter=int(document["counter"]),
-                successors=tuple(map(str, document["successors"])),
-                appointments=tuple(map(bytes.fromhex, document["appointments"])),
-                offer=bytes.fromhex(document["offer"]),
-                listed=str(document["listed"]),
-                listed_by=str(document["listed_by"]),
-                plan=None if document["plan"] is None else Plan.from_dict(document["plan"]),
-                info=None if document["info"] is None else read_info(document["info"]),
-                path=str(document["path"]),
+            # A key that is missing is damage, and no default.
+            plain = {each.name: document[each.name] for each in fields(cls) if each.name not in _OPTIONAL}
+            plan, info = plain.pop("plan"), convert(plain.pop("info"), InfoDocument | None)
+            plain["appointments"] = list(map(bytes.fromhex, plain["appointments"]))
+            plain["offer"] = bytes.fromhex(plain["offer"])
+            stored = replace(
+                convert(plain, cls),
+                plan=None if plan is None else Plan.from_dict(plan),
+                info=None if info is None else read_info(info),
                 failed=document.get("failed") is True,
-                quota_bytes=read_quota(document),
+                quota_bytes=read_quota(convert(document.get("quota_bytes", 0), Quota)),
             )
             check_job(replace(stored.job(), plan=stored.plan))
-        except (json.JSONDecodeError, UnicodeDecodeError, RecursionError):
-            raise ValueError("it is not JSON") from None
         except KeyError as error:
             raise ValueError(f"it lacks the key {error}") from None
-        except (TypeError, AttributeError, IndexError, OverflowError, TopologyError) as error:
+        except (Malformed, TypeError, AttributeError, IndexError, OverflowError, TopologyError) as error:
             raise ValueError(f"it is not the record of a job: {error}") from None
         return stored

@@ -7,15 +7,17 @@ last tokens. Those are recomputed, and come out the same.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections import Counter
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from itertools import islice
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Annotated, Any, Final, Protocol
 
-import msgpack
 from google.protobuf.message import DecodeError
+from msgspec import Meta, Struct
 
+from mesh.common.codec import decode, encode
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.rights import Rights
 from mesh.daemon.owner.job import MAX_IDEMPOTENCY_KEYS, MAX_KEEP_ALIVE_S, MAX_NAMES, NAME_CHARACTERS, OwnedJob
@@ -51,44 +53,88 @@ class RecordedStream(Protocol):
     over: bool
 
 
+#: None stands for no limit.
+Quota = Annotated[int, Meta(ge=0, le=_MAX_QUOTA_BYTES)] | None
+
+
+class InfoDocument(Struct):
+    """A `ModelInfo` without its local paths."""
+
+    spec: dict[str, Any]
+    eos: list[int]
+    content: str
+    draft: InfoDocument | None
+    named: str
+
+
+class _SentJob(Struct, kw_only=True):
+    """A job as its successors get it. Most fields are those of `OwnedJob` and its `Rights`."""
+
+    id: str
+    model: str
+    strategy: str
+    constraints: dict[str, Any]
+    names: list[str]
+    alone: bool
+    submitter: str
+    granted: list[str]
+    submissions: dict[str, int]
+    keep_alive_s: float
+    claimed_bytes: int
+    quota_bytes: Quota = 0
+    counter: int
+    plan: dict[str, Any] | None
+    dials: list[tuple[str, str, str]]
+    successors: tuple[str, ...]
+    info: InfoDocument | None
+    workload: str
+    work: bytes
+    workers: dict[str, int]
+    report: dict[str, Any]
+    asked: tuple[str, ...]
+    breaks: dict[str, tuple[int, int]]
+    appointments: tuple[bytes, ...]
+    weights: bytes
+    foreground: dict[str, int]
+    listed: tuple[str, str]
+
+
 def pack_job(job: OwnedJob, info: ModelInfo | None, appointment: bytes, weights: bytes = b"") -> bytes:
     """Serialise a job, without its requests, for a successor.
 
     `info` is the served model, if any, and `weights` the offer that identifies it (`SiteWeights.offer`). `appointment`
     is the signed statement that names the successors.
     """
-    packed: bytes = msgpack.packb(
-        {
-            "id": job.id,
-            "model": shown(job.model),
-            "strategy": job.strategy,
-            "constraints": job.constraints,
-            "names": job.names,
-            "alone": job.alone,
-            "submitter": job.rights.submitter,
-            "granted": sorted(job.rights.granted),
-            "submissions": dict(job.rights.submissions),
-            "keep_alive_s": job.keep_alive_s,
-            "claimed_bytes": job.claimed_bytes,
-            "quota_bytes": quota_document(job.quota_bytes),
-            "counter": job.counter,
-            "plan": None if job.plan is None else _with_owners_mirrors(job, job.plan).to_dict(),
-            "dials": [(*pair, site) for pair, site in job.dials.items()],
-            "successors": job.successors,
-            "info": None if info is None else info_document(info),
-            "workload": job.workload,
-            "work": job.work,
-            "workers": job.workers,
-            "report": job.report,
-            "asked": job.idempotency_keys,
-            "breaks": dict(islice(job.breaks.items(), MAX_REQUESTS)),
-            "appointments": [*job.appointments, appointment],
-            "weights": weights,
-            "foreground": dict(job.rights.foreground),
-            "listed": (job.listed, job.listed_by),
-        }
+    sent = _SentJob(
+        id=job.id,
+        model=shown(job.model),
+        strategy=job.strategy,
+        constraints=job.constraints,
+        names=job.names,
+        alone=job.alone,
+        submitter=job.rights.submitter,
+        granted=sorted(job.rights.granted),
+        submissions=dict(job.rights.submissions),
+        keep_alive_s=job.keep_alive_s,
+        claimed_bytes=job.claimed_bytes,
+        quota_bytes=quota_document(job.quota_bytes),
+        counter=job.counter,
+        plan=None if job.plan is None else _with_owners_mirrors(job, job.plan).to_dict(),
+        dials=[(*pair, site) for pair, site in job.dials.items()],
+        successors=job.successors,
+        info=None if info is None else info_document(info),
+        workload=job.workload,
+        work=job.work,
+        workers=job.workers,
+        report=job.report,
+        asked=job.idempotency_keys,
+        breaks=dict(islice(job.breaks.items(), MAX_REQUESTS)),
+        appointments=(*job.appointments, appointment),
+        weights=weights,
+        foreground=dict(job.rights.foreground),
+        listed=(job.listed, job.listed_by),
     )
-    return packed
+    return encode(sent)
 
 
 def _with_owners_mirrors(job: OwnedJob, plan: Plan) -> Plan:
@@ -98,22 +144,19 @@ def _with_owners_mirrors(job: OwnedJob, plan: Plan) -> Plan:
     return replace(plan, standbys=(*plan.standbys, *own))
 
 
-def info_document(info: ModelInfo) -> dict[str, Any]:
-    """Convert a `ModelInfo` to a dict of plain values, without local file paths, to send to a successor."""
+def info_document(info: ModelInfo) -> InfoDocument:
+    """Describe a model without its local paths, for a successor or the disk."""
     draft = None if info.draft is None else info_document(info.draft)
-    document = {"spec": info.spec.to_dict(), "eos": sorted(info.eos), "content": info.content, "draft": draft}
-    return {**document, "named": shown(info.named) if info.named else ""}
+    return InfoDocument(
+        info.spec.to_dict(), sorted(info.eos), info.content, draft, shown(info.named) if info.named else ""
+    )
 
 
-def read_info(document: Mapping[str, Any]) -> ModelInfo:
-    """Rebuild a `ModelInfo` from the dict that `info_document` returns.
-
-    The result has no local paths: `SiteWeights.adopt` finds those.
-    """
-    draft = None if document["draft"] is None else read_info(document["draft"])
-    spec = ModelSpec.from_dict(document["spec"])
-    eos, content, named = frozenset(map(int, document["eos"])), str(document["content"]), str(document["named"])
-    return ModelInfo(spec, Path(), eos, content=content, draft=draft, named=named)
+def read_info(document: InfoDocument) -> ModelInfo:
+    """The inverse of `info_document`. The result has no local paths: `SiteWeights.adopt` finds those."""
+    draft = None if document.draft is None else read_info(document.draft)
+    spec, eos = ModelSpec.from_dict(document.spec), frozenset(document.eos)
+    return ModelInfo(spec, Path(), eos, content=document.content, draft=draft, named=document.named)
 
 
 @dataclass(frozen=True)
@@ -136,55 +179,49 @@ class RecordedJob:
         The priority is capped at 0, because a site could otherwise have its successors' jobs evicted.
         """
         try:
-            document = msgpack.unpackb(packed)
-            if document["id"] != job:
+            sent = decode(packed, _SentJob)
+            if sent.id != job:
                 raise ValueError("the record of another job")
-            constraints = dict(document["constraints"])
+            constraints = sent.constraints
             if constraints.get("priority", 0) > 0:
                 del constraints["priority"]
-            info = None if document["info"] is None else read_info(document["info"])
-            rights = Rights(str(document["submitter"]), set(map(str, document["granted"])))
-            rights.submissions.update({str(user): int(count) for user, count in document["submissions"].items()})
-            rights.foreground.update({str(user): int(count) for user, count in document["foreground"].items()})
-            listed, listed_by = (str(each)[:NAME_CHARACTERS] for each in document["listed"])
+            info = None if sent.info is None else read_info(sent.info)
+            rights = Rights(
+                sent.submitter, set(sent.granted), Counter(sent.submissions), foreground=Counter(sent.foreground)
+            )
+            listed, listed_by = (each[:NAME_CHARACTERS] for each in sent.listed)
             recorded = OwnedJob(
                 job,
-                str(document["model"]),
-                str(document["strategy"]),
+                sent.model,
+                sent.strategy,
                 constraints,
                 owner,
                 content="" if info is None else info.content,
-                alone=document["alone"] is True,
-                names=list(map(str, document["names"])),
+                alone=sent.alone,
+                names=sent.names,
                 rights=rights,
-                keep_alive_s=read_keep_alive(document["keep_alive_s"]),
-                claimed_bytes=int(document["claimed_bytes"]),
-                quota_bytes=read_quota(document),
+                keep_alive_s=sent.keep_alive_s,
+                claimed_bytes=sent.claimed_bytes,
+                quota_bytes=read_quota(sent.quota_bytes),
                 state=JobState.RECOVERING,
-                counter=int(document["counter"]),
-                plan=None if document["plan"] is None else Plan.from_dict(document["plan"]),
-                dials={(str(one), str(other)): str(site) for one, other, site in document["dials"]},
-                workload=str(document["workload"]),
-                work=bytes(document["work"]),
-                workers={str(worker): int(size) for worker, size in document["workers"].items()},
-                report=dict(document["report"]),
-                idempotency_keys=tuple(map(str, document["asked"]))[:MAX_IDEMPOTENCY_KEYS],
-                breaks={str(name): (int(times), int(tokens)) for name, (times, tokens) in document["breaks"].items()},
-                offer=bytes(document["weights"]),
+                counter=sent.counter,
+                plan=None if sent.plan is None else Plan.from_dict(sent.plan),
+                dials={(one, other): site for one, other, site in sent.dials},
+                workload=sent.workload,
+                work=sent.work,
+                workers=sent.workers,
+                report=sent.report,
+                idempotency_keys=sent.asked[:MAX_IDEMPOTENCY_KEYS],
+                breaks=sent.breaks,
+                offer=sent.weights,
                 listed=listed,
                 listed_by=listed_by,
             )
             if (info is None) == (not recorded.workload) or not recorded.sites:
                 raise ValueError("a job that neither serves nor does anything else")
             check_job(recorded)
-            return cls(
-                recorded,
-                info,
-                tuple(map(str, document["successors"])),
-                tuple(map(bytes, document["appointments"])),
-                bytes(document["weights"]),
-            )
-        except (msgpack.UnpackException, KeyError, TypeError, AttributeError, IndexError, OverflowError) as error:
+            return cls(recorded, info, sent.successors, sent.appointments, sent.weights)
+        except (KeyError, TypeError, AttributeError, IndexError, OverflowError) as error:
             raise ValueError(f"not the record of a job: {error!r}") from None
 
 
@@ -195,25 +232,17 @@ def check_job(job: OwnedJob) -> None:
         raise ValueError("a job with more names, or longer ones, than it can have")
     if not (0 <= job.counter < MAX_COUNTER and all(0 <= size <= MAX_BYTES for size in job.held_bytes.values())):
         raise ValueError("a job with an epoch or with memory that cannot be")
+    if not 0 <= job.keep_alive_s <= MAX_KEEP_ALIVE_S:
+        raise ValueError(f"a job cannot stay for {job.keep_alive_s} s without requests")
 
 
-def read_keep_alive(value: Any) -> float:
-    """Parse a job's keep-alive time in seconds. Raises ValueError if it is out of bounds."""
-    if not 0 <= (seconds := float(value)) <= MAX_KEEP_ALIVE_S:
-        raise ValueError(f"a job cannot stay for {seconds} s without requests")
-    return seconds
-
-
-def quota_document(quota_bytes: float) -> int | None:
+def quota_document(quota_bytes: float) -> Quota:
     """Convert `OwnedJob.quota_bytes` to a record's value, which is None for no limit."""
     return None if math.isinf(quota_bytes) else min(int(quota_bytes), _MAX_QUOTA_BYTES)
 
 
-def read_quota(record: Mapping[str, Any]) -> float:
-    """Parse `OwnedJob.quota_bytes` from a job's record; 0 if it has none. Raises ValueError if it is out of bounds."""
-    value = record.get("quota_bytes", 0)
-    if value is not None and not 0 <= float(value) <= _MAX_QUOTA_BYTES:
-        raise ValueError(f"a job cannot have a quota of {value} bytes")
+def read_quota(value: Quota) -> float:
+    """The inverse of `quota_document`."""
     return math.inf if value is None else float(value)
 
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 import re
 import resource
-import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import closing
@@ -23,6 +22,7 @@ from mesh.models.gguf_header import Header
 from mesh.models.gguf_parts import parts_and_head
 from mesh.models.head_files import TappingHeadFile, check_token_map, tapping_head_file
 from mesh.processes.interpreter import python_module
+from mesh.processes.replies import NoReply, answer, call
 from mesh.worker.backends.ggml.draft_head import nextn_functions
 from mesh.worker.backends.ggml.files.draft_head import head_slice, reads_embedding, with_head
 from mesh.worker.backends.ggml.files.slices import EMBEDDING, HEAD, GGUFModel, is_expert, without_weights
@@ -110,20 +110,11 @@ def _mtp_spec(headers: Sequence[Header], head: Header) -> DraftHeadSpec:
 def _probed(path: Path) -> int:
     """Run `cache_width_of` in a process of its own. Raises ModelError."""
     try:
-        done = subprocess.run(
-            python_module(__spec__.name, str(path)),
-            capture_output=True,
-            text=True,
-            errors="replace",
-            timeout=_TIMEOUT_S,
-            check=False,
-        )
-    except (OSError, subprocess.TimeoutExpired) as error:
-        raise ModelError(f"it could not be tried ({type(error).__name__})") from error
-    if done.returncode or not done.stdout.strip().isdigit():
-        said = (done.stderr.strip().splitlines() or ["llama.cpp ends its process over it"])[-1]
-        raise ModelError(re.sub(r"^\S+:\d+: ", "llama.cpp: ", said).replace(str(path), path.name)[:300])
-    return int(done.stdout)
+        return call(python_module(__spec__.name, str(path)), dict[str, int], _TIMEOUT_S)["cache_width"]
+    except MeshError as error:
+        said = f"the process that tried it {error}" if isinstance(error, NoReply) else str(error)
+        said = re.sub(r"^.*?\S+\.\w+:\d+: ", "llama.cpp: ", said)  # its assertions begin with a place in its source
+        raise ModelError(said.replace(str(path), path.name)[:300]) from None
 
 
 def cache_width_of(path: Path) -> int:
@@ -147,7 +138,4 @@ def cache_width_of(path: Path) -> int:
 
 if __name__ == "__main__":
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    try:
-        print(cache_width_of(Path(sys.argv[1])))
-    except MeshError as refusal:
-        raise SystemExit(str(refusal)) from None
+    sys.exit(answer(lambda: {"cache_width": cache_width_of(Path(sys.argv[1]))}))
