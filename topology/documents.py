@@ -9,22 +9,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import fields
 from functools import cache
-from typing import Any, TypeVar
-
-_T = TypeVar("_T")
+from typing import Any
 
 
 def known_fields(kind: Any, document: Mapping[str, Any]) -> dict[str, Any]:
     """The entries of a document that are fields of the dataclass `kind`."""
     names = _names(kind)
     return {name: value for name, value in document.items() if name in names}
-
-
-def known_items(kind: type[_T], items: Any) -> _T:
-    """Build the named tuple `kind` from a list, ignoring extra trailing items. Raises TypeError."""
-    if not isinstance(items, list | tuple):
-        raise TypeError(f"{kind.__name__} is a list, not {type(items).__name__}")
-    return kind(*items[: len(kind._fields)])  # type: ignore[attr-defined]
 
 
 @cache

@@ -18,9 +18,11 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from statistics import median
-from typing import Any, Final, NamedTuple
+from typing import Annotated, Any, Final, Literal, NamedTuple
 
-from mesh.common.codec import encode
+from msgspec import Meta
+
+from mesh.common.codec import Malformed, convert, encode
 from mesh.gossip.protocol.rtt import Rtt
 
 #: The largest mesh that gossips the whole measured matrix: 64 times 63 links are about 120 KiB in all.
@@ -54,8 +56,22 @@ BANDWIDTH_AGE_S, PROBE_GAP_S, FIRST_GAP_S = 6 * 3600.0, 600.0, 2.0
 MAX_BACKOFF_S = 6 * 3600.0
 #: Bounds of plausible figures.
 MAX_RTT_S, MAX_BANDWIDTH, MAX_LINKS, MAX_AGE_S = 60.0, 1e13, 1024, 1e9
-#: The valid transport names: see `transport.available`.
-TRANSPORTS = frozenset({"tcp", "ucx"})
+_Microseconds = Annotated[float, Meta(ge=0, le=1e6 * MAX_RTT_S)]
+
+
+class _Row(NamedTuple):
+    """A `LinkReport` as it travels in the entry "links"."""
+
+    min_us: _Microseconds | None
+    median_us: _Microseconds | None
+    jitter_us: _Microseconds | None
+    loss_per_mille: Annotated[float, Meta(ge=0, le=1000)] | None
+    out: bool | None
+    into: bool | None
+    bandwidth: Annotated[float, Meta(ge=0, le=MAX_BANDWIDTH)] | None
+    age_s: Annotated[float, Meta(ge=0, le=MAX_AGE_S)] | None
+    #: See `transport.available`.
+    transport: Literal["tcp", "ucx"] | None
 
 
 class LinkReport(NamedTuple):
@@ -133,43 +149,23 @@ def read(document: object) -> dict[str, LinkReport]:
     if not isinstance(document, Mapping) or len(document) > MAX_LINKS:
         return {}
     reports = {}
-    for site, row in document.items():
+    for site, fields in document.items():
         try:
-            minimum, middle, jitter, loss, out, into, bandwidth, age, transport, *_ = row
-            reports[str(site)] = LinkReport(
-                _within(minimum, 1e6 * MAX_RTT_S, 1e6),
-                _within(middle, 1e6 * MAX_RTT_S, 1e6),
-                _within(jitter, 1e6 * MAX_RTT_S, 1e6) or 0.0,
-                _within(loss, 1e3, 1e3) or 0.0,
-                _truth(out),
-                _truth(into),
-                _within(bandwidth, MAX_BANDWIDTH, 1.0) or None,
-                _within(age, MAX_AGE_S, 1.0),
-                _transport(transport),
-            )
-        except (TypeError, ValueError, OverflowError):
+            row = convert(fields, _Row)
+        except Malformed:
             continue
+        reports[str(site)] = LinkReport(
+            None if row.min_us is None else row.min_us / 1e6,
+            None if row.median_us is None else row.median_us / 1e6,
+            (row.jitter_us or 0.0) / 1e6,
+            (row.loss_per_mille or 0.0) / 1e3,
+            row.out,
+            row.into,
+            row.bandwidth or None,
+            row.age_s,
+            row.transport,
+        )
     return reports
-
-
-def _within(value: object, maximum: float, per: float) -> float | None:
-    if value is None:
-        return None
-    if isinstance(value, bool) or not isinstance(value, (int, float)) or not 0 <= value <= maximum:
-        raise ValueError("out of bounds")
-    return float(value) / per
-
-
-def _truth(value: object) -> bool | None:
-    if value is None or isinstance(value, bool):
-        return value
-    raise ValueError("not a truth value")
-
-
-def _transport(value: object) -> str | None:
-    if value is None or (isinstance(value, str) and value in TRANSPORTS):
-        return value
-    raise ValueError("not a transport")
 
 
 def shared_draw(one: str, other: str) -> bytes:

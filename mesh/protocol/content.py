@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from mesh.errors import RequestError
-from mesh.protocol.images import MAX_IMAGE_BYTES, MAX_IMAGES
+from mesh.protocol.limits import MAX_IMAGE_BYTES, MAX_IMAGES
 from mesh.wire.v1 import mesh_pb2 as pb
 from topology.units import format_bytes
 

@@ -7,16 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from itertools import zip_longest
-from typing import Annotated, Any, Final, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 from msgspec import Meta
 
 from mesh.common.codec import Malformed, convert
-
-#: The most images in one request, as in Anthropic's API.
-MAX_IMAGES: Final = 100
-#: The most bytes of one request's image files. With its tokens they fit into one message between peers.
-MAX_IMAGE_BYTES: Final = 6 << 20
 
 _Position = Annotated[int, Meta(ge=0, lt=2**32)]
 

@@ -15,3 +15,7 @@ MAX_DELAY_S = 60.0
 MAX_BYTES = 1 << 46
 #: Tokens of one request. The longest context of a published model is ten million.
 MAX_TOKENS = 1 << 24
+#: The most images in one request, as in Anthropic's API.
+MAX_IMAGES: Final = 100
+#: The most bytes of one request's image files. With its tokens they fit into one message between peers.
+MAX_IMAGE_BYTES: Final = 6 << 20

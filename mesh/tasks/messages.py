@@ -100,11 +100,11 @@ class Accelerator(NamedTuple):
 
     name: str
     #: The memory that tasks may use when no job runs on the device.
-    memory_bytes: int
+    memory_bytes: Annotated[int, Meta(ge=0, lt=10**18)]
     #: The memory that jobs currently leave to tasks.
-    free_bytes: int
+    free_bytes: Annotated[int, Meta(ge=0, lt=10**18)]
     #: FLOP/s in matrix products.
-    flops: float
+    flops: Annotated[float, Meta(ge=0, lt=MAX_FLOPS)]
 
     def suits(self, needs: Needs) -> bool:
         """Whether the accelerator has the memory and speed that a task needs, ignoring the jobs that use it now."""

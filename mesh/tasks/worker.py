@@ -23,7 +23,7 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
-from mesh.common.codec import decode
+from mesh.common.codec import convert, decode
 from mesh.processes import accounts, sandbox
 from mesh.processes.limits import give_way, limit_memory
 from mesh.processes.orphans import adopt_orphans, signal_when_orphaned
@@ -44,7 +44,6 @@ from mesh.tasks.messages import (
 from mesh.tasks.pipe import TaskPipe
 from mesh.tasks.results import failure, store
 from mesh.tasks.shipped import ShippedProgram
-from topology.documents import known_items
 
 if TYPE_CHECKING:
     from mesh.rpc.credentials import Credentials
@@ -157,7 +156,7 @@ def main() -> int:
     os.close(null)
     if (first := pipe.next()) is None:
         return 0
-    settings = known_items(Settings, first)
+    settings = convert(first, Settings)
     if accounts.are_given():  # other accounts cannot open the objects' folder by its path
         settings = settings._replace(objects=f"/proc/self/fd/{os.open(settings.objects, os.O_RDONLY)}")
     output, runner = _enter(settings, pipe), TaskRunner(settings)
@@ -167,7 +166,7 @@ def main() -> int:
         for fields in orders:
             # Send each outcome at once: the next task may be slow or crash this process, and the daemon must know which
             # task did.
-            pipe.send([runner.run(known_items(TaskOrder, fields))._replace(output=output.take())])
+            pipe.send([runner.run(convert(fields, TaskOrder))._replace(output=output.take())])
             state.restore()
     return 0
 
@@ -176,7 +175,7 @@ def _enter(settings: Settings, pipe: TaskPipe) -> CapturedOutput:
     """Apply the tasks' limits, account and sandbox to this process. Called before any user code runs."""
     os.setsid()  # so that the daemon can kill the tasks' subprocesses together with this process
     os.chdir(settings.folder)
-    accelerator = known_items(AcceleratorShare, settings.accelerator) if settings.accelerator else None
+    accelerator = convert(settings.accelerator, AcceleratorShare) if settings.accelerator else None
     hardware = HIDDEN if accelerator is None else variables(accelerator)
     os.environ.update({"HOME": settings.folder, "TMPDIR": f"{settings.folder}/{TEMPORARY}", "USER": "task", **hardware})
     for threads in ("OMP", "OPENBLAS", "MKL", "NUMEXPR"):

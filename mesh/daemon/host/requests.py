@@ -22,8 +22,7 @@ from mesh.gossip.config import MAX_COUNTER, MAX_STREAM_BYTES
 from mesh.models.head_files import MAX_LAYERS, MAX_TAPS
 from mesh.models.vision.families import MAX_TILES
 from mesh.protocol.assignment import Assignment
-from mesh.protocol.images import MAX_IMAGE_BYTES, MAX_IMAGES
-from mesh.protocol.limits import MAX_DELAY_S, MAX_PROGRAM_BYTES, MAX_TOKENS
+from mesh.protocol.limits import MAX_DELAY_S, MAX_IMAGE_BYTES, MAX_IMAGES, MAX_PROGRAM_BYTES, MAX_TOKENS
 from mesh.sampling import MAX_SAMPLING_BYTES
 from topology.constraints import PRIORITIES
 

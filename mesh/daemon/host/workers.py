@@ -20,6 +20,7 @@ from weakref import WeakValueDictionary
 
 import trio
 
+from mesh.common.codec import convert
 from mesh.daemon.host.worker_messages import WorkerEvent, from_event, from_held, to_neighbour, to_request, to_resumed
 from mesh.daemon.host.worker_process import OnProgress, WorkerProcess
 from mesh.daemon.jobs.peers import LoadedShard
@@ -47,7 +48,6 @@ from mesh.protocol.worker import (
     WorkerPing,
 )
 from mesh.wire.v1 import peer_pb2
-from topology.documents import known_items
 from topology.model import GGML
 from topology.plan import device_of
 from transport.place import BindAddress
@@ -184,7 +184,7 @@ class WorkerPool:
         if not grows and isinstance(assignment, Assignment) and worker.epoch == assignment.epoch:
             worker.shard = assignment
         addresses = {str(backend): bytes(address) for backend, address in body["addresses"].items()}
-        held = tuple(from_held(known_items(CachedRequest, each)) for each in body.get("held", ()))
+        held = tuple(from_held(convert(each, CachedRequest)) for each in body.get("held", ()))
         return LoadedShard(addresses, held, tuple(body.get("channels", ())))
 
     async def connect(

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import json
 import subprocess
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Protocol
 from weakref import WeakValueDictionary
 
 import trio
+from msgspec import Struct
 
+from mesh.common.codec import decode_json
 from mesh.errors import DeadlineExceeded, ModelError
 from mesh.models.remote.client import MAX_RATE_WAIT_S, HubUnavailable
 from mesh.processes.forking import OpenProcess
@@ -100,8 +101,8 @@ class HubFetch:
                         scope.deadline = trio.current_time() + SILENT_S
                         *lines, rest = (rest + data).split(b"\n")
                         for event in map(_read, lines):
-                            if "waiting" in event or event["total"]:
-                                listener(event.get("done", 0), event.get("total", 0), event.get("waiting", ""))
+                            if event.waiting is not None or event.total:
+                                listener(event.done, event.total, event.waiting or "")
                 if code := await process.wait():
                     raise ModelError(f"the process that fetched {model} ended with code {code}: submit it again")
         finally:
@@ -112,11 +113,20 @@ class HubFetch:
             raise DeadlineExceeded(f"nothing more of {model} came from the hub for {SILENT_S:.0f} s: submit it again")
 
 
-def _read(line: bytes) -> dict[str, Any]:
-    """Parse one JSON line from the fetch process, and raise the error that it reports, if any."""
-    event: dict[str, Any] = json.loads(line)
-    if event.get("unavailable"):
-        raise HubUnavailable(event["message"])
-    if "error" in event:
-        raise ModelError(event["message"])
+class _Event(Struct):
+    """A line of `mesh.models.fetch`."""
+
+    done: int = 0
+    total: int = 0
+    waiting: str | None = None
+    error: str = ""
+    message: str = ""
+    unavailable: bool = False
+
+
+def _read(line: bytes) -> _Event:
+    """Parse one line of the fetch process, and raise the error that it reports, if any."""
+    event = decode_json(line, _Event)
+    if event.error:
+        raise (HubUnavailable if event.unavailable else ModelError)(event.message)
     return event

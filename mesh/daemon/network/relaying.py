@@ -11,18 +11,20 @@ import itertools
 import json
 import logging
 import math
-import subprocess
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
 import trio
+from msgspec import Struct
 
 from mesh.common.address import join_address, split_address
+from mesh.common.codec import decode_json, encode_json
 from mesh.daemon.host.places import dialled_beside, resolved
 from mesh.daemon.network.calls import RemotePeer
 from mesh.daemon.network.view import MeshView
 from mesh.errors import DeadlineExceeded, MeshError, RequestError, WorkerError
+from mesh.processes.child import Child
 from mesh.processes.interpreter import python_module
 from mesh.wire.v1 import peer_pb2
 from transport import TransportError
@@ -54,6 +56,14 @@ class _Wanted:
     known: trio.Event = field(default_factory=trio.Event)
 
 
+class _Reply(Struct):
+    """A line of `transport.links.relay` about the forward `id`. Without a port the forward is closed."""
+
+    id: int
+    port: int = 0
+    error: str = ""
+
+
 class RelayManager:
     """Runs the relays that this site provides to others. Start `run` in a nursery; the process starts on demand.
 
@@ -83,7 +93,8 @@ class RelayManager:
         self._command = tuple(command)
         self._wanted: dict[Key, _Wanted] = {}
         self._numbers = itertools.count(1)
-        self._process: trio.Process | None = None
+        self._child: Child | None = None
+        self._unread = b""
         self._starting = trio.Lock()
         self._nursery: trio.Nursery | None = None
 
@@ -149,56 +160,38 @@ class RelayManager:
 
     async def _send_order(self, order: Mapping[str, Any]) -> None:
         async with self._starting:
-            if self._process is None:
+            if self._child is None:
                 if self._nursery is None:
                     raise WorkerError(f"{self._site} does not relay yet")
-                bytes_per_s = self._mbps * 1e6 / 8
-                try:
-                    self._process = await trio.lowlevel.open_process(
-                        (*self._command, json.dumps(self._place), str(bytes_per_s)),
-                        stdin=subprocess.PIPE,
-                        stdout=subprocess.PIPE,
-                    )
-                except OSError as error:
-                    raise WorkerError(f"{self._site}: no relay could be started ({error})") from error
-                self._nursery.start_soon(self._listen, self._process)
-            assert self._process.stdin is not None
+                command = (*self._command, json.dumps(self._place), str(self._mbps * 1e6 / 8))
+                self._child = await Child.spawn(command, self._hear, f"the relay of {self._site}")
+                self._nursery.start_soon(self._keep, self._child)
             try:
-                await self._process.stdin.send_all(json.dumps(order).encode() + b"\n")
-            except (trio.BrokenResourceError, trio.ClosedResourceError):
+                self._child.send(encode_json(order) + b"\n")
+            except trio.BrokenResourceError:
                 raise WorkerError(f"{self._site}: the relay has ended") from None
 
-    async def _listen(self, process: trio.Process) -> None:
-        """Read the output of the relay subprocess until it exits. All of its relays end with it."""
-        assert process.stdout is not None
-        rest = b""
+    async def _keep(self, child: Child) -> None:
+        """Serve the relay process until it exits. All of its relays end with it."""
         try:
-            while data := await process.stdout.receive_some(1 << 16):
-                *lines, rest = (rest + data).split(b"\n")
-                for line in lines:
-                    self._take(json.loads(line))
-        except (trio.BrokenResourceError, ValueError) as error:
-            logger.warning("the relay sent an unexpected answer: %s", error)
+            await child.run()
+            logger.warning("%s", child.why)
         finally:
-            self._process = None
+            self._child, self._unread = None, b""
             for wanted in self._wanted.values():
                 wanted.error = wanted.error or "its process has ended"
                 wanted.known.set()
             self._wanted.clear()
-            with trio.CancelScope(shield=True):
-                process.kill()
-                await process.wait()
-                for stream in (process.stdin, process.stdout):
-                    if stream is not None:
-                        await stream.aclose()
 
-    def _take(self, reply: Mapping[str, Any]) -> None:
-        for key, wanted in tuple(self._wanted.items()):
-            if wanted.number == reply.get("id"):
-                wanted.port, wanted.error = int(reply.get("port", 0)), str(reply.get("error", ""))
-                wanted.known.set()
-                if not wanted.port:  # refused, or not used for long
-                    del self._wanted[key]
+    def _hear(self, data: bytes | bytearray) -> None:
+        *lines, self._unread = (self._unread + data).split(b"\n")
+        for reply in (decode_json(line, _Reply) for line in lines):
+            for key, wanted in tuple(self._wanted.items()):
+                if wanted.number == reply.id:
+                    wanted.port, wanted.error = reply.port, reply.error
+                    wanted.known.set()
+                    if not wanted.port:  # refused, or not used for long
+                        del self._wanted[key]
 
 
 class RelayGossip(Protocol):

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import Any
 
+from mesh.common.codec import Malformed, convert
 from mesh.common.resources import read_resources
 from mesh.tasks.messages import Accelerator
 from topology.network.paths import paths_between
@@ -48,13 +50,12 @@ def offers(
 def _sound(entry: Mapping[str, Any]) -> dict[str, Any]:
     """Return the fields of the task capacity that a site advertised in gossip; empty if a value is invalid."""
     figures = {name: entry.get(name) for name in ("cores", "memory", "speed", "load_s")}
-    figures["machines"] = entry.get("machines", 1)  # peers of older versions have one
+    figures["machines"] = entry.get("machines", 1)
     if not all(isinstance(value, int | float) and 0 <= value < _MAX for value in figures.values()):
         return {}
     if not figures["cores"] or not figures["speed"]:
         return {}
-    published = entry.get("accelerators")
-    sound = [each for each in published if _is_accelerator(each)] if isinstance(published, list | tuple) else []
+    sound = list(_accelerators(entry.get("accelerators")))
     try:
         resources = dict(read_resources(entry.get("resources", {})))
     except ValueError:
@@ -62,7 +63,8 @@ def _sound(entry: Mapping[str, Any]) -> dict[str, Any]:
     return {**figures, "python": str(entry.get("python")), "accelerators": sound, "resources": resources}
 
 
-def _is_accelerator(row: Any) -> bool:
-    if not isinstance(row, list | tuple) or len(row) != len(Accelerator._fields) or not isinstance(row[0], str):
-        return False
-    return all(isinstance(value, int | float) and 0 <= value < _MAX for value in row[1:])
+def _accelerators(rows: Any) -> Iterator[list[Any]]:
+    """The valid ones of the accelerators that a site advertised."""
+    for row in rows if isinstance(rows, list | tuple) else ():
+        with suppress(Malformed):
+            yield list(convert(row, Accelerator))

@@ -6,6 +6,7 @@ import json
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from mesh.common.codec import convert
 from mesh.common.resources import read_resources
 from mesh.errors import MeshError, NotAllowed, PeerUnreachable
 from mesh.rpc import in_task as within
@@ -16,7 +17,6 @@ from mesh.rpc.credentials import for_user
 from mesh.tasks.client.placement import Paths, TaskSite
 from mesh.tasks.messages import Accelerator, python_version
 from mesh.wire.v1 import tasks_pb2, tasks_pb2_grpc
-from topology.documents import known_items
 from topology.network.paths import Path
 
 
@@ -100,7 +100,7 @@ def _offers(document: Any) -> Offers:
                     site["speed"],
                     site["load_s"],
                     site["price"],
-                    [known_items(Accelerator, each) for each in site["accelerators"]],
+                    [convert(each, Accelerator) for each in site["accelerators"]],
                     site["machines"],
                     read_resources(site.get("resources", {})),
                 )
