@@ -301,6 +301,8 @@ class ModelSpec:
     only_head: bool = False
     #: The protocol that a site must speak to hold a stage of the model, or to own its job; 0 if any does.
     protocol: int = 0
+    #: Whether the vision encoder is a GGUF file (`mmproj`), which llama.cpp runs. PyTorch runs any other.
+    has_projector: bool = False
 
     @property
     def vision_bytes(self) -> int:
@@ -322,6 +324,11 @@ class ModelSpec:
     def packed(self) -> bool:
         """Whether PyTorch keeps a quantised checkpoint's weights packed instead of dequantising them."""
         return self.packing is not None and self.bytes_per_parameter is not None
+
+    def for_llama_cpp(self, why: str) -> ModelSpec:
+        """A copy that only llama.cpp of protocol 3 computes, with each stage on one device."""
+        formats = tuple(replace(each, sharding=None, no_sharding=why) for each in self.formats if each.backend == GGML)
+        return replace(self, formats=formats, no_pytorch=self.no_pytorch or why, protocol=3)
 
     def file_layer(self, layer: int) -> int:
         """The number that the model's files give to the layer before which a plan cuts at `layer`."""

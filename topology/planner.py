@@ -70,7 +70,7 @@ def partition(
     requested = _computed(model, Constraints.parse(constraints))
 
     def plan_of(each: ModelSpec) -> Plan:
-        allowed = for_taps(each, requested)
+        allowed = for_taps(each, _computed(each, requested))
         return _partition(snapshot, each, allowed, strategy=strategy, previous=previous, origin=origin, running=running)
 
     refusals = []
@@ -97,7 +97,9 @@ def spread_lost_layers(
     model = previous.model if plain.model.head is not None else replace(previous.model, head=None)
     if plain.model.drafting is None:
         model = replace(model, drafting=None, beside_bytes=plain.model.beside_bytes)
-    request = PlanRequest(snapshot, model, previous.context, for_taps(model, sized), origin=origin, previous=previous)
+    request = PlanRequest(
+        snapshot, model, previous.context, for_taps(model, _computed(model, sized)), origin=origin, previous=previous
+    )
     if (solution := spread(request, plain, positions)) is None:
         return None
     found = _plan(request, solution, ())

@@ -36,6 +36,8 @@ class ChatImages:
         self._text = text
         self._files = image_files(request)
         self._tokens = self._measure(context) if self._files else []
+        #: The images without their files, once the prompt is encoded.
+        self.placed: list[PromptImage] = []
 
     def __len__(self) -> int:
         return len(self._files)
@@ -46,7 +48,7 @@ class ChatImages:
             raise RequestError(self._text.no_vision, field="prompt")
         if self._text.vision is None:
             raise RequestError(
-                f"this model reads only text: for images serve {SUPPORTED} from safetensors, not from GGUF with mmproj",
+                f"this model reads only text: for images serve a GGUF file with its mmproj beside it, or {SUPPORTED}",
                 field="prompt",
             )
         return self._text.vision
@@ -70,19 +72,38 @@ class ChatImages:
                 raise context_exceeded(f"{rows} tokens", context)
         return found
 
-    def expand(self, rendered: str) -> str:
-        """Replace what the chat template wrote for each image by the image's tokens. Raises RequestError."""
+    def encode(self, rendered: str, context: int | None, *, add_special_tokens: bool) -> list[int]:
+        """Tokenise a chat template's text, with each image's tokens in its place. Raises RequestError."""
         if not self._files:
-            return rendered
+            return self._text.encode(rendered, context=context, add_special_tokens=add_special_tokens)
         first, *rest = rendered.split(self._family.slot)
         if len(rest) != len(self._files):
             raise self._mismatch(self._family.slot, dropped=len(rest) < len(self._files))
-        return first + "".join(tokens.text + after for tokens, after in zip(self._tokens, rest, strict=True))
+        if self._tokens[0].ids:
+            return self._spliced(first, rest, context, add_special_tokens=add_special_tokens)
+        text = first + "".join(tokens.text + after for tokens, after in zip(self._tokens, rest, strict=True))
+        ids = self._text.encode(text, context=context, add_special_tokens=add_special_tokens)
+        self.placed = self._locate(ids)
+        return ids
 
-    def locate(self, ids: Sequence[int]) -> list[PromptImage]:
-        """Find the images, without their files, in the token ids of the expanded prompt. Raises RequestError."""
-        if not self._files:
-            return []
+    def _spliced(self, first: str, rest: Sequence[str], context: int | None, *, add_special_tokens: bool) -> list[int]:
+        """Tokenise the texts between the images one by one, as llama.cpp does."""
+        ids = self._text.encode(first, context=context, add_special_tokens=add_special_tokens) if first else []
+        for tokens, file, after in zip(self._tokens, self._files, rest, strict=True):
+            starts, ends = (tuple(len(ids) + each for each in side) for side in zip(*tokens.spans, strict=True))
+            both_ways = self._family.bidirectional
+            image = PromptImage(starts[0], ends[-1], tokens.columns, both_ways, starts, _digest(file), tile_ends=ends)
+            self.placed.append(image)
+            ids += [
+                *tokens.ids,
+                *(self._text.encode(after, context=context, add_special_tokens=False) if after else ()),
+            ]
+            if context is not None and len(ids) >= context:
+                raise context_exceeded(f"{len(ids)} tokens", context)
+        return ids
+
+    def _locate(self, ids: Sequence[int]) -> list[PromptImage]:
+        """Find the images in the token ids of the expanded prompt. Raises RequestError."""
         family = self._family
         token = self._text.encode(family.token, add_special_tokens=False)
         rows = [position for position, each in enumerate(ids) if [each] == token]
@@ -92,7 +113,7 @@ class ChatImages:
         for tokens, file in zip(self._tokens, self._files, strict=True):
             count = tokens.rows * tokens.tiles
             own, rows = rows[:count], rows[count:]
-            tiles, digest = tuple(own[:: tokens.rows]), blake2b(file, digest_size=16).digest()
+            tiles, digest = tuple(own[:: tokens.rows]), _digest(file)
             found.append(PromptImage(own[0], own[-1] + 1, tokens.columns, family.bidirectional, tiles, digest))
         return found
 
@@ -101,3 +122,7 @@ class ChatImages:
         if dropped:
             return RequestError("the model's chat template or tokenizer drops an image of this chat", field="prompt")
         return RequestError(f"a chat with images cannot have {token} in its text: it stands for one", field="prompt")
+
+
+def _digest(file: bytes) -> bytes:
+    return blake2b(file, digest_size=16).digest()

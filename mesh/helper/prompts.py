@@ -112,7 +112,7 @@ def prepare(text: Text, message: mesh_pb2.GenerateRequest, context: int | None) 
         "shown": sorted(shown),
         "reasoning_end": end,
         "retag": retag,
-        "images": images.locate(tokens),
+        "images": images.placed,
         "prefixes": prefix_hashes(tokens),
     }
 
@@ -177,8 +177,7 @@ def _chat(
     if not messages:
         raise RequestError("the prompt is empty: the chat has no messages", field="prompt")
     if not message.HasField("text_options"):
-        rendered = images.expand(text.render(messages, tools)) + message.chat.begin
-        tokens = text.encode(rendered, context=context, add_special_tokens=False)
+        tokens = images.encode(text.render(messages, tools) + message.chat.begin, context, add_special_tokens=False)
         return tokens, text.decode(tokens[-_MARK_TOKENS:])
     settings = ChatOptions(
         variables=json.loads(options.template_json or "{}"),
@@ -186,8 +185,8 @@ def _chat(
         continue_final_message=options.continue_final_message,
         add_generation_prompt=not options.no_generation_prompt,
     )
-    rendered = images.expand(text.chat(with_tools=bool(tools)).render(messages, tools, settings))
-    return text.encode(rendered, context=context, add_special_tokens=options.add_special_tokens), rendered
+    rendered = text.chat(with_tools=bool(tools)).render(messages, tools, settings)
+    return images.encode(rendered, context, add_special_tokens=options.add_special_tokens), rendered
 
 
 def _with_markup(

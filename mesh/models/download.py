@@ -18,6 +18,7 @@ from pathlib import Path
 from mesh.common.atomic_file import write_atomically
 from mesh.errors import ModelError
 from mesh.models.files import POOLING_DEFAULTS
+from mesh.models.gguf_names import is_projector
 from mesh.models.hub import repository_folders
 from mesh.models.remote.client import HubClient
 from mesh.models.remote.listing import PARALLEL, Checksum, HubFile, Listing
@@ -78,7 +79,11 @@ class _Download:
         self._count(listing.small[0] if listing.small else listing.weights[0], None)
         pool = ThreadPoolExecutor(PARALLEL)
         try:
-            for files in (listing.small, listing.weights):
+            for files in (
+                listing.small,
+                [each for each in listing.weights if is_projector(each.path)],
+                listing.weights,
+            ):
                 for future in as_completed([pool.submit(self._fetch, file) for file in files]):
                     future.result()
         except BaseException:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from typing import Final
 
 #: GGUF files, as a pattern for `glob`.
@@ -15,6 +16,11 @@ _IN_NAME: Final = re.compile(rf"(?<![a-z0-9]){QUANTISATION}(?![a-z0-9])", re.IGN
 _ACCESSORY: Final = re.compile(r"(?:^|[-_.])mmproj|^imatrix|^(?:mtp|eagle3|dflash|dspark)-", re.IGNORECASE)
 #: What marks a draft head's file, in lower case. Whole models with an MTP layer have that word, but not at the start.
 HEAD_MARK: Final = re.compile(r"^mtp(?![a-z0-9])|(?<![a-z0-9])(?:dspark|dflash2?|eagle-?3)(?![a-z0-9])")
+_PROJECTOR: Final = re.compile(r"(?:^|[-_.])mmproj", re.IGNORECASE)
+#: A projector's types, the preferred first. Quantised ones lose accuracy, and F32 gains none.
+_PROJECTOR_TYPES: Final = ("F16", "BF16", "F32", "Q8_0")
+#: The name of a model's projector in the folder that workers open.
+PROJECTOR: Final = "model.mmproj.gguf"
 _IMATRIX: Final = re.compile(r"[-_.]imatrix", re.IGNORECASE)
 
 
@@ -41,6 +47,45 @@ def is_accessory(path: str) -> bool:
     # Models that were quantised with calibration data are often named after it too, as in m-IQ4_XS-imatrix.gguf.
     is_quantised = "Q" in quantisation_of(path).upper()
     return bool(_ACCESSORY.search(name) or (_IMATRIX.search(name) and not is_quantised))
+
+
+def is_projector(path: str) -> bool:
+    """Whether a file is an `mmproj`: the vision encoder and projector of a GGUF model."""
+    return is_gguf(path) and bool(_PROJECTOR.search(path.rpartition("/")[2]))
+
+
+def projector_for(model: str, paths: Iterable[str]) -> str:
+    """Choose a model's projector among the `paths` of a folder or a repository; empty if it has none.
+
+    The projector lies beside the model, or above a folder that is named after a quantisation. It has the model's name,
+    unless all models there are quantisations of one.
+    """
+    near = [path for path in paths if is_gguf(path) and _home(path) == _home(model)]
+    projectors = sorted(filter(is_projector, near))
+    if not projectors or is_accessory(model) or HEAD_MARK.search(model.rpartition("/")[2].lower()):
+        return ""
+    others = (path for path in near if not is_accessory(path) and not HEAD_MARK.search(path.rpartition("/")[2].lower()))
+    named = [path for path in projectors if _stem(path) == _stem(model)]
+    found = named or projectors * all(_stem(path) == _stem(model) for path in others)
+    return min(found, key=_preference, default="")
+
+
+def _home(path: str) -> str:
+    folder = path.rpartition("/")[0]
+    above, _, name = folder.rpartition("/")
+    return above if _IN_NAME.fullmatch(name) else folder
+
+
+def _stem(path: str) -> list[str]:
+    """The words of a file's name that a model's quantisations and its projector share."""
+    name = path.rpartition("/")[2]
+    name = part["stem"] if (part := PART.fullmatch(name)) else without_gguf(name)
+    words = re.findall(r"[a-z0-9]+", _IN_NAME.sub("", name).lower())
+    return [word for word in words if word not in ("mmproj", "model", "ggml", "text", "imatrix")]
+
+
+def _preference(path: str) -> int:
+    return (*_PROJECTOR_TYPES, kind := quantisation_of(path).upper()).index(kind)
 
 
 def first_part(path: str) -> str:

@@ -12,7 +12,17 @@ from pathlib import Path
 
 from mesh.errors import ModelError
 from mesh.models.gguf_header import Header, read_header
-from mesh.models.gguf_names import GGUF_GLOB, HEAD_MARK, PART, all_parts, first_part, is_accessory, is_gguf
+from mesh.models.gguf_names import (
+    GGUF_GLOB,
+    HEAD_MARK,
+    PART,
+    all_parts,
+    first_part,
+    is_accessory,
+    is_gguf,
+    projector_for,
+    quantisation_of,
+)
 
 _MAX_PARTS = 1024
 _LAYER = re.compile(r"blk\.(\d+)\.")
@@ -107,6 +117,19 @@ def gguf_of(folder: Path) -> Path | None:
 def part_files(path: Path) -> list[Path]:
     """The files of the GGUF model whose first part is `path`, found by their names."""
     return [path.parent / name for name in all_parts(path.name)[:_MAX_PARTS]]
+
+
+def projector_of(path: Path) -> Path | None:
+    """The projector that lies beside the GGUF model whose first part is `path`: see `projector_for`."""
+    is_nested = quantisation_of(path.parent.name) == path.parent.name
+    files = (file for folder in path.parents[: 1 + is_nested] for file in folder.glob(GGUF_GLOB))
+    found = projector_for(path.as_posix(), (file.as_posix() for file in files if file.is_file()))
+    return Path(found) if found else None
+
+
+def model_files(path: Path) -> list[Path]:
+    """All files of the GGUF model whose first part is `path`: its parts, and then its projector if it has one."""
+    return [*part_files(path), *filter(None, [projector_of(path)])]
 
 
 def is_bare(path: str) -> bool:

@@ -11,7 +11,7 @@ from mesh.errors import ModelError
 from mesh.models.download import OPTIONAL, OnProgress, download, is_intact
 from mesh.models.files import MAX_SMALL_BYTES, POOLING_DEFAULTS, POOLING_FILES, weight_files
 from mesh.models.gguf_names import is_gguf
-from mesh.models.gguf_parts import gguf_of, part_files
+from mesh.models.gguf_parts import gguf_of, model_files, part_files
 from mesh.models.hub import HubName, gguf_paths, offline, snapshot
 from mesh.models.remote.client import HubClient, HubUnavailable
 from mesh.models.remote.listing import HubFile, Listing, list_model, listing_of_cached
@@ -107,7 +107,7 @@ def pull_model(name: str, on_progress: OnProgress | None = None, on_wait: OnWait
 
 def _check_cached(found: Path, why: ModelError) -> None:
     """Verify a cached model without the hub, as a blob is named after its hash. Raises ModelError, OSError."""
-    for path in sorted(found.rglob("*")) if found.is_dir() else part_files(found):
+    for path in sorted(found.rglob("*")) if found.is_dir() else model_files(found):
         if path.is_file() and not is_intact(path, HubFile(path.name, path.stat().st_size, path.resolve().name)):
             raise ModelError(f"{path} is damaged, and cannot be fetched again: {why}")
     if found.is_dir() and not offline() and not _has_tokenizer(found):

@@ -21,6 +21,7 @@ MAX_ENTRIES: Final = 10_000
 _DEPTH: Final = 4
 _MAX_MANIFEST_BYTES: Final = 1 << 16
 _LAYER: Final = "application/vnd.ollama.image."
+_PROJECTOR: Final = ".mmproj"
 _DIGEST: Final = re.compile(r"sha256:([0-9a-f]{64})")
 
 
@@ -98,7 +99,7 @@ def _is_model(name: str) -> bool:
 
 
 def _ollama_blobs(store: Path) -> Iterator[tuple[str, Path]]:
-    """Yield the name and the file of each model that has a manifest, which is at HOST/OWNER/MODEL/TAG."""
+    """Yield the name and the file of each model and projector that has a manifest, which is at HOST/OWNER/MODEL/TAG."""
     for manifest in sorted(islice(store.glob("manifests/*/*/*/*"), MAX_ENTRIES)):
         owner, model, tag = manifest.parts[-3:]
         with suppress(OSError, ValueError, LookupError, TypeError, RecursionError):
@@ -109,10 +110,13 @@ def _ollama_blobs(store: Path) -> Iterator[tuple[str, Path]]:
             if digest := _DIGEST.fullmatch(weights["digest"]):
                 name = f"{owner}-{model}:{tag}".removeprefix("library-").removesuffix(LATEST)
                 yield name, store / "blobs" / f"sha256-{digest[1]}"
+                for layer in layers:
+                    if layer["mediaType"] == f"{_LAYER}projector" and (digest := _DIGEST.fullmatch(layer["digest"])):
+                        yield f"{name}{_PROJECTOR}", store / "blobs" / f"sha256-{digest[1]}"
 
 
 def _linked(blobs: dict[str, Path], links: Path) -> list[Path]:
-    """Make `links` hold a symlink NAME.gguf to each blob and no other, and return them."""
+    """Make `links` hold a symlink NAME.gguf to each blob and no other, and return those of models."""
     wanted = {links / f"{name}.gguf": blob for name, blob in blobs.items()}
     for link in links.glob("*.gguf"):
         with suppress(OSError):
@@ -122,4 +126,4 @@ def _linked(blobs: dict[str, Path], links: Path) -> list[Path]:
         with suppress(OSError):  # mostly because it is there
             links.mkdir(mode=0o700, exist_ok=True)
             link.symlink_to(blob)
-    return list(wanted)
+    return [link for link in wanted if not link.stem.endswith(_PROJECTOR)]

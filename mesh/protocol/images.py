@@ -6,7 +6,7 @@ Pure. An image's rows have the model's placeholder as their token id, so token i
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from itertools import zip_longest
+from itertools import chain, zip_longest
 from typing import Annotated, Any, NamedTuple
 
 from msgspec import Meta
@@ -32,6 +32,13 @@ class PromptImage(NamedTuple):
     digest: bytes = b""
     #: The file, such as a PNG.
     data: bytes = b""
+    #: For a GGUF model, whose tiles may differ in size: the position after each. Every stage then knows its tiles.
+    tile_ends: tuple[_Position, ...] = ()
+
+    @property
+    def for_later_stages(self) -> tuple[Any, ...]:
+        """The fields that a step frame has."""
+        return self._replace(digest=b"", data=b"") if self.tile_ends else self.layout
 
     @property
     def layout(self) -> tuple[int, int, int, bool]:
@@ -51,10 +58,15 @@ def read_images(values: Iterable[Any]) -> tuple[PromptImage, ...]:
     images: tuple[PromptImage, ...] = convert(list(values), tuple[PromptImage, ...])
     end = 0
     for each in images:
-        if not end <= each.start < each.end:
+        if not end <= each.start < each.end or (each.tile_ends and not _are_tiles_in_order(each)):
             raise Malformed("images that are empty or out of order")
         end = each.end
     return images
+
+
+def _are_tiles_in_order(image: PromptImage) -> bool:
+    bounds = [image.start, *chain(*zip(image.tiles, image.tile_ends, strict=False)), image.end]
+    return len(image.tiles) == len(image.tile_ends) and bounds == sorted(bounds)
 
 
 def chunk_end(images: Images, start: int, end: int) -> int:

@@ -13,7 +13,7 @@ from pathlib import Path
 from mesh.errors import ModelError, ModelMissing
 from mesh.models.files import POOLING_FILES, TEMPLATES
 from mesh.models.gguf_names import is_gguf
-from mesh.models.gguf_parts import part_files
+from mesh.models.gguf_parts import model_files
 from mesh.models.hub import parse, repository_in, snapshot
 from mesh.names.forms import EXAMPLE
 
@@ -125,7 +125,7 @@ def _below(model: str, models: Path) -> Path | None:
 
 def _check_links(path: Path, home: Path, model: str) -> None:
     """Raise ModelError if a file of the model is a link to something outside `home`. Raises OSError."""
-    files = [path, *islice(path.iterdir(), _MAX_FILES)] if path.is_dir() else part_files(path)
+    files = [path, *islice(path.iterdir(), _MAX_FILES)] if path.is_dir() else model_files(path)
     files += islice((path / TEMPLATES).glob("*"), _MAX_FILES)
     files += (path / name for name in POOLING_FILES if path.is_dir())
     for file in files:

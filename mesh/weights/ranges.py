@@ -13,6 +13,8 @@ from typing import Protocol
 
 from mesh.models.blocks.manifest import BLOCK_BYTES, SETTINGS, Manifest, TensorRange
 from mesh.models.files import IMAGE_FILES
+from mesh.models.gguf_names import PROJECTOR
+from mesh.models.vision.projector import OUTLINES
 
 _LAYER = re.compile(r"(?:^|\.)(?:layers|blk|h|blocks)\.(\d+)\.")
 _BY_HEADS = re.compile(r"\.(?:self_attn\.|attn_)([qkv])(?:_proj)?\.(?:weight|bias)$")
@@ -59,6 +61,8 @@ class ShardRanges(Protocol):
     @property
     def rank0(self) -> bool: ...
     @property
+    def images(self) -> bool: ...
+    @property
     def head(self) -> bool: ...
     @property
     def head_model(self) -> str: ...
@@ -91,7 +95,7 @@ def read_by(manifest: Manifest, part: ShardRanges | None) -> list[int]:
     """
     if part is None:
         return list(range(manifest.blocks))
-    read = {SETTINGS, *IMAGE_FILES, *manifest.weight_files}
+    read = {SETTINGS, *IMAGE_FILES, *OUTLINES, *manifest.weight_files}
     wanted_blocks = wanted(manifest, part, cut=False)
     return [block for block in wanted_blocks if manifest.files[manifest.place(block)[0]].name in read]
 
@@ -114,6 +118,8 @@ def spans(manifest: Manifest, part: ShardRanges, *, cut: bool = True) -> Iterato
     for tensor in manifest.tensors:
         if _VISION.match(tensor.name) and not (part.first and part.rank0):
             continue
+        if tensor.name == PROJECTOR and not (part.first and part.images):
+            continue
         if _MTP.match(tensor.name) and tensor.name not in head:
             continue
         is_cut = cut if layer_of(tensor.name) is None else cuts_layers
@@ -130,7 +136,7 @@ def _ggml_shard_spans(manifest: Manifest, part: ShardRanges, tied: bool) -> Iter
     for tensor in manifest.tensors:
         name, matrices, total = tensor.name, 1, tensor.rows
         share = _uncut(tensor, part)
-        if share is None:
+        if share is None or name == PROJECTOR:
             continue
         if name.endswith(".bias"):
             pass  # it is read whole

@@ -45,8 +45,9 @@ from mesh.models.files import (
     weight_files,
 )
 from mesh.models.gguf_header import read_header
-from mesh.models.gguf_names import is_gguf
-from mesh.models.gguf_parts import gguf_of, part_files
+from mesh.models.gguf_names import PROJECTOR, is_gguf, is_projector
+from mesh.models.gguf_parts import gguf_of, model_files
+from mesh.models.vision.projector import OUTLINES
 
 logger = logging.getLogger(__name__)
 
@@ -68,7 +69,7 @@ def parts(folder: Path) -> tuple[list[Path], list[Path]]:
     """List a model folder's weight files and its small (configuration, tokenizer) files. Raises ModelError."""
     there = _files(folder)
     gguf = gguf_of(folder)
-    weights = weight_files(folder) if gguf is None else part_files(gguf)
+    weights = weight_files(folder) if gguf is None else model_files(gguf)
     alone = any(path.name == "model.safetensors" for path in weights)  # then the index is not read
     small = [
         path
@@ -86,11 +87,14 @@ def _defaults(folder: Path) -> list[Path]:
 
 
 def former_manifest(manifest: Manifest) -> Manifest | None:
-    """The manifest that release 0.2 makes of the same folder, which lacks the pooling's defaults; None if it is equal.
+    """The manifest that release 0.2 makes of the same model, without pooling defaults and projector; None if equal.
 
     Stored jobs, peers of that release and `root:` names still ask for its root hash.
     """
-    return replace(manifest, files=manifest.files[:-1]) if manifest.files[-1].name == POOLING_DEFAULTS else None
+    later = (POOLING_DEFAULTS, *OUTLINES)
+    files = tuple(file for file in manifest.files if file.name not in later and not is_projector(file.name))
+    tensors = tuple(tensor for tensor in manifest.tensors if tensor.name != PROJECTOR)
+    return replace(manifest, files=files, tensors=tensors) if 0 < len(files) < len(manifest.files) else None
 
 
 def _files(folder: Path) -> list[Path]:
@@ -218,6 +222,8 @@ def _safetensors(path: Path) -> tuple[int, list[tuple[str, int, int, int]]]:
 
 def _gguf(path: Path) -> tuple[int, list[tuple[str, int, int, int]]]:
     header = read_header(path)
+    if is_projector(path.name):  # it is read whole, and its layers are not the model's
+        return header.data, [(PROJECTOR, header.data, path.stat().st_size - header.data, 1)]
     return header.data, [(name, each.offset, each.nbytes, each.shape[0]) for name, each in header.tensors.items()]
 
 

@@ -39,7 +39,8 @@ from mesh.models.files import (
 )
 from mesh.models.gguf_config import config_of, untranslated
 from mesh.models.gguf_header import Header
-from mesh.models.gguf_parts import gguf_of, part_files, parts, parts_and_head
+from mesh.models.gguf_names import PROJECTOR
+from mesh.models.gguf_parts import gguf_of, model_files, parts, parts_and_head, projector_of
 from mesh.models.gguf_pooling import check_classifier, is_gguf_encoder, pooling_defaults
 from mesh.models.head_files import is_head_file
 from mesh.models.pooling import ENCODER_POSITIONS
@@ -60,7 +61,7 @@ if TYPE_CHECKING:
     from topology.model import ModelSpec
 
 #: Incremented whenever the format of cached results changes.
-VERSION = 18
+VERSION = 19
 #: Memory limit of an inspection. Reading a 500 MB model took 0.5 GB, most of it for importing transformers.
 MEMORY_BYTES = 3 << 30
 #: Longer than a daemon waits: an inspection that its daemon left behind ends by itself.
@@ -146,7 +147,7 @@ def _inspect(path: Path, part: Path, kept: Path, *, pytorch: bool) -> dict[str, 
     """Inspect a folder. Files to cache with the result go to the folder `part`, which is later renamed to `kept`."""
     config = read_config(path)
     if (file := gguf_of(path)) is not None and _is_kept_gguf(file, config):
-        spec = replace(_describe_gguf(*parts_and_head(file), file, config)[0], name=path.name)
+        spec = replace(_describe_gguf(*parts_and_head(file), file, part, config)[0], name=path.name)
         return {"spec": spec.to_dict(), "tokenizer": str(path), "path": str(path), "eos": _eos(path)}
     check_served(config, path)
     if not is_encoder(config):
@@ -186,16 +187,18 @@ def _is_kept_gguf(file: Path, config: Mapping[str, Any]) -> bool:
 def _inspect_gguf(path: Path, part: Path, kept: Path) -> dict[str, Any]:
     """Inspect a model's GGUF files, as `_inspect` does a folder. Needs neither torch nor transformers."""
     headers, head = parts_and_head(path)
-    spec, config = _describe_gguf(headers, head, path)
+    spec, config = _describe_gguf(headers, head, path, part)
     _keep_gguf(headers, config, part)
     eos = [] if spec.only_head else _eos(part)
     return {"spec": spec.to_dict(), "tokenizer": str(kept), "path": str(kept), "eos": eos}
 
 
 def _describe_gguf(
-    headers: Sequence[Header], head: Header | None, path: Path, config: dict[str, Any] | None = None
+    headers: Sequence[Header], head: Header | None, path: Path, part: Path, config: dict[str, Any] | None = None
 ) -> tuple[ModelSpec, Mapping[str, Any]]:
     """Return the spec and the config.json of GGUF files. `config` is the one that they were given before, if any."""
+    from mesh.worker.backends.ggml.projector_spec import with_projector
+
     check_classifier(headers)
     if not is_head_file(headers, head) and not untranslated(headers[0]):
         config = config or config_of(headers)
@@ -203,7 +206,8 @@ def _describe_gguf(
         check_served(config, path)
         from mesh.worker.loader.gguf_spec import gguf_spec
 
-        return _with_formats(gguf_spec(headers, config, path.stem), config, path, headers), config
+        spec = _with_formats(gguf_spec(headers, config, path.stem), config, path, headers)
+        return with_projector(spec, headers, part), config
     from mesh.worker.backends.ggml.encoder import encoder_spec
     from mesh.worker.backends.ggml.head_spec import head_file_spec, with_draft_head
     from mesh.worker.backends.ggml.model_spec import settings_of, spec_of
@@ -214,7 +218,7 @@ def _describe_gguf(
         spec = encoder_spec(headers, path)
         return spec, {**settings_of(spec, headers[0]), ENCODER_POSITIONS: spec.context}
     else:
-        spec = with_draft_head(spec_of(headers, path), headers, head)
+        spec = with_projector(with_draft_head(spec_of(headers, path), headers, head), headers, part)
     return spec, settings_of(spec, headers[0])
 
 
@@ -293,6 +297,8 @@ def _keep_gguf(headers: Sequence[Header], config: Mapping[str, Any], part: Path)
     for number, header in enumerate(headers, start=1):
         of = f"-{number:05d}-of-{len(headers):05d}" if len(headers) > 1 else ""
         (part / f"model{of}.gguf").symlink_to(header.path)
+    if projector := projector_of(headers[0].path):
+        (part / PROJECTOR).symlink_to(projector)
 
 
 def _tokenizer(path: Path, part: Path, kept: Path) -> Path:
@@ -321,7 +327,7 @@ def _eos(folder: Path) -> list[int]:
 
 def _key(path: Path) -> str:
     """Return a cache key that changes with the model: a hash of its path and its files' times and sizes."""
-    files = part_files(path) if path.is_file() else sorted([*path.iterdir(), *(path / TEMPLATES).glob("*.jinja")])
+    files = model_files(path) if path.is_file() else sorted([*path.iterdir(), *(path / TEMPLATES).glob("*.jinja")])
     files = [file for file in (*files, path / POOLING_FILES[-1]) if file.is_file()]
     stats = [(file.name, file.stat().st_mtime_ns, file.stat().st_size) for file in files]
     document = json.dumps([VERSION, str(path), stats])

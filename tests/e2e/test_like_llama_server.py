@@ -1,5 +1,6 @@
 """GGUF files that one home has give llama-server's values at a site without devices, and no process loads PyTorch."""
 
+import base64
 from contextlib import suppress
 
 import httpx
@@ -8,8 +9,10 @@ import psutil
 import pytest
 import tiny_files
 from friends import WAIT_S, Friends, until
+from ggml_chains import FIRST_TOKEN
 
 import mesh
+from mesh.cli import main
 from simulations.processes import SiteSpec
 
 DEVICE = "cpu,threads=1,memory=1GiB,flops=50e9,bandwidth=10e9"
@@ -24,6 +27,8 @@ def folder(tmp_path_factory):
     tiny_files.bert(folder / "embedder.gguf")
     tiny_files.bert(folder / "cross-encoder.gguf", ranks=True)
     tiny_files.qwen3_reranker(folder / "qwen3-reranker.gguf")
+    tiny_files.decoder(folder / "seer.gguf", "qwen3vl")
+    tiny_files.projector(folder / "mmproj-seer-F16.gguf", "qwen3vl_merger", deepstack=True)
     return folder
 
 
@@ -62,6 +67,12 @@ def post(fleet, route, status=200, **body):
     return answer.json()
 
 
+def likeliest(answer):
+    """The log probabilities of the likeliest first tokens, by their bytes."""
+    (first,) = answer["choices"][0]["logprobs"]["content"]
+    return {bytes(each["bytes"]): each["logprob"] for each in first["top_logprobs"][:2]}
+
+
 def scores(answer):
     return [each["relevance_score"] for each in sorted(answer["results"], key=lambda each: each["index"])]
 
@@ -95,4 +106,45 @@ def test_qwen3s_reranker_scores_over_two_stages(fleet, folder):
         found = post(fleet, "/v1/rerank", model="qwen3-reranker", **body)
         assert scores(found) == pytest.approx(scores(expected), abs=2e-3)
         assert found["usage"]["total_tokens"] == expected["usage"]["total_tokens"]
+        job.cancel()
+
+
+def test_images_are_seen_over_two_stages_through_every_api_and_the_command(fleet, folder, tmp_path, capsys):
+    files = [tiny_files.picture(1, 200, 150), tiny_files.picture(2, 200, 150)]
+    chats = [tiny_files.chat(file, "What is this?") for file in files]
+    calls = [("chat_completions", {"messages": each, **FIRST_TOKEN}) for each in chats]
+    calls.append(("chat_completions", {"messages": chats[0], "max_tokens": 6, "temperature": 0}))
+    *firsts, whole = llama_server.answers(folder / "seer.gguf", calls, projector=folder / "mmproj-seer-F16.gguf")
+    text, data = whole["choices"][0]["message"]["content"], base64.b64encode(files[0]).decode()
+    with mesh.connect(fleet.address("hub")) as hub:
+        job = hub.submit("seer", "auto", SPLIT)
+        job.wait(WAIT_S)
+        assert set(job.refresh().plan.sites) == {"kim", "lee"}
+        for messages, expected, cached in zip([*chats, chats[0]], [*firsts, firsts[0]], (0, 7, 400), strict=True):
+            found = post(fleet, "/v1/chat/completions", model="seer", messages=messages, **FIRST_TOKEN)
+            assert likeliest(found) == pytest.approx(likeliest(expected), abs=0.02)
+            assert found["usage"]["prompt_tokens"] == expected["usage"]["prompt_tokens"]
+            assert found["usage"]["prompt_tokens_details"]["cached_tokens"] >= cached
+
+        source = {"type": "base64", "media_type": "image/png", "data": data}
+        content = [{"type": "image", "source": source}, {"type": "text", "text": "What is this?"}]
+        body = {"model": "seer", "temperature": 0, "max_tokens": 6, "messages": [{"role": "user", "content": content}]}
+        assert post(fleet, "/v1/messages", **body)["content"][0]["text"] == text
+        content = [
+            {"type": "input_image", "image_url": f"data:image/png;base64,{data}"},
+            {"type": "input_text", "text": "What is this?"},
+        ]
+        body = {"model": "seer", "temperature": 0, "max_output_tokens": 6}
+        found = post(fleet, "/v1/responses", input=[{"role": "user", "content": content}], **body)
+        assert found["output"][0]["content"][0]["text"] == text
+        body = {"model": "seer", "stream": False, "options": {"temperature": 0, "num_predict": 6}}
+        assert post(fleet, "/api/generate", prompt="What is this?", images=[data], **body)["response"] == text
+        assert "vision" in post(fleet, "/api/show", model="seer")["capabilities"]
+
+        (tmp_path / "a.png").write_bytes(files[0])
+        expected = job.generate(tiny_files.chat(files[0], " What is this?"), max_tokens=6).text
+        message = f"{tmp_path / 'a.png'} What is this?"
+        assert main(["run", "seer", message, "--max-tokens", "6", "--peer", fleet.address("hub")]) == 0
+        out, err = capsys.readouterr()
+        assert out == f"{expected}\n" and "added the image" in err
         job.cancel()

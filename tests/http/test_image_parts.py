@@ -146,8 +146,8 @@ async def test_anthropics_url_source_is_refused(job):
 
 async def test_a_model_without_an_encoder_says_what_works(tmp_path):
     answer = await chat(ScriptedJob(write_tokenizer(tmp_path)), part(SQUARE))
-    assert "reads only text: for images serve Qwen-VL" in answer.text
-    assert "not from GGUF with mmproj" in answer.text
+    assert "reads only text: for images serve a GGUF file with its mmproj" in answer.text
+    assert "with its mmproj beside it" in answer.text
 
 
 async def test_damaged_settings_of_the_image_processor_refuse_only_images(tmp_path):

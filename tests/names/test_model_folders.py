@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from mesh.daemon.host.weights.local_models import LocalModels
+from mesh.models.gguf_parts import projector_of
 from mesh.names.folders import find_models
 
 
@@ -71,3 +72,14 @@ def test_a_found_file_takes_no_name_that_is_another_models_path(tmp_path):
         write(tmp_path / name)
     (tmp_path / "tern.gguf").symlink_to(write(tmp_path / "tern-2.gguf"))
     assert set(find_models(tmp_path, (), tmp_path / "links")) == {"auk", "tern-2"}
+
+
+def test_a_projector_in_ollamas_store_goes_with_its_model_alone(tmp_path):
+    blob = write(tmp_path / "blobs" / f"sha256-{'a' * 64}")
+    manifest(tmp_path, "library/llava/7b", "a" * 64, ("model", "projector"))
+    manifest(tmp_path, "library/gull/7b", "a" * 64)
+    found = {
+        name: projector_of(Path(each.path))
+        for name, each in find_models(None, (str(tmp_path),), tmp_path / "links").items()
+    }
+    assert found.keys() == {"llava:7b", "gull:7b"} and found["llava:7b"].samefile(blob) and found["gull:7b"] is None

@@ -34,7 +34,7 @@ def test_a_job_for_text_only_has_no_encoder_and_stays_so(asked):
 
 
 def test_images_that_are_required_and_cannot_be_had_are_refused():
-    with pytest.raises(ConstraintError, match=r"no vision encoder that is served.* not as GGUF with mmproj"):
+    with pytest.raises(ConstraintError, match=r"no vision encoder that is served.* with its mmproj beside it"):
         planned(TWO, BLIND, {"images": True})
     with pytest.raises(ConstraintError, match="images need PyTorch"):
         planned(TWO, SEEING, {"images": True, "backend": "ggml"})

@@ -11,6 +11,7 @@ from weight_models import write_folder
 
 from mesh.cli.models import pull
 from mesh.errors import ModelError
+from mesh.models.gguf_parts import projector_of
 from mesh.models.hub import HubName, snapshot
 from mesh.models.remote import client
 from mesh.models.resolve import resolve
@@ -209,7 +210,7 @@ def test_a_gguf_model_is_named_by_quantisation_or_file(hub, ending, files):
     name = f"{ID}-GGUF{ending}"
     first = resolve(name)
     assert first.as_posix().endswith(f"{COMMIT}/{files[0]}") and first.read_bytes() == files[0].encode()
-    assert sorted(path for path, _, _ in hub.sent) == files
+    assert sorted(path for path, _, _ in hub.sent) == [*files, "mmproj-f16.gguf"]
     hub.requests.clear()
     assert resolve(name) == snapshot(name) == first and not hub.requests
 
@@ -223,6 +224,7 @@ def test_a_gguf_repository_alone_is_its_only_model_or_lists_the_candidates(hub):
     hub.repositories["Org/One"] = {"config.json": b"{}", "mmproj-f16.gguf": b"eyes", **dict.fromkeys(SPLIT, b"part")}
     assert resolve("Org/One").as_posix().endswith(SPLIT[0])
     assert resolve("Org/One").as_posix().endswith(SPLIT[0])
+    assert projector_of(resolve("Org/One")).read_bytes() == b"eyes"
 
 
 @pytest.mark.parametrize("name", ["a/b", "a/b@refs/pr/3", "a/b:Q4_0@v1", "a/b/c/d.gguf@v1"])
@@ -323,7 +325,7 @@ def test_pull_names_a_damaged_gguf_file_offline_and_mends_it_online(hub, monkeyp
         pull.pull(f"{ID}-GGUF")
     monkeypatch.setenv("HF_HUB_OFFLINE", "0")
     pull.pull(f"{ID}-GGUF")
-    assert last.read_text() == SPLIT[1] and {path for path, _, _ in hub.sent} == set(SPLIT)
+    assert last.read_text() == SPLIT[1] and {path for path, _, _ in hub.sent} == {*SPLIT, "mmproj-f16.gguf"}
 
 
 def test_an_embedding_model_that_was_cached_without_its_defaults_gets_them(hub):

@@ -1,9 +1,13 @@
 """Tiny GGUF files with random weights that llama-server takes too: decoders that chat, encoders, and rerankers."""
 
+import base64
+import io
+import re
 import string
 
 import gguf
 import numpy as np
+from PIL import Image
 
 from benchmarks.families.tiny_gguf import random_values, save, write
 from mesh.models.gguf_header import read_header
@@ -14,7 +18,7 @@ _SPECIAL = [
     "<|endoftext|>", "<|im_start|>", "<|im_end|>", "<|vision_start|>", "<|vision_end|>", "<start_of_image>",
     "<end_of_image>", "<fake_token_around_image>", "<global-img>",
 ]  # fmt: skip
-_TOKENS = [*_SPECIAL, *(spelled(bytes([byte])) for byte in range(128)), "ab"]
+_TOKENS = [*_SPECIAL, *(spelled(bytes([byte])) for byte in range(128)), spelled(b"\n\n"), "ab"]
 _TEMPLATE = (
     "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n{% endfor %}"
     "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
@@ -30,6 +34,8 @@ _TOKENIZER = {
     "tokenizer.ggml.add_bos_token": False,
     "tokenizer.chat_template": _TEMPLATE,
 }
+#: Optional tensors and settings that published files of the plainest architectures lack.
+_UNUSUAL = re.compile(r"^cls\.|rope_|scale$|bias$|_qkv|expert_|llama.*window|norm_epsilon")
 _DENSE = {"expert_count": 0, "expert_used_count": 0}
 
 
@@ -41,9 +47,12 @@ def decoder(path, architecture="llama", changes=(), *, settings=(), tensors=()):
     """A decoder with a chat template. `changes` are to the architecture's settings, and `settings` are added."""
     sizes = {"vocab_size": len(_TOKENS), "context_length": 1024, **_DENSE, **dict(changes)}
     write(architecture, path, [1], 1, sizes)
-    found = {name: each for name, each in tensors_of(path).items() if not name.startswith(("cls.", "rope_"))}
-    found = {name: each for name, each in found.items() if not name.endswith("scale") or "layer_output" in name}
-    save(path, read_header(path).fields | _TOKENIZER | dict(settings), found | dict(tensors))
+    unusual = _UNUSUAL if architecture in ("llama", "gemma3") else re.compile(r"^cls\.")
+    found = {name: each for name, each in tensors_of(path).items() if not unusual.search(name)}
+    found |= {name: 1 + np.abs(each) for name, each in found.items() if name.startswith("rope_")}
+    fields = read_header(path).fields
+    fields = {key: fields[key] for key in fields if unusual is not _UNUSUAL or not unusual.search(key)}
+    save(path, fields | _TOKENIZER | dict(settings), found | dict(tensors))
     return path
 
 
@@ -87,3 +96,46 @@ def modules(shapes, prefix=""):
 
 def prefixed(prefix, settings):
     return {f"{prefix}.{key}": value for key, value in settings.items()}
+
+
+def projector(path, kind, *, hidden=HIDDEN, deepstack=False):
+    """An mmproj of two layers: "gemma3" (16 rows that see each other), "idefics3" (tiles) or "qwen3vl_merger"."""
+    width, is_qwen = 32, kind == "qwen3vl_merger"
+    sizes = {"embedding_length": width, "feed_forward_length": 48, "block_count": 2, "projection_dim": hidden}
+    sizes |= {"attention.head_count": 2, "attention.layer_norm_epsilon": 1e-6, "image_size": 32, "patch_size": 4}
+    sizes |= {"image_mean": [0.5] * 3, "image_std": [0.5] * 3, "projector.scale_factor": 2, "preproc_image_size": 64}
+    attention = {"attn_qkv": (3 * width, width)} if is_qwen else {f"attn_{each}": (width, width) for each in "qkv"}
+    layer = {**attention, "attn_out": (width, width), "ffn_up": (48, width), "ffn_down": (width, 48)}
+    layer |= {"ln1": (width,), "ln2": (width,)}
+    shapes = modules(layer, "v.blk.0.") | modules(layer, "v.blk.1.") | {"v.position_embd.weight": (64, width)}
+    shapes |= modules({"patch_embd": (width, 3, 4, 4), "post_ln": (width,)}, "v.")
+    shapes |= {
+        "gemma3": {"mm.input_projection.weight": (width, hidden), "mm.soft_emb_norm.weight": (width,)},
+        "idefics3": {"mm.model.fc.weight": (hidden, 4 * width)},
+        "qwen3vl_merger": modules({"mm.0": (4 * width, 4 * width), "mm.2": (hidden, 4 * width)})
+        | {"v.patch_embd.weight.1": (width, 3, 4, 4)},
+    }[kind]
+    merger = {"norm": (4 * width,), "fc1": (4 * width, 4 * width), "fc2": (hidden, 4 * width)}
+    shapes |= modules(merger if deepstack else {}, "v.deepstack.0.")
+    clip = {"projector_type": kind, "has_vision_encoder": True, "use_gelu": True, **prefixed("vision", sizes)}
+    tensors = {name: random_values(name.replace("ln", "norm"), shape) for name, shape in shapes.items()}
+    save(path, {"general.architecture": "clip", **prefixed("clip", clip)}, tensors)
+    return path
+
+
+def picture(seed, width=50, height=34):
+    """A PNG file of random pixels."""
+    pixels = np.random.default_rng(seed).integers(0, 256, (height, width, 3), np.uint8)
+    Image.fromarray(pixels).save(file := io.BytesIO(), "PNG")
+    return file.getvalue()
+
+
+def chat(*pieces):
+    """The messages of a chat in OpenAI's form, with one message of texts and image files."""
+
+    def part(piece):
+        if isinstance(piece, str):
+            return {"type": "text", "text": piece}
+        return {"type": "image_url", "image_url": {"url": f"data:image/png;base64,{base64.b64encode(piece).decode()}"}}
+
+    return [{"role": "user", "content": list(map(part, pieces))}]

@@ -76,7 +76,7 @@ def fixed_bytes(
     model's draft head with a KV cache for `tokens`.
     """
     size = form.stage_bytes + end_weight_bytes(model, form, part, first=first, last=last)
-    size += model.beside_bytes if first and rank0 else 0
+    size += model.beside_bytes + model.vision_bytes if first and rank0 else 0
     width = 4 * model.hidden + 2 * (model.heads + 2 * model.kv_heads) * model.head_dim + 3 * model.intermediate
     logits = math.ceil(2 * LOGIT_ROWS * LOGIT_BYTES * model.vocab * (1 if rank0 else part.vocabulary))
     working = PREFILL_CHUNK * 4 * width + (logits if last else 0)

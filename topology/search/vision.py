@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from topology.errors import ConstraintError
+from topology.model import GGML
 from topology.units import format_bytes
 
 if TYPE_CHECKING:
@@ -17,20 +18,24 @@ if TYPE_CHECKING:
 def with_and_without_encoder(model: ModelSpec, requested: Constraints, previous: Plan | None) -> list[ModelSpec]:
     """The variants of the model to plan, in order of preference: with its vision encoder, and for text only.
 
-    Only PyTorch computes the rows of images, so the first variant has no formats of other backends. A running job keeps
-    what it has. Raises ConstraintError if `images` is required and cannot be had.
+    The first variant is for the one backend that computes the rows of the model's images. A running job keeps what it
+    has. Raises ConstraintError if `images` is required and cannot be had.
     """
     if not model.vision_elements:
         if requested.images and model.no_vision:
             raise ConstraintError(f"images: {model.no_vision}")
         if requested.images:
             raise ConstraintError(
-                f"images: {model.name} has no vision encoder that is served; give Qwen-VL, Qwen3.5, Gemma 3 or 4, or "
-                "SmolVLM as safetensors, not as GGUF with mmproj"
+                f"images: {model.name} has no vision encoder that is served; give a GGUF file with its mmproj beside "
+                "it, or Qwen-VL, Qwen3.5, Gemma 3 or 4, or SmolVLM as safetensors"
             )
         return [model]
     seeing, text_only = replace(model, formats=()), replace(model, vision_elements=0)
-    if requested.formats is not None or (requested.backends and "pytorch" not in requested.backends):
+    if model.has_projector:
+        seeing = model.for_llama_cpp("images of a GGUF model need llama.cpp, with each stage on one device")
+        if requested.backends and GGML not in requested.backends and not requested.images:
+            return [text_only]
+    elif requested.formats is not None or (requested.backends and "pytorch" not in requested.backends):
         if requested.images:
             raise ConstraintError("images need PyTorch at every stage: leave out backend, formats and kv_cache")
         return [text_only]

@@ -61,7 +61,8 @@ def run(
     """Chat with a model, and load it first if it is not served yet.
 
     It stays loaded for a while, so that the next run answers at once. `mesh cancel` unloads it. MODEL may also be the
-    name of a model that is served, or one that `mesh serve --name` gave.
+    name of a model that is served, or one that `mesh serve --name` gave. The path of an image in a message attaches
+    that image.
 
     Example: mesh run smollm2:135m "Why is the sky blue?"
     """
@@ -278,16 +279,16 @@ def _single_message(message: str | None) -> str | None:
 
 
 def _talk(job: Job, message: str | None, system: str, options: dict[str, Any]) -> None:
-    history: list[dict[str, str]] = [{"role": "system", "content": system}] if system else []
+    history: list[dict[str, Any]] = [{"role": "system", "content": system}] if system else []
     if message is not None:
-        _answer(job, [*history, {"role": "user", "content": message}], options)
+        _answer(job, [*history, _user_message(job, message)], options)
         return
     INTERRUPT.hand_over()  # Ctrl-C ends an answer here, not the command
     from mesh.cli.models.chat_input import typed_messages  # prompt_toolkit takes a tenth of a second to import
 
     note(f"chat with {job.model}\n/help lists the commands, /bye or Ctrl-D ends")
     for typed in typed_messages(history):
-        messages = [*history, {"role": "user", "content": typed}]
+        messages = [*history, _user_message(job, typed)]
         try:
             text = _answer(job, messages, options)
         except RequestError as error:
@@ -296,7 +297,20 @@ def _talk(job: Job, message: str | None, system: str, options: dict[str, Any]) -
         history[:] = [*messages, {"role": "assistant", "content": text}]
 
 
-def _answer(job: Job, messages: list[dict[str, str]], options: dict[str, Any]) -> str:
+def _user_message(job: Job, text: str) -> dict[str, Any]:
+    """Build the message for a typed text. A model that reads images gets those whose paths are in the text."""
+    from mesh.cli.models.chat_images import parts_of
+
+    parts = parts_of(text)
+    images = [part["image"] for part in parts if part["type"] == "image"]
+    plan = job.refresh().plan if images else None
+    sees = plan is not None and plan.model.vision_elements > 0
+    for image in images:
+        note(f"added the image {image}" if sees else f"{job.model} reads only text, so it does not see {image}")
+    return {"role": "user", "content": parts if sees else text}
+
+
+def _answer(job: Job, messages: list[dict[str, Any]], options: dict[str, Any]) -> str:
     """Stream the model's reply to stdout, and return it. Without a chat template, the model continues the last
     message.
     """

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from typing import Any
 
 from prompt_toolkit import PromptSession
 
@@ -21,7 +22,7 @@ _HELP = f"""\
 Ctrl-C            stop an answer, or drop what you typed"""
 
 
-def typed_messages(history: list[dict[str, str]]) -> Iterator[str]:
+def typed_messages(history: list[dict[str, Any]]) -> Iterator[str]:
     """Yield the user's messages until `/bye` or EOF. Other commands are applied to the chat's `history`."""
     session = PromptSession[str](enable_suspend=True)
     while True:

@@ -32,7 +32,7 @@ def pull(
     Example: mesh pull smollm2:135m
     """
     from mesh.cli.tables import size_of
-    from mesh.models.gguf_parts import part_files
+    from mesh.models.gguf_parts import model_files
     from mesh.models.hub import parse
     from mesh.models.resolve import lacking, pull_model
     from mesh.names.local import resolve_here
@@ -46,7 +46,7 @@ def pull(
     with _progress(name) as on_progress:
         path = pull_model(name, on_progress, say_wait)
     size = sum(
-        file.stat().st_size for file in (path.iterdir() if path.is_dir() else part_files(path)) if file.is_file()
+        file.stat().st_size for file in (path.iterdir() if path.is_dir() else model_files(path)) if file.is_file()
     )
     if json:
         print_json(versioned({"model": name, "path": str(path), "bytes": size}))

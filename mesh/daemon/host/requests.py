@@ -105,6 +105,7 @@ FIELDS: Mapping[str, FieldBounds] = MappingProxyType(
         "end": FieldBounds(1, MAX_TOKENS),
         "columns": FieldBounds(0, MAX_TOKENS),
         "tiles": FieldBounds(0, MAX_TOKENS, max_items=MAX_TILES),
+        "tile_ends": FieldBounds(0, MAX_TOKENS, max_items=MAX_TILES),
         "bidirectional": FieldBounds(0, 1),
         "seal": FieldBounds(0, 1),
         "late": FieldBounds(0, 1),

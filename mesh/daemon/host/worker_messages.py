@@ -30,7 +30,16 @@ def to_request(request: peer_pb2.StartRequest) -> WorkerRequest:
     """Convert a protobuf `StartRequest` into the worker's request type. Raises RequestError."""
     try:
         images = read_images(
-            (each.start, each.end, each.columns, each.bidirectional, each.tiles, each.digest, each.image_file)
+            (
+                each.start,
+                each.end,
+                each.columns,
+                each.bidirectional,
+                tuple(each.tiles),
+                each.digest,
+                each.image_file,
+                tuple(each.tile_ends),
+            )
             for each in request.images
         )
     except ValueError as error:

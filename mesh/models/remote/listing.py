@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from mesh.errors import ModelError
 from mesh.models.files import FLAT_POOLING, MAX_SMALL_BYTES, POOLING_FILES, SMALL_NAMES, SMALL_SUFFIXES, TEMPLATES
-from mesh.models.gguf_names import is_gguf
+from mesh.models.gguf_names import is_gguf, projector_for
 from mesh.models.hub import HubName, repository_folders
 from mesh.models.remote.client import HubClient, NotAtHub, RangeReader
 
@@ -100,7 +100,7 @@ class Listing(NamedTuple):
 
     @property
     def is_gguf(self) -> bool:
-        """Whether the weights are the parts of a GGUF model."""
+        """Whether the weights are the parts of a GGUF model, which its projector may follow."""
         return is_gguf(self.weights[0].path)
 
     def reader(self, client: HubClient, file: HubFile) -> RangeReader:
@@ -205,6 +205,7 @@ def list_model(client: HubClient, name: HubName) -> Listing:
             and not (CONFIG in paths and any(_is_checkpoint(path) for path in paths))
         ):
             weights, small = name.choose_gguf(paths), []
+            weights += filter(None, [projector_for(weights[0], paths)])
         else:
             weights, small = _safetensors(repository, name)
         files = repository.files([*weights, *small])

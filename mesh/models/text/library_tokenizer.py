@@ -6,28 +6,21 @@ Only encoding needs it: text is decoded, and grammars are matched, with the toke
 
 from __future__ import annotations
 
-import subprocess
-import weakref
 from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-import msgpack
-
-from mesh.errors import ModelError
-from mesh.processes.interpreter import python_module
+from mesh.models.library_process import LibraryProcess
 
 #: A GGUF file without tensors, beside tokenizer.json. Its suffix makes it one of a model's small files, not weights.
 VOCABULARY = "llama_cpp_vocabulary.model"
 
 
-class LibraryTokenizer:
-    """The tokenizer in the GGUF file `path`. Its process starts on first use, and again after a crash."""
+class LibraryTokenizer(LibraryProcess):
+    """The tokenizer in the GGUF file `path`."""
 
     def __init__(self, path: Path) -> None:
-        self._path = path
-        self._process: subprocess.Popen[bytes] | None = None
+        super().__init__("mesh.worker.backends.ggml.vocabulary", path)
 
     def encode(self, text: str, *, add_special_tokens: bool) -> list[int]:
         """The token ids of `text`. Raises ModelError."""
@@ -43,23 +36,6 @@ class LibraryTokenizer:
         """The bytes of each token by id, and the ids that end an answer. Raises ModelError."""
         pieces, ends = self._call("describe")
         return pieces, ends
-
-    def _call(self, *request: object) -> Any:
-        if self._process is None or self._process.poll() is not None:
-            command = python_module("mesh.worker.backends.ggml.vocabulary", str(self._path))
-            self._process = subprocess.Popen(
-                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
-            )
-            self._close = weakref.finalize(self, _end, self._process)
-        try:
-            answer = _exchange(self._process, request)
-        except BaseException:  # such as MemoryError: the next text would get what is left of this one's answer
-            self._close()
-            raise
-        if answer is not None and "ok" in answer:
-            return answer["ok"]
-        self._close()
-        raise ModelError("llama.cpp crashed on it" if answer is None else answer["error"])
 
 
 def write_vocabulary(fields: Mapping[str, Any], path: Path) -> None:
@@ -79,21 +55,3 @@ def write_vocabulary(fields: Mapping[str, Any], path: Path) -> None:
     writer.write_header_to_file()
     writer.write_kv_data_to_file()
     writer.close()
-
-
-def _exchange(process: subprocess.Popen[bytes], request: object) -> Any:
-    """Send a request and return its answer; None if the process ends first."""
-    assert process.stdin is not None and process.stdout is not None
-    with suppress(BrokenPipeError):  # it may have said why it ended
-        process.stdin.write(msgpack.packb(request))
-        process.stdin.flush()
-    answers = msgpack.Unpacker(max_buffer_size=0)
-    while (answer := next(answers, None)) is None and (data := process.stdout.read1()):  # type: ignore[attr-defined]
-        answers.feed(data)
-    return answer
-
-
-def _end(process: subprocess.Popen[bytes]) -> None:
-    process.kill()
-    with suppress(BrokenPipeError), process:  # closes the pipes, and waits
-        pass

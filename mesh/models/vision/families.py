@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar, Final, NamedTuple
 
 from mesh.errors import RequestError
@@ -34,6 +34,9 @@ class ImageTokens(NamedTuple):
     tiles: int = 1
     #: See `mesh.protocol.images.PromptImage.columns`.
     columns: int = 0
+    #: From llama.cpp, which gives no text: the token ids, and the start and the end of each tile among them.
+    ids: Sequence[int] = ()
+    spans: Sequence[tuple[int, int]] = ()
 
 
 class VisionFamily(ABC):

@@ -7,6 +7,7 @@ from pathlib import Path
 from mesh.errors import ModelError, one_line
 from mesh.models.files import IMAGE_FILES, read_json
 from mesh.models.vision.families import FAMILIES, VisionFamily
+from mesh.models.vision.projector import OUTLINES, ProjectorVision
 
 
 def read_vision(folder: Path) -> VisionFamily | None:
@@ -14,6 +15,8 @@ def read_vision(folder: Path) -> VisionFamily | None:
 
     Raises ModelError if those settings are damaged.
     """
+    if all((folder / name).is_file() for name in OUTLINES):
+        return ProjectorVision(folder)
     paths = [path for name in IMAGE_FILES if (path := folder / name).is_file()]
     config = read_json(folder / "config.json") if paths and (folder / "config.json").is_file() else None
     if not isinstance(config, dict) or not config.get("vision_config") or str(config.get("model_type")) not in FAMILIES:

@@ -980,6 +980,7 @@ class PlacedImage(_message.Message):
     TILES_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
     IMAGE_FILE_FIELD_NUMBER: _builtins.int
+    TILE_ENDS_FIELD_NUMBER: _builtins.int
     start: _builtins.int
     end: _builtins.int
     columns: _builtins.int
@@ -988,6 +989,8 @@ class PlacedImage(_message.Message):
     image_file: _builtins.bytes
     @_builtins.property
     def tiles(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def tile_ends(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
@@ -998,10 +1001,11 @@ class PlacedImage(_message.Message):
         tiles: _abc.Iterable[_builtins.int] | None = ...,
         digest: _builtins.bytes = ...,
         image_file: _builtins.bytes = ...,
+        tile_ends: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bidirectional", b"bidirectional", "columns", b"columns", "digest", b"digest", "end", b"end", "image_file", b"image_file", "start", b"start", "tiles", b"tiles"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bidirectional", b"bidirectional", "columns", b"columns", "digest", b"digest", "end", b"end", "image_file", b"image_file", "start", b"start", "tile_ends", b"tile_ends", "tiles", b"tiles"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -260,7 +260,7 @@ class FailureFrame(NamedTuple):
 def _sent(part: BatchSlice) -> tuple[Any, ...]:
     """The fields of a slice on the wire. Those from `pooled` on are left out unless they are set."""
     if part.images:
-        part = part._replace(images=[image.layout for image in part.images])  # type: ignore[arg-type]
+        part = part._replace(images=[image.for_later_stages for image in part.images])  # type: ignore[arg-type]
     return trimmed(part[:-1], _ALWAYS_OF_SLICE)
 
 

@@ -79,6 +79,7 @@ def _placed(image: PromptImage, file: bytes) -> peer_pb2.PlacedImage:
         tiles=image.tiles,
         digest=image.digest,
         image_file=file,
+        tile_ends=image.tile_ends,
     )
 
 

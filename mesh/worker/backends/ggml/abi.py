@@ -289,6 +289,8 @@ FUNCTIONS: Final[Mapping[str, tuple[Any, tuple[Any, ...]]]] = {
     "llama_model_is_hybrid": (c_bool, (c_void_p,)),
     "llama_model_is_recurrent": (c_bool, (c_void_p,)),
     "llama_model_n_embd_out": (c_int32, (c_void_p,)),
+    "llama_model_n_embd_inp": (c_int32, (c_void_p,)),
+    "llama_model_rope_type": (c_int, (c_void_p,)),
     "llama_model_n_head": (c_int32, (c_void_p,)),
     "llama_model_n_head_kv": (c_int32, (c_void_p,)),
     "llama_sampler_chain_add": (None, (c_void_p, c_void_p)),

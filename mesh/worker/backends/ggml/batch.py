@@ -11,7 +11,7 @@ from mesh.worker.backends.contract import MAX_SEQUENCES
 from mesh.worker.backends.ggml.abi import LlamaBatch
 
 #: The positions of a row without a token, in a model with M-RoPE.
-_AXES: Final = 4
+AXES: Final = 4
 
 
 class BatchArrays:
@@ -20,7 +20,7 @@ class BatchArrays:
     def __init__(self, max_rows: int, outputs: int) -> None:
         self._max_rows, self._outputs = max_rows, outputs
         self._tokens = np.zeros(max_rows, np.int32)
-        self._positions = np.zeros(_AXES * max_rows, np.int32)
+        self._positions = np.zeros(AXES * max_rows, np.int32)
         self._sequences = np.zeros(max_rows, np.int64)
         self._wanted = np.zeros(max_rows, np.int8)
         self._one = np.ones(max_rows, np.int32)  # each row is of one sequence
@@ -69,6 +69,6 @@ class BatchArrays:
         batch.embd = self._states.ctypes.data
         if not tokens:
             batch.token = None
-            axes = self._positions[: _AXES * count].reshape(_AXES, count)
+            axes = self._positions[: AXES * count].reshape(AXES, count)
             axes[1:-1], axes[-1] = axes[0], 0
         return batch

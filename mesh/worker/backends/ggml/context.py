@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ctypes
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import pairwise
 from typing import Any, Final
 
@@ -14,7 +14,7 @@ from gguf import GGMLQuantizationType
 from mesh.errors import RequestError
 from mesh.protocol.assignment import Assignment
 from mesh.worker.backends.contract import MAX_SEQUENCES, HeadRows
-from mesh.worker.backends.ggml.abi import set_present
+from mesh.worker.backends.ggml.abi import LlamaBatch, set_present
 from mesh.worker.backends.ggml.all_reduce import GraphSums
 from mesh.worker.backends.ggml.batch import BatchArrays
 from mesh.worker.backends.ggml.draft_head import GgmlHead, MtpHead, nextn_functions
@@ -38,6 +38,8 @@ ROWS: Final = 512
 SCRATCH_BYTES: Final = 32 << 20
 _NO_SLOT = 1  # llama_decode's code for a cache that is full
 _FLASH_ATTENTION_AUTO, _FLASH_ATTENTION_ON = -1, 1
+#: The values of `llama_rope_type` that have positions in several dimensions.
+_MROPE_TYPES = (8, 40)
 _POOLING_NONE, _POOLING_RANK = 0, 4
 
 
@@ -98,6 +100,10 @@ class Context:
                 narrow_heads(lib, self._model, held)
                 #: The positions that sliding-window attention sees; 0 without such layers.
                 self.window: int = self.call.llama_model_n_swa(self._model)
+                #: Whether the ring takes images, and their rows have positions in two dimensions.
+                self.mrope: bool = a.images and self.call.llama_model_rope_type(self._model) in _MROPE_TYPES
+                #: The elements of an image's row as it enters the first layer.
+                self.input_width: int = self.call.llama_model_n_embd_inp(self._model)
                 hybrid = self.call.llama_model_is_hybrid(self._model)
                 self.recurrent: bool = hybrid or self.call.llama_model_is_recurrent(self._model)
                 has_indexer = any(".attention.indexer." in key for key in held.stream.settings)
@@ -125,13 +131,24 @@ class Context:
                 raise
 
     def compute(
-        self, given: np.ndarray, positions: np.ndarray, sequences: np.ndarray, wanted: np.ndarray, out: np.ndarray
+        self,
+        given: np.ndarray,
+        positions: np.ndarray,
+        sequences: np.ndarray,
+        wanted: np.ndarray,
+        out: np.ndarray,
+        *,
+        embeddings: np.ndarray | None = None,
+        rotary: np.ndarray | None = None,
     ) -> None:
         """Run a step's rows in batches of llama.cpp's size, and wait for the device.
 
         `given` is token ids, or the previous stage's states as float32 [rows, width]. On the last stage `out` receives
         the logits of the `wanted` rows. On other stages all rows are wanted, and `out` receives their states. Raises
         MemoryError if the KV cache is full.
+
+        Rows of an image have `embeddings` [rows, input width], whose values only the first stage reads. With `mrope`,
+        `rotary` is each row's time, row and column, [3, rows], if these differ from its position.
         """
         # Only the first stage reads token ids, and only the last has outputs in llama.cpp's sense.
         tokens = given if self._a.first else np.zeros(len(given), np.int32)
@@ -144,13 +161,27 @@ class Context:
             self._rows.fill(ids, positions[span], sequences[span], outputs[span])
             if self._cut is not None and not self._a.first:
                 self._cut.write(given[span])
+            if self._cut is not None and self.mrope:
+                self._cut.write_positions(np.tile(positions[span], (3, 1)) if rotary is None else rotary[:, span])
+            batch = self._rows.batch if embeddings is None else self._rows.with_states(embeddings[span], tokens=False)
             count = int(wanted[span].sum())
-            self._decode(out[written : written + count])
+            self._decode(batch, out[written : written + count])
             written += count
             if self._reads_final_states:
                 self._read(nextn_functions(self._lib).get, self.head_states[span])
             elif width:
                 self._taps.read(self.head_states[span])
+
+    @contextmanager
+    def attending_both_ways(self, rows: int) -> Iterator[None]:
+        """Within the block, the `rows` of one `compute` all attend to each other. Raises RequestError."""
+        if rows > (most := self._few_rows if self.small_batches else ROWS):
+            raise RequestError(f"memory is short: an image's {rows} rows must be computed at once, and {most} fit")
+        self.call.llama_set_causal_attn(self._context, False)
+        try:
+            yield
+        finally:
+            self.call.llama_set_causal_attn(self._context, True)
 
     def give_final_states(self, final_states: bool) -> None:
         """On the last stage, switch `compute` between logits and all rows' hidden states after the final norm."""
@@ -192,8 +223,8 @@ class Context:
         """Create the contexts of the stage and its head, for batches of `max_rows`. Raises MemoryError."""
         a = self._a
         self._codec = StateCodec(self._lib, range(a.start, a.end), gpu)
-        if self._taps.width or a.size > 1 or not (a.first and a.last):
-            self._cut = GraphCut(self._lib, a, held.outline, max_rows, self._taps, sums=self.sums)
+        if self._taps.width or self.mrope or a.size > 1 or not (a.first and a.last):
+            self._cut = GraphCut(self._lib, a, held.outline, max_rows, self._taps, sums=self.sums, mrope=self.mrope)
         if held.has_head:
             assert self._model is not None
             params = self._params(a, held, max_rows)
@@ -274,8 +305,8 @@ class Context:
         sizes = range(least, least + 4 * self.sequences + 1)
         return untouched_outputs(self._lib, host_buffer_type(self._lib, gpu), sizes)
 
-    def _decode(self, out: np.ndarray) -> None:
-        code = self.call.llama_decode(self._context, self._rows.batch)
+    def _decode(self, batch: LlamaBatch, out: np.ndarray) -> None:
+        code = self.call.llama_decode(self._context, batch)
         if self.sums is not None:
             self.sums.check()
         if code == _NO_SLOT:

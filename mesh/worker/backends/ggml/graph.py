@@ -23,6 +23,8 @@ TOKENS: Final = "inp_tokens"
 _LAYER_RESULTS: Final = (b"nemotron_h_block_out-%d", b"l_out-%d", b"l_last-%d", b"ffn_residual-%d")
 #: Some rename it as the next layer begins.
 _LAYER_INPUT: Final = b"attn_norm_in-%d"
+#: The names of the input that holds an image's rows. It stands for the embedding, which only the first stage has.
+_EMBEDDINGS: Final = (b"inp_embd", b"embd")
 _SOURCE_WORDS: Final = GgmlTensor.sources.offset // 8 + np.arange(abi.MAX_SOURCES)
 _HOOK_NAME: Final = ctypes.create_string_buffer(b"graph hook")
 #: One type for all lengths, because ctypes makes and keeps a class for each.
@@ -89,12 +91,27 @@ class ComputeGraph:
         earlier = sorted(set(read[(read >= self._base) & (read <= cut)].tolist()))
         return [tensor for tensor in earlier if self._needs_weights(tensor)]
 
-    def feed(self, tensor: int, buffer: int, data: int) -> None:
-        """Replace the operation that computes `tensor` with a copy from the address `data` in a ggml buffer."""
-        source = GgmlTensor.from_address(self._lib.call.ggml_dup_tensor(self._arena, tensor))
-        source.buffer, source.data, source.flags = buffer, data, abi.FLAG_INPUT
-        self._fed.append(ctypes.addressof(source))
-        self._redefine(tensor, "DUP", self._fed[-1:])
+    def feed(self, tensor: int, buffer: int, data: int) -> int:
+        """Replace `tensor` with a copy from the address `data` in a ggml buffer. Returns the node that copies."""
+        if GgmlTensor.from_address(tensor).flags & abi.FLAG_INPUT:  # llama.cpp fills it, so it has to stay a leaf
+            words = (self.nodes[:, None] - self._base) // 8 + np.append(_SOURCE_WORDS, GgmlTensor.view_of.offset // 8)
+            references, tensor = (
+                words[self._words[words] == tensor],
+                self._lib.call.ggml_dup_tensor(self._arena, tensor),
+            )
+            self._words[references] = tensor
+        self._redefine(tensor, "DUP", [self._input_like(tensor, buffer, data)])
+        return tensor
+
+    def feed_positions(self, count: int, buffer: int, data: int) -> None:
+        """Make every rotary embedding that reads `count` positions read those at `data` in a ggml buffer instead."""
+        operations = self._words.view(np.int32)[(self.nodes - self._base + GgmlTensor.operation.offset) // 4]
+        rotating = operations == self._lib.operation("ROPE")
+        for given in dict.fromkeys(self.sources[rotating, 1].tolist()):
+            if GgmlTensor.from_address(given).lengths[0] == count:
+                readers = self.nodes[rotating & (self.sources[:, 1] == given)]
+                self._words[(readers - self._base) // 8 + _SOURCE_WORDS[1]] = self._input_like(given, buffer, data)
+        self.sources = self._sources(self.nodes)
 
     def reduce_to_view(self, tensor: int) -> None:
         """Make a view, or an operation in place, a mere view of the tensor whose memory it shares."""
@@ -143,14 +160,25 @@ class ComputeGraph:
         read = needed[self._index(made)]
         # llama.cpp fills in every input that it made, and ggml finds room for them only by the nodes that read them.
         flags = self._words.view(np.int32)[(made - self._base + GgmlTensor.flags.offset) // 4]
-        unread = made[~read & (flags & abi.FLAG_INPUT != 0)].tolist()
+        is_input = flags & abi.FLAG_INPUT != 0
+        unread = made[~read & is_input].tolist()
+        # ggml reuses the layout of a graph of tokens for one of an image's rows, which does read this input.
+        for tensor in map(GgmlTensor.from_address, unread):
+            tensor.flags |= abi.FLAG_OUTPUT * (tensor.name in _EMBEDDINGS)
         readers = [self._reader(unread[at : at + abi.MAX_SOURCES]) for at in range(0, len(unread), abi.MAX_SOURCES)]
         nodes = np.concatenate([np.array(readers, np.int64), leading, self.nodes[needed[self._index(self.nodes)]]])
-        # The order of the leaves must not depend on addresses: ggml's allocator compares graphs place by place.
-        leaves = [*made[read].tolist(), *unread, *dict.fromkeys(stored)]
+        # The order of the leaves must depend neither on addresses nor on which inputs are read: ggml's allocator
+        # compares graphs place by place.
+        leaves = [*made[read | is_input].tolist(), *dict.fromkeys(stored)]
         self._graph.num_leaves = len(leaves)
         array_at(self._graph.leaves, len(leaves))[:] = leaves
         self._set_nodes(nodes)
+
+    def _input_like(self, tensor: int, buffer: int, data: int) -> int:
+        source = GgmlTensor.from_address(self._lib.call.ggml_dup_tensor(self._arena, tensor))
+        source.buffer, source.data, source.flags = buffer, data, abi.FLAG_INPUT
+        self._fed.append(ctypes.addressof(source))
+        return self._fed[-1]
 
     def _set_nodes(self, nodes: np.ndarray) -> None:
         self.nodes, self.sources, self._graph.num_nodes = nodes, self._sources(nodes), len(nodes)
@@ -173,7 +201,10 @@ class ComputeGraph:
     def _needs_weights(self, tensor: int) -> bool:
         pending, seen = [tensor], {tensor}
         for each in pending:
-            for source in GgmlTensor.from_address(each).sources:
+            found = GgmlTensor.from_address(each)
+            if found.flags & abi.FLAG_INPUT and found.name in _EMBEDDINGS:
+                return True
+            for source in found.sources:
                 if source and not self._base <= source < self._end:
                     return True
                 if source and source not in seen:

@@ -18,6 +18,7 @@ from mesh.errors import WorkerError
 from mesh.protocol.assignment import Assignment
 from mesh.worker.backends.ggml.abi import FLAG_OUTPUT, GgmlTensor
 from mesh.worker.backends.ggml.all_reduce import GraphSums
+from mesh.worker.backends.ggml.batch import AXES
 from mesh.worker.backends.ggml.files.slices import layer_of
 from mesh.worker.backends.ggml.graph import ComputeGraph, GraphHook, storage_of
 from mesh.worker.backends.ggml.library import Library, advice
@@ -67,7 +68,9 @@ class GraphCut:
         taps: GraphTaps,
         *,
         sums: GraphSums | None,
+        mrope: bool = False,
     ) -> None:
+        """With `mrope` the rotary embedding reads the positions of `write_positions`, and not those of the batch."""
         self._lib, self._a, self._taps, self._sums = lib, a, taps, sums
         self._incoming, self._outgoing = outline.cuts.get(a.start, ()), outline.cuts.get(a.end, ())
         self._hook = GraphHook(lib, self._edit)
@@ -76,7 +79,8 @@ class GraphCut:
         # Of the graph that was built last, which is the one that llama.cpp computes.
         self._results: list[int] = []
         self._rows = 0
-        sizes = [-(-4 * max_rows * state.width // _ALIGNMENT) * _ALIGNMENT for state in self._incoming]
+        widths = [*(state.width for state in self._incoming), *[AXES] * mrope]
+        sizes = [-(-4 * max_rows * width // _ALIGNMENT) * _ALIGNMENT for width in widths]
         self._buffer = lib.call.ggml_backend_buft_alloc_buffer(lib.call.ggml_backend_cpu_buffer_type(), sum(sizes) + 1)
         if not self._buffer:
             raise MemoryError(f"{sum(sizes)} bytes for hidden states: {lib.last_errors()}")
@@ -85,6 +89,7 @@ class GraphCut:
             np.frombuffer(memoryview((ctypes.c_char * size).from_address(base + sum(sizes[:index]))), np.float32)
             for index, size in enumerate(sizes)
         ]
+        self._positions = self._inputs.pop().view(np.int32) if mrope else None
 
     @contextmanager
     def creating(self, params: Any, gpu: int | None) -> Iterator[None]:
@@ -116,6 +121,15 @@ class GraphCut:
             memory[: own.size].reshape(state.outer, len(rows), state.inner)[:] = own.swapaxes(0, 1)
             first += state.width
 
+    def write_positions(self, positions: np.ndarray) -> None:
+        """Set the next batch's time, row and column, [3, rows].
+
+        llama.cpp's cache thus keeps one position for each row, by which a sequence is forked, cut back and saved.
+        """
+        assert self._positions is not None
+        axes = self._positions[: AXES * positions.shape[1]].reshape(AXES, -1)
+        axes[:-1], axes[-1] = positions, 0
+
     def check(self, rows: int) -> None:
         """Raise WorkerError unless the last batch, of `rows` rows, ran as one graph."""
         self._hook.check()
@@ -136,7 +150,7 @@ class GraphCut:
     def close(self) -> None:
         """Free the hook and the memory for incoming states."""
         self._hook.close()
-        self._inputs = []
+        self._inputs, self._positions = [], None
         self._lib.call.ggml_backend_buffer_free(self._buffer)
 
     def _is_needed(self, tensor: GgmlTensor) -> bool:
@@ -153,15 +167,19 @@ class GraphCut:
         if self._context is None:
             return
         self._taps.mark(graph)
-        fed, self._results = _storage(incoming), _storage(outgoing)
+        fed, results = _storage(incoming), _storage(outgoing)
         views = [tensor for tensor in incoming if tensor not in fed]
-        for tensor, memory in zip(fed, self._inputs, strict=True):
-            graph.feed(tensor, self._buffer, memory.ctypes.data)
+        copies = {
+            each: graph.feed(each, self._buffer, rows.ctypes.data) for each, rows in zip(fed, self._inputs, strict=True)
+        }
         for tensor in views:
             graph.reduce_to_view(tensor)
+        self._results = [copies.get(tensor, tensor) for tensor in results]
         for tensor in self._results:
             GgmlTensor.from_address(tensor).flags |= FLAG_OUTPUT  # so that no later node overwrites it
-        graph.keep([*fed, *views], after, until)
+        if self._positions is not None:
+            graph.feed_positions(AXES * self._rows, self._buffer, self._positions.ctypes.data)
+        graph.keep([*copies.values(), *views], after, until)
         if self._sums is not None:
             self._sums.insert(graph)
 

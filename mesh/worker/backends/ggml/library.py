@@ -86,6 +86,8 @@ class Library:
     def __init__(self, path: Path) -> None:
         """Raises WorkerError, in one line, for a file that is no usable libllama."""
         self.path = path
+        #: The callback that receives what llama.cpp logs.
+        self.log = _LOG.callback
         self._operations: dict[str, int] = {}
         is_wheel = path == _wheel() and _wheel_version().partition("+")[0] == wheels.VERSION
         self.pinned = is_wheel or path.is_relative_to(installed_folder())
@@ -163,6 +165,16 @@ def library() -> Library:
     return Library(_locate())
 
 
+@functools.cache
+def image_library() -> Library:
+    """Return a libllama with mtmd, its part for images: this machine's, or else the wheel's. Raises WorkerError."""
+    if hasattr(library().call, "mtmd_init_from_file"):
+        return library()
+    if (wheel := _wheel()) is None or _lacking_flags():
+        raise WorkerError(f"{library().path} has no mtmd, which reads images; {advice()}")
+    return Library(wheel)
+
+
 def identity() -> str:
     """Return a fingerprint of this machine's libllama without loading it; "none" if none is installed."""
     try:
@@ -221,9 +233,7 @@ def _locate() -> Path:
         return found
     if found := library_in(installed_folder()):
         return found
-    wheel = _wheel()
-    flags = processor_flags() if platform.machine() == "x86_64" else None
-    lacking = [flag for flag in _WHEEL_FLAGS if flags is not None and flag not in flags]
+    wheel, lacking = _wheel(), _lacking_flags()
     found = wheel if wheel is not None and not lacking else library_in(Path(sys.prefix))
     if found is not None:
         return found
@@ -233,6 +243,11 @@ def _locate() -> Path:
         f"this processor has no {', '.join(lacking)}, which xllamacpp's llama.cpp was built for; "
         f"run `mesh kernels native`, or name a build for it in {VARIABLE}"
     )
+
+
+def _lacking_flags() -> list[str]:
+    flags = processor_flags() if platform.machine() == "x86_64" else None
+    return [flag for flag in _WHEEL_FLAGS if flags is not None and flag not in flags]
 
 
 def _wheel() -> Path | None:

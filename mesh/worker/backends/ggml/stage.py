@@ -5,8 +5,8 @@ See `mesh.worker.backends.contract.Backend`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
-from contextlib import closing
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import closing, contextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -14,7 +14,7 @@ from typing import Any, Final
 import numpy as np
 from gguf import GGML_QUANT_SIZES, GGMLQuantizationType
 
-from mesh.errors import MeshError, ModelError, WorkerError
+from mesh.errors import MeshError, ModelError, RequestError, WorkerError
 from mesh.models.gguf_header import Header
 from mesh.models.gguf_parts import gguf_of, parts_and_head
 from mesh.models.head_files import tapping_head_file
@@ -28,12 +28,15 @@ from mesh.worker.backends.ggml.files.checkpoint import Checkpoint
 from mesh.worker.backends.ggml.files.draft_head import head_slice, with_embedding, with_head
 from mesh.worker.backends.ggml.files.shards import shard_of
 from mesh.worker.backends.ggml.files.slices import EMBEDDING, GGUFModel, GgufSlice, Model, cut
+from mesh.worker.backends.ggml.image_features import ImageFeatures
 from mesh.worker.backends.ggml.library import Buffers, Library, library
+from mesh.worker.backends.ggml.passes import TileRows, passes
 from mesh.worker.backends.ggml.recurrent_cache import RecurrentCache
 from mesh.worker.backends.ggml.support import CACHE_FORMATS, cache_refusal, is_plain
 from mesh.worker.backends.ggml.survey import survey
 from mesh.worker.backends.ggml.taps import CarriedTaps
 from mesh.worker.backends.ggml.weights import check_device, gpu_bytes, place
+from mesh.worker.backends.mrope import mrope_positions
 from mesh.worker.backends.whole_stage import BatchRows, WholeStage, damaged_rows
 from mesh.worker.blame import describe
 from mesh.worker.log import tell
@@ -71,6 +74,14 @@ class GgmlStage(WholeStage):
         for (name, _), size in self.buffer_uses.items():
             self.buffers[name] = self.buffers.get(name, 0) + size
         self.weight_bytes, self.kv_bytes = held.weight_bytes + context.head_bytes, _cache_bytes(a, held)
+        self._features: ImageFeatures | None = None
+        if a.images and a.first:
+            try:
+                self._features = ImageFeatures(a, self._count_layer)
+            except BaseException:
+                context.close()
+                raise
+            self.weight_bytes += self._features.weight_bytes
 
     @classmethod
     def load(cls, a: Assignment, progress: Callable[[int, int], None] = lambda done, total: None) -> GgmlStage:
@@ -113,6 +124,8 @@ class GgmlStage(WholeStage):
         self._context.give_final_states(rows.pooled)
         states, taps = self._taps.split(states, len(rows.owners))
         given = self._given(tokens, states, len(rows.owners))
+        if self._features is not None:
+            self._features.prepare(parts)
         return self._with_taps(self._run(parts, rows, given), parts, rows, taps)
 
     def _run(self, parts: Sequence[BatchSlice], rows: BatchRows, given: np.ndarray) -> BatchOutput:
@@ -163,26 +176,63 @@ class GgmlStage(WholeStage):
     def drop(self, seq_id: int) -> None:
         """Free a sequence's KV cache."""
         self._cache.drop(seq_id)
+        if self._features is not None:
+            self._features.drop(seq_id)
         if self.head is not None:
             self.head.drop(seq_id)
 
     def drop_all(self) -> None:
         """Free the KV caches of all sequences."""
         self._cache.drop_all()
+        if self._features is not None:
+            self._features.drop()
         if self.head is not None:
             self.head.drop_all()
 
     def close(self) -> None:
         """Free weights and caches. Nothing can be computed afterwards."""
         self._context.close()
+        if self._features is not None:
+            self._features.projector.close()
+
+    def _count_layer(self) -> None:
+        self.layers_computed += 1
 
     def _compute(self, parts: Sequence[BatchSlice], rows: BatchRows, given: np.ndarray) -> np.ndarray:
         """Run the batch and return float32 [wanted rows, hidden or vocabulary]."""
         sequences = np.array([self._cache.enter(part) for part in parts])[rows.owners]
         positions = rows.within + np.array([part.position for part in parts])[rows.owners]
         out = self._empty(rows)
-        self._context.compute(given, positions, sequences, rows.wanted, out)
+        if not any(part.images for part in parts):
+            self._context.compute(given, positions, sequences, rows.wanted, out)
+            return out
+        context, places, states_for_head = self._context, rows.wanted.cumsum() - 1, []
+        rotary = _rotary(parts) if context.mrope else np.empty((0, len(positions)))
+        found = passes(parts)
+        for own, tile in found:
+            wanted = rows.wanted[own]
+            result = np.empty((int(wanted.sum()), out.shape[1]), np.float32)
+            with self._entering(tile) as embeddings:
+                inputs = given[own], positions[own], sequences[own], wanted
+                context.compute(*inputs, result, embeddings=embeddings, rotary=rotary[:, own])
+            out[places[own][wanted]] = result
+            states_for_head.append(context.head_states)
+        context.head_states = np.concatenate(states_for_head)[np.argsort(np.concatenate([own for own, _ in found]))]
         return out
+
+    @contextmanager
+    def _entering(self, tile: TileRows | None) -> Iterator[np.ndarray | None]:
+        """Set the attention for the rows of a pass, and yield their embeddings; None for tokens."""
+        if tile is None:
+            yield None
+            return
+        count = tile.stop - tile.first
+        if tile.image.bidirectional and not tile.is_whole:
+            raise RequestError(f"a step has only a part of the image at position {tile.image.start}")
+        with self._context.attending_both_ways(count) if tile.image.bidirectional else nullcontext():
+            yield (
+                self._features.of(tile) if self._features else np.zeros((count, self._context.input_width), np.float32)
+            )
 
     def _empty(self, rows: BatchRows) -> np.ndarray:
         is_score = rows.pooled and self._context.ranks
@@ -231,6 +281,10 @@ class GgmlStage(WholeStage):
         for part in parts:
             self._cache.rewind(part)
         self._context.zero_free_cells()
+
+
+def _rotary(parts: Sequence[BatchSlice]) -> np.ndarray:
+    return np.hstack([mrope_positions(part.images, part.position, part.num_tokens) for part in parts])
 
 
 def _opened(a: Assignment) -> tuple[Model, Header | None]:

@@ -1,8 +1,5 @@
-"""Runs llama.cpp's tokenizer: `python -m mesh.worker.backends.ggml.vocabulary FILE` answers msgpack on standard input.
+"""Runs llama.cpp's tokenizer: `python -m mesh.worker.backends.ggml.vocabulary FILE` answers for `LlamaVocabulary`.
 
-    [METHOD OF LlamaVocabulary, ARGUMENT, ...]  ->  {"ok": RESULT}
-
-If the GGUF file cannot be loaded, the only answer is {"error": LINE}. The process ends with its input.
 `mesh.models.text.library_tokenizer` is the other end.
 """
 
@@ -14,16 +11,10 @@ import sys
 from ctypes import c_bool, c_char_p, c_int32, c_void_p
 from typing import Any, Final
 
-import msgpack
-
-from mesh.errors import MeshError, ModelError
-from mesh.processes.limits import limit_memory, limit_time
+from mesh.errors import ModelError
+from mesh.worker.backends.ggml.answering import answer_with
 from mesh.worker.backends.ggml.library import library
 
-#: The limits of one request. They also end a process whose parent has died meanwhile.
-MEMORY_BYTES: Final = 2 << 30
-TIME_S: Final = 120.0
-_READ_BYTES: Final = 1 << 20
 #: Functions that only this module calls, as in `mesh.worker.backends.ggml.abi`.
 _FUNCTIONS: Final[dict[str, tuple[Any, tuple[Any, ...]]]] = {
     "llama_model_get_vocab": (c_void_p, (c_void_p,)),
@@ -91,32 +82,5 @@ class LlamaVocabulary:
         return piece.raw[:count]
 
 
-def main() -> int:
-    """Load the file that the command line names, and answer requests until standard input closes."""
-    out = os.fdopen(os.dup(1), "wb")
-    os.dup2(2, 1)  # output of the library must not mix with answers
-
-    def answer(**message: object) -> None:
-        out.write(msgpack.packb(message))
-        out.flush()
-        limit_time(0.0)
-
-    limit_time(TIME_S)
-    try:
-        library()
-        limit_memory(MEMORY_BYTES)
-        vocabulary = LlamaVocabulary(sys.argv[1])
-    except MeshError as error:
-        answer(error=str(error))
-        return 1
-    requests = msgpack.Unpacker(max_buffer_size=0)
-    while data := os.read(0, _READ_BYTES):
-        requests.feed(data)
-        for method, *arguments in requests:
-            limit_time(TIME_S)
-            answer(ok=getattr(vocabulary, method)(*arguments))
-    return 0
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(answer_with(LlamaVocabulary))

@@ -24,9 +24,9 @@ from mesh.models.vision.settings import read_vision
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.images import PromptImage
 from mesh.worker.backends.contract import BatchSlice
+from mesh.worker.backends.mrope import mrope_positions
 from mesh.worker.backends.pytorch.accelerated.paged_attention import to_device
 from mesh.worker.backends.pytorch.vision.encoder import VisionEncoder
-from mesh.worker.backends.pytorch.vision.positions import mrope_positions
 from mesh.worker.loader.shard import TORCH_DTYPES
 
 #: The first position of each tile of an image, with its features [rows, hidden + DeepStack's columns].
