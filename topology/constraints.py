@@ -30,6 +30,7 @@
 | `mirror` | true or false | standbys also follow what their stages compute, so that they take over with next to nothing to do; with `standbys`. Default: a job with long texts gets mirrors on idle devices, and false turns that off; see `topology.recovery.idle_mirrors` |
 | `auto_mirror` | true or false | the field that `mirror` = false sets to false; default true |
 | `replicas` | integer >= 1, or "auto" | rings of the model, over which requests are split; "auto": as many as help the objective. Default: one, and with objective "throughput" several on a mesh so large that one ring cannot keep it busy |
+| `max_replicas` | integer >= 1 | the job gains rings up to this number while requests queue and devices are idle, and loses them with the load. Default: none, and 8 for a model that `mesh run` or a request has loaded |
 | `disk_cache` | true or false | the prefix cache has a tier on the sites' disks; default true |
 | `rebalance` | true or false | a running job moves when another place has become clearly better; default true |
 | `recovery_timeout` | number > 0 | seconds to wait for capacity when no plan is left after a loss, before the job fails; by default a served model waits until it is stopped |
@@ -122,6 +123,7 @@ class Constraints:
     images: bool | None = None
     auto_mirror: bool = True
     disk_cache: bool = True
+    max_replicas: int | None = None
 
     def __post_init__(self) -> None:
         """Validate all fields, so that instances built in code obey the same rules as parsed ones.
@@ -283,6 +285,7 @@ _CHECKS: Final[dict[str, Check]] = {
     "rebalance": checks.flag,
     "disk_cache": checks.flag,
     "replicas": checks.replicas,
+    "max_replicas": checks.count,
     "priority": checks.between(*PRIORITIES),
     "draft": checks.text,
     "backend": checks.one_or_some(BACKENDS),

@@ -172,6 +172,11 @@ class Replica:
     token_ms: float
     tokens_per_s: float
 
+    @classmethod
+    def of(cls, plan: Plan, share: float) -> Replica:
+        """The ring of a plan as a replica of another one."""
+        return cls(plan.stages, share, plan.predicted.token_ms, plan.predicted.saturated_tokens_per_s)
+
     @property
     def ring(self) -> tuple[str, ...]:
         """The sites of each stage's rank 0, in the order in which a token visits them."""

@@ -14,6 +14,9 @@ from typing import Final
 
 #: The smallest distance between two hashed prefixes, in tokens.
 MIN_STEP: Final = 32
+HASH_BYTES: Final = 8
+#: The most hashes that one message between an owner and a ring's site carries: those of the last twenty long prompts.
+MAX_SENT: Final = 2048
 #: For each power of two, how many of its last multiples are hashed.
 _PER_STEP: Final = 8
 
@@ -25,7 +28,7 @@ def prefix_hashes(tokens: Sequence[int]) -> list[tuple[int, bytes]]:
     while step <= len(tokens):
         lengths.update(range(step, len(tokens) + 1, step)[-_PER_STEP:])
         step *= 2
-    found, digest, done = [], hashlib.blake2b(digest_size=8), 0
+    found, digest, done = [], hashlib.blake2b(digest_size=HASH_BYTES), 0
     for length in sorted(lengths):
         digest.update(array("I", tokens[done:length]))
         found.append((length, digest.digest()))

@@ -35,6 +35,8 @@ FAULTY_S = 540.0
 #: Sizes of devices, and the memory to allow for each job. A job takes some 9 GiB, so it needs two or three devices. The
 #: rest covers the reserve and the loss of a site.
 MEMORY_GIB, JOB_GIB = (4, 5, 6, 8), 16.0
+#: A device that holds the whole model, in the seeds where replicas follow load.
+ROOMY_GIB = 12.0
 #: Answers have fewer tokens than this, unless a scenario says more.
 TOKENS = 50
 #: The share of users who are their site's account, and that of seeds in which only the hub can be dialled.
@@ -117,6 +119,8 @@ def of_seed(seed: int, sites: int = 8, faulty_s: float = FAULTY_S, kinds: Sequen
     if (join := draw_join(chance, f"s{sites}", faulty_s, kinds)) is not None:
         memory_gib[f"s{sites}"] = float(chance.choice(MEMORY_GIB))
         faults = tuple(sorted((*faults, join), key=lambda fault: fault.at_s))
+    if not constraints and chance_of(seed, "scaling").random() < 0.5:
+        constraints, memory_gib = {"max_replicas": 3}, dict.fromkeys(memory_gib, ROOMY_GIB)
     drawn = Scenario(seed, memory_gib, faults, users, faulty_s, poisons, trains, tasks, TOKENS, visitors, constraints)
     drawn = replace(drawn, accounts=[name for name in chance.sample(names, users) if chance.random() < ACCOUNTS])
     if sleeps_s := [fault.for_s for fault in faults if fault.kind == "sleep"]:

@@ -17,6 +17,7 @@ from mesh.daemon.owner.restart.stored import StoredJob
 from mesh.errors import ConfigError
 from mesh.gossip.membership.absent import KnownSite
 from mesh.helper.operations import HelperOperations
+from mesh.protocol.prefixes import prefix_hashes
 from mesh.wire.v1 import mesh_pb2
 from topology.model import ModelSpec
 from topology.snapshot import Decoding
@@ -120,7 +121,8 @@ class Planner:
                 await trio.lowlevel.checkpoint()
                 message = mesh_pb2.GenerateRequest.FromString(request["request"])
                 prompt = {"tokens": list(message.tokens.ids), "sampling": message.sampling}
-                return {"ok": {**prompt, "shown": [], "reasoning_end": "", "retag": False}}
+                hashes = prefix_hashes(message.tokens.ids)
+                return {"ok": {**prompt, "prefixes": hashes, "shown": [], "reasoning_end": "", "retag": False}}
             case "decode":
                 await trio.lowlevel.checkpoint()
                 return {"ok": ([""] * len(request["tokens"]), "", [b""] * len(request["raw"]))}

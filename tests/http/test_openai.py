@@ -25,6 +25,7 @@ from mesh.daemon.services.slots import SIZES, Slots
 from mesh.daemon.trust.guard import Guard
 from mesh.errors import (
     IdentityError,
+    JobCancelled,
     JobFailed,
     NotAllowed,
     PeerBusy,
@@ -522,6 +523,30 @@ async def test_an_unknown_model_may_be_started():
         assert (await http.post("/v1/chat/completions", json={**CHAT, "model": "new"})).status_code == 200
         assert jobs.asked[0].job == "4444"
         assert (await http.post("/v1/chat/completions", json={**CHAT, "model": "newer"})).status_code == 404
+
+
+async def test_a_request_that_meets_the_unloading_of_its_model_loads_it_again():
+    class Unloading(Jobs):
+        async def generate(self, request, caller, proof):
+            if request.job == "3333":
+                self.jobs = []
+                raise JobCancelled("job 3333 was cancelled")
+            async for event in super().generate(request, caller, proof):
+                yield event
+
+    class Startable:
+        async def names(self, caller):
+            return ["new"]
+
+        async def start(self, name, caller, credential):
+            jobs.jobs = [JobLocation("4444", (name,), "", "planning", True, True, True)]
+            return "4444"
+
+    jobs = Unloading()
+    jobs.jobs = [JobLocation("3333", ("new",), "", "ready", False, True, True, gives_way=True)]
+    async with client(jobs, startable=Startable()) as http:
+        assert (await http.post("/v1/chat/completions", json={**CHAT, "model": "new"})).status_code == 200
+    assert [each.job for each in jobs.asked] == ["4444"]
 
 
 async def test_a_model_need_not_be_named_where_there_is_one():

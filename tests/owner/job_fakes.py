@@ -299,6 +299,9 @@ class World:
             slowdown=self.slowdowns.get(site, 1.0),
         )
 
+    def idle_jobs(self):
+        return frozenset()
+
     def running(self):
         return self.held
 

@@ -25,6 +25,10 @@ class Ready:
         self.job, self.live = job, live
 
     @property
+    def load(self):
+        return len(self.live)
+
+    @property
     def ready(self):
         return self.job.state == "ready"
 
@@ -34,7 +38,7 @@ def ready(*live):
 
 
 class Ring:
-    def __init__(self, job, ring_plan, taken):
+    def __init__(self, job, ring_plan, taken, admit):
         self.job, self.plan = job, ring_plan
         self.serving = Ready(job)
         self.run = object()

@@ -41,6 +41,8 @@ from mesh.daemon.network.measuring import LinkMeasurer
 from mesh.daemon.network.nat.paths import Switching
 from mesh.daemon.network.relaying import RelayManager
 from mesh.daemon.network.view import MeshView
+from mesh.daemon.owner.direct.delegation import Delegator
+from mesh.daemon.owner.direct.rings import DirectRings
 from mesh.daemon.owner.helpers import HelperCall, Helpers
 from mesh.daemon.owner.registry import Registry, Serves
 from mesh.daemon.owner.restart.keeper import JobKeeper
@@ -202,6 +204,19 @@ class ControlPlane:
             token_hex=s.token_hex,
             is_open=lambda: s.cluster is not None and s.cluster.identity.policy.is_open,
         )
+        self.delegator = Delegator(
+            self.registry, self.view, lambda other, request: self.view.remote(other).delegate(request)
+        )
+        self.direct = DirectRings(
+            site,
+            self.service,
+            self.view,
+            self.helpers,
+            s.nursery,
+            adopt=s.adopt,
+            is_open=self.registry.is_open,
+            token_hex=s.token_hex,
+        )
         self.peer = Peer(
             config=config,
             gossip=gossip,
@@ -219,6 +234,7 @@ class ControlPlane:
             self.peer.elsewhere,
             reaching.passing_on,
             has_identity=s.cluster is not None,
+            direct=self.direct,
             cache_salt=s.prefixes.salt if s.prefixes else lambda user: b"",
         )
         #: Resolves the names of models; None in a simulation, which has no files.
@@ -309,6 +325,7 @@ class ControlPlane:
             guard=s.guard,
             weights=weights,
             owner=self.owner,
+            direct=self.direct,
             dial_back=None if s.switch is None else s.switch.dial_back,
         )
         return [
@@ -347,6 +364,7 @@ class ControlPlane:
         gossip = self._around.gossip
         nursery.start_soon(self.service.run)
         nursery.start_soon(self.owner.run)
+        nursery.start_soon(self.delegator.run)
         if self.directory is not None:
             nursery.start_soon(self.directory.run)
         if self._around.prefixes is not None:
@@ -371,6 +389,7 @@ class ControlPlane:
         self.on_jobs()  # first, so that other sites learn why a job has failed before they miss it
         self.peer.publish_jobs()
         self.keeper.note_change()
+        self.delegator.notify()
         self.any_job.refresh_owners()
 
     async def _pause(self, paused: bool) -> None:

@@ -150,13 +150,14 @@ class Peer:
 
     def publish_load(self) -> None:
         """Publish the memory available to a new job, how much of that is lent to running jobs as spare memory, and
-        which devices are slower than calibrated.
+        which devices are busy, or slower than calibrated.
         """
         spare = self._service.spare.by_device()
         load: dict[str, Any] = {
             "free": {name: size + spare.get(name, 0) for name, size in self._service.free_bytes().items()},
             "lent": self._service.spare.lent_bytes(),
             "slowdown": self._service.slowdowns(),
+            "busy": sorted(self._service.busy_devices()),
         }
         load |= {} if self.staying and not self._is_drained else {"drained": True}
         try:
@@ -406,6 +407,8 @@ def _entry(job: OwnedJob) -> dict[str, Any]:
         "user": job.rights.submitter,
         **({"for": job.rights.published} if job.rights.granted else {}),
         "held": job.held_bytes,
+        **({"scaled": {name: plan.needed_bytes for name, plan in job.scaled.items()}} if job.scaled else {}),
+        **({"idle": job.idle} if job.idle else {}),
         **({"successors": job.successors} if job.successors else {}),
         **proof,
         **({"names": job.names} if job.names else {}),

@@ -13,6 +13,10 @@ from topology.snapshot import Decoding
 
 #: A site counts as computing for this long after its workers' last step.
 BUSY_S = 3.0
+#: The weight of the last second in a device's utilisation.
+SMOOTHING = 0.2
+#: A device is busy above the first utilisation, until that falls below the second. Each change is gossiped.
+BUSY_SHARE, IDLE_SHARE = 0.85, 0.7
 
 
 class Activity:
@@ -22,7 +26,11 @@ class Activity:
         self._slowdown = Slowdown(decoding)
         self._steps: dict[tuple[str, str], int] = {}
         self._decoded: dict[tuple[str, str], DecodeTotals] = {}
-        self._stepped_s = -math.inf
+        #: When each device last computed a step.
+        self._stepped_s: dict[str, float] = {}
+        #: The moving share of the last seconds in which each device has computed, and the devices where that is high.
+        self._utilisation: dict[str, float] = {}
+        self.busy: frozenset[str] = frozenset()
         #: Measured over calibrated decode time, for each device where the ratio is worth publishing.
         self.slowdowns: dict[str, float] = {}
 
@@ -32,14 +40,14 @@ class Activity:
 
     def is_stepping(self, now: float) -> bool:
         """Whether any worker has computed a step within the last `BUSY_S` seconds."""
-        return now - self._stepped_s < BUSY_S
+        return now - max(self._stepped_s.values(), default=-math.inf) < BUSY_S
 
     def note(self, job: HostedJob, slot: str, steps: int, decoded: DecodeTotals | None, now: float) -> None:
         """Record a worker's report of its total step count and decode times."""
         worker = (job.name, slot)
         if steps != self._steps.get(worker, 0):
             self._steps[worker] = steps
-            self._stepped_s = now
+            self._stepped_s[device_of(slot)] = now
         shard = job.shards.get(slot)
         if decoded is None or shard is None:
             return
@@ -55,8 +63,15 @@ class Activity:
         self._decoded.pop((job, slot), None)
 
     def update(self, now: float) -> bool:
-        """Recompute `slowdowns`, each device's ratio of measured to calibrated decode time. Returns whether they
-        changed.
-        """
-        before, self.slowdowns = self.slowdowns, self._slowdown.publish(now)
-        return self.slowdowns != before
+        """Recompute `slowdowns` and `busy`. Call it each second. Returns whether they changed."""
+        before = self.slowdowns, self.busy
+        self.slowdowns = self._slowdown.publish(now)
+        for device, at in self._stepped_s.items():
+            share = self._utilisation.get(device, 0.0)
+            self._utilisation[device] = share + SMOOTHING * ((now - at <= 1.0) - share)
+        self.busy = frozenset(
+            device
+            for device, share in self._utilisation.items()
+            if share > (IDLE_SHARE if device in self.busy else BUSY_SHARE)
+        )
+        return (self.slowdowns, self.busy) != before

@@ -35,6 +35,8 @@ class HostedJob:
     #: The latest epoch, which names the current owner.
     epoch: Epoch = (0, "")
     listeners: set[trio.MemorySendChannel[peer_pb2.WorkerEvent]] = field(default_factory=set)
+    #: Further readers of the workers' events, within the present epoch. They do not keep the workers alive.
+    observers: set[trio.MemorySendChannel[peer_pb2.WorkerEvent]] = field(default_factory=set)
     orphaned_at: float | None = None
     reserved_bytes: dict[str, int] = field(default_factory=dict)
     #: The part of each worker's `reserved_bytes` that may be reclaimed.
@@ -47,6 +49,23 @@ class HostedJob:
     #: The latest epoch in which the owner subscribed to the job's events.
     subscribed_epoch: Epoch = (0, "")
     _subscribed: trio.Event = field(default_factory=trio.Event)
+
+    def enter(self, epoch: Epoch) -> None:
+        """Obey this epoch from now on."""
+        if epoch != self.epoch:
+            self.end_observers()
+        self.epoch = epoch
+
+    def emit(self, event: peer_pb2.WorkerEvent) -> None:
+        """Send a worker's event to the listeners, and to the observers that still read."""
+        self.observers = {each for each in self.observers if each.statistics().open_receive_channels}
+        for reader in (*self.listeners, *self.observers):
+            reader.send_nowait(event)
+
+    def end_observers(self) -> None:
+        """End the events of all observers."""
+        while self.observers:
+            self.observers.pop().close()
 
     def subscribe(self, listener: trio.MemorySendChannel[peer_pb2.WorkerEvent]) -> None:
         """Register the owner's event listener for the current epoch."""
@@ -121,7 +140,7 @@ class HostedJobs:
             return None
         if found.epoch[1] != former:
             raise RequestError(f"job {job} of {former} is {found.epoch[1]}'s now")
-        found.epoch = (found.epoch[0], owner)
+        found.enter((found.epoch[0], owner))
         self._inherited[f"{owner}/{job}"] = found
         return found
 
@@ -143,7 +162,7 @@ class HostedJobs:
             raise WorkerError(
                 f"job {request.job}: epoch {epoch[0]} of {epoch[1]} is over, {self._site} obeys {job.epoch[0]}"
             )
-        job.epoch = epoch
+        job.enter(epoch)
         return job
 
     def held_bytes(self, device: str) -> int:

@@ -23,6 +23,7 @@ from mesh.models.head_files import MAX_LAYERS, MAX_TAPS
 from mesh.models.vision.families import MAX_TILES
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.limits import MAX_DELAY_S, MAX_IMAGE_BYTES, MAX_IMAGES, MAX_PROGRAM_BYTES, MAX_TOKENS
+from mesh.protocol.prefixes import HASH_BYTES, MAX_SENT
 from mesh.sampling import MAX_SAMPLING_BYTES
 from topology.constraints import PRIORITIES
 
@@ -62,6 +63,8 @@ FIELDS: Mapping[str, FieldBounds] = MappingProxyType(
         "via": FieldBounds(0, 63),
         "appointment": FieldBounds(1, MAX_APPOINTMENT_BYTES),
         "only_silent": FieldBounds(0, 1),
+        "only_idle": FieldBounds(0, 1),
+        "here": FieldBounds(0, 1),
         "wants_weights": FieldBounds(0, 1),
         "preparing": FieldBounds(0, 1),
         "workload": FieldBounds(0, 16),
@@ -87,6 +90,8 @@ FIELDS: Mapping[str, FieldBounds] = MappingProxyType(
         "blocks": FieldBounds(0, 2 << 20),  # a bit for each MiB of a model
         "image_file": FieldBounds(1, MAX_IMAGE_BYTES),
         "digest": FieldBounds(16, 16),
+        "prefix": FieldBounds(HASH_BYTES, HASH_BYTES),
+        "record": FieldBounds(0, 8 << 20),
         "program": FieldBounds(0, MAX_PROGRAM_BYTES),
         # numbers
         "counter": FieldBounds(0, MAX_COUNTER),
@@ -121,6 +126,7 @@ FIELDS: Mapping[str, FieldBounds] = MappingProxyType(
         "epoch": FieldBounds(0, 0),
         "images": FieldBounds(0, 0, max_items=MAX_IMAGES),
         "training": FieldBounds(0, 0),
+        "prefixes": FieldBounds(0, 0, max_items=MAX_SENT),
         "neighbours": FieldBounds(0, 0, max_items=1024),
         "resumed": FieldBounds(0, 0, max_items=1024),
         "requests": FieldBounds(0, 0, max_items=1024),

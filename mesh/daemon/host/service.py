@@ -184,6 +184,10 @@ class PeerService:
         """Each device's ratio of measured to calibrated decode time, for the devices that are slow enough to report."""
         return dict(self._activity.slowdowns)
 
+    def busy_devices(self) -> frozenset[str]:
+        """The devices that have computed for most of the last seconds."""
+        return self._activity.busy
+
     @property
     def busy(self) -> bool:
         """Whether any local worker is loading weights, or has computed a step in the last few seconds."""
@@ -524,6 +528,20 @@ class PeerService:
             if not job.listeners:
                 job.orphaned_at = trio.current_time()
 
+    def observe(self, request: OfJob) -> trio.MemoryReceiveChannel[peer_pb2.WorkerEvent]:
+        """The events of a job's workers until its epoch or a worker ends. Raises WorkerError if it has none here."""
+        job = self._jobs.find(request)
+        if job is None or not job.shards or job.epoch != (request.epoch.counter, request.epoch.owner):
+            raise WorkerError(f"{self.site} has no worker in that epoch of job {request.job}")
+        send, receive = trio.open_memory_channel[peer_pb2.WorkerEvent](math.inf)
+        job.observers.add(send)
+        return receive
+
+    def report(self, request: OfJob, load: peer_pb2.DirectEvent) -> None:
+        """Send a job's owner the load that this site has put on its ring."""
+        if (job := self._jobs.find(request)) is not None:
+            job.emit(peer_pb2.WorkerEvent(epoch=request.epoch, direct=load))
+
     async def run(self) -> None:
         """Forward the workers' events, and end workers without a subscriber. Runs until cancelled."""
         async with trio.open_nursery() as nursery:
@@ -544,8 +562,7 @@ class PeerService:
                     job.reserved_bytes.pop(message.device, None)
                     self._joiners.ended(job.name, message.device)
                     self._loads_changed()
-                for listener in list(job.listeners):
-                    listener.send_nowait(message)
+                job.emit(message)
 
     async def _end_orphans(self) -> None:
         while True:
@@ -575,6 +592,7 @@ class PeerService:
 
     async def _end_worker(self, job: HostedJob, device: str) -> None:
         begun = job.begun[device]
+        job.end_observers()
         try:
             await self._pool.release(job.name, device)
         finally:

@@ -24,7 +24,7 @@ from mesh.daemon.http.slow_answers import SlowAnswer
 from mesh.daemon.http.tool_calls import ToolCalls
 from mesh.daemon.services.any_job import JobLocation
 from mesh.daemon.trust.guard import Caller
-from mesh.errors import JobNotFound, MeshError, NotAllowed, PlanError, RequestError
+from mesh.errors import JobCancelled, JobNotFound, MeshError, NotAllowed, PlanError, RequestError
 from mesh.models.text.reasoning import ReasoningParser
 from mesh.names.forms import LATEST, meant, repository_of
 from mesh.protocol.pooling import in_order
@@ -38,6 +38,8 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 #: How many ignored fields are logged, and how many characters of each.
 _MAX_LOGGED, _SHOWN = 256, 40
+#: Within this time gossip stops listing a job that has ended.
+UNLISTED_S = 5.0
 #: The name of the prompt field for each kind of body in which it is not "prompt".
 _PROMPTS = {
     **dict.fromkeys(("response", "embeddings", "ollama-embed"), "input"),
@@ -323,7 +325,7 @@ class ApiHandlers:
             raise PlanError(f"{routed.model} waits for {routed.job.lacking}")
 
         async def serve(index: int, request: mesh_pb2.GenerateRequest) -> None:
-            events = self._jobs.generate(request, call.caller, call.credential)
+            events = self._loading_again(routed, request, call)
             if self._tracer is not None and not request.HasField("inputs"):
                 operation, headers = "chat" if request.HasField("chat") else "text_completion", call.request.headers
                 events = traced(events, self._tracer, operation=operation, model=routed.model, headers=headers)
@@ -333,6 +335,28 @@ class ApiHandlers:
 
         with _naming_prompt(routed.kind):
             await run_all((partial(serve, *each) for each in enumerate(routed.requests)), len(routed.requests))
+
+    async def _loading_again(
+        self, routed: RoutedRequest, request: mesh_pb2.GenerateRequest, call: AuthenticatedRequest
+    ) -> Events:
+        """Yield a request's events. If its model was unloaded for being idle just as it arrived, load that again."""
+        has_begun = False
+        try:
+            async with aclosing(self._jobs.generate(request, call.caller, call.credential)) as events:
+                async for event in events:
+                    has_begun |= bool(event.prompt_tokens)
+                    yield event
+            return
+        except JobCancelled:
+            if has_begun or not routed.job.gives_way or self._startable is None or routed.model == request.job:
+                raise
+        with trio.move_on_after(UNLISTED_S):
+            while request.job in (job.job for job in models.live(self._jobs.known(call.caller))):  # noqa: ASYNC110
+                await trio.sleep(UNLISTED_S / 50)
+        request.job = (await self._find(routed.model, call)).job
+        async with aclosing(self._jobs.generate(request, call.caller, call.credential)) as events:
+            async for event in events:
+                yield event
 
     async def _echoes(self, call: AuthenticatedRequest, requests: Sequence[mesh_pb2.GenerateRequest]) -> list[str]:
         """The text of each request's prompt, for `echo`. Prompts of token ids are detokenised."""

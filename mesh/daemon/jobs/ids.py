@@ -13,6 +13,8 @@ RANDOM_DIGITS, OWNER_DIGITS = 8, 4
 REMEMBERED = 4096
 #: Hexadecimal digits of a mark.
 MARK_DIGITS = 16
+#: Separates a job's id from the number of a replica.
+REPLICA = "-r"
 
 
 def new_id(owner: str, token_hex: Callable[[int], str] = secrets.token_hex) -> str:
@@ -26,6 +28,11 @@ def id_is_of(job: str, owner: str) -> bool:
     65,536.
     """
     return job[RANDOM_DIGITS:] == mark(owner, job[:RANDOM_DIGITS])[:OWNER_DIGITS]
+
+
+def job_of_ring(ring: str) -> str:
+    """The id of the job that a ring belongs to. A replica's id is its job's, followed by `REPLICA` and a number."""
+    return ring.partition(REPLICA)[0]
 
 
 @lru_cache(maxsize=REMEMBERED)

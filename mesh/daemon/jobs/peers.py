@@ -125,7 +125,18 @@ class ClusterView(Protocol):
         ...
 
     def running(self) -> Mapping[str, tuple[str, RunningJob]]:
-        """Map the id of each job that peers publish in gossip to its owner and the owner's description of the job."""
+        """Map the id of each job that peers publish in gossip to its owner and the owner's description of the job.
+
+        A replica that follows load counts as a job of the lowest priority.
+        """
+        ...
+
+    def busy_devices(self) -> frozenset[str]:
+        """The devices (`site/device`) that compute most of the time, and those of sites that do not publish that."""
+        ...
+
+    def idle_jobs(self) -> frozenset[str]:
+        """The ids among `running` that nobody holds, and that have had no request for a while."""
         ...
 
     def alive(self, site: str) -> bool:

@@ -199,6 +199,10 @@ class RemotePeer(Connection):
         """
         await self._ask(self._peer.Displace, request, "displace", DISPLACE_DEADLINE_S)
 
+    async def delegate(self, request: peer_pb2.DelegateRequest) -> None:
+        """Let the peer start its own callers' requests on its ring of a job."""
+        await self._ask(self._peer.Delegate, request, "delegate", CALL_DEADLINE_S)
+
     async def ping(self, timeout_s: float, *, late: bool = False) -> None:
         """Check that the peer answers within `timeout_s`. Raises PeerUnreachable or DeadlineExceeded.
 

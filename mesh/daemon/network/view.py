@@ -16,6 +16,7 @@ from mesh import compat
 from mesh.common.address import outbound_site
 from mesh.daemon.host.slowdown import MAX_SLOWDOWN
 from mesh.daemon.host.weights.holdings import HELD, read_held
+from mesh.daemon.jobs.ids import job_of_ring
 from mesh.daemon.jobs.peers import PeerCalls, ProgressListener
 from mesh.daemon.network.calls import RemotePeer
 from mesh.daemon.network.device_entries import each_device
@@ -271,9 +272,27 @@ class MeshView:
         for name, (site, entry) in owned(self._gossip.entries("jobs"), self._proves, self.alive).items():
             try:
                 found[name] = (site, _running(name, entry))
+                for ring, held in entry.get("scaled", {}).items():
+                    if job_of_ring(ring) == name != ring:
+                        found[ring] = (site, _running(ring, {"held": held, "priority": PRIORITIES[0]}))
             except MALFORMED as error:
                 self._left_out(site, f"job {name}", error)
         return found
+
+    def busy_devices(self) -> frozenset[str]:
+        """The devices that are busy, as `site/device`. See `ClusterView.busy_devices`."""
+        found: set[str] = set()
+        for site in self.recent().sites:
+            listed = _mapping(self._gossip.entry(site.name, "load")).get("busy")
+            names = (each.name for each in site.devices if not isinstance(listed, list) or each.name in listed)
+            found.update(f"{site.name}/{name}" for name in names)
+        return frozenset(found)
+
+    def idle_jobs(self) -> frozenset[str]:
+        """The jobs and replicas that their owners publish as idle."""
+        entries = owned(self._gossip.entries("jobs"), self._proves, self.alive).items()
+        listed = ((name, entry["idle"]) for name, (_, entry) in entries if isinstance(entry.get("idle"), list))
+        return frozenset(ring for name, rings in listed for ring in map(str, rings) if job_of_ring(ring) == name)
 
     def _left_out(self, site: str, what: str, error: Exception) -> None:
         """Log that a published entry is ignored. Rate-limited, because entries are read often and may be long."""

@@ -55,6 +55,7 @@ from mesh.daemon.owner.next_action import (
     WaitForMemory,
     next_action,
 )
+from mesh.daemon.owner.planning.autoscaler import Autoscaler
 from mesh.daemon.owner.planning.capacity import AGAIN_S, Shortage, missing, turn_s
 from mesh.daemon.owner.planning.drafting import assigned, with_draft, with_drafts_of
 from mesh.daemon.owner.planning.holders import held_up
@@ -65,7 +66,7 @@ from mesh.daemon.owner.recovery import Detection, Recovery
 from mesh.daemon.owner.requests.cache_keys import CacheKeys
 from mesh.daemon.owner.requests.counters import RequestTotals
 from mesh.daemon.owner.requests.manager import RequestManager
-from mesh.daemon.owner.requests.replicas import Replicas
+from mesh.daemon.owner.requests.replicas import Admit, Replicas
 from mesh.daemon.owner.requests.router import RequestRouter
 from mesh.daemon.owner.workload import FREED_S, Workload
 from mesh.errors import JobFailed, MeshError, ModelError, PlanError, QuotaExceeded
@@ -95,7 +96,7 @@ class Coordinator(Workload):
         first: Plan | None = None,
         taken: Callable[[], frozenset[str]] = frozenset,
         served: RequestTotals | None = None,
-        admit: Callable[[Plan], None] = lambda plan: None,
+        admit: Admit = lambda plan: None,
         freeing: Callable[[], bool] = lambda: False,
         quota_left: Callable[[], float] = lambda: 0.0,
         waits: bool = True,
@@ -113,7 +114,7 @@ class Coordinator(Workload):
         - `served` counts the requests for the job's model.
         - `admit` checks the first plan before anything is done for it, and raises a MeshError to refuse it.
         - `freeing` says whether other jobs are about to free memory, which the first plan waits for if necessary.
-        - `quota_left` returns the bytes that automatic mirrors and a fetched draft model may still take.
+        - `quota_left` returns the bytes that automatic mirrors, replicas and a fetched draft model may still take.
         - `waits`: wait for capacity if no plan is left after a loss. Replicas fail instead, and restart elsewhere.
         - `drafters` finds candidate draft models. Without it, only a draft model named in the constraints is used.
         - `fetch` and `download` get a model from the hub: its outline before the first plan, and its weights after.
@@ -121,9 +122,9 @@ class Coordinator(Workload):
         """
         self.cache_keys = cache_keys = cache_keys or CacheKeys(job, view, spawn)
 
-        def ring(job: OwnedJob, plan: Plan | None, taken: Callable[[], frozenset[str]]) -> Coordinator:
+        def ring(job: OwnedJob, plan: Plan | None, taken: Callable[[], frozenset[str]], admit: Admit) -> Coordinator:
             inspector, changed = self._loaded_model, self._changed
-            return Coordinator(
+            replica = Coordinator(
                 job,
                 view,
                 inspector,
@@ -133,9 +134,12 @@ class Coordinator(Workload):
                 first=plan,
                 taken=taken,
                 served=served,
+                admit=admit,
                 waits=False,
                 cache_keys=cache_keys,
             )
+            replica.serving.on_direct = self.requests.note_direct
+            return replica
 
         super().__init__(job, on_change)
         #: For a job restored from disk, runs in place of `open_model`: see `mesh.daemon.owner.restart.revival`.
@@ -145,6 +149,9 @@ class Coordinator(Workload):
         self.serving = RequestManager(job, view, helpers, served, cache_keys)
         self.replicas = Replicas(job, ring, spawn)
         self.requests = RequestRouter(job, self.serving, self.replicas)
+        self._autoscaler = Autoscaler(
+            job, view, self.requests, self.replicas, quota_left=quota_left, on_change=self._changed
+        )
         self._spawn = spawn
         self._helpers = helpers
         #: How the first epoch at this owner begins.
@@ -515,7 +522,8 @@ class Coordinator(Workload):
         self, live: LiveEpoch, spec: EpochSpec, downloaded: LoadProgress | None, nursery: trio.Nursery
     ) -> EpochOutcome:
         """Bring the epoch's ring up, and serve until the epoch ends. Its tasks run in `nursery`."""
-        routes = Routes(self._view, self._detours.kept(trio.current_time()), self.job.dials)
+        began = trio.current_time()
+        routes = Routes(self._view, self._detours.kept(began), self.job.dials)
         nursery.start_soon(live.listen, nursery)
         if live.plan.elastic is not None:
             nursery.start_soon(self._maintenance.resize_caches, live)
@@ -537,6 +545,7 @@ class Coordinator(Workload):
         nursery.start_soon(self.serving.serve_epoch, live.suspect)
         nursery.start_soon(self._publish_when_recovered)
         nursery.start_soon(self._maintenance.run, live, deployment, self._model)
+        nursery.start_soon(self._autoscaler.run, trio.current_time() - began)
         nursery.start_soon(self.planning.drafts.fetch, self._model, live.plan)
         return await live.wait_outcome()
 
@@ -617,5 +626,6 @@ class Coordinator(Workload):
         plan = self.job.plan
         if plan is not None and not self.job.ended and (listed := self.replicas.listed(plan)) is not plan:
             self.job.amend_plan(listed)
+        self.job.set_scaled({ring.job.id: ring.job.plan for ring in self.replicas.scaled() if ring.job.plan})
         self.requests.wake()
         super()._changed()

@@ -18,7 +18,7 @@ from mesh.protocol.job_states import ENDED, JobState, next_state
 from mesh.weights.locate import root_of, shown
 from mesh.wire.v1 import mesh_pb2, peer_pb2
 from topology.constraints import PRIORITIES
-from topology.plan import Plan
+from topology.plan import Plan, Replica
 from topology.recovery.mirror_offer import PlacedMirror
 
 logger = logging.getLogger(__name__)
@@ -101,6 +101,12 @@ class OwnedJob:
     #: In place of a plan, for a `workload`: the bytes of memory of each worker, and a report for the job's user.
     workers: dict[str, int] = field(default_factory=dict)
     report: dict[str, Any] = field(default_factory=dict)
+    #: The plans of the replicas that follow load, by id, which `plan` does not list (`planning.autoscaler`).
+    scaled: dict[str, Plan] = field(default_factory=dict)
+    #: The ids of those of them that are idle, and the job's own if it is.
+    idle: list[str] = field(default_factory=list)
+    #: Whether this is such a replica of another job.
+    is_scaled: bool = False
 
     # Failover of its workers.
 
@@ -355,6 +361,12 @@ class OwnedJob:
         self.mirrors = mirrors
         self.notify()
 
+    def set_scaled(self, plans: dict[str, Plan]) -> None:
+        """Replace the plans of the replicas that follow load."""
+        if plans != self.scaled:
+            self.scaled, self._plan_cache = plans, (None, (), "")
+            self.notify()
+
     def forbid_mirrors(self) -> None:
         """Turn the job's automatic mirrors off, as if it had been submitted with `mirror` = false."""
         others = {key: value for key, value in self.constraints.items() if key != "auto_mirror"}
@@ -465,8 +477,25 @@ class OwnedJob:
         if self.plan is not self._plan_cache[0] or self.mirrors is not self._plan_cache[1]:
             plan = self.plan and self.with_mirrors(self.plan)
             plan = plan and replace(plan, why=(*plan.why, *(mirror.offer.why for mirror in self.mirrors)))
+            plan = plan and _with_scaled(plan, list(self.scaled.values()))
             self._plan_cache = (self.plan, self.mirrors, json.dumps(plan.to_dict()) if plan else "")
         return self._plan_cache[2]
+
+
+def scaled_share(own: Plan, scaled: Plan) -> float:
+    """The weight by which requests go to a replica that follows load, beside the `share` of the job's own ring."""
+    return own.share * own.predicted.token_ms / max(scaled.predicted.token_ms, 1e-9)
+
+
+def _with_scaled(plan: Plan, scaled: list[Plan]) -> Plan:
+    """The plan as users see it: with the replicas that follow load, and shares that add up to 1."""
+    if not scaled:
+        return plan
+    added = [Replica.of(each, scaled_share(plan, each)) for each in scaled]
+    total = 1 + sum(each.share for each in added)
+    replicas = tuple(replace(each, share=each.share / total) for each in (*plan.replicas, *added))
+    why = (f"a replica runs at {', '.join(each.sites)} while the load lasts" for each in scaled)
+    return replace(plan, share=plan.share / total, replicas=replicas, why=(*plan.why, *why))
 
 
 def wire_epoch(epoch: tuple[int, str]) -> peer_pb2.Epoch:

@@ -16,7 +16,7 @@ from mesh import compat
 from mesh.common.fair_limiter import FairLimiter
 from mesh.daemon.jobs.drafts import Drafters
 from mesh.daemon.jobs.fetch import Download, Fetch, nothing_to_fetch
-from mesh.daemon.jobs.ids import new_id
+from mesh.daemon.jobs.ids import job_of_ring, new_id
 from mesh.daemon.jobs.model import Inspector, ModelInfo
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.jobs.rights import LOCAL, MEMBERS, Rights, User
@@ -369,31 +369,35 @@ class Registry:
         job.claimed_bytes, job.quota_bytes = needed_bytes, user.quota.memory_bytes or math.inf
 
     def _quota_left(self, job: OwnedJob) -> float:
-        """The bytes of its submitter's memory quota that neither that user's jobs nor their mirrors take."""
+        """The bytes of its submitter's memory quota that the user's jobs, mirrors and replicas leave."""
         submitter = job.rights.submitter
         if math.isinf(job.quota_bytes) or (not job.quota_bytes and submitter.startswith(LOCAL)):
             return math.inf
         jobs = self._jobs_of(User(submitter))
         mirrored = sum(mirror.offer.standby.memory_bytes for each in jobs for mirror in each.mirrors)
         taken = sum(max(each.claimed_bytes, sum(each.held_bytes.values())) for each in jobs)
-        return job.quota_bytes - taken - mirrored
+        scaled = sum(sum(plan.needed_bytes.values()) for each in jobs for plan in each.scaled.values())
+        return job.quota_bytes - taken - mirrored - scaled
 
     def __contains__(self, job: str) -> bool:
         return job in self._coordinators
 
     async def evict(self, request: peer_pb2.DisplaceRequest) -> None:
-        """Evict a job for one of higher priority, and wait until its workers are gone. No error if it has already
-        ended.
+        """Evict a job, or a replica that follows load, and wait until its workers are gone.
 
         Raises JobNotFound, and RequestError unless its priority is below the other job's effective priority here.
         """
-        coordinator = self.get(request.job)
+        coordinator = self.get(job_of_ring(request.job))
+        if request.job != coordinator.job.id and isinstance(coordinator, Coordinator):
+            return await coordinator.replicas.evict(request.job)
+        if request.only_idle and (coordinator.requests.running or coordinator.requests.waiting):
+            raise RequestError(f"job {request.job} of {self._site} has requests")
         if coordinator.job.priority >= effective_priority(request.priority, request.owner, self._site):
             raise RequestError(
                 f"job {request.job} of {self._site} has priority {coordinator.job.priority}: "
                 f"job {request.by} of {request.owner}, of priority {request.priority}, cannot evict it"
             )
-        await coordinator.evict(f"displaced by job {request.by} of priority {request.priority}")
+        return await coordinator.evict(f"displaced by job {request.by} of priority {request.priority}")
 
     async def close(self, grace_s: float) -> None:
         """Stop accepting jobs, and hand over or end the existing ones

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, aclosing, suppress
+from dataclasses import replace
 from typing import Any, NamedTuple, TypeVar
 
 import grpc
@@ -16,10 +17,11 @@ import trio
 from mesh.daemon.jobs.ids import mark
 from mesh.daemon.jobs.rights import Rights, User
 from mesh.daemon.network.view import MeshView
+from mesh.daemon.owner.direct.rings import DirectRings
 from mesh.daemon.owner.figures import described
 from mesh.daemon.owner.job import MAX_NAMES
 from mesh.daemon.owner.registry import Registry
-from mesh.daemon.owner.requests.streams import JobMoved
+from mesh.daemon.owner.requests.streams import Events, JobMoved
 from mesh.daemon.owner.succession.claims import claim_of, published_successors
 from mesh.daemon.owner.training.run import TrainingRun
 from mesh.daemon.services.search import LOST, NotForwarded, OwnerSearch
@@ -81,14 +83,16 @@ class AnyJob:
         *,
         has_identity: bool = True,
         cache_salt: Callable[[str], bytes] = lambda user: b"",
+        direct: DirectRings | None = None,
     ) -> None:
         """`forwarding_credentials(site, caller, credential)` returns the credentials for forwarding a caller's call to
         `site`. Unless the site `has_identity`, its account is an administrator at every peer. For `cache_salt` see
-        `SitePrefixes.salt`.
+        `SitePrefixes.salt`. `direct` answers requests from rings at this site.
         """
         #: Called with the user, the prompt's tokens and the answer's when a request that entered the mesh here ends.
         self.on_usage: Callable[[str, int, int], None] = lambda user, prompt_tokens, tokens: None
         self._has_identity, self._cache_salt = has_identity, cache_salt
+        self._direct = direct
         self._registry = registry
         self._view = view
         self._elsewhere = elsewhere
@@ -302,13 +306,17 @@ class AnyJob:
         request.cache_salt = request.cache_salt or self._cache_salt(user_of(caller, self._view.site).name)
         resumed_at = len(received)
         prompts: dict[int, int] = {}  # tokens by input, because events are repeated after a failover
+        direct = None if forwarded else self._from_own_ring(request, caller)
         try:
             while True:
                 try:
-                    if (owner := await self._owner(request.job, caller, credential)) is not None:
+                    if direct is not None:
+                        events = direct
+                    elif (owner := await self._owner(request.job, caller, credential)) is not None:
                         events = self._forward(owner, "Generate", request)
                     else:
                         events = self._registry.requests.generate(user_of(caller, self._view.site), request)
+                    is_complete = direct is None
                     async with aclosing(events):
                         async for event in events:
                             received += event.token_ids
@@ -316,16 +324,18 @@ class AnyJob:
                                 prompts[event.output.index] = event.output.prompt_tokens
                             elif event.prompt_tokens and not resumed_at:
                                 prompts.setdefault(0, event.prompt_tokens)
+                            is_complete |= bool(event.finish_reason)
                             search.over()
                             yield event
-                    return
+                    if is_complete:
+                        return
                 except LOST as error:
                     if not request.request:
                         raise
                     await search.go_on(error)
-                request.received[:] = received
+                request.received[:], direct = received, None
         except (GeneratorExit, trio.Cancelled):
-            if request.request and not forwarded and not self._registry.closing:
+            if request.request and not forwarded and direct is None and not self._registry.closing:
                 gone = mesh_pb2.RequestRef(job=request.job, request=request.request, at_once=not may_switch)
                 with trio.move_on_after(ABANDON_S, shield=True), suppress(MeshError):
                     await self.abandon(gone, caller, credential)
@@ -334,6 +344,14 @@ class AnyJob:
             tokens = len(received) - resumed_at
             if (prompts or tokens) and not (caller.through if self._has_identity else forwarded):
                 self.on_usage(user_of(caller, self._view.site).name, sum(prompts.values()), tokens)
+
+    def _from_own_ring(self, request: mesh_pb2.GenerateRequest, caller: Caller) -> Events | None:
+        """A request's events from this site's ring of another site's job, if it has one: see `DirectRings.generate`."""
+        if self._direct is None or (owner := self.site_of(request.job)) is None:
+            return None
+        user = user_of(caller, self._view.site)
+        user = replace(user, administrator=user.administrator and not self._has_identity)  # as its owner would see it
+        return self._direct.generate(user, request, owner)
 
     async def abandon(self, request: mesh_pb2.RequestRef, caller: Caller, credential: str) -> None:
         """End a request whose client has gone for good, whichever peer serves it."""

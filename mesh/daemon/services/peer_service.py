@@ -8,6 +8,7 @@ from mesh.daemon.host.service import PeerService
 from mesh.daemon.host.weights.weights import SiteWeights
 from mesh.daemon.jobs.progress import LoadStep
 from mesh.daemon.network.measuring import LinkMeasurer
+from mesh.daemon.owner.direct.rings import DirectRings
 from mesh.daemon.owner.succession.replication import JobReplicator
 from mesh.daemon.services.server import CallContext
 from mesh.daemon.trust.cluster import Cluster
@@ -31,10 +32,12 @@ class PeerServicer:
         weights: SiteWeights | None = None,
         owner: JobReplicator | None = None,
         dial_back: Callable[[str, str], Awaitable[str]] | None = None,
+        direct: DirectRings | None = None,
     ) -> None:
         """`owner` streams the records of this peer's jobs to successors. For `dial_back` see `Switch.dial_back`."""
         self._dial_back = dial_back
         self._owner = owner
+        self._direct = direct
         self._weights = weights
         self._service = service
         self._measuring = measuring
@@ -162,6 +165,13 @@ class PeerServicer:
     async def Displace(self, request: peer_pb2.DisplaceRequest, context: CallContext) -> peer_pb2.Done:
         """Preempt one of this peer's jobs for a job of higher priority."""
         await self._service.displace(request)
+        return peer_pb2.Done()
+
+    async def Delegate(self, request: peer_pb2.DelegateRequest, context: CallContext) -> peer_pb2.Done:
+        """Answer this site's own callers from its ring of the caller's job."""
+        if self._direct is None:
+            raise RequestError("this peer answers no requests directly")
+        self._direct.delegate(request)
         return peer_pb2.Done()
 
     async def Ping(self, request: peer_pb2.PingRequest, context: CallContext) -> peer_pb2.Done:

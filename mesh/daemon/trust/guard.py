@@ -73,6 +73,7 @@ SERVES: Mapping[str, frozenset[CallerKind]] = MappingProxyType(
             "Peer/Ping": _MEMBERS,
             "Peer/Release": _MEMBERS,
             "Peer/Displace": _MEMBERS,
+            "Peer/Delegate": _MEMBERS,
             "Peer/Events": _MEMBERS,
             "Peer/Gossip": _MEMBERS,
             "Peer/Weights": _MEMBERS,

@@ -1077,6 +1077,7 @@ class DisplaceRequest(_message.Message):
     BY_FIELD_NUMBER: _builtins.int
     PRIORITY_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
+    ONLY_IDLE_FIELD_NUMBER: _builtins.int
     job: _builtins.str
     by: _builtins.str
     """the job that takes its place"""
@@ -1084,6 +1085,8 @@ class DisplaceRequest(_message.Message):
     """of that job"""
     owner: _builtins.str
     """of that job: who asks"""
+    only_idle: _builtins.bool
+    """refuse if the job has requests"""
     def __init__(
         self,
         *,
@@ -1091,14 +1094,113 @@ class DisplaceRequest(_message.Message):
         by: _builtins.str = ...,
         priority: _builtins.int = ...,
         owner: _builtins.str = ...,
+        only_idle: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["by", b"by", "job", b"job", "owner", b"owner", "priority", b"priority"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by", b"by", "job", b"job", "only_idle", b"only_idle", "owner", b"owner", "priority", b"priority"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DisplaceRequest: _TypeAlias = DisplaceRequest  # noqa: Y015
+
+@_typing.final
+class DelegateRequest(_message.Message):
+    """See mesh.daemon.owner.direct."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    JOB_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    RECORD_FIELD_NUMBER: _builtins.int
+    PREFIXES_FIELD_NUMBER: _builtins.int
+    job: _builtins.str
+    """the ring"""
+    record: _builtins.bytes
+    """as JobRecord.job, with the rights of the ring's job; empty: as before"""
+    @_builtins.property
+    def epoch(self) -> Global___Epoch: ...
+    @_builtins.property
+    def prefixes(self) -> _containers.RepeatedCompositeFieldContainer[Global___CachedPrefix]:
+        """new ones"""
+
+    def __init__(
+        self,
+        *,
+        job: _builtins.str = ...,
+        epoch: Global___Epoch | None = ...,
+        record: _builtins.bytes = ...,
+        prefixes: _abc.Iterable[Global___CachedPrefix] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "job", b"job", "prefixes", b"prefixes", "record", b"record"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DelegateRequest: _TypeAlias = DelegateRequest  # noqa: Y015
+
+@_typing.final
+class CachedPrefix(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USER_FIELD_NUMBER: _builtins.int
+    PREFIX_FIELD_NUMBER: _builtins.int
+    HERE_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
+    prefix: _builtins.bytes
+    """a hash of mesh.protocol.prefixes"""
+    here: _builtins.bool
+    """whether the delegated ring has it, or another one"""
+    def __init__(
+        self,
+        *,
+        user: _builtins.str = ...,
+        prefix: _builtins.bytes = ...,
+        here: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["here", b"here", "prefix", b"prefix", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CachedPrefix: _TypeAlias = CachedPrefix  # noqa: Y015
+
+@_typing.final
+class DirectEvent(_message.Message):
+    """The requests that a site has started on its ring by itself."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RUNNING_FIELD_NUMBER: _builtins.int
+    QUEUED_FIELD_NUMBER: _builtins.int
+    TOKENS_FIELD_NUMBER: _builtins.int
+    PREFIXES_FIELD_NUMBER: _builtins.int
+    running: _builtins.int
+    queued: _builtins.int
+    """how many of them wait behind others for their first token"""
+    tokens: _builtins.int
+    """generated since the last event"""
+    @_builtins.property
+    def prefixes(self) -> _containers.RepeatedCompositeFieldContainer[Global___CachedPrefix]:
+        """new ones"""
+
+    def __init__(
+        self,
+        *,
+        running: _builtins.int = ...,
+        queued: _builtins.int = ...,
+        tokens: _builtins.int = ...,
+        prefixes: _abc.Iterable[Global___CachedPrefix] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["prefixes", b"prefixes", "queued", b"queued", "running", b"running", "tokens", b"tokens"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DirectEvent: _TypeAlias = DirectEvent  # noqa: Y015
 
 @_typing.final
 class EventsRequest(_message.Message):
@@ -1135,6 +1237,7 @@ class WorkerEvent(_message.Message):
     REPORT_FIELD_NUMBER: _builtins.int
     HOLDS_FIELD_NUMBER: _builtins.int
     RECLAIM_FIELD_NUMBER: _builtins.int
+    DIRECT_FIELD_NUMBER: _builtins.int
     device: _builtins.str
     @_builtins.property
     def epoch(self) -> Global___Epoch: ...
@@ -1158,6 +1261,10 @@ class WorkerEvent(_message.Message):
     def reclaim(self) -> Global___ReclaimEvent:
         """of the peer itself, each second while it lasts"""
 
+    @_builtins.property
+    def direct(self) -> Global___DirectEvent:
+        """of the peer itself, when its load changes"""
+
     def __init__(
         self,
         *,
@@ -1169,12 +1276,13 @@ class WorkerEvent(_message.Message):
         report: Global___ReportEvent | None = ...,
         holds: Global___HoldsEvent | None = ...,
         reclaim: Global___ReclaimEvent | None = ...,
+        direct: Global___DirectEvent | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["alive", b"alive", "epoch", b"epoch", "event", b"event", "failure", b"failure", "holds", b"holds", "reclaim", b"reclaim", "report", b"report", "token", b"token"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["alive", b"alive", "direct", b"direct", "epoch", b"epoch", "event", b"event", "failure", b"failure", "holds", b"holds", "reclaim", b"reclaim", "report", b"report", "token", b"token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alive", b"alive", "device", b"device", "epoch", b"epoch", "event", b"event", "failure", b"failure", "holds", b"holds", "reclaim", b"reclaim", "report", b"report", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alive", b"alive", "device", b"device", "direct", b"direct", "epoch", b"epoch", "event", b"event", "failure", b"failure", "holds", b"holds", "reclaim", b"reclaim", "report", b"report", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["token", "failure", "alive", "report", "holds", "reclaim"]  # noqa: Y015
+    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["token", "failure", "alive", "report", "holds", "reclaim", "direct"]  # noqa: Y015
     _WhichOneofArgType_event: _TypeAlias = _typing.Literal["event", b"event"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_event) -> _WhichOneofReturnType_event | None: ...
 

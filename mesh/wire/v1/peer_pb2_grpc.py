@@ -75,6 +75,11 @@ class PeerStub:
                 request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.DisplaceRequest.SerializeToString,
                 response_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.Done.FromString,
                 _registered_method=True)
+        self.Delegate = channel.unary_unary(
+                '/mesh.wire.v1.Peer/Delegate',
+                request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.DelegateRequest.SerializeToString,
+                response_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.Done.FromString,
+                _registered_method=True)
         self.Events = channel.unary_stream(
                 '/mesh.wire.v1.Peer/Events',
                 request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.EventsRequest.SerializeToString,
@@ -192,6 +197,13 @@ class PeerServicer:
 
     def Displace(self, request, context):
         """end a job owned there that has to give way; returns when it has
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Delegate(self, request, context):
+        """that site may start its own callers' requests on its ring of a job
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -322,6 +334,11 @@ def add_PeerServicer_to_server(servicer, server):
             'Displace': grpc.unary_unary_rpc_method_handler(
                     servicer.Displace,
                     request_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.DisplaceRequest.FromString,
+                    response_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.Done.SerializeToString,
+            ),
+            'Delegate': grpc.unary_unary_rpc_method_handler(
+                    servicer.Delegate,
+                    request_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.DelegateRequest.FromString,
                     response_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.Done.SerializeToString,
             ),
             'Events': grpc.unary_stream_rpc_method_handler(
@@ -600,6 +617,33 @@ class Peer:
             target,
             '/mesh.wire.v1.Peer/Displace',
             mesh_dot_wire_dot_v1_dot_peer__pb2.DisplaceRequest.SerializeToString,
+            mesh_dot_wire_dot_v1_dot_peer__pb2.Done.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Delegate(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mesh.wire.v1.Peer/Delegate',
+            mesh_dot_wire_dot_v1_dot_peer__pb2.DelegateRequest.SerializeToString,
             mesh_dot_wire_dot_v1_dot_peer__pb2.Done.FromString,
             options,
             channel_credentials,

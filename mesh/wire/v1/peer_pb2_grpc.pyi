@@ -50,6 +50,8 @@ class PeerStub:
     """end the job's workers on this peer, but for those to keep"""
     Displace: _grpc.UnaryUnaryMultiCallable[_peer_pb2.DisplaceRequest, _peer_pb2.Done]
     """end a job owned there that has to give way; returns when it has"""
+    Delegate: _grpc.UnaryUnaryMultiCallable[_peer_pb2.DelegateRequest, _peer_pb2.Done]
+    """that site may start its own callers' requests on its ring of a job"""
     Events: _grpc.UnaryStreamMultiCallable[_peer_pb2.EventsRequest, _peer_pb2.WorkerEvent]
     """what the job's workers on this peer report"""
     Gossip: _grpc.UnaryUnaryMultiCallable[_identity_pb2.Packet, _identity_pb2.Packet]
@@ -96,6 +98,8 @@ class PeerAsyncStub(PeerStub):
     """end the job's workers on this peer, but for those to keep"""
     Displace: _aio.UnaryUnaryMultiCallable[_peer_pb2.DisplaceRequest, _peer_pb2.Done]  # type: ignore[assignment]
     """end a job owned there that has to give way; returns when it has"""
+    Delegate: _aio.UnaryUnaryMultiCallable[_peer_pb2.DelegateRequest, _peer_pb2.Done]  # type: ignore[assignment]
+    """that site may start its own callers' requests on its ring of a job"""
     Events: _aio.UnaryStreamMultiCallable[_peer_pb2.EventsRequest, _peer_pb2.WorkerEvent]  # type: ignore[assignment]
     """what the job's workers on this peer report"""
     Gossip: _aio.UnaryUnaryMultiCallable[_identity_pb2.Packet, _identity_pb2.Packet]  # type: ignore[assignment]
@@ -187,6 +191,14 @@ class PeerServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_peer_pb2.Done, _abc.Awaitable[_peer_pb2.Done]]:
         """end a job owned there that has to give way; returns when it has"""
+
+    @_abc_1.abstractmethod
+    def Delegate(
+        self,
+        request: _peer_pb2.DelegateRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_peer_pb2.Done, _abc.Awaitable[_peer_pb2.Done]]:
+        """that site may start its own callers' requests on its ring of a job"""
 
     @_abc_1.abstractmethod
     def Events(

@@ -90,7 +90,7 @@ class HashBackend:
         self._require(len(inputs) == num_rows, "a step has the wrong inputs")
         # A parameter has two bytes, and takes two operations for each further row.
         seconds = self._work.seconds(DECODING) + (num_rows - 1) * self._work.size_bytes / DECODING.flops
-        self._worker.spend(seconds * self._worker.world.slowdowns.get(self._worker.site, 1.0))
+        self._worker.compute(seconds * self._worker.world.slowdowns.get(self._worker.site, 1.0))
         outputs: list[bytes] = []
         logits: list[int] = []
         non_finite: list[int] = []

@@ -64,6 +64,8 @@ class WorkerWorld:
     accusers: set[tuple[str, str, int]] = field(default_factory=set)
     #: How often workers took each of the rarer paths, such as "prefix_hits".
     counts: Counter[str] = field(default_factory=Counter)
+    #: Until when each device computes, if the workers on a device take turns. Otherwise each has it to itself.
+    computing_until_s: dict[str, float] | None = None
 
 
 class SimulatedWorker:
@@ -147,6 +149,13 @@ class SimulatedWorker:
     def spend(self, seconds: float) -> None:
         """Advance the worker's clock by `seconds` that the current tick spends computing or loading."""
         self._busy_until_s = self.now_s() + seconds
+
+    def compute(self, seconds: float) -> None:
+        """Spend `seconds` on the device, after the steps that other workers have begun there."""
+        if (until_s := self.world.computing_until_s) is None:
+            return self.spend(seconds)
+        until_s[self.name] = max(until_s.get(self.name, 0.0), self.now_s()) + seconds
+        return self.spend(until_s[self.name] - self.now_s())
 
     def after_step(self, effect: Callable[..., object], *arguments: Any) -> None:
         """Call `effect` when the simulation has reached the worker's own clock. Effects keep their order."""

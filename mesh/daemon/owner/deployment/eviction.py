@@ -39,7 +39,9 @@ async def evict_for(view: ClusterView, by: OwnedJob, plan: Plan) -> None:
     running = view.running() if plan.displaces else {}
 
     async def one(job: str) -> None:
-        request = peer_pb2.DisplaceRequest(job=job, by=by.id, priority=by.priority, owner=by.owner)
+        request = peer_pb2.DisplaceRequest(
+            job=job, by=by.id, priority=by.priority, owner=by.owner, only_idle=by.is_scaled
+        )
         try:
             await view.peer(running[job][0]).displace(request)
         except MeshError as error:

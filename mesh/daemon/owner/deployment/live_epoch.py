@@ -329,6 +329,8 @@ class LiveEpoch:
             case "alive":
                 if self._workers.stepped(worker, event.alive.steps + event.alive.layers, now):
                     self.serving.worked_s = now
+            case "direct":
+                self.serving.note_direct(event.direct)
             case "holds":
                 self.holdings.take(worker, event.holds)
             case "failure" if event.failure.request:

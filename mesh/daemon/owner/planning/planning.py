@@ -27,7 +27,7 @@ from mesh.daemon.owner.planning.head_choice import with_head_beside
 from mesh.daemon.owner.planning.learning import Learning
 from mesh.daemon.owner.planning.losses import RingLosses
 from mesh.daemon.owner.planning.sizing import RECLAIMED_S, CacheSizer
-from mesh.daemon.owner.priority import effective_priority
+from mesh.daemon.owner.planning.victims import victims
 from mesh.daemon.owner.requests.manager import RequestManager
 from mesh.daemon.owner.requests.replicas import Replicas
 from mesh.daemon.owner.workload import FREED_S
@@ -232,11 +232,7 @@ class RingPlanner:
             previous=previous,
             origin=job.owner,
             measured=self.learning.measured,
-            running=[
-                other
-                for name, (owner, other) in self._view.running().items()
-                if name not in own and other.priority < effective_priority(job.priority, job.owner, owner)
-            ],
+            running=victims(self._view, job, own),
         )
 
     async def _holding_requests(

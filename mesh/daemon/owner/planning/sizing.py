@@ -191,7 +191,7 @@ class CacheSizer:
         return explained(resized(plan, CacheSize.of(best)), self._requested) if worth else None
 
     def _is_idle(self) -> bool:
-        return self._serving.ready and not self.need.whole
+        return self._serving.ready and not (self.need.whole or self._serving.load > len(self._serving.live))
 
     def _steady_s(self, now: float) -> float:
         """How many seconds a new KV cache size must remain the best before the ring is resized.

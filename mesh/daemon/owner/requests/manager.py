@@ -9,7 +9,8 @@ from __future__ import annotations
 import logging
 import math
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Hashable, Iterable
+from itertools import takewhile
 from typing import Any, Final
 
 import trio
@@ -26,6 +27,7 @@ from mesh.daemon.owner.requests.request import EventSink, PoolingRequest, Reques
 from mesh.errors import CONTEXT_EXCEEDED, DeadlineExceeded, MeshError, PeerBusy, PeerUnreachable, RequestError
 from mesh.protocol.admission import admission_rank, expected_positions
 from mesh.protocol.disk_tier import MIN_DISK_TOKENS
+from mesh.protocol.prefixes import MAX_SENT
 from mesh.wire.v1 import mesh_pb2, peer_pb2
 from topology import Plan
 
@@ -79,6 +81,12 @@ class RequestManager:
         self.inherited = False
         #: Whether the requests continue at another owner: workers then keep their KV caches.
         self.handed_over = False
+        #: Called with `cache_id` and the new prefixes whenever the ring's own site reports its load (`note_direct`).
+        self.on_direct: Callable[[Hashable, Iterable[peer_pb2.CachedPrefix]], None] = lambda cache, prefixes: None
+        #: How many requests the ring's own site has started on it, and how many of those are queued.
+        self._direct_running = self._direct_queued = 0
+        #: When a request last ended here, or the ring's site reported one.
+        self._used_at = -math.inf
         self._job = job
         self._view = view
         self._helpers = helpers
@@ -146,6 +154,35 @@ class RequestManager:
     def accepted(self) -> tuple[Request, ...]:
         """The admitted requests, and those that wait for capacity."""
         return (*self._requests.values(), *self._queue)
+
+    @property
+    def load(self) -> int:
+        """How many requests the ring serves, with those that its site answers directly (`mesh.daemon.owner.direct`)."""
+        return len(self._requests) + self._direct_running
+
+    @property
+    def sites(self) -> tuple[str, ...]:
+        """The sites of the ring's stages. The job must have a plan."""
+        return self._plan.sites
+
+    @property
+    def quiet_s(self) -> float:
+        """For how long the ring has had no request; infinite before the first."""
+        return 0.0 if self.load or self._queue else trio.current_time() - self._used_at
+
+    def ahead_of(self, request: Request) -> int:
+        """How many requests that the ring accepted before this one have no result yet."""
+        return sum(map(_is_starting, takewhile(lambda each: each is not request, self.accepted)))
+
+    @property
+    def starting(self) -> int:
+        """How many accepted requests have no result yet."""
+        return sum(map(_is_starting, self.accepted))
+
+    @property
+    def queued(self) -> int:
+        """How many requests wait behind others for their first token, here or at the first stage."""
+        return min(self.starting, max(0, self.load + len(self._queue) - 1)) + self._direct_queued
 
     @property
     def context(self) -> int:
@@ -320,14 +357,15 @@ class RequestManager:
             del self._requests[request.name]
             self._reserve(request.user, -positions)
             self._totals.running -= 1
+            self._used_at = trio.current_time()
             if request.finished or not should_move():
                 self.recoveries[request.recoveries] += 1
                 report = request.report("job ended" if self._job.ended else "client left")
                 self.reports.append((trio.current_time(), report))
                 logger.debug("request %s ended in epoch %d: %s", request.name, self._job.counter, report["ended"])
+                if unproven(request):
+                    self._left.append((trio.current_time() + BREAKS_S, request))
             self._notify()
-            if unproven(request):
-                self._left.append((trio.current_time() + BREAKS_S, request))
             self._start_due.set()
             await self._stop(request)
 
@@ -445,6 +483,14 @@ class RequestManager:
             self._start_due.set()
         self.code_rms = max(self.code_rms, request.timeline.code_rms)
 
+    def note_direct(self, event: peer_pb2.DirectEvent) -> None:
+        """Record the load that the ring's own site has put on it."""
+        self._direct_running, self._direct_queued = event.running, event.queued
+        self._used_at = trio.current_time()
+        self.tokens_total += event.tokens
+        self._totals.tokens += event.tokens
+        self.on_direct(self.cache_id, event.prefixes[:MAX_SENT])
+
     def fail(self, name: str, reason: str) -> None:
         """Fail a request that the workers have ended with an error that concerns only that request."""
         request = self._requests.get(name)
@@ -461,6 +507,7 @@ class RequestManager:
         The messages go to rank 0 of the first stage. Run `serve_epoch` afterwards.
         """
         self.inherited = False
+        self._direct_running = self._direct_queued = 0
         self.passes, self._shared_s = PassLog(len(self._plan.stages)), trio.current_time()
         for request in self.live:
             request.started_with = None
@@ -497,6 +544,7 @@ class RequestManager:
 
         With `blameless`, a lost site or connection explains the failure, and it counts against no request.
         """
+        self._direct_running = self._direct_queued = 0
         poisoned = [] if blameless else count_break(self.live)
         self._job.set_breaks({each.name: (each.breaks, len(each.tokens)) for each in self.live if each.breaks})
         for request in self.live:
@@ -589,6 +637,10 @@ def _more_context(context: int, longest: int) -> str:
     if context >= longest:
         return "that is all that the model allows: shorten the prompt"
     return f"the model allows {longest}: serve it with `-c context=N`, or shorten the prompt"
+
+
+def _is_starting(request: Request) -> bool:
+    return not (request.tokens or request.finished)
 
 
 def _decodes(request: Request) -> bool:

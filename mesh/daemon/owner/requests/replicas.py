@@ -1,7 +1,8 @@
 """Replicas: additional rings of one job. Each has its own coordinator and recovers independently.
 
 A replica is a job inside the job, with its own name, epochs, workers and channels. It starts on the ring that the job's
-plan lists for it. A failed replica restarts after a pause, wherever it fits.
+plan lists for it. A failed replica restarts after a pause, wherever it fits. A *scaled* replica is one that
+`mesh.daemon.owner.planning.autoscaler` has added: the job's plan does not list it, and it does not restart.
 """
 
 from __future__ import annotations
@@ -11,12 +12,13 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import trio
 
 from mesh.common.backoff import Backoff
-from mesh.daemon.owner.job import OwnedJob
+from mesh.daemon.jobs.ids import REPLICA
+from mesh.daemon.owner.job import OwnedJob, scaled_share
 from topology.plan import Plan, Replica, device_of
 
 if TYPE_CHECKING:
@@ -42,12 +44,18 @@ class ReplicaCoordinator(Protocol):
     async def wait_released(self) -> None: ...
 
 
+#: Checks a ring's first plan, and raises a MeshError to refuse it.
+Admit = Callable[[Plan], None]
+#: Creates a replica's coordinator from its job, its plan, the devices to avoid, and the check of its first plan.
+MakeRing = Callable[[OwnedJob, Plan | None, Callable[[], frozenset[str]], Admit], ReplicaCoordinator]
+
+
 class _ReplicaSlot:
-    """One replica: its share of the requests, its current ring if any, and the plan `first` that the ring began
-    with.
+    """One replica: its share of the requests (None if it is scaled), its current ring if any, and the plan `first` that
+    the ring began with.
     """
 
-    def __init__(self, share: float) -> None:
+    def __init__(self, share: float | None) -> None:
         self.share = share
         self.first: Plan | None = None
         self.ring: ReplicaCoordinator | None = None
@@ -57,22 +65,17 @@ class _ReplicaSlot:
 class Replicas:
     """Starts and supervises the replicas of `job`. The job's own ring is not one of them.
 
-    `make(job, plan, taken)` creates a replica's coordinator. Without a plan the coordinator makes one, and avoids the
-    devices from `taken` if it can. `spawn` runs an async function in the daemon's nursery.
+    A coordinator that `make` creates without a plan makes one. `spawn` runs an async function in the daemon's nursery.
     """
 
-    def __init__(
-        self,
-        job: OwnedJob,
-        make: Callable[[OwnedJob, Plan | None, Callable[[], frozenset[str]]], ReplicaCoordinator],
-        spawn: Callable[..., None],
-    ) -> None:
+    def __init__(self, job: OwnedJob, make: MakeRing, spawn: Callable[..., None]) -> None:
         self._job = job
         self._make = make
         self._spawn = spawn
         self._slots: list[_ReplicaSlot] = []
         self._started = 0
-        self._suffix = ""
+        # A replica's epochs begin at 1, so it must not take the name of a former owner's, whose workers may live.
+        self._suffix = f"e{job.counter}" if job.counter else ""
         #: Tokens, and requests by recoveries, of rings that have ended.
         self.former_tokens = 0
         self.former_recoveries: Counter[int] = Counter()
@@ -85,9 +88,6 @@ class Replicas:
 
         Also start any requested replicas that are missing from a plan inherited from a former owner.
         """
-        if self._job.counter > 1:
-            # A replica's epochs begin at 1, so it must not take the name of a former owner's, whose workers may live.
-            self._suffix = f"e{self._job.counter}"
         rings: list[tuple[float, Plan | None]] = [(each.share, _alone(plan, each)) for each in plan.replicas]
         if isinstance(requested := self._job.constraints.get("replicas"), int):
             rings += [(1 / requested, None)] * (requested - 1 - len(rings))
@@ -97,15 +97,31 @@ class Replicas:
             self._slots.append(slot)
             self._spawn(partial(self._keep, slot))
 
-    def _begin(self, slot: _ReplicaSlot, plan: Plan | None) -> ReplicaCoordinator:
-        whole = ("replicas", "standbys", "mirror")
+    def add(self, where: Mapping[str, Any], taken: frozenset[str], admit: Admit) -> ReplicaCoordinator:
+        """Start a scaled replica, with the further constraints `where`, on other devices than those in `taken`."""
+        job = self._new_job({**where, "mirror": False, "rebalance": False, "priority": 0})
+        job.is_scaled = True
+        slot = _ReplicaSlot(None)
+        slot.ring = self._make(job, None, lambda: taken | self.taken(job), admit)
+        self._slots.append(slot)
+        self._spawn(partial(self._keep, slot))
+        return slot.ring
+
+    def scaled(self) -> list[ReplicaCoordinator]:
+        """The scaled replicas that have not ended, oldest first."""
+        return [ring for ring in self if ring.job.is_scaled and not ring.job.ended]
+
+    def _begin(self, slot: _ReplicaSlot, plan: Plan | None) -> None:
+        job = self._new_job({})
+        slot.first = plan
+        slot.ring = self._make(job, plan, partial(self.taken, job), lambda plan: None)
+
+    def _new_job(self, more: Mapping[str, Any]) -> OwnedJob:
+        whole = ("replicas", "max_replicas", "standbys", "mirror")
         requested = {key: value for key, value in self._job.constraints.items() if key not in whole}
         self._started += 1
-        name = f"{self._job.id}-r{self._started}{self._suffix}"
-        job = OwnedJob(name, self._job.model, self._job.strategy, requested, self._job.owner)
-        slot.first = plan
-        slot.ring = self._make(job, plan, partial(self.taken, job))
-        return slot.ring
+        name = f"{self._job.id}{REPLICA}{self._started}{self._suffix}"
+        return OwnedJob(name, self._job.model, self._job.strategy, {**requested, **more}, self._job.owner)
 
     def listed(self, plan: Plan) -> Plan:
         """Update the main ring's plan to list the current replicas. Returns the same object if nothing changed.
@@ -115,25 +131,21 @@ class Replicas:
         if not self._started:
             return plan
         plans = ((slot.share, slot.ring.job.plan or slot.first) for slot in self._slots if slot.ring is not None)
-        replicas = tuple(
-            Replica(each.stages, share, each.predicted.token_ms, each.predicted.saturated_tokens_per_s)
-            for share, each in plans
-            if each is not None
-        )
+        replicas = tuple(Replica.of(each, share) for share, each in plans if each is not None and share is not None)
         if replicas == plan.replicas:
             return plan
         more = sum(each.tokens_per_s for each in replicas) - sum(each.tokens_per_s for each in plan.replicas)
         predicted = replace(plan.predicted, saturated_tokens_per_s=plan.predicted.saturated_tokens_per_s + more)
         return replace(plan, replicas=replicas, predicted=predicted)
 
-    def taken(self, but: OwnedJob) -> frozenset[str]:
+    def taken(self, but: OwnedJob | None = None) -> frozenset[str]:
         """The devices (`site/device`) that the job's rings use, except for the ring of `but`."""
         jobs = [self._job, *(ring.job for ring in self)]
         plans = [job.plan for job in jobs if job is not but and job.plan is not None and not job.ended]
         return frozenset(f"{shard.site}/{device_of(shard.device)}" for plan in plans for shard in plan.shards)
 
     async def _keep(self, slot: _ReplicaSlot) -> None:
-        """Run one replica, and start it again when it fails."""
+        """Run one replica, and start it again when it fails, unless it is scaled."""
         backoff = Backoff(AGAIN_FIRST_S, AGAIN_LONGEST_S)
         while (ring := slot.ring) is not None:
             began = trio.current_time()
@@ -141,6 +153,9 @@ class Replicas:
             self.former_tokens += ring.serving.tokens_total
             self.former_recoveries += ring.serving.recoveries
             slot.ring = None
+            if slot.share is None:
+                self._slots = [each for each in self._slots if each is not slot]
+                return
             if trio.current_time() - began > AGAIN_LONGEST_S:
                 backoff.reset()
             with trio.move_on_after(backoff.next_s()):
@@ -152,22 +167,41 @@ class Replicas:
 
     def managers(self) -> list[tuple[float, RequestManager]]:
         """The planned traffic share and the request manager of each replica that has a ring."""
-        return [(slot.share, slot.ring.serving) for slot in self._slots if slot.ring is not None]
+        own = self._job.plan
+
+        def share(slot: _ReplicaSlot, plan: Plan | None) -> float:
+            if slot.share is not None:
+                return slot.share
+            return 0.0 if own is None or plan is None else scaled_share(own, plan)
+
+        return [(share(slot, slot.ring.job.plan), slot.ring.serving) for slot in self._slots if slot.ring is not None]
 
     async def evict_one(self) -> Mapping[str, int] | None:
         """End the youngest replica, so that its devices can replace lost ones. Returns the bytes that it held, by
         `site/device`; None if there is no replica.
         """
         while self._slots:
-            slot = self._slots.pop()
-            slot.closed.set()
-            if slot.ring is not None:
-                held_bytes = slot.ring.job.held_bytes
-                slot.ring.cancel()
-                with trio.move_on_after(YIELD_S):
-                    await slot.ring.wait_released()
+            if (held_bytes := await self._end(self._slots[-1])) is not None:
                 return held_bytes
         return None
+
+    async def evict(self, name: str) -> None:
+        """End the scaled replica with this id, if there is one. Its requests continue on other rings."""
+        for slot in self._slots:
+            if slot.ring is not None and slot.ring.job.is_scaled and slot.ring.job.id == name:
+                await self._end(slot)
+                return
+
+    async def _end(self, slot: _ReplicaSlot) -> Mapping[str, int] | None:
+        self._slots.remove(slot)
+        slot.closed.set()
+        if (ring := slot.ring) is None:
+            return None
+        held_bytes = ring.job.held_bytes
+        ring.cancel()
+        with trio.move_on_after(YIELD_S):
+            await ring.wait_released()
+        return held_bytes
 
     def cancel(self) -> None:
         """End all replicas."""

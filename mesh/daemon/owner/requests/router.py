@@ -6,7 +6,8 @@ requests continue on another one with their prompts and tokens.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
 from functools import partial
 from typing import Any
 
@@ -20,7 +21,7 @@ from mesh.daemon.owner.requests.context_need import ContextNeed
 from mesh.daemon.owner.requests.manager import RequestManager
 from mesh.daemon.owner.requests.replicas import Replicas
 from mesh.daemon.owner.requests.request import EventSink, Request, check_options
-from mesh.wire.v1 import mesh_pb2
+from mesh.wire.v1 import mesh_pb2, peer_pb2
 
 #: The maximum inputs of one pooling request in flight: enough for full batches, while half of a ring's sequences remain
 #: for other requests.
@@ -28,6 +29,21 @@ MAX_CONCURRENT_INPUTS = 64
 #: For a cached prefix a ring takes this many times its share of the live requests, and `AFFINITY_SLACK` more: the
 #: bounded loads of Mirrokni et al. (arXiv:1608.01350). The slack keeps a few agents where they are.
 AFFINITY_FACTOR, AFFINITY_SLACK = 1.25, 2
+#: A request without a token changes to a ring where this many fewer are ahead of it. The first ones are in prefill.
+STAYING = 2
+#: Of so many requests the site is remembered where they entered.
+RECENT_CALLERS = 16
+
+
+async def serve_all(
+    requests: Sequence[Request], serve: Callable[[Request, EventSink], Awaitable[None]], emit: EventSink
+) -> None:
+    """Serve the requests of one message: a generation, or the inputs of a pooling request and then its last event."""
+    if requests and not requests[0].message.HasField("inputs"):
+        await serve(requests[0], emit)
+    else:
+        await run_all((partial(serve, request, emit) for request in requests), MAX_CONCURRENT_INPUTS)
+        emit(mesh_pb2.GenerateEvent(finish_reason="stop"))
 
 
 class NoRequests:
@@ -61,7 +77,11 @@ class RequestRouter:
         self.job = job
         self._own = own
         self._replicas = replicas
-        self._prefixes = PrefixIndex()
+        self.prefixes = PrefixIndex()
+        own.on_direct = self.note_direct
+        #: The requests that are leaving a long queue for another ring, and that ring.
+        self._leaving: dict[Request, RequestManager] = {}
+        self._entries: deque[str] = deque(maxlen=RECENT_CALLERS)
 
     async def serve(
         self,
@@ -70,13 +90,15 @@ class RequestRouter:
         *,
         spend: Spend = lambda tokens, used=False: None,
         caller: str = "",
+        through: str = "",
     ) -> None:
         """Serve one message of a client. The last event has a finish reason. Raises as `RequestManager.serve`.
 
         `spend` charges the quota: first with the request's token budget, which it may refuse, and at the end with the
-        difference to the actual use.
+        difference to the actual use. `through` is the site where the request entered, if that is another one.
         """
         check_options(message)
+        self._entries.append(entry := through or self.job.owner)
         while not self.choose().admits:
             self.job.raise_if_ended()
             emit(mesh_pb2.GenerateEvent(waiting_for=self.job.waiting))
@@ -85,51 +107,67 @@ class RequestRouter:
         budget = sum(map(self._own.budget, requests))
         spend(budget)
         try:
-            if message.HasField("inputs"):
-                await run_all((partial(self._route, request, emit) for request in requests), MAX_CONCURRENT_INPUTS)
-                emit(mesh_pb2.GenerateEvent(finish_reason="stop"))
-            else:
-                await self._route(requests[0], emit)
+            await serve_all(requests, partial(self._route, entry=entry), emit)
         finally:
             spend(sum(len(request.prompt) + len(request.tokens) for request in requests) - budget, used=True)
 
-    async def _route(self, request: Request, emit: EventSink) -> None:
+    async def _route(self, request: Request, emit: EventSink, *, entry: str) -> None:
+        following = None
         while True:
-            ring = self.choose(request)
-            if self._replicas.managers():
-                self._prefixes.add(ring.cache_id, request.user, request.prefixes)
-            await ring.serve(request, emit, partial(self._should_move, ring, request))
+            ring = following or self.choose(request, entry)
+            self.prefixes.add(ring.cache_id, request.user, request.prefixes)
+            try:
+                await ring.serve(request, emit, partial(self._should_move, ring, request))
+            finally:
+                following = self._leaving.pop(request, None)
             if request.finished and not request.pending and request.error is None:
                 return
 
-    def choose(self, request: Request | None = None) -> RequestManager:
+    def note_direct(self, cache: Hashable, prefixes: Iterable[peer_pb2.CachedPrefix]) -> None:
+        """Record that a site has used its ring by itself, and which prefixes it has added to that ring's `cache`."""
+        self.job.used_at_s = trio.current_time()
+        self.prefixes.learn(cache, prefixes)
+
+    def choose(self, request: Request | None = None, entry: str = "") -> RequestManager:
         """Pick a ready ring whose context fits: the one with the longest cached prefix, unless that overloads it.
 
-        Otherwise, and among equals, pick the one with the fewest live requests relative to its share.
+        Otherwise, and among equals, pick the ring at the site `entry` if it is idle, or else the one with
+        the fewest live requests relative to its share.
         """
-        own, need = self._own, ContextNeed.of([] if request is None else [request]).whole
+        own, need = self._own, ContextNeed.of([] if request is None else [request]).present
         rings = [(1.0 if self.job.plan is None else self.job.plan.share, own), *self._replicas.managers()]
         ready = [each for each in rings if each[1].ready and (not need or each[1] is own or each[1].context >= need)]
-        ready = sorted(ready or rings[:1], key=lambda each: (len(each[1].live) + 1) / max(each[0], 1e-9))
+        ready = sorted(ready or rings[:1], key=lambda each: (each[1].load + 1) / max(each[0], 1e-9))
         if request is None or len(ready) == 1:
             return ready[0][1]
-        load = (sum(len(ring.live) for _, ring in ready) + 1) / max(sum(share for share, _ in ready), 1e-9)
+        load = (sum(ring.load for _, ring in ready) + 1) / max(sum(share for share, _ in ready), 1e-9)
         roomy = [
             ring
             for share, ring in ready[1:]
-            if len(ring.live) + 1 <= AFFINITY_FACTOR * share * load + AFFINITY_SLACK and ring.has_room(request)
+            if ring.load + 1 <= AFFINITY_FACTOR * share * load + AFFINITY_SLACK and ring.has_room(request)
         ]
-        cached = partial(self._prefixes.cached, user=request.user, hashes=request.prefixes)
-        return max((ready[0][1], *roomy), key=lambda ring: cached(ring.cache_id))
+        cached = partial(self.prefixes.cached, user=request.user, hashes=request.prefixes)
+        near = [ring for _, ring in ready if not ring.load and ring.sites == (entry,)]
+        return max((*near, ready[0][1], *roomy), key=lambda ring: cached(ring.cache_id))
 
     def _should_move(self, ring: RequestManager, request: Request) -> bool:
-        """Whether a request should move to another replica, because its ring is gone or not ready.
+        """Whether a request should move to another replica, because its ring is gone, not ready, too short or crowded.
 
         A request that may have crashed its ring stays while that ring recovers.
         """
         if ring is not self._own and ring not in [each.serving for each in self._replicas if not each.job.ended]:
             return True
-        return not ring.ready and not request.breaks and self.choose(request).ready
+        if ring is not self._own and ring.ready and ContextNeed.of([request]).present > ring.context:
+            return True
+        if request.breaks:
+            return False
+        if not ring.ready:
+            return self.choose(request).ready
+        if not request.tokens and len(self._managers()) > 1 and (ahead := ring.ahead_of(request)) >= STAYING:
+            other = self.choose(request)
+            if other is not ring and other.has_room(request) and other.starting + other.queued + STAYING <= ahead:
+                self._leaving[request] = other
+        return request in self._leaving
 
     def _managers(self) -> tuple[RequestManager, ...]:
         return (self._own, *(ring.serving for ring in self._replicas))
@@ -147,7 +185,21 @@ class RequestRouter:
     @property
     def running(self) -> int:
         """How many requests the rings serve now."""
-        return sum(len(manager.live) for manager in self._managers())
+        return sum(manager.load for manager in self._managers())
+
+    @property
+    def queued(self) -> int:
+        """How many requests wait behind others for their first token."""
+        return sum(manager.queued for manager in self._managers())
+
+    @property
+    def quiet_s(self) -> float:
+        """For how long no ring has had a request."""
+        return min(manager.quiet_s for manager in self._managers())
+
+    def callers(self) -> list[str]:
+        """The sites where the recent requests entered, the busiest first."""
+        return [site for site, _ in Counter(self._entries).most_common()]
 
     @property
     def with_breaks(self) -> set[str]:

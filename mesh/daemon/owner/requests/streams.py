@@ -22,14 +22,14 @@ from collections.abc import AsyncGenerator, Callable, Container, Iterator, Seque
 from contextlib import contextmanager, suppress
 from copy import copy
 from itertools import count
-from typing import Final
+from typing import Final, Protocol
 
 import trio
 
 from mesh.daemon.jobs.rights import User
-from mesh.daemon.owner.quotas import Meter
-from mesh.daemon.owner.requests.request import request_name
-from mesh.daemon.owner.requests.router import RequestRouter
+from mesh.daemon.owner.job import OwnedJob
+from mesh.daemon.owner.quotas import Meter, Spend
+from mesh.daemon.owner.requests.request import EventSink, request_name
 from mesh.errors import JobCancelled, MeshError, NotAllowed, PeerUnreachable, RequestError
 from mesh.wire.v1 import mesh_pb2
 
@@ -44,6 +44,16 @@ CHANGE_S: Final = 1.0
 REQUEST_ID: Final = re.compile(r"[A-Za-z0-9_-]{8,48}")
 
 Events = AsyncGenerator[mesh_pb2.GenerateEvent, None]
+
+
+class Router(Protocol):
+    """Serves the requests of `job`: see `mesh.daemon.owner.requests.router.RequestRouter`."""
+
+    job: OwnedJob
+
+    async def serve(
+        self, message: mesh_pb2.GenerateRequest, emit: EventSink, *, spend: Spend, caller: str, through: str
+    ) -> None: ...
 
 
 class JobMoved(PeerUnreachable):
@@ -162,7 +172,7 @@ class RequestStreams:
     daemon's nursery.
     """
 
-    def __init__(self, router: Callable[[User, str], RequestRouter], spawn: Callable[..., None]) -> None:
+    def __init__(self, router: Callable[[User, str], Router], spawn: Callable[..., None]) -> None:
         self._router = router
         self._spawn = spawn
         self._meter = Meter()
@@ -225,7 +235,7 @@ class RequestStreams:
         self._spawn(run)
         return stream
 
-    async def _serve(self, stream: RequestStream, user: User, router: RequestRouter) -> None:
+    async def _serve(self, stream: RequestStream, user: User, router: Router) -> None:
         message = stream.message
 
         def emit(event: mesh_pb2.GenerateEvent) -> None:
@@ -235,7 +245,7 @@ class RequestStreams:
 
         try:
             with stream.scope, self._meter.request(user, trio.current_time) as spend:
-                await router.serve(message, emit, spend=spend, caller=user.name)
+                await router.serve(message, emit, spend=spend, caller=user.name, through=user.through)
         except MeshError as error:
             stream.error = error
         except Exception as error:

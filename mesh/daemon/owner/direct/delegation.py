@@ -1,0 +1,97 @@
+"""The owner's side: lets each site that has a whole ring of a job with replicas start requests on that ring.
+
+The site gets the job's record with its rights, and the hashes of the prefixes that each ring has cached. It reports its
+load back among the ring's events. A delegation ends with the ring's epoch.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final
+
+import trio
+
+from mesh.daemon.jobs.peers import ClusterView, unheard
+from mesh.daemon.owner.coordinator import Coordinator
+from mesh.daemon.owner.job import OwnedJob, wire_epoch
+from mesh.daemon.owner.registry import Registry
+from mesh.daemon.owner.succession.record import pack_job
+from mesh.errors import MeshError
+from mesh.wire.v1 import peer_pb2
+
+logger = logging.getLogger(__name__)
+
+#: The first protocol with the call `Delegate`.
+DIRECT_PROTOCOL: Final = 3
+#: Changes are batched for this long. The next turn of a conversation comes later.
+BATCH_S: Final = 0.25
+#: The pause after a site has not taken a delegation.
+AGAIN_S: Final = 5.0
+
+#: Calls a site: `mesh.daemon.network.calls.RemotePeer.delegate`.
+Delegate = Callable[[str, peer_pb2.DelegateRequest], Awaitable[None]]
+
+
+class Delegator:
+    """Delegates the rings of the jobs in `registry`."""
+
+    def __init__(self, registry: Registry, view: ClusterView, delegate: Delegate) -> None:
+        self._registry = registry
+        self._view = view
+        self._delegate = delegate
+        self._changed = trio.Event()
+        #: The epochs that are delegated, by the id of their ring.
+        self._delegated: set[tuple[str, int]] = set()
+
+    def notify(self) -> None:
+        """Report that a job of this peer has changed."""
+        self._changed.set()
+
+    async def run(self) -> None:
+        """Delegate each ring as it becomes ready. Runs until cancelled."""
+        async with trio.open_nursery() as nursery:
+            while True:
+                await self._changed.wait()
+                self._changed = trio.Event()
+                for coordinator, ring in self._rings():
+                    if (ring.id, ring.counter) not in self._delegated:
+                        self._delegated.add((ring.id, ring.counter))
+                        nursery.start_soon(self._keep, coordinator, ring, ring.counter)
+
+    def _rings(self) -> Iterator[tuple[Coordinator, OwnedJob]]:
+        """The ready rings that lie wholly at one other site, of the jobs that have several."""
+        for each in self._registry:
+            if isinstance(each, Coordinator) and (replicas := [ring.job for ring in each.replicas]):
+                for ring in (each.job, *replicas):
+                    sites = ring.plan.sites if ring.plan is not None and ring.is_ready else ()
+                    is_whole = len(sites) == 1 and sites[0] != ring.owner
+                    if is_whole and self._view.release(sites[0]).speaks(DIRECT_PROTOCOL):
+                        yield each, ring
+
+    async def _keep(self, coordinator: Coordinator, ring: OwnedJob, counter: int) -> None:
+        """Send a ring's site every change of the job's rights and prefixes, until the epoch `counter` ends."""
+        job, prefixes = coordinator.job, coordinator.requests.prefixes
+        offer, version = job.offer, 0
+        granted: frozenset[str] | None = None
+        if not offer:
+            with suppress(MeshError):  # the site may see the same files
+                offer = await self._view.offer(job.model, job.content, unheard)
+        while ring.is_ready and ring.counter == counter and ring.plan is not None:
+            sending = frozenset(job.rights.granted), prefixes.version
+            if sending != (granted, version):
+                site = ring.plan.sites[0]
+                request = peer_pb2.DelegateRequest(job=ring.id, epoch=wire_epoch(ring.epoch))
+                request.prefixes.extend(prefixes.since(version, here=(ring.id, counter)))
+                if sending[0] != granted:
+                    request.record = pack_job(replace(ring, rights=job.rights), coordinator.info, b"", offer)
+                try:
+                    await self._delegate(site, request)
+                    granted, version = sending
+                except MeshError as error:
+                    logger.info("job %s is not delegated to %s: %s", ring.id, site, error)
+                    await trio.sleep(AGAIN_S)
+            await trio.sleep(BATCH_S)
+        self._delegated.discard((ring.id, counter))

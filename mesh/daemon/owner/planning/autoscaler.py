@@ -1,0 +1,151 @@
+"""Adds a replica to a job while its requests queue and devices are idle, and removes one when the load has gone.
+
+Such a *scaled* replica takes only idle devices, first those of the site where most requests enter. It may evict idle
+models that nobody holds, and any other job may evict it (`victims`).
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable
+from typing import Final
+
+import trio
+
+from mesh.common.backoff import Backoff
+from mesh.daemon.jobs.peers import ClusterView
+from mesh.daemon.owner.job import OwnedJob
+from mesh.daemon.owner.planning.demand import Demand
+from mesh.daemon.owner.requests.replicas import Replicas
+from mesh.daemon.owner.requests.router import RequestRouter
+from mesh.errors import PlanError, QuotaExceeded
+from topology import Constraints, Plan
+from topology.network.eligible import allowed_sites
+from topology.plan import device_of
+
+logger = logging.getLogger(__name__)
+
+SAMPLE_S: Final = 0.25
+#: The most rings of a model that nobody submitted, unless it has `max_replicas`.
+DEFAULT_MAX_REPLICAS: Final = 8
+#: A replica may take this many times as long for a token as the job's own ring. Waiting would be faster otherwise.
+MAX_SLOWDOWN: Final = 3.0
+#: A model is idle once it has had no request for this many times as long as it took to load, and at least so long.
+IDLE_LOADS, MIN_IDLE_S = 2.0, 5.0
+#: The first and the longest pause after a replica has found no place, or has failed.
+AGAIN_FIRST_S, AGAIN_LONGEST_S = 1.0, 15.0
+
+
+class Autoscaler:
+    """Scales the `replicas` of `job` by the load of its `requests`. `quota_left` returns the bytes that it may add."""
+
+    def __init__(
+        self,
+        job: OwnedJob,
+        view: ClusterView,
+        requests: RequestRouter,
+        replicas: Replicas,
+        *,
+        quota_left: Callable[[], float],
+        on_change: Callable[[], None],
+    ) -> None:
+        self._job = job
+        self._view = view
+        self._requests = requests
+        self._replicas = replicas
+        self._quota_left = quota_left
+        self._on_change = on_change
+        self._idle_s = MIN_IDLE_S
+        self._backoff = Backoff(AGAIN_FIRST_S, AGAIN_LONGEST_S)
+        self._again_at = -math.inf
+
+    @property
+    def _own(self) -> Plan:
+        assert self._job.plan is not None, "a job that serves has a plan"
+        return self._job.plan
+
+    @property
+    def _max_rings(self) -> int:
+        wanted = self._job.constraints.get("max_replicas")
+        return wanted if isinstance(wanted, int) else DEFAULT_MAX_REPLICAS if self._job.keep_alive_s else 1
+
+    async def run(self, loaded_in_s: float) -> None:
+        """Follow the load while the job's own ring serves, which took `loaded_in_s` to start. Runs until cancelled."""
+        self._idle_s = max(self._idle_s, IDLE_LOADS * loaded_in_s)
+        while self._max_rings == 1 and not self._job.keep_alive_s:
+            await self._job.changed()
+        began = trio.current_time()
+        demand, requests, replicas = Demand(trio.current_time()), self._requests, self._replicas
+        while True:
+            await trio.sleep(SAMPLE_S)
+            now, scaled = trio.current_time(), replicas.scaled()
+            demand.sample(now, queued=requests.queued, running=requests.running)
+            self._publish_idle(now - began)
+            rings = 1 + len(replicas.managers())
+            if broken := [ring for ring in scaled if ring.job.recovery_count]:
+                await replicas.evict(broken[0].job.id)  # it would recover on any devices, also on busy ones
+            elif demand.wants_fewer(rings) and (idle := [ring for ring in scaled if not ring.serving.load]):
+                logger.info("job %s removes %s, because its load has fallen", self._job.id, idle[-1].job.id)
+                await replicas.evict(idle[-1].job.id)
+                demand.changed()
+            elif any(not ring.job.is_ready for ring in scaled):
+                if requests.queued:
+                    demand.changed()
+            elif demand.wants_more and requests.queued and rings < self._max_rings and now >= self._again_at:
+                if await self._add():
+                    self._backoff.reset()
+                    demand.changed()
+                self._again_at = trio.current_time() + self._backoff.next_s()
+
+    def _publish_idle(self, served_s: float) -> None:
+        """Publish which of the job and its scaled replicas other jobs' replicas may evict."""
+        quiet_s = {ring.job.id: ring.serving.quiet_s for ring in self._replicas.scaled() if ring.job.is_ready}
+        idle = [name for name, seconds in quiet_s.items() if seconds >= MIN_IDLE_S]
+        idle += [self._job.id] * (min(served_s, self._requests.quiet_s) >= self._idle_s and not self._job.held)
+        if idle != self._job.idle:
+            self._job.idle = idle
+            self._on_change()
+
+    def _taken(self) -> frozenset[str]:
+        """The devices (`site/device`) that are busy, or have a ring of the job."""
+        return self._view.busy_devices() | self._replicas.taken()
+
+    async def _add(self) -> bool:
+        """Start a replica at the callers' site, or else anywhere. Returns whether one has a plan."""
+        snapshot, taken = self._view.recent(), self._taken()
+        allowed = allowed_sites(snapshot, Constraints.parse(self._job.constraints))
+        idle = {
+            site.name
+            for site in snapshot.sites
+            if site.name in allowed and any(f"{site.name}/{each.name}" not in taken for each in site.devices)
+        }
+        if not idle:
+            return False
+        used = {key.partition("/")[0] for key in self._replicas.taken()}
+        callers = [site for site in self._requests.callers() if site in idle - used]
+        # On more sites than the job's own ring, it would rather take leftovers of memory than evict an idle model.
+        places: list[dict[str, object]] = [{"sites": [site]} for site in callers[:1]]
+        for where in (*places, {"max_sites": len(self._own.sites)}):
+            job = self._replicas.add(where, taken, lambda plan: self._admit(plan, taken)).job
+            while job.plan is None and not job.ended:
+                await job.changed()
+            if job.plan is not None and not job.ended:
+                sites = ", ".join(job.plan.sites)
+                logger.info("job %s adds %s at %s, because its requests queue", self._job.id, job.id, sites)
+                return True
+            logger.info("job %s has no place for a replica: %s", self._job.id, job.error)
+        return False
+
+    def _admit(self, plan: Plan, taken: frozenset[str]) -> None:
+        """Raise a MeshError unless a replica on this plan would help, within the job's limits."""
+        own = self._own
+        if any(f"{shard.site}/{device_of(shard.device)}" in taken for shard in plan.shards):
+            raise PlanError("the idle devices do not hold the model")
+        if plan.predicted.token_ms > MAX_SLOWDOWN * own.predicted.token_ms:
+            raise PlanError("the idle devices are too slow")
+        price = sum(each.predicted.price_per_hour for each in (own, plan, *self._job.scaled.values()))
+        if price > (Constraints.parse(self._job.constraints).max_price_per_hour or math.inf):
+            raise PlanError("it would exceed max_price_per_hour")
+        if sum(plan.needed_bytes.values()) > self._quota_left():
+            raise QuotaExceeded("its user's memory quota has no room for it")

@@ -1,0 +1,148 @@
+"""Replicas follow load and callers: the real control plane of three sites that each hold the model, in virtual time."""
+
+import pytest
+import trio
+from sites import running
+
+from mesh.daemon.jobs.rights import MEMBERS
+from mesh.daemon.owner.planning import demand
+from mesh.errors import NotAllowed
+from simulations.peers.tokens import tokens_of
+
+
+def prompt_of(number, length=300):
+    return [10 + number, *range(20, 19 + length)]
+
+
+def generate(job, prompt, count=4, model="toy", on_token=lambda: None):
+    async def work(client):
+        tokens = []
+        async with (await client.job(job.id)).stream(prompt, max_tokens=count, ignore_eos=True) as stream:
+            async for chunk in stream:
+                tokens += chunk.token_ids
+                on_token()
+        assert tokens == tokens_of(model, prompt, count)
+
+    return work
+
+
+def crowd(mesh, site, job, requests=10):
+    async def work(client):
+        async with trio.open_nursery() as nursery:
+            for number in range(requests):
+                nursery.start_soon(generate(job, prompt_of(number), model=job.model), client)
+
+    mesh.ask(site, work)
+    mesh.wait(5)
+
+
+def load(mesh, model="toy", constraints=None):
+    """As a request loads a model: nobody holds it afterwards."""
+
+    async def work(client):
+        job = await client.submit(model, "auto", constraints, users=[MEMBERS])
+        await job.wait()
+        await job.cancel(unless_shared=True, keep_alive_s=1000)
+
+    mesh.ask("a", work)
+    return next(job for job in mesh.jobs() if job.model == model)
+
+
+def replicas(job):
+    return sorted(plan.sites for plan in job.scaled.values())
+
+
+def at_owner(mesh, job):
+    """How many requests have passed the job's owner."""
+    return mesh.sites[job.owner].registry.get(job.id).requests.recoveries.total()
+
+
+@pytest.fixture
+def scaled():
+    """A job at a, with a replica at c."""
+    with running(gib=12.0) as mesh:
+        job = mesh.submit({"max_replicas": 2}, users=[MEMBERS, "ada"])
+        assert job.plan.sites == ("a",)
+        crowd(mesh, "c", job)
+        assert replicas(job) == [("c",)]
+        yield mesh, job
+
+
+def test_a_replica_comes_to_the_callers_answers_them_there_and_goes_with_the_load(scaled, monkeypatch):
+    mesh, job = scaled
+    assert '"share": 0.5' in job.status().plan_json
+    before, tokens = at_owner(mesh, job), mesh.sites["a"].registry.get(job.id).requests.tokens_total
+    mesh.ask("c", generate(job, prompt_of(50)))
+    mesh.wait(1)
+    assert at_owner(mesh, job) == before
+    assert mesh.sites["a"].registry.get(job.id).requests.tokens_total == tokens + 4
+    monkeypatch.setattr(demand, "COOLDOWN_S", 5.0)
+    mesh.until(lambda: not job.scaled)
+    mesh.wait(1)
+    mesh.ask("c", generate(job, prompt_of(51)))
+
+
+def test_a_request_whose_prefix_another_ring_has_goes_there(scaled):
+    mesh, job = scaled
+    mesh.ask("a", generate(job, prompt_of(50)), "ada")
+    mesh.wait(1)
+    before, hits = at_owner(mesh, job), mesh.simulation.floor.counts["prefix_hits"]
+    mesh.ask("c", generate(job, [*prompt_of(50), 77]), "ada")
+    assert (at_owner(mesh, job), mesh.simulation.floor.counts["prefix_hits"]) == (before + 1, hits + 1)
+
+
+def test_a_direct_answer_goes_on_at_the_owner_when_its_worker_dies(scaled):
+    mesh, job = scaled
+    (worker,) = (each for each in mesh.simulation.floor.workers if each.site == "c")
+    before, seen = at_owner(mesh, job), []
+
+    def kill_later():
+        seen.append(at_owner(mesh, job))
+        if len(seen) == 5:
+            mesh.simulation.after(0.0, worker.kill)
+
+    mesh.ask("c", generate(job, prompt_of(50), count=120, on_token=kill_later))
+    mesh.wait(2)
+    assert (seen[0], at_owner(mesh, job), job.scaled) == (before, before + 1, {})
+
+
+def test_a_direct_answer_outlasts_the_jobs_owner(scaled):
+    mesh, job = scaled
+    mesh.simulation.after(1.0, mesh.sites["a"].kill)
+    mesh.ask("c", generate(job, prompt_of(50), count=400))
+    assert mesh.served().owner != "a"
+
+
+def test_a_site_with_a_replica_refuses_whom_the_owner_refuses(scaled):
+    mesh, job = scaled
+    with pytest.raises(NotAllowed):
+        mesh.ask("c", generate(job, prompt_of(50)), "eve")
+
+    async def grant(client):
+        await (await client.job(job.id)).grant("eve")
+
+    mesh.ask("a", grant)
+    mesh.wait(1)
+    before = at_owner(mesh, job)
+    mesh.ask("c", generate(job, prompt_of(50)), "eve")
+    assert at_owner(mesh, job) == before
+
+
+def test_another_model_takes_a_replicas_memory(scaled):
+    mesh, job = scaled
+    mesh.ask("a", lambda client: client.submit("other", "auto", {"sites": ["c"]}))
+    mesh.until(lambda: [each.state for each in mesh.jobs()] == ["ready", "ready"])
+    assert not job.scaled
+    mesh.ask("c", generate(job, prompt_of(50)))
+
+
+def test_a_loaded_model_scales_by_default_over_idle_models_but_not_over_submitted_ones():
+    with running(gib=12.0) as mesh:
+        job, idle = load(mesh), load(mesh, "idle", {"sites": ["b"]})
+        mesh.ask("a", lambda client: client.submit("kept", "auto", {"sites": ["c"]}))
+        mesh.wait(8)
+        kept = next(each for each in mesh.jobs() if each.model == "kept")
+        crowd(mesh, "c", job, requests=20)
+        assert (replicas(job), idle.state, kept.state) == ([("b",)], "cancelled", "ready")
+        crowd(mesh, "c", kept)
+        assert not kept.scaled
