@@ -151,10 +151,26 @@ class DeadlineExceeded(MeshError):
 
 
 class WorkerError(MeshError):
-    """A worker process died or rejected a command. The message names the device and the reason."""
+    """A worker process died or rejected a command. The message names the device and the reason.
+
+    `reason` is `DEVICE_FAULT`, or empty.
+    """
 
     code = "worker"
     exit_code = 14
+
+    def __init__(self, *message: object, reason: str = "") -> None:
+        super().__init__(*message)
+        self.reason = reason
+
+
+#: The `reason` of a WorkerError of a device that does not compute a model as the CPU does. Plans leave it out.
+DEVICE_FAULT = "device_fault"
+
+
+def is_device_fault(error: MeshError) -> bool:
+    """Whether the error is a WorkerError with the reason `DEVICE_FAULT`."""
+    return isinstance(error, WorkerError) and error.reason == DEVICE_FAULT
 
 
 class IdentityError(MeshError):

@@ -23,6 +23,7 @@ ENVIRONMENT = {
     "MESH_LLAMA_LIBRARY": str(PREFIX),
     "GGML_VK_VISIBLE_DEVICES": "0",
     "VK_ICD_FILENAMES": os.pathsep.join(map(str, _DRIVERS)),
+    "MESA_SHADER_CACHE_DIR": os.environ.get("XDG_CACHE_HOME") or str(Path.home() / ".cache"),  # tests move the latter
 }
 needed = pytest.mark.skipif(
     not _DRIVERS and "ISTHMUS_TEST_HUB" not in os.environ,

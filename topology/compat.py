@@ -21,6 +21,7 @@ _LATER: Final = (
     "shared_memory",
     "host",
     "quantised_cache",
+    "whole_models",
     "launch_s",
 )
 _LATER_OF_FORMAT: Final = ("expert_bytes", "dense_bytes", "quantised_cache", "new", "sharding", "no_sharding")

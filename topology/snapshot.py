@@ -118,6 +118,8 @@ class Device:
     host: str = ""
     #: Whether its llama.cpp workers can keep the KV cache in q8_0.
     quantised_cache: bool = False
+    #: Whether its backend cannot compute a part of a model's graph, so that it gets whole models only.
+    whole_models: bool = False
 
     @property
     def exclusive(self) -> bool:

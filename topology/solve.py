@@ -26,7 +26,7 @@ from topology.search.host_experts import with_host_experts
 from topology.search.prefill_split import evened_for_prompts
 from topology.search.replicas import PACKED, WORTH, ReplicaSet, fleet, packed
 from topology.search.rings.candidate import Candidate
-from topology.search.rings.objective import sort_key, value
+from topology.search.rings.objective import Key, sort_key, value
 from topology.search.rings.pareto import Archive
 from topology.search.site_search import LISTED_SITES, MAX_WORK, SearchOutcome, SiteSearch
 from topology.snapshot import Snapshot
@@ -241,7 +241,30 @@ def gain(request: PlanRequest, chosen: Candidate) -> float:
 def _on(
     request: PlanRequest, network: NetworkModel, requested: Constraints, max_work: float, spent: list[float] | None
 ) -> tuple[Solution | None, SearchOutcome]:
-    """Search for a placement on one network model. Returns it, or None if nothing fits, and the search's outcome."""
+    """Search for a placement on one network model. Returns it, or None if nothing fits, and the search's outcome.
+
+    The search builds rings from the best devices, which fails if one of those takes whole models only. So the other
+    devices are also searched without them.
+    """
+    found = _search(request, network, requested, max_work, spent)
+    if not (whole := {node.key for nodes in network.nodes.values() for node in nodes if node.whole_models}):
+        return found
+    others = _search(request, network.without(whole), requested, max_work, spent)
+    if found[0] is None or others[0] is None:
+        return others if found[0] is None else found
+    return others if _cost(others[0], requested) < _cost(found[0], requested) else found
+
+
+def _cost(solution: Solution, requested: Constraints) -> Key:
+    """A sort key that puts the best solution first."""
+    if solution.fleet is not None:
+        return (-solution.rate,)
+    return sort_key(solution.chosen, requested.effective_objective)
+
+
+def _search(
+    request: PlanRequest, network: NetworkModel, requested: Constraints, max_work: float, spent: list[float] | None
+) -> tuple[Solution | None, SearchOutcome]:
     if requested.replicas != 1:
         return _fleet(request, network, requested, max_work), SearchOutcome(None, None, False)
     search = request.search(network, requested, max_work)
@@ -308,15 +331,10 @@ def _with_dtypes(  # noqa: PLR0917 - what `_on` takes, and how to make its netwo
             return None
         rings = (solution.chosen,) if solution.fleet is None else solution.fleet.rings
         used = tuple(f"{s.site}/{device_of(s.device)}" for ring in rings for stage in ring.stages for s in stage.shards)
-        cost = (
-            (-solution.rate,)
-            if solution.fleet is not None
-            else sort_key(solution.chosen, requested.effective_objective)
-        )
         # A standby with its stage's weight format gives the same tokens, which matters more than speed.
         stages = solution.chosen.stages
         unlike = sum(each.whole.held != stages[each.stage].rank0.held for each in solution.standbys if each.whole)
-        return dtypes.DtypeResult((unlike, cost), used, (solution, last))
+        return dtypes.DtypeResult((unlike, _cost(solution, requested)), used, (solution, last))
 
     for fewer in preferred(choices, model, frozenset(running.values() if loyal else ())):
         best = dtypes.choose(fewer, networks, attempt)

@@ -12,6 +12,7 @@ or a hang does not affect the others.
 only where that works too.
 
 `--gguf` does the same for the architectures of the installed llama.cpp, as tiny GGUF files on its own backend.
+`--gguf --device Vulkan0` instead compares that device with the CPU, as a worker does when it first loads a model.
 """
 
 from __future__ import annotations
@@ -25,7 +26,9 @@ import signal
 import tempfile
 import time
 import warnings
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -40,6 +43,8 @@ BATCH = "batch"
 CHAT, UNCHECKED = "chat", "not checked"
 EQUAL = "equal"
 DEADLINE_S = 60
+#: A device's driver may compile its kernels first.
+COMPILING_S = 600
 PROMPT = [5, 17, 33, 60, 8, 91, 44, 23, 71, 12, 50, 3, 77]
 COUNT = 8
 #: The tolerance for the logits after the prompt, relative to the largest logit.
@@ -53,7 +58,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--json", action="store_true", help="rows as JSON, one a line")
     parser.add_argument("--markdown", action="store_true", help="the table of docs/reference/models.md")
     parser.add_argument("--gguf", action="store_true", help="llama.cpp's architectures, whole, in stages and in shards")
+    parser.add_argument("--device", metavar="NAME", help="with --gguf: check a device of llama.cpp, such as Vulkan0")
     options = parser.parse_args(arguments)
+    if options.device and not options.gguf:
+        parser.error("--device needs --gguf")
+    if options.device:
+        return _on_device(options.types, options.device, as_json=options.json)
     layouts = (*LAYOUTS[:3], CHAT) if options.gguf else (*LAYOUTS, BATCH, CHAT)
     rows = []
     for row in (
@@ -69,6 +79,22 @@ def main(arguments: Sequence[str] | None = None) -> int:
         table(["type", *layouts], [[row["type"], *(row[layout] for layout in layouts)] for row in rows])
         say(summary(rows))
     return int(any(row[layout].startswith("wrong") for row in rows for layout in layouts))
+
+
+def _on_device(names: Sequence[str], device: str, *, as_json: bool) -> int:
+    """Print a line for each architecture. Only forks load llama.cpp, because a driver's threads do not survive one."""
+    from benchmarks.families.architectures import device_row
+    from benchmarks.families.architectures import names as all_names
+
+    names = names or _apart("", lambda *_: iter([("names", " ".join(all_names()))]), ["names"])["names"].split()
+    found: Counter[str] = Counter()
+    for name in names:
+        row = _apart(name, partial(device_row, device=device), ["device"], COMPILING_S)
+        print(json.dumps(row) if as_json else f"{name:<20} {row['device']}", flush=True)
+        found[row["device"].partition(":")[0]] += 1
+    if not as_json:
+        say(", ".join(f"{count} {verdict}" for verdict, count in found.most_common()))
+    return int("wrong" in found)
 
 
 def summary(rows: list[dict[str, Any]]) -> str:
@@ -151,7 +177,10 @@ def architectures(names: Sequence[str]) -> Iterator[dict[str, Any]]:
 
 
 def _apart(
-    family: str, look: Callable[[str, Path], Iterator[tuple[str, str]]], layouts: Sequence[str]
+    family: str,
+    look: Callable[[str, Path], Iterator[tuple[str, str]]],
+    layouts: Sequence[str],
+    deadline_s: int = DEADLINE_S,
 ) -> dict[str, Any]:
     """Compute the row of a model type in a forked process, with a deadline."""
     begun = time.monotonic()
@@ -163,7 +192,7 @@ def _apart(
             os.close(reading)
             os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
             signal.signal(signal.SIGALRM, signal.SIG_DFL)
-            signal.alarm(DEADLINE_S)
+            signal.alarm(deadline_s)
             with tempfile.TemporaryDirectory() as folder:
                 for layout, found in look(family, Path(folder)):
                     os.write(writing, f"{json.dumps([layout, found])}\n".encode())
@@ -171,7 +200,7 @@ def _apart(
             os._exit(0)
     os.close(writing)
     answer = b""
-    while select.select([reading], [], [], DEADLINE_S + 5)[0] and (more := os.read(reading, 1 << 16)):
+    while select.select([reading], [], [], deadline_s + 5)[0] and (more := os.read(reading, 1 << 16)):
         answer += more
     os.close(reading)
     os.waitpid(child, 0)

@@ -30,6 +30,9 @@ from mesh.worker.backends.ggml.sizes import layers_of
 from mesh.worker.backends.ggml.stage import GgmlStage
 from mesh.worker.backends.ggml.support import is_plain, refusal
 from mesh.worker.backends.ggml.survey import survey
+from mesh.worker.checks.comparison import TOLERANCE, distances
+from mesh.worker.checks.device_check import compare_with_cpu, samples
+from mesh.worker.loading import load_unchecked
 from topology.model import Sharding
 
 #: The tolerance for logits, relative to the largest: only the order of the arithmetic may differ.
@@ -88,6 +91,37 @@ def row(architecture: str, folder: Path, prompt: list[int], count: int) -> Itera
         apart = float(np.abs(after - logits).max() / np.abs(logits).max())
         equal = found == expected and apart < (SHARDS_CLOSE if layout == "shards" else CLOSE)
         yield layout, f"equal{note}" if equal else f"wrong: {found} instead of {expected}, logits {apart:.1g} apart"
+
+
+def device_row(architecture: str, folder: Path, device: str) -> Iterator[tuple[str, str]]:
+    """Yield what the device check finds for an architecture on one of llama.cpp's devices. The last result counts.
+
+    The logits of the whole, uncut model on the device show whether the check is right: "equal", or "faulty" for a true
+    alarm. A false alarm and a missed fault are "wrong".
+    """
+    path = folder / "tiny.gguf"
+    yield "device", "refused: llama.cpp ends its process when it runs it by itself"
+    try:
+        if why := refusal({"general.architecture": architecture}):
+            raise ModelError(why)
+        write(architecture, path, [1, 2], 1)
+        [whole] = _assignments(path, (0, cuts_of(path)[-1]), 1)
+    except ModelError as error:
+        yield "device", f"refused: {error}"
+        return
+    yield "device", "wrong: its process ended"
+    whole, prompt = replace(whole, backend="ggml", ggml_device=device), BatchSlice(0, 0, 40, 1)
+    try:
+        found = (each for part in samples(whole) for each in compare_with_cpu(whole, part, load_unchecked).values())
+        worst = max(found, key=lambda each: each.distance / each.tolerance)
+        stages = (load_unchecked(each) for each in (whole, replace(whole, ggml_device="")))
+        logits = [np.asarray(each.forward([prompt], tokens=range(5, 45)).logits) for each in stages]
+    except Exception as error:
+        yield "device", f"wrong: {type(error).__name__}: {error}"
+        return
+    apart = float(np.median(distances(*logits)))
+    verdict = "wrong" if worst.differs != (apart > TOLERANCE) else "faulty" if worst.differs else "equal"
+    yield "device", f"{verdict}: the check finds {worst.distance:.2%}, the whole model's logits are {apart:.2%} apart"
 
 
 def cuts_of(path: Path) -> list[int]:

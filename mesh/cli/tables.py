@@ -45,6 +45,9 @@ def show_status(document: Mapping[str, Any]) -> None:
             say(f"no {title}")
         if preliminary := [str(row.get("name")) for row in rows if row.get("preliminary") is True]:
             say(f"preliminary speeds: {', '.join(preliminary)}; calibrated as soon as this site is idle")
+    for row in document.get("devices") or ():
+        for what, found, advice in row.get("notices", ()):
+            say(f"{what}: {found}" + (f"; {advice}" if advice else ""))
     if document.get("paused_for"):
         say(f"paused by `mesh lend`: {document['paused_for']}")
     elif document.get("paused"):

@@ -39,6 +39,7 @@ SECTIONS: Final[dict[str, dict[str, Place | VerbGroup]]] = {
         "submit": "models.jobs:submit",
         "generate": "models.jobs:generate",
         "explain": "models.explain:explain",
+        "verify": "models.verify:verify",
         "jobs": VerbGroup(
             "List jobs, or show one with its recoveries: the same as ps and explain.",
             "models.jobs:all_jobs",

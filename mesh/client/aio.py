@@ -38,7 +38,7 @@ from mesh.protocol.values import (
     plan_from,
     snapshot_from,
 )
-from mesh.rpc.channel import ASK_S, CANCEL_S, IDLE_S, PLAN_S, WAIT_S
+from mesh.rpc.channel import ASK_S, CANCEL_S, IDLE_S, PLAN_S, VERIFY_S, WAIT_S
 from mesh.rpc.client_bridge import ReplyStream, explained, meet, unary
 from mesh.rpc.credentials import has_token
 from mesh.rpc.errors import silent
@@ -331,6 +331,11 @@ class Job(Handle):
         async with self.mesh._stream(request, idle_timeout_s) as stream:
             await stream.result()
             return list(map(vector_of, in_order(stream._collected.outputs, request)))
+
+    async def verify(self) -> list[dict[str, Any]]:
+        """Have other sites recompute a sample of each stage. See `mesh.client.blocking.Job.verify`."""
+        reply = await self.mesh._ask_owner("Verify", pb.JobRef(job=self.id), "verify", VERIFY_S)
+        return list(document_from(reply.json)["stages"])
 
     async def grant(self, *users: str) -> None:
         """Let other users, named as in their tokens, send requests to this job. They may not cancel it."""

@@ -28,7 +28,7 @@ from mesh.protocol.values import (
     plan_from,
     snapshot_from,
 )
-from mesh.rpc.channel import ASK_S, CANCEL_S, IDLE_S, PLAN_S, WAIT_S
+from mesh.rpc.channel import ASK_S, CANCEL_S, IDLE_S, PLAN_S, VERIFY_S, WAIT_S
 from mesh.rpc.credentials import has_token
 from mesh.rpc.errors import silent
 from mesh.sampling import SamplingParams
@@ -406,6 +406,16 @@ class Job(Handle):
         with self.mesh._stream(request, idle_timeout_s) as stream:
             stream.result()
             return list(map(vector_of, in_order(stream._collected.outputs, request)))
+
+    def verify(self) -> list[dict[str, Any]]:
+        """Have other sites recompute a sample of each stage, on a text that is no user's. The job goes on serving.
+
+        Returns `{"ring", "stage", "layers", "workers", "verdict", "why", "opinions"}` for each stage. The verdict is
+        "agrees", "differs", or "unverified" with `why`. An opinion is `{"by", "differs", "distance", "tolerance"}`.
+        Raises NotAllowed unless you may use the job, and RequestError unless it is ready and generates text.
+        """
+        reply = self.mesh._ask_owner("Verify", pb.JobRef(job=self.id), "verify", VERIFY_S)
+        return list(document_from(reply.json)["stages"])
 
     def grant(self, *users: str) -> None:
         """Let other users send requests to this job, by the names in their tokens. They may not end it.

@@ -118,6 +118,7 @@ def _checked(entry: Any) -> Speed | None:
         decoding=decoding,
         exchange_s=exchange_s,
         no_ggml=str(entry.get("no_ggml", "")),
+        whole_models=entry.get("whole_models") is True,
     )
 
 

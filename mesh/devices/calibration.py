@@ -59,6 +59,8 @@ class Speed:
     exchange_s: float | None = None
     #: Why llama.cpp was not measured.
     no_ggml: str = ""
+    #: Whether llama.cpp's backend for the device computes whole models only.
+    whole_models: bool = False
 
 
 class Busy(Exception):

@@ -26,17 +26,20 @@ class LocalDevice:
     pci_id: str = ""
     dedicated_bytes: int = 0
     model: str = ""
-    #: Discovery's warnings about the whole machine. Only the first device carries them.
+    #: Discovery's warnings about the whole machine. Only the first device carries them. Any device may add the
+    #: models that it is left out for.
     notices: tuple[DeviceNotice, ...] = ()
 
     def calibrated(self, now: LocalDevice) -> LocalDevice:
         """This device with the speeds of the newer measurement `now`.
 
-        The memory figures are kept, because workers may hold some of the memory.
+        The memory figures are kept, because workers may hold some of the memory. So are the notices.
         """
-        names = ("flops", "memory_bandwidth", "decoding", "preliminary", "quantised_cache")
+        names = ("flops", "memory_bandwidth", "decoding", "preliminary", "quantised_cache", "whole_models")
         speeds: dict[str, Any] = {name: getattr(now.device, name) for name in names}
-        return replace(now, device=replace(self.device, **speeds))
+        return replace(
+            now, device=replace(self.device, **speeds), notices=tuple(dict.fromkeys(self.notices + now.notices))
+        )
 
     def to_dict(self) -> dict[str, Any]:
         """Serialise the device as a JSON document, the inverse of `from_dict`."""

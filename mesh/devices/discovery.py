@@ -83,6 +83,7 @@ def discover(
             # With shared memory, offloading experts to the CPU gains nothing. An emulated GPU may, for tests.
             host=host if found.ggml_device and (found.software or not found.shared_memory) else "",
             quantised_cache=has_ggml,
+            whole_models=speed.whole_models,
         )
         local = LocalDevice(
             device,

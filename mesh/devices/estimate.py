@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from mesh.devices.calibration import RunTimer, Speed, calibrate
-from mesh.devices.ggml_process import measured
+from mesh.devices.ggml_process import measured, needs_whole_models
 from mesh.devices.vendors.hardware import Hardware
 from mesh.errors import WorkerError
 from mesh.processes.libraries import has_pytorch
@@ -68,10 +68,11 @@ def only_in_ggml(found: Hardware, threads: int, formats: Iterable[str] = CALIBRA
     """Measure a device that only llama.cpp can use. Raises WorkerError if llama.cpp fails on it too."""
     if found.software:
         return Speed({}, _SOFTWARE.bandwidth, decoding=dict.fromkeys(other_formats(found), _SOFTWARE))
-    decoding, why = measured(threads, _budget_bytes(found), found.ggml_device, formats)
+    whole = bool(found.ggml_device) and needs_whole_models(found.ggml_device)
+    decoding, why = measured(threads, _budget_bytes(found), found.ggml_device, formats, whole=whole)
     if not decoding:
         raise WorkerError(why)
-    return Speed({}, max(each.bandwidth for each in decoding.values()), decoding=decoding)
+    return Speed({}, max(each.bandwidth for each in decoding.values()), decoding=decoding, whole_models=whole)
 
 
 def _budget_bytes(found: Hardware) -> int:

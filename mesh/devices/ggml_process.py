@@ -26,15 +26,35 @@ def listed(build: Path | None = None) -> Inventory:
     return Inventory.from_dict(_call("listing its devices", "--list", build=build))
 
 
+def needs_whole_models(ggml_device: str) -> bool:
+    """Try in subprocesses whether an accelerator computes whole models only. Raises WorkerError if not even those."""
+    try:
+        _call("trying a part of a model", "--try", ggml_device, build=None)
+    except WorkerError as error:
+        if timed_out(str(error)):
+            raise
+        _call("trying a model", "--whole", "--try", ggml_device, build=None)
+        return True
+    return False
+
+
 def measured(
-    threads: int, free_bytes: int, ggml_device: str = "", formats: Iterable[str] = CALIBRATED, build: Path | None = None
+    threads: int,
+    free_bytes: int,
+    ggml_device: str = "",
+    formats: Iterable[str] = CALIBRATED,
+    build: Path | None = None,
+    *,
+    whole: bool = False,
 ) -> tuple[dict[str, Decoding], str]:
     """Measure llama.cpp's layer costs in a subprocess. Returns them by format, such as "ggml q8_0", and any error text.
 
-    `ggml_device` is llama.cpp's name for an accelerator, and empty for the CPU.
+    `ggml_device` is llama.cpp's name for an accelerator, and empty for the CPU. `whole` measures whole models.
     """
     try:
-        document = _call("measuring", str(threads), str(free_bytes), ggml_device, *formats, build=build)
+        document = _call(
+            "measuring", *["--whole"] * whole, str(threads), str(free_bytes), ggml_device, *formats, build=build
+        )
     except WorkerError as error:
         return {}, str(error)
     return {f"{GGML} {name}": Decoding(**each) for name, each in document.items()}, ""

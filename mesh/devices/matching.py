@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Sequence
 from dataclasses import replace
 
-from mesh.devices.vendors import VENDORS
+from mesh.devices.vendors import VENDORS, ggml
 from mesh.devices.vendors.hardware import Hardware, Vendor, usable_bytes
 from mesh.worker.backends.ggml.inventory import GgmlDevice
 
@@ -15,7 +15,8 @@ def merged(of_torch: Sequence[Hardware], of_ggml: Sequence[GgmlDevice]) -> list[
     """Merge the devices that torch and llama.cpp found into one list with each card once.
 
     Torch's devices come first, annotated with llama.cpp's names, then the devices that only llama.cpp found. If
-    llama.cpp has several backends for a card, the vendor's own is preferred to Vulkan.
+    llama.cpp has several backends for a card, the vendor's own is preferred to Vulkan. A device of a backend
+    without a `Vendor` has the kind "ggml", and that backend as its vendor.
     """
     found = list(of_torch)
     for vendor in VENDORS.values():
@@ -29,6 +30,10 @@ def merged(of_torch: Sequence[Hardware], of_ggml: Sequence[GgmlDevice]) -> list[
                 shared, pci_id = known.shared_memory or device.shares_memory, known.pci_id or device.pci_id
                 found[place] = replace(known, ggml_device=device.name, pci_id=pci_id, shared_memory=shared)
             matched.add(place)
+    named = {backend for vendor in VENDORS.values() for backend in vendor.ggml_backends}
+    for device in (each for each in of_ggml if each.kind != "cpu" and each.backend not in named):
+        if not (device.pci_id and any(device.pci_id == each.pci_id for each in found)):
+            found.append(_only_in_ggml(device, replace(ggml.VENDOR, maker=device.backend.lower()), found))
     return found
 
 

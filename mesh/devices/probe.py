@@ -23,7 +23,7 @@ from mesh.devices.calibration import RunTimer, synchronizer
 from mesh.devices.self_test import ProbeRequest
 from mesh.processes.orphans import end_with_parent
 from mesh.worker.backends.contract import BatchSlice
-from mesh.worker.loading import load_stage
+from mesh.worker.loading import load_unchecked
 from topology.model import GGML, JAX
 
 _LAYERS, _HIDDEN, _HEADS, _KV_HEADS, _COLUMNS, _VOCAB = 2, 256, 4, 2, 512, 256
@@ -89,7 +89,7 @@ def logits(request: ProbeRequest) -> list[float]:
     )
     if request.backend in (GGML, JAX):
         whole = replace(whole, backend=request.backend, format=request.format)
-    stage = load_stage(whole if request.backend == GGML else replace(whole, dtype=request.format), None, _ignore)
+    stage = load_unchecked(whole if request.backend == GGML else replace(whole, dtype=request.format))
     found, position = [], 0
     try:
         for tokens in (_PROMPT, *((token,) for token in _STEPS)):
@@ -125,15 +125,11 @@ def bytes_per_s(request: ProbeRequest) -> float | None:
 
 def _stack(request: ProbeRequest, layers: int) -> stacks.Stack:
     """A stack of 7B-sized layers for the request's backend. The JAX stack also gives the sizes for PyTorch."""
-    from mesh.devices.ggml import ZeroLayers
+    from mesh.devices.ggml_layers import ZeroLayers
     from mesh.devices.jax import EqualLayers
 
     size = stacks.ACCELERATOR_WIDE
     return ZeroLayers(size, layers, request.format) if request.backend == GGML else EqualLayers(size, request.format)
-
-
-def _ignore(done: int, total: int) -> None:
-    """A progress callback that does nothing."""
 
 
 def main() -> int:

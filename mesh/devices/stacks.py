@@ -34,7 +34,7 @@ _NARROW, _WIDE = Size(512, 4, 1536), Size(1536, 12, 4096)
 _ACCELERATOR_NARROW, ACCELERATOR_WIDE = Size(1024, 8, 2816), Size(4096, 32, 11008)
 #: The size of a stack on a CPU and on an accelerator: above the last-level cache.
 _CPU_BYTES, _ACCELERATOR_BYTES = 64 * 2**20, 2**29
-_MAX_LAYERS: Final = 48
+_MAX_LAYERS, _FEW_LAYERS = 48, 2
 #: Rows of the prompt that is measured, and the layers it goes through.
 _ROWS, _PROMPT_LAYERS = 128, 4
 _POSITION: Final = 16
@@ -85,21 +85,23 @@ def figures(
     threads: int = 1,
     larger: int = 1,
     ggml_device: str = "",
+    small: bool = False,
 ) -> Decoding | None:
     """Measure a backend's layer costs in one format; None if a layer needs more than a quarter of `free_bytes`.
 
     `make(size, layers)` builds a stack. `larger` multiplies the stack size, which dilutes the per-step overhead that is
-    attributed to the layers. `device` is torch's name for the device, `ggml_device` llama.cpp's.
+    attributed to the layers. `device` is torch's name for the device, `ggml_device` llama.cpp's. `small`
+    is for a backend that compiles each stack, in a time that grows with its size.
     """
     sizes, times = [], []
-    on_cpu = device == "cpu" and not ggml_device
+    on_cpu = small or (device == "cpu" and not ggml_device)
     wanted = larger * (_CPU_BYTES if on_cpu else _ACCELERATOR_BYTES)
     narrow, wide = (_NARROW, _WIDE) if on_cpu else (_ACCELERATOR_NARROW, ACCELERATOR_WIDE)
     if not on_cpu and make(wide, 1).layer_bytes > free_bytes // 4:
         narrow, wide = _NARROW, _WIDE
     for size in (narrow, wide):
         layer = make(size, 1).layer_bytes
-        count = min(max(wanted // layer, 1), _MAX_LAYERS, free_bytes // 4 // layer)
+        count = min(max(wanted // layer, 1), _FEW_LAYERS if small else _MAX_LAYERS, free_bytes // 4 // layer)
         if not count:
             return None
         stage = make(size, count).load(middle_stage(count, device, threads, ggml_device))
@@ -107,7 +109,7 @@ def figures(
         times.append(step_s(stage, 1, clock) / count)
     # If wide layers are barely slower, the device is call-bound or was disturbed, and the difference is noise.
     bandwidth = min((sizes[1] - sizes[0]) / max(times[1] - times[0], _MIN_GAP * times[1], 1e-12), MAX_MEMORY_BANDWIDTH)
-    size, count = (narrow, _PROMPT_LAYERS) if on_cpu else (wide, 1)
+    size, count = (narrow, _FEW_LAYERS if small else _PROMPT_LAYERS) if on_cpu else (wide, 1)
     prompt = make(size, count)
     prompt_s = step_s(prompt.load(middle_stage(count, device, threads, ggml_device)), _ROWS, clock)
     return Decoding(
@@ -119,14 +121,16 @@ def figures(
 
 
 def step_s(stage: Backend, rows: int, clock: Callable[[], float]) -> float:
-    """Time one step of `rows` tokens through all layers of a stage, then close the stage."""
+    """Time one step of `rows` tokens through all layers of a stage, then close the stage. A first stage reads the
+    tokens, and any other the states.
+    """
     states = np.full((rows, stage.hidden), 0.1, np.float32).data.cast("B")
     at = _POSITION if rows == 1 else 0
     for position in range(at):
-        stage.forward([BatchSlice(0, position, 1)], states=states)
+        stage.forward([BatchSlice(0, position, 1)], tokens=[0], states=states)
     try:
         return RunTimer(clock, lambda: None).typical_s(
-            lambda: stage.forward([BatchSlice(0, at, rows)], states=states), budget_s=_BUDGET_S
+            lambda: stage.forward([BatchSlice(0, at, rows, 1)], tokens=[0] * rows, states=states), budget_s=_BUDGET_S
         )
     finally:
         stage.close()

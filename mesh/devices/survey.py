@@ -17,7 +17,7 @@ from mesh.devices.vendors.hardware import DeviceNotice, Hardware
 from mesh.devices.vendors.rocm import vram_bytes
 from mesh.errors import WorkerError
 from mesh.processes.libraries import has_pytorch
-from mesh.worker.backends.ggml.library import VARIABLE
+from mesh.worker.backends.ggml.library import BACKEND_VARIABLE, VARIABLE
 
 
 def survey(load_torch: Callable[[], Any] | None, notices: list[DeviceNotice], *, has_driver: bool) -> list[Hardware]:
@@ -30,7 +30,7 @@ def survey(load_torch: Callable[[], Any] | None, notices: list[DeviceNotice], *,
     reasons: dict[str, str] = {}
     of_torch = accelerators(load_torch(), reasons) if load_torch and has_driver else []
     inventory, built_in = None, cards()
-    if has_driver or os.environ.get(VARIABLE):
+    if has_driver or os.environ.get(VARIABLE) or os.environ.get(BACKEND_VARIABLE):
         try:
             inventory = listed()
         except WorkerError as error:

@@ -95,6 +95,8 @@ class Assignment:
     spare_bytes: _Bytes = 0
     #: llama.cpp's name of the GPU ("CUDA0", "Vulkan0"); empty for the CPU. The host fills it in, as it does `device`.
     ggml_device: str = ""
+    #: See `topology.snapshot.Device.whole_models`. The host fills it in.
+    whole_models: bool = False
     #: For a ggml stage on a GPU: how many of its first layers keep their experts in host memory.
     host_experts: _Layers = 0
     #: The host memory that is granted for those experts, beside `memory_bytes` of the device.
@@ -200,7 +202,7 @@ def _without_unset(items: list[tuple[str, Any]]) -> dict[str, Any]:
     """Build an assignment's dict, omitting fields that later releases added if they have their default values."""
     later: tuple[str, ...] = ("ggml_device", "host_experts", "host_bytes", "cache_format", "images", "head")
     later += ("head_model", "head_content", "taps", "totals", "disk_tier", "prefix_folder", "fetch_bytes_per_row")
-    later += ("link_row_s",)
+    later += ("link_row_s", "whole_models")
     return {name: value for name, value in items if value or name not in later}
 
 

@@ -199,6 +199,34 @@ class GiveAnswers:
 
 
 @dataclass(frozen=True, slots=True)
+class GiveSample:
+    """Command: return the first `rows` rows that this stage computed for the request of `mesh verify`.
+
+    Reply: {"rows": bytes}. See `mesh.worker.checks.recorder`.
+    """
+
+    name: ClassVar[str] = "give_sample"
+    id: int
+    epoch: Epoch
+    request: str
+    rows: int
+
+
+@dataclass(frozen=True, slots=True)
+class Recompute:
+    """Command: compute the stage in `assignment` for a packed `StageSample`, in a worker that does nothing else.
+
+    Reply: {"distance": float, "tolerance": float}. Progress events carry the same id.
+    """
+
+    name: ClassVar[str] = "recompute"
+    id: int
+    epoch: Epoch
+    assignment: dict[str, Any]
+    sample: bytes
+
+
+@dataclass(frozen=True, slots=True)
 class LoadDraft:
     """Command: replace the draft model with the one at `path`, which has the same shape."""
 
@@ -257,6 +285,8 @@ Command = (
     | StartGeneration
     | StopGeneration
     | GiveAnswers
+    | GiveSample
+    | Recompute
     | LoadDraft
     | Adopt
     | Abort
@@ -277,18 +307,20 @@ class CommandReply:
     code: str = ""
     message: str = ""
     body: dict[str, Any] = field(default_factory=dict)
-    #: The `reason` of a RequestError.
+    #: The `reason` of a RequestError or a WorkerError.
     reason: str = ""
 
     @classmethod
     def of_error(cls, id: int, error: MeshError) -> CommandReply:
         """Build the reply that reports a command's failure with `error`."""
-        return cls(id, error.code, str(error), reason=error.reason if isinstance(error, RequestError) else "")
+        return cls(id, error.code, str(error), reason=getattr(error, "reason", ""))
 
     def check(self) -> dict[str, Any]:
         """Return the reply's body, or raise its error as the same exception class that the worker raised."""
         if self.code == RequestError.code:
             raise RequestError(self.message, reason=self.reason)
+        if self.code == WorkerError.code:
+            raise WorkerError(self.message, reason=self.reason)
         if self.code:
             raise BY_CODE.get(self.code, WorkerError)(self.message)
         return self.body

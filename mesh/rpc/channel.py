@@ -30,6 +30,9 @@ PLAN_S = 180.0
 #: Publishing converts a checkpoint to a model, which means reading, writing and hashing all of it.
 PUBLISH_S = 3600.0
 
+#: Other sites may have to fetch a job's weights before they recompute its stages.
+VERIFY_S = 6 * 3600.0
+
 #: Cancelling waits until the workers have ended.
 CANCEL_S = 30.0
 

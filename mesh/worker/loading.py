@@ -16,6 +16,7 @@ from mesh.protocol.assignment import Assignment
 from mesh.worker.backends.contract import Backend, Progress
 from mesh.worker.backends.extended_stage import ExtendedStage
 from mesh.worker.blame import out_of_memory
+from mesh.worker.checks.device_check import check_device
 from mesh.worker.measures.memory import short
 
 #: Loading may use twice the shard's memory grant plus this much host memory. `check_memory` holds weights and caches to
@@ -25,9 +26,22 @@ LOADING_BYTES = 4 << 30
 
 def load_stage(assignment: Assignment, former: Backend | None, progress: Progress) -> Backend:
     """Load a shard with its backend. Raises ModelError, or WorkerError if weights and KV caches exceed the memory
-    grant.
+    grant, or if its accelerator differs from the CPU (`mesh.worker.checks.device_check`).
     """
     load = _loader(assignment, former)
+    if assignment.ggml_device or (assignment.backend != "ggml" and assignment.device != "cpu"):
+        check_device(assignment, load_unchecked, pooled=_is_encoder(assignment))
+    return _within_memory(load, assignment, progress)
+
+
+def load_unchecked(assignment: Assignment) -> Backend:
+    """Load a shard like `load_stage`, without comparing its device with the CPU."""
+    return _within_memory(_loader(assignment, None), assignment, lambda done, total: None)
+
+
+def _within_memory(
+    load: Callable[[Assignment, Progress], Backend], assignment: Assignment, progress: Progress
+) -> Backend:
     try:
         with limited_memory(2 * (assignment.memory_bytes + assignment.host_bytes) + LOADING_BYTES):
             return load(assignment, progress)

@@ -103,7 +103,7 @@ def test_a_task_may_submit_at_most(role, of_task):
 
 
 @pytest.mark.parametrize("role", ["observe", "submit", "administer"])
-def test_of_all_methods_eight_are_passed_on_and_to_the_same_roles(role):
+def test_of_all_methods_nine_are_passed_on_and_to_the_same_roles(role):
     direct = Principal("user", "ada", role, b"", 0)
     behind = replace(direct, through="fra")
     passed_on = []
@@ -113,7 +113,10 @@ def test_of_all_methods_eight_are_passed_on_and_to_the_same_roles(role):
         if served(method, behind):
             assert served(method, direct)
             passed_on.append(method.rpartition("/")[2])
-    looking, using = ["Watch", "Describe"], ["Cancel", "Generate", "Abandon", "Tokenize"] if role != "observe" else []
+    looking, using = (
+        ["Watch", "Describe"],
+        ["Verify", "Cancel", "Generate", "Abandon", "Tokenize"] if role != "observe" else [],
+    )
     before, after = (["Publish"], ["Give"]) if role == "administer" else ([], [])
     assert passed_on == before + looking + using + after
     assert not user_of(behind, "ams").administrator
@@ -190,7 +193,18 @@ def test_a_site_vouches_for_its_own_account_only_and_not_after_its_revocation(wo
     account = ams.authenticate(proof)
     assert (user_of(account, "ams").name, user_of(account, "ams").administrator) == ("local@fra", False)
     allowed = {method.rpartition("/")[2] for method in SERVES if served(method, account)}
-    assert allowed == {"Publish", "Watch", "Describe", "Cancel", "Grant", "Generate", "Abandon", "Tokenize", "Give"}
+    assert allowed == {
+        "Publish",
+        "Watch",
+        "Describe",
+        "Verify",
+        "Cancel",
+        "Grant",
+        "Generate",
+        "Abandon",
+        "Tokenize",
+        "Give",
+    }
     with pytest.raises(IdentityError):
         ams.authenticate(f"{proof} ams")
     ams.authority.revoke("fra", NOW)

@@ -108,6 +108,7 @@ class DeviceEntry(Document):
     shared_memory: bool = Field(False, description="It is an accelerator that works in the machine's main memory")
     host: str = Field("", max_length=200, description="The CPU device whose memory may hold this GPU's experts")
     quantised_cache: bool = Field(False, description="llama.cpp can keep the KV cache in q8_0 there")
+    whole_models: bool = Field(False, description="Its backend cannot compute a part of a model")
 
     @field_validator("flops")
     @classmethod
@@ -136,6 +137,7 @@ class DeviceEntry(Document):
             shared_memory=self.shared_memory,
             host=self.host,
             quantised_cache=self.quantised_cache,
+            whole_models=self.whole_models,
         )
 
 

@@ -105,6 +105,7 @@ def build_network_model(
         met, remarks = meeting(sound, snapshot.links, constraints.needs, model.dtype)
         sound = [(site, device) for site, device in sound if (site.name, device.name) in met]
         notes += remarks
+    notes += [f"{site.name}/{each.name} computes whole models only" for site, each in sound if each.whole_models]
     nodes: dict[str, tuple[Node, ...]] = {}
     for site in sites:
         found = (

@@ -96,6 +96,8 @@ class Node:
     offload: Offload | None = None
     #: See `topology.snapshot.Site.ggml_shards`.
     ggml_shards: bool = False
+    #: See `topology.snapshot.Device.whole_models`.
+    whole_models: bool = False
     _hash: int = field(init=False, repr=False, compare=False, default=0)
 
     def __post_init__(self) -> None:
@@ -123,7 +125,7 @@ class Node:
     def step_times(self) -> tuple[object, ...]:
         """The decode characteristics other than `speed`, as a key for recognising equal devices."""
         times = self.layer_s, self.row_s, self.together, self.launch_s
-        return *times, self.dtype, self.shared_memory, self.offload, self.ggml_shards
+        return *times, self.dtype, self.shared_memory, self.offload, self.ggml_shards, self.whole_models
 
     @property
     def rank(self) -> tuple[float, str, str]:
@@ -217,7 +219,8 @@ def _in_format(site: Site, device: Device, model: ModelSpec, reserve: bool, form
         scale=scale,
         format=form,
         launch_s=measured.layer_s / idle + GRAPH_SPLITS_S if form.sharding and device.kind != "cpu" else 0.0,
-        ggml_shards=site.ggml_shards,
+        ggml_shards=site.ggml_shards and not device.whole_models,
+        whole_models=device.whole_models,
     )
 
 

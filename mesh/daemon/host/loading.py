@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 
+from mesh.common.codec import encode
 from mesh.daemon.host.training import STAGE_TRAINER
 from mesh.daemon.host.weights.weights import ModelLocation, SiteWeights
 from mesh.daemon.host.workers import WorkerPool
@@ -47,6 +48,19 @@ class Loader:
         if self._weights is not None:
             async with self._weights.place(whole, offer, progress, cut=False):
                 pass
+
+    async def recompute(self, own: Assignment, request: peer_pb2.PrepareRequest, progress: ProgressListener) -> bytes:
+        """Have a worker recompute another site's sample of the stage `own`. Returns the packed comparison."""
+        if self._weights is None:
+            raise RequestError("this peer keeps no models")
+        async with self._weights.place(own, request.weights, progress, cut=False) as placed:
+            there = replace(own, model=placed.path)
+            try:
+                found = await self._pool.recompute(there, request.sample, progress, request.device)
+            except MeshError as error:
+                raise without_path(error, placed.path, own.model) from None
+            await self._weights.confirm(placed)
+        return encode(found)
 
     @asynccontextmanager
     async def with_model(
@@ -153,4 +167,6 @@ def without_path(error: MeshError, path: str, name: str) -> MeshError:
     text = str(error)
     for place in (str(Path(path).resolve()), path):
         text = text.replace(place, name)
-    return type(error)(text)
+    copy = type(error)(text)
+    vars(copy).update(vars(error))
+    return copy

@@ -24,6 +24,7 @@ from mesh.models.vision.families import MAX_TILES
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.limits import MAX_DELAY_S, MAX_IMAGE_BYTES, MAX_IMAGES, MAX_PROGRAM_BYTES, MAX_TOKENS
 from mesh.protocol.prefixes import HASH_BYTES, MAX_SENT
+from mesh.protocol.samples import MAX_SAMPLE_BYTES
 from mesh.sampling import MAX_SAMPLING_BYTES
 from topology.constraints import PRIORITIES
 
@@ -93,6 +94,7 @@ FIELDS: Mapping[str, FieldBounds] = MappingProxyType(
         "prefix": FieldBounds(HASH_BYTES, HASH_BYTES),
         "record": FieldBounds(0, 8 << 20),
         "program": FieldBounds(0, MAX_PROGRAM_BYTES),
+        "sample": FieldBounds(0, MAX_SAMPLE_BYTES),
         # numbers
         "counter": FieldBounds(0, MAX_COUNTER),
         "version": FieldBounds(0, MAX_COUNTER),
@@ -196,7 +198,7 @@ def read_assignment(packed: bytes, job: str, epoch: tuple[int, str], *, files_on
 
 def _assignment(document: Mapping[str, Any], job: str, epoch: tuple[int, str]) -> Assignment:
     """Parse and validate one worker's shard assignment, ignoring the draft model's assignment nested in it."""
-    local = {"device": "", "ggml_device": "", "threads": 0, "learns": False, "prefix_folder": ()}
+    local = {"device": "", "ggml_device": "", "threads": 0, "learns": False, "prefix_folder": (), "whole_models": False}
     found = convert({**document, "job": job, "epoch": epoch, "draft": None, **local}, Assignment)
     spans = ((found.start, found.end), found.kv_heads, found.columns, found.vocabulary, found.heads or (0, 0))
     if any(start > stop for start, stop in spans) or found.stage >= found.stages or found.rank >= found.size:

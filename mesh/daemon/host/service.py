@@ -47,7 +47,9 @@ from mesh.errors import (
     PlanError,
     RequestError,
     WorkerError,
+    is_device_fault,
 )
+from mesh.protocol.samples import RECOMPUTE
 from mesh.protocol.worker import BACKGROUND_ROLES
 from mesh.wire.v1 import peer_pb2
 from topology.plan import device_of
@@ -247,6 +249,8 @@ class PeerService:
                 read_assignment(request.assignment, job.name, job.epoch, files_only=True), request.weights, progress
             )
             return LoadedShard({FILES: b""})  # an event with addresses ends the call
+        if request.workload == RECOMPUTE:
+            return LoadedShard({RECOMPUTE: await self._recompute(request, job, local, progress)})
         if request.workload:
             part = self._trainings.read(request, job.name, job.epoch, local)
             reserve = partial(self._reserved_for_training, request, job, progress)
@@ -278,7 +282,27 @@ class PeerService:
             self._reserved(job, request.device, memory_bytes, serves=request.grows, spare_bytes=own.spare_bytes),
             self._ended_with(job, request.device),
         ):
-            return await self._loader.load(own, request, progress)
+            try:
+                return await self._loader.load(own, request, progress)
+            except WorkerError as error:
+                if is_device_fault(error):
+                    self._devices.note_fault(request.device, own.model, error)
+                raise
+
+    async def _recompute(
+        self, request: peer_pb2.PrepareRequest, job: HostedJob, local: LocalDevice, progress: ProgressListener
+    ) -> bytes:
+        """Recompute another site's sample of a stage, in memory that no job holds."""
+        own = placed(read_assignment(request.assignment, job.name, job.epoch), local, learns=False)
+        async with self._reserved(job, request.device, own.memory_bytes), self._ended_with(job, request.device):
+            found = await self._loader.recompute(own, request, progress)
+        await self._end_rank(job, request.device)
+        return found
+
+    async def sample(self, request: peer_pb2.SampleRequest) -> bytes:
+        """Return the rows that a job's local worker has computed for the request of `mesh verify`."""
+        job = self._admit(request)
+        return await self._pool.sample(job.name, job.epoch, request.device, request.request, request.end)
 
     @asynccontextmanager
     async def _reserved_for_training(

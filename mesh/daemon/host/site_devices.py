@@ -9,7 +9,8 @@ from typing import Final
 
 from mesh.daemon.host.hosted import HostedJob, HostedJobs
 from mesh.devices.local import LocalDevice
-from mesh.errors import PlanError, RequestError, WorkerError
+from mesh.devices.vendors.hardware import DeviceNotice
+from mesh.errors import DEVICE_FAULT, PlanError, RequestError, WorkerError
 from mesh.protocol.assignment import Assignment
 from topology.model import GGML
 from topology.plan import device_of
@@ -20,6 +21,7 @@ logger = logging.getLogger(__name__)
 
 #: The most workers on one device. Each is a torch process, whose overhead no plan accounts for.
 MAX_WORKERS: Final = 32
+_MAX_NOTICES: Final = 32
 
 
 def placed(
@@ -37,10 +39,13 @@ def placed(
     """
     if assignment.backend != GGML and not local.device.flops:
         raise RequestError(f"only llama.cpp computes on {local.device.name}")
+    if local.device.whole_models and (assignment.stages > 1 or assignment.size > 1):  # from an older release's planner
+        raise WorkerError(f"{local.device.name}: it computes whole models only", reason=DEVICE_FAULT)
 
     def here(each: Assignment) -> Assignment:
         ggml_device = local.ggml_device if each.backend == GGML else ""
         threads = max(local.threads, host.threads) if host and each.host_experts else local.threads
+        each = replace(each, whole_models=local.device.whole_models)
         return replace(each, device=local.torch_device, threads=threads, ggml_device=ggml_device)
 
     draft = assignment.draft and here(assignment.draft)
@@ -80,6 +85,14 @@ class SiteDevices:
         for now in devices:
             if not now.device.preliminary and now.device.name in self._devices:
                 self._devices[now.device.name] = self._devices[now.device.name].calibrated(now)
+
+    def note_fault(self, slot: str, model: str, error: WorkerError) -> None:
+        """Log that a device is left out of a model's plans, and add that to its notices."""
+        local, why = self.of(slot), str(error).removeprefix(f"{slot}: ")
+        notice = DeviceNotice(local.device.name, f"left out for {model.rpartition('/')[2]}: {why}")
+        logger.warning("%s", notice)
+        notices = tuple(dict.fromkeys((*local.notices, notice)))[-_MAX_NOTICES:]
+        self._devices[local.device.name] = replace(local, notices=notices)
 
     def of(self, slot: str) -> LocalDevice:
         """The device of a worker slot ("cpu0" for "cpu0#1"). Raises RequestError if there is no such device."""

@@ -41,8 +41,10 @@ from mesh.protocol.worker import (
     Epoch,
     FetchEvent,
     GiveAnswers,
+    GiveSample,
     LoadDraft,
     Prepare,
+    Recompute,
     StartGeneration,
     StopGeneration,
     WorkerPing,
@@ -223,6 +225,17 @@ class WorkerPool:
         `mesh.protocol.worker.GiveAnswers`.
         """
         return await self._command_to(job, device, lambda id: GiveAnswers(id, epoch))
+
+    async def sample(self, job: str, epoch: Epoch, device: str, request: str, rows: int) -> bytes:
+        """Collect what a worker has computed for `mesh verify`: see `mesh.protocol.worker.GiveSample`."""
+        return bytes((await self._command_to(job, device, lambda id: GiveSample(id, epoch, request, rows)))["rows"])
+
+    async def recompute(self, stage: Assignment, sample: bytes, on_progress: OnProgress, name: str) -> list[float]:
+        """Start a worker that recomputes another site's sample of a stage. Returns the distance and its tolerance."""
+        command = self._command if _uses_pytorch(stage) else (*self._command, NO_PYTORCH)
+        worker = await self._worker_for(stage.job, name, command)
+        body = await worker.call(lambda id: Recompute(id, stage.epoch, stage.to_dict(), sample), PREPARE_S, on_progress)
+        return [float(body["distance"]), float(body["tolerance"])]
 
     async def load_draft(self, job: str, epoch: Epoch, device: str, path: str) -> None:
         """Replace a worker's draft model with the model at `path`."""

@@ -66,6 +66,10 @@ class PeerCalls(Protocol):
         """Stop an inference request at the peer's worker before it has finished."""
         ...
 
+    async def sample(self, request: peer_pb2.SampleRequest) -> bytes:
+        """Collect the rows that the peer's worker has computed for the request of `mesh verify`."""
+        ...
+
     async def release(self, request: peer_pb2.ReleaseRequest) -> None:
         """End the job's workers at this peer."""
         ...

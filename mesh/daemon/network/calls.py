@@ -32,6 +32,8 @@ M = TypeVar("M")
 
 #: The timeout of quick calls (start, stop, release), which are answered from memory or once a worker has let go.
 CALL_DEADLINE_S = 10.0
+#: A sample waits for the worker's step, and may be some MB on a slow uplink.
+SAMPLE_DEADLINE_S = 120.0
 #: A call with images gets the time that they take at this rate too: it would otherwise be repeated for ever.
 SLOW_UPLINK_BYTES_PER_S = 50_000
 #: The first and the longest back-off before retrying a call that an overloaded peer refused.
@@ -188,6 +190,10 @@ class RemotePeer(Connection):
     async def stop_request(self, request: peer_pb2.StopRequest) -> None:
         """Have the peer's workers end a generation request early."""
         await self._ask(self._peer.Stop, request, "stop", CALL_DEADLINE_S)
+
+    async def sample(self, request: peer_pb2.SampleRequest) -> bytes:
+        """Collect the rows that the peer's worker has computed for the request of `mesh verify`."""
+        return bytes((await self._ask(self._peer.Sample, request, "sample", SAMPLE_DEADLINE_S)).data)
 
     async def release(self, request: peer_pb2.ReleaseRequest) -> None:
         """Have the peer stop its workers of a job."""

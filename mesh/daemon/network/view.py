@@ -507,6 +507,7 @@ def _device(entry: Mapping[str, Any], free: Mapping[str, Any], slowdowns: Mappin
         shared_memory=entry.get("shared_memory") is True,
         host=str(entry.get("host", "")),
         quantised_cache=entry.get("quantised_cache") is True,
+        whole_models=entry.get("whole_models") is True,
     )
 
 

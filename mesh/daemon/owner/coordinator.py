@@ -69,7 +69,7 @@ from mesh.daemon.owner.requests.manager import RequestManager
 from mesh.daemon.owner.requests.replicas import Admit, Replicas
 from mesh.daemon.owner.requests.router import RequestRouter
 from mesh.daemon.owner.workload import FREED_S, Workload
-from mesh.errors import JobFailed, MeshError, ModelError, PlanError, QuotaExceeded
+from mesh.errors import JobFailed, MeshError, ModelError, PlanError, QuotaExceeded, is_device_fault
 from mesh.protocol.job_states import JobState
 from topology import Constraints, Plan, TopologyError
 from topology.plan import device_of
@@ -555,6 +555,9 @@ class Coordinator(Workload):
         The outcome is a plan with smaller KV caches or without its draft model, outdated worker reports, or a failed
         deployment.
         """
+        if is_device_fault(failure.error):
+            self.job.note_refusal(failure.worker, failure.error)
+            return DeployFailure(failure)
         if isinstance(failure.error, PlanError) and (smaller := self.planning.sizing.shrunk(live.plan)) is not None:
             return PlanChange(smaller)  # it may have lacked only the memory that it took by default
         unreachable = await live.unreachable_sites({failure.site} - {""})
@@ -580,6 +583,7 @@ class Coordinator(Workload):
         if spec.move is not None and not loss.sites:
             self._detours.failed(spec.move, now)
         excused = loss.suspects_requests and self.serving.lost(loss.reason, blameless=False) > 0
+        excused = excused or is_device_fault(loss.shard.error)  # the next plan is without that device
         return self._losses.note(loss, now, excused=excused, persists=self._persists)
 
     def _report_fetch(self, done: int, total: int, waiting: str = "") -> None:

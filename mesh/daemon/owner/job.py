@@ -13,12 +13,12 @@ import trio
 from mesh.daemon.jobs.progress import SiteProgress
 from mesh.daemon.jobs.rights import Rights
 from mesh.daemon.owner.recovery import RecoveryLog
-from mesh.errors import JobCancelled, JobFailed, MeshError, RequestError
+from mesh.errors import JobCancelled, JobFailed, MeshError, RequestError, is_device_fault
 from mesh.protocol.job_states import ENDED, JobState, next_state
 from mesh.weights.locate import root_of, shown
 from mesh.wire.v1 import mesh_pb2, peer_pb2
 from topology.constraints import PRIORITIES
-from topology.plan import Plan, Replica
+from topology.plan import Plan, Replica, device_of
 from topology.recovery.mirror_offer import PlacedMirror
 
 logger = logging.getLogger(__name__)
@@ -70,6 +70,8 @@ class OwnedJob:
     #: The number of the present epoch; 0 before the first.
     counter: int = 0
     plan: Plan | None = None
+    #: By `site/device`, how a device differs from the CPU on this model (`mesh.worker.checks.device_check`).
+    faulty_devices: dict[str, str] = field(default_factory=dict)
     #: The total memory that the first plan needs, set once the quota check has passed.
     claimed_bytes: int = 0
     #: The submitter's memory quota: infinite if there is none, and 0 if it is unknown.
@@ -326,6 +328,11 @@ class OwnedJob:
         """Replace the progress report of the job's workload, such as a training, and notify watchers."""
         self.report = report
         self.notify()
+
+    def note_refusal(self, worker: str, error: MeshError) -> None:
+        """Record why a worker did not load. If its device differs from the CPU, further plans leave that out."""
+        if is_device_fault(error):
+            self.faulty_devices[device_of(worker)] = str(error).removeprefix(f"{worker.partition('/')[2]}: ")
 
     def note_loss(self, reason: str) -> None:
         """Record that the job has lost a site, a worker or a connection, and enter the recovering state."""

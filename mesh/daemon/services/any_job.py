@@ -24,10 +24,11 @@ from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.requests.streams import Events, JobMoved
 from mesh.daemon.owner.succession.claims import claim_of, published_successors
 from mesh.daemon.owner.training.run import TrainingRun
+from mesh.daemon.owner.verification import verify
 from mesh.daemon.services.search import LOST, NotForwarded, OwnerSearch
 from mesh.daemon.trust.guard import Caller, user_of
-from mesh.errors import MeshError, RequestError
-from mesh.rpc.channel import CANCEL_S, PLAN_S, PUBLISH_S, Connection
+from mesh.errors import MeshError, PeerBusy, RequestError
+from mesh.rpc.channel import CANCEL_S, PLAN_S, PUBLISH_S, VERIFY_S, Connection
 from mesh.rpc.client_bridge import ReplyStream, unary
 from mesh.rpc.credentials import Credentials
 from mesh.rpc.errors import ConnectionLost
@@ -98,6 +99,7 @@ class AnyJob:
         self._elsewhere = elsewhere
         self._forwarding_credentials = forwarding_credentials
         self._owners_changed = trio.Event()
+        self._verifying: set[str] = set()
         #: The reply streams from other peers, each with its job and site.
         self._forwarded: dict[ReplyStream[Any], tuple[str, str]] = {}
 
@@ -275,6 +277,28 @@ class AnyJob:
                 return mesh_pb2.Document(json=described(self._registry.get(request.job), self._view.recent()))
             found: mesh_pb2.Document = await unary(owner, owner.stub.Describe, request, "describe a job", PLAN_S)
             return found
+
+        return await self.ask(request.job, caller, credential, call)
+
+    async def verify(self, request: mesh_pb2.JobRef, caller: Caller, credential: str) -> mesh_pb2.Document:
+        """Verify all rings of a job that the caller may use. See `mesh.daemon.owner.verification`."""
+
+        async def call(owner: Connection | None) -> mesh_pb2.Document:
+            if owner is not None:
+                found: mesh_pb2.Document = await unary(owner, owner.stub.Verify, request, "verify", VERIFY_S)
+                return found
+            user = user_of(caller, self._view.site)
+            main = self._registry.usable(user, request.job)
+            if request.job in self._verifying:
+                raise PeerBusy(f"job {request.job} is being verified already")
+            self._verifying.add(request.job)
+            try:
+                stages = await verify(main.job, main.serving, self._view, user.name)
+                for ring in [ring for ring in main.replicas if ring.serving.ready]:
+                    stages += await verify(ring.job, ring.serving, self._view, user.name)
+            finally:
+                self._verifying.discard(request.job)
+            return mesh_pb2.Document(json=json.dumps({"stages": stages}))
 
         return await self.ask(request.job, caller, credential, call)
 

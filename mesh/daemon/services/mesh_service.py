@@ -204,6 +204,10 @@ class MeshServicer:
         """Return a job's plan and its serving statistics."""
         return await self._jobs.describe(request, *self._authenticated(context))
 
+    async def Verify(self, request: mesh_pb2.JobRef, context: CallContext) -> mesh_pb2.Document:
+        """Have other sites recompute a sample of each stage of a job."""
+        return await self._jobs.verify(request, *self._authenticated(context))
+
     async def Jobs(self, request: mesh_pb2.JobsRequest, context: CallContext) -> mesh_pb2.JobsReply:
         """List the jobs: this peer's own in full detail, and those of other peers as gossip describes them."""
         return mesh_pb2.JobsReply(jobs=self.statuses(), peers=self._view.others())

@@ -146,6 +146,10 @@ class PeerServicer:
         await self._service.stop_request(request)
         return peer_pb2.Done()
 
+    async def Sample(self, request: peer_pb2.SampleRequest, context: CallContext) -> identity_pb2.Packet:
+        """Return the rows that a job's worker at this site has computed for `mesh verify`."""
+        return identity_pb2.Packet(data=await self._service.sample(request))
+
     async def Release(self, request: peer_pb2.ReleaseRequest, context: CallContext) -> peer_pb2.Done:
         """End the job's workers here."""
         await self._service.release(request)

@@ -44,7 +44,7 @@ HELD_BYTES, ALL_HELD_BYTES = 64 << 20, 256 << 20
 LARGE_BYTES = 64 << 10
 
 _METHODS: Mapping[str, tuple[str, ...]] = {
-    "watchers": ("Mesh/Watch", "Mesh/Logs", "Mesh/Events"),
+    "watchers": ("Mesh/Watch", "Mesh/Verify", "Mesh/Logs", "Mesh/Events"),
     "generations": ("Mesh/Generate", "Mesh/Abandon", "Tasks/Attend"),
     "plans": ("Mesh/Plan", "Mesh/Submit", "Mesh/Train", "Mesh/Publish", "Mesh/Cancel", "Mesh/Models", "Mesh/Remove"),
     "shards": ("Peer/Prepare", "Peer/Connect"),

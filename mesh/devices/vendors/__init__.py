@@ -8,12 +8,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from mesh.devices.vendors import cuda, mps, rocm, tpu, vulkan, xpu
+from mesh.devices.vendors import cuda, ggml, mps, rocm, tpu, vulkan, xpu
 from mesh.devices.vendors.hardware import Vendor
 
 #: By kind of device, in the order in which discovery lists them.
 VENDORS: Final[Mapping[str, Vendor]] = {
-    each.kind: each for each in (cuda.VENDOR, rocm.VENDOR, mps.VENDOR, xpu.VENDOR, tpu.VENDOR, vulkan.VENDOR)
+    each.kind: each
+    for each in (cuda.VENDOR, rocm.VENDOR, mps.VENDOR, xpu.VENDOR, tpu.VENDOR, vulkan.VENDOR, ggml.VENDOR)
 }
 
 

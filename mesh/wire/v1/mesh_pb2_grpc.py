@@ -74,6 +74,11 @@ class MeshStub:
                 request_serializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.JobRef.SerializeToString,
                 response_deserializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.Document.FromString,
                 _registered_method=True)
+        self.Verify = channel.unary_unary(
+                '/mesh.wire.v1.Mesh/Verify',
+                request_serializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.JobRef.SerializeToString,
+                response_deserializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.Document.FromString,
+                _registered_method=True)
         self.Jobs = channel.unary_unary(
                 '/mesh.wire.v1.Mesh/Jobs',
                 request_serializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.JobsRequest.SerializeToString,
@@ -190,6 +195,13 @@ class MeshServicer:
 
     def Describe(self, request, context):
         """{"plan", "serving", "requests"}: see mesh.daemon.owner.figures
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Verify(self, request, context):
+        """{"stages"}: see mesh.daemon.owner.verification
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -317,6 +329,11 @@ def add_MeshServicer_to_server(servicer, server):
             ),
             'Describe': grpc.unary_unary_rpc_method_handler(
                     servicer.Describe,
+                    request_deserializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.JobRef.FromString,
+                    response_serializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.Document.SerializeToString,
+            ),
+            'Verify': grpc.unary_unary_rpc_method_handler(
+                    servicer.Verify,
                     request_deserializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.JobRef.FromString,
                     response_serializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.Document.SerializeToString,
             ),
@@ -595,6 +612,33 @@ class Mesh:
             request,
             target,
             '/mesh.wire.v1.Mesh/Describe',
+            mesh_dot_wire_dot_v1_dot_mesh__pb2.JobRef.SerializeToString,
+            mesh_dot_wire_dot_v1_dot_mesh__pb2.Document.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Verify(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mesh.wire.v1.Mesh/Verify',
             mesh_dot_wire_dot_v1_dot_mesh__pb2.JobRef.SerializeToString,
             mesh_dot_wire_dot_v1_dot_mesh__pb2.Document.FromString,
             options,

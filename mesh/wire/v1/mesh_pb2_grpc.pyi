@@ -49,6 +49,8 @@ class MeshStub:
     """every change, starting with the present state"""
     Describe: _grpc.UnaryUnaryMultiCallable[_mesh_pb2.JobRef, _mesh_pb2.Document]
     """{"plan", "serving", "requests"}: see mesh.daemon.owner.figures"""
+    Verify: _grpc.UnaryUnaryMultiCallable[_mesh_pb2.JobRef, _mesh_pb2.Document]
+    """{"stages"}: see mesh.daemon.owner.verification"""
     Jobs: _grpc.UnaryUnaryMultiCallable[_mesh_pb2.JobsRequest, _mesh_pb2.JobsReply]
     Cancel: _grpc.UnaryUnaryMultiCallable[_mesh_pb2.JobRef, _mesh_pb2.JobStatus]
     Grant: _grpc.UnaryUnaryMultiCallable[_mesh_pb2.GrantRequest, _mesh_pb2.JobStatus]
@@ -91,6 +93,8 @@ class MeshAsyncStub(MeshStub):
     """every change, starting with the present state"""
     Describe: _aio.UnaryUnaryMultiCallable[_mesh_pb2.JobRef, _mesh_pb2.Document]  # type: ignore[assignment]
     """{"plan", "serving", "requests"}: see mesh.daemon.owner.figures"""
+    Verify: _aio.UnaryUnaryMultiCallable[_mesh_pb2.JobRef, _mesh_pb2.Document]  # type: ignore[assignment]
+    """{"stages"}: see mesh.daemon.owner.verification"""
     Jobs: _aio.UnaryUnaryMultiCallable[_mesh_pb2.JobsRequest, _mesh_pb2.JobsReply]  # type: ignore[assignment]
     Cancel: _aio.UnaryUnaryMultiCallable[_mesh_pb2.JobRef, _mesh_pb2.JobStatus]  # type: ignore[assignment]
     Grant: _aio.UnaryUnaryMultiCallable[_mesh_pb2.GrantRequest, _mesh_pb2.JobStatus]  # type: ignore[assignment]
@@ -178,6 +182,14 @@ class MeshServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_mesh_pb2.Document, _abc.Awaitable[_mesh_pb2.Document]]:
         """{"plan", "serving", "requests"}: see mesh.daemon.owner.figures"""
+
+    @_abc_1.abstractmethod
+    def Verify(
+        self,
+        request: _mesh_pb2.JobRef,
+        context: _ServicerContext,
+    ) -> _typing.Union[_mesh_pb2.Document, _abc.Awaitable[_mesh_pb2.Document]]:
+        """{"stages"}: see mesh.daemon.owner.verification"""
 
     @_abc_1.abstractmethod
     def Jobs(

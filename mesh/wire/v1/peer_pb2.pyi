@@ -362,6 +362,7 @@ class PrepareRequest(_message.Message):
     WORKLOAD_FIELD_NUMBER: _builtins.int
     PROGRAM_FIELD_NUMBER: _builtins.int
     GROWS_FIELD_NUMBER: _builtins.int
+    SAMPLE_FIELD_NUMBER: _builtins.int
     job: _builtins.str
     device: _builtins.str
     assignment: _builtins.bytes
@@ -373,11 +374,13 @@ class PrepareRequest(_message.Message):
     workload: _builtins.str
     """what is to run: empty for a shard of a model, or "training" (assignment: mesh.training.part);"""
     program: _builtins.bytes
-    """"files" only fetches the model of the assignment
+    """"files" only fetches the model of the assignment; "recompute" answers `sample` in `addresses`
     of a training: the user's file
     """
     grows: _builtins.bool
     """the worker serves on, and takes in what it lacks of this for an epoch to come"""
+    sample: _builtins.bytes
+    """msgpack of mesh.protocol.samples.StageSample"""
     @_builtins.property
     def epoch(self) -> Global___Epoch: ...
     def __init__(
@@ -392,14 +395,49 @@ class PrepareRequest(_message.Message):
         workload: _builtins.str = ...,
         program: _builtins.bytes = ...,
         grows: _builtins.bool = ...,
+        sample: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignment", b"assignment", "device", b"device", "draft_weights", b"draft_weights", "epoch", b"epoch", "grows", b"grows", "job", b"job", "program", b"program", "weights", b"weights", "workload", b"workload"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignment", b"assignment", "device", b"device", "draft_weights", b"draft_weights", "epoch", b"epoch", "grows", b"grows", "job", b"job", "program", b"program", "sample", b"sample", "weights", b"weights", "workload", b"workload"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PrepareRequest: _TypeAlias = PrepareRequest  # noqa: Y015
+
+@_typing.final
+class SampleRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    JOB_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    DEVICE_FIELD_NUMBER: _builtins.int
+    REQUEST_FIELD_NUMBER: _builtins.int
+    END_FIELD_NUMBER: _builtins.int
+    job: _builtins.str
+    device: _builtins.str
+    """rank 0 of a stage"""
+    request: _builtins.str
+    end: _builtins.int
+    """the position after the last row"""
+    @_builtins.property
+    def epoch(self) -> Global___Epoch: ...
+    def __init__(
+        self,
+        *,
+        job: _builtins.str = ...,
+        epoch: Global___Epoch | None = ...,
+        device: _builtins.str = ...,
+        request: _builtins.str = ...,
+        end: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["device", b"device", "end", b"end", "epoch", b"epoch", "job", b"job", "request", b"request"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SampleRequest: _TypeAlias = SampleRequest  # noqa: Y015
 
 @_typing.final
 class PublishRequest(_message.Message):

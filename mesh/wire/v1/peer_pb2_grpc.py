@@ -60,6 +60,11 @@ class PeerStub:
                 request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.StopRequest.SerializeToString,
                 response_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.Done.FromString,
                 _registered_method=True)
+        self.Sample = channel.unary_unary(
+                '/mesh.wire.v1.Peer/Sample',
+                request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.SampleRequest.SerializeToString,
+                response_deserializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.FromString,
+                _registered_method=True)
         self.Ping = channel.unary_unary(
                 '/mesh.wire.v1.Peer/Ping',
                 request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.PingRequest.SerializeToString,
@@ -176,6 +181,13 @@ class PeerServicer:
 
     def Stop(self, request, context):
         """end a request early, at rank 0 of the first stage
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Sample(self, request, context):
+        """the rows that a stage has computed for `mesh verify`
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -320,6 +332,11 @@ def add_PeerServicer_to_server(servicer, server):
                     servicer.Stop,
                     request_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.StopRequest.FromString,
                     response_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.Done.SerializeToString,
+            ),
+            'Sample': grpc.unary_unary_rpc_method_handler(
+                    servicer.Sample,
+                    request_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.SampleRequest.FromString,
+                    response_serializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.SerializeToString,
             ),
             'Ping': grpc.unary_unary_rpc_method_handler(
                     servicer.Ping,
@@ -537,6 +554,33 @@ class Peer:
             '/mesh.wire.v1.Peer/Stop',
             mesh_dot_wire_dot_v1_dot_peer__pb2.StopRequest.SerializeToString,
             mesh_dot_wire_dot_v1_dot_peer__pb2.Done.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Sample(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mesh.wire.v1.Peer/Sample',
+            mesh_dot_wire_dot_v1_dot_peer__pb2.SampleRequest.SerializeToString,
+            mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.FromString,
             options,
             channel_credentials,
             insecure,

@@ -44,6 +44,8 @@ class PeerStub:
     """begin (or resume) a request, at rank 0 of the first stage"""
     Stop: _grpc.UnaryUnaryMultiCallable[_peer_pb2.StopRequest, _peer_pb2.Done]
     """end a request early, at rank 0 of the first stage"""
+    Sample: _grpc.UnaryUnaryMultiCallable[_peer_pb2.SampleRequest, _identity_pb2.Packet]
+    """the rows that a stage has computed for `mesh verify`"""
     Ping: _grpc.UnaryUnaryMultiCallable[_peer_pb2.PingRequest, _peer_pb2.Done]
     """whether the peer still answers"""
     Release: _grpc.UnaryUnaryMultiCallable[_peer_pb2.ReleaseRequest, _peer_pb2.Done]
@@ -92,6 +94,8 @@ class PeerAsyncStub(PeerStub):
     """begin (or resume) a request, at rank 0 of the first stage"""
     Stop: _aio.UnaryUnaryMultiCallable[_peer_pb2.StopRequest, _peer_pb2.Done]  # type: ignore[assignment]
     """end a request early, at rank 0 of the first stage"""
+    Sample: _aio.UnaryUnaryMultiCallable[_peer_pb2.SampleRequest, _identity_pb2.Packet]  # type: ignore[assignment]
+    """the rows that a stage has computed for `mesh verify`"""
     Ping: _aio.UnaryUnaryMultiCallable[_peer_pb2.PingRequest, _peer_pb2.Done]  # type: ignore[assignment]
     """whether the peer still answers"""
     Release: _aio.UnaryUnaryMultiCallable[_peer_pb2.ReleaseRequest, _peer_pb2.Done]  # type: ignore[assignment]
@@ -167,6 +171,14 @@ class PeerServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_peer_pb2.Done, _abc.Awaitable[_peer_pb2.Done]]:
         """end a request early, at rank 0 of the first stage"""
+
+    @_abc_1.abstractmethod
+    def Sample(
+        self,
+        request: _peer_pb2.SampleRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_identity_pb2.Packet, _abc.Awaitable[_identity_pb2.Packet]]:
+        """the rows that a stage has computed for `mesh verify`"""
 
     @_abc_1.abstractmethod
     def Ping(

@@ -71,6 +71,13 @@ class BatchOutput(NamedTuple):
     head_states: Mapping[int, np.ndarray] = {}
 
 
+class RowLayout(NamedTuple):
+    """A row between two stages: floating-point elements in the wire's dtype or encoding, and then plain bytes."""
+
+    floats: int
+    exact_bytes: int = 0
+
+
 class HeadRows(NamedTuple):
     """One sequence's rows for a `DraftHead`: each is a token, with the state of the position before it."""
 
@@ -264,6 +271,13 @@ def check_records(layers: int, records: Sequence[bytes], states: Sequence[bytes]
     """Raise RequestError unless the arguments of `StoringBackend.import_cache` have a record for each layer."""
     if len(records) != layers or (states is not None and len(states) != layers):
         raise RequestError("the prefix cache has lost an entry")
+
+
+def row_layout(backend: Backend) -> RowLayout:
+    """Return the layout of the rows that a backend receives and sends. One with more than hidden states has this
+    attribute.
+    """
+    return getattr(backend, "row_layout", RowLayout(backend.hidden))
 
 
 def head_of(backend: Backend) -> DraftHead | None:

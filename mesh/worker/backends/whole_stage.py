@@ -16,7 +16,7 @@ from mesh.protocol.assignment import Assignment
 from mesh.protocol.work import DecodingWork
 from mesh.protocol.worker import ProtocolError
 from mesh.worker.activation_quantisation import ActivationQuantiser, decode, from_bfloat16, to_bfloat16
-from mesh.worker.backends.contract import BatchOutput, BatchSlice
+from mesh.worker.backends.contract import BatchOutput, BatchSlice, RowLayout
 
 
 class BoundaryStates:
@@ -76,6 +76,7 @@ class WholeStage:
         self._a = a
         self._boundary = boundary or hidden
         self._states = BoundaryStates(a, self._boundary)
+        self.row_layout = RowLayout(self._boundary)
         self.hidden, self.vocab = hidden, vocab
         self.quantisation_error = (0.0, 0.0)
         self.layers_computed = 0

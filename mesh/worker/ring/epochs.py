@@ -23,7 +23,6 @@ from mesh.protocol.worker import (
     Emit,
     Epoch,
     LoadProgressEvent,
-    Prepare,
     Shutdown,
     WorkerPing,
 )
@@ -180,7 +179,7 @@ class EpochLoop(ABC):
         self._end_epoch()
         self.links.end_epoch()
 
-    def _progress_of(self, command: Prepare) -> Callable[[int, int], None]:
+    def _progress_of(self, command: Command) -> Callable[[int, int], None]:
         """Return a callback that reports a command's loading progress to the daemon."""
         reported = -_PROGRESS_S
 

@@ -111,6 +111,7 @@ class StageRunner:
                 yield from self.compute(step.alone(index), rows_of(step, data, index))
         else:
             network_s = 0.0 if self._group is None else self._group.spent_s
+            self.caches.sample.note(step.parts, found, self.caches.request_of)
             yield from self._sorted(ComputedStep(step, found, self._clock() - began, network_s))
 
     def load(self, step: StepFrame, *, needs_rows: bool = False) -> bytes | SequenceFault:

@@ -12,12 +12,15 @@ the worker that died.
 from __future__ import annotations
 
 import math
+import os
 import time
 from collections.abc import Callable
 from functools import partial
 
+from mesh.common.codec import decode
 from mesh.errors import WorkerError
 from mesh.protocol.assignment import Assignment
+from mesh.protocol.samples import StageSample
 from mesh.protocol.stage_changes import extends, lacking, shortens
 from mesh.protocol.work import NOTHING_DECODED, DecodeTotals
 from mesh.protocol.worker import (
@@ -28,16 +31,19 @@ from mesh.protocol.worker import (
     Emit,
     FailureEvent,
     GiveAnswers,
+    GiveSample,
     HoldsEvent,
     LoadDraft,
     Prepare,
     ProtocolError,
+    Recompute,
     StartGeneration,
     StopGeneration,
 )
 from mesh.worker.backends.contract import Backend, Loader, Progress
 from mesh.worker.backends.extended_stage import ExtendedStage, extend, without_first
 from mesh.worker.blame import describe, device_died
+from mesh.worker.checks.recomputation import recompute
 from mesh.worker.inbox import CommandQueue, Interrupted
 from mesh.worker.loading import load_stage
 from mesh.worker.ring.cache.caches import SequenceTable
@@ -60,6 +66,8 @@ REST_S = 1.0
 #: Minimum interval between reports of cached positions. A standby that takes over recomputes what came after the last
 #: one.
 HOLDS_S = 0.2
+#: Recomputing another site's sample leaves the CPU to this site's jobs.
+_RECOMPUTING_NICE = 10
 
 
 class StepLoop(EpochLoop):
@@ -194,11 +202,21 @@ class StepLoop(EpochLoop):
                         self._fail(error)
             case GiveAnswers():
                 return self._draft_holder.training_data()
+            case GiveSample():
+                return {"rows": self._caches.sample.take(command.request, command.rows)}
+            case Recompute():
+                return self._recompute(command)
             case LoadDraft():
                 self._open_ring().swap_draft_model(partial(self._draft_holder.exchange, command.path))
             case Abort():
                 self._drop_caches()
         return {}
+
+    def _recompute(self, command: Recompute) -> dict[str, object]:
+        os.nice(_RECOMPUTING_NICE)
+        assignment, progress = Assignment.from_dict(command.assignment), self._progress_of(command)
+        sample = decode(command.sample, StageSample)
+        return dict(recompute(assignment, sample, lambda window: load_stage(window, None, progress))._asdict())
 
     def _end_epoch(self) -> None:
         self._steps_before, self._decoded_before = self.steps, self.decoded

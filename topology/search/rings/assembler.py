@@ -287,11 +287,14 @@ class Assembler:
     def priced(self, fits: tuple[Fit, ...], counts: tuple[int, ...]) -> Candidate | None:
         """Compute the predicted figures of these stages with `counts` layers each, and archive the candidate.
 
-        Returns None if neighbouring stages cannot communicate, or if a trusted layer would be at an untrusted site.
+        Returns None if neighbouring stages cannot communicate, if a trusted layer would be at an untrusted site, or if
+        a device for whole models would get a part of one.
         """
         model = self.model
         self.work += 1
         if self.trust.layers and not self._is_trusted(fits, counts):
+            return None
+        if len(fits) > 1 and any(each.nodes[0].whole_models for each in fits):
             return None
         pairs = list(zip(fits, counts, strict=True))
         rank0s = [each.nodes[0].site for each in fits]

@@ -168,7 +168,11 @@ class Standbys:
         request = peer_pb2.PrepareRequest(
             job=job.id, epoch=wire_epoch(job.epoch), device=standby.device, assignment=pack(part)
         )
-        return await load_shard(self.view, standby.site, request, part, unheard)
+        try:
+            return await load_shard(self.view, standby.site, request, part, unheard)
+        except MeshError as error:
+            job.note_refusal(standby.key, error)
+            raise
 
     async def _probe_routes(self, standby: Standby, offered: Mapping[str, bytes]) -> None:
         if self._dials is None:

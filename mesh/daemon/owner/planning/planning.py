@@ -37,6 +37,7 @@ from mesh.weights.locate import shown
 from topology import Constraints, Plan, TopologyError
 from topology.cache_size import CacheSize, fits, free_beside, resized, smallest
 from topology.cost.computing import PREFILL_TOKENS
+from topology.network.eligible import WARNING
 from topology.plan import device_of
 from topology.snapshot import Snapshot
 
@@ -160,6 +161,7 @@ class RingPlanner:
         holds = not (job.waiting or self._doubts_memory)
         held = self._held_bytes(present) if present and holds else {}
         avoid |= self._losses.sites(trio.current_time())
+        taken = taken.union(job.faulty_devices)
         self._preliminary = self._view.recent().preliminary
         snapshot = self._view.snapshot().without(avoid).without_devices(taken).with_freed(held).with_freed(freed)
         try:
@@ -171,9 +173,9 @@ class RingPlanner:
             # After the loss of a site many jobs plan at once. This one has waited for a minute, and goes on waiting.
             return await self._plan(info, avoid, taken, freed)
         except TopologyError as error:
-            error.args = ("; ".join((str(error), *left_out(self._view))),)
+            error.args = ("; ".join((str(error), *self._left_out())),)
             raise
-        found = replace(found, why=(*found.why, *left_out(self._view)))
+        found = replace(found, why=(*found.why, *self._left_out()))
         if job.plan is None and (former := self._cached_plan(info)) is not None:
             found = former_if_alike(former, found, snapshot)
         found = self.sizing.sized(found, snapshot, at_least=context, draft_token_bytes=token_bytes(info), holds=holds)
@@ -182,6 +184,11 @@ class RingPlanner:
         found = in_place(found, job.plan)
         found = await self._spread(found, job.plan, snapshot) if holds and not self._serving.ready else found
         return with_former_codes(found, job.plan, snapshot) if self._serving.live and not constraints.codes else found
+
+    def _left_out(self) -> list[str]:
+        """A line about each site and device that no plan of this job may use."""
+        faulty = (f"{WARNING}{device} is left out: {why}" for device, why in sorted(self._job.faulty_devices.items()))
+        return [*left_out(self._view), *faulty]
 
     async def on_measured_links(self, info: ModelInfo, plan: Plan) -> Plan:
         """A job's first `plan`, or a new one if its encodings depend on links that had to be measured first."""
@@ -213,7 +220,7 @@ class RingPlanner:
             return plain
         if found is None:
             return plain
-        found = replace(found, why=(*found.why, *left_out(self._view)), replicas=plain.replicas)
+        found = replace(found, why=(*found.why, *self._left_out()), replicas=plain.replicas)
         return self.sizing.kept(found, snapshot) or plain
 
     async def _partition(

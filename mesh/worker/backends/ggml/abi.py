@@ -248,6 +248,7 @@ FUNCTIONS: Final[Mapping[str, tuple[Any, tuple[Any, ...]]]] = {
     "ggml_backend_dev_name": (c_char_p, (c_void_p,)),
     "ggml_backend_dev_supports_op": (c_bool, (c_void_p, c_void_p)),
     "ggml_backend_dev_type": (c_int, (c_void_p,)),
+    "ggml_backend_load": (c_void_p, (c_char_p,)),
     "ggml_backend_load_all": (None, ()),
     "ggml_backend_load_all_from_path": (None, (c_char_p,)),
     "ggml_backend_reg_count": (c_size_t, ()),

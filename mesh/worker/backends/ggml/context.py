@@ -285,7 +285,8 @@ class Context:
         if self._cut is not None or self.backend:
             # A GPU compiles kernels at its first step, for a minute with some drivers, and a cut graph's memory is
             # reserved then. Neither that wait nor its failure should meet a request.
-            rows = np.arange(2 if self._a.last and self._taps.width else 1)  # a row without logits has taps too
+            # A row without logits has taps too. A backend that translates graphs tells the rows' axis by its length.
+            rows = np.arange(2 if (self._a.last and self._taps.width) or self._a.whole_models else 1)
             given = rows if self._a.first else np.zeros((len(rows), held.outline.width), np.float32)
             out = np.empty((1, held.vocab if self._a.last else held.outline.width), np.float32)
             with self._growing_outputs(gpu, held.vocab, params.n_batch):

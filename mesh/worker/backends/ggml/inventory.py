@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ctypes
 import itertools
+import os
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import Any, Final
@@ -101,6 +102,13 @@ def inventory() -> Inventory:
     return Inventory(build, tuple(_describe(lib, handle) for handle in usable))
 
 
+def describe_device(name: str) -> str:
+    """Open a device, and return its description and PCI address; empty if llama.cpp has no device of that name."""
+    lib = library()
+    found = [_describe(lib, handle) for each, handle in lib.devices().items() if each == name]
+    return "".join(f"{each.description} {each.pci_id}" for each in found)
+
+
 def missing_cpu_features(build: Build) -> tuple[str, ...]:
     """Return the CPU instruction sets for quantised weights that this processor has but the llama.cpp build omits."""
     flags = processor_flags() or frozenset()
@@ -110,13 +118,17 @@ def missing_cpu_features(build: Build) -> tuple[str, ...]:
 def _describe(lib: Library, handle: int) -> GgmlDevice:
     props = abi.DeviceProps()
     lib.call.ggml_backend_dev_get_props(handle, props)
+    kind, total_bytes, free_bytes = _KINDS[props.type], props.memory_total, props.memory_free
+    # Backends for NPUs call their device a GPU, and report the host's memory or none.
+    if kind == "gpu" and total_bytes in (0, host_bytes := os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")):
+        kind, total_bytes, free_bytes = "igpu", host_bytes, free_bytes or host_bytes
     return GgmlDevice(
         name=props.name.decode(),
         backend=lib.backend_of(handle),
         description=(props.description or b"").decode("utf-8", "replace").strip(),
-        kind=_KINDS[props.type],
-        total_bytes=props.memory_total,
-        free_bytes=props.memory_free,
+        kind=kind,
+        total_bytes=total_bytes,
+        free_bytes=free_bytes,
         pci_id=(props.device_id or b"").decode("utf-8", "replace").lower(),
     )
 

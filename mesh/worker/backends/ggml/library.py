@@ -30,6 +30,8 @@ from mesh.errors import WorkerError
 from mesh.worker.backends.ggml import abi, wheels
 
 VARIABLE: Final = "MESH_LLAMA_LIBRARY"
+#: ggml's own variable for the file of one more backend.
+BACKEND_VARIABLE: Final = "GGML_BACKEND_PATH"
 #: The releases of llama.cpp whose structures `abi` has.
 KNOWN_RELEASES: Final = f"b8606 to {wheels.RELEASE}"
 #: What the wheel's build for x86-64 makes use of. A processor without one of them ends the process (SIGILL).
@@ -103,6 +105,8 @@ class Library:
         # A build may keep its backends in files of their own. llama.cpp would look beside the Python interpreter.
         if not self.call.ggml_backend_reg_count():
             self.call.ggml_backend_load_all_from_path(os.fsencode(path.resolve().parent))
+        elif (backend := os.environ.get(BACKEND_VARIABLE)) and not self.call.ggml_backend_load(os.fsencode(backend)):
+            raise WorkerError(f"{BACKEND_VARIABLE} is {backend}, which llama.cpp cannot load: {self.last_errors()}")
         if not self.call.ggml_backend_reg_count():
             self.call.ggml_backend_load_all()
         if "CPU" not in self.devices():
@@ -183,7 +187,7 @@ def identity() -> str:
     except (WorkerError, OSError):
         return os.environ.get(VARIABLE) or _wheel_version() or "none"
     # The wheels for CPUs and for GPUs have one version and one path.
-    return f"{path} {status.st_size} {status.st_mtime_ns}"
+    return f"{path} {status.st_size} {status.st_mtime_ns} {os.environ.get(BACKEND_VARIABLE, '')}".rstrip()
 
 
 def advice() -> str:

@@ -91,7 +91,7 @@ class GgmlStage(WholeStage):
         """
         check_device(a)
         lib = library()
-        model, head = _opened(a)
+        model, head = open_files(a)
         try:
             held = cut(model, a, None if is_plain(model.settings) else survey(lib, model, a.model))
             held = shard_of(held, a) if a.size > 1 else held
@@ -287,7 +287,7 @@ def _rotary(parts: Sequence[BatchSlice]) -> np.ndarray:
     return np.hstack([mrope_positions(part.images, part.position, part.num_tokens) for part in parts])
 
 
-def _opened(a: Assignment) -> tuple[Model, Header | None]:
+def open_files(a: Assignment) -> tuple[Model, Header | None]:
     """Open the model's files, GGUF or safetensors, and find its draft head. Raises ModelError."""
     path = resolve(a.model)
     file = path if path.is_file() else gguf_of(path)

@@ -23,7 +23,7 @@ import torch
 from mesh.errors import ModelError, RequestError
 from mesh.protocol.assignment import Assignment, cache_bytes
 from mesh.protocol.work import DecodingWork, step_work
-from mesh.worker.backends.contract import BatchOutput, BatchSlice, Progress, check_records
+from mesh.worker.backends.contract import BatchOutput, BatchSlice, Progress, RowLayout, check_records
 from mesh.worker.backends.kv import sequences as kv
 from mesh.worker.backends.kv.blocks import PagedSequence
 from mesh.worker.backends.pytorch.accelerated.attention_setup import set_up_attention
@@ -67,7 +67,8 @@ class StageModel:
         # Shards of a stage may hold weights in different dtypes: they exchange what they compute in one.
         self._wire = TORCH_DTYPES[a.wire_dtype or a.dtype]
         spec, extra = model.spec, 0 if images is None else images.extra_columns
-        self._activations = Activations(a, spec.boundary_width + extra, spec.boundary_exact_bytes)
+        self.row_layout = RowLayout(spec.boundary_width + extra, spec.boundary_exact_bytes)
+        self._activations = Activations(a, *self.row_layout)
         #: The columns of the stage's input.
         self._columns = extra + (model.hidden if a.first else spec.boundary_width + spec.boundary_exact_bytes)
         self.quantisation_error = self._activations.quantisation_error

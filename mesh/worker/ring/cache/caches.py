@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterable, Sequence
 from mesh.errors import WorkerError
 from mesh.protocol.worker import CachedRequest, ResumeRequest
 from mesh.worker.backends.contract import BatchSlice
+from mesh.worker.checks.recorder import SampleRecorder
 from mesh.worker.ring.cache.outputs import ActivationStore
 from mesh.worker.ring.frames import Fork, StepFrame
 from mesh.worker.speculative.tree import is_branch
@@ -22,6 +23,7 @@ class SequenceTable:
 
     def __init__(self, outputs: ActivationStore | None = None) -> None:
         self.outputs = ActivationStore() if outputs is None else outputs
+        self.sample = SampleRecorder()
         self._epoch = 0
         self._requests: dict[int, str] = {}
         self._filled: dict[int, int] = {}
@@ -39,6 +41,10 @@ class SequenceTable:
     def num_confirmed(self, seq_id: int) -> int:
         """Return how many cached positions of a sequence are final, which excludes unverified drafts."""
         return self.filled(seq_id) - len(self._drafted.get(seq_id, ()))
+
+    def request_of(self, seq_id: int) -> str:
+        """Return the name of a sequence's request; empty if it is unknown."""
+        return self._requests.get(seq_id, "")
 
     def sequences(self) -> list[tuple[BatchSlice, str]]:
         """Return each sequence's last computed slice, with its request id."""

@@ -1,0 +1,182 @@
+"""`mesh verify`: has other sites recompute a sample of each stage of a running job.
+
+    a short request of its own -> each stage's rows -> another site computes the stage from the same input -> compare
+
+The request goes through the ring like any other. The other site loads a few layers at a time into memory that no job
+holds, so the job goes on undisturbed. No user's text is involved.
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any, Final
+
+from mesh.common.codec import Malformed, decode, encode
+from mesh.daemon.jobs.peers import ClusterView, load_shard, unheard
+from mesh.daemon.owner.deployment.deploy import pack
+from mesh.daemon.owner.job import OwnedJob, wire_epoch
+from mesh.daemon.owner.requests.manager import RequestManager
+from mesh.errors import MeshError, PeerBusy, RequestError, WorkerError
+from mesh.protocol.assignment import Assignment, assignments
+from mesh.protocol.samples import DECODED_ROWS, RECOMPUTE, SAMPLE_MARK, SAMPLE_ROWS, StageSample
+from mesh.sampling import SamplingParams
+from mesh.weights.locate import shown
+from mesh.wire.v1 import mesh_pb2, peer_pb2
+from topology import Constraints, Plan
+from topology.model import GGML
+from topology.network.eligible import allowed_sites
+from topology.network.trust import Trust
+
+logger = logging.getLogger(__name__)
+
+#: The first protocol whose workers record samples and recompute them.
+_PROTOCOL: Final = 3
+#: A fresh number in front keeps a stage from answering with rows that it has stored.
+_TEXT: Final = (
+    "In the year {} a long road led from the harbour to the old town, past gardens, walls and a mill that had not "
+    "turned for years. Two travellers walked along it in the evening. Their numbers were {}."
+)
+#: The memory that the other site gives to the layers, unless one layer needs more.
+_MEMORY_BYTES: Final = 1 << 30
+#: How many sites are asked about one stage at most.
+_MAX_VERIFIERS: Final = 3
+
+
+async def verify(job: OwnedJob, serving: RequestManager, view: ClusterView, user: str) -> list[dict[str, Any]]:
+    """Verify each stage of one ring, and return a document for each: see `mesh.client.blocking.Job.verify`.
+
+    Raises RequestError unless the ring generates text now, and PeerBusy if it changes meanwhile.
+    """
+    if (plan := job.plan) is None or not serving.ready:
+        raise RequestError(f"job {job.id} is {job.state}: verify it when it is ready")
+    if old := [site for site in plan.sites if not view.release(site).speaks(_PROTOCOL)]:
+        raise RequestError(f"the release at {old[0]} gives no samples: upgrade it")
+    samples = await _samples(job, plan, serving, view, user)
+    return [await _report(job, plan, index, sample, view) for index, sample in enumerate(samples)]
+
+
+async def _samples(
+    job: OwnedJob, plan: Plan, serving: RequestManager, view: ClusterView, user: str
+) -> list[StageSample]:
+    """Run a request through the ring, and collect each stage's rows."""
+    epoch, nonce = job.epoch, secrets.token_hex(8)
+    text = _TEXT.format(1000 + secrets.randbelow(9000), secrets.randbits(128))
+    prompt = (await serving.tokenize(mesh_pb2.GenerateRequest(text=text))).token_ids[: SAMPLE_ROWS - DECODED_ROWS]
+    message = mesh_pb2.GenerateRequest(
+        tokens=mesh_pb2.GenerateRequest.Tokens(ids=prompt),
+        max_tokens=DECODED_ROWS + 1,
+        sampling=SamplingParams.parse({"temperature": 0, "prompt_logprobs": 0}).pack(),  # logits for every row
+        ignore_eos=True,
+        undrafted=True,
+        user=nonce,  # so that it shares no cached prefix
+        request=SAMPLE_MARK.removeprefix(".") + nonce,
+    )
+    [request] = await serving.prepare(message, user)
+    await serving.serve(request, lambda event: None, lambda: job.epoch != epoch)
+    tokens, rows = [*request.prompt, *request.tokens[:DECODED_ROWS]], [b""]
+    if job.epoch != epoch:
+        raise PeerBusy(f"job {job.id} has changed its ring meanwhile: try again")
+    if len(request.tokens) <= DECODED_ROWS:
+        raise RequestError(f"job {job.id} has too short a context for a sample of {SAMPLE_ROWS + 1} tokens")
+    for stage in plan.stages:
+        asked = peer_pb2.SampleRequest(
+            job=job.id, epoch=wire_epoch(epoch), device=stage.rank0.device, request=request.name, end=len(tokens)
+        )
+        rows.append(await view.peer(stage.rank0.site).sample(asked))
+    return [StageSample(tokens, len(prompt), *rows[index : index + 2]) for index in range(len(plan.stages))]
+
+
+async def _report(job: OwnedJob, plan: Plan, index: int, sample: StageSample, view: ClusterView) -> dict[str, Any]:
+    """Have one stage recomputed. A difference gets a second opinion, because the other site may be the faulty one."""
+    stage, part = plan.stages[index], _unsharded(job, plan, index)
+    opinions: list[dict[str, Any]] = []
+    failures: list[str] = []
+    for site, device in list(_verifiers(job, plan, index, part, view))[:_MAX_VERIFIERS]:
+        try:
+            opinions.append({"by": f"{site}/{device}", **await _recomputed(view, site, device, part, sample)})
+        except MeshError as error:
+            failures.append(f"{site}: {error}")
+        if len(opinions) == 2 or (opinions and not opinions[-1]["differs"]):
+            break
+    workers = [shard.key for shard in stage.shards]
+    report = {"ring": job.id, "stage": index, "layers": [part.start, part.end], "workers": workers}
+    if not opinions:
+        why = "; ".join(failures) or "no other site that the job may use has its backend and the free memory"
+        return {**report, "verdict": "unverified", "why": why, "opinions": []}
+    differs = opinions[-1]["differs"]
+    if differs:
+        logger.warning("job %s: stage %d on %s differs from %s", job.id, index, ", ".join(workers), opinions[-1]["by"])
+    return {**report, "verdict": "differs" if differs else "agrees", "why": "", "opinions": opinions}
+
+
+def _unsharded(job: OwnedJob, plan: Plan, index: int) -> Assignment:
+    """The assignment of a whole stage for one device, under a job id of its own, with the memory for a few layers."""
+    stage, name = plan.stages[index], f"verify-{secrets.token_hex(6)}"
+    parts = assignments(plan, job=name, epoch=job.epoch, model=shown(job.model), content=job.content)
+    shards = [parts[shard.key] for shard in stage.shards]
+    total_bytes = sum(each.memory_bytes - each.spare_bytes + each.host_bytes for each in shards)
+    spans: dict[str, Any] = {
+        span: (0, max(getattr(each, span)[1] for each in shards)) for span in ("kv_heads", "columns", "vocabulary")
+    }
+    return replace(
+        shards[0],
+        **spans,
+        size=1,
+        heads=None,
+        totals=(),
+        memory_bytes=min(total_bytes, max(_MEMORY_BYTES, 2 * total_bytes // (stage.end - stage.start))),
+        spare_bytes=0,
+        host_experts=0,
+        host_bytes=0,
+        images=shards[0].images and shards[0].backend != GGML,  # only PyTorch's rows are wider with them
+        head=False,
+        head_model="",
+        head_content="",
+        protocol=_PROTOCOL,
+    )
+
+
+def _verifiers(job: OwnedJob, plan: Plan, index: int, part: Assignment, view: ClusterView) -> Iterator[tuple[str, str]]:
+    """Yield a device of each site that may recompute a stage, the owner and trusted sites first, and CPUs first.
+
+    The weights go only to sites that the job's constraints allow.
+    """
+    constraints, snapshot = Constraints.parse(job.constraints), view.snapshot()
+    others = allowed_sites(snapshot, constraints) - {shard.site for shard in plan.stages[index].shards}
+    trusted = Trust.of(constraints, job.owner).early
+    sites = [site for site in snapshot.sites if site.name in others and view.release(site.name).speaks(_PROTOCOL)]
+    for site in sorted(sites, key=lambda each: (each.name != job.owner, each.name not in trusted)):
+        able = [
+            device
+            for device in site.devices
+            if device.free_bytes >= part.memory_bytes and not (device.exclusive or device.whole_models)
+            if (any(held.startswith(GGML) for held in device.decoding) if part.backend == GGML else device.flops)
+        ]
+        if able:
+            yield site.name, min(able, key=lambda each: (each.kind != "cpu", -each.free_bytes)).name
+
+
+async def _recomputed(
+    view: ClusterView, site: str, device: str, part: Assignment, sample: StageSample
+) -> dict[str, Any]:
+    """Have a site recompute a sample: `{"differs", "distance", "tolerance"}`. Raises MeshError."""
+    epoch = wire_epoch(part.epoch)
+    request = peer_pb2.PrepareRequest(
+        job=part.job,
+        epoch=epoch,
+        device=device,
+        assignment=pack(part),
+        workload=RECOMPUTE,
+        sample=encode(sample),
+    )
+    async with view.peer(site).events(peer_pb2.EventsRequest(job=part.job, epoch=epoch)):  # the worker's lease
+        reply = await load_shard(view, site, request, part, unheard)
+    try:
+        distance, tolerance = decode(reply.addresses[RECOMPUTE], tuple[float, float])
+    except (KeyError, Malformed):
+        raise WorkerError("its answer is malformed") from None
+    # JSON has no infinity.
+    return {"differs": not distance <= tolerance, "distance": min(1e9, distance), "tolerance": min(1e9, tolerance)}
