@@ -1,6 +1,6 @@
 """Replicas that follow load, against fixed placements: three sites, five models, and a demand that shifts.
 
-    python -m benchmarks.placement.demand [--rate 1.5] [--phase 60] [--seed 1]
+    python -m benchmarks.placement.demand [--rate 1] [--phase 60] [--seed 1]
 
 The real control plane and step loop run in the simulator, on one simulated device a site. A device holds two of the
 models, prefills 700 tokens a second and decodes 18; its workers take turns. Weights load from the site's own disk.
@@ -164,7 +164,7 @@ def measure(seed: int, requests: Sequence[Arrival], placement: Placement | None)
 def main(arguments: Sequence[str] | None = None) -> int:
     """Print the time to the first token for each placement."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rate", type=float, default=1.5, help="requests a second")
+    parser.add_argument("--rate", type=float, default=1.0, help="requests a second")
     parser.add_argument("--phase", type=float, default=60.0, help="seconds for which a model is in demand")
     parser.add_argument("--seed", type=int, default=1, help="draws the requests and the latencies")
     parser.add_argument("--only", default="", help="only the placements whose name has this text")
