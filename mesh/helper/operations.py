@@ -11,6 +11,7 @@ from dataclasses import asdict
 from typing import Any
 
 from mesh.errors import MeshError, ModelError, PlanError, RequestError, one_line
+from mesh.helper import TOPOLOGY
 from mesh.helper.prompts import TokenisedPrompt, prepare, prepare_inputs
 from mesh.models.details import read_details
 from mesh.models.text.detokenizer import Detokenizer
@@ -21,8 +22,6 @@ from mesh.wire.v1 import mesh_pb2
 MAX_TOKENIZERS = 4
 #: The size of the LRU cache of detokeniser states. An evicted stream is rebuilt from its tokens.
 MAX_STREAMS = 1024
-#: The code of an error of `topology`, which is no MeshError.
-TOPOLOGY = "topology"
 #: The error type that reports a library's exception to the user, by operation.
 _BLAMED: dict[str, type[MeshError]] = {
     "open": ModelError,
@@ -168,7 +167,8 @@ class HelperOperations:
 
 def load_planner() -> None:
     """Import the planner ahead of time. That takes a second, for which the first plan would otherwise wait."""
-    importlib.import_module("topology.planner")
+    for module in ("topology.planner", "networkx"):
+        importlib.import_module(module)
 
 
 def plan(

@@ -11,8 +11,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-import networkx as nx
-
 from topology.constraints import Constraints
 from topology.cost.computing import decode_s
 from topology.cost.shares import left_out
@@ -109,6 +107,8 @@ def near_sets(network: NetworkModel, model: ModelSpec) -> list[frozenset[str]]:
     It pays below an RTT of T_decode * (1 - 1/n) / L, for n devices, L layers and a one-shot all-reduce. This is only a
     preselection: the cost model decides on each set.
     """
+    import networkx as nx  # here, because the daemon imports this module, and plans in another process
+
     graph: nx.Graph[str] = nx.Graph()
     graph.add_nodes_from(network.sites)
     max_s = {name: decode_s(model, network.nodes[name][-1].speed) / model.layers for name in network.sites}

@@ -20,8 +20,7 @@ from mesh.errors import (
     WorkerError,
     context_exceeded,
 )
-from mesh.helper.operations import TOPOLOGY
-from mesh.helper.prompts import TokenisedPrompt
+from mesh.helper import TOPOLOGY
 from mesh.models.details import ModelDetails
 from mesh.wire.v1 import mesh_pb2
 from topology import Constraints, Plan, Snapshot, TopologyError
@@ -32,6 +31,7 @@ from topology.replan.measured import MeasuredRing
 
 if TYPE_CHECKING:
     from mesh.helper.bodies import ParsedBody
+    from mesh.helper.prompts import TokenisedPrompt
 
 #: How many of a prompt's last tokens are context for detokenising the first new token. This exceeds the longest run of
 #: special tokens in any chat template.

@@ -13,7 +13,7 @@ import json
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import trio
 
@@ -22,7 +22,6 @@ from mesh.daemon.owner.helpers import TextStream
 from mesh.daemon.owner.numeric_class import difference
 from mesh.daemon.owner.requests.timeline import Timeline
 from mesh.errors import RequestError
-from mesh.helper.prompts import TokenisedPrompt
 from mesh.models.text.reasoning import ReasoningParser, ThinkTags
 from mesh.models.text.stop_strings import StopStrings
 from mesh.protocol.content import image_files
@@ -30,6 +29,9 @@ from mesh.protocol.images import PromptImage, read_images
 from mesh.wire.v1 import mesh_pb2, peer_pb2
 from topology.constraints import PRIORITIES
 from topology.plan import Plan
+
+if TYPE_CHECKING:
+    from mesh.helper.prompts import TokenisedPrompt
 
 #: Bounds of a client's stop strings.
 MAX_STOPS, MAX_STOP_CHARACTERS = 16, 256
