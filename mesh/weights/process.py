@@ -33,10 +33,10 @@ from mesh.common.logs import log_to_stderr
 from mesh.processes.limits import limit_memory
 from mesh.weights.requests import RequestHandler
 from mesh.weights.store import Store
-from mesh.weights.transfer.serving import Bucket
 from transport import Acceptor, open_fabric
 from transport.channels.trio_shell import open_driver
 from transport.place import LOOPBACK, BindAddress
+from transport.token_bucket import TokenBucket
 
 #: The memory limit of this process. Hashing and serving take some ten MiB per channel, and the manifest of a terabyte
 #: 300 MiB.
@@ -83,7 +83,7 @@ async def _run(options: argparse.Namespace, commands: int, events: int) -> None:
 
     fabric = open_fabric("tcp")
     acceptor = Acceptor(fabric, fabric.listen(options.place))
-    bucket = Bucket(options.rate) if options.rate else None
+    bucket = TokenBucket(options.rate, burst=1 << 20) if options.rate else None
     async with open_driver(fabric) as driver, trio.open_nursery() as nursery:
         store = Store(
             options.directory,

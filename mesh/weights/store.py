@@ -29,9 +29,10 @@ from mesh.weights.ranges import layers_present, wanted
 from mesh.weights.scan import Progress
 from mesh.weights.transfer.channels import Channels
 from mesh.weights.transfer.fetching import BlockSource, Fetch
-from mesh.weights.transfer.serving import BlockHolder, Bucket, LocalModel
+from mesh.weights.transfer.serving import BlockHolder, LocalModel
 from transport import Acceptor
 from transport.channels.trio_shell import Driver
+from transport.token_bucket import TokenBucket
 
 logger = logging.getLogger("mesh.weights")
 
@@ -58,7 +59,7 @@ class Store:
         emit: Callable[[dict[str, Any]], None],
         *,
         limit_bytes: int = 0,
-        bucket: Bucket | None = None,
+        bucket: TokenBucket | None = None,
         online: bool = False,
     ) -> None:
         """`limit_bytes` is the cache's capacity; 0 means half of the free disk space. `online` allows hub access."""

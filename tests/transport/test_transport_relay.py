@@ -15,8 +15,9 @@ from hypothesis import strategies as st
 from transport_harness import until
 
 from transport import Acceptor, AddressError, ChannelBroken, connect_channel, open_fabric
-from transport.links.relay import MAX_CONNECTIONS, Rate
+from transport.links.relay import MAX_CONNECTIONS
 from transport.tcp.preface import endpoint, readdressed
+from transport.token_bucket import TokenBucket
 
 KEY = bytes(range(32))
 
@@ -217,7 +218,7 @@ def test_a_forward_that_is_closed_ends_its_connections():
 @given(st.lists(st.tuples(st.floats(0, 1), st.integers(0, 1 << 20)), max_size=40), st.floats(1e3, 1e9))
 @settings(max_examples=50)
 def test_no_more_passes_than_the_rate_allows(script, bytes_per_s):
-    rate, now, passed = Rate(bytes_per_s), 0.0, 0
+    rate, now, passed = TokenBucket(bytes_per_s), 0.0, 0
     for gap_s, size in script:
         now += gap_s
         now += rate.wait_s(size, now)

@@ -14,9 +14,10 @@ from mesh.weights.scan import scan
 from mesh.weights.transfer import fetching
 from mesh.weights.transfer.fetching import BlockSource, Fetch
 from mesh.weights.transfer.messages import BLOCK, HAVE, MANIFEST, THROTTLE, WANT, numbers, read_numbers
-from mesh.weights.transfer.serving import MAX_BYTES, MIN_BYTES, Bucket, LocalModel, Stretch, serve
+from mesh.weights.transfer.serving import MAX_BYTES, MIN_BYTES, LocalModel, Stretch, serve
 from transport import Acceptor, TransportError, connect_channel, open_fabric
 from transport.channels.trio_shell import open_driver
+from transport.token_bucket import TokenBucket
 
 KEY = bytes(32)
 
@@ -145,7 +146,7 @@ async def test_what_is_there_is_not_fetched_again(tmp_path):
 
 async def test_a_source_that_breaks_off_loses_its_blocks_to_the_other(tmp_path):
     async with world(tmp_path) as w:
-        slow = Bucket(4e6)
+        slow = TokenBucket(4e6, burst=1 << 20)
 
         async def paced(driver, channel):
             return await serve(driver, channel, w.local, slow)
@@ -170,7 +171,7 @@ async def test_a_source_that_lies_is_given_up_and_its_lie_is_not_kept(tmp_path):
             return 0
 
     async with world(tmp_path) as w:
-        slow = Bucket(4e6)
+        slow = TokenBucket(4e6, burst=1 << 20)
 
         async def paced(driver, channel):
             return await serve(driver, channel, w.local, slow)
@@ -250,7 +251,7 @@ async def test_a_full_disk_ends_the_fetch_in_words(tmp_path, monkeypatch):
 
 async def test_a_fetch_that_is_cancelled_leaves_no_task_and_keeps_what_came(tmp_path):
     async with world(tmp_path) as w:
-        slow = Bucket(2e6)
+        slow = TokenBucket(2e6, burst=1 << 20)
 
         async def paced(driver, channel):
             return await serve(driver, channel, w.local, slow)
@@ -288,10 +289,10 @@ async def test_a_fetcher_that_talks_nonsense_gets_nothing_more(tmp_path, message
 
 
 def test_a_bucket_lets_through_its_rate_after_its_burst():
-    bucket = Bucket(100.0, burst=50)
-    waited = [bucket.take(50, 10.0) for _ in range(3)]
+    bucket = TokenBucket(100.0, burst=50)
+    waited = [bucket.wait_s(50, 10.0) for _ in range(3)]
     assert waited == [0.0, 0.5, 1.0]
-    assert math.isclose(bucket.take(50, 1000.0), 0.0)
+    assert math.isclose(bucket.wait_s(50, 1000.0), 0.0)
 
 
 def test_blocks_that_leave_in_a_row_tell_what_the_link_carries():

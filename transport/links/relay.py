@@ -23,7 +23,6 @@ from __future__ import annotations
 
 import hmac
 import json
-import math
 import socket
 import struct
 import sys
@@ -38,6 +37,7 @@ from transport.links.leg_pacing import HostPacers
 from transport.place import BindAddress, listening
 from transport.tcp.congestion import unpaced
 from transport.tcp.preface import COOKIE_BYTES, MAGIC, PREFACE_BYTES, QUESTION, answered, question
+from transport.token_bucket import TokenBucket
 
 #: The max open forwards, and the max connections through all of them: a channel has up to 57.
 MAX_FORWARDS, MAX_CONNECTIONS = 64, 512
@@ -54,19 +54,6 @@ UNUSED_S: Final = 60.0
 #: Keep-alives detect a neighbour that vanished silently after 25 seconds: see `deadlines.LINK_S`.
 #: `TCP_KEEPALIVE` is macOS's name for `TCP_KEEPIDLE`.
 _KEEPALIVE = {"TCP_KEEPIDLE": 5, "TCP_KEEPALIVE": 5, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 4}
-
-
-class Rate:
-    """A rate limiter in bytes per second, shared by all connections. It allows a burst of 0.1 s worth of bytes."""
-
-    def __init__(self, bytes_per_s: float) -> None:
-        self._bytes_per_s = bytes_per_s
-        self._due_s = -math.inf
-
-    def wait_s(self, size: int, now: float) -> float:
-        """How long to wait before forwarding `size` bytes."""
-        self._due_s = max(self._due_s, now - 0.1) + size / self._bytes_per_s
-        return max(0.0, self._due_s - now)
 
 
 class Forward:
@@ -98,7 +85,7 @@ class Relay:
 
     def __init__(self, place: BindAddress, bytes_per_s: float) -> None:
         self._place = place
-        self._rate = Rate(bytes_per_s)
+        self._rate = TokenBucket(bytes_per_s)
         self._forwards: dict[int, Forward] = {}
         self._connections = 0
         self._strangers: dict[trio.CancelScope, None] = {}

@@ -27,8 +27,9 @@ import trio
 
 from transport.links.forwarding import LegTuner
 from transport.links.leg_pacing import HostPacers
-from transport.links.relay import BUFFER_BYTES, Rate, keep_alive
+from transport.links.relay import BUFFER_BYTES, keep_alive
 from transport.tcp.handover import receive
+from transport.token_bucket import TokenBucket
 
 ORDER_BYTES: Final = 512
 #: The max pairs in total, and the max relayed pairs of one payer: a channel has up to 57 connections.
@@ -48,7 +49,7 @@ class SpliceLoop:
     """The main loop of the splice process, which copies bytes for all socket pairs."""
 
     def __init__(self, bytes_per_s: float) -> None:
-        self._rate = Rate(bytes_per_s)
+        self._rate = TokenBucket(bytes_per_s)
         self._pairs: dict[trio.CancelScope, list[str]] = {}
         self._paid: Counter[str] = Counter()
 

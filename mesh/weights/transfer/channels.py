@@ -10,9 +10,10 @@ import trio
 from mesh.errors import MeshError, ModelError
 from mesh.weights.hub.origin import RelayedModel
 from mesh.weights.transfer.fetching import HELLO_S, BlockSource
-from mesh.weights.transfer.serving import BlockHolder, Bucket, serve
+from mesh.weights.transfer.serving import BlockHolder, serve
 from transport import Acceptor, Channel, TransportError, connect_channel
 from transport.channels.trio_shell import Driver
+from transport.token_bucket import TokenBucket
 
 #: An unused ticket expires after this long.
 TICKET_S: Final = 60.0
@@ -44,7 +45,7 @@ class Channels:
         emit: Callable[[dict[str, Any]], None],
         *,
         busy: Callable[[], bool],
-        bucket: Bucket | None = None,
+        bucket: TokenBucket | None = None,
     ) -> None:
         self._driver = driver
         self._acceptor = acceptor

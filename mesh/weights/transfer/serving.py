@@ -39,6 +39,7 @@ from mesh.weights.transfer.messages import (
 from transport import Channel, TransportError
 from transport.channels.trio_shell import Driver
 from transport.tcp.line_pacing import cautious
+from transport.token_bucket import TokenBucket
 
 #: A fetching site that requests nothing for this long is gone or has all it needs.
 IDLE_S = 120.0
@@ -114,20 +115,6 @@ class LocalModel:
         return data if len(data) == length else None
 
 
-class Bucket:
-    """A token bucket that limits the upload rate. Pure."""
-
-    def __init__(self, bytes_per_s: float, burst: int = 1 << 20) -> None:
-        self._rate = bytes_per_s
-        self._burst_s = burst / bytes_per_s
-        self._free_at = 0.0
-
-    def take(self, count: int, now: float) -> float:
-        """Seconds to wait from `now` until `count` bytes may be sent."""
-        self._free_at = max(self._free_at, now - self._burst_s) + count / self._rate
-        return max(0.0, self._free_at - now)
-
-
 class Stretch:
     """Estimates a link's bandwidth from stretches of sending during which more data was always queued. Pure.
 
@@ -164,7 +151,7 @@ async def serve(
     driver: Driver,
     channel: Channel,
     held: BlockHolder,
-    bucket: Bucket | None = None,
+    bucket: TokenBucket | None = None,
     *,
     report: Callable[[int, float], None] = lambda count, seconds: None,
     busy: Callable[[], bool] = lambda: False,
@@ -222,7 +209,7 @@ async def serve(
                 await send(GONE, numbers(block))
                 continue
             if bucket is not None:
-                await trio.sleep(bucket.take(len(data), trio.current_time()))
+                await trio.sleep(bucket.wait_s(len(data), trio.current_time()))
             stretch.began(trio.current_time())
             queued += len(data)
             await send(BLOCK, numbers(block), data)
