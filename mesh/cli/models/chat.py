@@ -13,6 +13,7 @@ import typer
 
 from mesh.cli.frame import Debug, Peer, note, printable
 from mesh.cli.interrupt import INTERRUPT
+from mesh.cli.models.chat_hold import ChatHold
 from mesh.cli.models.jobs import Timeout, full_context, note_resolved, prompt_from
 from mesh.cli.models.plan import ConstraintsOption, Model, Strategy
 from mesh.cli.models.timings import Timings, show_timings
@@ -103,15 +104,23 @@ def run(
         note_resolved(model, job)
         if keep:
             load_or_leave(job, timeout_s)
-        else:
-            load_or_drop(job, timeout_s, keep_alive or KEEP_ALIVE_S)
-        try:
             _talk(job, question, system, options)
-        finally:
-            if not keep:
-                drop(job, keep_alive)
-        if keep:
             note(f"job {job.id} continues; `mesh cancel {job.id}` ends it")
+            return
+
+        def loaded(job: Job) -> Job:
+            load_or_drop(job, timeout_s, keep_alive or KEEP_ALIVE_S)
+            return job
+
+        hold = ChatHold(
+            loaded(job),
+            acquire=lambda: loaded(mesh.submit(model, strategy, constraints, foreground=True)),
+            release=lambda job: drop(job, keep_alive),
+        )
+        try:
+            _talk(job, question, system, options, hold if keep_alive else None)
+        finally:
+            hold.release()
 
 
 def chat(
@@ -278,7 +287,9 @@ def _single_message(message: str | None) -> str | None:
     return text
 
 
-def _talk(job: Job, message: str | None, system: str, options: dict[str, Any]) -> None:
+def _talk(
+    job: Job, message: str | None, system: str, options: dict[str, Any], hold: ChatHold[Job] | None = None
+) -> None:
     history: list[dict[str, Any]] = [{"role": "system", "content": system}] if system else []
     if message is not None:
         _answer(job, [*history, _user_message(job, message)], options)
@@ -287,7 +298,9 @@ def _talk(job: Job, message: str | None, system: str, options: dict[str, Any]) -
     from mesh.cli.models.chat_input import typed_messages  # prompt_toolkit takes a tenth of a second to import
 
     note(f"chat with {job.model}\n/help lists the commands, /bye or Ctrl-D ends")
-    for typed in typed_messages(history):
+    typing = typed_messages(history)
+    for typed in typing if hold is None else hold.waiting_for(typing):
+        job = job if hold is None else hold.job()
         messages = [*history, _user_message(job, typed)]
         try:
             text = _answer(job, messages, options)
