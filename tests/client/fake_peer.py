@@ -86,6 +86,9 @@ class FakePeer(mesh_pb2_grpc.MeshServicer):
         document = json.dumps({**here, "members": members, "devices": [], "jobs": []})
         return pb.Document(json=document, peers=self.others)
 
+    def Models(self, request: Any, context: Any) -> pb.Document:
+        return pb.Document(json=json.dumps({"sites": [], "aliases": {}, "hub": True}))
+
     def Topology(self, request: Any, context: Any) -> pb.Document:
         return pb.Document(json=json.dumps(SNAPSHOT.to_dict()))
 
