@@ -26,7 +26,8 @@ from mesh.worker.checks.verdicts import Verdict, read_verdict, verdict_path, wri
 from mesh.worker.checks.windows import FIRST, LAST, Window, encoder_window, joined, windows_of, within
 from mesh.worker.log import tell
 
-_PROMPT, _ROWS = 52, 64
+#: For a longer prompt ggml's Vulkan backend takes a kernel that lavapipe needs a minute to compile.
+_PROMPT, _ROWS = 32, 44
 #: Each phase runs other kernels. Its steps are lists of (sequence, position, rows); both sequences have the same input.
 _PHASES: Final = {
     "prefill": [[(0, 0, _PROMPT)], [(1, 0, 12)]],
