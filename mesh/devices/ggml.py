@@ -12,7 +12,6 @@ where there is no llama.cpp that fits. DEVICE is llama.cpp's name, and empty for
 
 from __future__ import annotations
 
-import json
 import os
 import sys
 import time
@@ -24,8 +23,9 @@ from typing import Any
 from mesh.devices import stacks
 from mesh.devices.ggml_layers import ZeroLayers
 from mesh.devices.ggml_trial import try_device
-from mesh.errors import MeshError
+from mesh.errors import MeshError, WorkerError
 from mesh.processes.orphans import end_with_parent
+from mesh.processes.replies import answer
 from mesh.worker.backends.ggml.inventory import inventory
 from topology.snapshot import Decoding
 
@@ -65,12 +65,14 @@ def _answer(arguments: Sequence[str]) -> dict[str, Any]:
 
 def main() -> int:
     """List llama.cpp's devices (`--list`) or measure its speed on one, and print the result or the error as JSON."""
-    try:
-        document = _answer(sys.argv[1:])
-    except (MeshError, MemoryError, RuntimeError) as error:
-        document = {"error": str(error)}
-    print(json.dumps(document), flush=True)
-    return 0
+
+    def work() -> object:
+        try:
+            return _answer(sys.argv[1:])
+        except (MeshError, MemoryError, RuntimeError) as error:
+            raise WorkerError(str(error)) from None
+
+    return answer(work)
 
 
 if __name__ == "__main__":

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import json
 import os
-import subprocess
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final
 
 from mesh.errors import WorkerError
 from mesh.processes.interpreter import python_module
+from mesh.processes.replies import NoReply, NoReplyInTime, call
 from mesh.worker.backends.ggml.inventory import Inventory
 from mesh.worker.backends.ggml.library import VARIABLE
 from topology.model import CALIBRATED, GGML
@@ -69,18 +68,8 @@ def _call(doing: str, *arguments: str, build: Path | None) -> dict[str, Any]:
     command = python_module("mesh.devices.ggml", *arguments)
     env = None if build is None else {**os.environ, VARIABLE: str(build)}
     try:
-        done = subprocess.run(
-            command, stdin=subprocess.DEVNULL, capture_output=True, timeout=_TIMEOUT_S, env=env, check=False
-        )
-    except subprocess.TimeoutExpired:
+        return call(command, dict[str, Any], _TIMEOUT_S, env)
+    except NoReplyInTime:
         raise WorkerError(f"{_TIMED_OUT} {_TIMEOUT_S:.0f} s for {doing}") from None
-    lines = [line for line in done.stdout.splitlines() if line.startswith(b"{")]  # drivers print too
-    if done.returncode or not lines:
-        said = "".join(f" ({line.strip()})" for line in done.stderr.decode(errors="replace").strip().splitlines()[-1:])
-        raise WorkerError(
-            f"llama.cpp ended its process with status {done.returncode} while {doing}{said}: name another build"
-        )
-    document: dict[str, Any] = json.loads(lines[-1])
-    if "error" in document:
-        raise WorkerError(str(document["error"]))
-    return document
+    except NoReply as error:
+        raise WorkerError(f"while {doing}, llama.cpp's process {error}: name another build") from None

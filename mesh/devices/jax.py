@@ -8,13 +8,11 @@ devices can be opened by only one process at a time, and a worker needs the devi
 
 from __future__ import annotations
 
-import json
 import math
-import subprocess
 import sys
 import time
 from collections.abc import Callable
-from dataclasses import asdict, replace
+from dataclasses import replace
 from typing import Final
 
 from mesh.devices import stacks
@@ -24,6 +22,7 @@ from mesh.devices.vendors.hardware import Hardware
 from mesh.errors import MeshError, WorkerError
 from mesh.processes.interpreter import python_module
 from mesh.processes.orphans import end_with_parent
+from mesh.processes.replies import answer, call
 from mesh.protocol.assignment import Assignment
 from mesh.worker.backends.jax.stage import JaxStage
 from mesh.worker.backends.jax.support import DTYPES
@@ -44,11 +43,10 @@ def measured(found: Hardware, threads: int = 0) -> dict[str, Decoding]:
     """
     command = python_module("mesh.devices.jax", found.torch_device, str(threads), str(found.free_bytes))
     try:
-        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=_TIMEOUT_S, check=False)
-    except subprocess.TimeoutExpired:
+        by_dtype = call(command, dict[str, Decoding], _TIMEOUT_S)
+    except MeshError:
         return {}
-    document = json.loads(done.stdout.splitlines()[-1]) if not done.returncode and done.stdout else {}
-    return {f"{JAX} {name}": Decoding(**each) for name, each in document.items()}
+    return {f"{JAX} {name}": each for name, each in by_dtype.items()}
 
 
 def alone(found: Hardware) -> Speed:
@@ -118,13 +116,12 @@ def main() -> int:
     device, threads, free_bytes = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
     # As `mesh.devices.__main__`, but XLA computes on a thread of its own.
     clock = time.process_time if device == "cpu" and threads == 1 else time.perf_counter
-    try:
+
+    def work() -> dict[str, Decoding]:
         found = {name: figures(name, device, threads, free_bytes, clock) for name in DTYPES}
-    except (MeshError, MemoryError, RuntimeError) as error:
-        print(error, file=sys.stderr)
-        return 1
-    print(json.dumps({name: asdict(each) for name, each in found.items() if each is not None}))
-    return 0
+        return {name: each for name, each in found.items() if each is not None}
+
+    return answer(work)
 
 
 if __name__ == "__main__":

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import logging
 import re
 import subprocess
@@ -15,8 +14,9 @@ import trio
 
 from mesh.common.logs import relay_warnings
 from mesh.devices.device import LocalDevice
-from mesh.errors import BY_CODE, DeadlineExceeded, MeshError, WorkerError
+from mesh.errors import DeadlineExceeded, WorkerError
 from mesh.processes.interpreter import python_module
+from mesh.processes.replies import NoReply, reply_of
 
 __all__ = ["DeviceSettings", "LocalDevice", "calibrate", "discover", "log_notices"]
 
@@ -135,19 +135,15 @@ async def _kill(process: trio.Process) -> None:
 
 def _parse(done: subprocess.CompletedProcess[bytes]) -> list[LocalDevice]:
     relay_warnings(logger, done.stderr)
-    lines = done.stdout.decode("utf-8", "replace").strip().splitlines()
-    complaints = done.stderr.decode("utf-8", "replace").strip().splitlines()
     try:
-        document: Any = json.loads(lines[-1]) if lines else None
-        if isinstance(document, dict) and "trying" not in document:
-            raise BY_CODE.get(document["error"], MeshError)(document["message"])
-        if done.returncode == 0 and document and isinstance(document, list):
-            devices = [LocalDevice.from_dict(entry) for entry in document]
-            for each in devices:
-                if each.no_ggml:
-                    logger.warning("%s computes without llama.cpp: %s", each.device.name, each.no_ggml)
-            return devices
+        devices = [LocalDevice.from_dict(entry) for entry in reply_of(done, list[dict[str, Any]])]
+    except NoReply as error:
+        raise WorkerError(f"device discovery {error}") from None
     except (ValueError, KeyError, TypeError):
-        pass  # unexpected output, reported below
-    reason = complaints[-1] if complaints else "it printed nothing of use"
-    raise WorkerError(f"device discovery failed with status {done.returncode}: {reason}")
+        devices = []
+    if done.returncode or not devices:
+        raise WorkerError(f"device discovery ended with status {done.returncode}: it printed nothing of use")
+    for each in devices:
+        if each.no_ggml:
+            logger.warning("%s computes without llama.cpp: %s", each.device.name, each.no_ggml)
+    return devices

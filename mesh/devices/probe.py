@@ -21,7 +21,9 @@ import numpy as np
 from mesh.devices import stacks
 from mesh.devices.calibration import RunTimer, synchronizer
 from mesh.devices.self_test import ProbeRequest
+from mesh.errors import WorkerError
 from mesh.processes.orphans import end_with_parent
+from mesh.processes.replies import answer
 from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.loading import load_unchecked
 from topology.model import GGML, JAX
@@ -135,15 +137,16 @@ def _stack(request: ProbeRequest, layers: int) -> stacks.Stack:
 def main() -> int:
     """Run the self-test of one backend on one device, and print its logits and speed, or the error, as JSON."""
     request = ProbeRequest(*json.loads(sys.argv[1]))
-    document: dict[str, Any]
-    try:
-        if not Path(request.model, "config.json").exists():
-            write_model(Path(request.model))
-        document = {"logits": logits(request), "bytes_per_s": bytes_per_s(request) if request.free_bytes else None}
-    except Exception as error:  # whatever a library raises on this device is the result
-        document = {"error": str(error).partition("\n")[0] or type(error).__name__}
-    print(json.dumps(document), flush=True)
-    return 0
+
+    def work() -> dict[str, Any]:
+        try:
+            if not Path(request.model, "config.json").exists():
+                write_model(Path(request.model))
+            return {"logits": logits(request), "bytes_per_s": bytes_per_s(request) if request.free_bytes else None}
+        except Exception as error:  # whatever a library raises on this device is the result
+            raise WorkerError(str(error).partition("\n")[0] or type(error).__name__) from None
+
+    return answer(work)
 
 
 if __name__ == "__main__":

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import math
-import subprocess
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
@@ -13,6 +12,7 @@ from mesh.devices.device import LocalDevice
 from mesh.errors import WorkerError
 from mesh.processes.interpreter import python_module
 from mesh.processes.libraries import has_pytorch, needs_pytorch
+from mesh.processes.replies import NoReply, call
 from topology.constraints import PYTORCH
 from topology.model import GGML, JAX
 
@@ -56,15 +56,9 @@ class ProbeResult(NamedTuple):
 def _probe(request: ProbeRequest) -> dict[str, Any]:
     command = python_module("mesh.devices.probe", json.dumps(request))
     try:
-        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=_TIMEOUT_S, check=False)
-    except subprocess.TimeoutExpired:
-        return {"error": f"no result within {_TIMEOUT_S:.0f} s"}
-    lines = [line for line in done.stdout.splitlines() if line.startswith(b"{")]  # drivers print too
-    if done.returncode or not lines:
-        last_line = done.stderr.decode("utf-8", "replace").strip().rpartition("\n")[2]
-        return {"error": f"its process ended with status {done.returncode}: {last_line}".removesuffix(": ")}
-    document: dict[str, Any] = json.loads(lines[-1])
-    return document
+        return call(command, dict[str, Any], _TIMEOUT_S)
+    except WorkerError as error:
+        return {"error": f"its process {error}" if isinstance(error, NoReply) else str(error)}
 
 
 def self_test(

@@ -1,6 +1,5 @@
 """JAX's part of calibration, on the CPU, and how TPUs are found."""
 
-import json
 import time
 
 from mesh.devices import jax, stacks
@@ -15,8 +14,8 @@ def test_layers_are_measured_through_jax(monkeypatch):
 
 
 def test_tpus_are_found_by_a_process_that_opens_them():
-    listed = "WARNING: all is well\n" + json.dumps([["TPU v5 lite", 16 << 30], ["TPU v5 lite", 16 << 30]])
+    listed = [("TPU v5 lite", 16 << 30), ("TPU v5 lite", 16 << 30)]
     first, second = tpu.find(None, lambda: listed)
     assert (first.torch_device, second.torch_device, second.vendor) == ("tpu:0", "tpu:1", "google")
     assert first.usable_bytes == 15 << 30
-    assert tpu.find(None, lambda: "") == []
+    assert tpu.find(None, list) == []

@@ -46,13 +46,13 @@ async def test_a_refused_spec_is_the_same_error_in_the_daemon(tmp_path: Path) ->
 @pytest.mark.parametrize(
     ("script", "error", "said"),
     [
-        ("", WorkerError, "it printed nothing of use"),
+        ("", WorkerError, "ended with status 0"),
         ("print('hello')", WorkerError, "status 0"),
         ("print('[]')", WorkerError, "status 0"),
         ("print('[{}]')", WorkerError, "status 0"),
-        ("print('[5]')", WorkerError, "status 0"),
-        ("print('{}')", WorkerError, "status 0"),
-        ("import os; os.kill(os.getpid(), 9)", WorkerError, "status -9"),
+        ("print('[5]')", WorkerError, "malformed reply"),
+        ("print('{}')", WorkerError, "malformed reply"),
+        ("import os; os.kill(os.getpid(), 9)", WorkerError, "killed by SIGKILL"),
         ("raise SystemExit('torch is broken')", WorkerError, "status 1: torch is broken"),
         ("""print('{"error": "config", "message": "no"}')""", ConfigError, "^no$"),
         ("""print('{"error": "new", "message": "no"}')""", MeshError, "^no$"),

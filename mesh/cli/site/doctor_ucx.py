@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import json
 import os
 import resource
-import subprocess
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from mesh.cli.site.findings import FAULT, NOTICE, OK, Finding
+from mesh.errors import MeshError
 from mesh.processes.interpreter import python_module
+from mesh.processes.replies import call
 from transport import available
 from transport.ucx import rdma
 
@@ -65,9 +65,6 @@ def judge(
 def _report() -> Mapping[str, Any]:
     command = python_module("transport.ucx.report")
     try:
-        report: dict[str, Any] = json.loads(
-            subprocess.run(command, capture_output=True, timeout=_TIMEOUT_S, check=True).stdout
-        )
-    except (OSError, ValueError, subprocess.SubprocessError):
+        return call(command, dict[str, Any], _TIMEOUT_S)
+    except MeshError:
         return {"error": "UCX crashes or hangs when it starts: `python -m transport.ucx.report` shows how"}
-    return report

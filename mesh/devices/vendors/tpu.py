@@ -8,8 +8,6 @@ prints [model, bytes of memory] of each chip as JSON. A process of its own, beca
 from __future__ import annotations
 
 import importlib.util
-import json
-import subprocess
 import sys
 from collections.abc import Callable
 from typing import Any, Final
@@ -21,39 +19,38 @@ from mesh.processes.interpreter import python_module
 _TIMEOUT_S: Final = 120.0
 
 
-def _listed() -> str:
-    """List the TPUs in a subprocess and return its output; empty without libtpu. Raises WorkerError if none opens."""
+#: Each chip's model, and its memory in bytes.
+_Chips = list[tuple[str, int]]
+
+
+def _listed() -> _Chips:
+    """List the TPUs in a subprocess; none without libtpu. Raises WorkerError if none opens."""
     if importlib.util.find_spec("libtpu") is None or importlib.util.find_spec("jax") is None:
-        return ""
-    command = python_module("mesh.devices.vendors.tpu")
+        return []
+    from mesh.processes.replies import NoReply, call  # only here: the configuration imports this module
+
     try:
-        done = subprocess.run(
-            command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=_TIMEOUT_S, check=False
-        )
-    except subprocess.TimeoutExpired:
-        raise WorkerError(f"JAX did not list the TPUs within {_TIMEOUT_S:.0f} s") from None
-    if done.returncode:
-        raise WorkerError(f"JAX opens no TPU: {done.stderr.strip().rpartition(chr(10))[2]}")
-    return done.stdout
+        return call(python_module("mesh.devices.vendors.tpu"), _Chips, _TIMEOUT_S)
+    except NoReply as error:
+        raise WorkerError(f"JAX opens no TPU: its process {error}") from None
 
 
-def find(torch: Any, listed: Callable[[], str] = _listed) -> list[Hardware]:
+def find(torch: Any, listed: Callable[[], _Chips] = _listed) -> list[Hardware]:
     """The TPUs that JAX can use."""
-    lines = listed().strip().splitlines()
     return [
         Hardware(
             kind="tpu",
             index=index,
             vendor="google",
-            model=str(model),
+            model=model,
             torch_device=f"tpu:{index}",
-            total_bytes=int(total),
-            usable_bytes=usable_bytes(int(total)),
-            free_bytes=int(total),
+            total_bytes=total,
+            usable_bytes=usable_bytes(total),
+            free_bytes=total,
             threads=1,
             dtypes=("float32", "bfloat16"),
         )
-        for index, (model, total) in enumerate(json.loads(lines[-1]) if lines else [])
+        for index, (model, total) in enumerate(listed())
     ]
 
 
@@ -61,14 +58,15 @@ def find(torch: Any, listed: Callable[[], str] = _listed) -> list[Hardware]:
 VENDOR: Final = Vendor(kind="tpu", maker="google", find=find, driver_files=("accel*", "vfio/[0-9]*"))
 
 
-def main() -> int:
-    """Print the TPU chips as JSON. Early generations show two devices per chip, of which a worker uses one."""
+def _chips() -> _Chips:
+    """Ask JAX for the TPU chips. Early generations show two devices per chip, of which a worker uses one."""
     import jax
 
     chips = [device for device in jax.local_devices(backend="tpu") if not getattr(device, "core_on_chip", 0)]
-    print(json.dumps([[chip.device_kind, (chip.memory_stats() or {}).get("bytes_limit", 0)] for chip in chips]))
-    return 0
+    return [(chip.device_kind, int((chip.memory_stats() or {}).get("bytes_limit", 0))) for chip in chips]
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    from mesh.processes.replies import answer
+
+    sys.exit(answer(_chips))
