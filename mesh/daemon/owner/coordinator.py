@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import TypeVar
@@ -191,7 +192,12 @@ class Coordinator(Workload):
         self._eviction = Eviction()
 
     async def _run(self) -> None:
-        await (self._persist(self.open_model) if self.revival is None else self.revival(self))
+        if self.revival is not None:
+            await self.revival(self)
+        elif self.job.plan is None and self._waits:
+            await self._open_with_planner()
+        else:
+            await self._persist(self.open_model)
         if self.job.plan is not None:  # inherited from a former owner, whose replicas were lost with it
             self.replicas.start_all(self.job.plan)
         spec = self._first
@@ -201,6 +207,19 @@ class Coordinator(Workload):
                     spec = await self._persist(partial(self._advance, spec), partial(self._advance, EpochSpec()))
             await self._give_way()
             spec = EpochSpec()
+
+    async def _open_with_planner(self) -> None:
+        """Open a new job's model while a helper imports the planner. At a new peer each takes a second."""
+        loaded = trio.Event()
+
+        async def load_planner() -> None:
+            with suppress(MeshError):  # the first plan gets the error too
+                await self._helpers.load_planner()
+            loaded.set()
+
+        self._spawn(load_planner)
+        await self.open_model()
+        await loaded.wait()  # or the plan would start a second helper
 
     async def evict(self, reason: str) -> None:
         """Free the job's memory. A job that `_persists` then waits for capacity, and any other ends."""
