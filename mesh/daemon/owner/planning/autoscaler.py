@@ -126,7 +126,8 @@ class Autoscaler:
         callers = [site for site in self._requests.callers() if site in idle - used]
         # On more sites than the job's own ring, it would rather take leftovers of memory than evict an idle model.
         places: list[dict[str, object]] = [{"sites": [site]} for site in callers[:1]]
-        for where in (*places, {"max_sites": len(self._own.sites)}):
+        places.append({"max_sites": len(self._own.sites)})
+        for where in places:
             job = self._replicas.add(where, taken, lambda plan: self._admit(plan, taken)).job
             while job.plan is None and not job.ended:
                 await job.changed()
