@@ -37,7 +37,7 @@ def with_abilities(site: Site, capabilities: Mapping[str, Any]) -> Site:
 def unable_to_own(snapshot: Snapshot, submitted: Mapping[str, Any], plan: Plan | None) -> set[str]:
     """The sites of 0.2, if they would refuse a job's `submitted` constraints or drop part of its plan; else none."""
     new_codes = {LOSSLESS, DEFAULT_CODE} & set(Constraints.parse(submitted).codes)
-    if submitted.keys() & {"disk_cache", "max_replicas"} or new_codes or is_new_plan(plan):
+    if submitted.keys() & {"disk_cache", "max_replicas", "adapters"} or new_codes or is_new_plan(plan):
         return {site.name for site in snapshot.sites if not site.ggml_shards}
     return set()
 

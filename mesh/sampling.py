@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import MISSING, dataclass, field, fields
 from functools import partial
 from typing import Any, NamedTuple, Self, TypedDict
@@ -23,6 +24,10 @@ MAX_BIASES = 1024
 MAX_GRAMMAR_BYTES = 128 << 10
 #: The maximum size of all packed options. The grammar and the logit biases take most of it.
 MAX_SAMPLING_BYTES = MAX_GRAMMAR_BYTES + (16 << 10)
+#: The most adapters of one request, and the longest name of one.
+_MAX_ADAPTERS, _MAX_NAME_CHARACTERS = 32, 256
+#: The LoRA adapters of a sequence, ascending: each one's place among those of the job, and its scale, which is not 0.
+AdapterScales = tuple[tuple[int, float], ...]
 _UINT32, _UINT64 = 2**32 - 1, 2**64 - 1
 
 
@@ -51,6 +56,8 @@ class SamplingOptions(TypedDict, total=False):
     json_schema: the answer is JSON that this schema allows: a mapping, or its text (default none).
     regex: the whole answer matches this regular expression (default none).
     grammar: the answer is a text of this grammar, in the Lark syntax of llguidance (default none).
+    lora: the job's LoRA adapters to apply: the name of one, or as in llama-server a list of `{"id": 0, "scale": 1.0}`,
+        where an id may be a name too (default none, or the adapter that is the job's model).
     seed: with the same seed, the same tokens on every plan (default: random, reported in `Generation.seed`; 0 for
         greedy decoding, which needs none).
     """
@@ -69,6 +76,7 @@ class SamplingOptions(TypedDict, total=False):
     regex: str
     grammar: str
     seed: int | None
+    lora: str | Sequence[Mapping[str, Any]]
 
 
 class _Bounds(NamedTuple):
@@ -114,6 +122,23 @@ def _biases(name: str, value: object) -> dict[int, float]:
     return biases
 
 
+def _adapters(name: str, value: Any) -> dict[int | str, float]:
+    """Validate `lora` and return the scales by the adapters' ids or names."""
+    scales = {value: 1.0} if isinstance(value, str) else value
+    with suppress(LookupError, TypeError, AttributeError):
+        if isinstance(scales, list | tuple):
+            scales = {each["id"]: each.get("scale", 1.0) for each in scales}
+        if len(scales) <= _MAX_ADAPTERS and all(map(_is_adapter, scales)):
+            return {which: _number(name, scale, _Bounds(-100.0, 100.0)) for which, scale in scales.items()}
+    raise RequestError('lora must be the name of an adapter, or a list such as [{"id": 0, "scale": 1.0}]')
+
+
+def _is_adapter(which: object) -> bool:
+    if isinstance(which, str):
+        return len(which) <= _MAX_NAME_CHARACTERS and which.isprintable()
+    return type(which) is int and 0 <= which <= _UINT32
+
+
 def _pooling(name: str, value: object) -> str:
     if value not in POOLINGS:
         raise RequestError(f"pooling must be one of {', '.join(POOLINGS)}, not {value!r:.80}")
@@ -157,6 +182,8 @@ class SamplingParams:
     dimensions: int = _option(0, 0, _UINT32)
     #: 1: the prompt has images.
     images: int = _option(0, 0, 1)
+    #: The scales of LoRA adapters. A job's owner replaces names by ids.
+    lora: Mapping[int | str, float] = field(default_factory=dict, metadata={"check": _adapters})
 
     @classmethod
     def parse(cls, options: Mapping[str, Any]) -> Self:
@@ -195,6 +222,11 @@ class SamplingParams:
         except (ValueError, msgpack.UnpackException) as error:
             raise RequestError(f"the sampling options cannot be read: {error}") from None
         return cls.parse(options)
+
+    @property
+    def adapters(self) -> AdapterScales:
+        """The adapters that `lora` gives by their ids."""
+        return tuple(sorted((which, scale) for which, scale in self.lora.items() if isinstance(which, int) and scale))
 
     @property
     def penalises(self) -> bool:

@@ -104,12 +104,17 @@ def text(name: str, value: Any) -> str:
 
 def texts(name: str, value: Any) -> tuple[str, ...]:
     """Validate a name or a list of names; return them sorted, without duplicates."""
+    return tuple(sorted(texts_in_order(name, value)))
+
+
+def texts_in_order(name: str, value: Any) -> tuple[str, ...]:
+    """Validate a name or a list of names; return them without duplicates."""
     entries = [value] if isinstance(value, str) else value
     if not isinstance(entries, (list, tuple, set, frozenset)) or not all(
         isinstance(entry, str) and split(entry) for entry in entries
     ):
         raise ConstraintError(f"{name} must be a name or a list of names, not {value!r}")
-    return tuple(sorted({each for entry in entries for each in split(entry)}))
+    return tuple(dict.fromkeys(each for entry in entries for each in split(entry)))
 
 
 def count(name: str, value: Any) -> int | None:

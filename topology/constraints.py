@@ -34,6 +34,7 @@
 | `disk_cache` | true or false | the prefix cache has a tier on the sites' disks; default true |
 | `rebalance` | true or false | a running job moves when another place has become clearly better; default true |
 | `recovery_timeout` | number > 0 | seconds to wait for capacity when no plan is left after a loss, before the job fails; by default a served model waits until it is stopped |
+| `adapters` | a name or a list of names | LoRA adapters that requests may choose: GGUF files or folders of peft. Their ids count from 0 in this order |
 | `draft` | a model, "auto" or "off" | a small model of the same tokenizer that drafts tokens beside the first stage, or the file of a draft head. "auto" (default): the model's own draft head, or one that the owner finds and that is predicted to be faster, else only what the text repeats; "off": nothing |
 | `priority` | integer from -100 to 100 | a job may displace those of lower priority where nothing fits otherwise; default 0 |
 | `stages` | integer >= 1 | expert override: exactly so many pipeline stages |
@@ -124,6 +125,7 @@ class Constraints:
     auto_mirror: bool = True
     disk_cache: bool = True
     max_replicas: int | None = None
+    adapters: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         """Validate all fields, so that instances built in code obey the same rules as parsed ones.
@@ -288,6 +290,7 @@ _CHECKS: Final[dict[str, Check]] = {
     "max_replicas": checks.count,
     "priority": checks.between(*PRIORITIES),
     "draft": checks.text,
+    "adapters": checks.texts_in_order,
     "backend": checks.one_or_some(BACKENDS),
     "formats": checks.one_or_some(FORMATS, LOSSLESS),
     "kv_cache": checks.word(KV_CACHES, optional=False),

@@ -33,6 +33,8 @@ PREFILL_CHUNK: Final = 512
 PIPELINED_CHUNK, PIPELINED_CHUNK_S = 128, 0.05
 #: The planner sizes KV caches for this many tokens unless the model has fewer or `context` asks for another number.
 DEFAULT_CONTEXT: Final = 2048
+#: The most LoRA adapters of one job.
+MAX_ADAPTERS: Final = 32
 #: The most requests that get draft tokens at once; the draft model's KV caches are sized for this. With more requests
 #: the pipeline is full, and speculation gains less and less.
 MAX_DRAFTED: Final = 8
@@ -231,6 +233,23 @@ class DraftHeadSpec:
 
 
 @dataclass(frozen=True, slots=True)
+class AdapterSpec:
+    """A LoRA adapter, of which each stage holds its own layers."""
+
+    name: str
+    #: The size of its largest layer, and of what lies outside the layers.
+    layer_bytes: int
+    other_bytes: int = 0
+    #: The name of the model that it was trained on; empty if unknown.
+    base: str = ""
+    #: What identifies its files at the job's owner (`mesh.daemon.jobs.model.ModelInfo`), and their root hash in hex.
+    content: str = ""
+    root: str = ""
+    #: Whether it was submitted as the job's model. It then applies to every request that chooses no adapter.
+    is_default: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class ModelSpec:
     """The shape of a decoder-only model.
 
@@ -303,6 +322,15 @@ class ModelSpec:
     protocol: int = 0
     #: Whether the vision encoder is a GGUF file (`mmproj`), which llama.cpp runs. PyTorch runs any other.
     has_projector: bool = False
+    #: The LoRA adapters that requests may choose, by their place here. The sizes of `formats` include them.
+    adapters: tuple[AdapterSpec, ...] = ()
+    #: Whether the files hold only the one of `adapters`. `hidden` and `layers` are then what that needs of its model.
+    only_adapter: bool = False
+
+    @property
+    def default_adapter(self) -> AdapterSpec | None:
+        """The adapter that was submitted as the model, if any."""
+        return next((each for each in self.adapters if each.is_default), None)
 
     @property
     def vision_bytes(self) -> int:
@@ -329,6 +357,17 @@ class ModelSpec:
         """A copy that only llama.cpp of protocol 3 computes, with each stage on one device."""
         formats = tuple(replace(each, sharding=None, no_sharding=why) for each in self.formats if each.backend == GGML)
         return replace(self, formats=formats, no_pytorch=self.no_pytorch or why, protocol=3)
+
+    def with_adapters(self, adapters: Sequence[AdapterSpec]) -> ModelSpec:
+        """A copy with LoRA adapters, which only llama.cpp computes."""
+        model = self.for_llama_cpp("LoRA adapters need llama.cpp, with each stage on one device")
+        group = max(self.file_layer(each + 1) - self.file_layer(each) for each in range(self.layers))
+        layer, other = group * sum(each.layer_bytes for each in adapters), sum(each.other_bytes for each in adapters)
+        formats = tuple(
+            replace(each, layer_bytes=each.layer_bytes + layer, stage_bytes=each.stage_bytes + other)
+            for each in model.formats
+        )
+        return replace(model, formats=formats, adapters=tuple(adapters))
 
     def file_layer(self, layer: int) -> int:
         """The number that the model's files give to the layer before which a plan cuts at `layer`."""
@@ -447,7 +486,7 @@ class ModelSpec:
 
     def to_dict(self) -> dict[str, Any]:
         """A JSON document, the inverse of `from_dict`."""
-        document = asdict(self)
+        document = {**asdict(self), "adapters": [asdict(each) for each in self.adapters]}
         if self.head is not None:
             document["head"]["taps"] = list(self.head.taps)
         return {**document, **split_formats(document["formats"]), "group_starts": list(self.group_starts)}
@@ -466,6 +505,8 @@ class ModelSpec:
         if values.get("head") is not None:
             head = known_fields(DraftHeadSpec, values["head"])
             values["head"] = DraftHeadSpec(**{**head, "taps": tuple(head.get("taps", ()))})
+        adapters = values.get("adapters", ())
+        values["adapters"] = tuple(AdapterSpec(**known_fields(AdapterSpec, each)) for each in adapters)
         values["group_starts"] = tuple(values.get("group_starts", ()))
         values["formats"] = tuple(map(_format, whole_formats(document)))
         if values.get("packing") is not None:

@@ -97,4 +97,6 @@ def constraints_document(constraints: Mapping[str, Any] | Constraints | None) ->
         raise RequestError(str(error)) from None
     if document.get("draft", "off") != "off":
         document["draft"] = model_name(document["draft"])
+    if "adapters" in document:
+        document["adapters"] = list(map(model_name, document["adapters"]))
     return document

@@ -256,7 +256,8 @@ class Training(Handle):
 
         Returns the model's root hash, which identifies it at all sites. `name` is known only to this peer and to the
         site that stores the model, and replaces an earlier model of that name. The trained module must be or contain a
-        transformers model. Raises RequestError and ModelError if no model can be made.
+        transformers model. Its LoRA adapter is merged, and is also published by itself as `NAME-lora`. Raises
+        RequestError and ModelError if no model can be made.
         """
         spec = pb.PublishSpec(job=self.id, name=name)
         found = document_from(self.mesh._ask("Publish", spec, "publish", PUBLISH_S, anywhere=False).json)

@@ -24,7 +24,7 @@ UNBOUNDED = 2**32 - 1
 _UNSUPPORTED: Mapping[str, tuple[object, ...]] = {
     **dict.fromkeys(("functions", "previous_response_id", "conversation", "background", "suffix", "audio"), ()),
     **dict.fromkeys(("prompt_logprobs", "min_tokens", "use_beam_search", "bad_words", "allowed_token_ids"), ()),
-    **dict.fromkeys(("chat_template", "truncate_prompt_tokens", "prompt_embeds", "logits_processors", "lora"), ()),
+    **dict.fromkeys(("chat_template", "truncate_prompt_tokens", "prompt_embeds", "logits_processors"), ()),
     **dict.fromkeys(("mirostat", "dry_multiplier", "xtc_probability", "dynatemp_range", "top_a", "echo"), ()),
     **dict.fromkeys(("no_repeat_ngram_size", "web_search_options"), ()),
     **dict.fromkeys(("length_penalty", "typical_p", "tfs_z"), (1,)),

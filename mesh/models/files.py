@@ -19,6 +19,8 @@ _DEFAULT_KEYS = ("activation_fn", "default_prompt_name", "truncate_dim", "poolin
 POOLING_FILES = ("modules.json", "sentence_bert_config.json", POOLING_DEFAULTS, "1_Pooling/config.json")
 #: The settings of a vision-language model's image processor. The first that has them counts, as in transformers.
 IMAGE_FILES = ("processor_config.json", "preprocessor_config.json")
+#: The files of a LoRA adapter that peft has saved.
+PEFT_CONFIG, PEFT_WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
 #: The name of the pooling's file in a manifest and in the weight cache, which have no subfolders.
 FLAT_POOLING = "1_Pooling.config.json"
 #: The small files that are read: configs, vocabularies, templates. Other files, such as a README, are not transferred

@@ -11,6 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from mesh.errors import ModelError
+from mesh.models.files import PEFT_CONFIG
 from mesh.models.gguf_header import Header, read_header
 from mesh.models.gguf_names import (
     GGUF_GLOB,
@@ -133,12 +134,13 @@ def model_files(path: Path) -> list[Path]:
 
 
 def is_bare(path: str) -> bool:
-    """Whether a path is a GGUF file, or a folder of GGUF files, without the config.json that a worker needs.
+    """Whether a path is a GGUF file, or a folder of such or of peft's, without the config.json that a worker needs.
 
     Raises ModelError for a folder with several models.
     """
     folder = Path(path)
-    return is_gguf(path) or (folder.is_dir() and not (folder / "config.json").is_file() and gguf_of(folder) is not None)
+    lacks_config = folder.is_dir() and not (folder / "config.json").is_file()
+    return is_gguf(path) or (lacks_config and ((folder / PEFT_CONFIG).is_file() or gguf_of(folder) is not None))
 
 
 def _check_tensors(headers: Sequence[Header]) -> None:

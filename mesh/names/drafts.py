@@ -46,6 +46,11 @@ def billions_of(name: str) -> float | None:
     return None if found is None else float(found[1]) / (1 if found[2] == "b" else 1000)
 
 
+def is_same_model(one: str, other: str) -> bool:
+    """Whether two names differ only in their publisher, format and punctuation."""
+    return _plain(_stem(one)) == _plain(_stem(other)) != ""
+
+
 def listed_draft(model: str) -> CatalogEntry | None:
     """The catalog's draft model for a model's name or path; None if it has none."""
     entry = _entry_of(model)

@@ -11,6 +11,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from mesh.models.files import PEFT_CONFIG, PEFT_WEIGHTS
 from mesh.models.gguf_names import HEAD_MARK, first_part, is_accessory, is_gguf, without_gguf
 from mesh.models.gguf_parts import part_files
 from mesh.names.forms import LATEST, is_path
@@ -26,11 +27,11 @@ _DIGEST: Final = re.compile(r"sha256:([0-9a-f]{64})")
 
 
 class FoundModel(NamedTuple):
-    """A GGUF model on this site's disk: its first file, and the size of all its files."""
+    """A GGUF model or an adapter on this site's disk: its first file or its folder, and the size of all its files."""
 
     path: str
     size_bytes: int
-    #: Whether it is in ollama's store, where a model's name is not that of a file.
+    #: Whether its name is not that of a file: it is in ollama's store, or a folder of peft.
     is_blob: bool = False
 
 
@@ -51,10 +52,11 @@ def find_models(models: Path | None, stores: Iterable[str], links: Path) -> dict
     for file in (*files, *_linked(blobs, links)):
         name = without_gguf(file.name)
         with suppress(OSError):
-            is_taken = models is not None and _is_taken(name, file, models)
+            is_taken = models is not None and file != models / name and _is_taken(name, file, models)
             if name.isprintable() and not is_path(name) and not is_taken:
-                size_bytes = sum(part.stat().st_size for part in part_files(file))
-                found.setdefault(name, FoundModel(str(file), size_bytes, file.parent == links))
+                parts = [file / PEFT_WEIGHTS] if file.is_dir() else part_files(file)
+                size_bytes = sum(part.stat().st_size for part in parts)
+                found.setdefault(name, FoundModel(str(file), size_bytes, file.parent == links or file.is_dir()))
     return found
 
 
@@ -77,7 +79,7 @@ def folders_of(store: str) -> list[Path]:
 
 
 def _files_below(top: Path) -> Iterator[Path]:
-    """Yield the first file of each GGUF model, the least deep first. Links are not followed."""
+    """Yield the first file of each GGUF model and each folder of peft, the least deep first. Links are not followed."""
     folders, left = [(top, 1)], MAX_ENTRIES
     for folder, depth in folders:
         with suppress(OSError), os.scandir(folder) as listing:
@@ -85,6 +87,8 @@ def _files_below(top: Path) -> Iterator[Path]:
             left -= len(entries)
             if depth > 1 and "config.json" in entries and not any(map(is_gguf, entries)):
                 continue
+            if depth > 1 and {PEFT_CONFIG, PEFT_WEIGHTS} <= entries.keys() and "config.json" not in entries:
+                yield folder
             for name, entry in sorted(entries.items()):
                 if name.startswith((".", "models--")) or entry.is_symlink():
                     continue

@@ -12,7 +12,7 @@ from mesh.protocol.limits import MAX_BYTES, MAX_DELAY_S, MAX_TOKENS
 from mesh.version import OLDEST_PROTOCOL
 from topology.cost.heads import belong, kv_span, whole_groups
 from topology.cost.weights import end_bytes, kv_bytes, layer_bytes
-from topology.model import GGML, JAX, PACKED
+from topology.model import GGML, JAX, MAX_ADAPTERS, PACKED
 
 if TYPE_CHECKING:
     from topology.model import ModelSpec
@@ -24,6 +24,7 @@ _ALL_LAYERS: Final = 1 << 20
 #: Empty, or a name such as "bfloat16".
 _Word = Annotated[str, Meta(max_length=32, pattern=r"\A([A-Za-z0-9_][A-Za-z0-9_.:#-]*)?\Z")]
 _Content = Annotated[str, Meta(max_length=256)]
+_Adapter = tuple[Annotated[str, Meta(min_length=1, max_length=1024)], _Content]
 _Layers = Annotated[int, Meta(ge=0, le=_ALL_LAYERS)]
 _Index = Annotated[int, Meta(ge=0, lt=2**32)]
 _Span = tuple[_Index, _Index]
@@ -124,6 +125,8 @@ class Assignment:
     fetch_bytes_per_row: _Figure = field(default=0.0, compare=False)
     #: For the first stage: the seconds of one row on the ring's slowest link; 0 if unknown.
     link_row_s: _Figure = field(default=0.0, compare=False)
+    #: The `model` and the `content` of each LoRA adapter that requests may choose.
+    adapters: Annotated[tuple[_Adapter, ...], Meta(max_length=MAX_ADAPTERS)] = ()
 
     def query_heads(self, group: int) -> tuple[int, int]:
         """The shard's range of query heads, where `group` query heads share each KV head.
@@ -164,10 +167,16 @@ class Assignment:
     @property
     def head_file(self) -> Assignment | None:
         """An assignment that stands for all of the head's own file, to find or fetch that; None if there is none."""
-        if not self.head_model:
-            return None
-        whole = replace(self, model=self.head_model, content=self.head_content, start=0, end=_ALL_LAYERS)
-        return replace(whole, stage=0, stages=1, head=False, head_model="", head_content="")
+        return self._whole(self.head_model, self.head_content) if self.head_model else None
+
+    @property
+    def adapter_files(self) -> list[Assignment]:
+        """The same as `head_file` for each adapter."""
+        return [self._whole(*each) for each in self.adapters]
+
+    def _whole(self, model: str, content: str) -> Assignment:
+        whole = replace(self, model=model, content=content, start=0, end=_ALL_LAYERS, stage=0, stages=1)
+        return replace(whole, head=False, head_model="", head_content="", adapters=())
 
     def same_shard(self, other: Assignment) -> bool:
         """Whether a backend loaded for this assignment can also serve `other` and keep its KV caches.
@@ -193,6 +202,7 @@ class Assignment:
         """Rebuild an assignment of this site's own peer, without bounds. Raises TypeError if a field is missing."""
         values: dict[str, Any] = {f.name: document[f.name] for f in fields(cls) if f.name in document}
         values |= {key: tuple(value) for key, value in values.items() if isinstance(value, list)}
+        values["adapters"] = tuple(map(tuple, values.get("adapters", ())))
         if values.get("draft") is not None:
             values["draft"] = cls.from_dict(values["draft"])
         return cls(**values)
@@ -202,7 +212,7 @@ def _without_unset(items: list[tuple[str, Any]]) -> dict[str, Any]:
     """Build an assignment's dict, omitting fields that later releases added if they have their default values."""
     later: tuple[str, ...] = ("ggml_device", "host_experts", "host_bytes", "cache_format", "images", "head")
     later += ("head_model", "head_content", "taps", "totals", "disk_tier", "prefix_folder", "fetch_bytes_per_row")
-    later += ("link_row_s", "whole_models")
+    later += ("link_row_s", "whole_models", "adapters")
     return {name: value for name, value in items if value or name not in later}
 
 
@@ -242,6 +252,7 @@ def assignments(
 ) -> dict[str, Assignment]:
     """Build every shard's assignment, by `site/device`. The shard's peer fills in the device and threads later."""
     result, head = {}, plan.model.head
+    model = model if (default := plan.model.default_adapter) is None else default.base
     for index, stage in enumerate(plan.stages):
         own_head = head if index + 1 == len(plan.stages) else None
         start, end = plan.model.file_layer(stage.start), plan.model.file_layer(stage.end)
@@ -284,5 +295,6 @@ def assignments(
                 head_model=own_head.name if own_head else "",
                 head_content=own_head.content if own_head else "",
                 taps=head.taps if head else (),
+                adapters=tuple((each.name, each.content) for each in plan.model.adapters),
             )
     return result

@@ -22,6 +22,9 @@ NO_GGUF: Final = "a GGUF file cannot be trained: name the model of transformers 
 _Id = Annotated[str, Meta(pattern=r"\A[A-Za-z0-9_-]{0,64}\Z")]
 _Name = Annotated[str, Meta(max_length=255)]
 
+#: The folder of a LoRA adapter, beside that of the model that `mesh.training.publish` makes.
+ADAPTER = "adapter"
+
 
 @dataclass(frozen=True, slots=True)
 class TrainingAssignment:

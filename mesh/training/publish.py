@@ -17,9 +17,10 @@ from mesh.processes.libraries import set_up_libraries
 from mesh.processes.replies import answer
 from mesh.training import checkpoint
 from mesh.training.learning import program
+from mesh.training.learning.adapter import save_adapter
 from mesh.training.learning.learner import TorchLearner
 from mesh.training.options import PIPELINE
-from mesh.training.part import TrainingAssignment
+from mesh.training.part import ADAPTER, TrainingAssignment
 
 if TYPE_CHECKING:
     import torch
@@ -28,7 +29,8 @@ if TYPE_CHECKING:
 def main(folder: Path) -> None:
     """Export a training's checkpoint as a model, and print the result as JSON.
 
-    The training's assignment is read from `folder/part`, and the model is written to `folder/model`.
+    The training's assignment is read from `folder/part`, and the model is written to `folder/model`. A LoRA
+    adapter is merged into it, and is also written to `folder/adapter`.
     """
     part = TrainingAssignment.from_dict(decode((folder / "part").read_bytes()))
 
@@ -57,6 +59,7 @@ def publish(part: TrainingAssignment, target: Path) -> int:
     state = checkpoint.read(Path(part.folder, part.training, checkpoint.CHECKPOINT), learner.layout)
     learner.write(state.parameters)
     learner.write_buffers(state.buffers)
+    save_adapter(module, target.with_name(ADAPTER))
     model = _served(module, part.name)
     if part.model:  # it may have been trained in float32
         model.to(AutoConfig.from_pretrained(part.model).dtype)

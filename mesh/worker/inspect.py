@@ -27,10 +27,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mesh.errors import MeshError, ModelError
+from mesh.models.adapters import BASE, adapter_config, adapter_shape, gguf_adapter_config
 from mesh.models.families import check_served, is_encoder
 from mesh.models.files import (
     FLAT_POOLING,
     IMAGE_FILES,
+    PEFT_WEIGHTS,
     POOLING_DEFAULTS,
     POOLING_FILES,
     TEMPLATES,
@@ -55,6 +57,7 @@ from mesh.models.vision.settings import read_vision
 from mesh.processes import replies
 from mesh.processes.libraries import EXIT_NEEDS_PYTORCH, NO_PYTORCH, has_pytorch, needs_pytorch, set_up_libraries
 from mesh.processes.limits import limit_memory, limit_time
+from mesh.weights.locate import shown
 
 if TYPE_CHECKING:
     from mesh.worker.loader.source import ModelSource
@@ -145,6 +148,8 @@ def _answer(path: Path, cache: Path, *, pytorch: bool) -> dict[str, Any]:
 
 def _inspect(path: Path, part: Path, kept: Path, *, pytorch: bool) -> dict[str, Any]:
     """Inspect a folder. Files to cache with the result go to the folder `part`, which is later renamed to `kept`."""
+    if (adapter := adapter_config(path)) is not None:
+        return _inspect_adapter(path, adapter, part, kept)
     config = read_config(path)
     if (file := gguf_of(path)) is not None and _is_kept_gguf(file, config):
         spec = replace(_describe_gguf(*parts_and_head(file), file, part, config)[0], name=path.name)
@@ -187,10 +192,31 @@ def _is_kept_gguf(file: Path, config: Mapping[str, Any]) -> bool:
 def _inspect_gguf(path: Path, part: Path, kept: Path) -> dict[str, Any]:
     """Inspect a model's GGUF files, as `_inspect` does a folder. Needs neither torch nor transformers."""
     headers, head = parts_and_head(path)
+    if (adapter := gguf_adapter_config(headers[0])) is not None:
+        return _inspect_adapter(path, adapter, part, kept)
     spec, config = _describe_gguf(headers, head, path, part)
     _keep_gguf(headers, config, part)
     eos = [] if spec.only_head else _eos(part)
     return {"spec": spec.to_dict(), "tokenizer": str(kept), "path": str(kept), "eos": eos}
+
+
+def _inspect_adapter(path: Path, config: Mapping[str, Any], part: Path, kept: Path) -> dict[str, Any]:
+    """Inspect a LoRA adapter, as `_inspect` does a model. One without a config.json gets a folder with a link."""
+    from topology.model import AdapterSpec, ModelSpec
+
+    shape, name = adapter_shape(path, config), path.stem if path.is_file() else path.name
+    base = shown(str(config.get(BASE) or ""))[-200:]
+    spec = ModelSpec(
+        *(name, shape.layers, shape.hidden, 1, 1, 1, 1, 1, False, "float32", 1),
+        adapters=(AdapterSpec(name, shape.layer_bytes, shape.other_bytes, base if base.isprintable() else ""),),
+        only_adapter=True,
+    )
+    if not (path / "config.json").is_file():
+        (part / "config.json").write_text(json.dumps({**config, BASE: base}, sort_keys=True))
+        link, file = ("model.gguf", path) if path.is_file() else (PEFT_WEIGHTS, path / PEFT_WEIGHTS)
+        (part / link).symlink_to(file.absolute())
+        path = kept
+    return {"spec": spec.to_dict(), "tokenizer": str(path), "path": str(path), "eos": []}
 
 
 def _describe_gguf(

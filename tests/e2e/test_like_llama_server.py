@@ -1,6 +1,7 @@
 """GGUF files that one home has give llama-server's values at a site without devices, and no process loads PyTorch."""
 
 import base64
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import httpx
@@ -29,6 +30,9 @@ def folder(tmp_path_factory):
     tiny_files.qwen3_reranker(folder / "qwen3-reranker.gguf")
     tiny_files.decoder(folder / "seer.gguf", "qwen3vl")
     tiny_files.projector(folder / "mmproj-seer-F16.gguf", "qwen3vl_merger", deepstack=True)
+    base = tiny_files.decoder(folder / "base.gguf")
+    tiny_files.adapter(folder / "poet.gguf", base, 1)
+    tiny_files.adapter(tmp_path_factory.getbasetemp() / "pirate.gguf", base, 2, peft=folder / "pirate")
     return folder
 
 
@@ -148,3 +152,114 @@ def test_images_are_seen_over_two_stages_through_every_api_and_the_command(fleet
         out, err = capsys.readouterr()
         assert out == f"{expected}\n" and "added the image" in err
         job.cancel()
+
+
+#: Long enough for the prefix cache on disk.
+STORY = tiny_files.chat("Tell me a story. " * 20)
+#: How a request chooses no adapter, the GGUF file, the folder of peft, and both.
+CHOICES = [
+    {"model": "base"},
+    {"model": "poet"},
+    {"model": "pirate"},
+    {"model": "base", "lora": [{"id": 0, "scale": 0.5}, {"id": 1, "scale": 1.5}]},
+]
+
+
+@pytest.fixture(scope="module")
+def adapted(folder, tmp_path_factory):
+    """llama-server's likeliest first tokens for each of `CHOICES`."""
+    scales = [(0, 0), (1, 0), (0, 1), (0.5, 1.5)]
+    chosen = [[{"id": id, "scale": scale} for id, scale in enumerate(each)] for each in scales]
+    calls = [("chat_completions", {"messages": STORY, "lora": lora, **FIRST_TOKEN}) for lora in chosen]
+    files = [folder / "poet.gguf", tmp_path_factory.getbasetemp() / "pirate.gguf"]
+    found = list(map(likeliest, llama_server.answers(folder / "base.gguf", calls, adapters=files)))
+    assert not any(each == pytest.approx(found[0], abs=0.1) for each in found[1:])
+    return found
+
+
+def cached_tokens(fleet, choice, expected):
+    """Ask with one of `CHOICES`, and check the answer."""
+    found = post(fleet, "/v1/chat/completions", messages=STORY, **choice, **FIRST_TOKEN)
+    assert likeliest(found) == pytest.approx(expected, abs=0.02), choice
+    return found["usage"]["prompt_tokens_details"]["cached_tokens"]
+
+
+@pytest.mark.long
+def test_requests_choose_adapters_that_a_stage_lacks_and_share_only_their_own_prefixes(fleet, adapted):
+    with mesh.connect(fleet.address("hub")) as hub:
+        job = hub.submit("base", "auto", {**SPLIT, "adapters": "poet,pirate", "concurrency": 4})
+        job.wait(WAIT_S)
+        assert set(job.refresh().plan.sites) == {"kim", "lee"}
+        assert [cached_tokens(fleet, *each) for each in zip(CHOICES, adapted, strict=True)] == [0] * 4
+        assert min(cached_tokens(fleet, *each) for each in zip(CHOICES, adapted, strict=True)) > 300
+
+        def text(choice):
+            body = {"prompt": "Once upon a time", "max_tokens": 24, "temperature": 0, "ignore_eos": True}
+            return post(fleet, "/v1/completions", **body, **choice)["choices"][0]["text"]
+
+        with ThreadPoolExecutor() as pool:
+            assert list(pool.map(text, CHOICES)) == list(map(text, CHOICES))
+        assert job.generate("Once upon a time", max_tokens=24, ignore_eos=True, lora="poet").text == text(CHOICES[1])
+        there = f"http://{fleet.http_address('lee')}/lora-adapters?model=base"
+        assert [each["path"] for each in httpx.get(there).json()] == ["poet.gguf", "pirate"]
+        assert (
+            "0 is poet" in post(fleet, "/v1/completions", 400, model="base", prompt="a", lora="b")["error"]["message"]
+        )
+        job.cancel()
+
+        job = hub.submit("base", "auto", {**SPLIT, "adapters": "pirate,poet", "concurrency": 4})  # the ids are swapped
+        job.wait(WAIT_S)
+        assert min(cached_tokens(fleet, *each) for each in zip(CHOICES[:3], adapted, strict=False)) >= 256  # from disk
+        job.cancel()
+
+
+def test_an_adapter_is_loaded_with_its_model_by_a_request(fleet, adapted):
+    assert {"poet.gguf", "pirate"} <= set(listed(fleet))
+    for index in (2, 1):
+        cached_tokens(fleet, CHOICES[index], adapted[index])
+    with mesh.connect(fleet.address("kim")) as kim:
+        one, other, plain = (kim.submit(name, "auto", {"backend": "ggml"}) for name in ("pirate", "pirate", "base"))
+        assert one.id == other.id != plain.id
+        assert one.generate(STORY, max_tokens=8).text != plain.generate(STORY, max_tokens=8).text
+        for job in (one, plain):
+            job.cancel()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("submitted", [("base", {"adapters": "poet,pirate"}), ("pirate", {})], ids=["named", "model"])
+def test_adapters_outlast_a_worker_the_owner_and_a_restart(fleet, adapted, submitted):
+    def check(site):
+        def is_ready():
+            with suppress(mesh.MeshError), mesh.connect(fleet.address(site)) as peer:
+                return any(
+                    each.id == job.id and each.state == "ready" and fleet.alive(each.owner) for each in peer.jobs()
+                )
+
+        until(is_ready)
+        body = {"messages": STORY, **CHOICES[2], **FIRST_TOKEN}
+        found = httpx.post(f"http://{fleet.http_address(site)}/v1/chat/completions", json=body, timeout=WAIT_S)
+        assert found.status_code == 200, found.text
+        assert likeliest(found.json()) == pytest.approx(adapted[2], abs=0.02)
+
+    with mesh.connect(fleet.address("hub")) as hub:
+        job = hub.submit(submitted[0], "auto", {**SPLIT, **submitted[1], "draft": "off"})
+        job.wait(WAIT_S)
+        prompt, options = [20, 21, 22, 23], {"ignore_eos": True, "lora": "pirate", "logprobs": 0}
+        epoch, chunks = job.refresh().epoch, []
+        for chunk in job.stream(prompt, max_tokens=400, **options):
+            chunks += [chunk] * bool(chunk.token_ids)
+            for worker in fleet.workers("lee") if len(chunks) == 1 else ():
+                worker.kill()
+        *tokens, _ = (token for chunk in chunks for token in chunk.token_ids)
+        anew = job.generate([*prompt, *tokens], max_tokens=1, user="without a cache", **options)
+        assert len(tokens) == 399 and job.refresh().epoch > epoch
+        assert anew.logprobs[0][0][1] == pytest.approx(chunks[-1].logprobs[-1][0][1], abs=0.05)
+    fleet.kill("hub")
+    check("lee")
+    for site in ("kim", "lee"):
+        fleet.kill(site)
+    for site in ("kim", "lee", "hub"):
+        fleet.start(site)
+    check("hub")
+    with mesh.connect(fleet.address("hub")) as hub:
+        hub.job(job.id).cancel()

@@ -2,12 +2,15 @@
 
 import base64
 import io
+import itertools
+import json
 import re
 import string
 
 import gguf
 import numpy as np
 from PIL import Image
+from safetensors.numpy import save_file
 
 from benchmarks.families.tiny_gguf import random_values, save, write
 from mesh.models.gguf_header import read_header
@@ -139,3 +142,31 @@ def chat(*pieces):
         return {"type": "image_url", "image_url": {"url": f"data:image/png;base64,{base64.b64encode(piece).decode()}"}}
 
     return [{"role": "user", "content": list(map(part, pieces))}]
+
+
+_PEFT_MODULES = {"attn_q": "self_attn.q_proj", "attn_k": "self_attn.k_proj", "ffn_down": "mlp.down_proj"}
+
+
+def adapter(path, model, seed, *, layers=range(5), peft=None):
+    """A LoRA adapter of rank 4 for the file `model`; with `peft` also in that folder, as peft saves it."""
+    fields, random = read_header(model).fields, np.random.default_rng(seed)
+    family, weights, tensors, stored = fields["general.architecture"], tensors_of(model), {}, {}
+    for layer, (name, module) in itertools.product(layers, _PEFT_MODULES.items()):
+        if (weight := weights.get(f"blk.{layer}.{name}.weight")) is None:
+            continue
+        a, b = (random.normal(0, 0.1, each).astype(np.float32) for each in ((4, weight.shape[1]), (len(weight), 4)))
+        stored |= {
+            f"base_model.model.model.layers.{layer}.{module}.lora_{k}.weight": v for k, v in (("A", a), ("B", b))
+        }
+        if family == "llama" and name != "ffn_down":
+            heads = fields["llama.attention.head_count" + "_kv" * (name == "attn_k")]
+            b = b.reshape(heads, 2, -1, 4).swapaxes(1, 2).reshape(b.shape)
+        tensors |= {f"blk.{layer}.{name}.weight.lora_a": a, f"blk.{layer}.{name}.weight.lora_b": b}
+    general = {"architecture": family, "type": "adapter", "base_model.0.name": model.stem}
+    save(path, {**prefixed("general", general), "adapter.type": "lora", "adapter.lora.alpha": 8.0}, tensors)
+    if peft is not None:
+        peft.mkdir()
+        save_file(stored, peft / "adapter_model.safetensors")
+        config = {"peft_type": "LORA", "r": 4, "lora_alpha": 8, "base_model_name_or_path": f"someone/{model.stem}"}
+        (peft / "adapter_config.json").write_text(json.dumps(config))
+    return path

@@ -401,6 +401,7 @@ def _entry(job: OwnedJob) -> dict[str, Any]:
     return {
         "model": _shortened(job.model_name),
         **({"draft": _shortened(job.draft_name)} if job.draft_name else {}),
+        **({"adapters": list(map(_shortened, job.adapter_names))} if job.adapter_names else {}),
         "state": str(job.state),
         **({"epoch": 0, "dormant": job.counter} if job.has_weak_claim else {"epoch": job.counter}),
         "priority": job.priority,

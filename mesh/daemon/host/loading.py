@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
+from itertools import chain, repeat
 from pathlib import Path
 
 from mesh.common.codec import encode
@@ -40,7 +41,10 @@ class Loader:
         had = None if request.grows else self._pool.shard(own.job, request.device)
         if had is not None and (same := _as_loaded(own, had)) is not None:
             return await self._pool.prepare(same, progress, name=request.device)
-        async with self._with_draft(own, request, progress) as complete:
+        async with (
+            self._with_draft(own, request, progress) as drafted,
+            self._with_adapters(drafted, request, progress) as complete,
+        ):
             return await self._load(complete, request, progress)
 
     async def fetch(self, whole: Assignment, offer: bytes, progress: ProgressListener) -> None:
@@ -108,6 +112,30 @@ class Loader:
                 yield at(placed.path)
                 await self._weights.confirm(placed)
 
+    @asynccontextmanager
+    async def _with_adapters(
+        self, own: Assignment, request: peer_pb2.PrepareRequest, progress: ProgressListener
+    ) -> AsyncIterator[Assignment]:
+        """Yield the assignment with the local folders of its adapters, which stay during the block."""
+        weights, files = self._weights, own.adapter_files
+        if weights is None:
+            yield replace(own, adapters=tuple([((await self._inspector(a.model)).path, a.content) for a in files]))
+            return
+        async with AsyncExitStack() as stack:
+            offers = chain(request.adapter_weights, repeat(b""))
+            placed = [
+                (a, await stack.enter_async_context(weights.place(a, offer, progress, cut=False)))
+                for a, offer in zip(files, offers, strict=False)
+            ]
+            try:
+                yield replace(own, adapters=tuple((at.path, a.content) for a, at in placed))
+            except ModelError as error:
+                for a, at in placed:
+                    error.args = without_path(error, at.path, a.model).args
+                raise
+            for _, at in placed:
+                await weights.confirm(at)
+
     async def _load(self, own: Assignment, request: peer_pb2.PrepareRequest, progress: ProgressListener) -> LoadedShard:
         if self._weights is None:
             if is_bare(own.model):
@@ -158,7 +186,9 @@ def _as_loaded(own: Assignment, had: Assignment) -> Assignment | None:
     Returns the new assignment `own` with those paths, or None if the two assignments need different weights.
     """
     draft = own.draft and had.draft and replace(own.draft, model=had.draft.model)
-    same = replace(own, model=had.model, draft=draft, head_model=had.head_model)
+    paths = {content: path for path, content in had.adapters}
+    adapters = tuple((paths.get(content, name), content) for name, content in own.adapters)
+    same = replace(own, model=had.model, draft=draft, head_model=had.head_model, adapters=adapters)
     return same if had.same_shard(same) and draft == had.draft and bool(draft) == bool(own.draft) else None
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 import tempfile
 from pathlib import Path
@@ -9,13 +10,17 @@ from pathlib import Path
 import trio
 
 from mesh.common.codec import encode
+from mesh.daemon.host.weights.contents import WeightsOffer
 from mesh.daemon.host.weights.weights import SiteWeights
 from mesh.errors import DeadlineExceeded, MeshError, ModelError, ModelMissing
+from mesh.models.adapters import BASE, PUBLISHED_SUFFIX, adapter_config
+from mesh.models.files import PEFT_CONFIG
 from mesh.processes.forking import RunProcess, run_process
 from mesh.processes.interpreter import python_module
 from mesh.processes.replies import NoReply, reply_of
 from mesh.training.checkpoint import CHECKPOINT
-from mesh.training.part import TrainingAssignment
+from mesh.training.part import ADAPTER, TrainingAssignment
+from mesh.weights.locate import shown
 from mesh.wire.v1 import peer_pb2
 
 #: The timeout for running the training program once more and writing the model.
@@ -43,9 +48,33 @@ async def publish(
             if scope.cancelled_caught:
                 raise DeadlineExceeded(f"{part.site} has not made the model within {MAKE_S:.0f} s")
             root = await weights.publish(request.name, request.user, Path(scratch, "model"))
+            adapter_root = await _publish_adapter(request, part, weights, Path(scratch, ADAPTER))
     except OSError as error:
         raise ModelError(f"{part.site} cannot write the model: {error.strerror}") from error
-    return peer_pb2.Published(root=root, round=made)
+    return peer_pb2.Published(root=root, adapter_root=adapter_root, round=made)
+
+
+async def _publish_adapter(
+    request: peer_pb2.PublishRequest, part: TrainingAssignment, weights: SiteWeights, folder: Path
+) -> bytes:
+    """Publish the LoRA adapter in `folder`, if there is one and its name is free. Returns its root hash, or nothing."""
+    name, offer = request.name + PUBLISHED_SUFFIX, request.training.weights
+    try:
+        weights.published.check(name, request.user, administrator=part.trusted)
+    except MeshError:
+        return b""
+    if not await trio.to_thread.run_sync(_name_base, folder, WeightsOffer.read(offer).name if offer else ""):
+        return b""
+    return await weights.publish(name, request.user, folder)
+
+
+def _name_base(folder: Path, base: str) -> bool:
+    """Give an adapter its config.json, which names its model as the mesh does. Returns whether there is an adapter."""
+    if (config := adapter_config(folder)) is not None:
+        config[BASE] = shown(base or str(config.get(BASE) or ""))
+        for name in ("config.json", PEFT_CONFIG):
+            (folder / name).write_text(json.dumps(config, indent=2))
+    return config is not None
 
 
 def _write(part: TrainingAssignment, folder: Path) -> None:

@@ -27,6 +27,7 @@ from mesh.protocol.prefixes import HASH_BYTES, MAX_SENT
 from mesh.protocol.samples import MAX_SAMPLE_BYTES
 from mesh.sampling import MAX_SAMPLING_BYTES
 from topology.constraints import PRIORITIES
+from topology.model import MAX_ADAPTERS
 
 #: The prefix of the service's full method names.
 PEER = "/mesh.wire.v1.Peer/"
@@ -87,6 +88,7 @@ FIELDS: Mapping[str, FieldBounds] = MappingProxyType(
         "sampling": FieldBounds(0, MAX_SAMPLING_BYTES),
         "weights": FieldBounds(0, 64 << 10),
         "draft_weights": FieldBounds(0, 64 << 10),
+        "adapter_weights": FieldBounds(0, 64 << 10, max_items=MAX_ADAPTERS),
         "listing": FieldBounds(1, 512 << 10),
         "blocks": FieldBounds(0, 2 << 20),  # a bit for each MiB of a model
         "image_file": FieldBounds(1, MAX_IMAGE_BYTES),
@@ -205,6 +207,7 @@ def _assignment(document: Mapping[str, Any], job: str, epoch: tuple[int, str]) -
         raise ValueError("its layers, stage or rank lie outside the plan")
     if len(found.taps) > MAX_TAPS or not all(1 <= layer <= MAX_LAYERS for layer in found.taps):
         raise ValueError("its taps lie outside the model")
-    if not all(text.isprintable() for text in (found.model, found.content, found.head_model, found.head_content)):
+    names = (found.model, found.content, found.head_model, found.head_content, *map("".join, found.adapters))
+    if not all(text.isprintable() for text in names):
         raise ValueError("its model has characters that names cannot have")
     return found

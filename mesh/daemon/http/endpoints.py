@@ -6,6 +6,7 @@ import logging
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing, contextmanager
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
 
@@ -28,6 +29,7 @@ from mesh.errors import JobCancelled, JobNotFound, MeshError, NotAllowed, PlanEr
 from mesh.models.text.reasoning import ReasoningParser
 from mesh.names.forms import LATEST, meant, repository_of
 from mesh.protocol.pooling import in_order
+from mesh.sampling import SamplingParams
 from mesh.wire.v1 import mesh_pb2
 
 if TYPE_CHECKING:
@@ -157,13 +159,23 @@ class ApiHandlers:
         if self._startable is not None and (keep_alive_s := body.get("keep_alive_s")) is not None:
             self._startable.keep(job.job, call.caller, keep_alive_s)
         requests = [mesh_pb2.GenerateRequest.FromString(request) for request in body["requests"]]
+        adapter = await self._adapter(job, body["model"], call.caller)
         for request in requests:
             request.job = job.job
+            if adapter and not (params := SamplingParams.unpack(request.sampling)).lora:
+                request.sampling = replace(params, lora={adapter: 1.0}).pack()
         for name in body["ignored"]:
             if name not in self._logged and len(self._logged) < _MAX_LOGGED:
                 self._logged.add(name)
                 _log.info("HTTP requests have an unknown field %r, which is ignored", name[:_SHOWN])
         return RoutedRequest(kind, body, job, requests, response_id)
+
+    async def _adapter(self, job: JobLocation, model: str, caller: Caller) -> str:
+        """The job's adapter that `model` names, perhaps by an alias; empty if it names none."""
+        if job.adapters and model and not models.is_called(job, model) and self._listed_as is not None:
+            model = await self._listed_as(model.removesuffix(LATEST) or model, caller)
+            model = model if models.is_called(job, model) else meant(model, job.adapters) or model
+        return models.adapter_called(job, model)
 
     async def _look_up(self, model: str, caller: Caller) -> JobLocation | str:
         """The job that serves `model`, or else the name under which a request may start it. Raises as `models.find`."""
@@ -197,7 +209,7 @@ class ApiHandlers:
         if found.usable or startable is None or not (found.own or found.gives_way) or model == found.job:
             return found
         # Somebody else's request must not lock the caller out of a model that the caller could have started.
-        name = found.names[-1]
+        name = await self._adapter(found, model, caller) or found.names[-1]
         if name not in await startable.names(caller):
             return found
         job = startable.share(name, caller)

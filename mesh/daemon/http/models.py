@@ -1,4 +1,4 @@
-"""Finding the job for a request's `model`: a job's id, a name that its submitter chose, or its model's name."""
+"""Finding the job for a request's `model`: a job's id, a name that its submitter chose, its model or an adapter."""
 
 from __future__ import annotations
 
@@ -64,7 +64,17 @@ def live(jobs: Iterable[JobLocation]) -> list[JobLocation]:
 
 
 def is_called(job: JobLocation, name: str) -> bool:
-    """Whether `name` is one of the job's names, ignoring case. The last part of a model's name is enough."""
+    """Whether `name` is one of the job's names or adapters, ignoring case. The last part of a model's is enough."""
+    return _is_own_name(job, name) or bool(adapter_called(job, name))
+
+
+def adapter_called(job: JobLocation, name: str) -> str:
+    """The job's adapter that a request for the model `name` chooses; empty if it chooses none."""
+    found = (each for each in job.adapters if name_key(each) == name_key(name))
+    return "" if _is_own_name(job, name) else next(found, "")
+
+
+def _is_own_name(job: JobLocation, name: str) -> bool:
     called = {job.job, job.path, *job.names, job.names[-1].rpartition("/")[2]}
     # Gossip carries only the end of a long name.
     is_cut = job.names[-1].startswith("...") and not job.own and name.endswith(job.names[-1].removeprefix("..."))
@@ -73,13 +83,14 @@ def is_called(job: JobLocation, name: str) -> bool:
 
 def names(jobs: Iterable[JobLocation]) -> list[str]:
     """Return all model names under which these jobs are served, without duplicates."""
-    return list(dict.fromkeys(name for job in jobs for name in job.names))
+    return list(dict.fromkeys(name for job in jobs for name in (*job.names, *job.adapters)))
 
 
 def described(name: str, job: JobLocation, created_s: int) -> dict[str, Any]:
     """Build the entry of `/v1/models` for a model that a job serves."""
     context = {"max_model_len": job.context} if job.context else {}
-    return {**_entry(name, created_s), "job": job.job, "state": job.state, **context}
+    parent = {"parent": job.names[-1]} if adapter_called(job, name) else {}
+    return {**_entry(name, created_s), "job": job.job, "state": job.state, **context, **parent}
 
 
 def startable(name: str, created_s: int) -> dict[str, Any]:

@@ -30,6 +30,7 @@ class OpenAI(ApiHandlers):
             Route("/v1/chat/completions", auth.guard(partial(self.complete, "chat"), "Generate"), methods=["POST"]),
             Route("/v1/completions", auth.guard(partial(self.complete, "completion"), "Generate"), methods=["POST"]),
             Route("/v1/responses", auth.guard(partial(self.complete, "response"), "Generate"), methods=["POST"]),
+            Route("/lora-adapters", auth.guard(self.adapters, "Jobs"), methods=["GET"]),
             Route("/tokenize", auth.guard(self.tokenize, "Tokenize"), methods=["POST"]),
             Route("/detokenize", auth.guard(self.detokenize, "Tokenize"), methods=["POST"]),
         ]
@@ -48,6 +49,13 @@ class OpenAI(ApiHandlers):
         job, since_s = await self._look_up(name, call.caller), self._since_s
         entry = models.startable(name, since_s) if isinstance(job, str) else models.described(name, job, since_s)
         return JSONResponse(_for_client(entry, call))
+
+    async def adapters(self, call: AuthenticatedRequest) -> ASGIApp:
+        """List the LoRA adapters of a served model in llama-server's format, with the scales that apply by default."""
+        job = models.find(call.request.query_params.get("model", ""), self._jobs.known(call.caller))
+        return JSONResponse(
+            [{"id": id, "path": name, "scale": float(name == job.names[-1])} for id, name in enumerate(job.adapters)]
+        )
 
     async def complete(self, kind: str, call: AuthenticatedRequest) -> ASGIApp:
         """Generate: `kind` is "chat", "response" or "completion"."""

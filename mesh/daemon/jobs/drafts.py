@@ -35,6 +35,10 @@ class Drafters(Protocol):
         """List the files beside a model that may be draft heads for it, the most promising first."""
         ...
 
+    async def bases(self, adapter: ModelInfo, name: str) -> list[DraftCandidate]:
+        """List the held models of that `name` in any format, for an adapter: the nearest and GGUF files first."""
+        ...
+
     async def located(self, candidate: DraftCandidate) -> str:
         """The name by which this site's `Inspector` opens a candidate. May take minutes. Raises ModelError."""
         ...

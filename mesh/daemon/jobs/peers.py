@@ -225,4 +225,5 @@ async def load_shard(
         request.weights = await view.offer(part.model, part.content, hashing)
         if (draft := part.draft or part.head_file) is not None:
             request.draft_weights = await view.offer(draft.model, draft.content, hashing)
+        request.adapter_weights[:] = [await view.offer(name, content, hashing) for name, content in part.adapters]
     return await peer.prepare(request, progress)

@@ -56,6 +56,7 @@ from mesh.daemon.owner.next_action import (
     WaitForMemory,
     next_action,
 )
+from mesh.daemon.owner.planning.adapters import open_with_adapters, with_roots
 from mesh.daemon.owner.planning.autoscaler import Autoscaler
 from mesh.daemon.owner.planning.capacity import AGAIN_S, Shortage, missing, turn_s
 from mesh.daemon.owner.planning.drafting import assigned, with_draft, with_drafts_of
@@ -161,7 +162,7 @@ class Coordinator(Workload):
         self._waits = waits
         self._detours = Detours()
         self._view = view
-        self._inspector = inspector
+        self._inspector, self._drafters = inspector, drafters
         self._fetch = fetch
         self._download = download
         self._info: ModelInfo | None = None
@@ -277,7 +278,8 @@ class Coordinator(Workload):
             if self.job.state == JobState.FETCHING:
                 self.job.set_progress(0, 0)
                 self._transition(JobState.PLANNING)
-        info = await self._inspector(self.job.model)
+        info = await open_with_adapters(self.job.model, self.job.constraints, self._inspector, self._drafters)
+        info = await with_roots(info, self._view)
         try:
             self._info = await with_draft(info, self.job.constraints, self._inspector, self._helpers)
         except MeshError as error:

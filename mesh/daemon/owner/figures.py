@@ -79,7 +79,7 @@ def described(coordinator: Workload, snapshot: Snapshot, wall: Callable[[], floa
         "strategy": job.strategy,
         "recoveries": [recovery.to_dict() for recovery in job.recovery_log.last],
         # The draft model's path is private.
-        "constraints": {key: value for key, value in job.constraints.items() if key != "draft"},
+        "constraints": {key: value for key, value in job.constraints.items() if key not in ("draft", "adapters")},
     }
     return f'{{"plan":{job.status().plan_json or "null"},{json.dumps(rest)[1:]}'
 

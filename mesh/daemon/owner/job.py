@@ -149,7 +149,14 @@ class OwnedJob:
     @property
     def model_name(self) -> str:
         """The model's name as users see it: never a path, and not a root hash once the model's own name is known."""
-        return self.plan.model.name if self.plan is not None and root_of(self.model) else shown(self.model)
+        if self.plan is None or not root_of(self.model):
+            return shown(self.model)
+        return (self.plan.model.default_adapter or self.plan.model).name
+
+    @property
+    def adapter_names(self) -> tuple[str, ...]:
+        """The names of the job's LoRA adapters, in the order of their ids. Empty until it has a plan."""
+        return () if self.plan is None else tuple(each.name for each in self.plan.model.adapters)
 
     @property
     def draft_name(self) -> str:

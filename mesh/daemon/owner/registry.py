@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import secrets
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from copy import copy
 from dataclasses import replace
 from functools import partial
 from types import MappingProxyType
@@ -26,6 +27,7 @@ from mesh.daemon.owner.helpers import Helpers
 from mesh.daemon.owner.idle import end_when_idle
 from mesh.daemon.owner.job import MAX_KEEP_ALIVE_S, OwnedJob
 from mesh.daemon.owner.metrics import JobMetrics
+from mesh.daemon.owner.planning.adapters import open_with_adapters
 from mesh.daemon.owner.planning.drafting import with_draft
 from mesh.daemon.owner.planning.holders import held_up
 from mesh.daemon.owner.priority import effective_priority
@@ -144,7 +146,7 @@ class Registry:
                     and job.strategy == strategy
                     and Constraints.parse(job.constraints) in wanted
                 ):
-                    serves = await self._serves(model, job)
+                    serves = await self._serves(model, _submitted(coordinator))
                     is_too_open = is_private and job.rights.is_for_members(is_open=self.is_open())
                     if serves and not is_too_open and coordinator.may_be_shared and not self._closing:
                         job.add_name(name)
@@ -269,7 +271,8 @@ class Registry:
         """
         job = self._job(User(""), model, strategy, constraints)
         planning = self._coordinate(job, self._inspector, served=self.metrics.look(shown(model))).planning
-        info = await with_draft(await self._inspector(model), constraints, self._inspector, self._helpers)
+        info = await open_with_adapters(model, constraints, self._inspector, self._drafters)
+        info = await with_draft(info, constraints, self._inspector, self._helpers)
         try:
             async with self.plan_limiter.place():
                 return (await planning.drafted(info, await planning.plan(info)))[1]
@@ -543,3 +546,13 @@ def _check_constraints(constraints: dict[str, Any]) -> None:
         Constraints.parse(constraints)
     except ConstraintError as error:
         raise RequestError(str(error)) from None
+
+
+def _submitted(coordinator: Workload) -> OwnedJob:
+    """A job as it was submitted: if its model is an adapter, with the content of that, and not of its base."""
+    job, info = coordinator.job, coordinator.info if isinstance(coordinator, Coordinator) else None
+    adapter = None if info is None else info.spec.default_adapter
+    if adapter is not None:
+        job = copy(job)
+        job.content = adapter.content
+    return job

@@ -65,10 +65,12 @@ async def _samples(
     epoch, nonce = job.epoch, secrets.token_hex(8)
     text = _TEXT.format(1000 + secrets.randbelow(9000), secrets.randbits(128))
     prompt = (await serving.tokenize(mesh_pb2.GenerateRequest(text=text))).token_ids[: SAMPLE_ROWS - DECODED_ROWS]
+    no_adapter = {0: 0.0} if plan.model.adapters else {}
+    options = {"temperature": 0, "prompt_logprobs": 0, "lora": no_adapter}  # logits for every row
     message = mesh_pb2.GenerateRequest(
         tokens=mesh_pb2.GenerateRequest.Tokens(ids=prompt),
         max_tokens=DECODED_ROWS + 1,
-        sampling=SamplingParams.parse({"temperature": 0, "prompt_logprobs": 0}).pack(),  # logits for every row
+        sampling=SamplingParams.parse(options).pack(),
         ignore_eos=True,
         undrafted=True,
         user=nonce,  # so that it shares no cached prefix
@@ -135,6 +137,7 @@ def _unsharded(job: OwnedJob, plan: Plan, index: int) -> Assignment:
         head=False,
         head_model="",
         head_content="",
+        adapters=(),
         protocol=_PROTOCOL,
     )
 

@@ -34,6 +34,7 @@ from mesh.rpc.credentials import Credentials
 from mesh.rpc.errors import ConnectionLost
 from mesh.wire.v1 import mesh_pb2
 from topology.constraints import PRIORITIES
+from topology.model import MAX_ADAPTERS
 
 #: The pause after a refresh of the jobs' owners: in a large mesh gossip always has an update for some job.
 REFRESH_S = 0.05
@@ -68,6 +69,8 @@ class JobLocation(NamedTuple):
     lacking: str = ""
     #: Whether any other job may evict it, as when nobody holds it.
     gives_way: bool = False
+    #: The names of its LoRA adapters, in the order of their ids.
+    adapters: tuple[str, ...] = ()
 
 
 class AnyJob:
@@ -154,11 +157,12 @@ class AnyJob:
                 job.error,
                 job.lacking,
                 not job.held,
+                job.adapter_names,
             )
         for job_id, (_, entry) in self._elsewhere().items():
             if entry.get("workload"):
                 continue
-            listed = entry.get("names")
+            listed, adapters = entry.get("names"), entry.get("adapters")
             names = (*(listed if isinstance(listed, list) else ())[:MAX_NAMES], entry.get("model", ""))
             mine = entry.get("user") == user.name
             is_account = caller.kind == "local" and self._has_identity
@@ -175,6 +179,7 @@ class AnyJob:
                 usable,
                 lacking=lacking,
                 gives_way=entry.get("priority") == PRIORITIES[0],
+                adapters=tuple(map(str, adapters[:MAX_ADAPTERS])) if isinstance(adapters, list) else (),
             )
 
     def _account_may_use(self, account: str, entry: Mapping[str, Any]) -> bool:

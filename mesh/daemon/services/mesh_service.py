@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing, contextmanager, suppress
 from dataclasses import replace
 from typing import Any, Protocol, TypeVar, cast
 
@@ -23,7 +23,8 @@ from mesh.daemon.services.any_job import AnyJob, Elsewhere, status_from_gossip
 from mesh.daemon.services.model_directory import ModelDirectory
 from mesh.daemon.services.server import CallContext
 from mesh.daemon.trust.guard import Caller, user_of
-from mesh.errors import ModelError, NotAllowed, PlanError, RequestError
+from mesh.errors import MeshError, ModelError, NotAllowed, PlanError, RequestError
+from mesh.models.adapters import PUBLISHED_SUFFIX
 from mesh.names.listing import usable_bytes
 from mesh.names.quantised import with_suggestion
 from mesh.protocol.job_states import TRAINING
@@ -32,6 +33,9 @@ from mesh.rpc.client_bridge import unary
 from mesh.rpc.credentials import AUTHORIZATION
 from mesh.wire.v1 import mesh_pb2
 from topology.checks import nearest
+from topology.constraints import Constraints
+from topology.errors import ConstraintError
+from topology.model import MAX_ADAPTERS
 
 #: The size limit of a job's constraints as JSON. They name a few sites, each with up to 63 characters.
 MAX_CONSTRAINTS_CHARACTERS = 1 << 18
@@ -194,6 +198,10 @@ class MeshServicer:
         if made["site"] != self._view.site:
             root = bytes.fromhex(made["root"])
             await trio.to_thread.run_sync(self._published.note, request.name, user.name, root)
+            with suppress(KeyError, MeshError):  # there is no adapter, or its name is not free here
+                name, root = request.name + PUBLISHED_SUFFIX, bytes.fromhex(made["adapter_root"])
+                self._published.check(name, user.name, administrator=user.administrator)
+                await trio.to_thread.run_sync(self._published.note, name, user.name, root)
         return found
 
     async def Watch(self, request: mesh_pb2.JobRef, context: CallContext) -> None:
@@ -311,10 +319,15 @@ class MeshServicer:
             raise with_suggestion(error, model, usable_bytes(self._view.snapshot())) from None
 
     async def _resolve_names(self, request: mesh_pb2.JobSpec, user: User) -> None:
-        """Resolve the names of a submission's model and draft model, in place. Raises ModelError."""
-        request.model, *drafts = [await self._resolved(model, user) for model in _models(request)]
-        if drafts:
-            request.constraints_json = json.dumps({**_constraints(request), "draft": drafts[0]})
+        """Resolve the names of a submission's model, draft model and adapters, in place. Raises ModelError."""
+        request.model = await self._resolved(request.model, user)
+        named: dict[str, Any] = {}
+        for draft in _drafts(request):
+            named["draft"] = await self._resolved(draft, user)
+        if adapters := _adapters(request):
+            named["adapters"] = [await self._resolved(each, user) for each in adapters]
+        if named:
+            request.constraints_json = json.dumps({**_constraints(request), **named})
 
     async def _resolved(self, model: str, user: User) -> str:
         return model if self._directory is None else await self._directory.resolve(model, user)
@@ -358,9 +371,23 @@ async def _send_all(replies: AsyncGenerator[Any, None], context: CallContext) ->
 
 
 def _models(request: mesh_pb2.JobSpec) -> list[str]:
-    """The models that a submission names: the main model, and the draft model if there is one."""
+    """The models that a submission names: the main model, its draft model and its adapters."""
+    return [request.model, *_drafts(request), *_adapters(request)]
+
+
+def _drafts(request: mesh_pb2.JobSpec) -> list[str]:
     draft = _constraints(request).get("draft")
-    return [request.model, *([draft] if isinstance(draft, str) and draft not in ("auto", "off") else [])]
+    return [draft] if isinstance(draft, str) and draft not in ("auto", "off") else []
+
+
+def _adapters(request: mesh_pb2.JobSpec) -> tuple[str, ...]:
+    try:
+        names = Constraints.parse({"adapters": _constraints(request).get("adapters")}).adapters
+    except ConstraintError as error:
+        raise RequestError(str(error)) from None
+    if len(names) > MAX_ADAPTERS:
+        raise RequestError(f"adapters: a job has at most {MAX_ADAPTERS}")
+    return names
 
 
 def _constraints(request: mesh_pb2.JobSpec) -> dict[str, Any]:

@@ -14,8 +14,9 @@ from safetensors.torch import save_file
 
 from mesh.errors import RequestError
 from mesh.training import checkpoint
+from mesh.training.learning.adapter import save_adapter
 from mesh.training.options import TrainingOptions
-from mesh.training.part import TrainingAssignment
+from mesh.training.part import ADAPTER, TrainingAssignment
 from mesh.training.pipeline.skeleton import AdaptedSkeleton
 from mesh.worker.loader.shard import TORCH_DTYPES
 
@@ -36,6 +37,7 @@ def merge(part: TrainingAssignment, target: Path) -> int:
     except ValueError as error:
         raise RequestError(f"the checkpoint of {part.training} is {error}") from None
     torch.nn.utils.vector_to_parameters(torch.from_numpy(state.parameters), skeleton.adapters().values())
+    save_adapter(skeleton.adapted, target.with_name(ADAPTER))
     config = skeleton.model.config
     config.dtype = dtype = TORCH_DTYPES[skeleton.source.default_dtype()]
     config.architectures = [type(skeleton.model).__name__]

@@ -362,6 +362,7 @@ class PrepareRequest(_message.Message):
     WORKLOAD_FIELD_NUMBER: _builtins.int
     PROGRAM_FIELD_NUMBER: _builtins.int
     GROWS_FIELD_NUMBER: _builtins.int
+    ADAPTER_WEIGHTS_FIELD_NUMBER: _builtins.int
     SAMPLE_FIELD_NUMBER: _builtins.int
     job: _builtins.str
     device: _builtins.str
@@ -383,6 +384,10 @@ class PrepareRequest(_message.Message):
     """msgpack of mesh.protocol.samples.StageSample"""
     @_builtins.property
     def epoch(self) -> Global___Epoch: ...
+    @_builtins.property
+    def adapter_weights(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """as `weights`, of each LoRA adapter of the assignment"""
+
     def __init__(
         self,
         *,
@@ -395,11 +400,12 @@ class PrepareRequest(_message.Message):
         workload: _builtins.str = ...,
         program: _builtins.bytes = ...,
         grows: _builtins.bool = ...,
+        adapter_weights: _abc.Iterable[_builtins.bytes] | None = ...,
         sample: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignment", b"assignment", "device", b"device", "draft_weights", b"draft_weights", "epoch", b"epoch", "grows", b"grows", "job", b"job", "program", b"program", "sample", b"sample", "weights", b"weights", "workload", b"workload"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adapter_weights", b"adapter_weights", "assignment", b"assignment", "device", b"device", "draft_weights", b"draft_weights", "epoch", b"epoch", "grows", b"grows", "job", b"job", "program", b"program", "sample", b"sample", "weights", b"weights", "workload", b"workload"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -475,19 +481,23 @@ class Published(_message.Message):
 
     ROOT_FIELD_NUMBER: _builtins.int
     ROUND_FIELD_NUMBER: _builtins.int
+    ADAPTER_ROOT_FIELD_NUMBER: _builtins.int
     root: _builtins.bytes
     """of the model: see WeightsRequest"""
     round: _builtins.int
     """of the checkpoint"""
+    adapter_root: _builtins.bytes
+    """of the LoRA adapter that is published beside the model; empty if there is none"""
     def __init__(
         self,
         *,
         root: _builtins.bytes = ...,
         round: _builtins.int = ...,
+        adapter_root: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["root", b"root", "round", b"round"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adapter_root", b"adapter_root", "root", b"root", "round", b"round"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -47,6 +47,8 @@ class BatchSlice(NamedTuple):
     pooled: bool = False
     #: All images of its prompt. The same in all its slices; only rank 0 of the first stage has their files.
     images: tuple[PromptImage, ...] = ()
+    #: Its LoRA adapters (`mesh.sampling.AdapterScales`). The same in all its slices.
+    adapters: tuple[tuple[Natural, float], ...] = ()
     #: How many of the sequence's last positions hold unverified drafts after this slice, those of earlier slices
     #: included. It tells a recurrent model where it may have to go back to. Each stage sets it: it is never sent, and
     #: stays the last field. Its type is open, because a later release may send anything in its place.

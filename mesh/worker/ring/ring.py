@@ -27,6 +27,7 @@ from mesh.protocol.assignment import Assignment
 from mesh.protocol.disk_tier import DISK_PROTOCOL
 from mesh.protocol.work import NOTHING_DECODED, DecodeTotals
 from mesh.protocol.worker import Emit, Epoch, FailureEvent, ProtocolError, ResumeRequest, TokenEvent, WorkerRequest
+from mesh.sampling import SamplingParams
 from mesh.worker.backends.contract import MAX_SEQUENCES, Backend, BatchOutput, head_of, shares_forks
 from mesh.worker.log import tell
 from mesh.worker.ring.cache.caches import Resumption, SequenceTable
@@ -213,6 +214,8 @@ class Ring:
         """Start or resume a request. Raises RequestError, or ProtocolError unless this is rank 0 of the first stage."""
         if request.images and not self._a.images:
             raise RequestError("this ring runs no vision encoder: serve the model with `-c images=true`")
+        if any(index >= len(self._a.adapters) for index, _ in SamplingParams.unpack(request.sampling).adapters):
+            raise RequestError(f"this ring has only {len(self._a.adapters)} adapters")
         self._first().enqueue(request)
 
     def stop(self, request: str) -> None:

@@ -15,6 +15,7 @@ from mesh.daemon.host.weights.names import ModelNames
 from mesh.daemon.jobs.drafts import DraftCandidate
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.errors import MeshError, ModelError
+from mesh.models.files import PEFT_WEIGHTS
 from mesh.models.gguf_names import is_gguf, quantisation_of, without_gguf
 from mesh.names.catalog import FULL_BYTES, Q4_BYTES
 from mesh.names.drafts import (
@@ -22,6 +23,7 @@ from mesh.names.drafts import (
     beside,
     billions_of,
     heads_beside,
+    is_same_model,
     likeness,
     listed_draft,
     source_of,
@@ -81,6 +83,34 @@ class DraftSearch:
         except ModelError as error:
             logger.info("no draft head is looked for: %s", error)
             return []
+
+    async def bases(self, adapter: ModelInfo, name: str) -> list[DraftCandidate]:
+        """List the models of that `name` in any format: beside an adapter, at this site, and at others.
+
+        Raises ModelError if the disk does not answer.
+        """
+        local = self._local
+        offered = {path: called for path, called in local.opened.items() if not local.withheld(called, path)}
+        offered |= {each.path: called for called, each in local.found.items()}
+        cached = [each for each in local.hub if is_same_model(name, each)]
+
+        def here() -> list[str]:
+            link = Path(adapter.path, PEFT_WEIGHTS)
+            source = link.readlink().parent if link.is_symlink() else source_of(Path(adapter.path))
+            paths = [path for path in beside(source) if is_same_model(name, path.name)]
+            paths += (source_of(Path(path)) for path, called in offered.items() if is_same_model(name, called))
+            found = dict.fromkeys(map(str, sorted(paths, key=lambda path: not is_gguf(path.name))))
+            return [*found, *(each for each in cached if not self._names.is_at_hub(each))]
+
+        others = ((site, row) for site, row in self._others() if self._names.trusts(site) and not row.get("hub"))
+        return [
+            *(DraftCandidate(each, 0, 0.0) for each in await on_disk(adapter.path, here)),
+            *(
+                DraftCandidate(row["name"], 0, 0.0, sites=frozenset({site}))
+                for site, row in sorted(others, key=lambda each: each[1]["total_bytes"])
+                if is_same_model(name, row["name"])
+            ),
+        ]
 
     async def located(self, candidate: DraftCandidate) -> str:
         """The candidate's own name, or its root hash if only other sites have it. Raises ModelError."""

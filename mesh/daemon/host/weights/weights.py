@@ -39,6 +39,7 @@ from mesh.daemon.jobs.model import Inspector, JobModel, ModelInfo
 from mesh.daemon.jobs.peers import ProgressListener, unheard
 from mesh.daemon.jobs.progress import LoadStep
 from mesh.errors import MeshError, ModelError, ModelMissing, NotAllowed, RequestError, WorkerError
+from mesh.models.files import PEFT_WEIGHTS
 from mesh.models.gguf_names import GGUF_GLOB, without_gguf
 from mesh.models.gguf_parts import is_bare
 from mesh.models.hub import HubName, revision_of
@@ -47,7 +48,7 @@ from mesh.models.remote.listing import Listing, listing_of_cached
 from mesh.models.remote.outline import Outline, find_outline, remove_outline
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.disk_tier import QUICK_HASH_BYTES
-from mesh.weights.locate import candidates, places
+from mesh.weights.locate import candidates, places, root_of
 from mesh.weights.same_machine import SameMachine
 from mesh.weights.scan import parts
 from mesh.weights.texts import keep
@@ -339,6 +340,11 @@ class SiteWeights:
         `info` is the previous owner's, and is returned with local paths. `offer` identifies the files. Raises
         ModelMissing if an offer is needed but empty, and ModelError if no site has the files.
         """
+        model = model if (default := info.spec.default_adapter) is None else default.base
+        for each in info.spec.adapters:
+            paths = [path for path in await self._maybe(each.name, each.content) if await self._is(path, each.content)]
+            root = root_of(f"root:{each.root}") or b""
+            self._contents.note(ModelContent(each.content, next(iter(paths), ""), without_gguf(each.name), root))
         for path in await self._maybe(model, info.content):
             if await self._is(path, info.content):
                 return await self._adopted(info, path, ModelContent(info.content, path, info.spec.name))
@@ -361,7 +367,9 @@ class SiteWeights:
             draft = info.draft and await self.adopt(info.draft.spec.name, info.draft, b"")
         if (head := info.spec.head) is not None and head.name:
             with suppress(MeshError):  # a last stage that has the file keeps it, and others go on without
-                file = ModelInfo(replace(info.spec, name=head.name, head=None), Path(), info.eos, content=head.content)
+                file = ModelInfo(
+                    replace(info.spec, name=head.name, head=None, adapters=()), Path(), info.eos, content=head.content
+                )
                 await self.adopt(head.name, file, b"")
         kept = await trio.to_thread.run_sync(keep, tokenizer, self._texts, info.spec.name)
         return replace(info, path=path, tokenizer=kept, draft=draft)
@@ -617,8 +625,10 @@ def _same_name(one: str, other: str) -> bool:
 
 
 def _made_of(folder: str, path: str) -> bool:
-    """Whether `folder` was built from the GGUF file, or folder of GGUF files, at `path`, judging by its symlinks."""
-    links = [each for each in Path(folder).glob(GGUF_GLOB) if each.is_symlink()] if folder else []
+    """Whether `folder` was built from the GGUF file, or the folder of weights, at `path`, judging by its symlinks."""
+    links = [
+        each for each in (*Path(folder).glob(GGUF_GLOB), Path(folder, PEFT_WEIGHTS)) if folder and each.is_symlink()
+    ]
     files = [file for link in links for file in (link.resolve(), link.readlink())]  # in the hub's cache they differ
     return any(Path(path) in (file, file.parent) for file in files)
 

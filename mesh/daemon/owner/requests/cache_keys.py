@@ -1,7 +1,8 @@
 """The key under which a ring keeps a request's prefixes on disk (`mesh.worker.ring.disk`).
 
-It depends on the request's salt and user, and on what changes the values at every stage: the weights, the plan's
-formats and the constraint `codes`. It does not depend on the job, its owner, its split or its default encodings.
+It depends on the request's salt and user, and on what changes the values at every stage: the weights, the
+request's adapters, the plan's formats and the constraint `codes`. It does not depend on the job, its owner, its split
+or its default encodings.
 """
 
 from __future__ import annotations
@@ -73,7 +74,8 @@ class CacheKeys:
         numerics = formats, plan.model.dtype, plan.model.kv_cache, Constraints.parse(self._job.constraints).codes
         # The salt tells the sites' accounts apart. Without identities their names change with the job's owner.
         user = LOCAL if request.caller.startswith(LOCAL) else request.caller, request.message.user
-        return self._root[:MODEL_BYTES] + derive(request.message.cache_salt, user, self._root, numerics)
+        secret = derive(request.message.cache_salt, user, self._root, numerics, *sorted(request.adapters))
+        return self._root[:MODEL_BYTES] + secret
 
     async def late_key(self, request: Request, plan: Plan) -> bytes:
         """Return a request's key once the hashing under way has ended, which has its own deadline."""

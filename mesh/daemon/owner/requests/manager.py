@@ -19,6 +19,7 @@ from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.owner.helpers import Helpers
 from mesh.daemon.owner.job import OwnedJob, wire_epoch
+from mesh.daemon.owner.requests.adapters import chosen, with_scales
 from mesh.daemon.owner.requests.cache_keys import CacheKeys
 from mesh.daemon.owner.requests.counters import DraftCounts, RequestTotals
 from mesh.daemon.owner.requests.pass_log import PassLog
@@ -293,6 +294,9 @@ class RequestManager:
                 advice = "shorten it, or set truncate" if pools else _more_context(context, info.spec.context)
                 error.args = (f"{error}; {advice}",)
             raise
+        if (scales := chosen(message.sampling, info.spec.adapters)) or info.spec.adapters:
+            for prompt in prompts:
+                prompt["sampling"] = with_scales(prompt["sampling"], scales)
         if self._cache_keys is not None and not pools:
             await self._cache_keys.prepare(message.cache_salt, len(prompts[0]["tokens"]), waits=not self.inherited)
         if context > self.context:  # the ring has shrunk meanwhile
@@ -310,6 +314,7 @@ class RequestManager:
             requests = [generation := TextRequest(name, message, prompts[0], caller, text=text, eos=info.eos)]
             generation.resume(context)
         for request in requests:
+            request.adapters = [(info.spec.adapters[index].root, scale) for index, scale in scales]
             request.context = context if self._plan.elastic else 0
             breaks, tokens = self._job.breaks.get(request.name, (0, 0))  # under a former owner
             request.breaks = breaks if len(request.tokens) < tokens + PROOF_TOKENS else 0

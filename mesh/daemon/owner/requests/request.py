@@ -97,6 +97,8 @@ class Request(ABC):
         #: The images of the prompt, without their files.
         self.images = read_images(prompt.get("images", ()))
         self.prefixes = prompt.get("prefixes", [])
+        #: The root hash and the scale of each of its LoRA adapters.
+        self.adapters: list[tuple[str, float]] = []
         self.caller = caller
         self.user = _tenant(caller, message.user)
         #: The tokens generated so far.

@@ -82,6 +82,8 @@ class Revival:
         job.model = await self._resolve(job.model)
         if draft := Constraints.parse(job.constraints).draft_model:
             job.constraints["draft"] = await self._resolve(draft)
+        if adapters := Constraints.parse(job.constraints).adapters:
+            job.constraints["adapters"] = [await self._resolve(each) for each in adapters]
         job.activate()
         self._on_change()
 

@@ -19,6 +19,7 @@ from mesh.daemon.owner.deployment.routes import Pair, Routes
 from mesh.daemon.owner.job import OwnedJob, wire_epoch
 from mesh.daemon.owner.training.spec import TrainingSpec
 from mesh.errors import EMPTY_DATA, MeshError, ModelError, PeerUnreachable, RequestError
+from mesh.models.adapters import PUBLISHED_SUFFIX
 from mesh.protocol.job_states import TRAINING
 from mesh.training.options import PIPELINE
 from mesh.training.part import TrainingAssignment
@@ -138,6 +139,8 @@ async def publish(job: OwnedJob, spec: TrainingSpec, view: ClusterView, name: st
         except (ModelError, PeerUnreachable) as error:
             why[site] = str(error)
             continue
-        return {"model": name, "root": made.root.hex(), "site": site, "round": made.round}
+        adapter = {"adapter": name + PUBLISHED_SUFFIX, "adapter_root": made.adapter_root.hex()}
+        found = {"model": name, "root": made.root.hex(), "site": site, "round": made.round}
+        return found | adapter if made.adapter_root else found
     reasons = "; ".join(why.values()) or "none has taken part yet"
     raise ModelError(f"no site can make a model of job {job.id}: {reasons}")

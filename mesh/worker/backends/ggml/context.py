@@ -13,8 +13,10 @@ from gguf import GGMLQuantizationType
 
 from mesh.errors import RequestError
 from mesh.protocol.assignment import Assignment
+from mesh.sampling import AdapterScales
 from mesh.worker.backends.contract import MAX_SEQUENCES, HeadRows
 from mesh.worker.backends.ggml.abi import LlamaBatch, set_present
+from mesh.worker.backends.ggml.adapters import Adapters
 from mesh.worker.backends.ggml.all_reduce import GraphSums
 from mesh.worker.backends.ggml.batch import BatchArrays
 from mesh.worker.backends.ggml.draft_head import GgmlHead, MtpHead, nextn_functions
@@ -98,6 +100,7 @@ class Context:
             self._model: int | None = load_weights(lib, held, a.model, placement, progress)
             try:
                 narrow_heads(lib, self._model, held)
+                self.adapters = Adapters(lib, self._model, held, [folder for folder, _ in a.adapters])
                 #: The positions that sliding-window attention sees; 0 without such layers.
                 self.window: int = self.call.llama_model_n_swa(self._model)
                 #: Whether the ring takes images, and their rows have positions in two dimensions.
@@ -182,6 +185,11 @@ class Context:
             yield
         finally:
             self.call.llama_set_causal_attn(self._context, True)
+
+    def use_adapters(self, scales: AdapterScales) -> None:
+        """See `Adapters.activate`."""
+        assert self._context is not None
+        self.adapters.activate(self._context, scales)
 
     def give_final_states(self, final_states: bool) -> None:
         """On the last stage, switch `compute` between logits and all rows' hidden states after the final norm."""

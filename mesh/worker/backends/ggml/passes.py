@@ -1,6 +1,6 @@
 """Splits a step into the passes that llama.cpp computes one after the other. Pure.
 
-The rows of one pass are either tokens, or the embeddings of one tile of an image.
+The rows of one pass are either tokens, or the embeddings of one tile of an image. All have the same adapters.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from typing import NamedTuple
 import numpy as np
 
 from mesh.protocol.images import PromptImage
+from mesh.sampling import AdapterScales
 from mesh.worker.backends.contract import BatchSlice
 
 
@@ -35,14 +36,19 @@ class Pass(NamedTuple):
 
     rows: np.ndarray
     tile: TileRows | None
+    adapters: AdapterScales
 
 
-def passes(parts: Sequence[BatchSlice]) -> list[Pass]:
-    """Return a step's passes, in which each sequence's rows keep their order."""
+def passes(parts: Sequence[BatchSlice], active: AdapterScales = ()) -> list[Pass]:
+    """Return a step's passes, in which each sequence's rows keep their order.
+
+    A change of adapters makes llama.cpp lay out its graph anew, so the `active` ones come first, and each set once.
+    """
     firsts = accumulate((part.num_tokens for part in parts), initial=0)
     runs = (run for part, first in zip(parts, firsts, strict=False) for run in _runs(part, first))
-    grouped = groupby(runs, key=lambda run: run.tile)
-    return [Pass(np.concatenate([run.rows for run in group]), tile) for tile, group in grouped]
+    ordered = sorted(runs, key=lambda run: (run.adapters != active, run.adapters))
+    grouped = groupby(ordered, key=lambda run: (run.tile, run.adapters))
+    return [Pass(np.concatenate([run.rows for run in group]), *kind) for kind, group in grouped]
 
 
 def _runs(part: BatchSlice, first_row: int) -> Iterator[Pass]:
@@ -52,9 +58,9 @@ def _runs(part: BatchSlice, first_row: int) -> Iterator[Pass]:
             start, stop = max(tile_start, done), min(tile_end, end)
             if start < stop:
                 if done < start:
-                    yield Pass(np.arange(done, start) + shift, None)
+                    yield Pass(np.arange(done, start) + shift, None, part.adapters)
                 tile = TileRows(part.seq_id, image, index, start - tile_start, stop - tile_start)
-                yield Pass(np.arange(start, stop) + shift, tile)
+                yield Pass(np.arange(start, stop) + shift, tile, part.adapters)
                 done = stop
     if done < end:
-        yield Pass(np.arange(done, end) + shift, None)
+        yield Pass(np.arange(done, end) + shift, None, part.adapters)

@@ -74,6 +74,7 @@ class GgmlStage(WholeStage):
         for (name, _), size in self.buffer_uses.items():
             self.buffers[name] = self.buffers.get(name, 0) + size
         self.weight_bytes, self.kv_bytes = held.weight_bytes + context.head_bytes, _cache_bytes(a, held)
+        self.weight_bytes += context.adapters.weight_bytes
         self._features: ImageFeatures | None = None
         if a.images and a.first:
             try:
@@ -203,13 +204,15 @@ class GgmlStage(WholeStage):
         sequences = np.array([self._cache.enter(part) for part in parts])[rows.owners]
         positions = rows.within + np.array([part.position for part in parts])[rows.owners]
         out = self._empty(rows)
-        if not any(part.images for part in parts):
+        if not any(part.images or part.adapters != parts[0].adapters for part in parts):
+            self._context.use_adapters(parts[0].adapters)
             self._context.compute(given, positions, sequences, rows.wanted, out)
             return out
         context, places, states_for_head = self._context, rows.wanted.cumsum() - 1, []
         rotary = _rotary(parts) if context.mrope else np.empty((0, len(positions)))
-        found = passes(parts)
-        for own, tile in found:
+        found = passes(parts, context.adapters.active)
+        for own, tile, adapters in found:
+            context.use_adapters(adapters)
             wanted = rows.wanted[own]
             result = np.empty((int(wanted.sum()), out.shape[1]), np.float32)
             with self._entering(tile) as embeddings:
@@ -217,7 +220,7 @@ class GgmlStage(WholeStage):
                 context.compute(*inputs, result, embeddings=embeddings, rotary=rotary[:, own])
             out[places[own][wanted]] = result
             states_for_head.append(context.head_states)
-        context.head_states = np.concatenate(states_for_head)[np.argsort(np.concatenate([own for own, _ in found]))]
+        context.head_states = np.concatenate(states_for_head)[np.argsort(np.concatenate([each.rows for each in found]))]
         return out
 
     @contextmanager

@@ -1,13 +1,14 @@
 """The prefix cache: finds a sequence in the ring that shares a prefix with a new request. Pure.
 
 System prompts, earlier turns of a chat and several completions of one prompt reuse keys and values this way. Only
-sequences of the same user are matched, since the time to first token would leak other users' prompts.
+sequences of the same user are matched, since the time to first token would leak other users' prompts, and
+only those with the same adapters.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Final, NamedTuple
 
 from mesh.protocol.images import Images, shared_length
@@ -23,11 +24,12 @@ RestorePoint = Callable[[int, int], int]
 
 
 class CachedPrefix(NamedTuple):
-    """A sequence that can serve as a prefix: its user, its computed `tokens`, and the KV cache `positions` it
+    """A sequence that can serve as a prefix: its `scope`, its computed `tokens`, and the KV cache `positions` it
     occupies.
     """
 
-    user: str
+    #: Its user and its adapters: `SequenceState.scope`.
+    scope: Hashable
     tokens: list[int]
     positions: int
     #: The images among those tokens. Equal token ids are an equal prefix only as far as these are equal too.
@@ -105,7 +107,7 @@ class PrefixCache:
     def match(
         self,
         seq_id: int,
-        user: str,
+        scope: Hashable,
         tokens: Sequence[int],
         running: dict[int, CachedPrefix],
         held: int = 0,
@@ -127,7 +129,7 @@ class PrefixCache:
         limit = min(held or len(tokens), len(tokens) - 1)
         for sequences in (running,) if held else (self.prefixes, running):
             for source, each in sequences.items():
-                if each.user == user:
+                if each.scope == scope:
                     length = shared_length(each.images, images, common(each.tokens, tokens, limit))
                     if self._restore_point is not None:
                         length = self._restore_point(source, length)

@@ -101,7 +101,7 @@ class KVCacheManager:
         """Put a finished request's sequence into the prefix cache, or drop it if unsuitable. Call `free` afterwards."""
         if self._rewinds and seq.num_computed_tokens >= MIN_PREFIX_TOKENS:
             cached = seq.tokens[: seq.num_computed_tokens]
-            prefix = CachedPrefix(seq.request.user, cached, seq.num_allocated, seq.request.images)
+            prefix = CachedPrefix(seq.scope, cached, seq.num_allocated, seq.request.images)
             self._prefix_cache.insert(seq.seq_id, prefix)
         else:
             self._drop(seq.seq_id)
@@ -137,14 +137,14 @@ class KVCacheManager:
         if not self._rewinds or seq.needs_all_rows or seq.num_computed_tokens or seq.misses:
             return None
         running = {
-            seq_id: CachedPrefix(other.request.user, other.tokens[: other.num_computed_tokens], 0, other.request.images)
+            seq_id: CachedPrefix(other.scope, other.tokens[: other.num_computed_tokens], 0, other.request.images)
             for seq_id, other in self._running.items()
             if other.num_computed_tokens >= MIN_PREFIX_TOKENS
         }
         spare = self._positions - self._num_allocated - max(0, len(seq.tokens) - seq.num_allocated)
-        user, images = seq.request.user, seq.request.images
+        scope, images = seq.scope, seq.request.images
         return self._prefix_cache.match(
-            seq.seq_id, user, seq.tokens, running, seq.num_resumed, images=images, spare=spare, peeks=peeks
+            seq.seq_id, scope, seq.tokens, running, seq.num_resumed, images=images, spare=spare, peeks=peeks
         )
 
     def _find_donor(self, seq: SequenceState) -> tuple[int, int] | None:
@@ -152,7 +152,7 @@ class KVCacheManager:
             return None
         best = (0, _MIN_SHARED_TOKENS - 1)
         for other in self._running.values():
-            if other.request.user == seq.request.user:
+            if other.scope == seq.scope:
                 length = common(other.tokens, seq.tokens, len(seq.tokens) - 1)
                 length = shared_length(other.request.images, seq.request.images, length)
                 if length > max(best[1], other.num_computed_tokens):

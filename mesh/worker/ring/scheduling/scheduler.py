@@ -555,8 +555,8 @@ class Scheduler:
 
     def _part(self, seq: SequenceState, count: int, *, wanted: int) -> BatchSlice:
         self._cache.computed(count)
-        prompt_len, images = seq.request.prompt_tokens, seq.request.images
-        return BatchSlice(seq.seq_id, seq.position, count, wanted, seq.max_len, prompt_len, seq.pooled, images)
+        sizes = count, wanted, seq.max_len, seq.request.prompt_tokens
+        return BatchSlice(seq.seq_id, seq.position, *sizes, seq.pooled, seq.request.images, seq.adapters)
 
     # -- admission and preemption
 

@@ -68,6 +68,9 @@ class SequenceState:
         self.wants_prompt_logprobs = not self.ordinal and self.params.prompt_logprobs >= 0
         #: Whether its result is a vector of its final hidden states, and no token.
         self.pooled = bool(self.params.pooling)
+        self.adapters = self.params.adapters
+        #: Only sequences with equal scopes share a prefix.
+        self.scope = request.user, self.adapters
         #: Tokens that the request's grammar forces next.
         self.forced: list[int] = []
         #: Whether the next step waits for tokens from the draft model.

@@ -293,7 +293,7 @@ class TreeSpeculation:
             if source is not None:
                 step.forks.append(Fork(seq_id, source, position, move=False))
             sizes = (len(lagging) + len(own), len(own), seq.max_len, seq.request.prompt_tokens)
-            step.parts.append(BatchSlice(seq_id, position, *sizes))
+            step.parts.append(BatchSlice(seq_id, position, *sizes, adapters=seq.adapters))
             step.drafts.append(own[nodes[0] is tree.root :])
             tokens += lagging + own
         self._cache.computed(len(tokens))

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
-from gguf import MODEL_ARCH, MODEL_ARCH_NAMES, get_tensor_name_map
+from gguf import MODEL_ARCH, MODEL_ARCH_NAMES, TensorNameMap, get_tensor_name_map
 
 from mesh.errors import ModelError
 from mesh.models.files import read_config
@@ -85,7 +85,7 @@ class Checkpoint:
             return converted(called, self.shapes[name], "F32", lambda first, count: factors)
         stored, shape = self._stored[name][0], self.shapes[name]
         self._numbers.check(stored)
-        paired = self._family == "llama" and name.split(".")[-2] in _PAIRED
+        paired = is_paired(self._family, name)
         if name.endswith("norm.weight") and self._family.startswith("gemma"):  # stored as what they differ from 1 by
             return converted(
                 called, shape, "F32", lambda first, count: 1 + self._rows(self._numbers.rows, stored, False, 0, 1)
@@ -136,6 +136,17 @@ class Checkpoint:
         return heads.take(pairs(first, count, self._head_dim) - start, axis=0)
 
 
+def is_paired(family: str, name: str) -> bool:
+    """Whether the rows of the llama.cpp tensor `name` are those of the checkpoint in the order of `pairs`."""
+    return family == "llama" and name.split(".")[-2] in _PAIRED
+
+
+def tensor_names(family: str, layers: int) -> TensorNameMap:
+    """Return gguf-py's table from the names of transformers to those of a llama.cpp architecture."""
+    number = next(number for number, name in MODEL_ARCH_NAMES.items() if name == family)
+    return get_tensor_name_map(MODEL_ARCH(number), layers)
+
+
 def pairs(first: int, count: int, head_dim: int) -> np.ndarray:
     """Return the checkpoint's row index for each of llama.cpp's rows, where elements that RoPE rotates together are
     adjacent.
@@ -150,8 +161,7 @@ def _names(names: Iterable[str], family: str, layers: int, where: Path) -> Itera
 
     Raises ModelError for a layer's tensor that llama.cpp does not know.
     """
-    number = next(number for number, name in MODEL_ARCH_NAMES.items() if name == family)
-    table = get_tensor_name_map(MODEL_ARCH(number), layers)
+    table = tensor_names(family, layers)
     for name in names:
         expert = _EXPERT.search(name)
         short = table.get_name(_EXPERT.sub(".experts.", name), try_suffixes=(".weight", ".bias"))
