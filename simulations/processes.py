@@ -37,7 +37,7 @@ from mesh.rpc.account import VARIABLE
 LEAVE_TIMEOUT_S = 8.0
 #: The grace period when all peers stop together. None can move its jobs elsewhere, so it need not be long.
 CLOSE_S = 2.0
-#: The grace period of a single peer, which waits until others' jobs have moved off it (`mesh.daemon.app.peer`).
+#: The grace period of a single peer, which waits until others' jobs have moved off it (`mesh.app.peer`).
 MOVE_TIMEOUT_S = 30.0
 #: How often a drill asks a peer for its status: the answer costs the peer a few milliseconds.
 POLL_S = 0.2

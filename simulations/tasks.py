@@ -20,12 +20,12 @@ from functools import partial
 from statistics import fmean
 from typing import Any, Final
 
-from mesh.daemon.tasks.capacity import TaskCapacity
-from mesh.daemon.tasks.dispatcher import Dispatcher, GiveBack, ProcessState, QueuedTask, RunTasks, StopProcess
-from mesh.daemon.tasks.host import LOOK_S
 from mesh.tasks.client.placement import TaskSite
 from mesh.tasks.client.scheduler import TaskScheduler
 from mesh.tasks.client.work import Ref, Work, input_of
+from mesh.tasks.daemon.capacity import TaskCapacity
+from mesh.tasks.daemon.dispatcher import Dispatcher, GiveBack, ProcessState, QueuedTask, RunTasks, StopProcess
+from mesh.tasks.daemon.host import LOOK_S
 from mesh.tasks.messages import Accelerator, Needs, Task, TaskEnd, TaskOutcome, pack
 from topology.network.paths import Path
 

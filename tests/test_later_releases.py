@@ -10,16 +10,15 @@ import pytest
 from mesh.cli.tables import show_members
 from mesh.client.failover import PeerCandidates
 from mesh.daemon.host.requests import read_assignment
-from mesh.daemon.launchers.contract import NodeInvitation
 from mesh.daemon.network.releases import incompatible_sites
 from mesh.daemon.network.seeds import complain_while_alone
-from mesh.daemon.owner.training.spec import TrainingSpec
 from mesh.devices.device import LocalDevice
 from mesh.errors import IdentityError, JobNotFound, RequestError
 from mesh.gossip import GossipConfig, GossipCore, incompatible, links
 from mesh.gossip.protocol import codec, messages
 from mesh.gossip.protocol.members import ALIVE, Claim
 from mesh.gossip.protocol.notice import Notice
+from mesh.launchers.contract import NodeInvitation
 from mesh.protocol import serialization
 from mesh.protocol.assignment import assignments
 from mesh.protocol.values import plan_from, snapshot_from
@@ -27,6 +26,7 @@ from mesh.protocol.worker import TokenEvent
 from mesh.rpc.errors import RpcFailure, from_rpc
 from mesh.tasks import messages as tasks
 from mesh.training import part as training
+from mesh.training.daemon.owner.spec import TrainingSpec
 from mesh.training.options import TrainingOptions
 from mesh.version import OLDEST_PROTOCOL, PROTOCOL, THIS_RELEASE, UNVERSIONED, VERSION, Release
 from mesh.weights.transfer.messages import numbers, read_numbers

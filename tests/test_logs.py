@@ -9,8 +9,8 @@ import pytest
 import trio
 import trio.testing
 
+from mesh.app.messages import open_log
 from mesh.common.logs import JsonLine, OneLine, set_level
-from mesh.daemon.app.messages import open_log
 from mesh.errors import MAX_CHARACTERS, RequestError
 
 
@@ -18,16 +18,16 @@ def logged(message, *arguments, style=None, **options):
     stream = io.StringIO()
     handler = logging.StreamHandler(stream)
     handler.setFormatter(style or OneLine("%(name)s %(message)s"))
-    logger = logging.Logger("mesh.daemon.app")
+    logger = logging.Logger("mesh.app")
     logger.addHandler(handler)
     logger.warning(message, *arguments, **options)
     return stream.getvalue()
 
 
 def test_an_escape_sequence_and_a_forged_line_are_shown_and_not_obeyed():
-    said = "eve\x1b]0;owned\x07\x9b2J\u202e\n2026-12-18 mesh.daemon.app fra was revoked"
+    said = "eve\x1b]0;owned\x07\x9b2J\u202e\n2026-12-18 mesh.app fra was revoked"
     assert logged("%s left", said) == (
-        "mesh.daemon.app eve\\x1b]0;owned\\x07\\x9b2J\\u202e 2026-12-18 mesh.daemon.app fra was revoked left\n"
+        "mesh.app eve\\x1b]0;owned\\x07\\x9b2J\\u202e 2026-12-18 mesh.app fra was revoked left\n"
     )
 
 
@@ -44,7 +44,7 @@ def test_a_line_of_json_names_the_site_and_the_job(monkeypatch):
     line = logged("job %s failed\n", "0123456789ab", style=JsonLine())
     found = json.loads(line)
     assert line.count("\n") == 1 and found.pop("at").endswith("+00:00")
-    told = {"level": "warning", "site": "ams", "from": "mesh.daemon.app", "text": "job 0123456789ab failed"}
+    told = {"level": "warning", "site": "ams", "from": "mesh.app", "text": "job 0123456789ab failed"}
     assert found == {**told, "job": "0123456789ab"}
 
 
@@ -57,9 +57,9 @@ def test_a_peer_logs_more_or_less_while_it_runs():
     before = logging.getLogger("mesh").level
     try:
         set_level("debug")
-        assert logging.getLogger("mesh.daemon.app.daemon").isEnabledFor(logging.DEBUG)
+        assert logging.getLogger("mesh.app.daemon").isEnabledFor(logging.DEBUG)
         set_level("error")
-        assert not logging.getLogger("mesh.daemon.app.daemon").isEnabledFor(logging.WARNING)
+        assert not logging.getLogger("mesh.app.daemon").isEnabledFor(logging.WARNING)
         with pytest.raises(RequestError, match="one of debug, info, warning, error"):
             set_level("loud")
     finally:

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 from fuzzing import ODD, rounds, spoilt
 
-from mesh.daemon.app.members import ports_of
+from mesh.app.members import ports_of
 from mesh.daemon.host.weights.holdings import HELD, described
 from mesh.daemon.jobs.appointments import Appointment, Appointments
 from mesh.daemon.jobs.ids import new_id

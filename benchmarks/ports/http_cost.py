@@ -37,7 +37,7 @@ from mesh.daemon.services.open_calls import OpenCalls
 from mesh.daemon.services.slots import Slots
 from mesh.daemon.trust.guard import Caller, Guard
 from mesh.errors import NotAllowed
-from mesh.helper.bodies import ParsedBody, read
+from mesh.frontend.bodies import ParsedBody, read
 from mesh.wire.v1 import mesh_pb2
 
 JOB = JobLocation("1111", ("model",), "", "ready", True, True, True, 4096)

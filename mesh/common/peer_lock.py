@@ -1,4 +1,4 @@
-"""Finds out which process holds the lock of a data directory. `mesh.daemon.app.datadir` takes that lock."""
+"""Finds out which process holds the lock of a data directory. `mesh.app.datadir` takes that lock."""
 
 from __future__ import annotations
 

@@ -211,12 +211,12 @@ class PeerConfig(BaseSettings):
     #: Whose programs may train here. "trusted" are those of administrators, as the peer that owns the job says, and
     #: "on" also those of users with the role `execute`. They can do what this peer's account can.
     training: Literal["off", "trusted", "on"] = "off"
-    #: Experimental: whether this site's draft models are distilled from completions (`mesh.daemon.app.distillation`).
+    #: Experimental: whether this site's draft models are distilled from completions (`mesh.app.distillation`).
     learn_drafts: bool = False
     #: Whether this site downloads a draft model from the hub for a job that names none.
     download_drafts: bool = True
     #: The launcher of workers: this machine, or `nodes` nodes requested from a cluster's scheduler with
-    #: `engine_options` (`mesh.daemon.launchers`).
+    #: `engine_options` (`mesh.launchers`).
     engine: Literal["local", "slurm", "kubernetes", "ray"] = "local"
     nodes: int = Field(default=1, ge=1, le=256)
     engine_options: Table = {}

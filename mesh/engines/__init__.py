@@ -1,1 +1,1 @@
-"""The command that Kubernetes manifests of every release start: see `mesh.daemon.launchers`."""
+"""The command that Kubernetes manifests of every release start: see `mesh.launchers`."""

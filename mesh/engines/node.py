@@ -2,7 +2,7 @@
 
 import sys
 
-from mesh.daemon.launchers.node import main
+from mesh.launchers.node import main
 
 if __name__ == "__main__":
     sys.exit(main())

@@ -1,6 +1,6 @@
 """RPCs from a task to the mesh. The task's process has no network, so the daemon proxies them as the task's user.
 
-{"call": [number, method, request, timeout]}   to the daemon (`mesh.daemon.tasks.calls`); "cancel": number
+{"call": [number, method, request, timeout]}   to the daemon (`mesh.tasks.daemon.calls`); "cancel": number
 {"reply": [number, message]}                   back, and at last "end": [number, status, details, code]
 """
 

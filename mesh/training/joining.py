@@ -1,7 +1,7 @@
 """Shares a training's state with joining sites, as a file that the site's weight store serves.
 
 After a round all sites hold a bit-identical state. So its blocks have the same hashes everywhere, and a joining site
-fetches them from several sites at once (`mesh.daemon.host.joiners`).
+fetches them from several sites at once (`mesh.training.daemon.joiners`).
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from mesh.app.reaching import PeerDialer
 from mesh.config import PeerConfig
-from mesh.daemon.app.reaching import PeerDialer
 from mesh.daemon.trust.guard import Caller
 from mesh.rpc.credentials import Credentials
 from mesh.rpc.diagnosis import Diagnosis, Responder

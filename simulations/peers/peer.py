@@ -1,4 +1,4 @@
-"""A simulated site: the real parts of a daemon's control plane, put together as `mesh.daemon.app.daemon` does.
+"""A simulated site: the real parts of a daemon's control plane, put together as `mesh.app.daemon` does.
 
 What touches the machine is a stand-in: the datagram socket, the calls between peers, worker processes, the helpers for
 texts, the data directory.
@@ -16,14 +16,13 @@ from typing import Any, cast
 
 import trio
 
+from mesh.app.control_plane import ControlPlane, Surroundings
+from mesh.app.datadir import DataDir
+from mesh.app.peer import Peer
 from mesh.common.address import outbound_address
 from mesh.config import PeerConfig
 from mesh.config.values import OFF
-from mesh.daemon.app.control_plane import ControlPlane, Surroundings
-from mesh.daemon.app.datadir import DataDir
-from mesh.daemon.app.peer import Peer
 from mesh.daemon.host.places import CONNECT_S
-from mesh.daemon.host.training import Trainings
 from mesh.daemon.host.workers import WorkerPool
 from mesh.daemon.jobs.appointments import Appointments
 from mesh.daemon.owner.registry import Registry
@@ -34,6 +33,7 @@ from mesh.devices.local import LocalDevice
 from mesh.errors import ConfigError, IdentityError
 from mesh.gossip import GossipConfig, open_gossip
 from mesh.gossip.protocol.proof import IDENTITY
+from mesh.training.daemon.policy import Trainings
 from mesh.wire.v1 import identity_pb2_grpc
 from simulations.peers.dialer import VirtualDialer
 from simulations.peers.identities import CLUSTER, Identities

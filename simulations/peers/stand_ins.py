@@ -15,8 +15,8 @@ from mesh.daemon.owner.helpers import Body
 from mesh.daemon.owner.restart.store import StoredJobs
 from mesh.daemon.owner.restart.stored import StoredJob
 from mesh.errors import ConfigError
+from mesh.frontend.operations import HelperOperations
 from mesh.gossip.membership.absent import KnownSite
-from mesh.helper.operations import HelperOperations
 from mesh.protocol.prefixes import prefix_hashes
 from mesh.wire.v1 import mesh_pb2
 from topology.model import ModelSpec

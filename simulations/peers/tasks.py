@@ -18,12 +18,9 @@ from typing import Any, Final, Self, cast
 
 import trio
 
-from mesh.daemon.app.reaching import PeerDialer
+from mesh.app.reaching import PeerDialer
 from mesh.daemon.network.view import MeshView
 from mesh.daemon.services.server import Service
-from mesh.daemon.services.task_service import TaskServicer
-from mesh.daemon.tasks.host import OFFER, open_host
-from mesh.daemon.tasks.processes import TaskResources
 from mesh.daemon.trust.guard import Guard
 from mesh.errors import MeshError, PeerUnreachable, RequestError
 from mesh.gossip import Gossip
@@ -32,6 +29,9 @@ from mesh.rpc.channel import Connection
 from mesh.rpc.credentials import Credentials
 from mesh.tasks.client.runner import Runner
 from mesh.tasks.client.work import Ref, Work
+from mesh.tasks.daemon.host import OFFER, open_host
+from mesh.tasks.daemon.processes import TaskResources
+from mesh.tasks.daemon.service import TaskServicer
 from mesh.tasks.messages import Needs, TaskEnd, TaskOutcome, pack
 from mesh.wire.v1 import tasks_pb2_grpc
 from simulations.peers.identities import Identities

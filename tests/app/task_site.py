@@ -10,8 +10,8 @@ import msgpack
 import trio
 import trio.testing
 
+from mesh.app.tasks import open_tasks
 from mesh.config import load
-from mesh.daemon.app.tasks import open_tasks
 from mesh.daemon.jobs.rights import User
 from mesh.devices.device import LocalDevice
 from mesh.errors import PeerUnreachable

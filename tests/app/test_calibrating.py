@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import trio
 
-from mesh.daemon.app.calibration import REST_S, calibrate_when_idle
-from mesh.daemon.app.idle import LOOK_S
+from mesh.app.calibration import REST_S, calibrate_when_idle
+from mesh.app.idle import LOOK_S
 from mesh.devices.local import LocalDevice
 from mesh.errors import WorkerError
 from topology.snapshot import Device

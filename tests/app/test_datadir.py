@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
+from mesh.app import datadir
+from mesh.app.datadir import INCARNATION_FILE, DataDir
 from mesh.common.atomic_file import write_atomically
 from mesh.common.peer_lock import LOCK_FILE
-from mesh.daemon.app import datadir
-from mesh.daemon.app.datadir import INCARNATION_FILE, DataDir
 from mesh.errors import ConfigError, DataDirInUse, MachineNotReady
 
 _HOLD = (
-    "import sys, pathlib; from mesh.daemon.app.datadir import DataDir\n"
+    "import sys, pathlib; from mesh.app.datadir import DataDir\n"
     "with DataDir(pathlib.Path(sys.argv[1])): print('held', flush=True); sys.stdin.read()"
 )
 

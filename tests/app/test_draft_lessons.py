@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from mesh.daemon.app.distillation import REST_S, DraftDistiller
+from mesh.app.distillation import REST_S, DraftDistiller
 from mesh.daemon.host.hosted import HostedJob
 from mesh.errors import WorkerError
 

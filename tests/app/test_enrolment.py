@@ -10,7 +10,7 @@ import pytest
 import trio
 from serving import serving
 
-from mesh.daemon.app.enrolment import ask_member, enrol
+from mesh.app.enrolment import ask_member, enrol
 from mesh.daemon.trust.cluster import Cluster
 from mesh.daemon.trust.guard import Guard
 from mesh.daemon.trust.opening import open_cluster
@@ -33,7 +33,7 @@ def load(data_dir):
 
 
 class Member(identity_pb2_grpc.IdentityServicer, peer_pb2_grpc.PeerServicer):
-    """The calls in question, answered as `mesh.daemon.app` does."""
+    """The calls in question, answered as `mesh.app` does."""
 
     def __init__(self, cluster, guard):
         self.cluster, self.guard = cluster, guard

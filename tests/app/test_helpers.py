@@ -11,11 +11,11 @@ from tokenizers import Tokenizer
 from tokenizers.models import WordLevel
 from tokenizers.pre_tokenizers import WhitespaceSplit
 
+from mesh.app.helpers import LIMIT_S, SIZES, HelperCalls, HelperPool
 from mesh.common.fair_limiter import working_for
-from mesh.daemon.app.helpers import LIMIT_S, SIZES, HelperCalls, HelperPool
 from mesh.daemon.owner.helpers import Helpers
 from mesh.errors import DeadlineExceeded, RequestError, WorkerError
-from mesh.helper.operations import HelperOperations
+from mesh.frontend.operations import HelperOperations
 from mesh.processes.child import Child
 from mesh.processes.pipe_calls import PipeCalls
 from mesh.wire.v1 import mesh_pb2

@@ -8,8 +8,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 import trio
 
+from mesh.app.peer import Peer
 from mesh.config import load
-from mesh.daemon.app.peer import Peer
 
 
 @pytest.mark.parametrize(

@@ -2,8 +2,8 @@
 
 from types import SimpleNamespace
 
+from mesh.app.reaching import PeerDialer
 from mesh.config import load
-from mesh.daemon.app.reaching import PeerDialer
 
 
 async def test_a_site_whose_address_can_be_no_name_does_not_count_as_gone():

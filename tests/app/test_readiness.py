@@ -7,8 +7,8 @@ from unittest.mock import Mock
 
 import pytest
 
+from mesh.app import readiness
 from mesh.config import load
-from mesh.daemon.app import readiness
 from mesh.daemon.host import places
 from mesh.errors import ConfigError
 

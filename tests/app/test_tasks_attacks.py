@@ -15,9 +15,9 @@ import psutil
 import pytest
 from task_site import site, value
 
-from mesh.daemon.tasks import host
 from mesh.processes import sandbox
 from mesh.tasks import folders
+from mesh.tasks.daemon import host
 from mesh.tasks.messages import OUTPUT_BYTES, TaskEnd
 
 # So that a task's process need not import this.

@@ -3,7 +3,7 @@
 import trio
 from task_site import site, value
 
-from mesh.daemon.tasks.host import LOOK_S
+from mesh.tasks.daemon.host import LOOK_S
 from mesh.tasks.folders import folder_of, remove
 from mesh.tasks.messages import TaskEnd
 

@@ -10,8 +10,8 @@ import msgpack
 import pytest
 import trio
 
+from mesh.app.tasks import left_for_jobs, open_tasks, shared
 from mesh.config import load
-from mesh.daemon.app.tasks import left_for_jobs, open_tasks, shared
 from mesh.daemon.jobs.rights import User
 from mesh.devices.device import LocalDevice
 from mesh.errors import ConfigError, RequestError

@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from mesh.app.members import backends, trusts_fabric
 from mesh.config import load
-from mesh.daemon.app.members import backends, trusts_fabric
 
 
 @pytest.mark.parametrize(

@@ -273,7 +273,7 @@ def test_only_a_lost_site_is_forgotten(run, peer):
 
 
 def test_the_log_is_read_from_afar(run, peer):
-    assert run("logs", "--last", "2")[1] == "now mesh.daemon.app line 0\nnow mesh.daemon.app line 1\n"
+    assert run("logs", "--last", "2")[1] == "now mesh.app line 0\nnow mesh.app line 1\n"
     assert json.loads(run("logs", "--last", "1", "--json")[1])["text"] == "line 0"
     assert run("events")[1].endswith(" rome is lost\n")
     assert run("logs", "--last", "0", "--level", "debug")[0] == 0 and peer.levels == ["", "", "debug"]

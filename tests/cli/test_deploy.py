@@ -15,10 +15,10 @@ import trio
 import trio.testing
 import yaml
 
+from mesh.app import systemd
+from mesh.app.peer import GRACE_S
 from mesh.cli import main
 from mesh.config import load
-from mesh.daemon.app import systemd
-from mesh.daemon.app.peer import GRACE_S
 from mesh.identity.certificate import COMMON_NAME
 
 

@@ -184,7 +184,7 @@ class FakePeer(mesh_pb2_grpc.MeshServicer):
     def Logs(self, request: pb.LogsRequest, context: grpc.ServicerContext) -> Iterator[pb.Document]:
         self.levels.append(request.level)
         for number in range(request.last):
-            yield pb.Document(json=json.dumps({"at": "now", "from": "mesh.daemon.app", "text": f"line {number}"}))
+            yield pb.Document(json=json.dumps({"at": "now", "from": "mesh.app", "text": f"line {number}"}))
         self._follow(request, context)
 
     def Events(self, request: pb.LogsRequest, context: grpc.ServicerContext) -> Iterator[pb.Document]:

@@ -10,7 +10,7 @@ import pytest
 from test_identity import MESH, Site, command, until
 
 import mesh
-from mesh.daemon.app.enrolment import _ask
+from mesh.app.enrolment import _ask
 from mesh.daemon.trust.cluster import Cluster
 from mesh.errors import IdentityError, NotAllowed, RequestError, WorkerError
 from mesh.identity.certificate import from_pem

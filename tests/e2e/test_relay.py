@@ -18,7 +18,7 @@ REQUEST = {"prompt": "Once upon a time", "max_tokens": 12, "ignore_eos": True}
 HEALING = """
 import os, sys
 from mesh.cli import main
-from mesh.daemon.app import reaching
+from mesh.app import reaching
 
 class Cut(reaching.ByAddress):
     def __contains__(self, address):

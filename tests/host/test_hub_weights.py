@@ -78,7 +78,7 @@ class Sites:
         home.mkdir(exist_ok=True)
         opening = open_weights(
             site, home / "weights", inspector, place=LOOPBACK, limit_bytes=limit, rate_bytes_per_s=rate, models=models,
-            texts=home / "texts", published=home / "published", trainings=home / "training", withhold=(),
+            texts=home / "texts", published=home / "published", withhold=(),
             delay_s=lambda site: 0.0, publish=partial(self.held.__setitem__, site), held=lambda: self.held,
             sent=lambda *_: None, trust_weights=trust, trust_texts=(), outlines=home / "outlines",
         )  # fmt: skip

@@ -7,11 +7,11 @@ import pytest
 import trio
 import trio.testing
 
-from mesh.daemon.host.joiners import Joiners
 from mesh.daemon.host.requests import check
-from mesh.daemon.host.weights.states import StateExchange
 from mesh.errors import ModelError, RequestError, WorkerError
 from mesh.protocol.worker import FetchEvent
+from mesh.training.daemon.joiners import Joiners
+from mesh.training.daemon.states import StateExchange
 from mesh.training.joining import MANIFEST, STATE
 
 LACKS = FetchEvent((2, "owner"), "j", bytes(32), ("a", "b"), 1000)

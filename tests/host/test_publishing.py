@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from test_weights import ROOT, site
 
-from mesh.daemon.host.publishing import publish
 from mesh.errors import ModelMissing, RequestError
 from mesh.training import checkpoint
+from mesh.training.daemon.publishing import publish
 from mesh.training.learning.learner import TorchLearner
 from mesh.training.learning.program import make
 from mesh.training.options import TrainingOptions

@@ -10,6 +10,7 @@ import pytest
 import trio
 import trio.lowlevel
 
+from mesh.daemon.host.links import WorkerLinks
 from mesh.daemon.host.service import LEASE_S, PeerService
 from mesh.daemon.host.workers import PoolEvent
 from mesh.daemon.jobs.appointments import Appointment
@@ -94,17 +95,16 @@ async def serving(**options):
     async def displace(request):
         raise RequestError("no such job")
 
+    rights = {name: options.pop(name) for name in ("appoints", "responds", "workloads") if name in options}
     service = PeerService(
         "here",
         pool,
         devices,
-        delay_s=lambda site: 0.04,
+        links=WorkerLinks(site="here", delay_s=lambda site: 0.04, measure=None, relay=None, **options),
         on_load=lambda: loads.append(1),
-        measure=None,
-        relay=None,
         inspector=inspect,
         displace=displace,
-        **options,
+        **rights,
     )
     async with trio.open_nursery() as nursery:
         nursery.start_soon(service.run)
@@ -355,7 +355,7 @@ async def test_a_site_whose_nodes_are_away_says_so_when_it_is_to_publish(autojum
     async with serving() as (service, _):
         service.use([])
         with pytest.raises(PeerUnreachable, match="here has no devices now"):
-            await service.publish(peer_pb2.PublishRequest())
+            await service.publish(peer_pb2.PublishRequest(training={"workload": "training"}))
 
 
 async def test_everybody_who_waits_for_the_last_worker_is_told_that_it_has_ended(autojump_clock):

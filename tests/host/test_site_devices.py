@@ -7,7 +7,7 @@ import pytest
 import trio
 import vulkan
 
-from mesh.daemon.app.free_memory import PERIOD_S, follow_free_memory
+from mesh.app.free_memory import PERIOD_S, follow_free_memory
 from mesh.daemon.host.hosted import HostedJob, HostedJobs
 from mesh.daemon.host.site_devices import SiteDevices, placed
 from mesh.devices.device import LocalDevice

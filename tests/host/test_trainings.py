@@ -5,9 +5,9 @@ from pathlib import Path
 import msgpack
 import pytest
 
-from mesh.daemon.host.training import Trainings
 from mesh.devices.local import LocalDevice
 from mesh.errors import NotAllowed, RequestError
+from mesh.training.daemon.policy import Trainings
 from mesh.training.part import TrainingAssignment
 from mesh.wire.v1 import peer_pb2
 from topology.snapshot import Device

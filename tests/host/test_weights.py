@@ -55,7 +55,6 @@ async def site(texts, name="here", *, models=None, withhold=(), held=(), store=N
 
     weights = SiteWeights(
         name, store, inspector, models=models, texts=texts / "texts", published=texts / "published",
-        trainings=texts / "training",
         withhold=withhold, delay_s=lambda site: 0.0,
         publish=lambda entry: None, held=lambda: dict(held), beside=SameMachine(texts / "beside"), **trust,
     )  # fmt: skip

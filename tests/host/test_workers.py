@@ -15,9 +15,9 @@ import pytest
 import trio
 
 from mesh.daemon.host import worker_process, workers
+from mesh.daemon.host.machine import Machine
 from mesh.daemon.host.worker_process import WorkerProcess
 from mesh.daemon.host.workers import WorkerPool
-from mesh.daemon.launchers.contract import Machine
 from mesh.errors import DeadlineExceeded, ModelError, WorkerError
 from mesh.processes import liveness
 from mesh.protocol.assignment import Assignment

@@ -26,7 +26,7 @@ from mesh.daemon.services.open_calls import OpenCalls
 from mesh.daemon.services.slots import Slots
 from mesh.daemon.trust.guard import Guard
 from mesh.errors import IdentityError
-from mesh.helper.operations import HelperOperations
+from mesh.frontend.operations import HelperOperations
 from mesh.models.details import ModelDetails
 from mesh.models.text.grammar import Grammar
 from mesh.models.text.tokenizer import Text

@@ -9,7 +9,7 @@ from PIL import Image
 from scripted import ScriptedJob, write_tokenizer
 
 from mesh.errors import RequestError
-from mesh.helper.prompts import prepare
+from mesh.frontend.prompts import prepare
 from mesh.protocol.limits import MAX_IMAGE_BYTES, MAX_IMAGES
 from mesh.protocol.options import generate_request
 from mesh.sampling import SamplingParams

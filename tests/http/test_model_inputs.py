@@ -9,8 +9,8 @@ from PIL import Image
 from tokenizers import Tokenizer, models, pre_tokenizers, processors
 
 from mesh.errors import RequestError
-from mesh.helper.bodies import read
-from mesh.helper.prompts import prepare_inputs
+from mesh.frontend.bodies import read
+from mesh.frontend.prompts import prepare_inputs
 from mesh.models.text.tokenizer import Text
 from mesh.models.vision.decoding import decode
 from mesh.names.forms import meant

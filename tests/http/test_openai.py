@@ -34,7 +34,7 @@ from mesh.errors import (
     RequestError,
     context_exceeded,
 )
-from mesh.helper.bodies import read
+from mesh.frontend.bodies import read
 from mesh.rpc.errors import RpcFailure, from_rpc
 from mesh.sampling import SamplingParams
 from mesh.wire.errors import ending

@@ -5,11 +5,11 @@ import logging
 import pytest
 import trio
 
-from mesh.daemon.launchers import kubernetes
-from mesh.daemon.launchers.contract import NodeInvitation
-from mesh.daemon.launchers.kubernetes import Kubernetes, waiting
-from mesh.daemon.launchers.manifests import JOB, JOB_SET, KINDS, LEADER_WORKER_SET, KubernetesOptions, manifests
 from mesh.errors import ConfigError, WorkerError
+from mesh.launchers import kubernetes
+from mesh.launchers.contract import NodeInvitation
+from mesh.launchers.kubernetes import Kubernetes, waiting
+from mesh.launchers.manifests import JOB, JOB_SET, KINDS, LEADER_WORKER_SET, KubernetesOptions, manifests
 
 ENTRY = NodeInvitation(b"address", bytes(32), "5eed", "/data/nodes", ("cuda",))
 NAME = "isthmus-the-lab-5eed"

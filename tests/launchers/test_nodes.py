@@ -9,10 +9,10 @@ from functools import partial
 import pytest
 import trio
 
-from mesh.daemon.launchers import nodes as keeping
-from mesh.daemon.launchers.contract import NodeInvitation
-from mesh.daemon.launchers.nodes import Nodes
 from mesh.errors import WorkerError
+from mesh.launchers import nodes as keeping
+from mesh.launchers.contract import NodeInvitation
+from mesh.launchers.nodes import Nodes
 from mesh.processes.interpreter import python_module
 from mesh.processes.limits import OPEN_FILES
 from transport.place import LOOPBACK
@@ -33,7 +33,7 @@ class Scheduler:
             raise WorkerError("no such partition")
         environment = {**os.environ, "MESH_NODE": entry.packed()}
         for rank in range(count):
-            command = python_module("mesh.daemon.launchers.node", str(rank))
+            command = python_module("mesh.launchers.node", str(rank))
             few_files = ["sh", "-c", 'ulimit -Sn 256 && exec "$@"', "sh"]  # as a scheduler may start it
             self.nodes.append(await trio.lowlevel.open_process([*few_files, *command], env=environment))
 

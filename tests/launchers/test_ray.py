@@ -11,10 +11,10 @@ import pytest
 import trio
 from test_nodes import PIPES, output
 
-from mesh.daemon.launchers.contract import NodeInvitation
-from mesh.daemon.launchers.nodes import Nodes
-from mesh.daemon.launchers.ray import Ray, main
 from mesh.errors import ConfigError
+from mesh.launchers.contract import NodeInvitation
+from mesh.launchers.nodes import Nodes
+from mesh.launchers.ray import Ray, main
 from mesh.processes.interpreter import python_module
 from transport.place import LOOPBACK
 
@@ -86,7 +86,7 @@ def test_a_peer_whose_machine_is_no_node_is_told_how_to_join(monkeypatch, capsys
 
     asked = {"site": "lab", "options": {"address": "head:6379"}, "nodes": 1, "entry": ""}
     monkeypatch.setattr("ray.init", init)
-    monkeypatch.setattr("mesh.daemon.launchers.ray.NodeInvitation.read", str)
+    monkeypatch.setattr("mesh.launchers.ray.NodeInvitation.read", str)
     monkeypatch.setattr("sys.stdin", io.StringIO(json.dumps(asked)))
     assert main() == 1
     assert "no node of the cluster at head:6379" in capsys.readouterr().out

@@ -6,10 +6,10 @@ import os
 import pytest
 import trio
 
-from mesh.daemon.launchers import slurm
-from mesh.daemon.launchers.contract import NodeInvitation
-from mesh.daemon.launchers.slurm import Slurm
 from mesh.errors import ConfigError, WorkerError
+from mesh.launchers import slurm
+from mesh.launchers.contract import NodeInvitation
+from mesh.launchers.slurm import Slurm
 
 ENTRY = NodeInvitation(b"address", bytes(32), "5eed", "/data/nodes")
 COMMAND = """#!/bin/sh

@@ -18,7 +18,7 @@ from mesh.daemon.jobs.peers import LoadedShard
 from mesh.daemon.owner.coordinator import Coordinator
 from mesh.daemon.owner.helpers import Helpers
 from mesh.errors import DeadlineExceeded, JobNotFound, MeshError, PeerUnreachable, RequestError
-from mesh.helper.operations import HelperOperations
+from mesh.frontend.operations import HelperOperations
 from mesh.version import THIS_RELEASE
 from mesh.wire.v1 import peer_pb2
 from topology.model import ModelSpec

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mesh.daemon.app.peer import Peer
+from mesh.app.peer import Peer
 from mesh.daemon.jobs.ids import id_is_of, new_id
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.succession.claims import WITHDRAWN

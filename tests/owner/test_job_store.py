@@ -10,7 +10,7 @@ import msgpack
 import pytest
 from job_fakes import SPEC
 
-from mesh.daemon.app.peer import _entry
+from mesh.app.peer import _entry
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.rights import Rights, User
 from mesh.daemon.owner.job import OwnedJob

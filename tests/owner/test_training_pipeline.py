@@ -9,12 +9,12 @@ from job_fakes import FakePeer, World
 
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.peers import LoadedShard
-from mesh.daemon.owner.job import OwnedJob
-from mesh.daemon.owner.training.placement import StagePlacer
-from mesh.daemon.owner.training.run import TrainingRun
-from mesh.daemon.owner.training.spec import TrainingSpec
+from mesh.daemon.owner.workload_job import WorkloadJob
 from mesh.errors import EMPTY_DATA, JobFailed, NotAllowed, PlanError, RequestError
 from mesh.protocol.job_states import TRAINING, JobState
+from mesh.training.daemon.owner.placement import StagePlacer
+from mesh.training.daemon.owner.run import TrainingRun
+from mesh.training.daemon.owner.spec import TrainingSpec
 from mesh.training.options import TrainingOptions
 from mesh.wire.v1 import peer_pb2
 from topology import Constraints, Device, ModelSpec, Site, Snapshot, TopologyError, partition
@@ -77,7 +77,7 @@ class Training:
         asked |= {"data": dict.fromkeys(data, "secret.txt") if data else "secret.txt", "options": OPTIONS | options}
         work = TrainingSpec.parse(b"secret", asked, trusted=True).packed()
         self.nursery = nursery
-        self.begin(OwnedJob("j", "smol", TRAINING, constraints or {}, "a", workload=TRAINING, work=work))
+        self.begin(WorkloadJob("j", "smol", TRAINING, constraints or {}, "a", workload=TRAINING, work=work))
 
     def begin(self, job):
         self.job, self.run = job, TrainingRun(job, self.world, lambda: None, inspect, plan)

@@ -10,11 +10,11 @@ from job_fakes import FakePeer, World
 
 from mesh.common.backoff import SOUND_S
 from mesh.daemon.jobs.peers import LoadedShard
-from mesh.daemon.owner.job import OwnedJob
-from mesh.daemon.owner.training.run import TrainingRun
-from mesh.daemon.owner.training.spec import TrainingSpec
+from mesh.daemon.owner.workload_job import WorkloadJob
 from mesh.errors import EMPTY_DATA, JobFailed, NotAllowed, PlanError, RequestError
 from mesh.protocol.job_states import TRAINING, JobState
+from mesh.training.daemon.owner.run import TrainingRun
+from mesh.training.daemon.owner.spec import TrainingSpec
 from mesh.training.part import NO_TEXT
 from mesh.wire.v1 import peer_pb2
 
@@ -82,7 +82,7 @@ class Mesh:
         said = {"name": "t.py", "function": "make", "data": data, "memory_bytes": MEMORY, "resume": resume}
         said["options"] = {"rounds": 9, **(options or {})}
         asked = TrainingSpec.parse(b"", said, trusted=True)
-        job = OwnedJob("j", "t.py:make", TRAINING, constraints or {}, "a", workload=TRAINING, work=asked.packed())
+        job = WorkloadJob("j", "t.py:make", TRAINING, constraints or {}, "a", workload=TRAINING, work=asked.packed())
         self.run = TrainingRun(job, self.world, lambda: None, None, None)
         self.job, self.nursery = job, nursery
         nursery.start_soon(self.run.run)
@@ -256,7 +256,7 @@ async def test_a_successor_goes_on_with_the_workers_that_are_there(make, autojum
     mesh.run.hand_over()
     await mesh.until(lambda: mesh.run.job.ended)
     assert not mesh["b"].released, "they go on for the next owner"
-    taken = OwnedJob(
+    taken = WorkloadJob(
         "j", record.model, TRAINING, {}, "b", workload=TRAINING, work=record.work, workers=record.workers,
         counter=record.counter, report=record.report, state=JobState.RECOVERING,
     )  # fmt: skip

@@ -6,11 +6,12 @@
 import json
 from pathlib import Path
 
+from surface import first_module
+
 from mesh.daemon.host.requests import read_assignment
 from mesh.daemon.host.weights.contents import WeightsOffer
 from mesh.daemon.jobs.appointments import Appointment
 from mesh.daemon.jobs.model import ModelInfo
-from mesh.daemon.launchers.contract import NodeInvitation
 from mesh.daemon.owner.deployment.deploy import pack
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.succession.record import RecordedJob, pack_job
@@ -26,6 +27,7 @@ from mesh.worker.ring.timing import StageTimes
 from topology import Device, ModelSpec, Site, Snapshot, partition
 from transport.place import BindAddress
 
+NodeInvitation = first_module("mesh.launchers.contract", "mesh.daemon.launchers.contract").NodeInvitation
 EPOCH, DIGEST = (3, "ams"), bytes(range(32))
 
 

@@ -80,7 +80,7 @@ def cluster(root):
 def peer(root):
     known = first_name(first_module("mesh.gossip.membership.absent", "mesh.gossip.absent"), "KnownSite", "Known")
     peers = [known("fra", "127.0.0.1:7701", 3, "alive"), known("nyc", "[::1]:7702", 9, "dead")]
-    with first_module("mesh.daemon.app.datadir", "mesh.peer.datadir").DataDir(root / "ams") as data:
+    with first_module("mesh.app.datadir", "mesh.daemon.app.datadir", "mesh.peer.datadir").DataDir(root / "ams") as data:
         data.record_incarnation(41)
         data.keep_known_peers("lab", peers)
     decoding = {"float32": first_module("topology.snapshot").Decoding(1e-4, 1e-8, 2e10)}

@@ -18,10 +18,10 @@ import stored
 from stored import LAYOUT, NOW
 
 from mesh import config
+from mesh.app.datadir import DataDir
 from mesh.cli import main
 from mesh.common import logs
 from mesh.common.stored_formats import FORMAT_FILE
-from mesh.daemon.app.datadir import DataDir
 from mesh.daemon.host.weights.published import PublishedModels
 from mesh.daemon.owner.restart.store import JobFolder
 from mesh.devices.cache import SpeedCache

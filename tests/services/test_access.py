@@ -10,9 +10,9 @@ import trio
 from google.protobuf.message_factory import GetMessageClass
 
 import mesh.wire.v1
+from mesh.app.daemon import open_peer
+from mesh.app.datadir import DataDir
 from mesh.config import load
-from mesh.daemon.app.daemon import open_peer
-from mesh.daemon.app.datadir import DataDir
 from mesh.daemon.trust.cluster import Cluster
 from mesh.daemon.trust.guard import SERVES, CallerKind
 from mesh.identity.authority.authority import Authority

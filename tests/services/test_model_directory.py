@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from mesh.daemon.app.peer import _entry
+from mesh.app.peer import _entry
 from mesh.daemon.host.weights.holdings import of_folder
 from mesh.daemon.host.weights.local_models import LocalModels
 from mesh.daemon.host.weights.names import ModelNames

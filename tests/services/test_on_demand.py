@@ -15,7 +15,7 @@ from mesh.daemon.services.any_job import JobLocation
 from mesh.daemon.services.on_demand import OnDemand
 from mesh.daemon.trust.guard import user_of
 from mesh.errors import DeadlineExceeded, QuotaExceeded
-from mesh.helper.bodies import read
+from mesh.frontend.bodies import read
 from mesh.identity.users.quota import GUEST_BYTES, Quota
 from mesh.identity.users.tokens import LOCAL
 from mesh.wire.v1 import mesh_pb2

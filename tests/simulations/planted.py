@@ -26,13 +26,13 @@ from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.requests import manager, streams
 from mesh.daemon.owner.requests.request import Request
 from mesh.daemon.services.any_job import AnyJob
-from mesh.daemon.tasks.dispatcher import Dispatcher
-from mesh.daemon.tasks.objects import Objects
 from mesh.gossip.membership.absent import Absentees
 from mesh.gossip.membership.verdicts import Verdicts
 from mesh.gossip.state.reconcile import Reconciler
 from mesh.identity.sealing.seal import SiteSealer
 from mesh.tasks.client.scheduler import TaskScheduler
+from mesh.tasks.daemon.dispatcher import Dispatcher
+from mesh.tasks.daemon.objects import Objects
 from mesh.training.replica import ModelCopy
 from mesh.worker.ring.epochs import EpochLoop
 from mesh.worker.ring.scheduling.kv_cache import KVCacheManager

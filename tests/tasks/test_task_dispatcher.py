@@ -3,8 +3,8 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mesh.daemon.tasks.capacity import TaskCapacity
-from mesh.daemon.tasks.dispatcher import (
+from mesh.tasks.daemon.capacity import TaskCapacity
+from mesh.tasks.daemon.dispatcher import (
     MAX_AHEAD,
     OVERTAKEN_S,
     PREEMPT_S,

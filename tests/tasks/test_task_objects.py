@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mesh.daemon.tasks.objects import KEPT_S, Objects
 from mesh.errors import NotAllowed, RequestError
 from mesh.tasks.client.pickling import arguments
 from mesh.tasks.client.work import Ref
+from mesh.tasks.daemon.objects import KEPT_S, Objects
 from mesh.tasks.folders import end_of
 from mesh.tasks.messages import (
     PIECE_BYTES,

@@ -5,12 +5,12 @@ from test_task_dispatcher import GIB, started, task
 from test_task_scheduler import PATHS, work
 
 from mesh.config import load
-from mesh.daemon.tasks.capacity import TaskCapacity
-from mesh.daemon.tasks.dispatcher import OVERTAKEN_S, Dispatcher, StopProcess
 from mesh.errors import ConfigError, RequestError
 from mesh.tasks.client.options import read_needs
 from mesh.tasks.client.placement import TaskSite
 from mesh.tasks.client.scheduler import PLACE_TIMEOUT_S, TaskScheduler
+from mesh.tasks.daemon.capacity import TaskCapacity
+from mesh.tasks.daemon.dispatcher import OVERTAKEN_S, Dispatcher, StopProcess
 from mesh.tasks.messages import Needs, TaskBatch, pack, read_batch
 
 ONE = (("fpga", 1.0),)

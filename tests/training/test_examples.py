@@ -8,8 +8,8 @@ import pytest
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, processors
 from transformers import PreTrainedTokenizerFast
 
-from mesh.daemon.owner.training.spec import TrainingSpec
 from mesh.errors import RequestError
+from mesh.training.daemon.owner.spec import TrainingSpec
 from mesh.training.learning.examples import example, read
 from mesh.training.learning.labels import IGNORED, labelled
 from mesh.training.learning.text import PackedRows, batches_of, make

@@ -5,9 +5,9 @@ import torch
 from test_learner import learner
 from test_loop import begin, finished  # noqa: F401 - a fixture
 
-from mesh.daemon.owner.training.report import TrainingReport
 from mesh.errors import RequestError
 from mesh.protocol.worker import ReportEvent
+from mesh.training.daemon.owner.report import TrainingReport
 
 PROGRAM = """
 import torch

@@ -11,7 +11,7 @@ from ggml_chains import FIRST_TOKEN, distance, load, through
 
 from mesh.daemon.owner.requests.adapters import chosen
 from mesh.errors import ModelError, RequestError
-from mesh.helper.prompts import prepare
+from mesh.frontend.prompts import prepare
 from mesh.models.text.tokenizer import Text
 from mesh.protocol.options import generate_request
 from mesh.worker.backends.contract import BatchSlice

@@ -10,7 +10,7 @@ from ggml_chains import FIRST_TOKEN, distance, load, through
 from tiny_files import chat, picture
 
 from mesh.cli.models.chat_images import parts_of
-from mesh.helper.prompts import prepare
+from mesh.frontend.prompts import prepare
 from mesh.models.gguf_names import projector_for
 from mesh.models.text.tokenizer import Text
 from mesh.protocol.images import chunk_end, read_images

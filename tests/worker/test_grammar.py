@@ -10,7 +10,7 @@ from small_models import REAL
 from tokenizers import Tokenizer
 
 from mesh.errors import RequestError
-from mesh.helper import grammars
+from mesh.frontend import grammars
 from mesh.models.text.grammar import check
 from mesh.sampling import SamplingParams
 from mesh.worker.backends.contract import BatchSlice

@@ -15,7 +15,7 @@ from transformers.models.gemma4.image_processing_pil_gemma4 import get_aspect_ra
 from vision_models import LAYERS, MODELS, VOCAB, generated, picture, user, write_model
 
 from mesh.errors import RequestError
-from mesh.helper.prompts import prepare
+from mesh.frontend.prompts import prepare
 from mesh.models.text.tokenizer import Text
 from mesh.models.vision.families import FAMILIES
 from mesh.protocol.content import image_files

@@ -17,7 +17,7 @@ from safetensors.numpy import save_file
 from tokenizers import AddedToken, Tokenizer, decoders, models, pre_tokenizers
 
 from mesh.errors import ModelError
-from mesh.helper.operations import HelperOperations
+from mesh.frontend.operations import HelperOperations
 from mesh.models.blocks.manifest import Manifest
 from mesh.models.families import check_served
 from mesh.models.files import read_config, weight_files

@@ -131,8 +131,8 @@ def restore(
     """
     import time
 
-    from mesh.daemon.app.datadir import DataDir
-    from mesh.daemon.app.enrolment import ask_member
+    from mesh.app.datadir import DataDir
+    from mesh.app.enrolment import ask_member
     from mesh.identity.authority.authority import Authority
     from mesh.identity.authority.takeover import read_backup, restore
     from mesh.rpc.address import checked

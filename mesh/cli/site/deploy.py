@@ -15,9 +15,9 @@ import typer
 
 from mesh.cli.frame import Debug, note
 from mesh.cli.site.units import ServiceSpec, systemd_unit
-from mesh.daemon.launchers.pods import pull_policy
 from mesh.devices.units import parse_bytes
 from mesh.errors import ConfigError
+from mesh.launchers.pods import pull_policy
 from mesh.version import VERSION
 
 _FOLDER: Final = Path(__file__).with_name("deployments")

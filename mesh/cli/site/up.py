@@ -155,14 +155,14 @@ def _start(
     options["site"] = loaded.site
 
     def wait() -> None:
-        from mesh.daemon.app.readiness import wait_for_machine
+        from mesh.app.readiness import wait_for_machine
 
         wait_for_machine(loaded, note)
 
     if invitation is not None or detach:
         wait()
     if invitation is not None:
-        from mesh.daemon.app.enrolment import enrol
+        from mesh.app.enrolment import enrol
 
         mdns_host = split_address(loaded.listen)[0] if loaded.mdns else ""
         _, addresses = enrol(loaded.data_dir, loaded.site, invitation, mdns_host=mdns_host, proxy=loaded.proxy)
@@ -176,7 +176,7 @@ def _start(
     # Before the daemon's imports, so that a command right after `mesh up &` waits for it.
     with announced(loaded.site, loaded.data_dir, loaded.listen, loaded.listen, STARTING):
         with frozen_imports():
-            from mesh.daemon.app.daemon import run
+            from mesh.app.daemon import run
 
         INTERRUPT.hand_over()  # the daemon handles Ctrl-C itself and leaves gracefully
         wait()

@@ -17,22 +17,20 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import product
+from types import MappingProxyType
 
 import trio
 
 from mesh.daemon.host.activity import Activity
 from mesh.daemon.host.hosted import HostedJob, HostedJobs, OfJob
-from mesh.daemon.host.joiners import Joiners, NoStates, StateTransfer
+from mesh.daemon.host.links import WorkerLinks
 from mesh.daemon.host.loading import Loader
-from mesh.daemon.host.places import Listener, anywhere, inside, no_bridge, refusal
-from mesh.daemon.host.publishing import publish
 from mesh.daemon.host.requests import read_assignment
 from mesh.daemon.host.site_devices import SiteDevices, placed
 from mesh.daemon.host.spare_memory import SpareMemory
-from mesh.daemon.host.training import NO_TRAININGS, TRAINER, Trainings
-from mesh.daemon.host.training_ranks import TrainingRanks
 from mesh.daemon.host.weights.weights import SiteWeights
 from mesh.daemon.host.workers import WorkerPool
+from mesh.daemon.host.workloads import HostedWorkload, WorkerSlots
 from mesh.daemon.jobs.appointments import Appointment
 from mesh.daemon.jobs.drafts import FILES
 from mesh.daemon.jobs.model import Inspector
@@ -83,71 +81,44 @@ class PeerService:
         pool: WorkerPool,
         devices: Iterable[LocalDevice],
         *,
-        delay_s: Callable[[str], float],
+        links: WorkerLinks,
         on_load: Callable[[], None],
         inspector: Inspector,
         displace: Callable[[peer_pb2.DisplaceRequest], Awaitable[None]],
-        measure: Callable[[str, Sequence[str]], Awaitable[str]],
-        relay: Callable[[peer_pb2.RelayRequest, str], Awaitable[peer_pb2.RelayReply]],
         appoints: Callable[[str, str, str, bytes], bool] = lambda job, owner, site, proof: False,
         responds: Callable[[str], Awaitable[bool]] = always_responds,
-        cut: Callable[[str], bool] = lambda site: False,
-        ports: Callable[[str], str] = lambda site: "",
-        seal_inside: bool = True,
-        trusts_fabric: Callable[[str], bool] = lambda site: False,
         weights: SiteWeights | None = None,
-        listener: Listener = anywhere,
-        refusal: Callable[[bytes], Awaitable[str]] = refusal,
-        trainings: Trainings = NO_TRAININGS,
-        states: StateTransfer | None = None,
+        workloads: Mapping[str, Callable[[WorkerSlots], HostedWorkload]] = MappingProxyType({}),
         cleared: Callable[[str], Awaitable[None]] = cleared,
         learn_drafts: bool = False,
         prefix_folder: tuple[object, ...] = (),
-        switched: Callable[[str, bytes, str], Awaitable[bytes]] = lambda site, address, via: anywhere(site, address),
-        bridge: Callable[[str], Awaitable[str]] = no_bridge,
     ) -> None:
         """Create the service. The less obvious arguments:
 
-        - `ports(site)` returns the worker ports that a site publishes.
-        - `listener` returns the address to dial for a worker's listener, and `refusal` tests that address.
-        - `switched(site, address, via)` replaces `listener` for a channel that the NAT switch opens.
-        - `bridge`: see `Switching`.
         - `responds(site)` returns whether a site is alive as seen from here.
         - `appoints(job, owner, site, proof)` verifies that a job's owner appointed a site as its successor.
         - `weights` locates and fetches models. Without it, a model is opened by the name in its assignment.
-        - `trainings` is the policy for training jobs, and `states` fetches the state that their workers need.
+        - `workloads` maps each kind of job other than serving, such as training, to a factory of its host.
         - `cleared(device)` waits until the device's other users have vacated the memory that jobs have reserved.
         - `learn_drafts` allows draft models here to be distilled from completions.
         - `prefix_folder`: see `Assignment`.
         """
-        self._trainings = trainings
         self._cleared = cleared
         self._learn_drafts, self._prefix_folder = learn_drafts, prefix_folder
-        self._weights = weights
         self._loader = Loader(pool, inspector, weights)
         self._jobs = HostedJobs(site)
         self._devices = SiteDevices(site, self._jobs)
         self.spare = SpareMemory(site, self._jobs, self._devices)
         self.site = site
-        self._seal_inside = seal_inside
-        self._trusts_fabric = trusts_fabric
         self._pool = pool
-        self._joiners = Joiners(pool, states or NoStates())
-        self._ranks = TrainingRanks(pool, self._devices, self._loader, self._end_rank, sealed=seal_inside)
+        self._links = links
+        slots = WorkerSlots(pool, self._devices, self._end_one)
+        self._workloads = {name: make(slots) for name, make in workloads.items()}
         self.use(devices)
-        self._delay_s = delay_s
         self._on_load = on_load
         self._displace = displace
-        self._measure = measure
-        self._relay = relay
-        self._cut = cut
         self._appoints = appoints
         self._responds = responds
-        self._ports = ports
-        self._listener = listener
-        self._refusal = refusal
-        self._switched = switched
-        self._bridge = bridge
         self._loading = 0
         #: Whether the machine's owner has taken the devices back. No worker starts meanwhile.
         self.is_paused = False
@@ -252,19 +223,8 @@ class PeerService:
         if request.workload == RECOMPUTE:
             return LoadedShard({RECOMPUTE: await self._recompute(request, job, local, progress)})
         if request.workload:
-            part = self._trainings.read(request, job.name, job.epoch, local)
-            reserve = partial(self._reserved_for_training, request, job, progress)
-            if part.stage:
-                async with reserve(request.device, part.memory_bytes):
-                    return await self._loader.load_stage(part, request, progress)
-            await self._joiners.states.begin()
-            if (loaded := await self._ranks.prepare(request, job, part, reserve, progress)) is not None:
-                return loaded
-            async with (
-                reserve(request.device, part.memory_bytes),
-                self._loader.with_model(part, request.weights, progress) as complete,
-            ):
-                return await self._pool.prepare(complete, progress, name=request.device, command=TRAINER)
+            reserve = partial(self._reserved_for_workload, request, job, progress)
+            return await self._workload(request.workload).prepare(request, job, reserve, progress)
         assignment = read_assignment(request.assignment, job.name, job.epoch)
         host = next((each for each in self._devices if each.device.name == local.device.host), None)
         own = placed(assignment, local, learns=self._learn_drafts, host=host, prefix_folder=self._prefix_folder)
@@ -296,7 +256,7 @@ class PeerService:
         own = placed(read_assignment(request.assignment, job.name, job.epoch), local, learns=False)
         async with self._reserved(job, request.device, own.memory_bytes), self._ended_with(job, request.device):
             found = await self._loader.recompute(own, request, progress)
-        await self._end_rank(job, request.device)
+        await self._end_one(job, request.device)
         return found
 
     async def sample(self, request: peer_pb2.SampleRequest) -> bytes:
@@ -305,10 +265,10 @@ class PeerService:
         return await self._pool.sample(job.name, job.epoch, request.device, request.request, request.end)
 
     @asynccontextmanager
-    async def _reserved_for_training(
+    async def _reserved_for_workload(
         self, request: peer_pb2.PrepareRequest, job: HostedJob, progress: ProgressListener, slot: str, memory_bytes: int
     ) -> AsyncIterator[None]:
-        """Make room for a training's worker that loads during the block, and reserve its memory."""
+        """Make room for a workload's worker that loads during the block, and reserve its memory."""
         await self._make_space(request, job, slot, memory_bytes, progress)
         async with self._reserved(job, slot, memory_bytes), self._ended_with(job, slot):
             yield
@@ -373,51 +333,25 @@ class PeerService:
                     await self._pool.release(job.name, device)
 
     async def publish(self, request: peer_pb2.PublishRequest) -> peer_pb2.Published:
-        """Convert a local training checkpoint into a model, on the CPU. Raises ModelMissing if there is no
-        checkpoint.
-        """
-        local = next(iter(self._devices), None)
-        if local is None:
-            raise PeerUnreachable(f"{self.site} has no devices now: its nodes are not there")
-        part = self._trainings.read(request.training, "", (0, ""), local)
-        if self._weights is None:
-            raise RequestError("this peer keeps no models")
-        async with self._loader.with_model(part, request.training.weights, unheard) as complete:
-            return await publish(request, complete, self._weights)
+        """Convert the local result of a job, such as a training's checkpoint, into a model. Raises MeshError."""
+        return await self._workload(request.training.workload).publish(request)
+
+    def _workload(self, name: str) -> HostedWorkload:
+        if name not in self._workloads:
+            raise RequestError(f"{self.site} runs no {name!r}: it may have an older version")
+        return self._workloads[name]
 
     async def connect(self, request: peer_pb2.ConnectRequest) -> None:
         """Open a shard's channels to its neighbours, each with the delay that this site emulates.
 
         If the request includes a `shard`, that shard is prepared first. Any generation requests that it includes are
         started last.
-
-        The sites, never the job's owner, decide whether frames are encrypted: `seal` applies inside a site, and the
-        `trusted_fabric` of both sites applies to UCX between them.
         """
         if request.shard:
             await self._prepare_shard(request)
         job = self._admit(request)
         for neighbour in request.neighbours:
-            site = neighbour.name.split("/")[0]
-            if not neighbour.via:
-                neighbour.delay_s = self._delay_s(site)
-                if self._cut(site):
-                    raise PeerUnreachable(f"{self.site} does not reach {neighbour.name} (cut in its configuration)")
-            own = site == self.site
-            if own:
-                neighbour.address = inside(neighbour.address, self._pool.place(neighbour.name.partition("/")[2]))
-            elif neighbour.address and neighbour.switched:
-                neighbour.address = await self._switched(site, neighbour.address, neighbour.via)
-            elif neighbour.address:
-                neighbour.address = await self._listener(neighbour.via or site, neighbour.address)
-            trusted = not self._seal_inside if own else neighbour.backend == "ucx" and self._trusts_fabric(site)
-            if trusted:
-                neighbour.seal = False
-            elif not neighbour.seal:
-                raise WorkerError(
-                    f"{self.site} encrypts what it sends to {neighbour.name}: only a site's own shards may exchange "
-                    "messages unencrypted, if its `seal` is off"
-                )
+            await self._links.complete(neighbour, self._pool.place)
         sites = frozenset(each.name.split("/")[0] for each in request.neighbours)
         if any(each.role in BACKGROUND_ROLES for each in request.neighbours):
             sites |= job.neighbours.get(request.device, frozenset())  # keep the ring's existing neighbours
@@ -509,27 +443,17 @@ class PeerService:
 
     async def measure(self, site: str, backends: Sequence[str]) -> str:
         """Measure the transport `backends` from this site to `site`, and return the name of the fastest."""
-        return await self._measure(site, backends)
+        return await self._links.measure(site, backends)
 
     async def reach(self, site: str, address: bytes) -> str:
         """Test whether this site can connect to a worker of `site`. Returns the reason for a failure, or ""."""
-        if self._cut(site):
-            return f"{self.site} does not reach {site} (cut in its configuration)"
-        if not address:
-            return await self._bridge(site)
-        try:
-            why = await self._refusal(await self._listener(site, address))
-        except MeshError as error:
-            return str(error)
-        ports = self._ports(site)
-        opened = f"its worker_ports {ports}" if ports else "any port of it, or give it worker_ports"
-        return f"{why}: open {opened} to {self.site}" if why else ""
+        return await self._links.reach(site, address)
 
     async def relay(self, request: peer_pb2.RelayRequest, caller: str = "") -> peer_pb2.RelayReply:
         """Open a relay to another site on behalf of `caller` (default: this site). Returns the address to
         connect to.
         """
-        return await self._relay(request, caller or self.site)
+        return await self._links.relay(request, caller or self.site)
 
     async def ping(self, timeout_s: float, *, late: bool = False) -> None:
         """Answer a liveness probe. `late` means that a job's next token is overdue, so suspended local workers are
@@ -575,16 +499,19 @@ class PeerService:
     async def _hand_on(self, nursery: trio.Nursery) -> None:
         async for event in self._pool.events:
             job = self._jobs.by_name.get(event.job)
+            workloads = self._workloads.values()
             if job is not None and event.lacks is not None:
-                nursery.start_soon(self._joiners.bring, job.name, event.message.device, event.lacks)
-            elif job is not None and not self._ranks.absorbs(job, event.message, nursery):
+                for each in workloads:
+                    nursery.start_soon(each.fetch, job, event.message.device, event.lacks)
+            elif job is not None and not any(each.absorbs(job, event.message, nursery) for each in workloads):
                 message = event.message
                 if message.HasField("alive"):
                     steps = message.alive.steps
                     self._activity.note(job, message.device, steps, event.decoded, trio.current_time())
                 if message.HasField("failure") and message.failure.fatal and job.is_present(message):
                     job.reserved_bytes.pop(message.device, None)
-                    self._joiners.ended(job.name, message.device)
+                    for each in workloads:
+                        each.worker_ended(job, message.device)
                     self._loads_changed()
                 job.emit(message)
 
@@ -608,8 +535,8 @@ class PeerService:
                 for device in [device for device in job.reserved_bytes if device not in keep]:
                     nursery.start_soon(self._end_worker, job, device)
         finally:
-            if not job.reserved_bytes:
-                self._ranks.forget(job)
+            for each in () if job.reserved_bytes else self._workloads.values():
+                each.job_ended(job)
             if not job.reserved_bytes and not job.listeners:
                 self._jobs.drop(job)
             self._loads_changed()
@@ -621,12 +548,13 @@ class PeerService:
             await self._pool.release(job.name, device)
         finally:
             if job.begun[device] == begun:  # else another worker has the device and its memory now
-                self._joiners.ended(job.name, device)
+                for each in self._workloads.values():
+                    each.worker_ended(job, device)
                 job.reserved_bytes.pop(device, None)
                 job.shards.pop(device, None)
                 self._activity.forget(job.name, device)
 
-    async def _end_rank(self, job: HostedJob, device: str) -> None:
+    async def _end_one(self, job: HostedJob, device: str) -> None:
         await self._end_worker(job, device)
         self._loads_changed()
 

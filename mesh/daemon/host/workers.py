@@ -21,10 +21,10 @@ from weakref import WeakValueDictionary
 import trio
 
 from mesh.common.codec import convert
+from mesh.daemon.host.machine import Machine
 from mesh.daemon.host.worker_messages import WorkerEvent, from_event, from_held, to_neighbour, to_request, to_resumed
 from mesh.daemon.host.worker_process import OnProgress, WorkerProcess
 from mesh.daemon.jobs.peers import LoadedShard
-from mesh.daemon.launchers.contract import Machine
 from mesh.errors import MeshError, WorkerError
 from mesh.processes.forking import OpenProcess
 from mesh.processes.interpreter import python_module

@@ -67,8 +67,8 @@ async def describe(request: Request) -> Response:
 @cache
 def document() -> dict[str, Any]:
     """Build the OpenAPI 3.1 document that describes the HTTP API."""
-    from mesh.helper.bodies import BODIES
-    from mesh.helper.body_options import TextFields
+    from mesh.frontend.bodies import BODIES
+    from mesh.frontend.body_options import TextFields
 
     kinds = {form: "validation" for forms in BODIES.values() for form in (*forms, TextFields)}
     names, defined = models_json_schema(list(kinds.items()), ref_template=_SCHEMAS + "{model}")  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""The work that a job's owner offloads to helper processes (`mesh.helper`): tokenising, detokenising and planning.
+"""The work that a job's owner offloads to helper processes (`mesh.frontend`): tokenising, detokenising and planning.
 
 The call into a helper is injected, so tests compute in their own process.
 """
@@ -20,7 +20,7 @@ from mesh.errors import (
     WorkerError,
     context_exceeded,
 )
-from mesh.helper import TOPOLOGY
+from mesh.frontend import TOPOLOGY
 from mesh.models.details import ModelDetails
 from mesh.wire.v1 import mesh_pb2
 from topology import Constraints, Plan, Snapshot, TopologyError
@@ -30,8 +30,8 @@ from topology.recovery.mirror_offer import MirrorOffer
 from topology.replan.measured import MeasuredRing
 
 if TYPE_CHECKING:
-    from mesh.helper.bodies import ParsedBody
-    from mesh.helper.prompts import TokenisedPrompt
+    from mesh.frontend.bodies import ParsedBody
+    from mesh.frontend.prompts import TokenisedPrompt
 
 #: How many of a prompt's last tokens are context for detokenising the first new token. This exceeds the longest run of
 #: special tokens in any chat template.
@@ -45,7 +45,7 @@ Body = Callable[[], Mapping[str, Any]]
 
 
 class HelperCall(Protocol):
-    """A callable that runs an operation of `mesh.helper.operations` in a helper process.
+    """A callable that runs an operation of `mesh.frontend.operations` in a helper process.
 
     Returns the helper's reply, which has the key "ok" or "error".
     """
@@ -86,14 +86,14 @@ class Helpers:
             raise ModelError(f"{models} have different tokenizers ({differs}): name a draft model of the same family")
 
     async def prepare(self, folder: Path, request: mesh_pb2.GenerateRequest, context: int) -> TokenisedPrompt:
-        """Tokenise and validate a request's prompt (`mesh.helper.prompts.prepare`). Raises RequestError."""
+        """Tokenise and validate a request's prompt (`mesh.frontend.prompts.prepare`). Raises RequestError."""
         prepared: TokenisedPrompt = await self._prompt("prepare", folder, request, context=context)
         return prepared
 
     async def prepare_inputs(
         self, folder: Path, request: mesh_pb2.GenerateRequest, context: int
     ) -> list[TokenisedPrompt]:
-        """Tokenise the inputs of a pooling request (`mesh.helper.prompts.prepare_inputs`). Raises RequestError."""
+        """Tokenise the inputs of a pooling request (`mesh.frontend.prompts.prepare_inputs`). Raises RequestError."""
         prepared: list[TokenisedPrompt] = await self._prompt("prepare_inputs", folder, request, context=context)
         return prepared
 
@@ -115,7 +115,7 @@ class Helpers:
             raise RequestError(f"this prompt could not be turned into tokens: {error}") from None
 
     async def read(self, kind: str, body: bytes, response_id: str = "") -> ParsedBody:
-        """Parse the body of an HTTP request in a helper process (`mesh.helper.bodies.read`). Raises RequestError."""
+        """Parse the body of an HTTP request in a helper process (`mesh.frontend.bodies.read`). Raises RequestError."""
         try:
             found = _checked(
                 await self._call_with_retry("read", lambda: {"kind": kind, "body": body, "response_id": response_id})
@@ -189,7 +189,7 @@ class Helpers:
         return [MirrorOffer.from_dict(each) for each in _checked(await self._call("mirrors", body))]
 
     async def losses(self, snapshot: Snapshot, jobs: Sequence[Mapping[str, Any]], lost: Sequence[str]) -> str:
-        """Predict what losing the sites `lost` would do to `jobs` (`mesh.helper.operations.losses`).
+        """Predict what losing the sites `lost` would do to `jobs` (`mesh.frontend.operations.losses`).
 
         Raises RequestError, and PlanError on a timeout.
         """

@@ -6,7 +6,6 @@ import json
 import logging
 from collections.abc import AsyncGenerator, Set
 from dataclasses import dataclass, field, replace
-from typing import Any
 
 import trio
 
@@ -60,9 +59,8 @@ class OwnedJob:
     #: For a model that a site's configuration lists: its key, and that site (`restart.listed`).
     listed: str = ""
     listed_by: str = ""
-    #: What the job does if it serves no model, such as `TRAINING`, and the specification that only that workload reads.
+    #: What the job does if it serves no model, such as `TRAINING`: see `WorkloadJob`.
     workload: str = ""
-    work: bytes = field(default=b"", repr=False)
 
     # Its status.
 
@@ -100,9 +98,6 @@ class OwnedJob:
     reclaimed: dict[str, tuple[int, float]] = field(default_factory=dict, repr=False)
     #: By sorted pair of sites: which of the two opens the connections between their workers (`deployment.routes`).
     dials: dict[tuple[str, str], str] = field(default_factory=dict)
-    #: In place of a plan, for a `workload`: the bytes of memory of each worker, and a report for the job's user.
-    workers: dict[str, int] = field(default_factory=dict)
-    report: dict[str, Any] = field(default_factory=dict)
     #: The plans of the replicas that follow load, by id, which `plan` does not list (`planning.autoscaler`).
     scaled: dict[str, Plan] = field(default_factory=dict)
     #: The ids of those of them that are idle, and the job's own if it is.
@@ -204,15 +199,13 @@ class OwnedJob:
     @property
     def held_bytes(self) -> dict[str, int]:
         """The memory that the plan needs, by `site/device`, with standbys and replicas but without spare memory."""
-        if self.ended:
-            return {}
-        return self.workers if self.plan is None else self.plan.needed_bytes
+        return {} if self.ended or self.plan is None else self.plan.needed_bytes
 
     @property
     def sites(self) -> frozenset[str]:
         """The sites that have workers of the job, standbys included."""
         if self.plan is None:
-            return frozenset(worker.split("/")[0] for worker in self.workers)
+            return frozenset()
         return frozenset((*self.plan.sites, *(standby.site for standby in self.plan.standbys)))
 
     @property
@@ -287,11 +280,6 @@ class OwnedJob:
         self.plan, self.counter, self.waiting, self.overdue = plan, self.counter + 1, "", None
         self.set_progress(0, 0)
 
-    def begin_workload_epoch(self, workers: dict[str, int]) -> None:
-        """Start the next epoch of a job that does not serve a model, and so has a set of `workers` but no plan."""
-        self.workers, self.counter = workers, self.counter + 1
-        self.notify()
-
     def amend_plan(self, plan: Plan) -> None:
         """Replace the plan within an epoch: the same ring, with other standbys, replicas or predictions."""
         self.plan = plan
@@ -324,16 +312,6 @@ class OwnedJob:
     def add_idempotency_key(self, key: str) -> None:
         """Remember the id of a client's call, and forget the oldest beyond `MAX_IDEMPOTENCY_KEYS`."""
         self.idempotency_keys = (*self.idempotency_keys, key)[-MAX_IDEMPOTENCY_KEYS:]
-        self.notify()
-
-    def set_work(self, work: bytes) -> None:
-        """Replace the job's serialised workload specification, such as after a training has chosen its strategy."""
-        self.work = work
-        self.notify()
-
-    def set_report(self, report: dict[str, Any]) -> None:
-        """Replace the progress report of the job's workload, such as a training, and notify watchers."""
-        self.report = report
         self.notify()
 
     def note_refusal(self, worker: str, error: MeshError) -> None:
@@ -476,7 +454,6 @@ class OwnedJob:
             successors=self.in_sync_successors,
             keep_alive_s=0.0 if self.held else self.keep_alive_s,
             workload=self.workload,
-            report_json=json.dumps(self.report) if self.report else "",
             standing_by=sorted(self.standing_by),
         )
 

@@ -36,6 +36,7 @@ from mesh.daemon.owner.requests.counters import RequestTotals
 from mesh.daemon.owner.requests.streams import RequestStreams
 from mesh.daemon.owner.shutdown import hand_over_or_end
 from mesh.daemon.owner.workload import Workload
+from mesh.daemon.owner.workload_job import WorkloadJob
 from mesh.errors import JobNotFound, NotAllowed, PeerUnreachable, PlanError, RequestError
 from mesh.protocol.job_states import JobState
 from mesh.weights.locate import shown
@@ -57,7 +58,7 @@ Serves = Callable[[str, OwnedJob], Awaitable[bool]]
 
 
 #: Creates the `Workload` for a job that does not serve a model.
-Begin = Callable[[OwnedJob], Workload]
+Begin = Callable[[WorkloadJob], Workload]
 
 
 class Registry:
@@ -196,7 +197,7 @@ class Registry:
         `model` is the job's name in listings, and `work` its specification.
         """
         _check_constraints(constraints)
-        job = OwnedJob(
+        job = WorkloadJob(
             new_id(self._site, self._token_hex),
             model,
             workload,
@@ -491,7 +492,11 @@ class Registry:
         """
         if job.id in self:  # it has just been restored from disk, with less than a successor knows
             self.give_up(job.id, self._site)
-        coordinator = self._workloads[job.workload](job) if info is None else self._inherited(job, info)
+        if isinstance(job, WorkloadJob):
+            coordinator = self._workloads[job.workload](job)
+        else:
+            assert info is not None, "a job that serves has a model"
+            coordinator = self._inherited(job, info)
         self._coordinators[job.id] = coordinator
         coordinator.take_over(lost, quiet_s)
         self._nursery.start_soon(coordinator.run)

@@ -5,13 +5,14 @@ from __future__ import annotations
 import logging
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING, Any
 
 import trio
 
+from mesh.daemon.jobs.rights import User
 from mesh.daemon.owner.job import OwnedJob
-from mesh.errors import JobFailed, MeshError
+from mesh.errors import JobFailed, MeshError, RequestError
 from mesh.protocol.job_states import JobState
 
 if TYPE_CHECKING:
@@ -22,6 +23,12 @@ logger = logging.getLogger(__name__)
 
 #: How long after a job's end other peers may still see its memory as in use. Gossip updates them within a second.
 FREED_S = 3.0
+
+#: Checks the submission of a job that serves no model: its program, its options, its user, the sites of the mesh, and a
+#: function that resolves a model's name for that user. Returns the job's name in listings, and its `WorkloadJob.work`.
+ReadWork = Callable[
+    [bytes, dict[str, Any], User, Sequence[str], Callable[[str], Awaitable[str]]], Awaitable[tuple[str, bytes]]
+]
 
 
 class Workload(ABC):
@@ -67,6 +74,10 @@ class Workload(ABC):
     def breaks(self) -> dict[str, tuple[int, int]]:
         """For each request, how often in a row a ring failed while running it, and its token count at that time."""
         return self.job.breaks
+
+    async def publish(self, name: str, user: str) -> dict[str, Any]:
+        """Turn the job's result into a model called `name`, and describe that. Raises MeshError."""
+        raise RequestError(f"job {self.job.id} is no training: it serves a model that is there already")
 
     async def run(self) -> None:
         """Run the job until it has ended. A MeshError is stored in the job as its failure, and never raised."""

@@ -23,11 +23,10 @@ from mesh.daemon.owner.job import MAX_NAMES
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.requests.streams import Events, JobMoved
 from mesh.daemon.owner.succession.claims import claim_of, published_successors
-from mesh.daemon.owner.training.run import TrainingRun
 from mesh.daemon.owner.verification import verify
 from mesh.daemon.services.search import LOST, NotForwarded, OwnerSearch
 from mesh.daemon.trust.guard import Caller, user_of
-from mesh.errors import MeshError, PeerBusy, RequestError
+from mesh.errors import MeshError, PeerBusy
 from mesh.rpc.channel import CANCEL_S, PLAN_S, PUBLISH_S, VERIFY_S, Connection
 from mesh.rpc.client_bridge import ReplyStream, unary
 from mesh.rpc.credentials import Credentials
@@ -308,7 +307,7 @@ class AnyJob:
         return await self.ask(request.job, caller, credential, call)
 
     async def publish(self, request: mesh_pb2.PublishSpec, caller: Caller, credential: str) -> mesh_pb2.Document:
-        """Publish a training's checkpoint as a model. See `TrainingRun.publish`."""
+        """Publish a training's checkpoint as a model. See `Workload.publish`."""
         if (owner := await self._owner(request.job, caller, credential)) is not None:
             try:
                 found: mesh_pb2.Document = await unary(owner, owner.stub.Publish, request, "publish", PUBLISH_S)
@@ -317,8 +316,6 @@ class AnyJob:
                 owner.close()
         user, run = user_of(caller, self._view.site), self._registry.get(request.job)
         run.job.rights.check_own(request.job, user, "publish")
-        if not isinstance(run, TrainingRun):
-            raise RequestError(f"job {request.job} is no training: it serves a model that is there already")
         return mesh_pb2.Document(json=json.dumps(await run.publish(request.name, user.name)))
 
     async def generate(

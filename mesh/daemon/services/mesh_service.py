@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
 from contextlib import aclosing, contextmanager, suppress
-from dataclasses import replace
 from typing import Any, Protocol, TypeVar, cast
 
 import trio
@@ -18,7 +17,7 @@ from mesh.daemon.host.weights.published import PublishedModels
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.network.view import MeshView
 from mesh.daemon.owner.registry import Registry
-from mesh.daemon.owner.training.spec import TrainingSpec
+from mesh.daemon.owner.workload import ReadWork
 from mesh.daemon.services.any_job import AnyJob, Elsewhere, status_from_gossip
 from mesh.daemon.services.model_directory import ModelDirectory
 from mesh.daemon.services.server import CallContext
@@ -32,7 +31,6 @@ from mesh.rpc.channel import CANCEL_S, Connection
 from mesh.rpc.client_bridge import unary
 from mesh.rpc.credentials import AUTHORIZATION
 from mesh.wire.v1 import mesh_pb2
-from topology.checks import nearest
 from topology.constraints import Constraints
 from topology.errors import ConstraintError
 from topology.model import MAX_ADAPTERS
@@ -46,7 +44,7 @@ T = TypeVar("T")
 
 
 class Read(Protocol):
-    """Reads buffered log messages or events. See `mesh.daemon.app.messages.MessageLog.read`."""
+    """Reads buffered log messages or events. See `mesh.app.messages.MessageLog.read`."""
 
     def __call__(self, last: int, *, follow: bool) -> AsyncGenerator[dict[str, Any], None]: ...
 
@@ -66,6 +64,7 @@ class MeshServicer:
         check_name: Callable[[str, bool, bool], None] = lambda model, administrator, fetches: None,
         published: PublishedModels | None = None,
         directory: ModelDirectory | None = None,
+        read_training: ReadWork | None = None,
         forget: Callable[[str], bool],
         drain: Callable[[bool], None] = lambda drained: None,
         pause: Callable[[bool], Awaitable[None]],
@@ -95,6 +94,7 @@ class MeshServicer:
         self._check_name = check_name
         self._published = published
         self._directory = directory
+        self._read_training = read_training
         self._forget = forget
         self._drain = drain
         self._pause = pause
@@ -169,19 +169,18 @@ class MeshServicer:
         if (known := await self._jobs.submitted(request.request)) is not None:
             return known
         user = self._user(context)
-        spec = TrainingSpec.parse(
-            request.program, _object(request.asked_json, "what is asked"), trusted=user.administrator
-        )
-        members = self._view.members()
-        for site in sorted(spec.sites.difference(members)):
-            raise RequestError(f"data names the site {site!r:.80}, which is unknown: {nearest(site, members, 'known')}")
-        if spec.model:
-            spec = replace(spec, model=await self._resolved(spec.model, user))
-            await self._check_names([spec.model], user)
+        if self._read_training is None:
+            raise RequestError("this peer runs no training")
+
+        async def resolve(model: str) -> str:
+            found = await self._resolved(model, user)
+            await self._check_names([found], user)
+            return found
+
+        asked = _object(request.asked_json, "what is asked")
+        title, work = await self._read_training(request.program, asked, user, self._view.members(), resolve)
         constraints = _object(request.constraints_json, "constraints")
-        job = self._registry.begin(
-            user, TRAINING, model=spec.title, constraints=constraints, work=spec.packed(), name=request.name
-        )
+        job = self._registry.begin(user, TRAINING, model=title, constraints=constraints, work=work, name=request.name)
         self._registry.remember_call(request.request, job)
         status = job.status()
         status.peers[:] = self._view.others()

@@ -17,6 +17,8 @@ from mesh.errors import ModelMissing, RequestError
 from mesh.gossip import Gossip, Malformed
 from mesh.wire.v1 import identity_pb2, peer_pb2
 
+Ticketing = Callable[[peer_pb2.WeightsRequest], Awaitable[peer_pb2.WeightsTicket]]
+
 
 class PeerServicer:
     """Implements the gRPC service `Peer`, which other peers call."""
@@ -33,11 +35,16 @@ class PeerServicer:
         owner: JobReplicator | None = None,
         dial_back: Callable[[str, str], Awaitable[str]] | None = None,
         direct: DirectRings | None = None,
+        state_ticket: Ticketing | None = None,
     ) -> None:
-        """`owner` streams the records of this peer's jobs to successors. For `dial_back` see `Switch.dial_back`."""
+        """`owner` streams the records of this peer's jobs to successors. For `dial_back` see `Switch.dial_back`.
+
+        `state_ticket` answers requests for the state of a workload.
+        """
         self._dial_back = dial_back
         self._owner = owner
         self._direct = direct
+        self._state_ticket = state_ticket
         self._weights = weights
         self._service = service
         self._measuring = measuring
@@ -114,9 +121,11 @@ class PeerServicer:
     async def Weights(self, request: peer_pb2.WeightsRequest, context: CallContext) -> peer_pb2.WeightsTicket:
         """Issue a ticket that lets the caller download blocks of a model's weights, or of a training job's state."""
         request.site = self._guard.caller(context.invocation_metadata()).name
-        if self._weights is None:
+        if request.state and self._state_ticket is not None:
+            return await self._state_ticket(request)
+        if request.state or self._weights is None:
             raise RequestError("this peer sends no weights")
-        return await (self._weights.states if request.state else self._weights).ticket(request)
+        return await self._weights.ticket(request)
 
     async def HubFiles(self, request: peer_pb2.HubFilesRequest, context: CallContext) -> None:
         """Download files from the Hugging Face hub, and hash their blocks."""

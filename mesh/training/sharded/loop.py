@@ -1,7 +1,7 @@
 """The main loop of a worker that trains together with others of its site.
 
 The peer sends each rank two `Prepare`s: the first has it listen, and the second has the addresses of the other ranks.
-Further commands go to rank 0 only. When a rank fails, the peer ends them all (`mesh.daemon.host.training_ranks`).
+Further commands go to rank 0 only. When a rank fails, the peer ends them all (`mesh.training.daemon.ranks`).
 """
 
 from __future__ import annotations

@@ -373,7 +373,7 @@ class TrainSpec(_message.Message):
     program: _builtins.bytes
     """the user's file, whose function returns a module, batches and an optimiser"""
     asked_json: _builtins.str
-    """an object: see mesh.daemon.owner.training.spec"""
+    """an object: see mesh.training.daemon.owner.spec"""
     constraints_json: _builtins.str
     """an object; keys as in topology.Constraints"""
     name: _builtins.str

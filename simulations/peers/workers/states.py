@@ -20,7 +20,7 @@ TRIES: Final = 10
 
 
 class SimulatedStateExchange:
-    """A stand-in for `mesh.daemon.host.weights.states.StateExchange`.
+    """A stand-in for `mesh.training.daemon.states.StateExchange`.
 
     `reaches(site)` returns whether a site's peer is reachable from here.
     """

@@ -1,4 +1,4 @@
-"""The registry of models that users have published from trainings at this site (`mesh.daemon.host.publishing`)."""
+"""The registry of models that users have published from trainings at this site (`mesh.training.daemon.publishing`)."""
 
 from __future__ import annotations
 

@@ -31,7 +31,6 @@ from mesh.daemon.host.weights.hub_models import HubModels, load_outline
 from mesh.daemon.host.weights.local_models import LocalModels, matches
 from mesh.daemon.host.weights.names import ModelNames
 from mesh.daemon.host.weights.published import PublishedModels
-from mesh.daemon.host.weights.states import StateExchange
 from mesh.daemon.host.weights.store_process import StoreProcess
 from mesh.daemon.host.weights.tickets import STORE_S, Tickets
 from mesh.daemon.jobs.fetch import Fetch, FetchListener, nothing_to_fetch
@@ -87,7 +86,6 @@ class SiteWeights:
         models: Path | None,
         texts: Path,
         published: Path,
-        trainings: Path,
         withhold: Sequence[str],
         delay_s: Callable[[str], float],
         publish: Callable[[dict[str, Any]], None],
@@ -103,7 +101,7 @@ class SiteWeights:
         """Create the components. The less obvious arguments:
 
         - `models`: see `locate`.
-        - `texts`, `published`, `trainings`: the folders for tokenizer copies, `PublishedModels` and `StateExchange`.
+        - `texts`, `published`: the folders for tokenizer copies and `PublishedModels`.
         - `withhold`, `publish`, `held`: see `LocalModels`.
         - `beside` finds the models of other sites on this machine.
         - `trust_weights`, `trust_texts`: patterns of site names, see `PeerConfig`.
@@ -114,22 +112,21 @@ class SiteWeights:
         self.published = PublishedModels(published)
         self.local = LocalModels(site, withhold=withhold, publish=publish, held=held)
         self._hashing = FolderHasher(store, self.local, self._open_found)
-        self._tickets = Tickets(site, store, delay_s)
-        self._fetches = Fetches(
-            site, store, self._tickets, held=held, trusted=lambda other: matches(other, trust_weights)
+        self.tickets = Tickets(site, store, delay_s)
+        self.fetches = Fetches(
+            site, store, self.tickets, held=held, trusted=lambda other: matches(other, trust_weights)
         )
-        self.files = FileExchange(store, self._tickets)
+        self.files = FileExchange(store, self.tickets)
         self.names = ModelNames(
             site,
             models,
             self.published,
-            announced=self._fetches.announced,
+            announced=self.fetches.announced,
             trust_texts=trust_texts,
             is_outlined=self._is_outlined,
             holdings=self.local.holdings,
             found=lambda: self.local.found,
         )
-        self.states = StateExchange(trainings, site, self._tickets, self._fetches)
         self.hub_models = HubModels(
             site,
             store,
@@ -175,15 +172,14 @@ class SiteWeights:
         site's listener. `bandwidth(site)` returns the measured bytes/s to a site, or 0.
         """
         self.local.alive, self._stepping = view.alive, stepping
-        self._tickets.attach(view, peer, cut, listener)
-        self._tickets.bandwidth = bandwidth
-        self._fetches.attach(view, peer)
+        self.tickets.attach(view, peer, cut, listener)
+        self.tickets.bandwidth = bandwidth
+        self.fetches.attach(view, peer)
         self.hub_models.peer = self._peer = peer
 
     def begin(self, nursery: trio.Nursery) -> None:
         """Publish the models in the site's folder, and use `nursery` for background work such as hashing."""
         self._hashing.nursery = nursery
-        self.states.tidy()  # a peer that was killed may have left some
         nursery.start_soon(self._warn_of_tokens)
         if self._models is not None:
             self.local.publish_folder(self._models)
@@ -277,7 +273,7 @@ class SiteWeights:
         # A model to train, or a draft model, has no plan by which sites could share the download.
         await self.hub_models.download(outline, known.inspected, {self.site: None}, lambda site: on_progress)
         root = await self.hub_models.manifest(outline, known.inspected)
-        async with self._fetches.fetched(root, known.name, None, (), unheard):
+        async with self.fetches.fetched(root, known.name, None, (), unheard):
             if not await self.hub_models.has_same_headers(outline, root):
                 await trio.to_thread.run_sync(self.forget_outline, known.name)
                 raise ModelError(f"the headers of {known.name} were damaged on their way from the hub: submit it again")
@@ -298,7 +294,7 @@ class SiteWeights:
             await self._fetch_outline_soon(path)
         except (ModelMissing, HubUnavailable) as missing:
             root, name = self.names.root(model, str(missing))
-            async with self._fetches.fetched(root, name, None, (), unheard) as found:
+            async with self.fetches.fetched(root, name, None, (), unheard) as found:
                 info = await self._inspector(found.path)
             content = ModelContent(root.hex(), "", name, root)
         else:
@@ -352,7 +348,7 @@ class SiteWeights:
             raise ModelMissing(f"{self.site} has to know by its content which model {model} is")
         wanted = WeightsOffer.read(offer)
         content = ModelContent(info.content, "", wanted.name, wanted.root, origin=wanted.origin)
-        async with self._fetches.fetched(
+        async with self.fetches.fetched(
             wanted.root, wanted.name, None, wanted.sources, unheard, origin=wanted.origin
         ) as found:
             return await self._adopted(info, found.path, content)
@@ -409,7 +405,7 @@ class SiteWeights:
                     known = known._replace(origin=await on_disk(known.path, partial(_origin_of, known.path)))
                 self._contents.note(known)
         withheld = gives and self.local.withheld(known.name, known.path)
-        sources = self._fetches.holders(known.root, known.name, [self.site] if gives and not withheld else [])
+        sources = self.fetches.holders(known.root, known.name, [self.site] if gives and not withheld else [])
         if not gives and not (known.root and sources):
             raise ModelError(self._changed(known))
         revision = revision_of(Path(known.path)) if known.path else ""
@@ -490,7 +486,7 @@ class SiteWeights:
             raise ModelMissing(f"{self.site} has to know by its content which model {a.model} is")
         else:
             wanted = WeightsOffer.read(await self.offer(a.model, a.content, progress))
-        holders = self._fetches.holders(wanted.root, wanted.name, wanted.sources)
+        holders = self.fetches.holders(wanted.root, wanted.name, wanted.sources)
 
         def refusal(why: str) -> str:
             if known is not None and known.path:
@@ -499,7 +495,7 @@ class SiteWeights:
             others = {path: rows[path] for path in paths if rows.get(path, wanted.root) != wanted.root}
             return wanted.refusal(self.site, others, why)
 
-        async with self._fetches.fetched(
+        async with self.fetches.fetched(
             wanted.root,
             wanted.name,
             a,
@@ -525,7 +521,7 @@ class SiteWeights:
         not evicted during the block. Raises ModelError if no site sends the blocks.
         """
         wanted = WeightsOffer.read(offer)
-        async with self._fetches.fetched(
+        async with self.fetches.fetched(
             wanted.root,
             wanted.name,
             shard,
@@ -534,7 +530,7 @@ class SiteWeights:
             cut=cut,
             whole=shard is None,
             own=await self._candidates(wanted.name),
-            alone=not set(self._fetches.holders(wanted.root, wanted.name, wanted.sources)) - {self.site},
+            alone=not set(self.fetches.holders(wanted.root, wanted.name, wanted.sources)) - {self.site},
             origin=wanted.origin,
             refusal=lambda why: wanted.refusal(self.site, {}, why),
         ) as found:
@@ -589,7 +585,7 @@ class SiteWeights:
         if len(request.root) != 32:
             raise RequestError("a root has 32 bytes")
         await self._hashing.find(request.root, request.name, TICKET_S / 2)
-        ticket = await self._tickets.give(
+        ticket = await self.tickets.give(
             "admit", request.site, request.address, root=request.root, relay=not request.held_only
         )
         # The store reports its models before any reply, so a model that it issued a ticket for is among the rows.

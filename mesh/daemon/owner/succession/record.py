@@ -21,6 +21,7 @@ from mesh.common.codec import decode, encode
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.rights import Rights
 from mesh.daemon.owner.job import MAX_IDEMPOTENCY_KEYS, MAX_KEEP_ALIVE_S, MAX_NAMES, NAME_CHARACTERS, OwnedJob
+from mesh.daemon.owner.workload_job import WorkloadJob
 from mesh.gossip.config import MAX_COUNTER
 from mesh.protocol.job_states import JobState
 from mesh.sampling import SamplingParams
@@ -124,9 +125,9 @@ def pack_job(job: OwnedJob, info: ModelInfo | None, appointment: bytes, weights:
         successors=job.successors,
         info=None if info is None else info_document(info),
         workload=job.workload,
-        work=job.work,
-        workers=job.workers,
-        report=job.report,
+        work=job.work if isinstance(job, WorkloadJob) else b"",
+        workers=job.workers if isinstance(job, WorkloadJob) else {},
+        report=job.report if isinstance(job, WorkloadJob) else {},
         asked=job.idempotency_keys,
         breaks=dict(islice(job.breaks.items(), MAX_REQUESTS)),
         appointments=(*job.appointments, appointment),
@@ -190,7 +191,7 @@ class RecordedJob:
                 sent.submitter, set(sent.granted), Counter(sent.submissions), foreground=Counter(sent.foreground)
             )
             listed, listed_by = (each[:NAME_CHARACTERS] for each in sent.listed)
-            recorded = OwnedJob(
+            recorded = (WorkloadJob if sent.workload else OwnedJob)(
                 job,
                 sent.model,
                 sent.strategy,
@@ -208,15 +209,14 @@ class RecordedJob:
                 plan=None if sent.plan is None else Plan.from_dict(sent.plan),
                 dials={(one, other): site for one, other, site in sent.dials},
                 workload=sent.workload,
-                work=sent.work,
-                workers=sent.workers,
-                report=sent.report,
                 idempotency_keys=sent.asked[:MAX_IDEMPOTENCY_KEYS],
                 breaks=sent.breaks,
                 offer=sent.weights,
                 listed=listed,
                 listed_by=listed_by,
             )
+            if isinstance(recorded, WorkloadJob):
+                recorded.work, recorded.workers, recorded.report = sent.work, sent.workers, sent.report
             if (info is None) == (not recorded.workload) or not recorded.sites:
                 raise ValueError("a job that neither serves nor does anything else")
             check_job(recorded)

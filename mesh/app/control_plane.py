@@ -1,0 +1,430 @@
+"""A peer's control plane: the workers that it runs for others, the jobs that it owns, and their succession.
+
+It has no process, port or file of its own. The daemon gives it real ones, and the simulator simulated ones.
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+import trio
+
+from mesh.app.datadir import DataDir
+from mesh.app.members import (
+    InThread,
+    capabilities,
+    listed_by,
+    ports_of,
+    remember_members,
+    trusts_fabric,
+    watch_members,
+)
+from mesh.app.peer import Peer
+from mesh.app.reaching import PeerDialer
+from mesh.config import PeerConfig
+from mesh.daemon.host.links import WorkerLinks
+from mesh.daemon.host.places import Listener, anywhere, refusal
+from mesh.daemon.host.prefixes import SitePrefixes
+from mesh.daemon.host.service import PeerService, cleared
+from mesh.daemon.host.weights.weights import SiteWeights
+from mesh.daemon.host.workers import WorkerPool
+from mesh.daemon.jobs.appointments import Appointments
+from mesh.daemon.jobs.fetch import nothing_to_fetch
+from mesh.daemon.jobs.model import Inspector
+from mesh.daemon.jobs.rights import User
+from mesh.daemon.network.measuring import LinkMeasurer
+from mesh.daemon.network.nat.paths import Switching
+from mesh.daemon.network.relaying import RelayManager
+from mesh.daemon.network.view import MeshView
+from mesh.daemon.owner.direct.delegation import Delegator
+from mesh.daemon.owner.direct.rings import DirectRings
+from mesh.daemon.owner.helpers import HelperCall, Helpers
+from mesh.daemon.owner.registry import Registry, Serves
+from mesh.daemon.owner.restart.keeper import JobKeeper
+from mesh.daemon.owner.restart.listed import ListedModels
+from mesh.daemon.owner.restart.store import JobStore
+from mesh.daemon.owner.succession.replication import JobReplicator
+from mesh.daemon.owner.succession.successor import Adopt, Successor
+from mesh.daemon.services.any_job import AnyJob
+from mesh.daemon.services.mesh_service import MeshServicer, Read
+from mesh.daemon.services.model_directory import ModelDirectory
+from mesh.daemon.services.peer_service import PeerServicer, Ticketing
+from mesh.daemon.services.server import Service
+from mesh.daemon.trust.cluster import Cluster
+from mesh.daemon.trust.guard import Guard
+from mesh.devices.local import LocalDevice
+from mesh.gossip import Gossip
+from mesh.gossip.membership.absent import KnownSite
+from mesh.names.folders import find_models
+from mesh.protocol.job_states import TRAINING
+from mesh.training.daemon.host import TrainingHost
+from mesh.training.daemon.joiners import StateTransfer
+from mesh.training.daemon.owner.run import TrainingRun
+from mesh.training.daemon.owner.spec import read_submission
+from mesh.training.daemon.policy import Trainings
+from mesh.version import RELEASE_KEY, THIS_RELEASE
+from mesh.wire.v1 import mesh_pb2_grpc, peer_pb2, peer_pb2_grpc
+from transport.place import BindAddress
+
+
+@dataclass(frozen=True, kw_only=True)
+class Surroundings:
+    """The dependencies of the control plane, which a real or a simulated machine provides.
+
+    The callbacks `inspect`, `serves` and `adopt` look up models at this site. For `listener` and `refusal` see
+    `WorkerLinks`, for `cleared` `PeerService`, and for `trainings` and `states` `TrainingHost`.
+    """
+
+    config: PeerConfig
+    gossip: Gossip
+    #: The nursery in which jobs run.
+    nursery: trio.Nursery
+    reaching: PeerDialer
+    guard: Guard
+    appointments: Appointments
+    pool: WorkerPool
+    devices: list[LocalDevice]
+    place: BindAddress
+    backends: Sequence[str]
+    call_helper: HelperCall
+    inspect: Inspector
+    serves: Serves
+    adopt: Adopt
+    #: Returns whether a site's machine refuses connections to its peer's port, so that no peer runs there.
+    refuses: Callable[[str], Awaitable[bool]]
+    #: Persists served jobs across a restart.
+    store: JobStore
+    keep_paused: Callable[[bool], None] = lambda paused: None
+    cluster: Cluster | None = None
+    switch: Switching | None = None
+    weights: SiteWeights | None = None
+    prefixes: SitePrefixes | None = None
+    trainings: Trainings
+    states: StateTransfer
+    state_ticket: Ticketing | None = None
+    listener: Listener = anywhere
+    refusal: Callable[[bytes], Awaitable[str]] = refusal
+    cleared: Callable[[str], Awaitable[None]] = cleared
+    clock: Callable[[], float] = time.monotonic
+    in_thread: InThread = trio.to_thread.run_sync
+    #: Returns seconds since 1970.
+    wall: Callable[[], float] = time.time
+    token_hex: Callable[[int], str] = secrets.token_hex
+
+
+class ControlPlane:
+    """Builds and connects the components of a peer's control plane. Each depends on the earlier ones:
+
+        service -> view -> relaying, measuring -> registry -> peer -> any_job, owner, successor, keeper -> listed
+
+    Where an earlier component calls a later one, it does so through a method of this class.
+    """
+
+    def __init__(self, s: Surroundings) -> None:
+        config, gossip, reaching, weights = s.config, s.gossip, s.reaching, s.weights
+        site, proves = config.site, s.appointments.prove
+        self._around = s
+        #: Called whenever this peer's own jobs change.
+        self.on_jobs: Callable[[], None] = lambda: None
+        #: Called after each change with the bytes that jobs leave free on each device, and the spare bytes that they
+        #: would give up.
+        self.on_load: Callable[[Mapping[str, int], Mapping[str, int]], None] = lambda free_bytes, spare_bytes: None
+
+        links = WorkerLinks(
+            site=site,
+            delay_s=reaching.delay_s,
+            cut=reaching.is_cut,
+            measure=self._measure,
+            relay=self._relay,
+            ports=lambda other: ports_of(gossip, other),
+            seal_inside=config.seal == "on",
+            trusts_fabric=lambda other: trusts_fabric(config, gossip, other),
+            listener=s.listener,
+            refusal=s.refusal,
+            switched=self._switched,
+            bridge=self._bridge,
+        )
+        training = partial(TrainingHost, trainings=s.trainings, states=s.states)
+        self.service = PeerService(
+            site,
+            s.pool,
+            s.devices,
+            links=links,
+            on_load=self._publish_load,
+            inspector=s.inspect,
+            displace=self._displace,
+            appoints=s.appointments.appoints,
+            responds=self._responds,
+            weights=weights,
+            workloads={TRAINING: partial(training, weights=weights, sealed=links.seal_inside)},
+            cleared=s.cleared,
+            learn_drafts=config.learn_drafts,
+            prefix_folder=s.prefixes.for_workers if s.prefixes else (),
+        )
+        self.view = MeshView(
+            site,
+            gossip,
+            self.service,
+            reaching.dial,
+            None if weights is None else weights.offer,
+            cut=reaching.cut,
+            proves=proves,
+            clock=s.clock,
+            switch=s.switch,
+        )
+        reaching.begin(self.view)
+        forward = (lambda site, address: "") if s.switch is None else s.switch.forward
+        check = None if reaching.proven is None else reaching.proven.check
+        self.relaying = RelayManager(
+            site, s.place, config.relay_mbps, self.view.own_address, reaching.delay_s, check=check, forward=forward
+        )
+        self.measuring = LinkMeasurer(
+            site,
+            gossip,
+            lambda other: self.view.remote(other).answer,
+            place=s.place,
+            backends=s.backends,
+            busy=lambda: self.service.busy,
+            enabled=config.probes,
+            on_nodes=config.engine != "local",
+            listener=s.listener,
+            delay_s=reaching.delay_s,
+        )
+        self.helpers = Helpers(s.call_helper)
+        self.registry = Registry(
+            site,
+            self.view,
+            s.inspect,
+            s.nursery,
+            self._publish_jobs,
+            helpers=self.helpers,
+            serves=s.serves,
+            drafters=None if weights is None else weights.drafters,
+            fetch=nothing_to_fetch if weights is None else weights.fetch,
+            download=None if weights is None else weights.download,
+            workloads={
+                TRAINING: lambda job: TrainingRun(job, self.view, self._publish_jobs, s.inspect, self.helpers.plan)
+            },
+            token_hex=s.token_hex,
+            is_open=lambda: s.cluster is not None and s.cluster.identity.policy.is_open,
+        )
+        self.delegator = Delegator(
+            self.registry, self.view, lambda other, request: self.view.remote(other).delegate(request)
+        )
+        self.direct = DirectRings(
+            site,
+            self.service,
+            self.view,
+            self.helpers,
+            s.nursery,
+            adopt=s.adopt,
+            is_open=self.registry.is_open,
+            token_hex=s.token_hex,
+        )
+        self.peer = Peer(
+            config=config,
+            gossip=gossip,
+            registry=self.registry,
+            view=self.view,
+            service=self.service,
+            cluster=s.cluster,
+            guard=s.guard,
+            weights=weights,
+            proves=proves,
+        )
+        self.any_job = AnyJob(
+            self.registry,
+            self.view,
+            self.peer.elsewhere,
+            reaching.passing_on,
+            has_identity=s.cluster is not None,
+            direct=self.direct,
+            cache_salt=s.prefixes.salt if s.prefixes else lambda user: b"",
+        )
+        #: Resolves the names of models; None in a simulation, which has no files.
+        self.directory: ModelDirectory | None = None
+        if weights is not None:
+            weights.names.is_open = self.registry.is_open
+            self.directory = ModelDirectory(
+                self.registry,
+                weights,
+                self.view,
+                self.peer.elsewhere,
+                models=config.models,
+                aliases=config.aliases,
+                find_files=partial(
+                    find_models, config.models, config.model_stores, config.data_dir.absolute() / "stores"
+                ),
+                prefixes=s.prefixes,
+            )
+        self.owner = JobReplicator(self.registry, self.view, s.appointments, self._publish_jobs)
+        self.successor = Successor(
+            site,
+            self.registry,
+            self.view,
+            self.helpers,
+            jobs=self.peer.claimed,
+            withdrawn=self.peer.withdrawn,
+            follow=lambda other, request: self.view.remote(other).follow(request),
+            adopt=s.adopt,
+            refuses=s.refuses,
+            wall=s.wall,
+            revoked_signer=s.appointments.revoked_signer,
+        )
+        self.keeper = JobKeeper(
+            site,
+            s.store,
+            self.registry,
+            self.view,
+            inspect=s.inspect,
+            adopt=s.adopt,
+            resolve=self._resolve,
+            claimed=self.peer.claimed,
+            withdrawn=self.peer.withdrawn,
+            on_change=self._publish_jobs,
+            wall=s.wall,
+            wait_s=config.restart_wait_s,
+        )
+        self.peer.tombstones = self.keeper.tombstones
+        self.listed = ListedModels(
+            site,
+            config.serve,
+            self.registry,
+            self.keeper,
+            elsewhere=self.peer.elsewhere,
+            withdrawn=self.peer.withdrawn,
+            lists=partial(listed_by, gossip, self.view),
+            token_hex=s.token_hex,
+        )
+
+    def client_service(self, logs: Read, events: Read) -> MeshServicer:
+        """The service for clients, which has no state. `logs` and `events` read the peer's recent messages."""
+        s, weights = self._around, self._around.weights
+        return MeshServicer(
+            self.registry,
+            self.view,
+            self.peer.status,
+            self.peer.elsewhere,
+            self.any_job,
+            caller=s.guard.caller,
+            check_name=(lambda model, administrator, fetches: None) if weights is None else weights.names.check,
+            published=None if weights is None else weights.published,
+            directory=self.directory,
+            read_training=read_submission,
+            forget=s.gossip.forget,
+            drain=self.peer.drain,
+            pause=self._pause,
+            stored=self.keeper.flush,
+            logs=logs,
+            events=events,
+        )
+
+    def services(self, logs: Read, events: Read) -> list[Service]:
+        """The gRPC services for clients and other peers. The arguments are those of `client_service`."""
+        s, weights = self._around, self._around.weights
+        for_peers = PeerServicer(
+            self.service,
+            s.gossip,
+            self.measuring,
+            s.cluster,
+            guard=s.guard,
+            weights=weights,
+            owner=self.owner,
+            state_ticket=s.state_ticket,
+            direct=self.direct,
+            dial_back=None if s.switch is None else s.switch.dial_back,
+        )
+        return [
+            (mesh_pb2_grpc.add_MeshServicer_to_server, self.client_service(logs, events)),
+            (peer_pb2_grpc.add_PeerServicer_to_server, for_peers),
+        ]
+
+    def introduce(self, known: Sequence[KnownSite]) -> None:
+        """Publish this site's release, devices and load, look for the members known before the restart, and restore the
+        site's jobs.
+        """
+        self._around.gossip.remember(known)
+        self._around.gossip.publish(RELEASE_KEY, THIS_RELEASE.to_dict())
+        self._publish_capabilities()
+        self._publish_load()
+        self.keeper.restore(self.listed.is_wanted)
+        self.listed.begin([each.site for each in known])
+
+    def calibrated(self, devices: Iterable[LocalDevice]) -> None:
+        """Record the measured speeds of these devices, and publish them."""
+        self.service.calibrated(devices)
+        self._publish_capabilities()
+
+    def use(self, devices: Iterable[LocalDevice], *, staying: bool) -> None:
+        """Replace the site's devices and publish the change. Unless `staying`, jobs move to other sites."""
+        self.service.use(devices)
+        self.peer.staying = staying
+        self._publish_capabilities()
+        self._publish_load()
+
+    def run_in(self, nursery: trio.Nursery, data: DataDir, cluster: str) -> None:
+        """Start the background tasks. Call this once the services are reachable.
+
+        The known members of `cluster` are saved in `data`.
+        """
+        gossip = self._around.gossip
+        nursery.start_soon(self.service.run)
+        nursery.start_soon(self.owner.run)
+        nursery.start_soon(self.delegator.run)
+        if self.directory is not None:
+            nursery.start_soon(self.directory.run)
+        if self._around.prefixes is not None:
+            nursery.start_soon(self._around.prefixes.run)
+        nursery.start_soon(self.successor.run, partial(gossip.events, "jobs"))
+        nursery.start_soon(self.any_job.run, partial(gossip.events, "jobs"))
+        nursery.start_soon(self.keeper.run, partial(gossip.events, "jobs"))
+        nursery.start_soon(self.listed.run)
+        nursery.start_soon(watch_members, gossip, self.registry, self.view)
+        nursery.start_soon(remember_members, gossip, data, self._around.config.site, cluster, self._around.in_thread)
+
+    def _publish_capabilities(self) -> None:
+        # A site that has lost its devices leaves the former ones published; they accept no work.
+        if self.service.devices or not self._around.config.has_devices:
+            self._around.gossip.publish("capabilities", capabilities(self._around.config, self.service.devices))
+
+    def _publish_load(self) -> None:
+        self.peer.publish_load()
+        self.on_load(self.service.free_bytes(), self.service.spare.by_device())
+
+    def _publish_jobs(self) -> None:
+        self.on_jobs()  # first, so that other sites learn why a job has failed before they miss it
+        self.peer.publish_jobs()
+        self.keeper.note_change()
+        self.delegator.notify()
+        self.any_job.refresh_owners()
+
+    async def _pause(self, paused: bool) -> None:
+        await self._around.in_thread(partial(self._around.keep_paused, paused))
+        await self.peer.pause(paused)
+
+    async def _resolve(self, model: str) -> str:
+        return model if self.directory is None else await self.directory.resolve(model, User("", administrator=True))
+
+    async def _displace(self, request: peer_pb2.DisplaceRequest) -> None:
+        await self.registry.evict(request)
+
+    async def _measure(self, site: str, backends: Sequence[str]) -> str:
+        return await self.measuring.choose(site, backends)
+
+    async def _relay(self, request: peer_pb2.RelayRequest, caller: str) -> peer_pb2.RelayReply:
+        return await self.relaying.open(request, caller)
+
+    async def _switched(self, site: str, address: bytes, via: str) -> bytes:
+        if self._around.switch is None:
+            return await self._around.listener(site, address)
+        return self._around.switch.listener_address(site, address, via)
+
+    async def _bridge(self, site: str) -> str:
+        return await self.view.bridge(site)
+
+    async def _responds(self, site: str) -> bool:
+        return await self.view.hears(site)

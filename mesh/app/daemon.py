@@ -1,0 +1,364 @@
+"""The peer daemon that `mesh up` runs. Starts all components in order, and stops them in reverse.
+
+bootstrap (devices, gossip, processes) -> control plane -> gRPC -> background tasks -> HTTP -> ... -> leave
+
+The daemon itself never touches a tensor; workers do, in processes of their own.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager
+from functools import partial
+
+import trio
+
+from mesh.app.bootstrap import Bootstrap, open_foundation
+from mesh.app.calibration import calibrate_when_idle
+from mesh.app.control_plane import ControlPlane, Surroundings
+from mesh.app.datadir import DataDir
+from mesh.app.distillation import DraftDistiller
+from mesh.app.free_memory import follow_free_memory
+from mesh.app.greeting import greet, wait_for_hub
+from mesh.app.http import open_http
+from mesh.app.lan import start_lan_services
+from mesh.app.messages import MessageLog
+from mesh.app.peer import Peer
+from mesh.app.sharing import SharingServicer
+from mesh.app.systemd import keep_alive, notify
+from mesh.app.tasks import shared
+from mesh.app.watching import watch_health
+from mesh.common.logs import SITE, STYLE, log_to_stderr
+from mesh.config import PeerConfig
+from mesh.config.values import OFF
+from mesh.daemon.host.prefixes import SitePrefixes
+from mesh.daemon.host.service import cleared
+from mesh.daemon.http.middleware import AuthMiddleware
+from mesh.daemon.jobs.appointments import Appointments
+from mesh.daemon.network.relaying import keep_detours
+from mesh.daemon.owner.restart.store import JobFolder
+from mesh.daemon.page.documents import Documents
+from mesh.daemon.page.failures import publish_failures
+from mesh.daemon.services.audit import Audit
+from mesh.daemon.services.drill_service import DrillServicer
+from mesh.daemon.services.identity_service import IdentityServicer
+from mesh.daemon.services.open_calls import OpenCalls
+from mesh.daemon.services.server import AuthInterceptor, GrpcServer, Service
+from mesh.daemon.services.slots import Slots
+from mesh.daemon.sharing.pacing import GossipPacer
+from mesh.daemon.trust.announce import announced
+from mesh.daemon.trust.cluster import Cluster
+from mesh.daemon.trust.guard import Guard
+from mesh.daemon.trust.rejoin import rejoin
+from mesh.daemon.trust.revocation import end_revoked
+from mesh.devices.local import LocalDevice, calibrate
+from mesh.errors import MeshError
+from mesh.launchers.nodes import Nodes
+from mesh.processes.limits import OPEN_FILES, allow_open_files
+from mesh.rpc.channel import Connection
+from mesh.rpc.running import called
+from mesh.rpc.server_bridge import Bridge
+from mesh.tasks.daemon.host import OFFER
+from mesh.tasks.daemon.service import TaskServicer
+from mesh.training.daemon.policy import Trainings
+from mesh.training.daemon.states import StateExchange
+from mesh.wire.v1 import drill_pb2_grpc, identity_pb2_grpc, sharing_pb2_grpc, tasks_pb2_grpc
+
+logger = logging.getLogger(__name__)
+
+
+def run(config: PeerConfig, on_ready: Callable[[], None] = lambda: None) -> None:
+    """Run a peer until SIGTERM or SIGINT. Raises the MeshError that prevented its start."""
+    os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
+    if config.llama_library is not None:
+        os.environ["MESH_LLAMA_LIBRARY"] = str(config.llama_library)  # workers inherit it
+    os.environ["MESH_ENFORCE_EAGER"] = str(int(config.enforce_eager))
+    os.environ.setdefault("JAX_COMPILATION_CACHE_DIR", str(config.data_dir / "xla"))  # what XLA compiles is kept there
+    os.environ.update({STYLE: config.logs, SITE: config.site})
+    allow_open_files(OPEN_FILES)
+    log_to_stderr()
+    for chatty in ("hypercorn", "mesh.http"):
+        logging.getLogger(chatty).setLevel(logging.WARNING)
+    # This logger writes a traceback for every malformed message from anybody; the caller gets an error anyway.
+    logging.getLogger("grpc._common").setLevel(logging.CRITICAL)
+    with DataDir(config.data_dir) as data:
+        try:
+            trio.run(_guarded, config, data, on_ready)
+        except BaseExceptionGroup as group:
+            raise _bare(group) from None
+
+
+def _bare(group: BaseExceptionGroup[BaseException]) -> BaseException:
+    """Return the first MeshError in nested exception groups, to show to the user; the group itself if it has none."""
+    found, _ = group.split(MeshError)
+    while isinstance(found, BaseExceptionGroup):
+        found = found.exceptions[0]  # type: ignore[assignment]
+    return found or group
+
+
+async def _guarded(config: PeerConfig, data: DataDir, on_ready: Callable[[], None]) -> None:
+    stop, up = trio.Event(), trio.Event()
+    async with trio.open_nursery() as nursery:
+        await nursery.start(_signals, stop, up, nursery.cancel_scope)
+        try:
+            async with open_peer(config, data) as peer:
+                up.set()
+                await wait_for_hub(peer, stop)
+                on_ready()
+                greet(peer)
+                notify("READY=1")
+                nursery.start_soon(keep_alive)
+                await stop.wait()
+                notify("STOPPING=1")
+                await peer.leave()
+        except MeshError:
+            # Ctrl-C in a terminal also kills the start-up subprocesses. Their failure is then no error.
+            if up.is_set() or not stop.is_set():
+                raise
+        nursery.cancel_scope.cancel()
+
+
+async def _signals(
+    stop: trio.Event,
+    up: trio.Event,
+    starting: trio.CancelScope,
+    task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
+) -> None:
+    """Handle SIGTERM and SIGINT. The first makes the peer leave or cancels its start; a second ends the process at
+    once.
+    """
+    with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as received:
+        task_status.started()
+        async for number in received:
+            if stop.is_set():
+                signal.signal(number, signal.SIG_DFL)
+                os.kill(os.getpid(), number)
+            stop.set()
+            if not up.is_set():
+                starting.cancel()
+
+
+@asynccontextmanager
+async def open_peer(config: PeerConfig, data: DataDir) -> AsyncIterator[Peer]:
+    """Start a peer, yield it, and stop it when the block ends. Raises the MeshError that prevents its start."""
+    async with open_foundation(config, data) as base:
+        audit = Audit(base.cluster)
+        guard = Guard(base.proofs.authenticate, audit.refused)
+        control = _control_plane(config, base, guard, data)
+        sharing = SharingServicer(config, base.gossip, control, guard)
+        if data.is_paused:
+            await control.peer.pause(True)
+        await sharing.lender.apply()
+        if base.tasks is not None:
+            control.on_load = base.tasks.leave
+            control.service.spare.of_tasks = base.tasks.device_bytes
+        events, open_calls = MessageLog(), OpenCalls()
+        pacer = GossipPacer(base.gossip, has_jobs=control.peer.knows_jobs, has_users=lambda: open_calls.of_users > 0)
+        open_calls.on_user = pacer.wake
+        documents = _documents(base, control, events, pacer)
+        control.peer.staying = base.nodes is None
+        control.introduce(data.known_peers(base.mesh))
+        services = [*control.services(base.log.read, events.read), *_more_services(config, base, control, guard, audit)]
+        services.append((sharing_pb2_grpc.add_SharingServicer_to_server, sharing))
+        credentials = None if base.cluster is None else base.cluster.server_credentials
+        server = GrpcServer(services, AuthInterceptor(Bridge(), guard, Slots(), open_calls), base.address, credentials)
+        await server.start()
+        try:
+            if base.switch is not None:
+                await base.nursery.start(base.switch.run, base.gossip, server.vacate)
+                await base.switch.decided()
+            control.run_in(base.nursery, data, base.mesh)
+            for task in (pacer.run, sharing.lender.run, sharing.usage.run):
+                base.nursery.start_soon(task)
+            _run_beside(config, base, control, documents)
+            if base.cluster is not None:
+                _run_identity(config, base.cluster, base, control, open_calls)
+                await start_lan_services(config, base)
+            if config.http != OFF:
+                auth = AuthMiddleware(guard, Slots(), open_calls)
+                service = control.client_service(base.log.read, events.read)
+                control.peer.http = await open_http(
+                    config, base, control, documents, auth, service=service, sharing=sharing
+                )
+            with announced(config.site, config.data_dir, base.address, base.advertise):
+                yield control.peer
+        finally:
+            with trio.CancelScope(shield=True):
+                await server.stop()
+                control.view.close()
+                if base.cluster is not None:
+                    base.cluster.remove_token()
+            base.nursery.cancel_scope.cancel()
+
+
+def _control_plane(config: PeerConfig, base: Bootstrap, guard: Guard, data: DataDir) -> ControlPlane:
+    """Build the control plane on this machine's real processes and files."""
+    reaching, weights, cluster = base.reaching, base.weights, base.cluster
+    appointments = Appointments(config.site)
+    if cluster is not None:
+        identity = cluster.identity
+        appointments = Appointments(config.site, identity.cluster, cluster.prover, lambda: identity.certificate.der)
+    trainings = Trainings(config.site, config.training, config.data_dir / "training")
+    states = StateExchange(trainings.folder, config.site, weights.tickets, weights.fetches)
+    states.tidy()  # a peer that was killed may have left some
+    control = ControlPlane(
+        Surroundings(
+            config=config,
+            gossip=base.gossip,
+            nursery=base.nursery,
+            reaching=reaching,
+            guard=guard,
+            appointments=appointments,
+            pool=base.pool,
+            devices=base.devices,
+            place=base.place,
+            backends=base.backends,
+            call_helper=base.helper_calls,
+            inspect=weights.inspect,
+            serves=weights.serves,
+            adopt=weights.adopt,
+            refuses=reaching.refuses,
+            store=JobFolder(config.data_dir / "served"),
+            keep_paused=data.keep_paused,
+            cluster=cluster,
+            switch=base.switch,
+            weights=weights,
+            # Nobody would delete expired entries from the nodes of a cluster.
+            prefixes=SitePrefixes(config.prefix_folder, is_on=config.prefix_cache != "off" and base.nodes is None),
+            trainings=trainings,
+            states=states,
+            state_ticket=states.ticket,
+            listener=reaching.listener,
+            cleared=cleared if base.tasks is None else base.tasks.cleared,
+        )
+    )
+    weights.attach(
+        control.view,
+        control.view.remote,
+        stepping=lambda: control.service.stepping,
+        bandwidth=control.view.bandwidth,
+        cut=reaching.is_cut,
+        listener=reaching.listener,
+    )
+    return control
+
+
+def _documents(base: Bootstrap, control: ControlPlane, events: MessageLog, pacer: GossipPacer) -> Documents:
+    """Build the source of the status documents and events for the web page and `mesh events`."""
+    documents = Documents(
+        gossip=base.gossip,
+        view=control.view,
+        registry=control.registry,
+        elsewhere=control.peer.elsewhere,
+        state=control.peer.state,
+        cluster=None if base.cluster is None else base.cluster.identity.cluster,
+        tell=events.add,
+        problems=control.peer.problems,
+    )
+
+    def on_jobs() -> None:
+        publish_failures(base.gossip, control.view.site, (coordinator.job for coordinator in control.registry))
+        documents.note_jobs()
+        pacer.wake()
+
+    control.on_jobs = on_jobs
+    return documents
+
+
+def _more_services(
+    config: PeerConfig, base: Bootstrap, control: ControlPlane, guard: Guard, audit: Audit
+) -> Iterator[Service]:
+    """The gRPC services that are not part of the control plane: drills, tasks, identities."""
+    drills = DrillServicer(config.site, base.pool, guard, base.nursery)
+    yield drill_pb2_grpc.add_DrillServicer_to_server, drills
+    offered, passing_on = partial(base.gossip.entries, OFFER), base.reaching.passing_on
+    everybody = config.tasks == "on"
+    own = called(base.address)
+    tasks = TaskServicer(
+        control.view,
+        offered,
+        guard.caller,
+        passing_on,
+        lambda shown: Connection(own, base.proofs.as_task(base.address, shown)),
+        host=base.tasks,
+        weights=base.weights,
+        everybody=everybody,
+    )
+    yield tasks_pb2_grpc.add_TasksServicer_to_server, tasks
+    if base.cluster is not None and base.switch is not None:
+        remote = control.view.remote
+        admitting = IdentityServicer(
+            base.cluster,
+            base.gossip,
+            guard,
+            address=base.advertise,
+            entrances=base.switch.entrances,
+            remote=remote,
+            audit=audit,
+        )
+        yield identity_pb2_grpc.add_IdentityServicer_to_server, admitting
+
+
+def _run_beside(config: PeerConfig, base: Bootstrap, control: ControlPlane, documents: Documents) -> None:
+    """Start the background tasks: link measurement, calibration, relays, distillation and messages to the operator."""
+    nursery = base.nursery
+    nursery.start_soon(control.measuring.run)
+    nursery.start_soon(control.relaying.run)
+    nursery.start_soon(keep_detours, base.gossip, control.view, control.view.remote)
+    nursery.start_soon(documents.keep_journal)
+    calibrating = trio.Lock()
+
+    def is_taken() -> bool:
+        return control.service.busy or control.service.is_paused
+
+    async def measure() -> list[LocalDevice]:
+        async with calibrating:
+            return await calibrate(config, config.data_dir)
+
+    if base.nodes is None:
+        nursery.start_soon(follow_free_memory, control.service, calibrating)
+    if any(local.device.preliminary for local in base.devices):
+        nursery.start_soon(calibrate_when_idle, measure, is_taken, control.calibrated)
+    if config.learn_drafts:
+        logger.info("learn_drafts is experimental: no gain in speed has been measured for it")
+        lessons = DraftDistiller(base.pool, control.service.learning, is_taken, config.data_dir)
+        nursery.start_soon(lessons.run)
+    if base.nodes is not None:
+        nursery.start_soon(_keep_nodes, config, base.nodes, base, control)
+    elif config.preload and config.has_devices:
+        preload = partial(base.forks.preload, pytorch=config.preload != "auto")
+        nursery.start_soon(preload, "mesh.worker.inspect", "mesh.worker.process")
+    watch_health(config, base, control.peer)
+
+
+async def _keep_nodes(config: PeerConfig, nodes: Nodes, base: Bootstrap, control: ControlPlane) -> None:
+    """Keep cluster nodes allocated. A node that the scheduler ends is released once jobs and tasks have left it."""
+
+    def changed() -> None:
+        if base.tasks is not None:
+            base.tasks.staying = nodes.staying
+        control.use(shared(config, nodes, base.tasks), staying=nodes.staying)
+
+    async def idle() -> None:
+        await control.service.idle()
+        if base.tasks is not None:
+            await base.tasks.idle()
+
+    await nodes.run(base.place, on_change=changed, idle=idle)
+
+
+def _run_identity(
+    config: PeerConfig, cluster: Cluster, base: Bootstrap, control: ControlPlane, open_calls: OpenCalls
+) -> None:
+    """Start the tasks that renew keys and certificates, and that end all calls and connections of a revoked key."""
+    nursery, gossip, view, proven = base.nursery, base.gossip, control.view, base.reaching.proven
+    assert proven is not None and base.switch is not None
+    cluster.leave_token()
+    nursery.start_soon(cluster.run, gossip, view.remote)
+    nursery.start_soon(rejoin, cluster, gossip, config.join, proven, view.stream)
+    having = (control.service, control.relaying, control.measuring, base.weights, view, base.switch)
+    ending = [each.drop_revoked for each in having]
+    nursery.start_soon(end_revoked, cluster, open_calls.end, control.registry, gossip.drop_revoked, ending)

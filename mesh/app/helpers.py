@@ -1,0 +1,240 @@
+"""Runs the helper processes of a daemon (`mesh.frontend`): few, long-lived, started on demand.
+
+There is one pool for each kind of work, so that quick work does not wait for slow work: prompts, detokenising streams
+("texts"), and plans. One user never occupies all processes of a pool. If a process dies or times out, only that call
+fails, and the next call starts a new process.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from typing import Any
+
+import trio
+
+from mesh.common.fair_limiter import FairLimiter
+from mesh.daemon.owner.helpers import Body
+from mesh.errors import DeadlineExceeded, MeshError, PeerBusy, WorkerError
+from mesh.processes.interpreter import python_module
+from mesh.processes.pipe_calls import PipeCalls
+
+logger = logging.getLogger(__name__)
+
+COMMAND = python_module("mesh.frontend")
+#: Longest an operation may take. 8 MiB of text take 10 s to tokenise on a slow core; plans of 64 sites take seconds.
+LIMIT_S = {
+    **dict.fromkeys(("open", "read", "decode"), 10.0),
+    **dict.fromkeys(("compare", "details", "prepare", "prepare_inputs", "tokenize"), 30.0),
+    **dict.fromkeys(("plan", "spread", "mirrors", "losses", "load_planner"), 120.0),
+}
+#: Additional time for a helper that has to start and load a tokenizer: 2 s on a quiet machine.
+LOAD_S = 60.0
+#: If a tokenizer takes longer than this to load (8 s for 30 MiB, 0.5 s for 128,000 words), a separate helper
+#: detokenises its streams. Otherwise all other streams would wait for the load.
+SLOW_S = 1.0
+#: How many such tokenizers are remembered.
+MAX_SLOW = 256
+#: The kinds of helpers, and how many of each there are. A process starts when all running ones are busy, so the last
+#: one starts only for a second user. The streams share one: each of their calls takes 0.1 ms.
+_KIND = {
+    **dict.fromkeys(("open", "compare", "details", "prepare", "prepare_inputs", "tokenize", "read"), "prompts"),
+    "decode": "texts",
+    **dict.fromkeys(("plan", "spread", "mirrors", "losses", "load_planner"), "plans"),
+}
+SIZES: Mapping[str, int] = {"prompts": 3, "texts": 1, "slow texts": 1, "plans": 3}
+#: Operations whose arguments are built in a thread: the document of a mesh of 64 sites takes 50 ms.
+_LARGE = frozenset({"prepare", "prepare_inputs", "tokenize", "plan", "spread", "mirrors", "losses"})
+#: How long a call may wait for a free helper.
+QUEUE_S = 60.0
+#: An abandoned call may continue for this long, because that costs less than a new process.
+LEFT_S = 1.0
+
+
+class _Work:
+    """One pending call to a helper subprocess, with its answer or error. `scope` cancels the call."""
+
+    def __init__(self, message: dict[str, Any], limit_s: float, near: str) -> None:
+        self.message = message
+        self.limit_s = limit_s
+        self.near = near
+        self.answer: Mapping[str, Any] = {}
+        self.error: MeshError | None = None
+        self.done = trio.Event()
+        self.scope = trio.CancelScope()
+
+
+class HelperPool:
+    """A pool of up to `size` helper processes of one kind. Start `run` in a nursery."""
+
+    def __init__(self, kind: str, size: int, command: Sequence[str] = COMMAND) -> None:
+        self._what = f"the helper for {kind}"
+        self._helpers = [PipeCalls(command, self._what, on_line=self._log) for _ in range(size)]
+        self._near: dict[PipeCalls, set[str]] = {helper: set() for helper in self._helpers}
+        self._idle = list(self._helpers)
+        self._capacity = FairLimiter(size)
+        self._nursery: trio.Nursery | None = None
+
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Manage the helper processes until cancelled."""
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            for helper in self._helpers:
+                await nursery.start(helper.run)
+            task_status.started()
+            await trio.sleep_forever()
+
+    async def call(self, operation: str, body: Mapping[str, Any], limit_s: float, near: str = "") -> Mapping[str, Any]:
+        """Run an operation in a helper, preferably one that has loaded the tokenizer in the folder `near`.
+
+        The timeout `limit_s` does not include loading that tokenizer. Raises WorkerError if the helper dies,
+        DeadlineExceeded on a timeout, and PeerBusy if no helper becomes free.
+        """
+        with trio.move_on_after(QUEUE_S) as scope:
+            caller = await self._capacity.acquire()
+        if scope.cancelled_caught:
+            raise PeerBusy(f"{self._what} was busy for {QUEUE_S:.0f} s: try again later")
+        assert self._nursery is not None, "calls are made while `run` runs"
+        helper = self._choose(near)
+        if near and near not in self._near[helper]:
+            limit_s += LOAD_S
+        work = _Work({"op": operation, "limit_s": limit_s + LEFT_S, "body": body}, limit_s, near)
+        # A separate task, because a caller that disconnects must not end a helper that others use.
+        self._nursery.start_soon(self._do, helper, work, caller)
+        try:
+            await work.done.wait()
+        except trio.Cancelled:
+            work.scope.deadline = trio.current_time() + LEFT_S
+            raise
+        if work.error is not None:
+            raise work.error
+        return work.answer
+
+    async def _do(self, helper: PipeCalls, work: _Work, caller: str) -> None:
+        try:
+            with work.scope:
+                work.answer = await helper.ask(work.message, work.limit_s)
+                self._near[helper].add(work.near)
+        except DeadlineExceeded:
+            work.error = DeadlineExceeded(f"it took {self._what} more than {work.limit_s:g} s")
+        except WorkerError as error:
+            work.error = error
+        finally:
+            work.done.set()
+            if not work.answer:
+                self._near[helper].clear()
+                with trio.CancelScope(shield=True):
+                    await helper.kill().wait()
+            self._idle.append(helper)
+            self._capacity.release(caller)
+
+    def _choose(self, near: str) -> PipeCalls:
+        """Take an idle helper. Prefers one that has loaded `near`, then a running one, then the most recently used."""
+        best = max(range(len(self._idle)), key=lambda at: (near in self._near[self._idle[at]], self._idle[at].runs, at))
+        return self._idle.pop(best)
+
+    def _log(self, line: str) -> None:
+        logger.debug("%s: %s", self._what, line)
+
+
+class _Joined:
+    """Batches the calls to a pool with one helper.
+
+    Waiting calls are sent in one message, because one step of a ring gives many streams a token at once.
+    """
+
+    def __init__(self, pool: HelperPool, nursery: trio.Nursery) -> None:
+        self._pool = pool
+        self._nursery = nursery
+        self._waiting: list[_Work] = []
+        self._runs = False
+
+    async def call(self, operation: str, body: Mapping[str, Any], limit_s: float, near: str) -> Mapping[str, Any]:
+        """Queue a call for the next batch and return its answer. Arguments and errors are as in `HelperPool.call`."""
+        work = _Work({"op": operation, "body": body}, limit_s, near)
+        self._waiting.append(work)
+        if not self._runs:
+            self._runs = True
+            self._nursery.start_soon(self._run)
+        await work.done.wait()
+        if work.error is not None:
+            raise work.error
+        return work.answer
+
+    async def _run(self) -> None:
+        while self._waiting:
+            near = self._waiting[0].near
+            works = [work for work in self._waiting if work.near == near]
+            self._waiting = [work for work in self._waiting if work.near != near]
+            await self._do(works)
+        self._runs = False
+
+    async def _do(self, works: Sequence[_Work]) -> None:
+        body = {"calls": [work.message for work in works]}
+        try:
+            found = await self._pool.call("each", body, max(work.limit_s for work in works), works[0].near)
+        except MeshError as error:
+            if len(works) > 1 and not isinstance(error, PeerBusy):
+                for work in works:  # retry one by one, so that only the faulty call fails
+                    await self._do([work])
+                return
+            for work in works:
+                work.error = error
+        else:
+            for work, answer in zip(works, found["ok"], strict=True):
+                work.answer = answer
+        for work in works:
+            work.done.set()
+
+
+@asynccontextmanager
+async def open_helpers(sizes: Mapping[str, int] = SIZES) -> AsyncIterator[HelperCalls]:
+    """Open a daemon's helper pools, and yield the callable that sends operations to them."""
+    pools = {kind: HelperPool(kind, size) for kind, size in sizes.items()}
+    async with trio.open_nursery() as nursery:
+        for pool in pools.values():
+            await nursery.start(pool.run)
+        yield HelperCalls(pools, nursery)
+        nursery.cancel_scope.cancel()
+
+
+class HelperCalls:
+    """The callable that runs operations such as tokenising and planning in the pools of helper subprocesses.
+
+    Implements `mesh.daemon.owner.helpers.HelperCall`.
+    """
+
+    def __init__(self, pools: Mapping[str, HelperPool], nursery: trio.Nursery) -> None:
+        self._pools = pools
+        self._texts = {kind: _Joined(pool, nursery) for kind, pool in pools.items()}
+        self._nursery = nursery
+        self._slow: dict[str, None] = {}
+
+    async def __call__(self, operation: str, body: Body, *, near: str = "") -> Mapping[str, Any]:
+        """Run a helper operation in the pool for its kind, and return its answer, which has "ok" or "error".
+
+        See `mesh.daemon.owner.helpers.HelperCall`.
+        """
+        made = await trio.to_thread.run_sync(body) if operation in _LARGE else body()
+        kind = self._kind(operation, near)
+        pool = self._texts[kind] if operation == "decode" else self._pools[kind]
+        # A helper's first body needs `LOAD_S` too, or on a busy machine every new helper is killed as it starts.
+        answer = await pool.call(operation, made, LIMIT_S[operation], operation if operation == "read" else near)
+        if operation == "open" and "ok" in answer:
+            if answer["ok"] > SLOW_S:
+                self._slow[near] = None
+                if len(self._slow) > MAX_SLOW:
+                    del self._slow[next(iter(self._slow))]
+            # Preload the tokenizer in the detokenising helper while the weights load, so that the first token does not
+            # wait for it. One that failed to load is not tried there, or all streams would wait.
+            self._nursery.start_soon(self._warm, made, near)
+        return answer
+
+    async def _warm(self, body: Mapping[str, Any], near: str) -> None:
+        with suppress(MeshError):  # a call that needs the tokenizer gets the error then
+            await self._pools[self._kind("decode", near)].call("open", body, LIMIT_S["open"], near)
+
+    def _kind(self, operation: str, near: str) -> str:
+        kind = _KIND[operation]
+        return "slow texts" if kind == "texts" and near in self._slow else kind

@@ -1,0 +1,104 @@
+"""Opens a peer's HTTP port: the inference APIs, the web page and metrics."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from mesh.app.bootstrap import Bootstrap
+from mesh.app.control_plane import ControlPlane
+from mesh.app.sharing import SharingServicer
+from mesh.common.address import DEFAULT_HTTP, split_address
+from mesh.config import PeerConfig, is_loopback
+from mesh.config.values import AUTO
+from mesh.daemon.http.anthropic import Anthropic
+from mesh.daemon.http.app import app_of, build_app
+from mesh.daemon.http.endpoints import ApiHandlers
+from mesh.daemon.http.middleware import AuthMiddleware
+from mesh.daemon.http.monitoring.traces import tracer
+from mesh.daemon.http.ollama import Ollama
+from mesh.daemon.http.openai import OpenAI
+from mesh.daemon.http.pooling import PoolingApi
+from mesh.daemon.http.server import serve
+from mesh.daemon.http.tls import Certificate
+from mesh.daemon.jobs.fetch import HubFetch
+from mesh.daemon.page.documents import Documents
+from mesh.daemon.page.losses import LossForecast
+from mesh.daemon.page.models import ModelControls
+from mesh.daemon.page.page import Page
+from mesh.daemon.services.library import Library
+from mesh.daemon.services.mesh_service import MeshServicer
+from mesh.daemon.services.on_demand import OnDemand
+from mesh.daemon.sharing.guest_port import GuestPort
+from mesh.daemon.trust.cluster import Cluster
+from mesh.daemon.trust.guard import Caller, user_of
+
+
+async def open_http(
+    config: PeerConfig,
+    base: Bootstrap,
+    control: ControlPlane,
+    documents: Documents,
+    auth: AuthMiddleware,
+    *,
+    service: MeshServicer,
+    sharing: SharingServicer,
+) -> str:
+    """Start the HTTP server, which runs until the peer stops, and return its base URL.
+
+    Raises MeshError if the port cannot be opened.
+    """
+    losses = LossForecast(control.view, control.registry, control.any_job, control.helpers)
+    page = Page(
+        documents,
+        control.any_job,
+        losses,
+        ModelControls(service, control.directory, control.view),
+        sharing.usage.report,
+    )
+    jobs, directory = control.any_job, control.directory
+    assert directory is not None, "only a simulated peer has no files, and it has no HTTP port"
+    on_demand = OnDemand(
+        config.site, service, control.registry, jobs, directory, nursery=base.nursery, keep_alive_s=config.keep_alive
+    )
+    library = Library(
+        service,
+        jobs,
+        directory,
+        base.weights,
+        control.view,
+        on_demand=on_demand,
+        read_details=control.helpers.details,
+        download=HubFetch(None),
+    )
+
+    async def listed_as(model: str, caller: Caller) -> str:
+        return await directory.listed_as(model, user_of(caller, config.site))
+
+    common = jobs, control.helpers.read, on_demand, tracer(config.site)
+    apis: list[ApiHandlers] = [api(*common, listed_as=listed_as) for api in (OpenAI, Anthropic, PoolingApi)]
+    apis.append(Ollama(*common, listed_as=listed_as, library=library))
+    app = build_app(control.peer, [*(route for api in apis for route in api.routes(auth)), *page.routes(auth)])
+    certificate = _certificate(config, base.cluster)
+    first, otherwise = (DEFAULT_HTTP, "127.0.0.1:0") if config.http == AUTO else (config.http, "")
+    address = await base.nursery.start(partial(serve, app, first, otherwise=otherwise, certificate=certificate))
+    if base.cluster is not None and (switch := base.switch) is not None:
+        routes = [route for api in apis for route in api.routes(auth.for_keys_only())]
+        sharing.guests = GuestPort(
+            config.data_dir,
+            app_of(routes),
+            base.nursery,
+            listen=base.address,
+            public=lambda: base.advertise if config.advertise else switch.mapped or base.advertise,
+            port_mapping=config.port_mapping and not is_loopback(split_address(base.address)[0]),
+        )
+        await sharing.guests.restore()
+    return f"{'http' if certificate is None else 'https'}://{address}"
+
+
+def _certificate(config: PeerConfig, cluster: Cluster | None) -> Certificate | None:
+    """The HTTP port's TLS certificate: the configured one, else the site's own unless on loopback, else None."""
+    if config.http_certificate is not None and config.http_key is not None:
+        return Certificate(config.http_certificate, config.http_key)
+    if cluster is None or config.http == AUTO or is_loopback(split_address(config.http)[0]):
+        return None
+    return Certificate(cluster.identity.folder / "certificate.pem", cluster.identity.folder / "key.pem")

@@ -1,0 +1,127 @@
+"""What a peer publishes about itself, and how it tracks and saves the other members."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from typing import Any
+
+import trio
+
+from mesh.app.datadir import DataDir
+from mesh.config import PeerConfig
+from mesh.daemon.host.weights.local_models import matches
+from mesh.daemon.network.device_entries import device_entries
+from mesh.daemon.network.view import MeshView
+from mesh.daemon.owner.registry import Registry
+from mesh.daemon.owner.restart.listed import key_of
+from mesh.devices.local import LocalDevice
+from mesh.errors import ConfigError
+from mesh.gossip import Gossip
+from mesh.gossip.distances import LINKS
+from mesh.gossip.membership.absent import KnownSite
+from mesh.version import RELEASE_KEY, THIS_RELEASE, UNVERSIONED
+
+logger = logging.getLogger(__name__)
+
+#: How often the list of known members is saved, if it has changed.
+REMEMBER_S = 5.0
+
+#: Runs a function that blocks: `trio.to_thread.run_sync`, except in a simulation.
+InThread = Callable[[Callable[[], None]], Awaitable[None]]
+
+
+def backends(config: PeerConfig, devices: list[LocalDevice], *, rdma: bool) -> tuple[str, ...]:
+    """The transport backends that workers listen on, at a machine with these `devices`, and with or without `rdma`.
+
+    UCX pays where it finds RDMA or device memory. Between CPU workers of one machine it was measured slower than plain
+    TCP (all-reduce of 2,304 bytes of two ranks: 52 against 28 us), and importing it costs every worker memory.
+    """
+    if config.transport != "auto":
+        return (config.transport,)
+    return ("ucx", "tcp") if rdma or any(local.device.kind != "cpu" for local in devices) else ("tcp",)
+
+
+def capabilities(config: PeerConfig, devices: list[LocalDevice]) -> dict[str, Any]:
+    """Build the site's gossip entry "capabilities": its region, devices, listed models and transport settings."""
+    rtts_s = [local.local_rtt_s for local in devices if local.local_rtt_s is not None]
+    between = {"local_rtt_s": max(rtts_s)} if rtts_s else {}
+    entries = device_entries([local.device for local in devices])
+    entry = {"region": config.region, "devices": entries, "relays": config.relay_mbps > 0, "ggml_shards": True}
+    entry["relay_bandwidth"] = config.relay_mbps * 1e6 / 8
+    entry["encodes"] = not config.emulate  # a busy machine's loopback would pass for a slow line
+    if config.location is not None:
+        entry["location"] = list(config.location)
+    if config.serve:
+        entry["serve"] = [key_of(model) for model in config.serve]
+    if config.transport != "auto":
+        entry["transport"] = config.transport
+    if config.trusted_fabric:
+        entry["trusted_fabric"] = list(config.trusted_fabric)
+    return {**entry, "ports": config.worker_ports, **between}
+
+
+def listed_by(gossip: Gossip, view: MeshView) -> dict[str, list[Any]]:
+    """The keys of the models that each live site lists in its configuration."""
+    entries = gossip.entries("capabilities").items()
+    keys = {site: entry.get("serve") for site, entry in entries if isinstance(entry, Mapping) and view.alive(site)}
+    return {site: each if isinstance(each, list) else [] for site, each in keys.items()}
+
+
+def trusts_fabric(config: PeerConfig, gossip: Gossip, site: str) -> bool:
+    """Whether this site and `site` each list the other in `trusted_fabric`."""
+    published = gossip.entries("capabilities").get(site)
+    theirs = published.get("trusted_fabric") if isinstance(published, Mapping) else None
+    theirs = [each for each in theirs if isinstance(each, str)] if isinstance(theirs, list | tuple) else []
+    return matches(site, config.trusted_fabric) and matches(config.site, theirs)
+
+
+def ports_of(gossip: Gossip, site: str) -> str:
+    """The published port range of a site's workers; empty if it has none."""
+    entry = gossip.entries("capabilities").get(site)
+    ports = entry.get("ports") if isinstance(entry, Mapping) else None
+    return ports if isinstance(ports, str) and re.fullmatch(r"[0-9]{1,5}(-[0-9]{1,5})?", ports) else ""
+
+
+async def watch_members(gossip: Gossip, registry: Registry, view: MeshView) -> None:
+    """Dispatch gossip's events until cancelled.
+
+    Jobs are notified of sites that are suspected, dead or gone, and the view of new link reports. Sites with an
+    incompatible release are logged.
+    """
+    logged: dict[str, str] = {}
+    with gossip.events(LINKS, RELEASE_KEY) as events:
+        async for event in events:
+            # A peer of 0.1.0 publishes no release, so any event may be the first sign of it.
+            release = view.release(event.site)
+            is_doubtful = release is UNVERSIONED or (event.key == RELEASE_KEY and release != THIS_RELEASE)
+            reason = view.incompatible().get(event.site) if is_doubtful else None
+            if reason and reason != logged.get(event.site):
+                logged[event.site] = reason
+                logger.warning("%s", reason)
+            if (event.kind, event.key) == ("updated", LINKS):
+                view.links_published(event.site)
+            if event.kind in ("suspect", "dead", "left"):
+                for coordinator in registry:
+                    coordinator.site_left(event.site, announced=event.kind == "left")
+
+
+async def remember_members(gossip: Gossip, data: DataDir, site: str, cluster: str, in_thread: InThread) -> None:
+    """Save the known members, so that a restart finds the mesh without its seeds. Runs until cancelled."""
+
+    def save(known: list[KnownSite]) -> None:
+        data.keep_known_peers(cluster, known)
+        try:
+            data.record_incarnation(next((each.incarnation for each in known if each.site == site), 0))
+        except ConfigError as error:
+            logger.warning("%s", error)
+
+    kept: list[KnownSite] = []
+    while True:
+        await trio.sleep(REMEMBER_S)
+        known = gossip.known()
+        if known != kept:
+            await in_thread(partial(save, known))  # a sync takes seconds while weights arrive, and probes must not wait
+            kept = known

@@ -1,0 +1,422 @@
+"""Parses the bodies of HTTP requests into `GenerateRequest`s.
+
+The bodies of other APIs are first translated into OpenAI's chat. Options of `mesh.sampling` have the same names here,
+so a new option there is also known here. Unknown fields are ignored, as by OpenAI.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from hashlib import blake2b
+from typing import Any, NotRequired, TypedDict
+
+from pydantic import BaseModel, Field, ValidationError
+
+from mesh.errors import RequestError
+from mesh.frontend import body_options, grammars
+from mesh.frontend.anthropic_body import MessagesBody
+from mesh.frontend.body_options import TextFields
+from mesh.frontend.forms import Form, TranslatedBody, content_of, unknown_content
+from mesh.frontend.ollama_body import OllamaChatBody, OllamaGenerateBody, OllamaPullBody, OllamaShowBody, duration_s
+from mesh.frontend.pooling_bodies import EmbeddingsBody, OllamaEmbedBody, OllamaEmbeddingsBody, PoolingBody, RerankBody
+from mesh.frontend.responses_body import ResponsesBody
+from mesh.models.text.schemas import argument_types
+from mesh.protocol.content import from_url
+from mesh.protocol.options import SEED_BITS, generate_request
+from mesh.sampling import GRAMMARS, MODEL_DEFAULTS
+from mesh.wire.limits import MAX_REQUEST_BYTES, check_fields
+from mesh.wire.v1 import mesh_pb2
+
+#: Most choices of one request, over all its prompts.
+MAX_CHOICES = 128
+#: OpenAI's default of `max_tokens` for text prompts.
+_COMPLETION_TOKENS = 16
+
+
+class ParsedBody(TypedDict):
+    """A parsed HTTP request body, as a helper returns it to the daemon."""
+
+    #: The model's name; may be empty.
+    model: str
+    #: Serialised `GenerateRequest`s without a job, one for each choice. Empty if the body only names a model.
+    requests: list[bytes]
+    #: How many consecutive choices share one prompt.
+    choices_per_prompt: int
+    #: The JSON types of each callable function's arguments.
+    tools: dict[str, dict[str, list[str]]]
+    stream: bool
+    #: Report token counts at the end of a stream.
+    usage: bool
+    #: Each choice starts with its prompt, and each result of a reranking has its document.
+    echo: bool
+    #: `max_tokens` was 0: one token is generated, and dropped.
+    prompt_only: bool
+    #: The stop string is part of the text.
+    with_stop: bool
+    #: The unknown fields.
+    ignored: list[str]
+    #: Embeddings are written as base64.
+    base64: NotRequired[bool]
+    #: How many documents a reranking returns; 0 for all.
+    top_n: NotRequired[int]
+    #: The namespace and the own name of each function in a `namespace` tool, by the name that the model sees.
+    namespaced: NotRequired[dict[str, list[str]]]
+    #: The body asks Ollama to unload the model.
+    unloads: NotRequired[bool]
+    #: How long Ollama's client wants the model to stay loaded while idle.
+    keep_alive_s: NotRequired[float | None]
+
+
+class BodyRefusal(TypedDict):
+    """Why a body is refused, and the invalid field if known."""
+
+    message: str
+    field: str
+
+
+class _StreamOptions(Form):
+    include_usage: bool | None = None
+
+
+class _Body(Form):
+    model: str | None = None
+    stream: bool | None = None
+    stream_options: _StreamOptions | None = None
+    n: int | None = Field(None, ge=1, le=MAX_CHOICES)
+
+    def prompts(self) -> Sequence[Any]:
+        """Return the request body's prompts, each in a form of `mesh.protocol.options.Prompt`. Raises RequestError."""
+        return []
+
+
+class _Part(Form):
+    type: str
+    text: str = ""
+    refusal: str = ""
+    image_url: str | dict[str, Any] | None = None
+
+    def piece(self, where: str) -> str | dict[str, Any]:
+        """The part's text, or an image part with the file's bytes. Raises RequestError."""
+        if self.type in ("text", "input_text", "output_text", "refusal"):
+            return self.text or self.refusal
+        if self.type not in ("image_url", "input_image"):
+            raise unknown_content(where, self.type)
+        url = self.image_url.get("url") if isinstance(self.image_url, dict) else self.image_url
+        return {"type": "image", "image": from_url(where, url if isinstance(url, str) else "")}
+
+
+class _Function(Form):
+    name: str = Field(min_length=1)
+
+
+class _Called(Form):
+    name: str = Field(min_length=1)
+    arguments: str | dict[str, Any] | None = None
+
+
+class _Call(Form):
+    id: str | None = None
+    function: _Called | None = None
+    custom: _Called | None = None
+
+
+class _Message(Form):
+    role: str
+    content: str | list[_Part] | None = None
+    refusal: str | None = None
+    name: str | None = None
+    tool_calls: list[_Call] | None = None
+    tool_call_id: str | None = None
+    reasoning_content: str | None = None
+    reasoning: str | None = None
+
+
+class _Tool(Form):
+    type: str
+    function: _Function | None = None
+
+
+class _Chat(_Body):
+    messages: list[_Message] = Field(min_length=1)
+    tools: list[_Tool] | None = None
+    tool_choice: Any = None
+
+    def prompts(self) -> Sequence[Any]:
+        """Return a list with the chat's single prompt, which consists of all its messages."""
+        return [[_for_template(f"messages.{index}", message) for index, message in enumerate(self.messages)]]
+
+
+class _Completion(_Body):
+    prompt: str | list[int] | list[str] | list[list[int]]
+    echo: bool | None = None
+
+    def prompts(self) -> Sequence[Any]:
+        """Return the completion request's prompts, each a text or a list of token ids."""
+        whole = isinstance(self.prompt, str) or not self.prompt or isinstance(self.prompt[0], int)
+        return [self.prompt] if whole else self.prompt
+
+
+class _Tokens(_Body):
+    tokens: list[int]
+
+    def prompts(self) -> Sequence[Any]:
+        """Return a list with a single prompt: the body's token ids."""
+        return [self.tokens]
+
+
+#: The pydantic models that a body may match, by path.
+BODIES: Mapping[str, tuple[type[BaseModel], ...]] = {
+    "/v1/chat/completions": (_Chat,),
+    "/v1/completions": (_Completion,),
+    "/v1/responses": (ResponsesBody,),
+    "/tokenize": (_Completion, _Chat),
+    "/detokenize": (_Tokens,),
+    "/v1/messages": (MessagesBody,),
+    "/v1/messages/count_tokens": (MessagesBody,),
+    "/api/chat": (OllamaChatBody,),
+    "/api/generate": (OllamaGenerateBody,),
+    "/api/show": (OllamaShowBody,),
+    "/api/pull": (OllamaPullBody,),
+    "/api/delete": (OllamaShowBody,),
+    "/v1/embeddings": (EmbeddingsBody,),
+    "/v1/rerank": (RerankBody,),
+    "/api/embed": (OllamaEmbedBody,),
+    "/api/embeddings": (OllamaEmbeddingsBody,),
+}
+_KINDS: Mapping[str, type[_Body | TranslatedBody]] = {
+    "chat": _Chat,
+    "completion": _Completion,
+    "tokens": _Tokens,
+    "response": ResponsesBody,
+    "messages": MessagesBody,
+    "ollama-chat": OllamaChatBody,
+    "ollama-generate": OllamaGenerateBody,
+    "ollama-show": OllamaShowBody,
+    "ollama-pull": OllamaPullBody,
+}
+_POOLING_KINDS: Mapping[str, type[PoolingBody]] = {
+    "embeddings": EmbeddingsBody,
+    "rerank": RerankBody,
+    "ollama-embed": OllamaEmbedBody,
+    "ollama-embeddings": OllamaEmbeddingsBody,
+}
+
+
+def read(kind: str, body: bytes, response_id: str = "") -> ParsedBody | BodyRefusal:
+    """Parse a body. `kind` is a key of `_KINDS` or `_POOLING_KINDS`, or "tokenize" for a chat or a completion.
+
+    The ids of the requests follow from `response_id`, and so do their seeds unless the body has one. So the same body
+    with the same id continues the same response, at any peer.
+    """
+    try:
+        if kind in _POOLING_KINDS:
+            parsed = _pooling(inputs := _POOLING_KINDS[kind].model_validate_json(body), response_id)
+            if isinstance(inputs, OllamaEmbedBody | OllamaEmbeddingsBody):
+                parsed["keep_alive_s"] = duration_s(inputs.keep_alive)
+            return parsed
+        given = _validated(kind, body)
+        parsed = _generation(given if isinstance(given, _Body) else _translated(given), len(body), response_id)
+        if isinstance(given, ResponsesBody):
+            parsed["namespaced"] = given.namespaced()
+        elif isinstance(given, OllamaChatBody | OllamaGenerateBody):
+            parsed["keep_alive_s"] = duration_s(given.keep_alive)
+            parsed["unloads"] = parsed["keep_alive_s"] == 0 and not parsed["requests"]
+        elif isinstance(given, OllamaPullBody):
+            parsed["stream"] = given.stream is not False
+        return parsed
+    except ValidationError as error:
+        # Among the errors of a union's members, the deepest comes from the member that the client meant.
+        errors = error.errors(include_url=False, include_context=False, include_input=False)
+        worst = max((each for each in errors if each["loc"][:1] == errors[0]["loc"][:1]), key=lambda it: len(it["loc"]))
+        field = ".".join(str(each) for each in worst["loc"] if "[" not in str(each) and each not in ("str", "int"))
+        return {"message": f"{field or 'the body'}: {worst['msg']}", "field": field}
+    except RequestError as error:
+        return {"message": str(error), "field": error.field}
+
+
+def _validated(kind: str, body: bytes) -> _Body | TranslatedBody:
+    if kind == "tokenize":
+        chat = "messages" in (Form.model_validate_json(body).model_extra or {})
+        return (_Chat if chat else _Completion).model_validate_json(body)
+    return _KINDS[kind].model_validate_json(body)
+
+
+def _translated(body: TranslatedBody) -> _Body:
+    document = body.translated()
+    return (_Chat if "messages" in document else _Completion if "prompt" in document else _Body).model_validate(
+        document
+    )
+
+
+def _pooling(body: PoolingBody, response_id: str) -> ParsedBody:
+    requests = body.requests()
+    for request in requests:
+        request.request = response_id
+    parsed = _generation(_Body(model=body.model, n=1), 0, response_id)
+    parsed["requests"], parsed["ignored"] = list(map(_serialised, requests)), sorted(body.model_extra or ())
+    if isinstance(body, EmbeddingsBody):
+        parsed["base64"] = body.encoding_format == "base64"
+    elif isinstance(body, RerankBody):
+        parsed["top_n"], parsed["echo"] = body.top_n or 0, body.return_documents is not False
+    return parsed
+
+
+def _generation(body: _Body, size_bytes: int, response_id: str) -> ParsedBody:
+    extra, answers, prompts = dict(body.model_extra or {}), body.n or 1, body.prompts()
+    if len(prompts) * answers > MAX_CHOICES or size_bytes * answers > MAX_REQUEST_BYTES:
+        raise RequestError(f"n is {answers}: too many answers to these prompts for one request", field="n")
+    echo = isinstance(body, _Completion) and bool(body.echo)
+    body_options.normalise(extra, answers)
+    if isinstance(body, _Chat):  # a chat has a flag and a count; a text prompt has one number for both
+        top = extra.pop("top_logprobs", None) or 0
+        extra["logprobs"] = top if extra.get("logprobs") else None
+    elif echo:
+        extra["prompt_logprobs"] = extra.get("logprobs")
+    fields = TextFields.take(extra)
+    text = fields.options(chat=isinstance(body, _Chat))
+    constraint = grammars.constraint(extra)
+    given = body_options.sampling(extra)
+    text.model_defaults.extend(name for name in MODEL_DEFAULTS if name not in given)
+    longest = _COMPLETION_TOKENS if isinstance(body, _Completion) else body_options.UNBOUNDED
+    options = {"temperature": 1.0, "max_tokens": longest, **given, **constraint}
+    if prompt_only := type(options["max_tokens"]) is int and options["max_tokens"] == 0:
+        options["max_tokens"] = 1
+    common, ignored = mesh_pb2.GenerateRequest(), set(extra)
+    tools: list[dict[str, Any]] = []
+    if isinstance(body, _Chat):
+        if text.continue_final_message and (body.messages[-1].role != "assistant" or body.messages[-1].tool_calls):
+            field = "continue_final_message"
+            raise RequestError(f"{field}: the last message must be words of the assistant", field=field)
+        ignored |= {f"tools.{tool.type}" for tool in body.tools or () if tool.type != "function"}
+        tools, required = _tools(body)
+        options = _with_calls(options, tools, required, text)
+        common.chat.tools_json = json.dumps(tools) if tools else ""
+    common.text_options.CopyFrom(text)
+    requests = [
+        _request(prompts[index // answers], options, common, response_id, index)
+        for index in range(len(prompts) * answers)
+    ]
+    return {
+        "model": body.model or "",
+        "requests": requests,
+        "choices_per_prompt": answers,
+        "tools": {tool["function"]["name"]: argument_types(tool["function"].get("parameters") or {}) for tool in tools},
+        "stream": bool(body.stream),
+        "usage": bool(body.stream_options and body.stream_options.include_usage),
+        "echo": echo,
+        "prompt_only": prompt_only,
+        "with_stop": bool(fields.include_stop_str_in_output),
+        "ignored": sorted(ignored),
+    }
+
+
+def _tools(body: _Chat) -> tuple[list[dict[str, Any]], str | None]:
+    """Return the callable functions in the form that chat templates expect, and the name of the required one.
+
+    That name is "" if any function must be called, and None if no call is required. Tools of other types are left out,
+    as nothing here can run them. Raises RequestError.
+    """
+    tools, choice = [], body.tool_choice
+    for index, tool in enumerate(body.tools or ()):
+        if tool.type == "function":
+            if tool.function is None:
+                raise RequestError(f"tools.{index}.function: Field required", field=f"tools.{index}.function")
+            function = {key: value for key, value in tool.function.model_dump().items() if value is not None}
+            if not isinstance(function.get("parameters", {}), dict):
+                raise RequestError(f"tools: the parameters of {tool.function.name} are no JSON schema", field="tools")
+            tools.append({"type": "function", "function": function})
+    if isinstance(choice, dict) and choice.get("type") == "allowed_tools":
+        allowed = choice.get("allowed_tools", choice)
+        if isinstance(allowed, dict) and isinstance(allowed.get("tools"), list):
+            wanted = list(map(_named, allowed["tools"]))
+            tools, choice = [tool for tool in tools if _named(tool) in wanted], allowed.get("mode")
+    if choice in (None, "auto", "none"):
+        return [] if choice == "none" else tools, None
+    if choice in ("required", "any") and tools:  # "any" is Mistral's word, which some clients send to every server
+        return tools, ""
+    if not (name := _named(choice)) or name not in map(_named, tools):
+        raise RequestError('tool_choice must be "none", "auto", "required" or one of the tools', field="tool_choice")
+    return tools, name
+
+
+def _named(tool: object) -> str:
+    """The function name in a tool or a `tool_choice`, nested or flat; empty if it has none."""
+    function = tool.get("function", tool) if isinstance(tool, dict) else None
+    name = function.get("name") if isinstance(function, dict) else None
+    return name if isinstance(name, str) else ""
+
+
+def _with_calls(
+    options: dict[str, Any], tools: Sequence[Mapping[str, Any]], required: str | None, text: mesh_pb2.TextOptions
+) -> dict[str, Any]:
+    """Add a grammar for the required or allowed tool calls to the options, and record the requirement in `text`.
+
+    The job's owner replaces the grammar by one in the model's own syntax.
+    """
+    schema = options.get("json_schema")
+    if required is not None:
+        text.required_tool = required
+        schema = None
+    elif tools and schema:
+        text.answer_schema = schema if isinstance(schema, str) else json.dumps(schema)
+    else:
+        return options
+    functions = [tool["function"] for tool in tools if required in (None, "", tool["function"]["name"])]
+    grammar = grammars.calls(functions, text.answer_schema, parallel=not text.single_call and not required)
+    return {name: value for name, value in options.items() if name not in GRAMMARS} | grammar
+
+
+def _request(
+    prompt: Any, options: Mapping[str, Any], common: mesh_pb2.GenerateRequest, response_id: str, index: int
+) -> bytes:
+    """The serialised request for choice `index`, merged with the shared fields in `common`. Choices get consecutive
+    seeds.
+    """
+    request_id, seed = f"{response_id}-{index}" if response_id else "", options.get("seed")
+    if seed is None and request_id:
+        seed = int.from_bytes(blake2b(request_id.encode(), digest_size=SEED_BITS // 8).digest())
+    elif type(seed) is int and 0 <= seed < 2**64:
+        seed = (seed + index) % 2**64
+    request = generate_request("", prompt, {**options, "seed": seed})
+    request.MergeFrom(common)
+    request.request = request_id
+    return _serialised(request)
+
+
+def _serialised(request: mesh_pb2.GenerateRequest) -> bytes:
+    message = request.SerializeToString()
+    check_fields(message, mesh_pb2.GenerateRequest.DESCRIPTOR)
+    return message
+
+
+def _for_template(where: str, message: _Message) -> dict[str, Any]:
+    """A message in the form that chat templates expect. Raises RequestError for unsupported content."""
+    content: str | Sequence[Any] | None = message.content
+    calls = [_called(f"{where}.tool_calls.{index}", call) for index, call in enumerate(message.tool_calls or ())]
+    if isinstance(content, list):
+        content = content_of(part.piece(f"{where}.content") for part in content)
+    elif content is None and not calls:
+        if message.role not in ("assistant", "tool"):
+            raise RequestError(f"{where}.content: a message needs text", field=f"{where}.content")
+        content = message.refusal or ""
+    # OpenAI's newer name for the system role, which templates do not know.
+    role = "system" if message.role == "developer" else message.role
+    more = {"name": message.name, "tool_call_id": message.tool_call_id, "tool_calls": calls or None}
+    more["reasoning_content"] = message.reasoning_content or message.reasoning
+    return {"role": role, "content": content, **{key: value for key, value in more.items() if value is not None}}
+
+
+def _called(where: str, call: _Call) -> dict[str, Any]:
+    """Convert a tool call in the chat history for the template. Truncated or empty arguments become an empty object."""
+    called = call.function or call.custom
+    if called is None:
+        raise RequestError(f"{where}.function: Field required", field=f"{where}.function")
+    arguments = called.arguments if call.function else {"input": (called.model_extra or {}).get("input")}
+    if isinstance(arguments, str):
+        try:
+            arguments = json.loads(arguments, strict=False)
+        except (ValueError, RecursionError):
+            arguments = None
+    function = {"name": called.name, "arguments": arguments if isinstance(arguments, dict) else {}}
+    return {**({"id": call.id} if call.id else {}), "type": "function", "function": function}

@@ -1,0 +1,154 @@
+"""The Ray launcher: a site's nodes are actors in a placement group, each on its own machine.
+
+    python -m mesh.launchers.ray
+
+is the Ray driver. It is a separate process because Ray's client has many threads, and a driver's resources end with it.
+It reads one line of JSON with the site, the options, the number of nodes and their invitation, and prints status lines.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import subprocess
+import sys
+from collections.abc import Mapping
+from importlib.util import find_spec
+from typing import Any, Final
+
+import trio
+from pydantic import BaseModel, ConfigDict
+
+from mesh.errors import ConfigError, MeshError, one_line
+from mesh.launchers import node
+from mesh.launchers.contract import NodeInvitation
+from mesh.launchers.options import read_options
+from mesh.processes.interpreter import python_module
+
+logger = logging.getLogger(__name__)
+
+#: The interval at which the driver reports that it is still waiting for machines.
+WAIT_S: Final = 30.0
+
+
+class RayOptions(BaseModel):
+    """`engine_options` of this engine: a Ray cluster's address, and what each node takes of a machine.
+
+    `resources` are Ray's custom ones.
+    """
+
+    model_config = ConfigDict(extra="forbid", frozen=True)
+
+    address: str = "auto"
+    cpus: float = 1
+    gpus: float = 0
+    resources: dict[str, float] = {}
+
+    @property
+    def bundle(self) -> dict[str, float]:
+        """The resources of one node as a bundle of a Ray placement group, such as `{"CPU": 4, "GPU": 1}`."""
+        return {"CPU": self.cpus, **({"GPU": self.gpus} if self.gpus else {}), **self.resources}
+
+
+class Ray:
+    """The launcher that runs a site's nodes as Ray actors. See `RayOptions` for `options`. Raises ConfigError."""
+
+    def __init__(self, options: Mapping[str, Any], site: str) -> None:
+        if find_spec("ray") is None:
+            raise ConfigError("engine=ray needs Ray: pip install ray")
+        self._options = read_options(RayOptions, options)
+        self._site = site
+        self._driver: trio.Process | None = None
+
+    async def start(self, nodes: int, entry: NodeInvitation) -> None:
+        """Start the Ray driver in a subprocess, which requests `nodes` machines and runs a node on each."""
+        command = list(python_module("mesh.launchers.ray"))
+        self._driver = await trio.lowlevel.open_process(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        assert self._driver.stdin is not None
+        order = {"site": self._site, "options": self._options.model_dump(), "nodes": nodes, "entry": entry.packed()}
+        await self._driver.stdin.send_all(f"{json.dumps(order)}\n".encode())
+
+    async def watch(self) -> str:
+        """Log the driver's output until it exits, and return its last line."""
+        assert self._driver is not None and self._driver.stdout is not None
+        last_line, rest = "", ""
+        async for data in self._driver.stdout:
+            *lines, rest = (rest + data.decode(errors="replace")).split("\n")
+            for line in lines:
+                logger.info("%s", line)
+                last_line = line
+        return last_line or "Ray's driver has ended"
+
+    async def stop(self) -> None:
+        """Kill the driver, so that Ray stops its actors and releases their resources.
+
+        Any signal other than SIGKILL would make it print a stack trace.
+        """
+        driver, self._driver = self._driver, None
+        if driver is not None:
+            driver.kill()
+            await driver.wait()
+
+
+class NodeActor:
+    """The Ray actor that runs one node. `ray logs actor --err` shows the node's log."""
+
+    def run(self, entry: NodeInvitation, rank: int, cores: int) -> str:
+        """Run a node until the peer closes the connection. Returns why the node ended."""
+        try:
+            node.run(entry, rank, cores)
+        except MeshError as error:
+            return str(error)
+        return "the peer has ended the connection"
+
+
+def main() -> int:
+    """Run the Ray driver: start one actor per node, and exit as soon as any node ends.
+
+    Ray then stops the other actors and restarts none.
+    """
+    import ray
+    from ray.exceptions import RayError
+    from ray.util.placement_group import placement_group
+    from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
+
+    order = json.loads(sys.stdin.readline())
+    options, count, entry = RayOptions(**order["options"]), order["nodes"], NodeInvitation.read(order["entry"])
+    try:
+        ray.init(address=options.address, namespace="isthmus", log_to_driver=False, logging_level=logging.ERROR)
+        group = placement_group([options.bundle] * count, strategy="STRICT_SPREAD")
+        while not group.wait(WAIT_S):
+            print(f"waits for {count} machines of Ray's with {options.bundle} each", flush=True)
+        actors = [
+            ray.remote(NodeActor)
+            .options(
+                name=f"{order['site']}-{entry.gang}-n{rank}",
+                num_cpus=options.cpus,
+                num_gpus=options.gpus,
+                resources=options.resources,
+                scheduling_strategy=PlacementGroupSchedulingStrategy(group, placement_group_bundle_index=rank),
+            )
+            .remote()
+            for rank in range(count)
+        ]
+        cores = max(1, int(options.cpus))  # Ray accounts for CPUs but does not enforce the limit
+        ended, _ = ray.wait([actor.run.remote(entry, rank, cores) for rank, actor in enumerate(actors)])
+        print(f"a node has ended: {ray.get(ended[0])}", flush=True)
+    except (RayError, ConnectionError, ValueError, RuntimeError, ImportError) as error:
+        print(f"Ray: {_explained(error, options.address)}", flush=True)
+        return 1
+    return 0
+
+
+def _explained(error: Exception, address: str) -> str:
+    """Describe a Ray error in one line, with advice if this machine has no raylet, which a driver needs."""
+    if "node to connect to" not in str(error):
+        return one_line(error)[:500]
+    return (
+        f"this machine is no node of the cluster at {address}, and the peer has to run on one: join it with "
+        f"`ray start --address={address} --num-cpus=0 --num-gpus=0`"
+    )
+
+
+if __name__ == "__main__":
+    sys.exit(main())

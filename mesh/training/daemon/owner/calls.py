@@ -1,0 +1,147 @@
+"""The calls from a training's owner to its sites: load the program, connect, and publish."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Container, Mapping
+from dataclasses import asdict, replace
+from functools import partial
+from itertools import combinations
+from typing import Any, Final, NamedTuple
+
+import trio
+
+from mesh.common import codec
+from mesh.daemon.jobs.deadlines import CONNECT_DEADLINE_S
+from mesh.daemon.jobs.peers import ClusterView
+from mesh.daemon.owner.deployment.deploy import ShardChannel, neighbours_of, on_all
+from mesh.daemon.owner.deployment.routes import Pair, Routes
+from mesh.daemon.owner.job import wire_epoch
+from mesh.daemon.owner.workload_job import WorkloadJob
+from mesh.errors import EMPTY_DATA, MeshError, ModelError, PeerUnreachable, RequestError
+from mesh.models.adapters import PUBLISHED_SUFFIX
+from mesh.protocol.job_states import TRAINING
+from mesh.training.daemon.owner.spec import TrainingSpec
+from mesh.training.options import PIPELINE
+from mesh.training.part import TrainingAssignment
+from mesh.training.pipeline.position import StagePosition
+from mesh.wire.v1 import peer_pb2
+
+#: How long a site may take to answer whether it is there.
+PING_S: Final = 2.0
+
+
+class TrainingMember(NamedTuple):
+    """A site that takes part in a training job, and whose worker is loaded."""
+
+    site: str
+    device: str
+    addresses: Mapping[str, bytes]
+
+    @property
+    def key(self) -> str:
+        """The worker's name, `site/device`."""
+        return f"{self.site}/{self.device}"
+
+
+def request_for(
+    job: WorkloadJob, spec: TrainingSpec, site: str, device: str, stage: StagePosition | None = None
+) -> peer_pb2.PrepareRequest:
+    """Build the Prepare request that loads a training job's worker at one site, or a `stage` of its pipeline.
+
+    Of a pipeline's sites only the first stage's gets the program and the data's name: both may give texts away.
+    """
+    if spec.options.strategy == PIPELINE and not (stage and stage.first):
+        spec = replace(spec, program="", function="", data="", options=replace(spec.options, held_out=0.0))
+    part = TrainingAssignment(
+        job="",
+        epoch=job.epoch,
+        site=site,
+        training=job.id,
+        name=spec.name,
+        function=spec.function,
+        data=spec.data_of(site),
+        options=replace(spec.options, devices=0).to_dict(),  # that option is the owner's
+        memory_bytes=spec.memory_bytes,
+        trusted=spec.trusted,
+        resume=spec.resume,
+        stage={} if stage is None else asdict(stage),
+    )
+    return peer_pb2.PrepareRequest(
+        job=job.id,
+        epoch=wire_epoch(job.epoch),
+        device=device,
+        assignment=codec.encode(part.to_dict()),
+        workload=TRAINING,
+        program=spec.program.encode(),
+        weights=spec.weights,
+    )
+
+
+def has_no_data(error: MeshError) -> bool:
+    """Whether a site refused to load a training because it has nothing to train on."""
+    return isinstance(error, RequestError) and error.reason == EMPTY_DATA
+
+
+async def connect(
+    job: WorkloadJob,
+    view: ClusterView,
+    members: Mapping[str, TrainingMember],
+    dials: dict[Pair, str],
+    pairs: Container[tuple[int, int]] | None = None,
+) -> None:
+    """Open a channel between every two of a training's workers, or the `pairs` (i < j). Raises ShardFailed."""
+    channels = [
+        ShardChannel(one, other, "shard", "shard", connector_rank=j, acceptor_rank=i)
+        for (i, one), (j, other) in combinations(enumerate(members.values()), 2)
+        if pairs is None or (i, j) in pairs
+    ]
+    addresses = {key: member.addresses for key, member in members.items()}
+    epoch = job.epoch
+    neighbours = await neighbours_of(channels, job.id, epoch, addresses, Routes(view, None, dials))
+    rtts_s = {f"{link.source} {link.target}": link.rtt_s for link in view.recent().links}
+
+    def far(site: str, other: peer_pb2.Neighbour) -> float:
+        return rtts_s.get(f"{site} {other.name.split('/')[0]}", math.inf)
+
+    async def connect_one(key: str) -> None:
+        member = members[key]
+        # The nearest first: a worker that lacks the model asks them in this order.
+        near = sorted(neighbours[key], key=partial(far, member.site))
+        request = peer_pb2.ConnectRequest(job=job.id, epoch=wire_epoch(epoch), device=member.device, neighbours=near)
+        await view.peer(member.site).connect(request)
+
+    await on_all(members, connect_one, CONNECT_DEADLINE_S, "connecting to the other sites")
+
+
+async def is_silent(view: ClusterView, site: str) -> bool:
+    """Ping a site, and return whether it fails to answer."""
+    try:
+        with trio.fail_after(PING_S):
+            await view.peer(site).ping(PING_S)
+    except (MeshError, trio.TooSlowError):
+        return True
+    return False
+
+
+async def publish(job: WorkloadJob, spec: TrainingSpec, view: ClusterView, name: str, user: str) -> dict[str, Any]:
+    """Have a current member, or else a former one, turn its checkpoint into a model.
+
+    Returns the model's name, its root hash, the site that holds it, and the checkpoint's round. Raises ModelError if no
+    site has a checkpoint, and passes on errors in the program.
+    """
+    report = job.report
+    now = sorted(report.get("sites", ()), key=lambda site: (site != job.owner, site not in spec.sites))
+    why = {}
+    for site in dict.fromkeys([*now, *report.get("took_part", ()), *sorted(spec.sites)]):
+        request = peer_pb2.PublishRequest(training=request_for(job, spec, site, "cpu0"), name=name, user=user)
+        try:
+            made = await view.peer(site).publish(request)
+        except (ModelError, PeerUnreachable) as error:
+            why[site] = str(error)
+            continue
+        adapter = {"adapter": name + PUBLISHED_SUFFIX, "adapter_root": made.adapter_root.hex()}
+        found = {"model": name, "root": made.root.hex(), "site": site, "round": made.round}
+        return found | adapter if made.adapter_root else found
+    reasons = "; ".join(why.values()) or "none has taken part yet"
+    raise ModelError(f"no site can make a model of job {job.id}: {reasons}")

@@ -1,0 +1,193 @@
+"""Decides where the stages of a training pipeline run.
+
+The first stage reads the texts, so it is at a site that `data` names. The last one gets the labels, so it is at such a
+site too, or at one of the `trusted_sites`. Other sites get stages in between only if the named ones do not suffice.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import replace
+from typing import NamedTuple, Protocol
+
+from mesh import compat
+from mesh.errors import PlanError
+from mesh.training.daemon.owner.spec import TrainingSpec
+from topology import Constraints, ModelSpec, Plan, Snapshot, TopologyError
+from topology.constraints import CODES, DEFAULT_CODE, PYTORCH
+from topology.explain.eviction import RunningJob
+from topology.learners import device_groups
+from topology.network.eligible import allowed_sites, computes
+from topology.network.nodes import plausible_devices
+from topology.training_stages import TrainingCosts, TrainingStage
+from topology.units import format_bytes
+
+Stages = tuple[TrainingStage, ...]
+
+
+class Planner(Protocol):
+    """Runs `topology.partition` outside the daemon's loop: `mesh.daemon.owner.helpers.Helpers.plan`."""
+
+    async def __call__(
+        self,
+        snapshot: Snapshot,
+        model: ModelSpec,
+        constraints: Constraints,
+        *,
+        strategy: str,
+        previous: Plan | None,
+        origin: str,
+        running: Iterable[RunningJob],
+    ) -> Plan: ...
+
+
+class _PlanAttempt(NamedTuple):
+    """One request to the planner: the sites that it may use, those for the two ends, and the number of stages."""
+
+    sites: frozenset[str]
+    ends: frozenset[str]
+    stages: int | None
+
+
+class StagePlacer:
+    """Places the stages of one training, and again after each loss. `owner` is the site that runs it."""
+
+    def __init__(
+        self, spec: TrainingSpec, model: ModelSpec, constraints: Constraints, planner: Planner, owner: str
+    ) -> None:
+        options = spec.options
+        self.costs = TrainingCosts(model, options.lora, options.batch, options.context, options.micro_batch)
+        #: The lossy code of what stages send to other sites: the smallest that the user allows.
+        allowed = constraints.codes or (("int8",) if 0 < options.bits < 32 else ())
+        allowed = tuple(compat.TRAINING_CODE if code == DEFAULT_CODE else code for code in allowed)
+        self.code = min((code for code in allowed if code in CODES), key=CODES.__getitem__, default="")
+        self._spec, self._constraints, self._planner, self._owner = spec, constraints, planner, owner
+        self._plan: Plan | None = None
+        self._stages: Stages = ()
+
+    def usable(self, snapshot: Snapshot, without: Collection[str] = ()) -> Snapshot:
+        """The snapshot with only the devices that PyTorch trains on and the constraints allow. Relays stay."""
+        allowed = allowed_sites(snapshot, self._constraints).difference(without)
+        sites = [
+            replace(site, devices=tuple(each for each in devices if computes(each, "float32", self._constraints)))
+            for site in snapshot.sites
+            for devices in [plausible_devices(site, self._constraints, []) if site.name in allowed else []]
+        ]
+        return Snapshot(tuple(sites), snapshot.links).computing_at({site.name for site in sites if site.devices})
+
+    def lacking(self, snapshot: Snapshot) -> str:
+        """Say why no device of a site with data holds the whole model; empty if one does, or if there is none."""
+        named, trusted, costs = self._spec.sites, frozenset(self._constraints.trusted_sites), self.costs
+        named = (named & trusted) or named or trusted
+        found = [
+            (costs.whole_bytes(costs.dtype_on(device)) - device.free_bytes, site.name, device)
+            for site in self.usable(snapshot).sites
+            for device in site.devices
+            if not named or site.name in named
+        ]
+        if not found or min(missing for missing, *_ in found) <= 0:
+            return ""
+        missing, site, device = min(found, key=lambda each: each[0])
+        memory_bytes, most = self._spec.memory_bytes, self._spec.options.devices
+        is_enough = memory_bytes >= missing + device.free_bytes
+        if is_enough and device_groups(snapshot, self._constraints, memory_bytes, named, lambda site: most):
+            return ""  # the devices of a site share the `memory` that the user asks for
+        return (
+            f"no device with data holds {costs.model.name}: with its adapters it takes "
+            f"{format_bytes(missing + device.free_bytes)} in {costs.dtype_on(device)}, and {site}/{device.name} has "
+            f"{format_bytes(device.free_bytes)} free"
+        )
+
+    async def place(self, snapshot: Snapshot, holders: Collection[str] = ()) -> Stages:
+        """Plan the stages on a `usable` snapshot. If sites are `holders` of the checkpoint, one of them gets a stage.
+
+        Raises PlanError, with what is missing.
+        """
+        present = frozenset(site.name for site in snapshot.sites if site.devices)
+        named, trusted = self._spec.sites, frozenset(self._constraints.trusted_sites)
+        ends = present & (trusted or named or present)
+        readers = [site for site in self._readers(present) if site in ends]
+        if not readers:
+            raise PlanError(f"no {'trusted ' if trusted else ''}site with data is there for the first stage")
+        if holders and present.isdisjoint(holders):
+            raise PlanError(f"the checkpoint is at {', '.join(sorted(holders))}, of which none is there")
+        adjusted, model = self.costs.for_planner(snapshot)
+        why = "the layers do not fit"
+        for attempt in dict.fromkeys(self._attempts(present, ends, frozenset(readers), frozenset(holders))):
+            try:
+                plan = await self._partition(adjusted, model, attempt)
+            except TopologyError as error:  # a helper process passes on no subclass
+                if attempt[:2] == (present, ends):  # the planner's advice is about constraints that no user has set
+                    why = str(error).partition("; possible with")[0]
+                continue
+            stages = self._arranged(snapshot, plan, readers, ends)
+            if stages and (not holders or any(each.site in holders for each in stages)):
+                self._plan, self._stages = plan, stages
+                return stages
+        if len(ends) == 1 < len(present):
+            why += f"; {readers[0]} holds both ends of the model, unless trusted_sites also names a site for the labels"
+        raise PlanError(f"no pipeline for {self.costs.model.name} fits (a smaller context or batch needs less): {why}")
+
+    def _readers(self, present: Collection[str]) -> list[str]:
+        """The sites that can read the texts, best first: the one that does, then in the order of `data`."""
+        data = self._spec.data
+        named = sorted(present, key=lambda site: (site != self._owner, site)) if isinstance(data, str) else list(data)
+        return [*(each.site for each in self._stages[:1]), *named]
+
+    def _attempts(
+        self, present: frozenset[str], ends: frozenset[str], readers: frozenset[str], holders: frozenset[str]
+    ) -> Iterator[_PlanAttempt]:
+        """Yield what to ask the planner for, in the order of preference."""
+        counts = [self._constraints.stages]
+        if counts == [None] and not self._spec.why_pipeline:  # as few as fit might be one
+            wanted = min(len(ends), self.costs.model.layers if self._spec.sites else 2)
+            counts = [wanted, None] if wanted > 1 else [None]
+        elif self._stages or holders:  # fewer stages are better than none after a loss
+            counts.append(None)
+        for stages in counts:
+            if len(own := ends | (present & self._spec.sites)) > 1:
+                yield _PlanAttempt(own, ends, stages)
+            for some in filter(None, (ends, readers, readers & holders)):
+                yield _PlanAttempt(present, some, stages)
+
+    async def _partition(self, snapshot: Snapshot, model: ModelSpec, attempt: _PlanAttempt) -> Plan:
+        constraints = Constraints(
+            sites=tuple(sorted(attempt.sites)),
+            trusted_sites=tuple(sorted(attempt.ends)) if attempt.ends != attempt.sites else (),
+            stages=attempt.stages,
+            max_sites=self._constraints.max_sites,
+            needs=self._constraints.needs,
+            dtype=model.dtype,
+            backend=PYTORCH,
+            context=1,
+            replicas=1,
+        )
+        previous = self._plan if self._plan is not None and self._plan.model == model else None
+        return await self._planner(
+            snapshot, model, constraints, strategy="pipeline", previous=previous, origin=self._owner, running=()
+        )
+
+    def _arranged(self, snapshot: Snapshot, plan: Plan, readers: Sequence[str], ends: Collection[str]) -> Stages:
+        """Turn the plan's ring so that it begins at the best reader, and balance its layers. Empty if none fits."""
+        ring = [(stage.rank0.site, stage.rank0.device) for stage in plan.stages]
+        turns = [[*way[at:], *way[:at]] for way in (ring, ring[::-1]) for at in range(len(ring))]
+        is_folded = len(ring) > 1 and ring[0][0] == ring[-1][0]
+        places = [(each.site, each.device) for each in self._stages]
+
+        def rank(turn: list[tuple[str, str]]) -> tuple[int, int]:
+            return readers.index(turn[0][0]), -sum(one == other for one, other in zip(turn, places, strict=False))
+
+        allowed = [turn for turn in turns if turn[0][0] in readers and turn[-1][0] in ends]
+        for turn in sorted((each for each in allowed if not is_folded or each == ring), key=rank):
+            if stages := self.costs.split(snapshot, turn):
+                return stages
+        return ()
+
+
+def described(stages: Sequence[TrainingStage], costs: TrainingCosts, code: str) -> str:
+    """Say where the layers are, which sites see what, and how states travel."""
+    layers = ", ".join(f"layers {each.start}-{each.end - 1} at {each.key}" for each in stages)
+    return (
+        f"{layers}; {stages[0].site} reads its texts and {stages[-1].site} gets their labels; {costs.micro_batches} "
+        f"micro-batches a step{f', whose states travel as {code}' if code else ''}"
+    )
