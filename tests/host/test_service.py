@@ -3,6 +3,8 @@
 import math
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 
 import msgpack
@@ -28,6 +30,8 @@ from mesh.errors import (
 )
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.work import DecodeTotals
+from mesh.training.daemon.host import TrainingHost
+from mesh.training.daemon.policy import Trainings
 from mesh.wire.v1 import peer_pb2
 from topology.snapshot import Decoding, Device
 from transport.place import LOOPBACK
@@ -352,7 +356,8 @@ async def test_a_worker_that_begins_while_the_one_before_it_ends_has_its_memory(
 
 
 async def test_a_site_whose_nodes_are_away_says_so_when_it_is_to_publish(autojump_clock):
-    async with serving() as (service, _):
+    host = partial(TrainingHost, trainings=Trainings("here", "on", Path()), states=None)
+    async with serving(workloads={"training": host}) as (service, _):
         service.use([])
         with pytest.raises(PeerUnreachable, match="here has no devices now"):
             await service.publish(peer_pb2.PublishRequest(training={"workload": "training"}))
