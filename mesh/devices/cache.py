@@ -17,9 +17,12 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
+
+from msgspec import Meta, Struct, structs
 
 from mesh.common.atomic_file import write_atomically
+from mesh.common.codec import Malformed, convert, decode_json
 from mesh.devices.calibration import Speed
 from topology.network.nodes import MAX_TOGETHER
 from topology.snapshot import Decoding
@@ -29,9 +32,35 @@ logger = logging.getLogger(__name__)
 FILE_NAME = "calibration.json"
 #: Increase this when the method of measuring changes, so that devices are measured again.
 _FORMAT = 6
-_BOUNDS = (1e3, 1e18)
-_MAX_S = 1.0
 _MAX_ENTRIES = 64
+
+_Rate = Annotated[float, Meta(ge=1e3, le=1e18)]
+_Seconds = Annotated[float, Meta(ge=0, le=1)]
+
+
+class _StoredDecoding(Struct):
+    layer_s: _Seconds
+    row_s: _Seconds
+    bandwidth: _Rate
+    together: Annotated[float, Meta(ge=1, le=MAX_TOGETHER)] = 1.0
+    waking_s: _Seconds = 0.0
+    flops: Annotated[float, Meta(ge=0, le=1e18)] = 0.0
+    launch_s: _Seconds = 0.0
+
+
+class _StoredSpeed(Struct):
+    flops: dict[str, _Rate]
+    memory_bandwidth: _Rate
+    decoding: dict[str, _StoredDecoding]
+    exchange_s: _Seconds | None = None
+    no_ggml: str = ""
+    whole_models: bool = False
+
+
+class _SpeedFile(Struct):
+    #: Each is read on its own, so that a bad one does not spoil the others.
+    speeds: dict[str, Any]
+    format: Any = None
 
 
 class SpeedCache:
@@ -72,64 +101,32 @@ class SpeedCache:
 
     def _read(self) -> dict[str, Speed]:
         try:
-            document = json.loads(self.path.read_bytes())
+            document = decode_json(self.path.read_bytes(), _SpeedFile)
         except (FileNotFoundError, NotADirectoryError):
             return {}
-        except (OSError, ValueError, RecursionError):
-            document = None
-        if not isinstance(document, dict) or not isinstance(document.get("speeds"), dict):
+        except (OSError, Malformed):
             logger.warning("%s cannot be read; the devices are measured again", self.path)
             return {}
-        if document.get("format") != _FORMAT:
+        if document.format != _FORMAT:
             logger.warning("%s is of another release's method; the devices are measured again", self.path)
             return {}
-        speeds = {key: speed for key, entry in document["speeds"].items() if (speed := _checked(entry)) is not None}
-        if len(speeds) < len(document["speeds"]):
+        speeds = {key: speed for key, entry in document.speeds.items() if (speed := _checked(entry)) is not None}
+        if len(speeds) < len(document.speeds):
             logger.warning("%s has figures out of bounds; those devices are measured again", self.path)
         return speeds
 
 
 def _checked(entry: Any) -> Speed | None:
     """Parse a cache entry into a `Speed`; None if it is malformed or out of bounds."""
-    if not isinstance(entry, dict) or not isinstance(entry.get("flops"), dict):
-        return None
-    flops, bandwidth = entry["flops"], entry.get("memory_bandwidth")
-    only_ggml = not flops and entry.get("decoding")
-    if not ("float32" in flops or only_ggml) or not all(map(_sane, (*flops.values(), bandwidth))):
-        return None
     try:
-        decoding = {str(dtype): Decoding(**figures) for dtype, figures in entry["decoding"].items()}
-    except (KeyError, TypeError, AttributeError):
+        stored = convert(entry, _StoredSpeed)
+    except Malformed:
         return None
-    exchange_s = entry.get("exchange_s")
-    if not all(_sane(each.flops, (0.0, _BOUNDS[1])) for each in decoding.values()):
+    only_ggml = not stored.flops and stored.decoding
+    if not ("float32" in stored.flops or only_ggml):
         return None
-    times = [
-        exchange_s or 0.0,
-        *(time for each in decoding.values() for time in (each.layer_s, each.row_s, each.waking_s, each.launch_s)),
-    ]
-    if not all(map(_brief, times)) or not all(_sane(each.bandwidth) for each in decoding.values()):
-        return None
-    if not all(_sane(each.together, (1.0, MAX_TOGETHER)) for each in decoding.values()):
-        return None
-    return Speed(
-        {name: float(figure) for name, figure in flops.items()},
-        float(bandwidth or 0.0),
-        decoding=decoding,
-        exchange_s=exchange_s,
-        no_ggml=str(entry.get("no_ggml", "")),
-        whole_models=entry.get("whole_models") is True,
-    )
-
-
-def _brief(seconds: Any) -> bool:
-    return isinstance(seconds, int | float) and not isinstance(seconds, bool) and 0 <= seconds <= _MAX_S
-
-
-def _sane(figure: Any, bounds: tuple[float, float] = _BOUNDS) -> bool:
-    if isinstance(figure, bool) or not isinstance(figure, int | float):
-        return False
-    return math.isfinite(figure) and bounds[0] <= figure <= bounds[1]
+    decoding = {dtype: Decoding(**structs.asdict(each)) for dtype, each in stored.decoding.items()}
+    return Speed(**structs.asdict(stored) | {"decoding": decoding})
 
 
 @contextlib.contextmanager

@@ -56,6 +56,28 @@ def test_a_damaged_cache_is_ignored_and_written_anew(tmp_path: Path, content: by
     assert [path.name for path in tmp_path.iterdir()] == [FILE_NAME]
 
 
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        {"flops": {"float32": float("nan")}},
+        {"flops": {"float32": True}},
+        {"flops": {"float16": 1e11}},
+        {"flops": {}, "decoding": {}},
+        {"memory_bandwidth": 0},
+        {"exchange_s": 2},
+        {"decoding": {"float32": {"layer_s": -1, "row_s": 0, "bandwidth": 1e10}}},
+        {"decoding": {"float32": {"layer_s": 0, "row_s": 0, "bandwidth": 1e10, "together": 0.5}}},
+    ],
+)
+def test_a_figure_out_of_bounds_costs_only_its_device(tmp_path: Path, wrong: dict[str, object]) -> None:
+    cache = SpeedCache(tmp_path)
+    cache.put("key", SPEED)
+    document = json.loads(cache.path.read_text())
+    good = document["speeds"]["key"] | {"memory_bandwidth": 20_000_000_000}
+    cache.path.write_text(json.dumps(document | {"speeds": {"good": good, "bad": good | wrong}}))
+    assert (cache.get("good"), cache.get("bad")) == (SPEED, None)
+
+
 def test_the_cache_does_not_grow_without_bound(tmp_path: Path) -> None:
     cache = SpeedCache(tmp_path)
     for number in range(70):

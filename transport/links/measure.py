@@ -23,7 +23,6 @@ themselves after `limit_s`, and when their input ends.
 from __future__ import annotations
 
 import json
-import math
 import os
 import statistics
 import struct
@@ -31,7 +30,9 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final
+from typing import Annotated, Any, Final
+
+import msgspec
 
 from transport import Acceptor, Channel, Fabric, TransportError, available, connect_channel, open_fabric, wait_any
 from transport.links.dispersion import Dispersion
@@ -59,6 +60,19 @@ _BURST = struct.Struct("<d")
 _PING, _END, _ENOUGH = b"ping", b"end", b"enough"
 #: The max `limit_s` that a caller may request.
 MAX_LIMIT_S: Final = 60.0
+
+
+class _ProbeOrder(msgspec.Struct):
+    """The line that the process reads. The key and the addresses are in hex."""
+
+    key: str
+    limit_s: Annotated[float, msgspec.Meta(gt=0, le=MAX_LIMIT_S)]
+    #: The backends to listen with at `place`, which has the fields of a `BindAddress`. None to connect to `addresses`.
+    answer: list[str] | None = None
+    place: tuple[Any, ...] = ()
+    addresses: dict[str, str] = {}
+    #: By default the end that connects measures.
+    measure: bool | None = None
 
 
 def accept(backends: Sequence[str], place: BindAddress, key: bytes, limit_s: float, use: Use) -> None:
@@ -197,17 +211,17 @@ def _left(deadline: float) -> float:
 
 def main() -> int:
     """Read a JSON request from the first line of stdin, and run one end of a link measurement."""
-    order: dict[str, Any] = json.loads(sys.stdin.readline())
-    key = bytes.fromhex(order["key"])
-    limit_s = float(order["limit_s"])
-    if not (math.isfinite(limit_s) and 0 < limit_s <= MAX_LIMIT_S):
-        raise SystemExit(f"limit_s is {limit_s}: use 0 to {MAX_LIMIT_S:g}")
+    try:
+        order = msgspec.json.decode(sys.stdin.readline(), type=_ProbeOrder)
+    except msgspec.DecodeError as error:
+        raise SystemExit(f"the order is malformed: {error}") from None
+    key, limit_s = bytes.fromhex(order.key), order.limit_s
     threading.Thread(target=_end_with_input, daemon=True).start()
     # Enforce the deadline even if the link drops every packet or a library hangs.
     threading.Timer(limit_s + 1.0, lambda: os._exit(1)).start()
     found: dict[str, dict[str, float]] = {}
     failures: dict[str, str] = {}
-    measures = order.get("measure", "answer" not in order)
+    measures = order.answer is None if order.measure is None else order.measure
 
     def use(backend: str, channel: Channel, deadline: float) -> None:
         if measures:
@@ -215,12 +229,12 @@ def main() -> int:
         else:
             serve(channel, deadline)
 
-    if "answer" in order:
-        accept(order["answer"], BindAddress(*order["place"]), key, limit_s, use)
+    if order.answer is not None:
+        accept(order.answer, BindAddress(*order.place), key, limit_s, use)
     else:
         if not measures:
             _say({"addresses": {}})
-        addresses = {backend: bytes.fromhex(at) for backend, at in order["addresses"].items()}
+        addresses = {backend: bytes.fromhex(at) for backend, at in order.addresses.items()}
         failures = connect(addresses, key, limit_s, use)
     if measures:
         _say(found | ({"failures": failures} if failures else {}))

@@ -19,11 +19,13 @@ import random
 import secrets
 import subprocess
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any, Final, Protocol
+from contextlib import suppress
+from typing import Annotated, Any, Final, Protocol
 
 import trio
+from msgspec import Meta, Struct
 
+from mesh.common.codec import Malformed, Natural, convert
 from mesh.daemon.host.places import Listener, anywhere, inside, refusal
 from mesh.errors import DeadlineExceeded, MeshError, RequestError, WorkerError
 from mesh.gossip.links import MAX_BANDWIDTH, MAX_RTT_S, MIN_TRANSFER_BYTES
@@ -54,15 +56,14 @@ COMMAND: Final = python_module("transport.links.measure")
 Answerer = Callable[[Sequence[str], bytes, Mapping[str, bytes]], Awaitable[Mapping[str, bytes]]]
 
 
-@dataclass(frozen=True, slots=True)
-class Figures:
+class Figures(Struct, frozen=True, rename={"size_bytes": "bytes"}):
     """The measurement of one backend over one link: a short message's median round trip, a burst's bytes and
     seconds.
     """
 
-    rtt_s: float
-    size_bytes: int
-    seconds: float
+    rtt_s: Annotated[float, Meta(gt=0, le=MAX_RTT_S)]
+    size_bytes: Natural
+    seconds: Annotated[float, Meta(ge=0, le=MAX_RTT_S)]
 
     @property
     def message_s(self) -> float:
@@ -79,13 +80,10 @@ def figures(document: object) -> dict[str, Figures]:
     """Parse the output of a measuring process into figures by backend, dropping impossible ones."""
     found = {}
     for backend, entry in document.items() if isinstance(document, Mapping) else ():
-        try:
-            one = Figures(float(entry["rtt_s"]), int(entry["bytes"]), float(entry["seconds"]))
-        except (KeyError, TypeError, ValueError, OverflowError):
-            continue
-        is_possible = one.size_bytes == 0 or 0 < one.size_bytes <= one.seconds * MAX_BANDWIDTH
-        if 0 < one.rtt_s <= MAX_RTT_S and 0 <= one.seconds <= MAX_RTT_S and is_possible:
-            found[str(backend)] = one
+        with suppress(Malformed):
+            one = convert(entry, Figures)
+            if one.size_bytes <= one.seconds * MAX_BANDWIDTH:
+                found[str(backend)] = one
     return found
 
 

@@ -14,16 +14,15 @@ from typing import Any, Protocol
 
 from mesh import compat
 from mesh.common.address import outbound_site
-from mesh.daemon.host.slowdown import MAX_SLOWDOWN
-from mesh.daemon.host.weights.holdings import HELD, read_held
+from mesh.daemon.host.weights.holdings import HELD
 from mesh.daemon.jobs.ids import job_of_ring
 from mesh.daemon.jobs.peers import PeerCalls, ProgressListener
 from mesh.daemon.network.calls import RemotePeer
-from mesh.daemon.network.device_entries import each_device
 from mesh.daemon.network.nat.paths import PATHS, PairPath, SitePaths, Switching, pair_path, read_paths, relayed_pairs
 from mesh.daemon.network.pairs import links_between, transport_of
 from mesh.daemon.network.path_notes import path_notes
 from mesh.daemon.network.releases import incompatible_sites
+from mesh.daemon.network.site_entries import MALFORMED, as_mapping, read_job, read_site, read_sizes
 from mesh.daemon.owner.succession.claims import Proves, by_id, owned
 from mesh.errors import MeshError, ModelError, PeerBusy, PeerUnreachable
 from mesh.gossip.distances import COORDINATES, LINKS, read_coordinate
@@ -32,19 +31,11 @@ from mesh.gossip.protocol.rtt import Rtt
 from mesh.version import RELEASE_KEY, THIS_RELEASE, Release
 from topology.constraints import PRIORITIES
 from topology.explain.eviction import RunningJob
-from topology.network.nodes import MAX_LAYER_S, MAX_TOGETHER
 from topology.network.relays import relays
-from topology.snapshot import Decoding, Device, Held, Link, Site, Snapshot
+from topology.snapshot import Link, Site, Snapshot
 
 logger = logging.getLogger(__name__)
 
-#: Bounds of a peer's published figures: beyond them is a mistake or a lie.
-MAX_BYTES, MAX_SPEED = 1 << 46, 1e18
-MAX_LOCAL_RTT_S = 1.0
-#: More heads and columns than any model has, because a layer on disk is always complete.
-MAX_HEADS, MAX_COLUMNS = 1 << 20, 1 << 30
-#: The exceptions for reading an invalid document.
-MALFORMED = (KeyError, TypeError, ValueError, AttributeError, OverflowError)
 #: Relays are computed at most this often: it takes 50 ms in a mesh of 64.
 RELAYS_S = 2.0
 #: How long a pair whose workers could not connect is avoided. The same as for a relay that failed.
@@ -130,7 +121,7 @@ class MeshView:
         for name, entry in self._gossip.entries("capabilities").items():
             if name in present:
                 try:
-                    sites.append(_site(name, entry, loads.get(name, {}), _held(weights.get(name))))
+                    sites.append(read_site(name, entry, loads.get(name), weights.get(name)))
                 except MALFORMED as error:
                     self._left_out(name, "capabilities", error)
         reports = {site: self._aged(site, read(entry)) for site, entry in self._gossip.entries(LINKS).items()}
@@ -271,10 +262,10 @@ class MeshView:
         found = {}
         for name, (site, entry) in owned(self._gossip.entries("jobs"), self._proves, self.alive).items():
             try:
-                found[name] = (site, _running(name, entry))
+                found[name] = (site, read_job(name, entry))
                 for ring, held in entry.get("scaled", {}).items():
                     if job_of_ring(ring) == name != ring:
-                        found[ring] = (site, _running(ring, {"held": held, "priority": PRIORITIES[0]}))
+                        found[ring] = (site, read_job(ring, {"held": held, "priority": PRIORITIES[0]}))
             except MALFORMED as error:
                 self._left_out(site, f"job {name}", error)
         return found
@@ -283,7 +274,7 @@ class MeshView:
         """The devices that are busy, as `site/device`. See `ClusterView.busy_devices`."""
         found: set[str] = set()
         for site in self.recent().sites:
-            listed = _mapping(self._gossip.entry(site.name, "load")).get("busy")
+            listed = as_mapping(self._gossip.entry(site.name, "load")).get("busy")
             names = (each.name for each in site.devices if not isinstance(listed, list) or each.name in listed)
             found.update(f"{site.name}/{name}" for name in names)
         return frozenset(found)
@@ -324,8 +315,7 @@ class MeshView:
         None if the site does not publish it. See `ClusterView.lent_bytes`.
         """
         try:
-            lent = self._gossip.entry(site, "load")["lent"]
-            return {str(device): int(_number(size, MAX_BYTES)) for device, size in lent.items()}
+            return read_sizes(self._gossip.entry(site, "load")["lent"])
         except MALFORMED:
             return None
 
@@ -443,88 +433,3 @@ class MeshView:
         self._close_former(lambda site, peer: True)
         for peer in self._peers.values():
             peer.close()
-
-
-def _running(name: str, entry: Mapping[str, Any]) -> RunningJob:
-    held = {} if entry.get("waiting") else entry.get("held", {})  # a job that waits has freed what its plan needs
-    minimum, maximum = PRIORITIES
-    priority = int(_number(entry.get("priority", 0) - minimum, maximum - minimum)) + minimum
-    return RunningJob(name, priority, {str(key): int(_number(size, MAX_BYTES)) for key, size in held.items()})
-
-
-def _number(value: Any, high: float) -> float:
-    number = float(value)
-    if not math.isfinite(number) or not 0 <= number <= high:
-        raise ValueError(f"{value!r} is not between 0 and {high:g}")
-    return number
-
-
-def _site(name: str, entry: Mapping[str, Any], load: Mapping[str, Any], held: tuple[Held, ...] = ()) -> Site:
-    devices = each_device(entry["devices"])
-    free, slowdowns = ((load.get(key) if isinstance(load, Mapping) else None) for key in ("free", "slowdown"))
-    found = tuple(replace(_device(device, _mapping(free), _mapping(slowdowns)), held=held) for device in devices)
-    if len({device.name for device in found}) < len(found):
-        raise ValueError("two devices have one name")  # no plan could be made of a mesh with such a site
-    drained = isinstance(load, Mapping) and load.get("drained") is True
-    site = Site(name, str(entry["region"]), found, relays=entry.get("relays") is True, drained=drained)
-    site = compat.with_abilities(site, entry)
-    site = replace(site, relay_bandwidth=_number(entry.get("relay_bandwidth", 0), MAX_SPEED))
-    if entry.get("local_rtt_s") is None:
-        return site
-    return replace(site, local_rtt_s=_number(entry["local_rtt_s"], MAX_LOCAL_RTT_S))
-
-
-def _held(entry: Any) -> tuple[Held, ...]:
-    """Parse a site's gossip entry of the whole model layers on its disk. They count for each of its devices, in any
-    dtype.
-    """
-    return tuple(
-        Held(row["name"], "", start, end, (0, MAX_HEADS), (0, MAX_COLUMNS))
-        for row in read_held(entry)
-        for start, end in row["layers"]
-    )
-
-
-def _mapping(value: Any) -> Mapping[str, Any]:
-    return value if isinstance(value, Mapping) else {}
-
-
-def _device(entry: Mapping[str, Any], free: Mapping[str, Any], slowdowns: Mapping[str, Any]) -> Device:
-    memory = int(_number(entry["memory_bytes"], MAX_BYTES))
-    name = str(entry["name"])
-    return Device(
-        name=name,
-        kind=str(entry["kind"]),
-        vendor=str(entry["vendor"]),
-        memory_bytes=memory,
-        free_bytes=min(memory, int(_number(free.get(name, entry["free_bytes"]), MAX_BYTES))),
-        flops={str(dtype): _number(speed, MAX_SPEED) for dtype, speed in entry["flops"].items()},
-        memory_bandwidth=_number(entry["memory_bandwidth"], MAX_SPEED),
-        reserve=_number(entry["reserve"], 1.0),
-        slowdown=_slowdown(slowdowns.get(name, 1.0)),
-        decoding={str(dtype): _decoding(figures) for dtype, figures in entry.get("decoding", {}).items()},
-        preliminary=entry.get("preliminary") is True,
-        shared_memory=entry.get("shared_memory") is True,
-        host=str(entry.get("host", "")),
-        quantised_cache=entry.get("quantised_cache") is True,
-        whole_models=entry.get("whole_models") is True,
-    )
-
-
-def _slowdown(value: Any) -> float:
-    slowdown = _number(value, MAX_SLOWDOWN)
-    if slowdown < 1:
-        raise ValueError(f"a slowdown of {slowdown}: no device may be reported as faster than it was measured")
-    return slowdown
-
-
-def _decoding(figures: Mapping[str, Any]) -> Decoding:
-    return Decoding(
-        layer_s=_number(figures["layer_s"], MAX_LAYER_S),
-        row_s=_number(figures["row_s"], MAX_LAYER_S),
-        bandwidth=_number(figures["bandwidth"], MAX_SPEED),
-        together=max(1.0, _number(figures.get("together", 1.0), MAX_TOGETHER)),
-        waking_s=_number(figures.get("waking_s", 0.0), MAX_LAYER_S),
-        flops=_number(figures.get("flops", 0.0), MAX_SPEED),
-        launch_s=_number(figures.get("launch_s", 0.0), MAX_LAYER_S),
-    )

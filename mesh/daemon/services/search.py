@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 import trio
 
+from mesh.common.backoff import Backoff
 from mesh.daemon.owner.requests.streams import JobMoved
 from mesh.errors import JobNotFound, MeshError
 from mesh.rpc.errors import ConnectionLost
@@ -42,12 +43,12 @@ class OwnerSearch:
         self._next = changed()
         self._lost: MeshError | None = None
         self._until = math.inf
-        self._pause_s = RETRY_S
+        self._backoff = Backoff(RETRY_S, MAX_RETRY_S)
 
     def over(self) -> None:
         """Reset the back-off and the deadline, because the job's owner has answered."""
         self._lost = None
-        self._pause_s = RETRY_S
+        self._backoff.reset()
 
     async def go_on(self, error: MeshError) -> None:
         """Wait before retrying after an error in `LOST`. Raises the first such error if no owner takes over in time."""
@@ -59,6 +60,6 @@ class OwnerSearch:
         was_slow = isinstance(error, ConnectionLost) and self._is_there()
         if not (self._successors or was_slow) or trio.current_time() > self._until:
             raise self._lost
-        with trio.move_on_after(self._pause_s):
+        with trio.move_on_after(self._backoff.next_s()):
             await self._next.wait()
-        self._next, self._pause_s = self._changed(), min(2 * self._pause_s, MAX_RETRY_S)
+        self._next = self._changed()

@@ -13,6 +13,7 @@ from typing import Any, Final, Protocol
 
 import trio
 
+from mesh.common.backoff import Backoff
 from mesh.daemon.trust.cluster import ASK_S, Cluster, ClusterGossip, Keeper
 from mesh.daemon.trust.proven import VerifiedAddresses
 from mesh.errors import MeshError
@@ -43,21 +44,20 @@ async def rejoin(
 
     `seeds` are the configured addresses to join through. `dial(site, address)` returns a client for that site's peer.
     """
-    own, pause_s = cluster.identity.site, FIRST_S
+    own, backoff = cluster.identity.site, Backoff(FIRST_S, LONGEST_S)
     logged: dict[str, str] = {}
     while True:
-        await trio.sleep(pause_s)
+        await trio.sleep(backoff.next_s())
         behind, cluster.behind = cluster.behind, ""
         alone = all(member.site == own or member.state not in ("alive", "suspect") for member in gossip.members())
         if not alone and not behind:
-            pause_s = FIRST_S
+            backoff.reset()
             continue
         known = {*seeds, *(each.address for each in gossip.known() if each.site != own)}
         # A datagram's source address can be spoofed, so unknown addresses are not contacted.
         places = [behind] if behind in known else []
         if alone:
             places += random.sample(sorted(known), min(TRIED, len(known)))
-        pause_s = min(LONGEST_S, 2 * pause_s)
         for address in places:
             try:
                 with trio.fail_after(ASK_S):
@@ -67,7 +67,7 @@ async def rejoin(
                     handover = await dial(site, address).keys(0)
                 if cluster.take_keys(handover, site, gossip):
                     gossip.join([address])
-                    pause_s = FIRST_S
+                    backoff.reset()
                 break
             except (MeshError, trio.TooSlowError) as error:
                 if logged.get(address) != str(error):

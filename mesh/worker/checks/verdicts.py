@@ -10,11 +10,13 @@ import os
 import platform
 from importlib.metadata import version
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 import platformdirs
+from msgspec import Struct
 
 from mesh.common.atomic_file import write_atomically
+from mesh.common.codec import Malformed, decode_json
 from mesh.protocol.assignment import Assignment
 from topology.model import GGML, JAX
 
@@ -22,7 +24,7 @@ from topology.model import GGML, JAX
 _SETTINGS: Final = ("GGML_", "CUDA_", "HIP_", "HSA_", "ROCR_", "VK_", "RADV_", "ONEAPI_", "PYTORCH_", "XLA_")
 
 
-class Verdict(NamedTuple):
+class Verdict(Struct, frozen=True):
     """What is known of one model on one device."""
 
     #: The traits of the windows that have agreed with the CPU.
@@ -42,9 +44,8 @@ def verdict_path(a: Assignment) -> Path:
 def read_verdict(path: Path) -> Verdict:
     """Read a verdict. Without a readable one nothing is known, and the device is checked again."""
     try:
-        document = json.loads(path.read_bytes())
-        return Verdict(frozenset(document["passed"]), str(document["fault"]))
-    except (OSError, ValueError, KeyError, TypeError):
+        return decode_json(path.read_bytes(), Verdict)
+    except (OSError, Malformed):
         return Verdict()
 
 

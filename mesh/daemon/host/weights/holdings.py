@@ -12,7 +12,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any, TypedDict
+
+from msgspec import Meta
+
+from mesh.common.codec import Malformed, convert
 
 #: The key of gossip's entry.
 HELD = "held"
@@ -24,6 +28,25 @@ ROOT_BYTES = 32
 MAX_BYTES = 1 << 60
 _MAX_LAYERS = 1 << 20
 _MAX_NAME, _MAX_HUB_NAME = 200, 160
+
+_Layer = Annotated[int, Meta(ge=0, le=_MAX_LAYERS)]
+_Size = Annotated[int, Meta(ge=0, le=MAX_BYTES)]
+_HubRow = tuple[Annotated[str, Meta(max_length=_MAX_HUB_NAME)], _Size]
+
+
+class _HeldRow(TypedDict):
+    root: bytes
+    name: Annotated[str, Meta(max_length=_MAX_NAME)]
+    layers: list[tuple[_Layer, _Layer]]
+    whole: bool
+    bytes: _Size
+    total: _Size
+    cached: bool
+
+
+class _CacheUse(TypedDict):
+    used: _Size
+    limit: _Size
 
 
 def of_store(row: Mapping[str, Any]) -> dict[str, Any]:
@@ -66,12 +89,10 @@ def of_hub(rows: list[list[Any]]) -> list[list[Any]]:
 def read_hub(entry: Any) -> dict[str, int]:
     """The sizes of the models in a site's Hugging Face cache, by name, from its gossip entry. Skips invalid rows."""
     found: dict[str, int] = {}
-    rows = entry.get("hub") if isinstance(entry, Mapping) else None
-    for row in rows[:MAX_HELD] if isinstance(rows, list) else ():
-        with suppress(TypeError, ValueError, OverflowError):
-            name, size = row
-            if isinstance(name, str) and len(name) <= _MAX_HUB_NAME:
-                found[name] = _bytes(size)
+    for row in _rows(entry, "hub"):
+        with suppress(Malformed):
+            name, size = convert(row, _HubRow)
+            found[name] = size
     return found
 
 
@@ -83,42 +104,30 @@ def read_files(entry: Any) -> set[str]:
         return set()
 
 
-def given_bytes(value: Any) -> bytes:
-    """Return a value from another site if it is `bytes`, else raise TypeError.
-
-    Calling `bytes()` instead would turn a number into that many zeros.
-    """
-    if type(value) is not bytes:
-        raise TypeError("not bytes")
-    return value
+def _rows(entry: Any, key: str) -> list[Any]:
+    rows = entry.get(key) if isinstance(entry, Mapping) else None
+    return rows[:MAX_HELD] if isinstance(rows, list) else []
 
 
 def read_held(entry: Any) -> list[dict[str, Any]]:
     """Parse the list of models that a site publishes in gossip, skipping invalid entries."""
     found: list[dict[str, Any]] = []
-    rows = entry.get("models") if isinstance(entry, Mapping) else None
-    for row in rows[:MAX_HELD] if isinstance(rows, list) else ():
-        try:
-            runs = [(int(start), int(end)) for start, end in row["layers"][:MAX_RUNS]]
-            root, name = given_bytes(row["root"]), str(row["name"])
-            size, total = _bytes(row.get("bytes")), _bytes(row.get("total"))
-        except (KeyError, TypeError, ValueError, OverflowError):
-            continue
-        if len(root) in (0, ROOT_BYTES) and len(name) <= _MAX_NAME and all(0 <= a < b <= _MAX_LAYERS for a, b in runs):
-            found.append({
-                "root": root, "name": name, "layers": runs, "whole": bool(row.get("whole")),
-                "bytes": size, "total": total, "cached": row.get("cached") is True, **_former_root(row),
-            })  # fmt: skip
+    for given in _rows(entry, "models"):
+        with suppress(Malformed, TypeError):
+            row = convert({"whole": False, "bytes": 0, "total": 0, "cached": False} | given, _HeldRow)
+            del row["layers"][MAX_RUNS:]
+            if len(row["root"]) in (0, ROOT_BYTES) and all(start < end for start, end in row["layers"]):
+                found.append({**row, **_former_root(given)})
     return found
 
 
 def read_cache(entry: Any) -> dict[str, int]:
     """The used bytes and the limit of a site's weight cache, from its gossip entry. Empty if the entry is invalid."""
-    cache = entry.get("cache") if isinstance(entry, Mapping) else None
     try:
-        return {"used_bytes": _bytes(cache["used"]), "limit_bytes": _bytes(cache["limit"])}  # type: ignore[index]
-    except (KeyError, TypeError, ValueError, OverflowError):
+        cache = convert(entry["cache"], _CacheUse)
+    except (KeyError, TypeError, Malformed):
         return {}
+    return {"used_bytes": cache["used"], "limit_bytes": cache["limit"]}
 
 
 def described(site: str, entry: Any) -> dict[str, Any]:
@@ -167,10 +176,3 @@ def size_of(path: str) -> int:
         return sum(each.stat().st_size for each in Path(path).expanduser().iterdir() if each.is_file())
     except (OSError, RuntimeError, ValueError):
         return 0
-
-
-def _bytes(value: Any) -> int:
-    number = int(value or 0)
-    if not 0 <= number <= MAX_BYTES:
-        raise ValueError(f"{number} bytes")
-    return number

@@ -17,6 +17,7 @@ from typing import Final
 import trio
 
 from mesh.common.address import join_address, outbound_site, split_address
+from mesh.common.backoff import Backoff
 from mesh.config import is_loopback
 from mesh.daemon.host.places import resolved
 from mesh.daemon.lan.interfaces import is_private
@@ -122,7 +123,7 @@ class ReachabilityCheck:
 
         `on_open()` is called when the first members have dialled back successfully, or when none has answered.
         """
-        pause_s, has_joined = FIRST_PAUSE_S, False
+        backoff, has_joined = Backoff(FIRST_PAUSE_S, LONGEST_PAUSE_S), False
         is_local = await _is_loopback(self._settings.advertise)
         while True:
             members = await self.remote_members(gossip)
@@ -134,8 +135,7 @@ class ReachabilityCheck:
                 return OutboundCause.UDP
             if why is not None or has_joined:
                 break
-            has_joined = await gossip.joined(pause_s)  # then a member is up, which is asked once more
-            pause_s = min(LONGEST_PAUSE_S, 2 * pause_s)
+            has_joined = await gossip.joined(backoff.next_s())  # then a member is up, which is asked once more
         if is_local:
             await trio.sleep_forever()
         return await self._until_missed(gossip)

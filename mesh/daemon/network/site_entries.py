@@ -1,0 +1,122 @@
+"""Reads what a site publishes in gossip of its devices, its load and its jobs. Pure.
+
+The bounds are those of the declared types: a figure beyond them is a mistake or a lie. Every function raises one of
+`MALFORMED` for an invalid entry.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Any, Final
+
+from msgspec import Meta, Struct
+from msgspec.structs import asdict
+
+from mesh import compat
+from mesh.common.codec import Share, convert
+from mesh.daemon.host.slowdown import MAX_SLOWDOWN
+from mesh.daemon.host.weights.holdings import read_held
+from mesh.daemon.network.device_entries import each_device
+from topology.constraints import PRIORITIES
+from topology.explain.eviction import RunningJob
+from topology.network.nodes import MAX_LAYER_S, MAX_TOGETHER
+from topology.snapshot import Decoding, Device, Held, Site
+
+#: The exceptions for reading an invalid document.
+MALFORMED: Final = (KeyError, TypeError, ValueError, AttributeError, OverflowError)
+#: More heads and columns than any model has, because a layer on disk is always complete.
+_ALL_HEADS, _ALL_COLUMNS = (0, 1 << 20), (0, 1 << 30)
+
+# A float also takes an integer, so a size may be either.
+_Bytes = Annotated[float, Meta(ge=0, le=1 << 46)]
+_Speed = Annotated[float, Meta(ge=0, le=1e18)]
+_LayerTime = Annotated[float, Meta(ge=0, le=MAX_LAYER_S)]
+_Priority = Annotated[float, Meta(ge=PRIORITIES[0], le=PRIORITIES[1])]
+
+
+class _PublishedDecoding(Struct):
+    layer_s: _LayerTime
+    row_s: _LayerTime
+    bandwidth: _Speed
+    together: Annotated[float, Meta(ge=0, le=MAX_TOGETHER)] = 1.0
+    waking_s: _LayerTime = 0.0
+    flops: _Speed = 0.0
+    launch_s: _LayerTime = 0.0
+
+    def __post_init__(self) -> None:
+        self.together = max(1.0, self.together)
+
+
+class _PublishedDevice(Struct):
+    """The fields of a `Device` that are taken from its site."""
+
+    name: str
+    kind: str
+    vendor: str
+    memory_bytes: _Bytes
+    free_bytes: _Bytes
+    flops: dict[str, _Speed]
+    memory_bandwidth: _Speed
+    reserve: Share
+    #: No device may be reported as faster than it was measured.
+    slowdown: Annotated[float, Meta(ge=1, le=MAX_SLOWDOWN)]
+    decoding: dict[str, _PublishedDecoding] = {}
+    preliminary: bool = False
+    shared_memory: bool = False
+    host: str = ""
+    quantised_cache: bool = False
+    whole_models: bool = False
+
+
+class _Capabilities(Struct):
+    """The fields of a `Site` that are taken from its entry "capabilities" as they are."""
+
+    region: str
+    relays: bool = False
+    relay_bandwidth: _Speed = 0.0
+    local_rtt_s: Annotated[float, Meta(ge=0, le=1)] | None = None
+
+
+def read_site(name: str, capabilities: Any, load: Any, weights: Any) -> Site:
+    """Build a site from its entries "capabilities", "load" and "held". Only the first is needed."""
+    load = as_mapping(load)
+    # The whole layers on the site's disk count for each of its devices, in any dtype.
+    held = tuple(
+        Held(row["name"], "", start, end, _ALL_HEADS, _ALL_COLUMNS)
+        for row in read_held(weights)
+        for start, end in row["layers"]
+    )
+    devices = tuple(_device(each, load, held) for each in each_device(capabilities["devices"]))
+    if len({device.name for device in devices}) < len(devices):
+        raise ValueError("two devices have one name")  # no plan could be made of a mesh with such a site
+    given = {key: value for key, value in asdict(convert(capabilities, _Capabilities)).items() if value is not None}
+    site = Site(name, devices=devices, drained=load.get("drained") is True, **given)
+    return compat.with_abilities(site, capabilities)
+
+
+def _device(entry: Mapping[str, Any], load: Mapping[str, Any], held: tuple[Held, ...]) -> Device:
+    free = as_mapping(load.get("free")).get(entry["name"], entry["free_bytes"])
+    slowdown = as_mapping(load.get("slowdown")).get(entry["name"], 1.0)
+    read = convert({**entry, "free_bytes": free, "slowdown": slowdown}, _PublishedDevice)
+    fields = asdict(read) | {
+        "memory_bytes": int(read.memory_bytes),
+        "free_bytes": int(min(read.memory_bytes, read.free_bytes)),
+        "decoding": {dtype: Decoding(**asdict(each)) for dtype, each in read.decoding.items()},
+    }
+    return Device(**fields, held=held)
+
+
+def read_job(name: str, entry: Mapping[str, Any]) -> RunningJob:
+    """Build a running job from its part of its owner's entry "jobs"."""
+    held = {} if entry.get("waiting") else entry.get("held", {})  # a job that waits has freed what its plan needs
+    return RunningJob(name, int(convert(entry.get("priority", 0), _Priority)), read_sizes(held))
+
+
+def read_sizes(sizes: Any) -> dict[str, int]:
+    """Read bytes of memory by device."""
+    return {device: int(size) for device, size in convert(sizes, dict[str, _Bytes]).items()}
+
+
+def as_mapping(value: Any) -> Mapping[str, Any]:
+    """Return `value` if it is a mapping, and otherwise an empty one."""
+    return value if isinstance(value, Mapping) else {}
