@@ -55,7 +55,7 @@ def test_a_number_in_the_place_of_bytes_takes_no_memory():
     row = {"name": "m", "root": NUMBER, "layers": [[0, 1]], "whole": True}
     assert read_held({"models": [row]}) == []
     offer = {"root": NUMBER, "name": "m", "owner": "o", "sources": [], "revision": "", "withheld": False}
-    with pytest.raises(RequestError, match="not bytes"):
+    with pytest.raises(RequestError, match="Expected `bytes`, got `int`"):
         WeightsOffer.read(msgpack.packb(offer))
 
 
