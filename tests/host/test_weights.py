@@ -232,7 +232,7 @@ async def test_a_long_fetch_asks_for_no_new_snapshot_of_the_mesh_twice_a_second(
 
 async def test_weights_are_taken_from_trusted_sites_alone(tmp_path):
     async with site(tmp_path, held={"lima": told(ROOT), "oslo": told(ROOT)}, trust_weights=("oslo",)) as s:
-        assert s.weights._fetches.holders(ROOT, "m", ("lima", "here")) == ["here", "oslo"]
+        assert s.weights.fetches.holders(ROOT, "m", ("lima", "here")) == ["here", "oslo"]
 
 
 async def test_a_withheld_model_is_offered_by_its_root_alone(tmp_path):

@@ -154,7 +154,7 @@ LONG, FILE = "an-organisation/" + "long-" * 9 + "GGUF", "m-" * 40 + "Q4_0.gguf"
 
 def drafted_by(name):
     """A job whose plan has chosen a draft model by itself."""
-    plan = SimpleNamespace(model=SimpleNamespace(drafting=SimpleNamespace(name=name)))
+    plan = SimpleNamespace(model=SimpleNamespace(drafting=SimpleNamespace(name=name), adapters=()))
     return OwnedJob("j", "other/large", "auto", {}, "here", plan=plan)
 
 
