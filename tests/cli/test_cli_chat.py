@@ -161,3 +161,11 @@ def test_sigterm_while_a_model_loads_takes_the_submission_back(spawn, peer, comm
     process.terminate()
     _, err = process.communicate(timeout=20)
     assert (process.returncode, err) == (143, b"job job-1 was cancelled\n")
+
+
+def test_run_starts_no_second_job_while_another_site_loads_the_model(peer, capsys, monkeypatch):
+    monkeypatch.setattr("mesh.client.blocking.Job.tokenize", lambda job, prompt: [1])
+    assert main(["submit", "tern"]) == 0
+    peer.jobs["job-1"].state, peer.jobs["job-1"].owner = "loading", "oslo"
+    assert main(["run", "tern", "Hello"]) == 0
+    assert list(peer.jobs) == ["job-1"] and "tern is job job-1" in capsys.readouterr().err

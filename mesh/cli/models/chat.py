@@ -227,14 +227,17 @@ def _serving(mesh: Mesh, model: str) -> Job | None:
     from mesh.client.blocking import Job
     from mesh.client.spec import model_name
 
-    jobs = [job for job in mesh.jobs() if job.state in ("ready", "recovering") and not job.workload]
+    jobs = [job for job in mesh.jobs() if job.state not in ENDED and not job.workload]
     if "/" in model_name(model) or not jobs:
         return None
+    here = mesh.status()["site"]
+    # A submission joins a job that this peer is loading, and shows its progress. Another peer's it would duplicate.
+    jobs = [job for job in jobs if job.state in ("ready", "recovering") or job.owner != here]
     name = listed_as(mesh, model, jobs)
     for job in (Job(mesh, each) for each in jobs if listed_name(each.model) == name):
         with suppress(MeshError):
             job.tokenize("?")
-            if not job.refresh().keep_alive_s or (not repository_of(name) and job.last.owner != mesh.status()["site"]):
+            if not job.refresh().keep_alive_s or (not repository_of(name) and job.last.owner != here):
                 return job
     return None
 
