@@ -66,6 +66,8 @@ class JobStatus:
     progress: tuple[dict[str, Any], ...] = ()
     #: The cause of the recovery under way.
     recovering_from: str = ""
+    #: Where the job has workers, if it is listed by a peer that is not its owner, and so without its plan.
+    sites: tuple[str, ...] = ()
 
     @property
     def plan(self) -> Plan | None:
@@ -119,6 +121,7 @@ class JobStatus:
             report=document_from(message.report_json) if message.report_json else {},
             standing_by=tuple(message.standing_by),
             recovering_from=message.recovering_from,
+            sites=tuple(message.sites),
             progress=tuple(
                 {"site": each.site, "step": each.step, "done_bytes": each.done_bytes, "total_bytes": each.total_bytes}
                 for each in message.progress

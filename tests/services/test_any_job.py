@@ -13,7 +13,7 @@ from mesh.daemon.jobs.ids import mark
 from mesh.daemon.jobs.rights import Rights
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.requests.streams import RequestStreams
-from mesh.daemon.services.any_job import AnyJob
+from mesh.daemon.services.any_job import AnyJob, status_from_gossip
 from mesh.daemon.services.mesh_service import MeshServicer
 from mesh.daemon.services.search import RESTARTED_S, OwnerSearch
 from mesh.daemon.services.server import AuthInterceptor, GrpcServer
@@ -201,3 +201,11 @@ async def test_an_account_knows_which_jobs_of_other_peers_it_may_use(nursery, is
     peer = Peer("a", nursery, {str(job): ("b", {"user": "local@b", **each}) for job, each in enumerate(grants)})
     peer.is_open = lambda: is_open
     assert [job.usable for job in peer.any_job.known(LOCAL)] == [is_open, False, False, True, True]
+
+
+@pytest.mark.parametrize(
+    ("entry", "sites"),
+    [({"held": {"b/cpu0": 1, "a/gpu0": 1}, "scaled": {"j-r1": {"c/cpu0": 1}}}, ["a", "b", "c"]), ({"held": 3}, [])],
+)
+def test_another_sites_job_is_listed_with_its_sites(entry, sites):
+    assert status_from_gossip("j", "a", entry).sites == sites

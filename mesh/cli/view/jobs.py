@@ -80,7 +80,7 @@ def _job_row(job: JobStatus) -> Row:
         "owner": job.owner,
         "user": job.submitter or "-",
         "epoch": str(job.epoch),
-        "sites": _sites(job.plan_document or job.report),
+        "sites": _sites(job.plan_document or job.report or {"sites": job.sites}),
         "loaded": _loaded(job) if job.total_bytes else "-",
         "error": job.error,
     }

@@ -447,4 +447,12 @@ def status_from_gossip(job: str, owner: str, entry: Mapping[str, Any]) -> mesh_p
         successors=published_successors(entry),
         waiting_for=str(entry.get("waiting", "")),
         workload=str(entry.get("workload", "")),
+        sites=_sites_of(entry),
     )
+
+
+def _sites_of(entry: Mapping[str, Any]) -> list[str]:
+    """The sites where a job holds memory, by its gossip entry."""
+    scaled = entry.get("scaled")
+    rings = (entry.get("held"), *(scaled.values() if isinstance(scaled, Mapping) else ()))
+    return sorted({str(device).partition("/")[0] for held in rings if isinstance(held, Mapping) for device in held})
