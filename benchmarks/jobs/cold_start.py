@@ -65,8 +65,8 @@ def isthmus(model: Path, folder: Path, runs: int) -> Iterator[tuple[str, str]]:
         mesh("up", "-d")
         time.sleep(SETTLE_S / 4)
         peer = psutil.Process(lock_holder(folder))
-        idle_bytes = sum(each.memory_full_info().pss for each in (peer, *peer.children(recursive=True)))
-        yield "an idle peer's processes (PSS)", f"{idle_bytes / 2**20:.0f} MiB"
+        idle_bytes = sum(each.memory_info().rss for each in (peer, *peer.children(recursive=True)))
+        yield "an idle peer's processes (resident)", f"{idle_bytes / 2**20:.0f} MiB"
     finally:
         mesh("down")
 
