@@ -17,6 +17,7 @@ from mesh.worker.backends.contract import Backend, Progress
 from mesh.worker.backends.extended_stage import ExtendedStage
 from mesh.worker.blame import out_of_memory
 from mesh.worker.checks.device_check import check_device
+from mesh.worker.log import muted
 from mesh.worker.measures.memory import short
 
 #: Loading may use twice the shard's memory grant plus this much host memory. `check_memory` holds weights and caches to
@@ -35,8 +36,12 @@ def load_stage(assignment: Assignment, former: Backend | None, progress: Progres
 
 
 def load_unchecked(assignment: Assignment) -> Backend:
-    """Load a shard like `load_stage`, without comparing its device with the CPU."""
-    return _within_memory(_loader(assignment, None), assignment, lambda done, total: None)
+    """Load a shard like `load_stage`, without comparing its device with the CPU.
+
+    Nothing is logged: such a shard only serves a comparison, and would look like one of the job's.
+    """
+    with muted():
+        return _within_memory(_loader(assignment, None), assignment, lambda done, total: None)
 
 
 def _within_memory(

@@ -58,6 +58,7 @@ class Window(NamedTuple):
             head=False,
             head_model="",
             taps=(),
+            adapters=(),
         )
 
 
