@@ -2,10 +2,10 @@
 
 import contextlib
 import os
+import shutil
 import sys
 from importlib.abc import MetaPathFinder
 from importlib.machinery import PathFinder
-from pathlib import Path
 from unittest.mock import patch
 
 _CONTEXT = "mesh.worker.backends.ggml.context"
@@ -65,7 +65,9 @@ def load(a, cache, fault=None, *arguments):
 def plant_in_peers(monkeypatch, folder, applies):
     """Give the workers of peers that start from now on a `bad_upload` where the expression `applies` holds of `a`."""
     (folder / "sitecustomize.py").write_text(f"import device_faults\ndevice_faults.on_import(lambda a: {applies})\n")
-    monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(folder), str(Path(__file__).parent)]))
+    # The path gets a copy and not `tests/`, whose folders `topology` and `transport` would hide the packages.
+    shutil.copy(__file__, folder)
+    monkeypatch.setenv("PYTHONPATH", str(folder))
     monkeypatch.setenv("XDG_CACHE_HOME", str(folder))
 
 
