@@ -9,7 +9,7 @@ import ctypes
 import itertools
 import os
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any, Final
 
 from mesh.worker.backends.ggml import abi, wheels
@@ -118,19 +118,20 @@ def missing_cpu_features(build: Build) -> tuple[str, ...]:
 def _describe(lib: Library, handle: int) -> GgmlDevice:
     props = abi.DeviceProps()
     lib.call.ggml_backend_dev_get_props(handle, props)
-    kind, total_bytes, free_bytes = _KINDS[props.type], props.memory_total, props.memory_free
-    # Backends for NPUs call their device a GPU, and report the host's memory or none.
-    if kind == "gpu" and total_bytes in (0, host_bytes := os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")):
-        kind, total_bytes, free_bytes = "igpu", host_bytes, free_bytes or host_bytes
-    return GgmlDevice(
+    device = GgmlDevice(
         name=props.name.decode(),
         backend=lib.backend_of(handle),
         description=(props.description or b"").decode("utf-8", "replace").strip(),
-        kind=kind,
-        total_bytes=total_bytes,
-        free_bytes=free_bytes,
+        kind=_KINDS[props.type],
+        total_bytes=props.memory_total,
+        free_bytes=props.memory_free,
         pci_id=(props.device_id or b"").decode("utf-8", "replace").lower(),
     )
+    # Backends for NPUs call their device a GPU, and report the host's memory or none.
+    host_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    if device.kind == "gpu" and not device.software and device.total_bytes in (0, host_bytes):
+        return replace(device, kind="igpu", total_bytes=host_bytes, free_bytes=device.free_bytes or host_bytes)
+    return device
 
 
 def _features(lib: Library, device: int) -> tuple[str, ...]:
