@@ -238,9 +238,12 @@ def read_batch(data: bytes) -> TaskBatch:
 
 def read_outcomes(message: Any) -> list[TaskOutcome]:
     """Validate and return the outcomes in an unpacked message from a site or a task process. Raises ValueError."""
-    found = convert(message, list[TaskOutcome])
-    if any(each.end == TaskEnd.KEPT and len(each.data) != DIGEST_BYTES for each in found):
-        raise ValueError("a result that is kept without a digest")
+    try:
+        found = convert(message, list[TaskOutcome])
+        if any(each.end == TaskEnd.KEPT and len(each.data) != DIGEST_BYTES for each in found):
+            raise ValueError("a result is kept without a digest")
+    except ValueError as error:
+        raise ValueError(f"outcomes of tasks that are none: {error}") from None
     return found
 
 
