@@ -113,7 +113,10 @@ def test_a_resumed_request_counts_from_the_end_of_its_prompt():
 
 
 images = st.sampled_from([(), (PromptImage(2, 8, 3), PromptImage(9, 11, 0, True))])
-parts = st.builds(BatchSlice, ids, ids, st.integers(1, 99), st.just(1), ids, ids, st.just(False), images, st.just(0))
+adapters = st.sampled_from([(), ((0, 1.0), (2, 0.5))])
+parts = st.builds(
+    BatchSlice, ids, ids, st.integers(1, 99), st.just(1), ids, ids, st.just(False), images, adapters, st.just(0)
+)
 samplings = st.builds(
     SamplingSetup, ids, st.text(max_size=5), ids, ids, st.binary(max_size=5), st.lists(ids, max_size=3), ids,
     st.lists(ids, max_size=3),
