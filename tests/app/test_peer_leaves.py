@@ -18,7 +18,7 @@ from mesh.config import load
 )
 async def test_it_serves_until_jobs_have_moved_for_move_s_at_most(autojump_clock, variables, moved_s, left_s):
     service = SimpleNamespace(idle=partial(trio.sleep, moved_s), drain=AsyncMock(), free_bytes=dict, slowdowns=dict)
-    service.spare = SimpleNamespace(by_device=dict, lent_bytes=dict)
+    service.spare, service.busy_devices = SimpleNamespace(by_device=dict, lent_bytes=dict), set
     gossip, registry = Mock(leave=AsyncMock()), Mock(close=AsyncMock())
     peer = Peer(config=load({}, variables), gossip=gossip, view=None, registry=registry, service=service, proves=None)
     began_s = trio.current_time()
