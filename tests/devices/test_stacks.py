@@ -10,7 +10,7 @@ def test_a_device_whose_wide_layers_take_no_longer_has_figures_that_a_plan_can_u
     now = 0.0
 
     def make(size, layers):
-        def forward(parts, states):
+        def forward(parts, tokens, states):
             nonlocal now
             now += 1e-4 * layers
 

@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 
 from mesh.app.peer import Peer
 from mesh.daemon.jobs.ids import id_is_of, new_id
-from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.succession.claims import WITHDRAWN
+from mesh.daemon.owner.workload_job import WorkloadJob
 
 SITES = ("ams", "fra", "evil", "nyc")
 
@@ -47,7 +47,7 @@ def test_a_job_that_lost_its_owner_is_there_until_its_successor_publishes_it():
 
 
 def test_a_job_that_is_too_large_to_be_published_hides_no_other():
-    small, large = (OwnedJob(new_id("fra"), "toy", "auto", {}, "fra") for _ in range(2))
+    small, large = (WorkloadJob(new_id("fra"), "toy", "auto", {}, "fra") for _ in range(2))
     large.workers = {f"site-{number}/cpu0": 1 for number in range(3000)}
     peer, published = peer_that_hears({}, {}), {}
     peer._gossip = SimpleNamespace(publish=published.__setitem__)
