@@ -207,7 +207,7 @@ def workers_outlive_their_owner(patch):
         self._lease_s = math.inf
 
 
-@bug("nothing_is_left", "users_are_served")
+@bug("nothing_is_left", "users_are_served", seed=1)
 def ended_jobs_keep_their_memory(patch):
     @patch(HostedJobs, "drop")
     def drop(original, self, job):
@@ -269,7 +269,7 @@ def a_restart_goes_on_under_the_former_key(patch):
         self._boot = bytes(8)
 
 
-@bug("rounds_count_once", seed=3, kinds=("worker", "crash", "power"), trains=True)
+@bug("rounds_count_once", seed=15, kinds=("worker", "crash", "power"), trains=True)
 def a_site_that_was_lost_learns_its_data_again(patch):
     @patch(ModelCopy, "adopt")
     def adopt(original, self, state):
