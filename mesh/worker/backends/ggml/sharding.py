@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Final
 
 from mesh.errors import ModelError, WorkerError
@@ -22,6 +23,8 @@ from topology.model import Sharding
 
 #: Architectures for which llama.cpp takes the hidden size for the width of all heads. The graph does not show that.
 _FIXED_HEADS: Final = frozenset({"cogvlm", "deepseek2-ocr"})
+#: Unquantised matrices can be cut anywhere, but ggml's Vulkan backend on lavapipe computes narrower ones wrongly.
+_MIN_COLUMNS: Final = 8
 
 
 def sharding_of(held: GgufSlice, where: str, layer_bytes: int) -> Sharding:
@@ -46,9 +49,15 @@ def sharding_of(held: GgufSlice, where: str, layer_bytes: int) -> Sharding:
                 raise Unsplittable("llama.cpp builds its graph only with all heads")
         except Unsplittable as error:
             attention, why = BlockSplit(kv_head_count(held), kv_head_count(held), {}), str(error)
-        return Sharding(attention.total, attention.unit, mlp.total, mlp.unit, size(attention), size(mlp), why)
+        return Sharding(attention.total, attention.unit, mlp.total, _column_unit(mlp), size(attention), size(mlp), why)
 
     try:
         return read_graph(library(), held, where, check)
     except (ModelError, WorkerError) as error:
         raise Unsplittable(str(error)) from None
+
+
+def _column_unit(mlp: BlockSplit) -> int:
+    """The columns in which plans share an MLP: whole blocks, and `_MIN_COLUMNS` where the width allows it."""
+    unit = math.lcm(mlp.unit, _MIN_COLUMNS)
+    return unit if mlp.unit < _MIN_COLUMNS and unit < mlp.total and not mlp.total % unit else mlp.unit
