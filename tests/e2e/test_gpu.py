@@ -5,13 +5,13 @@ import re
 
 import pytest
 import vulkan
-from drills import READY_TIMEOUT_S, converged, interrupted, site
+from drills import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, converged, interrupted, site
 
-from simulations.processes import SiteSpec
+from simulations.processes import SiteSpec, wait_converged
 
 pytestmark = vulkan.needed
 PROMPT, TOKENS = list(range(29, 41)), 48
-#: The spare site is so far away that a plan takes it only after a loss. An answer takes long enough to be interrupted.
+#: An answer takes long enough to be interrupted, and the spare site is so far away that no job moves there.
 DISTANCES = {frozenset(("gpu", "cpu")): 60.0, frozenset(("gpu", "spare")): 120.0, frozenset(("cpu", "spare")): 120.0}
 
 
@@ -65,12 +65,16 @@ def test_a_ring_of_a_gpu_and_a_cpu_loses_either_in_mid_answer_and_no_token(gpu_s
         return interrupted(job, PROMPT, TOKENS, kill).token_ids
 
     sites = [gpu_site("vulkan:0"), site("cpu"), site("spare")]
-    with converged(sites, rtts_ms=DISTANCES) as (fleet, client), ready(client, gguf, stages=2) as job:
-        assert devices(job) == {"gpu/vulkan0", "cpu/cpu0"} and offloads(fleet) == 1
-        assert tokens_despite(lambda: [worker.kill() for worker in fleet.workers("gpu")]) == on_the_cpu
-        assert devices(job) == {"gpu/vulkan0", "cpu/cpu0"} and offloads(fleet) == 2
-        assert tokens_despite(lambda: fleet.kill("cpu")) == on_the_cpu
-        assert devices(job) == {"gpu/vulkan0", "spare/cpu0"}
+    with converged(sites, rtts_ms=DISTANCES) as (fleet, client):
+        fleet.leave("spare")  # on a busy machine, measured distances alone would not keep it out of the plan
+        with ready(client, gguf, stages=2) as job:
+            assert devices(job) == {"gpu/vulkan0", "cpu/cpu0"} and offloads(fleet) == 1
+            assert tokens_despite(lambda: [worker.kill() for worker in fleet.workers("gpu")]) == on_the_cpu
+            assert devices(job) == {"gpu/vulkan0", "cpu/cpu0"} and offloads(fleet) == 2
+            fleet.start("spare")
+            wait_converged(fleet, "gpu", CONVERGE_TIMEOUT_S)
+            assert tokens_despite(lambda: fleet.kill("cpu")) == on_the_cpu
+            assert devices(job) == {"gpu/vulkan0", "spare/cpu0"}
 
 
 def test_a_gpu_and_a_cpu_with_two_releases_of_llama_cpp_share_a_stage(gpu_site, tmp_path):
