@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from mesh.cli.answer import Watch, answer
 from mesh.cli.frame import Debug, Json, Peer
+from mesh.errors import MeshError
 
 if TYPE_CHECKING:
     from mesh.client.blocking import Mesh
@@ -23,7 +25,20 @@ def status(*, peer: Peer = None, watch: Watch = False, json: Json = False, debug
 
         show_status(document)
 
-    answer(peer, lambda mesh: mesh.status(), show, dict, json=json, watch=watch)
+    answer(peer, lambda mesh: mesh.status() if json else with_other_jobs(mesh), show, dict, json=json, watch=watch)
+
+
+def with_other_jobs(mesh: Mesh) -> dict[str, Any]:
+    """Fetch a peer's status, which lists its own jobs, and add the live jobs of other owners if the peer tells them."""
+    from mesh.protocol.job_states import ENDED
+
+    document = dict(mesh.status())
+    jobs = {job["job"]: job for job in document.get("jobs") or ()}
+    with suppress(MeshError):  # the status has to show also when something is wrong
+        for job in mesh.jobs():
+            if job.state not in ENDED:
+                jobs.setdefault(job.id, {"job": job.id, "model": job.model, "state": job.state, "owner": job.owner})
+    return {**document, "jobs": list(jobs.values())}
 
 
 def models(*, peer: Peer = None, watch: Watch = False, json: Json = False, debug: Debug = False) -> None:
