@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from mesh.cli.answer import Watch, answer
 from mesh.cli.frame import Debug, Json, Peer
 from mesh.errors import MeshError
+from mesh.protocol.job_states import ENDED
 
 if TYPE_CHECKING:
     from mesh.client.blocking import Mesh
@@ -30,15 +32,21 @@ def status(*, peer: Peer = None, watch: Watch = False, json: Json = False, debug
 
 def with_other_jobs(mesh: Mesh) -> dict[str, Any]:
     """Fetch a peer's status, which lists its own jobs, and add the live jobs of other owners if the peer tells them."""
-    from mesh.protocol.job_states import ENDED
-
     document = dict(mesh.status())
     jobs = {job["job"]: job for job in document.get("jobs") or ()}
     with suppress(MeshError):  # the status has to show also when something is wrong
-        for job in mesh.jobs():
-            if job.state not in ENDED:
-                jobs.setdefault(job.id, {"job": job.id, "model": job.model, "state": job.state, "owner": job.owner})
+        jobs |= {job["job"]: job for job in live_jobs(mesh, document)}
     return {**document, "jobs": list(jobs.values())}
+
+
+def live_jobs(mesh: Mesh, document: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """List every job that has not ended: as in the peer's status `document` if the peer owns it, else in short."""
+    own = {job["job"]: job for job in document.get("jobs") or ()}
+    return [
+        own.get(job.id) or {"job": job.id, "model": job.model, "state": job.state, "owner": job.owner}
+        for job in mesh.jobs()
+        if job.state not in ENDED
+    ]
 
 
 def models(*, peer: Peer = None, watch: Watch = False, json: Json = False, debug: Debug = False) -> None:

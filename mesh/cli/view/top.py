@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from mesh.cli.answer import redraw, versioned
 from mesh.cli.frame import Debug, Json, Peer, print_json
-from mesh.protocol.job_states import ENDED
+from mesh.cli.view.status import live_jobs
 
 if TYPE_CHECKING:
     from mesh.client.blocking import Mesh
@@ -103,10 +103,4 @@ def rates(before: Mapping[str, Any], now: Mapping[str, Any], seconds: float) -> 
 def _look(mesh: Mesh) -> dict[str, Any]:
     """Sample the peer's status, adding the live jobs that other peers own."""
     status = mesh.status()
-    own = {job["job"]: job for job in status.get("jobs") or ()}
-    jobs = [
-        own.get(job.id) or {"job": job.id, "model": job.model, "state": job.state, "owner": job.owner}
-        for job in mesh.jobs()
-        if job.state not in ENDED
-    ]
-    return {**{key: status.get(key) for key in ("site", "members", "devices")}, "jobs": jobs}
+    return {**{key: status.get(key) for key in ("site", "members", "devices")}, "jobs": live_jobs(mesh, status)}
