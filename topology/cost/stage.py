@@ -44,7 +44,7 @@ from topology.model import DTYPE_BYTES, LOGIT_BYTES, Format, ModelSpec, Sharding
 from topology.network.network_model import NetworkModel, Node, Path
 
 #: Bytes that the last stage sends to the first: a token id, not a hidden state. Measured with framing and encryption,
-#: in a ring of three stages (docs/benchmarks.md).
+#: in a ring of three stages (`make bench`).
 TOKEN_BYTES: Final = 62
 
 #: How work is split within a group. "speed": minimum decode time, as far as memory allows; "prefill": minimum prefill
