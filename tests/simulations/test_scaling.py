@@ -5,8 +5,9 @@ import trio
 from sites import running
 
 from mesh.daemon.jobs.rights import MEMBERS
+from mesh.daemon.owner.deployment import eviction
 from mesh.daemon.owner.planning import demand
-from mesh.errors import NotAllowed
+from mesh.errors import JobCancelled, NotAllowed
 from simulations.peers.tokens import tokens_of
 
 
@@ -76,6 +77,7 @@ def test_a_replica_comes_to_the_callers_answers_them_there_and_goes_with_the_loa
     mesh.wait(1)
     assert at_owner(mesh, job) == before
     assert mesh.sites["a"].registry.get(job.id).requests.tokens_total == tokens + 4
+    assert mesh.sites["a"].registry.get(job.id).serving.totals.prompt_tokens == 11 * 300
     monkeypatch.setattr(demand, "COOLDOWN_S", 5.0)
     mesh.until(lambda: not job.scaled)
     mesh.wait(1)
@@ -146,3 +148,62 @@ def test_a_loaded_model_scales_by_default_over_idle_models_but_not_over_submitte
         assert (replicas(job), idle.state, kept.state) == ([("b",)], "cancelled", "ready")
         crowd(mesh, "c", kept)
         assert not kept.scaled
+
+
+def test_a_replica_leaves_a_drained_site(scaled):
+    mesh, job = scaled
+    mesh.begin("drain", 30, "c")
+    mesh.until(lambda: not job.scaled, within_s=5)
+
+
+def test_a_replica_gives_its_users_memory_quota_back_to_a_new_job(scaled):
+    mesh, job = scaled
+    job.quota_bytes = 2.5 * job.claimed_bytes
+    mesh.wait(1)
+    assert job.scaled
+    mesh.ask("a", lambda client: client.submit("other", "auto", {"sites": ["b"]}))
+    mesh.until(lambda: not job.scaled, within_s=2)
+    mesh.until(lambda: all(each.is_ready for each in mesh.jobs()))
+
+
+def submit_during_an_answer(mesh):
+    """Submit a model that needs the memory of one that answers. Returns what it waited for."""
+    old, waits, begun = load(mesh, constraints={"sites": ["b"]}), set(), trio.Event()
+    mesh.wait(2)
+
+    def on_token():
+        begun.set()
+        waits.update(job.waiting.replace(old.id, "OLD") for job in mesh.jobs())
+
+    async def work(client):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(generate(old, prompt_of(1), count=200, on_token=on_token), client)
+            await begun.wait()
+            await client.submit("other", "auto", {"sites": ["b"]})
+
+    mesh.ask("c", work)
+    return waits
+
+
+def test_a_submission_lets_a_loaded_model_finish_its_answers():
+    with running(gib=12.0) as mesh:
+        assert "job OLD to finish its answers" in submit_during_an_answer(mesh)
+        job = mesh.served()
+        assert (job.model, job.waiting, job.counter) == ("other", "", 1)
+
+
+def test_a_model_that_stays_busy_gives_way_to_a_submission_in_the_end(monkeypatch):
+    monkeypatch.setattr(eviction, "FINISH_S", 0.5)
+    with running(gib=12.0) as mesh:
+        with pytest.RaisesGroup(JobCancelled, allow_unwrapped=True):
+            submit_during_an_answer(mesh)
+        assert mesh.served().model == "other"
+
+
+def test_idle_models_make_room_for_a_loaded_model_that_loses_its_site():
+    with running(gib=12.0) as mesh:
+        idle, job = load(mesh, "idle", {"sites": ["b"]}), load(mesh, constraints={"sites": ["b", "c"]})
+        mesh.until(lambda: idle.idle)
+        mesh.simulation.after(1.0, mesh.sites["c"].kill)
+        mesh.ask("a", generate(job, prompt_of(1), count=200))
+        assert (job.plan.sites, idle.state) == (("b",), "cancelled")

@@ -30,7 +30,7 @@ from mesh.daemon.owner.deployment.auto_mirrors import AutoMirrors
 from mesh.daemon.owner.deployment.deploy import EpochSpec, deploy, release
 from mesh.daemon.owner.deployment.detours import Detours
 from mesh.daemon.owner.deployment.download import download_for
-from mesh.daemon.owner.deployment.eviction import Eviction, evict_for
+from mesh.daemon.owner.deployment.eviction import Eviction, evict_for, evict_when_idle
 from mesh.daemon.owner.deployment.live_epoch import PING_DEADLINE_S, LiveEpoch
 from mesh.daemon.owner.deployment.outcomes import (
     DeployFailure,
@@ -527,7 +527,8 @@ class Coordinator(Workload):
         """Evict the jobs that `plan` displaces, publish the new epoch, and end the workers that it does not use."""
         job, former = self.job, self.job.plan
         job.recovery_log.planned(plan, trio.current_time())
-        await evict_for(self._view, job, plan)
+        is_patient = not self._has_served and job.priority <= 0  # a recovery has answers of its own that wait
+        answering = await evict_for(self._view, job, plan.displaces, is_patient=is_patient)
         job.begin_epoch(plan)
         self._changed()
         if downloaded is not None:
@@ -536,6 +537,8 @@ class Coordinator(Workload):
             self._transition(JobState.LOADING)
         await self._release_workers(former, plan, restart=spec.restart_worker)
         job.recovery_log.step("released", trio.current_time())
+        if answering:
+            await evict_when_idle(self._view, job, answering, self._changed)
         if former is None:
             self.replicas.start_all(plan)
 

@@ -197,6 +197,16 @@ class OwnedJob:
         return wanted if isinstance(wanted, int) else 0
 
     @property
+    def evicts_only_idle(self) -> bool:
+        """Whether only idle models that nobody holds make room for it, because nobody holds it either."""
+        return self.is_scaled or not self.held
+
+    @property
+    def evicting_priority(self) -> int:
+        """The priority by which the job evicts others."""
+        return PRIORITIES[0] + 1 if self.evicts_only_idle else self.priority
+
+    @property
     def held_bytes(self) -> dict[str, int]:
         """The memory that the plan needs, by `site/device`, with standbys and replicas but without spare memory."""
         return {} if self.ended or self.plan is None else self.plan.needed_bytes

@@ -394,13 +394,13 @@ class Registry:
         coordinator = self.get(job_of_ring(request.job))
         if request.job != coordinator.job.id and isinstance(coordinator, Coordinator):
             return await coordinator.replicas.evict(request.job)
-        if request.only_idle and (coordinator.requests.running or coordinator.requests.waiting):
-            raise RequestError(f"job {request.job} of {self._site} has requests")
         if coordinator.job.priority >= effective_priority(request.priority, request.owner, self._site):
             raise RequestError(
                 f"job {request.job} of {self._site} has priority {coordinator.job.priority}: "
                 f"job {request.by} of {request.owner}, of priority {request.priority}, cannot evict it"
             )
+        if request.only_idle and (coordinator.requests.running or coordinator.requests.waiting):
+            raise RequestError(f"job {request.job} of {self._site} has requests", field="only_idle")
         return await coordinator.evict(f"displaced by job {request.by} of priority {request.priority}")
 
     async def close(self, grace_s: float) -> None:

@@ -142,7 +142,7 @@ class OnDemand:
         return job.id
 
     async def _hold_until_ready(self, job: OwnedJob, user: User) -> None:
-        """A job that nobody holds evicts no other, so the submission is taken back only when it has its memory."""
+        """A job that nobody holds may be evicted, so the submission is taken back only when it has its memory."""
         with trio.move_on_after(LOAD_S), suppress(MeshError):
             await job.wait_ready()
         keep_alive_s = self.loading.pop(job.id, self.keep_alive_s)

@@ -1225,11 +1225,14 @@ class DirectEvent(_message.Message):
     QUEUED_FIELD_NUMBER: _builtins.int
     TOKENS_FIELD_NUMBER: _builtins.int
     PREFIXES_FIELD_NUMBER: _builtins.int
+    PROMPT_TOKENS_FIELD_NUMBER: _builtins.int
     running: _builtins.int
     queued: _builtins.int
     """how many of them wait behind others for their first token"""
     tokens: _builtins.int
     """generated since the last event"""
+    prompt_tokens: _builtins.int
+    """of the requests that have finished since the last event"""
     @_builtins.property
     def prefixes(self) -> _containers.RepeatedCompositeFieldContainer[Global___CachedPrefix]:
         """new ones"""
@@ -1241,10 +1244,11 @@ class DirectEvent(_message.Message):
         queued: _builtins.int = ...,
         tokens: _builtins.int = ...,
         prefixes: _abc.Iterable[Global___CachedPrefix] | None = ...,
+        prompt_tokens: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["prefixes", b"prefixes", "queued", b"queued", "running", b"running", "tokens", b"tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["prefixes", b"prefixes", "prompt_tokens", b"prompt_tokens", "queued", b"queued", "running", b"running", "tokens", b"tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

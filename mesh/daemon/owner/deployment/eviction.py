@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable, Sequence
+from typing import Final
 
 import trio
 
 from mesh.daemon.jobs.deadlines import DISPLACE_DEADLINE_S
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.owner.job import OwnedJob
-from mesh.errors import MeshError
+from mesh.errors import MeshError, RequestError
 from mesh.wire.v1 import peer_pb2
-from topology import Plan
+from topology.constraints import PRIORITIES
 
 logger = logging.getLogger(__name__)
+
+#: How long a new job waits for a model that nobody holds to finish its answers, and how often it asks.
+FINISH_S: Final = 180.0
+POLL_S: Final = 0.5
 
 
 class Eviction:
@@ -31,24 +37,43 @@ class Eviction:
         await self.done.wait()
 
 
-async def evict_for(view: ClusterView, by: OwnedJob, plan: Plan) -> None:
-    """Evict the jobs whose memory the plan needs (`Plan.displaces`), each through its owner.
+async def evict_for(view: ClusterView, by: OwnedJob, jobs: Sequence[str], *, is_patient: bool) -> list[str]:
+    """Evict the `jobs` whose memory a plan needs, each through its owner. A job that has already ended is no error.
 
-    A job that has already ended is no error.
+    If `by` is patient, the jobs of the lowest priority stay while they answer requests. Returns their ids.
     """
-    running = view.running() if plan.displaces else {}
+    running = view.running() if jobs else {}
+    answering = []
 
     async def one(job: str) -> None:
+        owner, victim = running[job]
+        only_idle = by.evicts_only_idle or (is_patient and victim.priority == PRIORITIES[0])
         request = peer_pb2.DisplaceRequest(
-            job=job, by=by.id, priority=by.priority, owner=by.owner, only_idle=by.is_scaled
+            job=job, by=by.id, priority=by.evicting_priority, owner=by.owner, only_idle=only_idle
         )
         try:
-            await view.peer(running[job][0]).displace(request)
+            await view.peer(owner).displace(request)
         except MeshError as error:
-            logger.warning("job %s could not evict %s: %s", by.id, job, error)
+            if isinstance(error, RequestError) and error.field == "only_idle" and not by.evicts_only_idle:
+                answering.append(job)
+            else:
+                logger.warning("job %s could not evict %s: %s", by.id, job, error)
 
     with trio.move_on_after(DISPLACE_DEADLINE_S):
         async with trio.open_nursery() as nursery:
-            for job in plan.displaces:
+            for job in jobs:
                 if job in running:
                     nursery.start_soon(one, job)
+    return sorted(answering)
+
+
+async def evict_when_idle(view: ClusterView, by: OwnedJob, jobs: Sequence[str], on_change: Callable[[], None]) -> None:
+    """Evict each of the `jobs` once it has no request, and after `FINISH_S` in any case."""
+    deadline = trio.current_time() + FINISH_S
+    by.set_waiting(f"job {jobs[0]} to finish its answers")
+    on_change()
+    while jobs:
+        await trio.sleep(POLL_S)
+        jobs = await evict_for(view, by, jobs, is_patient=trio.current_time() < deadline)
+    by.set_waiting("")
+    on_change()

@@ -81,14 +81,21 @@ class _DirectRing:
 
     async def report_load(self, report: Callable[[peer_pb2.DirectEvent], None]) -> None:
         """Report the ring's load and new prefixes whenever they change. Runs until cancelled."""
-        serving, version, tokens, before = self.serving, 0, 0, (0, 0)
+        serving, totals = self.serving, self.serving.totals
+        version, tokens, prompt_tokens, unchanged = 0, 0, 0, peer_pb2.DirectEvent()
         try:
             while True:
-                prefixes = [each for each in self.prefixes.since(version, here=HERE) if each.here]
-                load, new_tokens = (serving.load, serving.queued), serving.tokens_total - tokens
-                if load != before or new_tokens or prefixes:
-                    report(peer_pb2.DirectEvent(running=load[0], queued=load[1], tokens=new_tokens, prefixes=prefixes))
-                version, tokens, before = self.prefixes.version, serving.tokens_total, load
+                event = peer_pb2.DirectEvent(
+                    running=serving.load,
+                    queued=serving.queued,
+                    tokens=totals.tokens - tokens,
+                    prompt_tokens=totals.prompt_tokens - prompt_tokens,
+                    prefixes=[each for each in self.prefixes.since(version, here=HERE) if each.here],
+                )
+                if event != unchanged:
+                    report(event)
+                version, tokens, prompt_tokens = self.prefixes.version, totals.tokens, totals.prompt_tokens
+                unchanged = peer_pb2.DirectEvent(running=event.running, queued=event.queued)
                 if serving.accepted:
                     await trio.sleep(REPORT_S)
                 else:

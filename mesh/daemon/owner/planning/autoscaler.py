@@ -59,6 +59,8 @@ class Autoscaler:
         self._idle_s = MIN_IDLE_S
         self._backoff = Backoff(AGAIN_FIRST_S, AGAIN_LONGEST_S)
         self._again_at = -math.inf
+        #: The last replica that was added, until it is ready.
+        self._starting: OwnedJob | None = None
 
     @property
     def _own(self) -> Plan:
@@ -75,6 +77,12 @@ class Autoscaler:
         self._idle_s = max(self._idle_s, IDLE_LOADS * loaded_in_s)
         while self._max_rings == 1 and not self._job.keep_alive_s:
             await self._job.changed()
+        try:
+            await self._follow()
+        finally:
+            self._job.idle = []  # nothing keeps it current until the next epoch serves
+
+    async def _follow(self) -> None:
         began = trio.current_time()
         demand, requests, replicas = Demand(trio.current_time()), self._requests, self._replicas
         while True:
@@ -83,8 +91,11 @@ class Autoscaler:
             demand.sample(now, queued=requests.queued, running=requests.running)
             self._publish_idle(now - began)
             rings = 1 + len(replicas.managers())
-            if broken := [ring for ring in scaled if ring.job.recovery_count]:
-                await replicas.evict(broken[0].job.id)  # it would recover on any devices, also on busy ones
+            if any(ring.job is self._starting and ring.job.is_ready for ring in scaled):
+                self._starting, self._again_at = None, now
+                self._backoff.reset()  # not before, or a replica that cannot load would be tried again and again
+            if unwanted := [ring for ring in scaled if self._must_end(ring.job)]:
+                await replicas.evict(unwanted[-1].job.id)
             elif demand.wants_fewer(rings) and (idle := [ring for ring in scaled if not ring.serving.load]):
                 logger.info("job %s removes %s, because its load has fallen", self._job.id, idle[-1].job.id)
                 await replicas.evict(idle[-1].job.id)
@@ -94,9 +105,13 @@ class Autoscaler:
                     demand.changed()
             elif demand.wants_more and requests.queued and rings < self._max_rings and now >= self._again_at:
                 if await self._add():
-                    self._backoff.reset()
                     demand.changed()
                 self._again_at = trio.current_time() + self._backoff.next_s()
+
+    def _must_end(self, replica: OwnedJob) -> bool:
+        """Whether a replica's quota is needed for a later job, or it would have to move, perhaps to busy devices."""
+        is_drained = any(site.drained and site.name in replica.sites for site in self._view.recent().sites)
+        return bool(replica.recovery_count) or is_drained or self._quota_left() < 0
 
     def _publish_idle(self, served_s: float) -> None:
         """Publish which of the job and its scaled replicas other jobs' replicas may evict."""
@@ -108,8 +123,8 @@ class Autoscaler:
             self._on_change()
 
     def _taken(self) -> frozenset[str]:
-        """The devices (`site/device`) that are busy, or have a ring of the job."""
-        return self._view.busy_devices() | self._replicas.taken()
+        """The devices (`site/device`) that are busy, have a ring of the job, or compute its model wrongly."""
+        return self._view.busy_devices() | self._replicas.taken().union(self._job.faulty_devices)
 
     async def _add(self) -> bool:
         """Start a replica at the callers' site, or else anywhere. Returns whether one has a plan."""
@@ -128,7 +143,7 @@ class Autoscaler:
         places: list[dict[str, object]] = [{"sites": [site]} for site in callers[:1]]
         places.append({"max_sites": len(self._own.sites)})
         for where in places:
-            job = self._replicas.add(where, taken, lambda plan: self._admit(plan, taken)).job
+            job = self._starting = self._replicas.add(where, taken, lambda plan: self._admit(plan, taken)).job
             while job.plan is None and not job.ended:
                 await job.changed()
             if job.plan is not None and not job.ended:

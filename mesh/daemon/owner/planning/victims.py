@@ -17,11 +17,11 @@ _IDLE, _BUSY_REPLICA, _LOWEST = range(PRIORITIES[0] - 2, PRIORITIES[0] + 1)
 
 
 def victims(view: ClusterView, job: OwnedJob, own: Container[str]) -> list[RunningJob]:
-    """The jobs of a lower priority than `job`, except for its `own` rings. A scaled replica evicts only idle ones."""
+    """The jobs of a lower priority than `job`, except for its `own` rings. See `OwnedJob.evicts_only_idle`."""
     lower = [
         other
         for name, (owner, other) in view.running().items()
-        if name not in own and other.priority < effective_priority(job.priority, job.owner, owner)
+        if name not in own and other.priority < effective_priority(job.evicting_priority, job.owner, owner)
     ]
     idle = view.idle_jobs() if lower else frozenset()
 
@@ -32,6 +32,6 @@ def victims(view: ClusterView, job: OwnedJob, own: Container[str]) -> list[Runni
         return replace(other, priority=_IDLE if other.id in idle else _BUSY_REPLICA if is_replica else _LOWEST)
 
     found = list(map(ranked, lower))
-    if job.is_scaled:
+    if job.evicts_only_idle:
         return [each for each in found if each.priority == _IDLE]
     return found

@@ -494,6 +494,7 @@ class RequestManager:
         self._used_at = trio.current_time()
         self.tokens_total += event.tokens
         self._totals.tokens += event.tokens
+        self._totals.prompt_tokens += event.prompt_tokens
         self.on_direct(self.cache_id, event.prefixes[:MAX_SENT])
 
     def fail(self, name: str, reason: str) -> None:
