@@ -18,7 +18,14 @@ from mesh.frontend import body_options, grammars
 from mesh.frontend.anthropic_body import MessagesBody
 from mesh.frontend.body_options import TextFields
 from mesh.frontend.forms import Form, TranslatedBody, content_of, unknown_content
-from mesh.frontend.ollama_body import OllamaChatBody, OllamaGenerateBody, OllamaPullBody, OllamaShowBody, duration_s
+from mesh.frontend.ollama_body import (
+    OLLAMA_SAMPLING,
+    OllamaChatBody,
+    OllamaGenerateBody,
+    OllamaPullBody,
+    OllamaShowBody,
+    duration_s,
+)
 from mesh.frontend.pooling_bodies import EmbeddingsBody, OllamaEmbedBody, OllamaEmbeddingsBody, PoolingBody, RerankBody
 from mesh.frontend.responses_body import ResponsesBody
 from mesh.models.text.schemas import argument_types
@@ -216,7 +223,8 @@ def read(kind: str, body: bytes, response_id: str = "") -> ParsedBody | BodyRefu
                 parsed["keep_alive_s"] = duration_s(inputs.keep_alive)
             return parsed
         given = _validated(kind, body)
-        parsed = _generation(given if isinstance(given, _Body) else _translated(given), len(body), response_id)
+        translated = given if isinstance(given, _Body) else _translated(given)
+        parsed = _generation(translated, len(body), response_id, is_ollama=kind.startswith("ollama"))
         if isinstance(given, ResponsesBody):
             parsed["namespaced"] = given.namespaced()
         elif isinstance(given, OllamaChatBody | OllamaGenerateBody):
@@ -262,7 +270,7 @@ def _pooling(body: PoolingBody, response_id: str) -> ParsedBody:
     return parsed
 
 
-def _generation(body: _Body, size_bytes: int, response_id: str) -> ParsedBody:
+def _generation(body: _Body, size_bytes: int, response_id: str, *, is_ollama: bool = False) -> ParsedBody:
     extra, answers, prompts = dict(body.model_extra or {}), body.n or 1, body.prompts()
     if len(prompts) * answers > MAX_CHOICES or size_bytes * answers > MAX_REQUEST_BYTES:
         raise RequestError(f"n is {answers}: too many answers to these prompts for one request", field="n")
@@ -279,7 +287,7 @@ def _generation(body: _Body, size_bytes: int, response_id: str) -> ParsedBody:
     given = body_options.sampling(extra)
     text.model_defaults.extend(name for name in MODEL_DEFAULTS if name not in given)
     longest = _COMPLETION_TOKENS if isinstance(body, _Completion) else body_options.UNBOUNDED
-    options = {"temperature": 1.0, "max_tokens": longest, **given, **constraint}
+    options = {**(OLLAMA_SAMPLING if is_ollama else {"temperature": 1.0}), "max_tokens": longest, **given, **constraint}
     if prompt_only := type(options["max_tokens"]) is int and options["max_tokens"] == 0:
         options["max_tokens"] = 1
     common, ignored = mesh_pb2.GenerateRequest(), set(extra)

@@ -5,9 +5,11 @@ from scripted import CHATML, CONTEXT, ScriptedJob, write_tokenizer
 
 from mesh.daemon.http.ollama import Ollama
 from mesh.errors import CONTEXT_EXCEEDED, RequestError, context_exceeded
+from mesh.frontend.bodies import read
 from mesh.rpc.errors import RpcFailure, from_rpc
 from mesh.sampling import SamplingParams
 from mesh.wire.errors import ending
+from mesh.wire.v1 import mesh_pb2
 
 PATH = "/v1/chat/completions"
 USER = {"role": "user", "content": "Rain?"}
@@ -339,3 +341,12 @@ async def test_pages_of_this_machine_may_call_and_others_may_not(job_of):
             assert (preflight.is_success, answer.is_success) == (admitted, admitted)
             for each in (preflight, answer, refused):
                 assert each.headers.get("access-control-allow-origin") == (origin if admitted else None)
+
+
+@pytest.mark.parametrize(("kind", "wanted"), [("ollama-chat", (0.8, 40, 0.5)), ("chat", (1.0, 0, 0.5))])
+def test_each_api_has_its_own_defaults_below_those_of_the_request_and_the_model(kind, wanted):
+    body = b'{"messages": [{"role": "user", "content": "hi"}], "top_p": 0.5}'
+    request = mesh_pb2.GenerateRequest.FromString(read(kind, body)["requests"][0])
+    params = SamplingParams.unpack(request.sampling)
+    assert (params.temperature, params.top_k, params.top_p) == wanted
+    assert {"temperature", "top_k"} <= set(request.text_options.model_defaults)
