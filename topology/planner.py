@@ -20,7 +20,7 @@ from topology.checks import nearest
 from topology.constraints import PYTORCH, Constraints
 from topology.draft_head import for_taps, head_obstacle, with_or_without_head
 from topology.errors import ConstraintError, NoFeasiblePlan, Shortfall, TopologyError
-from topology.explain.eviction import RunningJob, displace
+from topology.explain.eviction import RunningJob, displace, with_all_evicted
 from topology.explain.plan_reasons import why
 from topology.explain.relax import relaxations
 from topology.explain.shortfall import shortfalls
@@ -143,6 +143,8 @@ def _partition(
         solution, displaces = given_way
     if solution is not None:
         return _plan(replace(request, model=solution.search.model), solution, displaces)
+    request = with_all_evicted(request, running)  # their memory is not missing
+    snapshot = request.snapshot
     held = roomiest(snapshot, model, several, requested)
     missing = shortfalls(
         snapshot, model, context, requested, strategy=strategy, outcome=outcome, origin=origin, held=held

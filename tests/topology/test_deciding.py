@@ -183,6 +183,15 @@ def test_the_least_important_job_gives_way_and_only_where_nothing_fits() -> None
     assert partition(rich(), SMOL, {"priority": 9}, running=running).displaces == ()
 
 
+def test_the_memory_of_jobs_that_would_make_room_does_not_count_as_missing():
+    def missing(free_mib, running):
+        with pytest.raises(NoFeasiblePlan) as refusal:
+            partition(mesh([site("a", cpu(memory=ROOMY, free_bytes=free_mib * MIB))], {}), SMOL, {}, running=running)
+        return refusal.value.missing_bytes
+
+    assert missing(100, [RunningJob("idle", -1, {"a/cpu": 50 * MIB})]) == missing(150, []) < missing(100, [])
+
+
 @pytest.mark.parametrize(
     ("asked", "change"),
     [

@@ -37,6 +37,12 @@ def displace(request: PlanRequest, running: Sequence[RunningJob]) -> tuple[Solut
     return None if solution is None else (solution, tuple(sorted(job.id for job in victims)))
 
 
+def with_all_evicted(request: PlanRequest, running: Sequence[RunningJob]) -> PlanRequest:
+    """The request with the memory of all jobs that it may evict."""
+    lower = [job for job in running if job.priority < request.constraints.priority]
+    return _freed(request, lower) if lower else request
+
+
 def _fewest(request: PlanRequest, lower: Sequence[RunningJob]) -> tuple[RunningJob, ...]:
     """The smallest set of jobs whose eviction frees enough memory. Ties go to the set with the lowest top priority."""
     tries = 0
