@@ -60,7 +60,7 @@ def find(name: str, jobs: Iterable[JobStatus]) -> JobStatus:
         return meant[0]
     if not name:
         raise JobNotFound("no model is served yet: start one with `mesh run MODEL`")
-    raise JobNotFound(f"no job {name!r:.80} is known here: `mesh ps` lists all jobs")
+    raise JobNotFound(f"no job {name!r:.80} is known here: `mesh ps` lists all jobs, and `mesh run` loads a model")
 
 
 def _names(job: JobStatus) -> set[str]:

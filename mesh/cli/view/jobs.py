@@ -95,7 +95,8 @@ def _note(job: JobStatus) -> str:
 
 def _conditions(job: JobStatus) -> list[str]:
     waits = [f"waits for {job.waiting_for}"] if job.waiting_for and job.state not in ENDED else []
-    return waits + ([f"ends after {job.keep_alive_s / 60:g} min without requests"] if job.keep_alive_s else [])
+    expires = job.keep_alive_s and job.failure is None
+    return waits + ([f"ends after {job.keep_alive_s / 60:g} min without requests"] if expires else [])
 
 
 def _loaded(job: JobStatus) -> str:
