@@ -33,6 +33,8 @@ class FoundModel(NamedTuple):
     size_bytes: int
     #: Whether its name is not that of a file: it is in ollama's store, or a folder of peft.
     is_blob: bool = False
+    #: When it last changed, in seconds since 1970.
+    modified_s: int = 0
 
 
 def find_models(models: Path | None, stores: Iterable[str], links: Path) -> dict[str, FoundModel]:
@@ -56,7 +58,8 @@ def find_models(models: Path | None, stores: Iterable[str], links: Path) -> dict
             if name.isprintable() and not is_path(name) and not is_taken:
                 parts = [file / PEFT_WEIGHTS] if file.is_dir() else part_files(file)
                 size_bytes = sum(part.stat().st_size for part in parts)
-                found.setdefault(name, FoundModel(str(file), size_bytes, file.parent == links or file.is_dir()))
+                is_blob = file.parent == links or file.is_dir()
+                found.setdefault(name, FoundModel(str(file), size_bytes, is_blob, int(file.stat().st_mtime)))
     return found
 
 

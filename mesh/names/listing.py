@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING, Any, Final
 from mesh.names.catalog import Q4_BYTES, CatalogEntry, catalog
 from mesh.names.forms import listed_name
 from mesh.protocol.job_states import ENDED
+from topology.constraints import PRIORITIES
 
 if TYPE_CHECKING:
     from mesh.protocol.values import JobStatus
+    from topology.explain.eviction import RunningJob
     from topology.snapshot import Snapshot
 
 #: Memory that a model needs for each byte of its weights: KV caches and buffers come on top.
@@ -20,13 +22,31 @@ QUANTISATION: Final = "q4_k_m"
 
 
 def usable_bytes(snapshot: Snapshot) -> int:
-    """The total free memory of all devices, which a new job could use."""
-    return sum(device.free_bytes for site in snapshot.sites for device in site.devices)
+    """The total free memory of the devices that a new job could use."""
+    return sum(device.free_bytes for site in snapshot.sites if not site.drained for device in site.devices)
+
+
+def idle_bytes(running: Mapping[str, tuple[str, RunningJob]]) -> int:
+    """The memory of the `running` jobs and replicas that make room for any new job."""
+    return sum(sum(job.held_bytes.values()) for _, job in running.values() if job.priority == PRIORITIES[0])
+
+
+def originals(sites: Iterable[Mapping[str, Any]]) -> dict[str, Mapping[str, Any]]:
+    """The row that best describes each model of `sites`, by `listed_name`: a site's own file, or else the largest."""
+    rows = (row for site in sites for row in site["models"])
+    ranked = sorted(rows, key=lambda row: ("file_bytes" not in row, -size_bytes(row), not row.get("root")))
+    return {listed_name(row["name"]): row for row in reversed(ranked)}
+
+
+def size_bytes(row: Mapping[str, Any]) -> int:
+    """The size of a held model as its user knows it, without what was derived from its file."""
+    return int(row.get("file_bytes", row["total_bytes"]))
 
 
 def listing(jobs: Iterable[JobStatus], known: Mapping[str, Any], free_bytes: int) -> dict[str, Any]:
     """Build the JSON document of `mesh list`. `known` is the result of `Mesh.models`."""
     models: dict[str, dict[str, Any]] = {}
+    room_bytes = free_bytes + known.get("idle_bytes", 0)
 
     def row(name: str) -> dict[str, Any]:
         return models.setdefault(name, {"name": name, "bytes": 0, "jobs": [], "sites": [], "partly": []})
@@ -34,10 +54,11 @@ def listing(jobs: Iterable[JobStatus], known: Mapping[str, Any], free_bytes: int
     for site in known.get("sites") or ():
         for held in site["models"]:
             found = row(listed_name(held["name"]))
-            found["bytes"] = max(found["bytes"], held["total_bytes"])
             sites = found["sites" if held["whole"] else "partly"]
             if site["site"] not in sites:
                 sites.append(site["site"])
+    for name, original in originals(known.get("sites") or ()).items():
+        models[name]["bytes"] = size_bytes(original)
     for job in jobs:
         if job.state not in ENDED and not job.workload:
             name = listed_name(job.model)
@@ -45,13 +66,14 @@ def listing(jobs: Iterable[JobStatus], known: Mapping[str, Any], free_bytes: int
                 {"id": job.id, "state": job.state, "names": list(job.names)}
             )
     for found in models.values():
-        found["fits"] = bool(found["jobs"]) or (found["bytes"] * OVERHEAD <= free_bytes if found["bytes"] else None)
+        found["fits"] = bool(found["jobs"]) or (found["bytes"] * OVERHEAD <= room_bytes if found["bytes"] else None)
     return {
         "free_bytes": free_bytes,
+        "room_bytes": room_bytes,
         "models": sorted(models.values(), key=lambda found: (not found["jobs"], found["name"].casefold())),
         "aliases": dict(known.get("aliases") or {}),
         "hub": known.get("hub", True),
-        "catalog": [_offered(entry, free_bytes) for entry in catalog()],
+        "catalog": [_offered(entry, room_bytes) for entry in catalog()],
     }
 
 

@@ -69,6 +69,10 @@ def test_a_request_is_enough(tmp_path, monkeypatch, capsys):
             assert main(["list", "--json", "--peer", fleet.address("hub")]) == 0
             (row,) = json.loads(capsys.readouterr().out)["models"]
             assert (row["name"], len(row["jobs"])) == (NAME, 1)
+            (listed,), stat = client.list().models, file.stat()
+            assert row["bytes"] == listed.size == stat.st_size and listed.modified_at.timestamp() == int(stat.st_mtime)
+            with mesh.connect(fleet.address("kim")) as kim:
+                assert [each["root"] for each in kim.models()["sites"][0]["models"]] == [listed.digest]
             client.generate(NAME, keep_alive="2h")
             assert 3600 < (client.ps().models[0].expires_at - datetime.now(UTC)).total_seconds() <= 7200
             client.generate(NAME, keep_alive=0)

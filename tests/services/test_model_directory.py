@@ -17,6 +17,9 @@ from mesh.daemon.services.model_directory import ModelDirectory
 from mesh.errors import ModelError, RequestError
 from mesh.names import hub_cache
 from mesh.names.folders import FoundModel
+from mesh.names.listing import listing
+from topology.constraints import PRIORITIES
+from topology.explain.eviction import RunningJob
 
 ADMIN, ADA, BOB = User("root", administrator=True), User("ada"), User("bob")
 
@@ -35,7 +38,7 @@ def directory(tmp_path, *, jobs=(), opened=(), remote=(), models=None, publish=l
     weights.names = SimpleNamespace(trusts=lambda site: False)
     weights.forget_outline = lambda model: None
     registry = [SimpleNamespace(job=job) for job in jobs]
-    return ModelDirectory(registry, weights, None, elsewhere, models=models, aliases={})
+    return ModelDirectory(registry, weights, SimpleNamespace(running=dict), elsewhere, models=models, aliases={})
 
 
 async def test_a_folder_that_a_job_opened_is_found_by_its_name_for_administrators_alone(tmp_path):
@@ -193,6 +196,14 @@ async def test_a_held_model_has_the_name_that_its_job_gets(tmp_path, is_blob, na
     found._find_files = lambda: {"gull": FoundModel("/store/gull.gguf", 1, is_blob)}
     assert list(await found.held(ADA)) == [name]
     assert {await found.resolve(typed, ADA) for typed in ("gull", "gull.gguf")} == {name}
+
+
+@pytest.mark.parametrize(("priority", "fits"), [(PRIORITIES[0], True), (0, False)])
+async def test_a_model_fits_the_memory_that_idle_models_give_up(tmp_path, priority, fits):
+    found = directory(tmp_path, remote=["gull"])
+    found._view.running = lambda: {"j": ("lima", RunningJob("j", priority, {"lima/cpu0": 10}))}
+    listed = listing((), await found.describe(), 0)
+    assert (listed["free_bytes"], listed["models"][0]["fits"]) == (0, fits)
 
 
 def test_a_members_folder_does_not_stand_in_for_a_model_of_the_hub(tmp_path):

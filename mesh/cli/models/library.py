@@ -29,7 +29,8 @@ def list_(
 ) -> None:
     """List the models that are served or held, and those that would fit.
 
-    Whether a model fits is estimated from the free memory of all sites. `mesh plan MODEL` gives the exact answer.
+    Whether a model fits is estimated from the memory of all sites that is free, or that idle models would give up.
+    `mesh plan MODEL` gives the exact answer.
 
     Example: mesh list --all
     """
@@ -99,13 +100,13 @@ def _show(found: Mapping[str, Any], *, everything: bool) -> None:
         say("no model is served or held yet")
     if found["aliases"]:
         table(["alias", "model"], [list(pair) for pair in found["aliases"].items()])
-    free = size_of(found["free_bytes"])
+    free = size_of(found["room_bytes"])
     if everything:
         rows = [[each["name"], each["model"], size_of(each["bytes"]), _fit(each)] for each in found["catalog"]]
         table(["name", "model", "size", f"fits {free}"], rows, right=[2])
     elif found["hub"]:
         fitting = [f"{each['fits_as']} ({size_of(each['fits_bytes'])})" for each in found["catalog"] if each["fits_as"]]
-        say(f"`mesh run NAME` downloads these, which fit the free {free}:{'' if fitting else ' none'}")
+        say(f"`mesh run NAME` downloads these, which fit the available {free}:{'' if fitting else ' none'}")
         columns(fitting)
         say("`mesh list --all` shows every short name")
     if everything and not found["hub"]:

@@ -218,8 +218,9 @@ class Ollama(ApiHandlers):
     def _entry(self, name: str, job: JobLocation | None, stored: Mapping[str, StoredModel]) -> dict[str, Any]:
         """A model's entry in Ollama's lists."""
         model = name if job is None else job.names[-1]
-        size_bytes, modified_s = stored.get(listed_name(model), StoredModel())
-        described = {"modified_at": _time(modified_s or self._since_s), "size": size_bytes, "digest": _digest(name)}
+        size_bytes, modified_s, root = stored.get(listed_name(model), StoredModel())
+        digest = root or _digest(name)
+        described = {"modified_at": _time(modified_s or self._since_s), "size": size_bytes, "digest": digest}
         return {"name": name, "model": name, **described, "details": _details(model, ModelDetails())}
 
 
@@ -230,7 +231,7 @@ def _named(model: str) -> str:
 
 
 def _digest(name: str) -> str:
-    """An id made of a model's name, because its files may not be hashed yet."""
+    """An id made of a model's name, for files that are not hashed yet. Ollama's client needs one."""
     return sha256(name.encode()).hexdigest()
 
 

@@ -25,7 +25,7 @@ from mesh.errors import MeshError, ModelError, NotAllowed
 from mesh.models.details import ModelDetails
 from mesh.names.drafts import source_of
 from mesh.names.forms import listed_name, repository_of
-from mesh.names.listing import usable_bytes
+from mesh.names.listing import idle_bytes, originals, size_bytes, usable_bytes
 from mesh.names.quantised import with_suggestion
 from mesh.weights.locate import places
 from mesh.wire.v1 import mesh_pb2
@@ -37,10 +37,11 @@ HEADERS_S: Final = 20.0
 
 
 class StoredModel(NamedTuple):
-    """The size of a model's files, and when this site's copy changed, in seconds since 1970. 0 is unknown."""
+    """The size of a model's files, when they changed in seconds since 1970, and their root hash, where known."""
 
     size_bytes: int = 0
     modified_s: float = 0.0
+    root: str = ""
 
 
 class LoadedModel(NamedTuple):
@@ -82,13 +83,12 @@ class Library:
     async def stored(self) -> dict[str, StoredModel]:
         """The models that any site holds, by `listed_name`."""
         local = self._weights.local
-        sizes = {name: each.size_bytes for name, each in local.found.items()}
-        for row in (row for site in local.holdings() for row in site["models"]):
-            name = listed_name(row["name"])
-            sizes[name] = max(sizes.get(name, 0), row["total_bytes"])
         paths = {row["name"]: row["path"] for row in local.rows} | self._own_paths()
         times = await on_disk("this site's models", lambda: {name: _modified_s(path) for name, path in paths.items()})
-        return {name: StoredModel(size, times.get(name, 0.0)) for name, size in sizes.items()}
+        stored = {name: StoredModel(each.size_bytes, each.modified_s) for name, each in local.found.items()}
+        for name, row in originals(local.holdings()).items():
+            stored[name] = StoredModel(size_bytes(row), row.get("modified_s") or times.get(name, 0.0), row["root"])
+        return stored
 
     async def details(self, name: str, caller: Caller) -> ModelDetails:
         """The details of a listed model. They are empty if its headers cannot be had in `HEADERS_S`."""
@@ -151,7 +151,8 @@ class Library:
                 await self._weights.inspect(model)  # refuses what cannot run
             await self._download(model, listener)
         except ModelError as error:
-            raise with_suggestion(error, model, usable_bytes(self._view.recent())) from None
+            room_bytes = usable_bytes(self._view.recent()) + idle_bytes(self._view.running())
+            raise with_suggestion(error, model, room_bytes) from None
 
 
 def _modified_s(model: str) -> float:

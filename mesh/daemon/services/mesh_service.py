@@ -24,7 +24,7 @@ from mesh.daemon.services.server import CallContext
 from mesh.daemon.trust.guard import Caller, user_of
 from mesh.errors import MeshError, ModelError, NotAllowed, PlanError, RequestError
 from mesh.models.adapters import PUBLISHED_SUFFIX
-from mesh.names.listing import usable_bytes
+from mesh.names.listing import idle_bytes, usable_bytes
 from mesh.names.quantised import with_suggestion
 from mesh.protocol.job_states import TRAINING
 from mesh.rpc.channel import CANCEL_S, Connection
@@ -315,7 +315,8 @@ class MeshServicer:
         try:
             yield
         except (ModelError, PlanError) as error:
-            raise with_suggestion(error, model, usable_bytes(self._view.snapshot())) from None
+            room_bytes = usable_bytes(self._view.snapshot()) + idle_bytes(self._view.running())
+            raise with_suggestion(error, model, room_bytes) from None
 
     async def _resolve_names(self, request: mesh_pb2.JobSpec, user: User) -> None:
         """Resolve the names of a submission's model, draft model and adapters, in place. Raises ModelError."""

@@ -28,6 +28,7 @@ from mesh.models.hub import cache_folder, gguf_paths, offline, repository_folder
 from mesh.names import hub_cache
 from mesh.names.folders import FoundModel
 from mesh.names.forms import is_path, listed_name, repository_of
+from mesh.names.listing import idle_bytes
 from mesh.names.resolver import MAX_NAME_CHARACTERS, KnownModel, NameResolver, UnknownModel
 from mesh.weights.locate import places, root_of, shown, there
 from mesh.wire.v1 import peer_pb2
@@ -39,9 +40,10 @@ SCAN_S: Final = 30.0
 #: How long the store may take to delete a model.
 REMOVE_S: Final = 300.0
 #: How long a submission waits for another site to hash a model, and the pause for gossip to deliver the root hash.
-HASH_S, GOSSIP_S = 20.0, 0.5
+#: That site first converts the tokenizer, which can take half a minute for a large vocabulary on a busy machine.
+HASH_S, GOSSIP_S = 90.0, 0.5
 #: A large model gets the time that a slow disk takes on top, up to a limit.
-HASH_BYTES_PER_S, MAX_HASH_S = 100e6, 120.0
+HASH_BYTES_PER_S, MAX_HASH_S = 100e6, 150.0
 #: The most entries of the site's folder of models that are matched against a name.
 MAX_ENTRIES: Final = 1000
 
@@ -173,7 +175,12 @@ class ModelDirectory:
         """The document of `Mesh.Models`: what each site holds, this one first, and the operator's aliases."""
         await self._scan()
         aliases = {alias: shown(target) for alias, target in self._aliases.items()}
-        return {"sites": self._weights.local.holdings(), "aliases": aliases, "hub": self._models is None}
+        return {
+            "sites": self._weights.local.holdings(),
+            "aliases": aliases,
+            "hub": self._models is None,
+            "idle_bytes": idle_bytes(self._view.running()),
+        }
 
     async def remove(self, typed: str, user: User) -> dict[str, Any]:
         """Delete what this site has downloaded or received of a model, and the model's prefix cache here.

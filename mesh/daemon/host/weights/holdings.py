@@ -1,10 +1,11 @@
 """Builds and parses the gossip entry "held", in which a site lists the models that it holds.
 
-    {"models": [{"root", "name", "layers": [[start, end]...], "whole", "bytes", "total", "cached"}...],
+    {"models": [{"root", "name", "layers": [[start, end]...], "whole", "bytes", "total", "cached", "stat"}...],
      "cache": {"used", "limit"}, "hub": [[name, bytes]...], "files": [index...]}
 
 `root` is empty for files that have not been hashed yet. `total` is 0 if unknown. `hub` lists the models in the site's
 Hugging Face cache, if there are any. `files` has the indices of the models that are a file NAME.gguf.
+`stat` is the size and the time of a file that the site offers; its `total` also counts the tokenizer made from it.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ _MAX_NAME, _MAX_HUB_NAME = 200, 160
 
 _Layer = Annotated[int, Meta(ge=0, le=_MAX_LAYERS)]
 _Size = Annotated[int, Meta(ge=0, le=MAX_BYTES)]
+_Stat = tuple[_Size, Annotated[int, Meta(ge=0, le=1 << 33)]]
 _HubRow = tuple[Annotated[str, Meta(max_length=_MAX_HUB_NAME)], _Size]
 
 
@@ -71,6 +73,13 @@ def has_root(row: Mapping[str, Any], root: bytes) -> bool:
 
 def _former_root(row: Mapping[str, Any]) -> dict[str, str]:
     return {"former_root": row["former_root"]} if isinstance(row.get("former_root"), str) else {}
+
+
+def _stat(row: Mapping[str, Any]) -> dict[str, int]:
+    with suppress(KeyError, Malformed):
+        size_bytes, modified_s = convert(row["stat"], _Stat)
+        return {"file_bytes": size_bytes, "modified_s": modified_s}
+    return {}
 
 
 def of_folder(name: str, size: int) -> dict[str, Any]:
@@ -117,7 +126,7 @@ def read_held(entry: Any) -> list[dict[str, Any]]:
             row = convert({"whole": False, "bytes": 0, "total": 0, "cached": False} | given, _HeldRow)
             del row["layers"][MAX_RUNS:]
             if len(row["root"]) in (0, ROOT_BYTES) and all(start < end for start, end in row["layers"]):
-                found.append({**row, **_former_root(given)})
+                found.append({**row, **_former_root(given), **_stat(given)})
     return found
 
 
@@ -141,6 +150,7 @@ def described(site: str, entry: Any) -> dict[str, Any]:
             "bytes": row["bytes"],
             "total_bytes": row["total"],
             "cached": row["cached"],
+            **{key: row[key] for key in ("file_bytes", "modified_s") if key in row},
         }
         for row in read_held(entry)
     ]

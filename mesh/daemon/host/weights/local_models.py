@@ -162,6 +162,9 @@ class LocalModels:
         for name, found in self.found.items():
             if len(announced) < MAX_HELD and name not in named and not self.withheld(name, found.path):
                 announced.append(of_folder(name, found.size_bytes))
+        for row in announced:
+            if not row["cached"] and (file := self.found.get(row["name"])):
+                row["stat"] = [file.size_bytes, file.modified_s]
         hub = [[name, size] for name, size in self.hub.items() if not self.withheld(name, name)]
         files = self.files()
         more = {"hub": of_hub(hub), "files": [index for index, row in enumerate(announced) if row["name"] in files]}

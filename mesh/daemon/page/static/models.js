@@ -95,7 +95,7 @@ export function Library({ listing, sites }) {
     <section id="catalog" aria-labelledby="catalog-title">
       <h2 id="catalog-title">Would fit</h2>
       <p class="quiet">${listing.hub
-        ? `Estimated from the ${bytes(listing.free_bytes)} that all sites have free. Starting one downloads it.`
+        ? `Estimated from the ${bytes(listing.room_bytes)} that all sites have free or idle. Starting one downloads it.`
         : "This site downloads nothing, because its setting models names a folder. It starts what is in there, and what other sites hold."}</p>
       ${listing.hub && html`
         ${fitting.length === 0 ? html`<p>${name ? "No model of this name in the catalog would fit." : "No model of the catalog would fit. Stop one, or add a site."}</p>` : html`<${Table}
