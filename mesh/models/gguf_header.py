@@ -153,7 +153,21 @@ class _Reader:
             count = self._count(count, struct.calcsize(letter))
             values = [each for (each,) in struct.iter_unpack(f"<{letter}", self._take(count * struct.calcsize(letter)))]
             return Uint64List(values) if inner == _UINT64 else values
+        if inner == _STRING:
+            return self._strings(self._count(count, 8))
         return [self._value(inner, depth + 1) for _ in range(self._count(count, 8))]
+
+    def _strings(self, count: int) -> list[str]:
+        """Read an array of strings, without `_take`'s system call for each: a vocabulary has up to half a million."""
+        read, left, found = self._file.read, self._most - self._file.tell(), []
+        for _ in range(count):
+            prefix = read(8)
+            length = int.from_bytes(prefix, "little")
+            left -= 8 + length
+            if left < 0:
+                self._count(length + 8 - len(prefix), 1)  # raises which limit was passed
+            found.append(read(length).decode("utf-8", "replace"))
+        return found
 
     def _string(self) -> str:
         return self._take(self._number("Q")).decode("utf-8", "replace")
