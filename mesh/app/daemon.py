@@ -27,6 +27,7 @@ from mesh.app.http import open_http
 from mesh.app.lan import start_lan_services
 from mesh.app.messages import MessageLog
 from mesh.app.peer import Peer
+from mesh.app.preloading import preload_for_jobs
 from mesh.app.sharing import SharingServicer
 from mesh.app.systemd import keep_alive, notify
 from mesh.app.tasks import shared
@@ -328,10 +329,22 @@ def _run_beside(config: PeerConfig, base: Bootstrap, control: ControlPlane, docu
         nursery.start_soon(lessons.run)
     if base.nodes is not None:
         nursery.start_soon(_keep_nodes, config, base.nodes, base, control)
-    elif config.preload and config.has_devices:
-        preload = partial(base.forks.preload, pytorch=config.preload != "auto")
-        nursery.start_soon(preload, "mesh.worker.inspect", "mesh.worker.process")
+    nursery.start_soon(_preload, config, base, control.peer)
     watch_health(config, base, control.peer)
+
+
+async def _preload(config: PeerConfig, base: Bootstrap, peer: Peer) -> None:
+    """Have the fork server import what workers need, as `config.preload` says."""
+
+    async def preload() -> None:
+        if config.preload and config.has_devices and base.nodes is None:
+            await base.forks.preload("mesh.worker.inspect", "mesh.worker.process", pytorch=config.preload is True)
+
+    def release() -> None:
+        base.forks.release()
+        base.helper_calls.release()
+
+    await (preload() if config.preload is True else preload_for_jobs(peer.knows_jobs, preload, release))
 
 
 async def _keep_nodes(config: PeerConfig, nodes: Nodes, base: Bootstrap, control: ControlPlane) -> None:

@@ -111,6 +111,12 @@ class HelperPool:
             raise work.error
         return work.answer
 
+    def release(self) -> None:
+        """End the helper processes that are idle."""
+        for helper in self._idle:
+            helper.release()
+            self._near[helper].clear()
+
     async def _do(self, helper: PipeCalls, work: _Work, caller: str) -> None:
         try:
             with work.scope:
@@ -230,6 +236,11 @@ class HelperCalls:
             # wait for it. One that failed to load is not tried there, or all streams would wait.
             self._nursery.start_soon(self._warm, made, near)
         return answer
+
+    def release(self) -> None:
+        """End the idle helper processes of all pools."""
+        for pool in self._pools.values():
+            pool.release()
 
     async def _warm(self, body: Mapping[str, Any], near: str) -> None:
         with suppress(MeshError):  # a call that needs the tokenizer gets the error then

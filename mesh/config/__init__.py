@@ -161,8 +161,8 @@ class PeerConfig(BaseSettings):
     transport: Literal["auto", "tcp", "ucx"] = "auto"
     #: Whether short bursts may measure the bandwidth of this site's links.
     probes: bool = True
-    #: What to import before there is a job. "auto" is what GGUF models need. True adds torch and transformers, which
-    #: take 400 MB and let the first job in PyTorch start 7 s earlier.
+    #: What to import ahead for workers. "auto" is what GGUF models need, from the mesh's first job until half an hour
+    #: after its last. True also keeps torch and transformers from the start: 400 MB, for 7 s off their first job.
     preload: bool | Literal["auto"] = "auto"
     #: The Mbit/s that this peer may relay for sites that cannot reach each other; 0 disables relaying.
     relay_mbps: float = Field(default=1000.0, ge=0.0, le=1e6)

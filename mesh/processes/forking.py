@@ -218,6 +218,11 @@ class ForkServer:
                 for module in modules:
                     await connection.send(_request(0, module, () if pytorch else (NO_PYTORCH,)))
 
+    def release(self) -> None:
+        """Let the fork server exit, unless it has children. The next child starts another server."""
+        if self._socket is not None and not self._children and not self._pending:
+            self._socket.shutdown(socket.SHUT_WR)
+
     async def run_process(self, command: Sequence[str]) -> subprocess.CompletedProcess[bytes]:
         """Run a command to completion through the fork server, and capture its stdout."""
         return await run_process(command, self.open_process)

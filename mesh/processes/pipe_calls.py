@@ -59,6 +59,7 @@ class PipeCalls:
         self._calls: dict[int, _Call] = {}
         self._numbers = itertools.count(1)
         self._child: Child | None = None
+        self._released: Child | None = None
         self._starting = trio.Lock()
         self._nursery: trio.Nursery | None = None
 
@@ -85,6 +86,12 @@ class PipeCalls:
     def runs(self) -> bool:
         """Whether the child process is running."""
         return self._child is not None and not self._child.gone.is_set()
+
+    def release(self) -> None:
+        """End the child process to free its memory, unless a call awaits it. The next call starts another."""
+        if self._child is not None and not self._calls:
+            self._released, self._child = self._child, None
+            self._released.kill()
 
     def kill(self) -> trio.Event:
         """Kill the child process, as in a crash. Returns an event that is set once it has exited."""
@@ -163,11 +170,12 @@ class PipeCalls:
         task_status.started(child)
         try:
             await child.run()
-            logger.warning("%s", child.why)
+            if child is not self._released:
+                logger.warning("%s", child.why)
         finally:
             if self._child is child:
                 self._child = None
-            for call in self._calls.values():
+            for call in () if child is self._released else self._calls.values():
                 call.answer = {"died": child.why}
                 call.done.set()
 

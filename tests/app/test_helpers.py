@@ -4,6 +4,7 @@ import os
 import signal
 from contextlib import asynccontextmanager
 
+import psutil
 import pytest
 import trio
 import trio.testing
@@ -295,3 +296,14 @@ async def test_the_start_of_a_helper_does_not_count_against_the_time_for_a_body(
         calls = HelperCalls({"prompts": prompts}, nursery)
         answer = await calls("read", lambda: {"kind": "chat", "body": b"{", "response_id": ""})
         assert "JSON" in str(answer)
+
+
+async def test_a_released_helper_ends_quietly_and_the_next_call_starts_another(folder, caplog):
+    others = set(psutil.Process().children())
+    async with pool() as helpers:
+        await helpers.call("open", {"folder": str(folder)}, 60)
+        (first,) = set(psutil.Process().children()) - others
+        helpers.release()
+        assert "ok" in await helpers.call("open", {"folder": str(folder)}, 60)
+        assert not first.is_running()
+    assert not caplog.records

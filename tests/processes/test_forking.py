@@ -112,6 +112,22 @@ async def test_the_next_child_after_the_fork_server_died_has_another_one():
     assert second.returncode == -signal.SIGKILL
 
 
+async def test_a_released_fork_server_ends_only_without_children_and_comes_back(monkeypatch, tmp_path):
+    monkeypatch.setitem(forking.IMPORTS, "isthmus_child", ("colorsys",))
+    (tmp_path / "isthmus_child.py").write_text("import sys\nprint(len(sys.stdin.read()))\n")
+    with trio.fail_after(30):
+        async with ForkServer.open() as server:
+            process = await server.open_process(child(), stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=None)
+            servers = psutil.Process(process.pid).parents()[:2]
+            server.release()
+            assert (await server.run_process(child())).stdout == b"0\n"
+            await process.stdin.aclose()
+            assert await process.wait() == 0
+            server.release()
+            await trio.to_thread.run_sync(wait_until_ended, servers)
+            assert (await server.run_process(child())).stdout == b"0\n"
+
+
 def test_nothing_outlives_a_killed_daemon():
     daemon = """
 import subprocess, trio

@@ -1,0 +1,32 @@
+"""A peer holds preloaded processes only around the mesh's jobs."""
+
+import pytest
+import trio
+
+from mesh.app.preloading import KEEP_S, preload_for_jobs
+
+
+@pytest.mark.parametrize(
+    ("jobs", "expected"),
+    [
+        ([], [("release", 1), ("release", 2), ("release", 3)]),
+        ([(0.5, 2)], [("preload", 0.5), ("release", 3)]),
+        ([(0, 1), (1.5, 2)], [("preload", 0), ("release", 3)]),
+        ([(0, 1), (2.5, 9)], [("preload", 0), ("release", 2), ("preload", 2.5)]),
+    ],
+)
+async def test_a_job_brings_the_processes_and_a_long_rest_ends_them(autojump_clock, jobs, expected):
+    calls = []
+
+    def note(what):
+        calls.append((what, round(trio.current_time() / KEEP_S, 2)))
+
+    async def preload():
+        note("preload")
+
+    def has_jobs():
+        return any(start <= trio.current_time() / KEEP_S < end for start, end in jobs)
+
+    with trio.move_on_after(3.1 * KEEP_S):
+        await preload_for_jobs(has_jobs, preload, lambda: note("release"))
+    assert calls == expected
