@@ -23,7 +23,7 @@ async def preload_for_jobs(
     """Call `preload` when the mesh gets a job, and `release` after every `KEEP_S` without one. Runs until cancelled."""
     while True:
         with trio.move_on_after(KEEP_S):  # `mesh plan` starts the processes without a job
-            while not has_jobs():
+            while not has_jobs():  # noqa: ASYNC110 - jobs appear in the registry or in gossip, with no common event
                 await trio.sleep(LOOK_S)
         if has_jobs():
             await preload()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 import sys
 import threading
 import time
@@ -131,6 +132,13 @@ def waiting(what: str) -> Iterator[None]:
         yield
     finally:
         over.set()
+
+
+def planning_line(model: str) -> str:
+    """What a submission waits for before any weights are fetched: the plan decides which site needs which of them."""
+    line = f"reading the settings of {model}, and planning"
+    is_gguf = re.search(r"gguf|q\d_", model, re.IGNORECASE)
+    return line if is_gguf else f"{line}; for safetensors the peer first loads PyTorch"
 
 
 def _goes_on(job: Job) -> str:

@@ -22,7 +22,8 @@ def with_suggestion(error: MeshError, model: str, free_bytes: int) -> MeshError:
     """Add the best quantised file that fits `free_bytes` to the error of a resolved `model`, where that would help."""
     entry = next((each for each in catalog() if each.model == model), None)
     if entry is None:
-        return error
+        is_listed = any(each.gguf == model.partition(":")[0] for each in catalog())
+        return type(error)(_SPELLING.sub("", str(error))) if is_listed and _SPELLING.search(str(error)) else error
     is_too_large = isinstance(error, PlanError) and entry.size_bytes() * OVERHEAD > free_bytes
     if not is_too_large and not _CURED.search(str(error)):
         return error

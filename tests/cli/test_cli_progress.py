@@ -157,3 +157,8 @@ def test_a_programs_wait_lasts_while_the_job_advances_and_no_longer():
         job_with(iter([status(1), status(2), status(2)])).wait()
     with pytest.raises(DeadlineExceeded, match=f"still loading after 5 s, {MIB} of"):
         job_with(iter([status(1), status(2)])).wait(5)
+
+
+def test_a_submission_says_that_it_waits_for_pytorch_unless_it_names_a_gguf_file():
+    names = ("smollm2:135m", "smollm2:135m-q4_K_M", "model.gguf", "Org/Model-GGUF")
+    assert ["PyTorch" in progress.planning_line(name) for name in names] == [True, False, False, False]

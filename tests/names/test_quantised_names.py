@@ -26,3 +26,8 @@ def test_the_best_file_that_fits_is_named_where_it_helps(error, free_gb, quantis
     assert type(found) is type(error) and "spelling" not in str(found)
     name = suggested(found) and NameResolver().resolve(suggested(found))
     assert name == (quantisation and f"bartowski/Llama-3.2-3B-Instruct-GGUF:{quantisation}")
+
+
+@pytest.mark.parametrize(("name", "is_doubted"), [("smollm2:135m-q4_K_M", False), ("Org/Mdoel-GGUF:Q4_K_M", True)])
+def test_only_the_spelling_of_a_repository_that_the_user_typed_is_doubted(name, is_doubted):
+    assert ("spelling" in str(with_suggestion(GATED, NameResolver().resolve(name), 10**9))) == is_doubted

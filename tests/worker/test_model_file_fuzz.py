@@ -211,3 +211,11 @@ def test_a_mutated_file_is_read_or_refused_in_one_line_with_little_memory(tmp_pa
     finally:
         tracemalloc.stop()
     assert refused > ROUNDS // 10
+
+
+def test_a_gguf_file_that_ends_anywhere_in_its_header_is_called_truncated(tmp_path):
+    make_gguf(path := tmp_path / "model.gguf")
+    for size in range(read_gguf(path).data, 4, -1):
+        os.truncate(path, size)
+        with pytest.raises(ModelError, match="truncated"):
+            read_gguf(path)

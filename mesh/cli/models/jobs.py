@@ -15,7 +15,7 @@ from mesh.cli.interrupt import INTERRUPT
 from mesh.cli.models.plan import ConstraintsOption, Model, Strategy
 from mesh.cli.models.timings import Timings, show_timings
 from mesh.cli.pauses import reporting_pauses
-from mesh.cli.progress import drop, load_or_drop, load_or_leave, ring_of, waiting
+from mesh.cli.progress import drop, load_or_drop, load_or_leave, planning_line, ring_of, waiting
 from mesh.errors import ConfigError, MeshError, RequestError
 from mesh.protocol.job_states import ENDED
 
@@ -65,7 +65,7 @@ def submit(
     from mesh.client.blocking import Mesh
 
     with Mesh(peer) as mesh:
-        with waiting(f"looking where {model} can run"):
+        with waiting(planning_line(model)):
             job = mesh.submit(
                 model, strategy, parse(constraint or []), share=share, users=users or [], name=name, index=check_index
             )
@@ -139,7 +139,7 @@ def generate(
             _generate(job_named(mesh, job), chat_or_text, options, json=json)
             return
         INTERRUPT.handle_termination()
-        with waiting(f"looking where {model} can run"):
+        with waiting(planning_line(model)):
             own = mesh.submit(model, strategy, parse(constraint or []), foreground=not keep)
         if keep:
             load_or_leave(own, timeout_s)
