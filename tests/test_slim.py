@@ -1,6 +1,7 @@
 """The slim distribution is the full one without PyTorch, and a site works without it."""
 
 import json
+import shlex
 import subprocess
 import sys
 import tomllib
@@ -51,7 +52,16 @@ def test_a_gguf_model_is_inspected_without_pytorch(tmp_path):
 
 
 def test_safetensors_are_refused_with_the_command_that_installs_pytorch(tmp_path):
-    assert "pip install torch" in json.loads(run("mesh.worker.inspect", "--cache", tmp_path, MODEL).stdout)["message"]
+    message = json.loads(run("mesh.worker.inspect", "--cache", tmp_path, MODEL).stdout)["message"]
+    assert shlex.split(message.split("`")[1]) == [
+        sys.executable,
+        "-P",
+        "-m",
+        "pip",
+        "install",
+        "torch",
+        "transformers<6",
+    ]
 
 
 def test_an_inspector_that_may_not_import_pytorch_asks_for_one_that_may(tmp_path):

@@ -135,5 +135,4 @@ def _run(name: str, *command: str | Path) -> None:
     if done.returncode:
         lines = done.stderr.decode(errors="replace").strip().splitlines() or [f"status {done.returncode}"]
         why = next((line for line in lines if "error:" in line.lower() or "CMake Error" in line), lines[-1])
-        remedy = ": run `python -m ensurepip`" if why.endswith("No module named pip") else ""
-        raise WorkerError(f"{name} failed: {why.strip()}{remedy}")
+        raise WorkerError(f"{name} failed: {why.strip()}")

@@ -16,6 +16,7 @@ from mesh.errors import ConfigError, WorkerError, one_line
 from mesh.launchers.contract import NodeInvitation
 from mesh.launchers.manifests import JOB, JOB_SET, KINDS, LEADER_WORKER_SET, OWNER, KubernetesOptions, manifests
 from mesh.launchers.options import read_options
+from mesh.processes.interpreter import pip_install
 
 logger = logging.getLogger(__name__)
 
@@ -38,7 +39,7 @@ class Kubernetes:
         try:
             import kr8s.asyncio
         except ImportError:
-            raise ConfigError("engine=kubernetes needs kr8s: pip install kr8s") from None
+            raise ConfigError(f"engine=kubernetes needs kr8s: {pip_install('kr8s')}") from None
         self._options = read_options(KubernetesOptions, options)
         logging.getLogger("httpx").setLevel(logging.WARNING)  # it has a line for each request
         self._kr8s = kr8s

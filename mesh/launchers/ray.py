@@ -23,7 +23,7 @@ from mesh.errors import ConfigError, MeshError, one_line
 from mesh.launchers import node
 from mesh.launchers.contract import NodeInvitation
 from mesh.launchers.options import read_options
-from mesh.processes.interpreter import python_module
+from mesh.processes.interpreter import pip_install, python_module
 
 logger = logging.getLogger(__name__)
 
@@ -55,7 +55,7 @@ class Ray:
 
     def __init__(self, options: Mapping[str, Any], site: str) -> None:
         if find_spec("ray") is None:
-            raise ConfigError("engine=ray needs Ray: pip install ray")
+            raise ConfigError(f"engine=ray needs Ray: {pip_install('ray')}")
         self._options = read_options(RayOptions, options)
         self._site = site
         self._driver: trio.Process | None = None

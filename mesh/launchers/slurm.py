@@ -17,6 +17,7 @@ import trio
 from mesh.errors import ConfigError, WorkerError, one_line
 from mesh.launchers import node
 from mesh.launchers.contract import NodeInvitation
+from mesh.processes.interpreter import pip_install
 
 logger = logging.getLogger(__name__)
 
@@ -42,7 +43,7 @@ class Slurm:
         try:
             import submitit
         except ImportError:
-            raise ConfigError("engine=slurm needs submitit: pip install submitit") from None
+            raise ConfigError(f"engine=slurm needs submitit: {pip_install('submitit')}") from None
         logging.getLogger("submitit").setLevel(logging.ERROR)
         given = {**USUAL, **options}
         cluster = given.pop("cluster", "slurm")

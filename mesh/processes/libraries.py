@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 from importlib.util import find_spec
 
+from mesh.processes.interpreter import pip_install
+
 #: The argument of a worker or an inspector for which the fork server preloads neither torch nor transformers.
 NO_PYTORCH = "--no-pytorch"
 #: The exit code with which such an inspector asks to be run again without it (sysexits' EX_TEMPFAIL).
@@ -36,4 +38,4 @@ def has_pytorch() -> bool:
 
 def needs_pytorch(what: str) -> str:
     """The error message for `what` in an installation without PyTorch."""
-    return f"{what} needs PyTorch, which is not installed: run `pip install torch 'transformers<6'`"
+    return f"{what} needs PyTorch, which is not installed: run `{pip_install('torch', 'transformers<6')}`"

@@ -10,6 +10,7 @@ from mesh.cli import main
 from mesh.cli.site import doctor
 from mesh.cli.site.doctor import FAULT, NOTICE, OK
 from mesh.config import load
+from mesh.processes.interpreter import pip_install
 
 
 @pytest.fixture(autouse=True)
@@ -92,4 +93,4 @@ def test_the_doctor_names_a_library_of_an_unsupported_version(monkeypatch):
     monkeypatch.setattr("importlib.metadata.requires", lambda name: ["cryptography>=47", 'ray>=2; extra == "ray"'])
     monkeypatch.setattr("importlib.metadata.version", {"cryptography": "45.0.7"}.get)
     found = doctor.libraries()
-    assert found[1:] == (FAULT, "not supported: cryptography 45.0.7", "pip install 'cryptography>=47'")
+    assert found[1:] == (FAULT, "not supported: cryptography 45.0.7", pip_install("cryptography>=47"))

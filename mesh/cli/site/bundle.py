@@ -26,7 +26,17 @@ if TYPE_CHECKING:
 _SECRET: Final = re.compile(SECRET_PREFIX.pattern + r"[^\s\"']*")
 #: Variables that hold a secret, or the name of a file with one.
 _HIDDEN: Final = ("MESH_TOKEN", "MESH_INVITE", "MESH_ACCOUNT_SECRET")
-_PACKAGES: Final = ("isthmus", "torch", "transformers", "grpcio", "trio", "networkx", "ucxx-cu13", "xllamacpp")
+_PACKAGES: Final = (
+    "isthmus",
+    "isthmus-slim",
+    "torch",
+    "transformers",
+    "grpcio",
+    "trio",
+    "networkx",
+    "ucxx-cu13",
+    "xllamacpp",
+)
 #: A count that covers all log messages and events that a peer keeps.
 _MESSAGES: Final = 10_000
 

@@ -20,6 +20,7 @@ from mesh.cli.frame import Debug, Json, Peer, note
 from mesh.cli.site.doctor_network import path_findings
 from mesh.cli.site.findings import FAULT, NOTICE, OK, Finding
 from mesh.errors import ConfigError, MeshError
+from mesh.processes.interpreter import pip_install
 
 if TYPE_CHECKING:
     from mesh.config import PeerConfig
@@ -181,8 +182,8 @@ def libraries() -> Finding:
     wrong = [each for each, found in installed.items() if not each.specifier.contains(found, prereleases=True)]
     if wrong:
         found = ", ".join(f"{each.name} {installed[each]}" for each in wrong)
-        wanted = " ".join(f"'{each.name}{each.specifier}'" for each in wrong)
-        return Finding("libraries", FAULT, f"not supported: {found}", f"pip install {wanted}")
+        wanted = (f"{each.name}{each.specifier}" for each in wrong)
+        return Finding("libraries", FAULT, f"not supported: {found}", pip_install(*wanted))
     return Finding("libraries", OK, f"all {len(installed)} are of supported versions")
 
 
@@ -266,7 +267,7 @@ def jax(*, tpu: bool) -> Finding:
     if version := installed():
         return Finding("JAX", OK, f"{version}; CPUs compute with it if a job says backend=jax")
     if tpu:
-        return Finding("JAX", FAULT, "not installed, and this machine has a TPU", "pip install 'jax[tpu]'")
+        return Finding("JAX", FAULT, "not installed, and this machine has a TPU", pip_install("jax[tpu]"))
     return Finding("JAX", OK, "not installed, and needed for TPUs only")
 
 

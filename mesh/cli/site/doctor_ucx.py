@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from mesh.cli.site.findings import FAULT, NOTICE, OK, Finding
 from mesh.errors import MeshError
-from mesh.processes.interpreter import python_module
+from mesh.processes.interpreter import pip_install, python_module
 from mesh.processes.replies import call
 from transport import available
 from transport.ucx import rdma
@@ -17,7 +17,7 @@ from transport.ucx import rdma
 #: RDMA pins its buffers. This is an estimate of what a few channels need, not a measurement.
 MIN_LOCKED_BYTES: Final = 256 << 20
 _TIMEOUT_S: Final = 60.0
-_EXTRA: Final = "pip install ucxx-cu13, or ucxx-cu12 for CUDA 12"
+_EXTRA: Final = f"{pip_install('ucxx-cu13')}, or ucxx-cu12 for CUDA 12"
 _VERBS: Final = f"install a UCX with verbs: {rdma.INSTALL}; or set {rdma.VARIABLE} to one of release 1.19 or later"
 
 

@@ -17,7 +17,7 @@ import trio
 
 from mesh.daemon.lan.interfaces import check_public, default_gateway
 from mesh.errors import PeerUnreachable
-from mesh.processes.interpreter import python_module
+from mesh.processes.interpreter import pip_install, python_module
 from mesh.processes.replies import NoReply, answer, reply_of
 
 #: The timeout for discovery, fetching the router's description, and a few calls.
@@ -124,7 +124,7 @@ def _requested() -> tuple[str, int]:
     try:
         return _request(*map(int, sys.argv[1:]))
     except ImportError:
-        raise PeerUnreachable("it needs the package miniupnpc: pip install miniupnpc") from None
+        raise PeerUnreachable(f"it needs the package miniupnpc: {pip_install('miniupnpc')}") from None
     except Exception as failure:
         raise PeerUnreachable(str(failure) or "it failed") from None
 

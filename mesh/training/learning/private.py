@@ -13,6 +13,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from mesh.errors import RequestError
+from mesh.processes.interpreter import pip_install
 
 
 class PrivateSteps:
@@ -28,7 +29,7 @@ class PrivateSteps:
         try:
             from opacus import PrivacyEngine
         except ImportError:
-            raise RequestError("noise: opacus is missing at this site: pip install opacus") from None
+            raise RequestError(f"noise: opacus is missing at this site: {pip_install('opacus')}") from None
         if not isinstance(batches, DataLoader) or not hasattr(batches.dataset, "__len__") or not clip:
             raise RequestError("noise needs examples in a DataLoader with a length, and a clip above 0")
         # The first layer's input is data, which needs no gradient.

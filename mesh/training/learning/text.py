@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from mesh.common.user_text import extension
 from mesh.errors import EMPTY_DATA, RequestError
 from mesh.models.gguf_names import GGUF_GLOB
+from mesh.processes.interpreter import pip_install
 from mesh.processes.libraries import set_up_libraries
 from mesh.training.learning.examples import example, read
 from mesh.training.learning.labels import IGNORED, labelled
@@ -97,7 +98,7 @@ def with_lora(model: PreTrainedModel, rank: int) -> torch.nn.Module:
     try:
         from peft import LoraConfig, get_peft_model
     except ImportError:
-        raise RequestError("lora: peft is missing at this site: pip install peft") from None
+        raise RequestError(f"lora: peft is missing at this site: {pip_install('peft')}") from None
     config = LoraConfig(r=rank, lora_alpha=2 * rank, target_modules="all-linear", task_type="CAUSAL_LM")
     adapted: torch.nn.Module = get_peft_model(model, config)
     return adapted

@@ -15,6 +15,7 @@ from collections.abc import AsyncGenerator, Iterator, Mapping
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, Final
 
+from mesh.processes.interpreter import pip_install
 from mesh.wire.v1 import mesh_pb2
 
 if TYPE_CHECKING:
@@ -36,8 +37,8 @@ def tracer(site: str) -> Tracer | None:
         from opentelemetry.sdk.trace import TracerProvider
         from opentelemetry.sdk.trace.export import BatchSpanProcessor
     except ImportError:
-        packages = "opentelemetry-sdk opentelemetry-exporter-otlp-proto-http"
-        _log.warning("%s is set, but nothing exports traces: pip install %s", _ENDPOINTS[0], packages)
+        packages = ("opentelemetry-sdk", "opentelemetry-exporter-otlp-proto-http")
+        _log.warning("%s is set, but nothing exports traces: %s", _ENDPOINTS[0], pip_install(*packages))
         return None
     provider = TracerProvider(resource=Resource.create({"service.name": "isthmus", "service.instance.id": site}))
     provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter()))

@@ -27,6 +27,7 @@ from typing import Any, Final
 import platformdirs
 
 from mesh.errors import WorkerError
+from mesh.processes.interpreter import pip_install
 from mesh.worker.backends.ggml import abi, wheels
 
 VARIABLE: Final = "MESH_LLAMA_LIBRARY"
@@ -47,7 +48,7 @@ _DEPENDENCY_FOLDERS: Final = (("torch", "lib"), ("nvidia", "*/lib"))
 #: How to get those libraries where PyTorch is not installed, by the beginning of their names.
 _REMEDIES: Final = {
     ("libgomp",): "run `apt install libgomp1` or `dnf install libgomp`",
-    ("libcudart", "libcublas"): "install NVIDIA's CUDA toolkit, or run `pip install torch`, which brings it",
+    ("libcudart", "libcublas"): f"install NVIDIA's CUDA toolkit, or run `{pip_install('torch')}`, which brings it",
 }
 _MISSING_DEPENDENCY: Final = re.compile(r"([\w.+-]+): cannot open shared object file")
 _BUFFER_LINE: Final = re.compile(r"(\S+) +(model|KV|RS|compute) buffer size = +([\d.]+) MiB")
@@ -242,7 +243,9 @@ def _locate() -> Path:
     if found is not None:
         return found
     if wheel is None:
-        raise WorkerError(f"llama.cpp is not installed: pip install xllamacpp, or name a build of it in {VARIABLE}")
+        raise WorkerError(
+            f"llama.cpp is not installed: {pip_install('xllamacpp')}, or name a build of it in {VARIABLE}"
+        )
     raise WorkerError(
         f"this processor has no {', '.join(lacking)}, which xllamacpp's llama.cpp was built for; "
         f"run `mesh kernels native`, or name a build for it in {VARIABLE}"

@@ -7,11 +7,12 @@ import sys
 from typing import TYPE_CHECKING, Final
 
 from mesh.errors import WorkerError
+from mesh.processes.interpreter import pip_install
 
 if TYPE_CHECKING:
     import jax
 
-INSTALL: Final = "pip install jax, or 'jax[tpu]' for a TPU, and for a GPU what JAX's own page says"
+INSTALL: Final = f"{pip_install('jax')}, or 'jax[tpu]' for a TPU, and for a GPU what JAX's own page says"
 #: Environment variables that JAX reads on import. A user's own values take precedence.
 _SETTINGS: Final = {
     # A worker takes what its plan granted, and other workers may share the device.
