@@ -9,6 +9,7 @@ import pytest
 
 from mesh.cli.tables import show_members
 from mesh.client.failover import PeerCandidates
+from mesh.common.codec import convert
 from mesh.daemon.host.requests import read_assignment
 from mesh.daemon.network.releases import incompatible_sites
 from mesh.daemon.network.seeds import complain_while_alone
@@ -94,7 +95,7 @@ def test_plans_snapshots_and_devices_are_read_without_later_fields(plan):
     assert plan_from(wider(json.loads(json.dumps(plan.to_dict())))) == plan
     assert snapshot_from(wider(SNAPSHOT.to_dict())) == SNAPSHOT
     local = LocalDevice(DEVICE, "cpu", 1)
-    assert LocalDevice.from_dict(wider(local.to_dict())) == local
+    assert convert(wider(local.to_dict()), LocalDevice) == local
 
 
 def test_what_users_write_stays_strict():

@@ -7,6 +7,7 @@ import sys
 import tomllib
 from pathlib import Path
 
+from mesh.common.codec import convert
 from mesh.devices.device import LocalDevice
 from mesh.processes.libraries import EXIT_NEEDS_PYTORCH, NO_PYTORCH
 
@@ -31,7 +32,7 @@ def test_the_slim_distribution_differs_only_by_pytorch():
 
 def test_a_processor_without_pytorch_offers_llama_cpp_alone(tmp_path):
     (found,) = json.loads(run("mesh.devices", "--cache", tmp_path, "--device", "cpu,threads=1").stdout)
-    device = LocalDevice.from_dict(found).device
+    device = convert(found, LocalDevice).device
     assert not device.flops and device.decoding
     assert all(name.startswith("ggml ") and each.flops for name, each in device.decoding.items())
 

@@ -6,7 +6,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from mesh.devices.vendors.hardware import DeviceNotice
-from topology.snapshot import Device, device_from
+from topology.snapshot import Device
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,22 +42,5 @@ class LocalDevice:
         )
 
     def to_dict(self) -> dict[str, Any]:
-        """Serialise the device as a JSON document, the inverse of `from_dict`."""
+        """Serialise the device as a JSON document."""
         return asdict(self)
-
-    @classmethod
-    def from_dict(cls, document: dict[str, Any]) -> LocalDevice:
-        """Rebuild a device from the output of `to_dict`. Raises KeyError or TypeError for a malformed document."""
-        device, rtt_s = device_from(document["device"]), document.get("local_rtt_s")
-        return cls(
-            device,
-            str(document["torch_device"]),
-            int(document["threads"]),
-            local_rtt_s=None if rtt_s is None else float(rtt_s),
-            no_ggml=str(document.get("no_ggml", "")),
-            ggml_device=str(document.get("ggml_device", "")),
-            pci_id=str(document.get("pci_id", "")),
-            dedicated_bytes=int(document.get("dedicated_bytes", 0)),
-            model=str(document.get("model", "")),
-            notices=tuple(DeviceNotice(*map(str, each[:3])) for each in document.get("notices", ())),
-        )

@@ -8,7 +8,7 @@ import subprocess
 import threading
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Protocol
 
 import trio
 
@@ -136,11 +136,9 @@ async def _kill(process: trio.Process) -> None:
 def _parse(done: subprocess.CompletedProcess[bytes]) -> list[LocalDevice]:
     relay_warnings(logger, done.stderr)
     try:
-        devices = [LocalDevice.from_dict(entry) for entry in reply_of(done, list[dict[str, Any]])]
+        devices = reply_of(done, list[LocalDevice])
     except NoReply as error:
         raise WorkerError(f"device discovery {error}") from None
-    except (ValueError, KeyError, TypeError):
-        devices = []
     if done.returncode or not devices:
         raise WorkerError(f"device discovery ended with status {done.returncode}: it printed nothing of use")
     for each in devices:

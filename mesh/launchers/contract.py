@@ -10,7 +10,10 @@ from __future__ import annotations
 import base64
 from typing import Final, NamedTuple, Protocol
 
+from msgspec import Struct
+
 from mesh.common.codec import decode, encode
+from mesh.devices.device import LocalDevice
 
 #: Messages to a node: start a process, write to its stdin (empty closes it), kill it, and ping.
 OPEN, INPUT, KILL, ECHO = 1, 2, 3, 4
@@ -19,6 +22,15 @@ OPEN, INPUT, KILL, ECHO = 1, 2, 3, 4
 DEVICES, OUTPUT, ENDED, LEAVING = 5, 6, 7, 8
 #: After this long without a heartbeat, either end considers the other lost.
 SILENCE_S: Final = 10.0
+
+
+class NodeDescription(Struct):
+    """What a node tells its peer first, as JSON. For the fields see `mesh.launchers.remote.RemoteNode`."""
+
+    host: str
+    devices: list[LocalDevice]
+    unconfined: str
+    rdma: tuple[str, ...] = ()
 
 
 class NodeInvitation(NamedTuple):

@@ -7,7 +7,6 @@ It exits, and kills all its processes, when the connection ends.
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 import signal
@@ -21,6 +20,7 @@ from typing import Final, NamedTuple
 import trio
 
 from mesh.common.address import unresolved
+from mesh.common.codec import encode_json
 from mesh.common.logs import log_to_stderr
 from mesh.devices.local import calibrate, discover
 from mesh.errors import ConfigError, MeshError, PeerUnreachable
@@ -35,6 +35,7 @@ from mesh.launchers.contract import (
     OPEN,
     OUTPUT,
     SILENCE_S,
+    NodeDescription,
     NodeInvitation,
 )
 from mesh.launchers.line import NodeConnection
@@ -104,13 +105,9 @@ async def _run(entry: NodeInvitation, rank: int, folder: Path, cores: int) -> No
             await forks.preload(*(["mesh.worker.process"] if entry.preload else []))
             line = NodeConnection(driver, channel)
             await nursery.start(_warn, line)
-            description = {
-                "host": _own_address(entry.address),
-                "devices": [local.to_dict() for local in devices],
-                "unconfined": sandbox.lacking(folder),
-                "rdma": await trio.to_thread.run_sync(rdma.usable_devices),
-            }
-            line.tell(DEVICES, payload=json.dumps(description).encode())
+            usable = tuple(await trio.to_thread.run_sync(rdma.usable_devices))
+            description = NodeDescription(_own_address(entry.address), devices, sandbox.lacking(folder), usable)
+            line.tell(DEVICES, payload=encode_json(description))
             try:
                 await _Processes(line, forks, confined, nursery).serve()
             except TransportError as error:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import json
 import math
 import signal
 import subprocess
@@ -13,6 +12,7 @@ from typing import Any, Final
 
 import trio
 
+from mesh.common.codec import Malformed, decode_json
 from mesh.daemon.host.machine import Machine
 from mesh.devices.local import LocalDevice, log_notices
 from mesh.errors import WorkerError
@@ -26,6 +26,7 @@ from mesh.launchers.contract import (
     MODULE_ALIASES,
     OPEN,
     OUTPUT,
+    NodeDescription,
 )
 from mesh.launchers.line import NodeConnection
 from mesh.processes.forking import Process
@@ -170,12 +171,10 @@ class RemoteNode:
             await self._line.hear(timeout_s)
             rtt_s = min(rtt_s, trio.current_time() - began_s)
         try:
-            description = json.loads(payload)
-            found = [LocalDevice.from_dict(each) for each in description["devices"]]
-            self._host, self.unconfined = str(description["host"]), str(description["unconfined"])
-            self._rdma = bool(description.get("rdma"))
-        except (ValueError, KeyError, TypeError) as error:
-            raise WorkerError(f"{self.name} has another version: {error!r}") from None
+            node = decode_json(payload, NodeDescription)
+        except Malformed as error:
+            raise WorkerError(f"{self.name} has another version: {error}") from None
+        found, self._host, self.unconfined, self._rdma = node.devices, node.host, node.unconfined, bool(node.rdma)
         if kind != DEVICES or not found:
             raise WorkerError(f"{self.name} reported no devices")
         log_notices(found)

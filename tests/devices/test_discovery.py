@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from mesh.common.codec import convert
 from mesh.devices.calibration import Speed
 from mesh.devices.device import LocalDevice
 from mesh.devices.discovery import discover
@@ -159,4 +160,4 @@ def test_what_is_not_there_is_refused(texts: list[str], said: str) -> None:
 
 def test_a_device_survives_json() -> None:
     (local,) = _discover("cpu")
-    assert LocalDevice.from_dict(json.loads(json.dumps(local.to_dict()))) == local
+    assert convert(json.loads(json.dumps(local.to_dict())), LocalDevice) == local

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from mesh.common.codec import convert
 from mesh.devices.calibration import Speed
 from mesh.devices.local import LocalDevice, calibrate, discover
 from mesh.errors import ConfigError, DeadlineExceeded, MeshError, WorkerError
@@ -49,7 +50,7 @@ async def test_a_refused_spec_is_the_same_error_in_the_daemon(tmp_path: Path) ->
         ("", WorkerError, "ended with status 0"),
         ("print('hello')", WorkerError, "status 0"),
         ("print('[]')", WorkerError, "status 0"),
-        ("print('[{}]')", WorkerError, "status 0"),
+        ("print('[{}]')", WorkerError, "malformed reply: .* `device`"),
         ("print('[5]')", WorkerError, "malformed reply"),
         ("print('{}')", WorkerError, "malformed reply"),
         ("import os; os.kill(os.getpid(), 9)", WorkerError, "killed by SIGKILL"),
@@ -114,7 +115,7 @@ def test_the_command_measures_once_and_remembers(
     for _ in range(2):
         assert command.main(arguments) == 0
         (line,) = capsys.readouterr().out.splitlines()
-        assert [LocalDevice.from_dict(entry).device.flops["float32"] for entry in json.loads(line)] == [1e11, 2e11]
+        assert [convert(entry, LocalDevice).device.flops["float32"] for entry in json.loads(line)] == [1e11, 2e11]
     assert measured == [1, 2]
     assert command.main(["--cache", str(tmp_path / "another peer"), *arguments[3:]]) == 0  # what is known, is no guess
     assert measured == [1, 2]
@@ -140,7 +141,7 @@ def test_a_new_peer_gets_an_estimate_without_torch_and_without_waiting_for_a_cal
     monkeypatch.setattr(command.platformdirs, "user_cache_path", lambda *names, **options: tmp_path / "shared")
     assert command.main(["--cache", str(tmp_path)]) == 0
     (entry,) = json.loads(capsys.readouterr().out)
-    device = LocalDevice.from_dict(entry).device
+    device = convert(entry, LocalDevice).device
     assert device.preliminary
     assert 1e8 < device.flops["float32"] < 1e14
     assert 1e8 < device.memory_bandwidth < 1e13

@@ -22,7 +22,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-import msgpack
+import msgspec
 
 from transport.collectives.rendezvous import RendezvousFolder
 from transport.collectives.watchdog import CollectiveWatchdog
@@ -74,8 +74,7 @@ class VendorSums:
     def offer(self) -> bytes:
         """The details that the other ranks need for `join`: this rank's GPU and, from rank 0, the rendezvous folder."""
         folder = "" if self._folder is None else str(self._folder.path)
-        packed: bytes = msgpack.packb([self.backend, _identity(self.device), folder])
-        return packed
+        return msgspec.msgpack.encode([self.backend, _identity(self.device), folder])
 
     def join(self, offers: Sequence[bytes], look: Look) -> None:
         """Form the process group from all ranks' offers, in order. Raises NoVendorLibrary, and any error of `look`."""
@@ -216,12 +215,9 @@ def _identity(device: str) -> str:
 
 def _read(offer: bytes) -> tuple[str, str, str]:
     try:
-        backend, gpu, folder = msgpack.unpackb(offer[:_MAX_BYTES])
-        if all(isinstance(word, str) for word in (backend, gpu, folder)):
-            return backend, gpu, folder
-    except (ValueError, TypeError, msgpack.UnpackException):
-        pass
-    raise NoVendorLibrary("a rank sent no offer")
+        return msgspec.msgpack.decode(offer[:_MAX_BYTES], type=tuple[str, str, str])
+    except (msgspec.DecodeError, UnicodeError):
+        raise NoVendorLibrary("a rank sent no offer") from None
 
 
 def _process_group(sums: VendorSums, path: Path) -> Any:

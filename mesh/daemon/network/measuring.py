@@ -12,7 +12,6 @@ so wide-area links use our own TCP.
 
 from __future__ import annotations
 
-import json
 import logging
 import math
 import random
@@ -25,7 +24,7 @@ from typing import Annotated, Any, Final, Protocol
 import trio
 from msgspec import Meta, Struct
 
-from mesh.common.codec import Malformed, Natural, convert
+from mesh.common.codec import Malformed, Natural, convert, decode_json, encode_json
 from mesh.daemon.host.places import Listener, anywhere, inside, refusal
 from mesh.errors import DeadlineExceeded, MeshError, RequestError, WorkerError
 from mesh.gossip.links import MAX_BANDWIDTH, MAX_RTT_S, MIN_TRANSFER_BYTES
@@ -247,12 +246,7 @@ class LinkMeasurer:
         process, output = await self._ask({**common, **self._listening(backends), "measure": True}, START_S)
         try:
             await ask(backends, key, _addresses(output))
-            with trio.fail_after(START_S + LIMIT_S):
-                return json.loads(await _line(process))
-        except trio.TooSlowError:
-            raise DeadlineExceeded(f"a measurement took more than {START_S + LIMIT_S:g} s") from None
-        except ValueError:
-            raise WorkerError("the process that measures links ended without an answer") from None
+            return await self._reply(process, START_S + LIMIT_S)
         finally:
             await _end(process)
 
@@ -317,14 +311,6 @@ class LinkMeasurer:
                 self._answering = b""
             await _end(process)
 
-    def _log_failures(self, output: Any) -> None:
-        """Warn once for each reason why UCX failed in a probe: jobs would otherwise fall back to TCP silently."""
-        failures = output.get("failures") if isinstance(output, dict) else None
-        reason = failures.get("ucx") if isinstance(failures, dict) else None
-        if reason is not None and reason != self._ucx_failure:
-            self._ucx_failure = reason
-            logger.warning("a probe over UCX failed, so that link uses TCP (see `mesh doctor`): %s", reason)
-
     async def _ask(self, order: Mapping[str, Any], deadline_s: float) -> tuple[trio.Process, Any]:
         """Start a measuring process, send it `order`, and return it with its first line of JSON. It may keep
         running.
@@ -336,19 +322,28 @@ class LinkMeasurer:
         except OSError as error:
             raise WorkerError(f"no process to measure links could be started ({error})") from error
         try:
-            with trio.fail_after(deadline_s):
-                assert process.stdin is not None
-                await process.stdin.send_all(json.dumps(order).encode() + b"\n")
-                output = json.loads(await _line(process))
-                self._log_failures(output)
-                return process, output
-        except BaseException as error:
+            return process, await self._reply(process, deadline_s, encode_json(order) + b"\n")
+        except BaseException:
             await _end(process)
-            if isinstance(error, trio.TooSlowError):
-                raise DeadlineExceeded(f"a measurement took more than {deadline_s:g} s") from None
-            if isinstance(error, trio.BrokenResourceError | ValueError):
-                raise WorkerError("the process that measures links ended without an answer") from None
             raise
+
+    async def _reply(self, process: trio.Process, deadline_s: float, order: bytes = b"") -> Any:
+        """Send a measuring process `order`, if there is one, and return its next line of JSON."""
+        assert process.stdin is not None
+        try:
+            with trio.fail_after(deadline_s):
+                await process.stdin.send_all(order)
+                output = decode_json(await _line(process))
+        except trio.TooSlowError:
+            raise DeadlineExceeded(f"a measurement took more than {deadline_s:g} s") from None
+        except (trio.BrokenResourceError, Malformed):
+            raise WorkerError("the process that measures links ended without an answer") from None
+        match output:
+            # Jobs would otherwise fall back to TCP silently.
+            case {"failures": {"ucx": str(reason)}} if reason != self._ucx_failure:
+                self._ucx_failure = reason
+                logger.warning("a probe over UCX failed, so that link uses TCP (see `mesh doctor`): %s", reason)
+        return output
 
 
 def _addresses(output: Any) -> dict[str, bytes]:

@@ -10,8 +10,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-import msgpack
-
+from mesh.common.codec import decode, encode
 from mesh.gossip.protocol.sealing import Foreign
 from mesh.version import UNVERSIONED, Release
 
@@ -30,15 +29,14 @@ class Notice(NamedTuple):
 
     def pack(self) -> bytes:
         """Encode the notice's body, which follows the datagram's header."""
-        packed: bytes = msgpack.packb([self.asks, *self.release])
-        return packed
+        return encode([self.asks, *self.release])
 
     @classmethod
     def read(cls, body: bytes) -> Notice | None:
         """Decode a version notice from a datagram's body. Returns None if the body is not a valid notice."""
         try:
-            asks, version, *protocols = msgpack.unpackb(body, max_array_len=16, max_map_len=16, max_ext_len=0)
-        except (ValueError, TypeError, msgpack.UnpackException):
+            asks, version, *protocols = decode(body, list, max_items=16)
+        except ValueError:
             return None
         release = Release.read({"version": version, "protocols": protocols})
         return None if release is UNVERSIONED else cls(asks is True, release)

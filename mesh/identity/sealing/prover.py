@@ -11,10 +11,9 @@ from collections import OrderedDict
 from collections.abc import Callable
 from functools import lru_cache
 from hashlib import sha256
-from typing import Any
+from typing import Any, Literal
 
-import msgpack
-
+from mesh.common.codec import Malformed, decode, decode_exactly
 from mesh.errors import IdentityError
 from mesh.gossip.protocol.proof import CLUSTER, IDENTITY
 from mesh.identity.certificate import SiteCertificate
@@ -24,6 +23,7 @@ from mesh.identity.sealing.holder import KeyHolder
 
 #: The size of the cache of verified signatures: five per member of a mesh of 1,600.
 MAX_REMEMBERED = 8192
+_SignedEntry = tuple[Literal["isthmus entry"], str, str, int, str, int, bytes]
 #: An entry is at most a value of 32 KiB and its names.
 MAX_MESSAGE_BYTES = 40_000
 #: The size of the cache of certificates that came with a statement.
@@ -120,7 +120,7 @@ class SiteProver:
         The document contains the authority's signature, and `proof` must be a copy of it.
         """
         fields = _entry(message)
-        if fields is None or fields[1:5] != [self._identity.cluster, CLUSTER, 1, DOCUMENT]:
+        if fields is None or fields[1:5] != (self._identity.cluster, CLUSTER, 1, DOCUMENT):
             return False
         data = _value(fields[6]).get("document")
         if type(data) is not bytes or len(data) > MAX_DOCUMENT_BYTES:
@@ -140,20 +140,17 @@ class SiteProver:
         return der if type(der) is bytes else None
 
 
-def _entry(message: bytes) -> list[Any] | None:
+def _entry(message: bytes) -> _SignedEntry | None:
     """Parse the signed bytes of a gossip entry (`entry_message`) into their seven fields; None for other messages."""
     try:
-        fields = msgpack.unpackb(message, raw=False, max_array_len=16, max_map_len=0, max_ext_len=0)
-    except Exception:  # msgpack raises half a dozen unrelated classes; for us they all mean the same
-        return None
-    if type(fields) is not list or len(fields) != 7 or fields[0] != "isthmus entry" or type(fields[6]) is not bytes:
+        fields: _SignedEntry = decode_exactly(message, _SignedEntry)
+    except Malformed:
         return None
     return fields
 
 
-def _value(data: bytes) -> dict[Any, Any]:
+def _value(data: bytes) -> dict[str, Any]:
     try:
-        value = msgpack.unpackb(data, raw=False, max_array_len=16, max_map_len=16, max_ext_len=0)
-    except Exception:  # as above
+        return decode(data, dict[str, Any], max_items=16)
+    except Malformed:
         return {}
-    return value if type(value) is dict else {}
