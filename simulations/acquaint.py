@@ -15,10 +15,10 @@ from simulations.network import VirtualNetwork
 def acquaint(net: VirtualNetwork) -> None:
     """Make every running gossip peer know every other as alive, with its published entries. No events are reported."""
     cores = [node.core for _, node in sorted(net.nodes.items())]
-    claims = {core.site: core._swim.own_claim() for core in cores}
+    claims = {core.site: core._swim.own.claim() for core in cores}
     published = {core.site: core._state.owner(core.site) for core in cores}
     for core in cores:
-        own = core._swim._own
+        own = core._swim.own
         for site, claim in claims.items():
             if site != core.site and own.roster.get(site) is None:
                 peer = MemberState(site, claim.address, ALIVE, claim.incarnation, claim.proof)

@@ -185,14 +185,14 @@ class GossipCore:
         return self._post.datagrams(now, self._ride)
 
     def _ride(self, free_bytes: int) -> list[bytes]:
-        claims = self._swim.rumours.take(free_bytes)
+        claims = self._swim.own.rumours.take(free_bytes)
         return claims + self._entries.spread.ride(free_bytes - sum(map(len, claims)))
 
     def _head(self) -> bytes:
-        own = self._swim.own_claim()
+        own = self._swim.own.claim()
         contents = (own, self._entries.print())
         if self._packed_head[0] != contents:
-            sender = Sender(self.site, self.address, own.incarnation, self._swim.left, contents[1], own.proof)
+            sender = Sender(self.site, self.address, own.incarnation, self._swim.own.left, contents[1], own.proof)
             self._packed_head = (contents, pack_sender(sender))
         return self._packed_head[1]
 
@@ -242,12 +242,12 @@ class GossipCore:
     @property
     def taken_by(self) -> str | None:
         """The address of the live peer that won a conflict over our site name, or None. Once set, it never changes."""
-        return self._swim.taken_by
+        return self._swim.own.taken_by
 
     @property
     def left(self) -> bool:
         """Whether we have left the mesh and every live member has acknowledged it."""
-        return self._swim.left and self._swim.farewells == 0
+        return self._swim.own.left and self._swim.farewells == 0
 
     def move(self, address: str) -> None:
         """Announce a new address. Members that knew the old address briefly consider this site dead."""
@@ -257,7 +257,7 @@ class GossipCore:
     def rest(self, is_resting: bool, now: float) -> None:
         """Begin or end a rest, in which probes are rare. A probe's timeouts, and answers to others, stay the same."""
         self.is_resting = is_resting
-        self._swim.rest(is_resting, now)
+        self._swim.prober.rest(is_resting, now)
 
     def refresh_bandwidths(self, refreshes: bool) -> None:
         """Decide whether `bandwidth_probe` also names links whose bandwidth is known but old."""
@@ -265,11 +265,11 @@ class GossipCore:
 
     def look_for(self, site: str, now: float) -> None:
         """Ping `site` early if it is considered dead. Call this when a path to it has opened."""
-        self._swim.look_for(site, now)
+        self._swim.absent.hint(site, now)
 
     def join(self, addresses: Iterable[str], now: float) -> None:
         """Ping these addresses, with back-off, until a peer responds."""
-        self._swim.join(addresses, now)
+        self._swim.absent.join(addresses, now)
 
     def leave(self, now: float) -> None:
         """Announce that this site leaves the mesh. Irreversible; complete once `left` is true."""
@@ -277,15 +277,15 @@ class GossipCore:
 
     def drop_revoked(self, site: str, now: float) -> None:
         """Declare `site` dead immediately, because its key was revoked."""
-        self._swim.drop_revoked(site, now)
+        self._swim.verdicts.drop_revoked(site, now)
 
     def forget(self, site: str) -> bool:
         """Remove a dead or departed site and stop pinging it. Returns False if there is no such site."""
-        return self._swim.forget(site)
+        return self._swim.verdicts.forget(site)
 
     def remember(self, known: Iterable[KnownSite], now: float) -> None:
         """Ping the members known before this site restarted, until they respond. Call once, at startup."""
-        self._swim.remember(known, now)
+        self._swim.absent.remember(known, now)
         self._touched(self.site)
 
     def known(self) -> list[KnownSite]:
@@ -386,7 +386,7 @@ class GossipCore:
     def _claim(self, site: str) -> Claim | None:
         """Return our membership record of `site`, which may be this site; None if it is unknown."""
         if site == self.site:
-            return self._swim.own_claim()
+            return self._swim.own.claim()
         peer = self._swim.peers.get(site)
         return None if peer is None else peer.claim()
 
@@ -397,7 +397,7 @@ class GossipCore:
         return len(self._swim.live())
 
     def _push_soon(self, now: float) -> None:
-        pending = self._entries.spread.pushing or self._swim.rumours.pushing
+        pending = self._entries.spread.pushing or self._swim.own.rumours.pushing
         if pending and (self._flush is None or self._flush.cancelled):
             self._flush = self._timers.at(max(now, self._flushed_s + self._t.push_gap_s), self._push)
 

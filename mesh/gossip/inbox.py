@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable
-from typing import Any, ClassVar
 
 from mesh.gossip.distances import Distances
 from mesh.gossip.membership.swim import Swim
@@ -77,72 +75,52 @@ class DatagramDispatcher:
                 pinged = pinged or kind is Ping
                 if kind in _QUESTIONS and self._post.sated:
                     continue
-                self._handlers[kind](self, sender, source, message, now)
-            if pinged and not (sender.left or self._swim.left):
+                self._handle(sender, source, message, now)
+            if pinged and not (sender.left or self._swim.own.left):
                 self._reconcile(sender, source, now)
         else:
             for message in messages:
                 if type(message) is NameConflict:
-                    self._swim.taken(sender, message, now)
+                    self._swim.names.taken(sender, message, now)
                 elif type(message) is Ping and sender.site == self._swim.site:
-                    self._swim.namesake(sender, source, now)
+                    self._swim.names.namesake(sender, source, now)
 
     # ---------------------------------------------------------------- messages
 
-    def _on_ping(self, sender: Sender, source: str, message: Ping, now: float) -> None:
-        self._swim.ping(sender, source, message)
+    def _handle(self, sender: Sender, source: str, message: Message, now: float) -> None:
+        match message:
+            case Ping():
+                self._swim.ping(sender, source, message)
+            case Ack():
+                if (rtt_s := self._swim.prober.ack(sender, message, now)) is not None:
+                    self._distances.answered(sender.site, message.where, rtt_s, now)
+            case Nack():
+                self._swim.prober.nack(sender, message.seq)
+            case PingRequest():
+                self._swim.ping_request(sender, source, message, now)
+            case Rumour():
+                self._on_rumour(source, message, now)
+            case Buckets():
+                self._entries.on_buckets(source, message, now)
+            case Summary():
+                self._entries.on_summary(source, message, now)
+            case Want():
+                self._entries.on_want(source, message, now)
+            case Digest():
+                self._entries.on_digest(source, message, now)
+            case EntryPage():
+                self._entries.take(sender, message, now)
+            case NameConflict(address):
+                if not self._post.site(address):
+                    self._post.place(address, self._swim.site)  # so that a ping is sealed for a clone, with our key
+                self._swim.names.taken(sender, message, now)
 
-    def _on_ack(self, sender: Sender, source: str, message: Ack, now: float) -> None:
-        rtt_s = self._swim.ack(sender, message, now)
-        if rtt_s is not None:
-            self._distances.answered(sender.site, message.where, rtt_s, now)
-
-    def _on_nack(self, sender: Sender, source: str, message: Nack, now: float) -> None:
-        self._swim.nack(sender, message)
-
-    def _on_ping_request(self, sender: Sender, source: str, message: PingRequest, now: float) -> None:
-        self._swim.ping_request(sender, source, message, now)
-
-    def _on_rumour(self, sender: Sender, source: str, message: Rumour, now: float) -> None:
+    def _on_rumour(self, source: str, message: Rumour, now: float) -> None:
         claim = message.claim
         believed = self._proofs.knows(claim.site) and self._consider(claim, now, news=message.news)
         if not believed and claim.site != self._swim.site:
             # The site's key is unknown or did not sign this claim: the name may now belong to a new key.
             self._entries.introduce(claim.site, source, now)
-
-    def _on_taken(self, sender: Sender, source: str, message: NameConflict, now: float) -> None:
-        if not self._post.site(message.address):
-            self._post.place(message.address, self._swim.site)  # so that a ping is sealed for a clone, with our key
-        self._swim.taken(sender, message, now)
-
-    def _on_buckets(self, sender: Sender, source: str, message: Buckets, now: float) -> None:
-        self._entries.on_buckets(source, message, now)
-
-    def _on_summary(self, sender: Sender, source: str, message: Summary, now: float) -> None:
-        self._entries.on_summary(source, message, now)
-
-    def _on_want(self, sender: Sender, source: str, message: Want, now: float) -> None:
-        self._entries.on_want(source, message, now)
-
-    def _on_digest(self, sender: Sender, source: str, message: Digest, now: float) -> None:
-        self._entries.on_digest(source, message, now)
-
-    def _on_page(self, sender: Sender, source: str, message: EntryPage, now: float) -> None:
-        self._entries.take(sender, message, now)
-
-    _handlers: ClassVar[dict[type, Callable[[DatagramDispatcher, Sender, str, Any, float], None]]] = {
-        Ping: _on_ping,
-        Ack: _on_ack,
-        Nack: _on_nack,
-        PingRequest: _on_ping_request,
-        Rumour: _on_rumour,
-        Buckets: _on_buckets,
-        Summary: _on_summary,
-        Want: _on_want,
-        Digest: _on_digest,
-        EntryPage: _on_page,
-        NameConflict: _on_taken,
-    }
 
     def _consider(self, claim: Claim, now: float, *, news: bool) -> bool:
         """Verify a gossiped membership update and apply it. Returns False if its signature is invalid."""
@@ -155,7 +133,7 @@ class DatagramDispatcher:
         changes = self._entries.changes
         self._post.place(claim.address, claim.site)
         if news:
-            self._swim.consider(claim, now)
+            self._swim.verdicts.consider(claim, now)
         else:
             self._swim.learn(claim, now)
         self._entries.welcome(claim.site, now)

@@ -351,7 +351,7 @@ def _clouds(world: AdversaryWorld) -> None:
 def _helps(world: AdversaryWorld, answer: Callable[[int], Message]) -> None:
     """Patch the attackers' peers to reply to every request for an indirect probe with `answer`, without probing."""
     for liar in world.liars:
-        prober = world.net.nodes[liar.site].core._swim._prober
+        prober = world.net.nodes[liar.site].core._swim.prober
 
         def relay(asker: str, source: str, request: PingRequest, now: float, own: Own = prober._own) -> None:
             own.send(source, answer(request.seq))

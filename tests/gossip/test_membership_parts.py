@@ -93,13 +93,13 @@ def test_a_helper_says_for_whom_it_asks():
 def test_the_target_of_an_indirect_probe_may_answer_itself_and_nobody_else_for_it():
     bench = Bench("x", "helper", "other")
     bench.now += 10.0  # what they said when they came is no answer any more
-    bench.swim._prober.probe(bench.swim.peers["x"], bench.now)
+    bench.swim.prober.probe(bench.swim.peers["x"], bench.now)
     bench.run(0.6)
     request = bench.to("helper", PingRequest)[-1]
     assert isinstance(request, PingRequest)
-    bench.swim.ack(bench.sender("other"), Ack(request.seq), bench.now)
+    bench.swim.prober.ack(bench.sender("other"), Ack(request.seq), bench.now)
     assert bench.swim.peers["x"].probe is not None
-    bench.swim.ack(bench.sender("x"), Ack(request.seq), bench.now)
+    bench.swim.prober.ack(bench.sender("x"), Ack(request.seq), bench.now)
     assert bench.swim.peers["x"].probe is None
     assert bench.swim.peers["x"].guides == ("helper",)
 
@@ -107,15 +107,15 @@ def test_the_target_of_an_indirect_probe_may_answer_itself_and_nobody_else_for_i
 def test_a_helper_is_believed_only_with_the_targets_signature():
     bench = Bench("x", "helper", answered=lambda site, _, proof: (site, proof) == ("x", b"word"))
     bench.now += 10.0
-    bench.swim._prober.probe(bench.swim.peers["x"], bench.now)
+    bench.swim.prober.probe(bench.swim.peers["x"], bench.now)
     bench.run(0.6)
     request = bench.to("helper", PingRequest)[-1]
     assert isinstance(request, PingRequest)
-    bench.swim.ack(bench.sender("helper"), Ack(request.seq), bench.now)
+    bench.swim.prober.ack(bench.sender("helper"), Ack(request.seq), bench.now)
     probe = bench.swim.peers["x"].probe
     assert probe is not None
     assert probe.nacked == {"helper"}
-    bench.swim.ack(bench.sender("helper"), Ack(request.seq, proof=b"word"), bench.now)
+    bench.swim.prober.ack(bench.sender("helper"), Ack(request.seq, proof=b"word"), bench.now)
     assert bench.swim.peers["x"].probe is None
 
 
@@ -123,7 +123,7 @@ def test_who_spoke_since_the_probe_began_is_not_suspected_though_it_answers_noth
     for speaks, expected in ((True, "alive"), (False, "suspect")):
         bench = Bench("x")
         bench.now += 10.0
-        bench.swim._prober.probe(bench.swim.peers["x"], bench.now)
+        bench.swim.prober.probe(bench.swim.peers["x"], bench.now)
         bench.run(0.1)
         if speaks:
             bench.hear("x")
@@ -136,7 +136,7 @@ def test_a_helper_passes_on_what_it_hears():
     bench.swim.ping_request(bench.sender("a"), "a:1", PingRequest(7, "x", "x:1", 1000), bench.now)
     ping = bench.to("x", Ping)[-1]
     assert isinstance(ping, Ping)
-    bench.swim.ack(Sender("x", "x:1", 1, False, bytes(8)), Ack(ping.seq), bench.now)
+    bench.swim.prober.ack(Sender("x", "x:1", 1, False, bytes(8)), Ack(ping.seq), bench.now)
     assert bench.to("a", Ack) == [Ack(7)]
     bench.run(2.0)
     assert not bench.to("a", Nack)
@@ -144,7 +144,7 @@ def test_a_helper_passes_on_what_it_hears():
 
 def accused(bench: Bench) -> set[str]:
     """Whom it accuses in what it passes on."""
-    told = b"".join(bench.swim.rumours.take(100_000))
+    told = b"".join(bench.swim.own.rumours.take(100_000))
     return {site for site in bench.swim.peers if pack_message(Rumour(bench.swim.peers[site].claim("me"))) in told}
 
 
@@ -155,7 +155,7 @@ def until_suspect(bench: Bench) -> None:
 
 def test_who_has_no_witness_asks_others_and_then_accuses_nobody():
     bench = Bench(*"abcdefghijkl")
-    bench.swim.rumours.take(100_000)
+    bench.swim.own.rumours.take(100_000)
     until_suspect(bench)  # nobody answers anything
     first = bench.events[-1][1]
     asked = [address for address, message in bench.sent if type(message) is PingRequest and message.target == first]
@@ -166,13 +166,13 @@ def test_who_has_no_witness_asks_others_and_then_accuses_nobody():
 
 def test_who_has_a_witness_accuses():
     bench = Bench(*"abcdefghijkl")
-    bench.swim.rumours.take(100_000)
+    bench.swim.own.rumours.take(100_000)
     while not any(kind == "suspect" for kind, _ in bench.events):
         bench.run(0.01)
         for address, message in bench.sent:
             if type(message) is PingRequest:
                 helper = address.partition(":")[0]
-                bench.swim.nack(Sender(helper, address, 1, False, bytes(8)), Nack(message.seq))
+                bench.swim.prober.nack(Sender(helper, address, 1, False, bytes(8)), message.seq)
     assert accused(bench) == {site for kind, site in bench.events if kind == "suspect"}
     first = bench.events[-1][1]
     assert len([1 for _, message in bench.sent if type(message) is PingRequest and message.target == first]) == 3
@@ -180,7 +180,7 @@ def test_who_has_a_witness_accuses():
 
 def test_a_suspicion_is_said_as_soon_as_there_is_a_witness():
     bench = Bench(*"abcdef")
-    bench.swim.rumours.take(100_000)
+    bench.swim.own.rumours.take(100_000)
     until_suspect(bench)
     suspect = bench.events[-1][1]
     assert not accused(bench)
@@ -193,9 +193,9 @@ def test_a_suspicion_is_said_as_soon_as_there_is_a_witness():
                 bench.hear(site)
                 sender = Sender(site, address, 1, False, bytes(8))
                 if message.target == suspect:
-                    bench.swim.nack(sender, Nack(message.seq))
+                    bench.swim.prober.nack(sender, message.seq)
                 else:
-                    bench.swim.ack(sender, Ack(message.seq), bench.now)
+                    bench.swim.prober.ack(sender, Ack(message.seq), bench.now)
         if accused(bench):
             break
     assert accused(bench) == {suspect}
@@ -211,7 +211,7 @@ def test_a_helper_cannot_be_made_to_flood_a_target():
 def test_pings_to_a_suspect_carry_the_accusation():
     bench = Bench("a", "b", "c")
     bench.run(1.05)
-    bench.swim.consider(Claim("a", "a:1", "suspect", 1, "b"), bench.now)
+    bench.swim.verdicts.consider(Claim("a", "a:1", "suspect", 1, "b"), bench.now)
     assert ("suspect", "a") in bench.events
     bench.sent.clear()
     bench.run(0.6)
@@ -223,33 +223,33 @@ def test_pings_to_a_suspect_carry_the_accusation():
 def test_a_sign_of_life_acquits_and_the_same_accuser_is_not_heard_again():
     bench = Bench("a", "b", "c")
     bench.run(1.05)
-    bench.swim.consider(Claim("a", "a:1", "suspect", 1, "b"), bench.now)
+    bench.swim.verdicts.consider(Claim("a", "a:1", "suspect", 1, "b"), bench.now)
     bench.hear("a")
     assert bench.swim.peers["a"].state == "alive"
     bench.run(1.05)
-    bench.swim.consider(Claim("a", "a:1", "suspect", 1, "b"), bench.now)
+    bench.swim.verdicts.consider(Claim("a", "a:1", "suspect", 1, "b"), bench.now)
     assert bench.swim.peers["a"].state == "alive"
-    bench.swim.consider(Claim("a", "a:1", "suspect", 1, "c"), bench.now)
+    bench.swim.verdicts.consider(Claim("a", "a:1", "suspect", 1, "c"), bench.now)
     assert bench.swim.peers["a"].state == "suspect"
 
 
 def test_a_name_is_given_up_at_the_word_of_its_holder_only():
     bench = Bench("a")
-    bench.swim.taken(Sender("a", "a:1", 1, False, bytes(8)), NameConflict("x:1"), bench.now)
-    assert bench.swim.taken_by is None
+    bench.swim.names.taken(Sender("a", "a:1", 1, False, bytes(8)), NameConflict("x:1"), bench.now)
+    assert bench.swim.own.taken_by is None
     assert bench.to("x", Ping)  # asked
-    bench.swim.taken(Sender("me", "x:1", 1, False, bytes(8)), NameConflict("x:1"), bench.now)
-    assert bench.swim.taken_by == "x:1"
+    bench.swim.names.taken(Sender("me", "x:1", 1, False, bytes(8)), NameConflict("x:1"), bench.now)
+    assert bench.swim.own.taken_by == "x:1"
 
 
 def test_the_book_of_the_absent_is_bounded(monkeypatch):
     monkeypatch.setattr(absent, "MAX_ABSENT", 50)
     bench = Bench(timing=Timing(dead_reap_s=1.0, left_reap_s=1.0))
-    bench.swim.remember([KnownSite(f"x{number}", f"x{number}:1", 1, "alive") for number in range(80)], bench.now)
+    bench.swim.absent.remember([KnownSite(f"x{number}", f"x{number}:1", 1, "alive") for number in range(80)], bench.now)
     for number in range(80):
         site = f"y{number}"
         bench.hear(site)
-        bench.swim.consider(Claim(site, f"{site}:1", "left", 1), bench.now)
+        bench.swim.verdicts.consider(Claim(site, f"{site}:1", "left", 1), bench.now)
     bench.run(5.0)
     assert len(bench.swim.known()) <= 51
 
@@ -291,7 +291,7 @@ def test_no_sequence_of_lies_kills_a_site_that_answers(lies):
     swim = net.nodes["s00"].core._swim
     for state, accuser, ahead, pause_s in lies:
         incarnation = max(1, swim.peers["s01"].incarnation + ahead)
-        swim.consider(Claim("s01", "s01:7700", state, incarnation, accuser), net.clock())
+        swim.verdicts.consider(Claim("s01", "s01:7700", state, incarnation, accuser), net.clock())
         net.settle(net.nodes["s00"])
         net.run_for(pause_s)
     net.run_for(5.0)

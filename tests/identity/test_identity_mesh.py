@@ -218,7 +218,7 @@ def test_what_the_old_key_of_a_site_said_is_not_believed_again(mesh, cluster):
     rome = mesh.net.nodes["rome"].core
     before = rome.counters["forged"]
     for claim in (said, said._replace(state="dead")):
-        oslo.core._swim._own.send(mesh.net.nodes["rome"].address, Rumour(claim))
+        oslo.core._swim.own.send(mesh.net.nodes["rome"].address, Rumour(claim))
     mesh.net.settle(oslo)
     mesh.net.run_for(3.0)
     assert set(states(mesh, "lima").values()) == {"alive"}

@@ -18,15 +18,17 @@ from mesh.gossip.membership.absent import Absentees, KnownSite
 from mesh.gossip.membership.names import NameConflicts
 from mesh.gossip.membership.own import Own
 from mesh.gossip.membership.probing import PendingProbe, Prober
-from mesh.gossip.membership.rumours import Rumours
 from mesh.gossip.membership.verdicts import Verdicts
 from mesh.gossip.protocol.members import ALIVE, LEFT, Claim, Member, MemberState
-from mesh.gossip.protocol.messages import Ack, Message, Nack, NameConflict, Ping, PingRequest, Rumour, Sender
+from mesh.gossip.protocol.messages import Ack, Message, Ping, PingRequest, Rumour, Sender
 from mesh.gossip.protocol.timers import Timers
 
 
 class Swim:
-    """One peer's SWIM membership protocol, and its view of the mesh's members."""
+    """One peer's SWIM membership protocol, and its view of the mesh's members.
+
+    Its methods are what takes several of its parts. Callers use a single part directly, such as `prober`.
+    """
 
     def __init__(
         self,
@@ -57,7 +59,7 @@ class Swim:
         - `reaches(helper, target)`: whether the helper has published that it reaches the target; None if unknown.
         - `estimate_s(site)` estimates an unmeasured RTT.
         """
-        self._own = Own(
+        self.own = Own(
             settings, address, timers, send=send, emit=emit, pack=pack, touched=self._touch, prove=prove, ask=ask
         )
         self._follow = touched
@@ -67,8 +69,8 @@ class Swim:
         self.contacted = False
         self.changes = 0
         self._farewells: set[str] = set()
-        self._prober = Prober(
-            self._own,
+        self.prober = Prober(
+            self.own,
             alive=self._alive,
             silent=self._silent,
             answered=self._answered,
@@ -76,113 +78,57 @@ class Swim:
             reaches=reaches,
             estimate_s=estimate_s,
         )
-        self._absent = Absentees(self._own, self._prober)
-        self._names = NameConflicts(self._own, self._prober, declare_dead=self._declare_dead)
-        self.namesakes = self._names.namesakes
-        self._verdicts = Verdicts(
-            self._own, self._prober, self._absent, contest=self._names.contest, buried=self._buried, gone=gone
+        self.absent = Absentees(self.own, self.prober)
+        self.names = NameConflicts(self.own, self.prober, declare_dead=self._declare_dead)
+        self.namesakes = self.names.namesakes
+        self.verdicts = Verdicts(
+            self.own, self.prober, self.absent, contest=self.names.contest, buried=self._buried, gone=gone
         )
 
     # ---------------------------------------------------------------- commands and queries
 
     def start(self, now: float, seeds: Iterable[str]) -> None:
         """Begin to probe, and to ping the seeds."""
-        self._names.started(now)
-        self._prober.schedule_probes(now)
-        self.join(seeds, now)
-
-    def rest(self, is_resting: bool, now: float) -> None:
-        """Probe less often, or at the full rate again."""
-        self._prober.rest(is_resting, now)
-
-    def join(self, addresses: Iterable[str], now: float) -> None:
-        """Ping each address with back-off until a peer responds, and again whenever that peer is lost."""
-        self._absent.join(addresses, now)
-
-    def remember(self, known: Iterable[KnownSite], now: float) -> None:
-        """Ping the members known before our restart until they respond, and raise our incarnation above the
-        saved one.
-        """
-        self._absent.remember(known, now)
+        self.names.started(now)
+        self.prober.schedule_probes(now)
+        self.absent.join(seeds, now)
 
     def known(self) -> list[KnownSite]:
         """Return the members to persist across a restart, including this site and removed ones, sorted by name."""
-        own = self._own.claim()
-        return sorted([*self._absent.known(), KnownSite(own.site, own.address, own.incarnation, own.state)])
+        own = self.own.claim()
+        return sorted([*self.absent.known(), KnownSite(own.site, own.address, own.incarnation, own.state)])
 
     def leave(self, now: float) -> None:
         """Announce our departure to every live member, repeating until each has acknowledged it (`farewells` is 0)."""
-        if not self._own.left:
-            self._own.left = True
-            self._own.touched(self.site)
+        if not self.own.left:
+            self.own.left = True
+            self.own.touched(self.site)
             self._farewells = {peer.site for peer in self.live()}
             self._farewell(now)
 
     def move(self, address: str) -> None:
         """Announce another address of ours, under a higher incarnation."""
-        own = self._own
+        own = self.own
         self.address = own.address = address
         own.incarnation += 1
         own.touched(self.site)
         own.tell(own.claim())
 
-    def look_for(self, site: str, now: float) -> None:
-        """Ping `site` early if it is considered dead. Call this when a path to it has opened."""
-        self._absent.hint(site, now)
-
     def restarted(self, site: str) -> None:
         """Reset a restarted site's count of false deaths, so that its suspicion timeout is not lengthened."""
-        peer = self._own.roster.get(site)
+        peer = self.own.roster.get(site)
         if peer is not None:
             peer.returns = 0
-
-    def drop_revoked(self, site: str, now: float) -> None:
-        """Declare `site` dead immediately, because its key was revoked."""
-        self._verdicts.drop_revoked(site, now)
-
-    def forget(self, site: str) -> bool:
-        """Remove a dead or departed site now and stop pinging it. Returns False if there is no such site."""
-        return self._verdicts.forget(site)
 
     def replaced(self, site: str) -> None:
         """Drop the member `site` and the updates about it, because a peer with another public key now has that name."""
         if site != self.site:
-            self._verdicts.replaced(site)
+            self.verdicts.replaced(site)
 
     @property
     def peers(self) -> dict[str, MemberState]:
         """Site -> our record of that member. Do not modify it."""
-        return self._own.roster.peers
-
-    @property
-    def rumours(self) -> Rumours:
-        """The queue of membership updates that are still to be gossiped."""
-        return self._own.rumours
-
-    @property
-    def incarnation(self) -> int:
-        """This site's SWIM incarnation number, which it raises to refute a suspicion."""
-        return self._own.incarnation
-
-    @property
-    def health(self) -> int:
-        """This peer's local health score, as in Lifeguard: 0 is healthy, and higher values lengthen probe timeouts."""
-        return self._own.health
-
-    @property
-    def clouded(self) -> bool:
-        """Whether our own connectivity is too poor to judge other members."""
-        return self._own.clouded
-
-    @property
-    def left(self) -> bool:
-        """Whether we have announced that we leave."""
-        return self._own.left
-
-    @property
-    def taken_by(self) -> str | None:
-        """The address of the peer that won a conflict over our site name, or None."""
-        return self._own.taken_by
+        return self.own.roster.peers
 
     @property
     def farewells(self) -> int:
@@ -192,15 +138,11 @@ class Swim:
     @property
     def silent(self) -> bool:
         """Whether this peer has lost a conflict over its site name and stopped sending."""
-        return self._own.taken_by is not None
+        return self.own.taken_by is not None
 
     def live(self) -> list[MemberState]:
         """Return the other live members, including suspects, sorted by name. Do not modify the list."""
-        return self._own.roster.live()
-
-    def own_claim(self) -> Claim:
-        """Return this site's signed membership record: its address, incarnation, and state (alive or left)."""
-        return self._own.claim()
+        return self.own.roster.live()
 
     def members(self) -> tuple[Member, ...]:
         """Return all known members, including this site, sorted by name."""
@@ -215,7 +157,7 @@ class Swim:
         return None if peer is None else peer.member()
 
     def _own_member(self) -> Member:
-        own = self.own_claim()
+        own = self.own.claim()
         return Member(own.site, own.address, own.state, own.incarnation)
 
     # ---------------------------------------------------------------- incoming messages
@@ -225,12 +167,12 @@ class Swim:
 
         Returns whether the messages after the header should be processed.
         """
-        own = self._own
+        own = self.own
         if self.silent:
             return False
         if sender.site == self.site:
             if sender.address == self.address:
-                self._absent.not_a_seed(source)  # we are one of our own seeds
+                self.absent.not_a_seed(source)  # we are one of our own seeds
             return False
         peer = own.roster.get(sender.site)
         if (
@@ -248,12 +190,12 @@ class Swim:
         state = LEFT if sender.left else ALIVE
         claim = Claim(sender.site, sender.address, state, sender.incarnation, proof=sender.proof)
         if peer is not None and peer.address != sender.address and peer.live:
-            self._names.contest(peer, source, now)
+            self.names.contest(peer, source, now)
             return False
-        self._verdicts.consider(claim, now)
+        self.verdicts.consider(claim, now)
         peer = self.peers.get(sender.site)
         if peer is None:
-            grave = self._absent.grave(sender.site, now)
+            grave = self.absent.grave(sender.site, now)
             if grave is not None and not sender.left:
                 own.send(source, Rumour(grave))  # send the site its tombstone, so that it can refute
                 return True
@@ -265,55 +207,35 @@ class Swim:
         if peer.claim().beats(claim):
             own.send(source, Rumour(peer.claim(self.site)))
         if peer.live and not sender.left:
-            self._verdicts.alive(peer, now)
+            self.verdicts.alive(peer, now)
         return True
 
     def ping(self, sender: Sender, source: str, message: Ping) -> None:
         """Acknowledge a ping that is addressed to this site."""
         if message.target in ("", self.site):
             proof = self._answer(message.asker, message.asker_seq) if message.asker else b""
-            self._own.send(source, Ack(message.seq, proof=proof))
-            asker = self._own.roster.get(message.asker)
+            self.own.send(source, Ack(message.seq, proof=proof))
+            asker = self.own.roster.get(message.asker)
             if asker is not None and asker.live:
-                self._own.send(asker.address, Ack(message.asker_seq))
-
-    def ack(self, sender: Sender, message: Ack, now: float) -> float | None:
-        """Handle an ack, direct or through a helper. Returns the RTT in seconds for a direct ack, otherwise None."""
-        return self._prober.ack(sender, message, now)
-
-    def nack(self, sender: Sender, message: Nack) -> None:
-        """Record that a member asked for an indirect probe could not reach the target either."""
-        self._prober.nack(sender, message.seq)
+                self.own.send(asker.address, Ack(message.asker_seq))
 
     def ping_request(self, sender: Sender, source: str, message: PingRequest, now: float) -> None:
         """Handle a member's request for an indirect probe: ping the target for it, or ack if we are the target."""
         if message.target == self.site:
-            self._own.send(source, Ack(message.seq))
+            self.own.send(source, Ack(message.seq))
         else:
-            self._prober.relay(sender.site, source, message, now)
-
-    def namesake(self, sender: Sender, source: str, now: float) -> None:
-        """Send `NameConflict` to a process that pinged us under our own name from another address."""
-        self._names.namesake(sender, source, now)
-
-    def taken(self, sender: Sender, message: NameConflict, now: float) -> None:
-        """Handle a report that another live peer has our name. The newer process gives the name up."""
-        self._names.taken(sender, message, now)
-
-    def consider(self, claim: Claim, now: float) -> None:
-        """Apply a received membership update (alive, suspect, dead or left) about any site, including this one."""
-        self._verdicts.consider(claim, now)
+            self.prober.relay(sender.site, source, message, now)
 
     def learn(self, claim: Claim, now: float) -> None:
         """Apply a claim from anti-entropy. A new live member is not gossiped on, since the mesh knows it already.
 
         Otherwise, in a mesh that starts all at once, every peer would announce every member a dozen times.
         """
-        self._own.muted = claim.state == ALIVE and claim.site not in self.peers
+        self.own.muted = claim.state == ALIVE and claim.site not in self.peers
         try:
-            self._verdicts.consider(claim, now)
+            self.verdicts.consider(claim, now)
         finally:
-            self._own.muted = False
+            self.own.muted = False
 
     # ---------------------------------------------------------------- callbacks between the components
 
@@ -322,13 +244,13 @@ class Swim:
         self._follow(site)
 
     def _alive(self, peer: MemberState, now: float) -> None:
-        self._verdicts.alive(peer, now)
+        self.verdicts.alive(peer, now)
 
     def _silent(self, peer: MemberState, witnessed: bool, now: float) -> None:
-        self._verdicts.silent(peer, witnessed, now)
+        self.verdicts.silent(peer, witnessed, now)
 
     def _declare_dead(self, peer: MemberState, now: float) -> None:
-        self._verdicts.declare_dead(peer, now)
+        self.verdicts.declare_dead(peer, now)
 
     def _buried(self, peer: MemberState) -> None:
         self._farewells.discard(peer.site)
@@ -336,17 +258,17 @@ class Swim:
     def _answered(self, waiting: PendingProbe, sender: Sender, now: float) -> None:
         peer = self.peers.get(sender.site)
         if waiting.why == "seed":
-            self._absent.seed_answered(waiting.address, sender.site)
+            self.absent.seed_answered(waiting.address, sender.site)
         elif waiting.why == "farewell":
             self._farewells.discard(sender.site)
         elif waiting.why == "contest" and peer is not None:
-            self._names.defended(peer, waiting.claimant, now)
+            self.names.defended(peer, waiting.claimant, now)
 
     def _farewell(self, now: float) -> None:
         waits: list[float] = []
         for site in sorted(self._farewells):
             peer = self.peers[site]
-            self._prober.ping(peer.address, site, now, "farewell")
-            waits.append(self._prober.probe_timeout_s(peer))
+            self.prober.ping(peer.address, site, now, "farewell")
+            waits.append(self.prober.probe_timeout_s(peer))
         if waits:
-            self._own.timers.at(now + max(waits), self._farewell)
+            self.own.timers.at(now + max(waits), self._farewell)
