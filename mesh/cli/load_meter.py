@@ -6,6 +6,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Final
 
 from mesh.errors import one_line
+from mesh.protocol.job_states import JobState
 
 if TYPE_CHECKING:
     from mesh.protocol.values import JobStatus
@@ -94,7 +95,7 @@ def activity(status: JobStatus) -> str:
     for each in status.progress:
         sites.setdefault(each["step"], []).append(each["site"])
     doing = ", ".join(f"{step} at {' '.join(names)}" for step, names in sites.items())
-    return doing if not doing or status.state == "loading" else f"{status.state}: {doing}"
+    return doing if not doing or status.state == JobState.LOADING else f"{status.state}: {doing}"
 
 
 def duration(seconds: float) -> str:
@@ -107,7 +108,7 @@ def duration(seconds: float) -> str:
 def _steps(status: JobStatus) -> dict[_Step, tuple[int, int]]:
     """Return (done, total) bytes for each loading step under way, such as a download, keyed by site and step."""
     steps = {(each["site"], each["step"]): (each["done_bytes"], each["total_bytes"]) for each in status.progress}
-    if not steps and status.state == "fetching":
+    if not steps and status.state == JobState.FETCHING:
         steps = {(status.owner, "downloading"): (status.loaded_bytes, status.total_bytes)}
     return {step: counts for step, counts in steps.items() if counts[1]}
 

@@ -12,6 +12,7 @@ from mesh.cli.frame import note
 from mesh.cli.load_meter import LoadMeter, duration
 from mesh.cli.progress import LINE_S
 from mesh.errors import MeshError
+from mesh.protocol.job_states import JobState
 
 if TYPE_CHECKING:
     from mesh.client.blocking import Job, Stream
@@ -71,7 +72,7 @@ class _PauseReporter:
             now_s = time.monotonic()
             if token_s != self._token_s or self.over.is_set():
                 return
-            if status.state != "recovering":
+            if status.state != JobState.RECOVERING:
                 if not self._has_begun and now_s - self._printed_s >= FIRST_TOKEN_S:
                     self._printed_s = now_s
                     note(f"waiting for the first token: {duration(now_s - token_s)} so far")

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 from mesh.cli.frame import REPORTER, note
 from mesh.cli.load_meter import LoadMeter, duration
 from mesh.errors import DeadlineExceeded, MeshError, one_line
+from mesh.protocol.job_states import JobState
 
 if TYPE_CHECKING:
     from mesh.client.blocking import Job
@@ -170,13 +171,13 @@ def load_or_drop(job: Job, timeout_s: float | None, keep_alive_s: float = KEEP_A
     except BaseException:
         failed = job.last.failure is not None
         drop(job)
-        if not failed and job.last.state == "cancelled":
+        if not failed and job.last.state == JobState.CANCELLED:
             note(_fate(job))
         raise
 
 
 def _fate(job: Job) -> str:
-    return f"job {job.id} was cancelled" if job.last.state == "cancelled" else _goes_on(job)
+    return f"job {job.id} was cancelled" if job.last.state == JobState.CANCELLED else _goes_on(job)
 
 
 def drop(job: Job, keep_alive_s: float = 0.0) -> None:

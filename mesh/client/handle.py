@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
 from mesh.errors import DeadlineExceeded, JobFailed, JobNotFound, MeshError, PeerUnreachable
+from mesh.protocol.job_states import JobState
 from mesh.wire.v1 import mesh_pb2 as pb
 
 if TYPE_CHECKING:
@@ -84,11 +85,11 @@ class Handle:
         self._last = status
         if status.failure is not None:
             raise status.failure
-        return status.state == "ready"
+        return status.state == JobState.READY
 
     def _waits_on(self, timeout_s: float | None, before: JobStatus) -> bool:
         """Whether to keep waiting after a watch timed out: only without a `timeout_s`, and if the job made progress."""
-        if self._last.state == "recovering" and self._last.waiting_for:
+        if self._last.state == JobState.RECOVERING and self._last.waiting_for:
             return False  # its attempts raise the epoch, and may go on for ever
         return timeout_s is None and self._last.failure is None and self._last.position != before.position
 

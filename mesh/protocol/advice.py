@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
 from mesh.errors import JobFailed, ModelError, PlanError, QuotaExceeded, WorkerError
+from mesh.protocol.job_states import JobState
 
 if TYPE_CHECKING:
     from mesh.protocol.values import JobStatus
@@ -22,11 +23,11 @@ _REMEDIES: Final = {
 
 def happening(status: JobStatus, progress: Callable[[dict[str, Any]], str] = lambda report: "it trains") -> str:
     """Describe what the job is doing or waiting for. `progress` formats the report of a training job."""
-    if status.state == "fetching":
+    if status.state == JobState.FETCHING:
         return f"{status.owner} downloads the model from its hub: {_loaded(status)}"
-    if status.state == "planning":
+    if status.state == JobState.PLANNING:
         return f"{status.owner} reads the model's shape and plans; the devices are not touched yet"
-    if status.state == "loading":
+    if status.state == JobState.LOADING:
         if status.waiting_for:
             return f"it waits for {status.waiting_for}"
         if receiving := [each["site"] for each in status.progress if each["step"] == "receiving"]:
@@ -35,14 +36,14 @@ def happening(status: JobStatus, progress: Callable[[dict[str, Any]], str] = lam
         return doing or f"its sites load their layers: {_loaded(status)}"
     if status.waiting_for:
         return f"it waits for {status.waiting_for}; requests wait, and go on with their next token"
-    if status.state == "recovering" and not status.workload:
+    if status.state == JobState.RECOVERING and not status.workload:
         return (
             f"a site, a worker or a path was lost, and the job is deployed anew: {_loaded(status)}; requests wait, and "
             f"go on with their next token"
         )
-    if status.state == "failed":
+    if status.state == JobState.FAILED:
         return status.error or "it failed without a reason"
-    if status.state == "cancelled":
+    if status.state == JobState.CANCELLED:
         return "somebody who may end it did"
     if status.workload:
         return progress(status.report)
@@ -53,15 +54,15 @@ def happening(status: JobStatus, progress: Callable[[dict[str, Any]], str] = lam
 
 def next_step(status: JobStatus) -> str:
     """Suggest what the user can do next, given the job's state."""
-    if status.workload and status.state in ("ready", "finished"):
+    if status.workload and status.state in (JobState.READY, JobState.FINISHED):
         return f"`mesh publish {status.id} NAME` makes a model of what it has learnt"
-    if status.state == "ready":
+    if status.state == JobState.READY:
         return f"`mesh chat {status.id}`"
-    if status.state == "failed":
+    if status.state == JobState.FAILED:
         return _REMEDIES.get(status.error_code, "submit the model again")
-    if status.state == "cancelled" and status.workload:
+    if status.state == JobState.CANCELLED and status.workload:
         return f"`mesh train ... --resume {status.id}` goes on from its last checkpoint"
-    if status.state == "cancelled":
+    if status.state == JobState.CANCELLED:
         return f"`mesh submit {status.model}` begins anew"
     return f"wait; `mesh explain {status.id} --watch` shows every change"
 

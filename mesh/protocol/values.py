@@ -9,6 +9,7 @@ from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from mesh.errors import BY_CODE, JobCancelled, JobFailed, MeshError
+from mesh.protocol.job_states import JobState
 from mesh.wire.v1 import mesh_pb2 as pb
 
 if TYPE_CHECKING:
@@ -82,9 +83,9 @@ class JobStatus:
     @property
     def failure(self) -> MeshError | None:
         """The exception that describes a failed or cancelled job, as `wait` raises it; None in any other state."""
-        if self.state == "failed":
+        if self.state == JobState.FAILED:
             return BY_CODE.get(self.error_code, JobFailed)(self.error or f"job {self.id} failed")
-        if self.state == "cancelled":
+        if self.state == JobState.CANCELLED:
             return JobCancelled(f"job {self.id} was cancelled")
         return None
 

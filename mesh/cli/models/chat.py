@@ -21,7 +21,7 @@ from mesh.cli.pauses import reporting_pauses
 from mesh.cli.progress import KEEP_ALIVE_S, drop, load_or_drop, load_or_leave, planning_line, ring_of, waiting
 from mesh.errors import NO_CHAT_TEMPLATE, DeadlineExceeded, MeshError, ModelError, PlanError, RequestError
 from mesh.names.forms import is_path, last_part, listed_name, repository_of
-from mesh.protocol.job_states import ENDED
+from mesh.protocol.job_states import ENDED, JobState
 
 if TYPE_CHECKING:
     from types import FrameType
@@ -232,7 +232,7 @@ def _serving(mesh: Mesh, model: str) -> Job | None:
         return None
     here = mesh.status()["site"]
     # A submission joins a job that this peer is loading, and shows its progress. Another peer's it would duplicate.
-    jobs = [job for job in jobs if job.state in ("ready", "recovering") or job.owner != here]
+    jobs = [job for job in jobs if job.state in (JobState.READY, JobState.RECOVERING) or job.owner != here]
     name = listed_as(mesh, model, jobs)
     for job in (Job(mesh, each) for each in jobs if listed_name(each.model) == name):
         with suppress(MeshError):

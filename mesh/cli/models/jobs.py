@@ -17,7 +17,7 @@ from mesh.cli.models.timings import Timings, show_timings
 from mesh.cli.pauses import reporting_pauses
 from mesh.cli.progress import drop, load_or_drop, load_or_leave, planning_line, ring_of, waiting
 from mesh.errors import ConfigError, MeshError, RequestError
-from mesh.protocol.job_states import ENDED
+from mesh.protocol.job_states import ENDED, JobState
 
 if TYPE_CHECKING:
     from mesh.client.blocking import Job, Mesh
@@ -177,7 +177,7 @@ def ps(
         from mesh.cli.view.jobs import show_jobs
 
         show_jobs(wanted(jobs))
-        failed = 0 if ended else sum(job.state == "failed" for job in jobs)
+        failed = 0 if ended else sum(job.state == JobState.FAILED for job in jobs)
         if failed:
             say(f"{failed} failed: `mesh ps --all` says why")
 
@@ -271,7 +271,12 @@ def full_context(generation: Generation) -> None:
 
 def _with_progress(mesh: Mesh, job: JobStatus) -> JobStatus:
     """Return a job's status with its loading progress, fetched if necessary: gossip carries only a job's state."""
-    if job.state in ("fetching", "loading") and not job.total_bytes and not job.workload and job.plan_document is None:
+    if (
+        job.state in (JobState.FETCHING, JobState.LOADING)
+        and not job.total_bytes
+        and not job.workload
+        and job.plan_document is None
+    ):
         with suppress(MeshError):
             return mesh.job(job.id).last
     return job

@@ -11,7 +11,7 @@ import typer
 
 from mesh.common.address import peer_address
 from mesh.errors import ConfigError, MeshError
-from mesh.protocol.job_states import ENDED
+from mesh.protocol.job_states import ENDED, JobState
 
 if TYPE_CHECKING:
     from mesh.client.blocking import Job, Mesh
@@ -70,16 +70,16 @@ def _recovery(job: Job, before: int, began_s: float, log: Callable[[str], None])
         for status in job.watch(RECOVERED_S):
             after_s = time.monotonic() - began_s
             line = f"{job.id}: {status.state}, epoch {status.epoch}"
-            if status.state == "ready" and status.plan is not None:
+            if status.state == JobState.READY and status.plan is not None:
                 line += f": {' -> '.join(status.plan.ring)}"
             if line != last and (status.epoch, status.state) != (before, "ready"):
                 log(f"{after_s:8.2f} s  {line}")
             last = line
-            if status.state in ENDED or (status.state == "ready" and status.epoch > before):
+            if status.state in ENDED or (status.state == JobState.READY and status.epoch > before):
                 break
     except MeshError as error:
         return {"job": job.id, "recovered": False, "error": str(error)}
-    ready = status.state == "ready"
+    ready = status.state == JobState.READY
     return {
         "job": job.id,
         "recovered": ready,

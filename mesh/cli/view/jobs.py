@@ -16,7 +16,7 @@ from rich.text import Text
 from mesh.cli.frame import printable
 from mesh.cli.load_meter import activity
 from mesh.cli.tables import say, size_of, table
-from mesh.protocol.job_states import ENDED
+from mesh.protocol.job_states import ENDED, JobState
 
 if TYPE_CHECKING:
     from mesh.protocol.values import JobStatus
@@ -88,7 +88,7 @@ def _job_row(job: JobStatus) -> Row:
 
 def _note(job: JobStatus) -> str:
     """What the compact form says below a job's line; empty for a job that simply serves."""
-    loading = job.total_bytes and job.state != "ready" and job.state not in ENDED
+    loading = job.total_bytes and job.state != JobState.READY and job.state not in ENDED
     parts = (activity(job), f"{_loaded(job)} loaded" if loading else "", *_conditions(job), job.error)
     return "; ".join(filter(None, parts))
 

@@ -11,7 +11,7 @@ from mesh.errors import JobNotFound, RequestError
 from mesh.models.gguf_names import is_gguf
 from mesh.names.catalog import catalog
 from mesh.names.forms import LATEST, name_key
-from mesh.protocol.job_states import ENDED
+from mesh.protocol.job_states import ENDED, JobState
 from mesh.protocol.options import nearest
 
 
@@ -31,7 +31,8 @@ def find(model: str, jobs: Iterable[JobLocation]) -> JobLocation:
         meant = [job for job in there if is_called(job, model)]
     if meant:
         return max(
-            meant, key=lambda job: (job.usable, _has_same_suffix(job, model), job.mine, job.state == "ready", job.own)
+            meant,
+            key=lambda job: (job.usable, _has_same_suffix(job, model), job.mine, job.state == JobState.READY, job.own),
         )
     for job in reversed(known):
         if job.error is not None and job.usable and (not model or is_called(job, model)):

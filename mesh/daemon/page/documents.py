@@ -16,6 +16,7 @@ from mesh.daemon.owner import figures
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.page.failures import FAILURES, read_failures
 from mesh.daemon.page.journal import Journal, Seen
+from mesh.protocol.job_states import JobState
 from topology.network.pair_report import PairReport, pair_reports
 
 if TYPE_CHECKING:
@@ -164,7 +165,7 @@ class Documents:
 
 
 def _seen(job: OwnedJob) -> Seen:
-    detail = str(job.error or "") if job.ended else job.last_loss if job.state == "recovering" else ""
+    detail = str(job.error or "") if job.ended else job.last_loss if job.state == JobState.RECOVERING else ""
     return Seen(_name(job.names, job.model_name), job.state, job.counter, detail, job.recovery_log.finished)
 
 

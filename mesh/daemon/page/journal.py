@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from mesh.daemon.owner.recovery import Recovery
-from mesh.protocol.job_states import ENDED
+from mesh.protocol.job_states import ENDED, JobState
 
 #: Events that are kept.
 KEPT = 200
@@ -64,9 +64,9 @@ class Journal:
             if former is not None and (former.state, former.epoch) == (seen.state, seen.epoch):
                 continue
             text = seen.state if not seen.detail else f"{seen.state}: {seen.detail}"
-            if seen.state == "recovering":
+            if seen.state == JobState.RECOVERING:
                 self._broke_s.setdefault(job, now)
-            elif seen.state == "ready" and job in self._broke_s:
+            elif seen.state == JobState.READY and job in self._broke_s:
                 text = f"ready again after {now - self._broke_s.pop(job):.1f} s"
             if former is None or former.state != seen.state:
                 self._note(seen.state, seen.name, text, job)

@@ -27,6 +27,7 @@ from mesh.daemon.owner.verification import verify
 from mesh.daemon.services.search import LOST, NotForwarded, OwnerSearch
 from mesh.daemon.trust.guard import Caller, user_of
 from mesh.errors import MeshError, PeerBusy
+from mesh.protocol.job_states import JobState
 from mesh.rpc.channel import CANCEL_S, PLAN_S, PUBLISH_S, VERIFY_S, Connection
 from mesh.rpc.client_bridge import ReplyStream, unary
 from mesh.rpc.credentials import Credentials
@@ -167,7 +168,7 @@ class AnyJob:
             is_account = caller.kind == "local" and self._has_identity
             usable = self._account_may_use(user.name, entry) if is_account else mine or user.administrator
             state = str(entry.get("state", ""))
-            lacking = str(entry.get("waiting", "")) if state == "recovering" else ""
+            lacking = str(entry.get("waiting", "")) if state == JobState.RECOVERING else ""
             yield JobLocation(
                 job_id,
                 tuple(map(str, names)),
@@ -194,7 +195,7 @@ class AnyJob:
         """
         while request:
             changed, status = self._owners_changed, self._answer_to(request)
-            if status is None or status.state != "planning":
+            if status is None or status.state != JobState.PLANNING:
                 return status
             await changed.wait()
         return None

@@ -30,6 +30,7 @@ from mesh.names.folders import FoundModel
 from mesh.names.forms import is_path, listed_name, repository_of
 from mesh.names.listing import idle_bytes
 from mesh.names.resolver import MAX_NAME_CHARACTERS, KnownModel, NameResolver, UnknownModel
+from mesh.protocol.job_states import JobState
 from mesh.weights.locate import places, root_of, shown, there
 from mesh.wire.v1 import peer_pb2
 
@@ -289,7 +290,7 @@ class ModelDirectory:
         await self._scan()
         local = self._weights.local
         jobs = [each.job for each in self._registry if not (each.job.ended or each.job.workload)]
-        jobs = [job for job in jobs if not (job.dormant and job.state == "planning")]  # their names are as typed
+        jobs = [job for job in jobs if not (job.dormant and job.state == JobState.PLANNING)]  # their names are as typed
         served = [
             KnownModel(job.model_name, job.model, tuple(job.names))
             for job in jobs

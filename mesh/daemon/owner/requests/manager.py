@@ -28,6 +28,7 @@ from mesh.daemon.owner.requests.request import EventSink, PoolingRequest, Reques
 from mesh.errors import CONTEXT_EXCEEDED, DeadlineExceeded, MeshError, PeerBusy, PeerUnreachable, RequestError
 from mesh.protocol.admission import admission_rank, expected_positions
 from mesh.protocol.disk_tier import MIN_DISK_TOKENS
+from mesh.protocol.job_states import JobState
 from mesh.protocol.prefixes import MAX_SENT
 from mesh.wire.v1 import mesh_pb2, peer_pb2
 from topology import Plan
@@ -144,7 +145,7 @@ class RequestManager:
     @property
     def ready(self) -> bool:
         """Whether the ring accepts requests now."""
-        return self._job.state == "ready"
+        return self._job.state == JobState.READY
 
     @property
     def live(self) -> tuple[Request, ...]:

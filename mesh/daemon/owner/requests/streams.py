@@ -31,6 +31,7 @@ from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.quotas import Meter, Spend
 from mesh.daemon.owner.requests.request import EventSink, request_name
 from mesh.errors import JobCancelled, MeshError, NotAllowed, PeerUnreachable, RequestError
+from mesh.protocol.job_states import JobState
 from mesh.wire.v1 import mesh_pb2
 
 logger = logging.getLogger(__name__)
@@ -240,7 +241,7 @@ class RequestStreams:
 
         def emit(event: mesh_pb2.GenerateEvent) -> None:
             stream.add(event)
-            if not stream.events and router.job.state == "ready":  # it waits for KV cache that others hold
+            if not stream.events and router.job.state == JobState.READY:  # it waits for KV cache that others hold
                 self.end_abandoned(lambda other: other.message.job == message.job)
 
         try:

@@ -7,6 +7,7 @@ from typing import Any
 
 from mesh.daemon.jobs.ids import id_is_of
 from mesh.daemon.owner.job import OwnedJob
+from mesh.protocol.job_states import JobState
 
 #: What a site publishes as the state of a job that has ended for good: a user has ended it, or it has done its work.
 WITHDRAWN, FINISHED = "withdrawn", "finished"
@@ -83,7 +84,7 @@ def claim_of(site: str, entry: Mapping[str, Any]) -> Claim:
     """
     is_dormant = "dormant" in entry
     counter = entry.get("dormant" if is_dormant else "epoch")
-    rank = int(entry.get("state") == "ready") - 2 * is_dormant
+    rank = int(entry.get("state") == JobState.READY) - 2 * is_dormant
     return rank, (counter if type(counter) is int and 0 <= counter < 2**63 else 0, site)
 
 
