@@ -201,6 +201,17 @@ async def test_a_site_that_takes_no_training_is_left_out_unless_it_was_named(mak
     assert mesh.job.report["left_out"] == {"b": "b takes no training"}
 
 
+@pytest.mark.parametrize("slim", ["a", "abc"])
+async def test_a_mesh_of_slim_sites_alone_says_how_to_install_pytorch(make, autojump_clock, monkeypatch, slim):
+    monkeypatch.setattr("mesh.training.daemon.owner.run.has_pytorch", lambda: False)
+    mesh = make()
+    found = mesh.world.snapshot()
+    sites = [replace(s, devices=(replace(s.devices[0], flops={}),)) if s.name in slim else s for s in found.sites]
+    mesh.world.recent = lambda: replace(found, sites=tuple(sites))
+    await mesh.until(lambda: mesh.job.ended or mesh.job.state == "ready")
+    assert mesh.job.ended == ("-m pip install torch" in str(mesh.job.error)) == (slim == "abc")
+
+
 async def test_one_that_was_named_ends_the_job(make, autojump_clock):
     mesh = make(data={"a": "x", "b": "y"})
     mesh["b"].error = NotAllowed("b takes no training")

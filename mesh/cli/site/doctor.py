@@ -21,6 +21,7 @@ from mesh.cli.site.doctor_network import path_findings
 from mesh.cli.site.findings import FAULT, NOTICE, OK, Finding
 from mesh.errors import ConfigError, MeshError
 from mesh.processes.interpreter import pip_install
+from mesh.processes.libraries import has_pytorch
 
 if TYPE_CHECKING:
     from mesh.config import PeerConfig
@@ -117,7 +118,8 @@ def examine(config: PeerConfig) -> Iterator[Finding]:
     try:
         rows = _found(config) if status is None else status.get("devices") or []
     except MeshError as error:
-        yield Finding("devices", FAULT, str(error), "see if `python -c 'import torch'` works, or give --device")
+        advice = "see if `python -c 'import torch'` works, or give --device" if has_pytorch() else ""
+        yield Finding("devices", FAULT, str(error), advice)
         return
     yield devices(rows)
     yield from accelerators(rows)

@@ -11,7 +11,6 @@ from mesh.common.codec import decode
 from mesh.devices.local import LocalDevice
 from mesh.errors import NotAllowed, RequestError
 from mesh.processes.interpreter import python_module
-from mesh.processes.libraries import has_pytorch, needs_pytorch
 from mesh.training.options import TrainingOptions
 from mesh.training.part import TrainingAssignment
 from mesh.training.pipeline.position import StagePosition
@@ -43,10 +42,7 @@ class Trainings:
         Raises NotAllowed if the site's policy forbids the training, and RequestError if the request is invalid.
         """
         if self.policy == "off":
-            remedy = 'its operator has to set training = "trusted" or "on"'
-            if not has_pytorch():
-                remedy += f", and {needs_pytorch('that')}"
-            raise NotAllowed(f"{self.site} takes no training: {remedy}")
+            raise NotAllowed(f'{self.site} takes no training: its operator has to set training = "trusted" or "on"')
         try:
             fields = decode(request.assignment, dict[str, Any])
             part = TrainingAssignment.from_dict({**fields, "job": job, "epoch": epoch, "site": self.site})

@@ -29,6 +29,7 @@ from mesh.daemon.owner.requests.router import NoRequests
 from mesh.daemon.owner.workload import FREED_S, Workload
 from mesh.daemon.owner.workload_job import WorkloadJob
 from mesh.errors import JobFailed, MeshError, NotAllowed, PeerUnreachable, PlanError, RequestError
+from mesh.processes.libraries import has_pytorch, needs_pytorch
 from mesh.protocol.job_states import JobState
 from mesh.training.daemon.owner.calls import TrainingMember, connect, has_no_data, is_silent, publish, request_for
 from mesh.training.daemon.owner.constraints import check
@@ -141,6 +142,7 @@ class TrainingRun(Workload):
             may_pipe = bool(spec.model and spec.options.lora) and spec.options.strategy in ("auto", PIPELINE)
             for warning in await check(self._constraints, self._view, pipeline=may_pipe):
                 self._report.warn(warning)
+            await self._check_pytorch()
         if spec.model and not spec.weights:
             self._transition(JobState.FETCHING)
             info = await self._inspect(spec.model)
@@ -188,6 +190,17 @@ class TrainingRun(Workload):
     def _is_over(self) -> bool:
         done = bool(self._finished) and self._finished >= self._members.keys()
         return self._error is not None or done or trio.current_time() >= self._finish_by
+
+    async def _check_pytorch(self) -> None:
+        """Raise PlanError in a mesh of slim installations, whose devices have no speed in PyTorch."""
+
+        def is_offered() -> bool:
+            return any(each.flops for site in self._view.recent().sites for each in site.devices)
+
+        if not (has_pytorch() or is_offered()):
+            await trio.sleep(FREED_S)  # a site that has it may be joining
+            if not is_offered():
+                raise PlanError(needs_pytorch(f"training at {self.job.owner}"))
 
     def _check_hopeless(self) -> None:
         """Fail the training if every site has refused it, or if no site has joined in time for it to begin.
