@@ -1,6 +1,7 @@
 """What a peer does for the sake of other releases: peers of 0.2, and clients from 0.1.0 on. Pure.
 
 A peer of 0.1.0 is only told to upgrade. `topology.compat` keeps the planner's documents readable for earlier clients.
+Other modules only ask whether a site has a feature, but for `mesh.weights.scan.former_manifest`: 0.2's root hashes.
 """
 
 from __future__ import annotations
