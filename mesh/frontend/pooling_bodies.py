@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from dataclasses import replace
+from typing import Any, Literal
 
 from pydantic import Field, StrictInt
 
 from mesh.frontend.forms import Form, unsupported
 from mesh.protocol.pooling import Inputs, pooling_request
+from mesh.sampling import SamplingParams
 from mesh.wire.v1 import mesh_pb2
 
 #: Options of other servers that would change the result.
@@ -25,6 +27,7 @@ class PoolingBody(Form):
     truncate_prompt_tokens: Literal[-1] | None = Field(None, description="vLLM's word for truncate")
     user: str | None = None
     priority: StrictInt | None = Field(None, description="where requests wait, the lowest goes first, as in vLLM")
+    lora: str | list[dict[str, Any]] | None = Field(None, description="the LoRA adapters to apply, as for a completion")
 
     def requests(self) -> list[mesh_pb2.GenerateRequest]:
         """Return a list with the body's one pooling request, whose job is not set yet. Raises RequestError.
@@ -42,7 +45,11 @@ class PoolingBody(Form):
         truncate = True if self.truncate_prompt_tokens else self.truncate
         options |= {"truncate": truncate, "user": self.user, "priority": -(self.priority or 0)}
         given = {name: value for name, value in options.items() if value is not None}
-        return [pooling_request("", inputs, given, query=query, empty=empty)]
+        request = pooling_request("", inputs, given, query=query, empty=empty)
+        if self.lora:
+            scales = SamplingParams.parse({"lora": self.lora}).lora
+            request.sampling = replace(SamplingParams.unpack(request.sampling), lora=scales).pack()
+        return [request]
 
 
 class EmbeddingsBody(PoolingBody):

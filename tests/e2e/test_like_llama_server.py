@@ -213,6 +213,19 @@ def test_requests_choose_adapters_that_a_stage_lacks_and_share_only_their_own_pr
         job.cancel()
 
 
+def test_a_served_adapter_is_chosen_in_embeddings_and_commands_and_not_shared_once_it_changes(fleet, folder, capsys):
+    def vector(**choice):
+        return post(fleet, "/v1/embeddings", input="a fox", **choice)["data"][0]["embedding"]
+
+    with mesh.connect(fleet.address("kim")) as kim, mesh.connect(fleet.address("hub")) as hub:
+        tiny_files.adapter(folder / "bard.gguf", folder / "base.gguf", 3)
+        job = kim.submit("base", "auto", {"adapters": "bard.gguf"})
+        job.wait(WAIT_S)
+        until(lambda: any(each.id == job.id and each.state == "ready" for each in hub.jobs()))
+        assert vector(model=job.id, lora=[{"id": 0}]) == vector(model="bard") != vector(model=job.id)
+        job.cancel()
+
+
 def test_an_adapter_is_loaded_with_its_model_by_a_request(fleet, adapted):
     assert {"poet.gguf", "pirate"} <= set(listed(fleet))
     for index in (2, 1):
