@@ -223,7 +223,13 @@ def test_a_served_adapter_is_chosen_in_embeddings_and_commands_and_not_shared_on
         job.wait(WAIT_S)
         until(lambda: any(each.id == job.id and each.state == "ready" for each in hub.jobs()))
         assert vector(model=job.id, lora=[{"id": 0}]) == vector(model="bard") != vector(model=job.id)
-        job.cancel()
+
+        assert kim.submit("base", "auto", {"adapters": "bard.gguf"}).id == job.id
+        tiny_files.adapter(folder / "bard.gguf", folder / "base.gguf", 4)
+        retrained = kim.submit("base", "auto", {"adapters": "bard.gguf"})
+        assert retrained.id != job.id
+        for each in (job, retrained):
+            each.cancel()
 
 
 def test_an_adapter_is_loaded_with_its_model_by_a_request(fleet, adapted):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import secrets
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from copy import copy
 from dataclasses import replace
 from functools import partial
@@ -147,7 +147,7 @@ class Registry:
                     and job.strategy == strategy
                     and Constraints.parse(job.constraints) in wanted
                 ):
-                    serves = await self._serves(model, _submitted(coordinator))
+                    serves = await self._has_files(coordinator, model, requested.adapters)
                     is_too_open = is_private and job.rights.is_for_members(is_open=self.is_open())
                     if serves and not is_too_open and coordinator.may_be_shared and not self._closing:
                         job.add_name(name)
@@ -423,6 +423,17 @@ class Registry:
         coordinator.hand_over()
         self.give_up(job.id, job.successors[0])
 
+    async def _has_files(self, coordinator: Workload, model: str, adapters: Sequence[str]) -> bool:
+        """Whether a job runs the files that a submission's `model`, which may be an adapter, and `adapters` are now."""
+        job, info = coordinator.job, coordinator.info if isinstance(coordinator, Coordinator) else None
+        # A job that is being taken over has its plan before its model is opened.
+        spec = info.spec if info is not None else job.plan and job.plan.model
+        contents = [each.content for each in spec.adapters] if spec else []
+        if not (spec and spec.default_adapter):
+            contents.insert(0, job.content)
+        named = zip((model, *adapters), contents, strict=False)
+        return all([await self._serves(name, _with_content(job, content)) for name, content in named])
+
     def _job(
         self, user: User, model: str, strategy: str, constraints: dict[str, Any], others: Collection[str] = ()
     ) -> OwnedJob:
@@ -553,11 +564,7 @@ def _check_constraints(constraints: dict[str, Any]) -> None:
         raise RequestError(str(error)) from None
 
 
-def _submitted(coordinator: Workload) -> OwnedJob:
-    """A job as it was submitted: if its model is an adapter, with the content of that, and not of its base."""
-    job, info = coordinator.job, coordinator.info if isinstance(coordinator, Coordinator) else None
-    adapter = None if info is None else info.spec.default_adapter
-    if adapter is not None:
-        job = copy(job)
-        job.content = adapter.content
+def _with_content(job: OwnedJob, content: str) -> OwnedJob:
+    job = copy(job)
+    job.content = content
     return job
