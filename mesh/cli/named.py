@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from mesh.errors import JobNotFound, ModelError, RequestError
+from mesh.errors import JobNotFound, MeshError, ModelError, RequestError
 from mesh.names.forms import listed_name, name_key
 from mesh.protocol.job_states import ENDED
 
 if TYPE_CHECKING:
     from mesh.client.blocking import Job, Mesh
     from mesh.protocol.values import JobStatus
+    from mesh.sampling import SamplingOptions
 
 
 def job_named(mesh: Mesh, name: str) -> Job:
@@ -29,6 +31,28 @@ def job_named(mesh: Mesh, name: str) -> Job:
         if not any(name_key(listed) in _names(job) for job in jobs):
             raise
     return Job(mesh, find(listed, jobs))
+
+
+def job_to_ask(mesh: Mesh, name: str) -> tuple[Job, SamplingOptions]:
+    """Find a job as `job_named` does, or else by one of its adapters, with the options that choose that."""
+    try:
+        return job_named(mesh, name), {}
+    except JobNotFound:
+        if (found := job_with_adapter(mesh, name)) is None:
+            raise
+        return found
+
+
+def job_with_adapter(mesh: Mesh, name: str) -> tuple[Job, SamplingOptions] | None:
+    """Find a job that this user may use and that has the adapter `name` beside its model, as `job_to_ask`."""
+    from mesh.client.blocking import Job
+
+    for status in mesh.jobs():
+        if status.state not in ENDED and name_key(name) in set(map(name_key, status.adapters)) - _names(status):
+            with suppress(MeshError):
+                (job := Job(mesh, status)).tokenize("?")
+                return job, {"lora": name}
+    return None
 
 
 def listed_as(mesh: Mesh, typed: str, jobs: Iterable[JobStatus]) -> str:

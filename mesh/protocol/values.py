@@ -69,6 +69,8 @@ class JobStatus:
     recovering_from: str = ""
     #: Where the job has workers, if it is listed by a peer that is not its owner, and so without its plan.
     sites: tuple[str, ...] = ()
+    #: The names of the LoRA adapters that its requests may choose, once it has a plan.
+    adapters: tuple[str, ...] = ()
 
     @property
     def plan(self) -> Plan | None:
@@ -123,6 +125,7 @@ class JobStatus:
             standing_by=tuple(message.standing_by),
             recovering_from=message.recovering_from,
             sites=tuple(message.sites),
+            adapters=tuple(message.adapters),
             progress=tuple(
                 {"site": each.site, "step": each.step, "done_bytes": each.done_bytes, "total_bytes": each.total_bytes}
                 for each in message.progress

@@ -68,6 +68,7 @@ def run(
     Example: mesh run smollm2:135m "Why is the sky blue?"
     """
     from mesh.cli.constraints import parse
+    from mesh.cli.named import job_with_adapter
     from mesh.cli.site.background import ensure_peer
     from mesh.client.blocking import Mesh
     from mesh.client.spec import model_name
@@ -81,6 +82,11 @@ def run(
         if not constraints and (named := _named(mesh, model) or (_serving(mesh, model) if reuses else None)):
             note(f"{model} is job {named.id} of {named.last.owner}")
             _talk(named, question, system, options)
+            return
+        if reuses and not constraints and (adapted := job_with_adapter(mesh, model_name(model))):
+            job, choice = adapted
+            note(f"{model} is an adapter of job {job.id} of {job.last.owner}")
+            _talk(job, question, system, {**options, **choice})
             return
         note_idle_gpus(mesh)
         try:
@@ -140,13 +146,14 @@ def chat(
 
     Example: mesh chat SmolLM2-135M-Instruct "Why is the sky blue?"
     """
-    from mesh.cli.named import job_named
+    from mesh.cli.named import job_to_ask
     from mesh.client.blocking import Mesh
 
     question = _single_message(message)
     options = {"max_tokens": max_tokens, "temperature": temperature, "timings": timings}
     with Mesh(peer) as mesh:
-        _talk(job_named(mesh, job), question, system, options)
+        found, choice = job_to_ask(mesh, job)
+        _talk(found, question, system, {**options, **choice})
 
 
 def serve(

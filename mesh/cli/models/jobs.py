@@ -114,7 +114,7 @@ def generate(
     Example: mesh generate SmolLM2-135M-Instruct "The sea is" --max-tokens 16
     """
     from mesh.cli.constraints import parse
-    from mesh.cli.named import job_named
+    from mesh.cli.named import job_to_ask
     from mesh.client.blocking import Mesh
     from mesh.protocol.options import generate_request
 
@@ -136,7 +136,8 @@ def generate(
     generate_request("", chat_or_text, options)  # report a bad prompt or option before the peer is asked
     with Mesh(peer) as mesh:
         if model is None:
-            _generate(job_named(mesh, job), chat_or_text, options, json=json)
+            found, choice = job_to_ask(mesh, job)
+            _generate(found, chat_or_text, {**options, **choice}, json=json)
             return
         INTERRUPT.handle_termination()
         with waiting(planning_line(model)):

@@ -17,13 +17,13 @@ def verify(job: JobArgument = "", *, peer: Peer = None, json: Json = False, debu
 
     Example: mesh verify SmolLM2-135M-Instruct
     """
-    from mesh.cli.named import job_named
+    from mesh.cli.named import job_to_ask
     from mesh.cli.progress import waiting
     from mesh.cli.tables import table
     from mesh.client.blocking import Mesh
 
     with Mesh(peer) as mesh:
-        found = job_named(mesh, job)
+        found, _ = job_to_ask(mesh, job)
         with waiting(f"other sites recompute the stages of job {found.id}"):
             stages = found.verify()
     if json:

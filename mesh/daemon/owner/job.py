@@ -459,6 +459,7 @@ class OwnedJob:
             submitter=self.rights.submitter,
             granted=sorted(self.rights.granted),
             names=self.names,
+            adapters=self.adapter_names,
             recoveries_json=self.recovery_log.to_json(),
             waiting_for="" if self.ended else self.waiting,
             successors=self.in_sync_successors,

@@ -162,7 +162,7 @@ class AnyJob:
         for job_id, (_, entry) in self._elsewhere().items():
             if entry.get("workload"):
                 continue
-            listed, adapters = entry.get("names"), entry.get("adapters")
+            listed = entry.get("names")
             names = (*(listed if isinstance(listed, list) else ())[:MAX_NAMES], entry.get("model", ""))
             mine = entry.get("user") == user.name
             is_account = caller.kind == "local" and self._has_identity
@@ -179,7 +179,7 @@ class AnyJob:
                 usable,
                 lacking=lacking,
                 gives_way=entry.get("priority") == PRIORITIES[0],
-                adapters=tuple(map(str, adapters[:MAX_ADAPTERS])) if isinstance(adapters, list) else (),
+                adapters=_adapters_of(entry),
             )
 
     def _account_may_use(self, account: str, entry: Mapping[str, Any]) -> bool:
@@ -449,7 +449,13 @@ def status_from_gossip(job: str, owner: str, entry: Mapping[str, Any]) -> mesh_p
         waiting_for=str(entry.get("waiting", "")),
         workload=str(entry.get("workload", "")),
         sites=_sites_of(entry),
+        adapters=_adapters_of(entry),
     )
+
+
+def _adapters_of(entry: Mapping[str, Any]) -> tuple[str, ...]:
+    adapters = entry.get("adapters")
+    return tuple(map(str, adapters[:MAX_ADAPTERS])) if isinstance(adapters, list) else ()
 
 
 def _sites_of(entry: Mapping[str, Any]) -> list[str]:

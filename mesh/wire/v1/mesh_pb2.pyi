@@ -451,6 +451,7 @@ class JobStatus(_message.Message):
     PROGRESS_FIELD_NUMBER: _builtins.int
     RECOVERING_FROM_FIELD_NUMBER: _builtins.int
     SITES_FIELD_NUMBER: _builtins.int
+    ADAPTERS_FIELD_NUMBER: _builtins.int
     job: _builtins.str
     model: _builtins.str
     state: _builtins.str
@@ -512,6 +513,10 @@ class JobStatus(_message.Message):
     def sites(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """in a list of jobs, for another site's job, which has no plan there: where it has workers"""
 
+    @_builtins.property
+    def adapters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the names of its LoRA adapters, once it has a plan"""
+
     def __init__(
         self,
         *,
@@ -541,10 +546,11 @@ class JobStatus(_message.Message):
         progress: _abc.Iterable[Global___SiteProgress] | None = ...,
         recovering_from: _builtins.str = ...,
         sites: _abc.Iterable[_builtins.str] | None = ...,
+        adapters: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "error", b"error", "error_code", b"error_code", "granted", b"granted", "job", b"job", "keep_alive_s", b"keep_alive_s", "loaded_bytes", b"loaded_bytes", "model", b"model", "names", b"names", "owner", b"owner", "peers", b"peers", "plan_json", b"plan_json", "progress", b"progress", "recoveries_json", b"recoveries_json", "recovering_from", b"recovering_from", "report_json", b"report_json", "shared", b"shared", "sites", b"sites", "standing_by", b"standing_by", "state", b"state", "submitter", b"submitter", "successors", b"successors", "total_bytes", b"total_bytes", "verifying", b"verifying", "waiting_for", b"waiting_for", "workload", b"workload"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adapters", b"adapters", "epoch", b"epoch", "error", b"error", "error_code", b"error_code", "granted", b"granted", "job", b"job", "keep_alive_s", b"keep_alive_s", "loaded_bytes", b"loaded_bytes", "model", b"model", "names", b"names", "owner", b"owner", "peers", b"peers", "plan_json", b"plan_json", "progress", b"progress", "recoveries_json", b"recoveries_json", "recovering_from", b"recovering_from", "report_json", b"report_json", "shared", b"shared", "sites", b"sites", "standing_by", b"standing_by", "state", b"state", "submitter", b"submitter", "successors", b"successors", "total_bytes", b"total_bytes", "verifying", b"verifying", "waiting_for", b"waiting_for", "workload", b"workload"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
