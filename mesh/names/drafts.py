@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 from difflib import SequenceMatcher
+from functools import cache
 from itertools import islice
 from pathlib import Path
 from typing import Final
@@ -25,6 +26,8 @@ _MAX_ENTRIES: Final = 1000
 DOWNLOADED_FORMAT: Final = "Q8_0"
 _SIZE: Final = re.compile(r"(?<![a-z0-9])(?:\d+x|[ae])?(\d+(?:\.\d+)?)([bm])(?![a-z0-9])")
 _FORMAT: Final = re.compile(rf"(?<![a-z0-9])(?:{QUANTISATION}|gguf|\d{{5}}-of-\d{{5}})(?![a-z0-9])", re.IGNORECASE)
+#: The end of the names of the quantised checkpoints on which QLoRA trains.
+_BITSANDBYTES: Final = re.compile(r"(?:-unsloth)?-bnb-[48]bit$")
 #: Relatives with the same tokenizer that do not continue a text.
 _NO_WRITER: Final = re.compile(r"embed|rerank|guard|reward|eagle|dflash|dspark|lora")
 
@@ -47,8 +50,24 @@ def billions_of(name: str) -> float | None:
 
 
 def is_same_model(one: str, other: str) -> bool:
-    """Whether two names differ only in their publisher, format and punctuation."""
-    return _plain(_stem(one)) == _plain(_stem(other)) != ""
+    """Whether two names mean the same weights, whatever their publisher and format."""
+    return _makers_name(one) == _makers_name(other) != ""
+
+
+def _makers_name(name: str) -> str:
+    """A model's name as its makers have it, without punctuation. ollama's llama3.2:3b is Llama-3.2-3B-Instruct."""
+    stem = _BITSANDBYTES.sub("", _stem(name)).rstrip("-_.:")
+    return _plain(_catalog_stems().get(stem, stem)).replace("metallama", "llama")
+
+
+@cache
+def _catalog_stems() -> dict[str, str]:
+    """The catalog's models by their short names, and by the names of their GGUF files."""
+    return {
+        _stem(name).rstrip("-"): _stem(entry.model)
+        for entry in catalog()
+        for name in filter(None, (*entry.names, entry.gguf, entry.model.replace("/", "_")))
+    }
 
 
 def listed_draft(model: str) -> CatalogEntry | None:

@@ -13,6 +13,7 @@ from mesh.daemon.owner.requests.adapters import chosen
 from mesh.errors import ModelError, RequestError
 from mesh.frontend.prompts import prepare
 from mesh.models.text.tokenizer import Text
+from mesh.names.drafts import is_same_model
 from mesh.protocol.options import generate_request
 from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.inspect import inspect_model
@@ -101,3 +102,21 @@ def test_a_request_chooses_adapters_by_id_or_name():
     ):
         with pytest.raises(RequestError, match="lora"):
             choice(lora=wrong)
+
+
+@pytest.mark.parametrize(
+    ("trained_on", "held", "is_same"),
+    [
+        ("meta-llama/Llama-3.2-3B-Instruct", "llama3.2:3b.gguf", True),
+        ("meta-llama/Llama-3.2-3B-Instruct", "llama3.2:3b-instruct-q8_0", True),
+        ("meta-llama/Llama-3.2-3B", "llama3.2:3b", False),
+        ("meta-llama/Llama-3.2-3B", "Llama-3.2-3B.Q4_K_M.gguf", True),
+        ("meta-llama/Llama-3.2-3B", "Llama-3.2-3B-Instruct-Q4_K_M.gguf", False),
+        ("meta-llama/Llama-3.1-8B-Instruct", "Meta-Llama-3.1-8B-Instruct-Q4_K_M.gguf", True),
+        ("unsloth/qwen3-4b-unsloth-bnb-4bit", "Qwen_Qwen3-4B-Q4_K_M.gguf", True),
+        ("Qwen/Qwen3-4B", "unsloth/Qwen3-4B-GGUF:Q4_K_M", True),
+        ("", "Q4_K_M.gguf", False),
+    ],
+)
+def test_an_adapter_finds_the_weights_that_it_was_trained_on_under_their_other_names(trained_on, held, is_same):
+    assert is_same_model(trained_on, held) == is_same
