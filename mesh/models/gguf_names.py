@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 #: GGUF files, as a pattern for `glob`.
@@ -54,11 +54,11 @@ def is_projector(path: str) -> bool:
     return is_gguf(path) and bool(_PROJECTOR.search(path.rpartition("/")[2]))
 
 
-def projector_for(model: str, paths: Iterable[str]) -> str:
+def projector_for(model: str, paths: Iterable[str], made_for: Callable[[str], str] = lambda path: "") -> str:
     """Choose a model's projector among the `paths` of a folder or a repository; empty if it has none.
 
     The projector lies beside the model, or above a folder that is named after a quantisation. It has the model's name,
-    unless all models there are quantisations of one.
+    unless all models there are quantisations of one. For a file such as mmproj-F16.gguf, `made_for` gives that name.
     """
     near = [path for path in paths if is_gguf(path) and _home(path) == _home(model)]
     projectors = sorted(filter(is_projector, near))
@@ -67,6 +67,7 @@ def projector_for(model: str, paths: Iterable[str]) -> str:
     others = (path for path in near if not is_accessory(path) and not HEAD_MARK.search(path.rpartition("/")[2].lower()))
     named = [path for path in projectors if _stem(path) == _stem(model)]
     found = named or projectors * all(_stem(path) == _stem(model) for path in others)
+    found = found or [path for path in projectors if not _stem(path) and _stem(made_for(path)) == _stem(model)]
     return min(found, key=_preference, default="")
 
 

@@ -124,8 +124,15 @@ def projector_of(path: Path) -> Path | None:
     """The projector that lies beside the GGUF model whose first part is `path`: see `projector_for`."""
     is_nested = quantisation_of(path.parent.name) == path.parent.name
     files = (file for folder in path.parents[: 1 + is_nested] for file in folder.glob(GGUF_GLOB))
-    found = projector_for(path.as_posix(), (file.as_posix() for file in files if file.is_file()))
+    found = projector_for(path.as_posix(), (file.as_posix() for file in files if file.is_file()), _name_in_header)
     return Path(found) if found else None
+
+
+def _name_in_header(path: str) -> str:
+    try:
+        return str(read_header(Path(path)).fields.get("general.name", ""))
+    except ModelError:  # a damaged projector must not keep its neighbours from loading
+        return ""
 
 
 def model_files(path: Path) -> list[Path]:

@@ -4,14 +4,17 @@ from dataclasses import replace
 from pathlib import Path
 
 import llama_server
+import numpy as np
 import pytest
 import tiny_files
 from ggml_chains import FIRST_TOKEN, distance, load, through
 from tiny_files import chat, picture
 
+from benchmarks.families.tiny_gguf import save
 from mesh.cli.models.chat_images import parts_of
 from mesh.frontend.prompts import prepare
 from mesh.models.gguf_names import projector_for
+from mesh.models.gguf_parts import projector_of
 from mesh.models.text.tokenizer import Text
 from mesh.protocol.images import chunk_end, read_images
 from mesh.protocol.options import generate_request
@@ -105,6 +108,15 @@ def test_only_a_first_stage_that_takes_images_fetches_the_projector_and_the_form
 def test_a_projector_belongs_to_the_model_of_its_name_or_to_the_only_one(model, others, expected):
     paths = [f"{each}.gguf" for each in (model, *others.split())]
     assert projector_for(paths[0], paths).removesuffix(".gguf") == expected
+
+
+def test_among_several_models_a_projector_without_a_name_belongs_to_the_one_in_its_header(tmp_path):
+    models = [tmp_path / f"{name}-Q4_K_M.gguf" for name in ("Qwen2.5-VL-7B-Instruct", "Qwen2.5-7B-Instruct")]
+    for file in (*models, tmp_path / "mmproj-BF16.gguf"):
+        file.touch()
+    settings = {"general.architecture": "clip", "general.name": "Qwen2.5 VL 7B Instruct"}
+    save(tmp_path / "mmproj-F16.gguf", settings, {"v.post_ln.weight": np.ones(4, np.float32)})
+    assert list(map(projector_of, models)) == [tmp_path / "mmproj-F16.gguf", None]
 
 
 def test_a_message_has_the_images_whose_paths_it_names(tmp_path):
