@@ -39,7 +39,7 @@ from mesh.models.files import (
     read_config,
     weight_files,
 )
-from mesh.models.gguf_config import config_of, untranslated
+from mesh.models.gguf_config import check_not_ollamas, config_of, untranslated
 from mesh.models.gguf_header import Header
 from mesh.models.gguf_names import PROJECTOR
 from mesh.models.gguf_parts import gguf_of, model_files, parts, parts_and_head, projector_of
@@ -225,6 +225,7 @@ def _describe_gguf(
     """Return the spec and the config.json of GGUF files. `config` is the one that they were given before, if any."""
     from mesh.worker.backends.ggml.projector_spec import with_projector
 
+    check_not_ollamas(headers[0])
     check_classifier(headers)
     if not is_head_file(headers, head) and not untranslated(headers[0]):
         config = config or config_of(headers)
