@@ -26,5 +26,10 @@ class StageSample(NamedTuple):
     prompt_tokens: Positive
     #: The rows that the stage before sent; empty for the first stage.
     inputs: bytes
-    #: The rows that the stage sent, or some of the last stage's logits as float32.
+    #: The rows that the stage sent, or some of the last stage's logits or an encoder's results as float32.
     outputs: bytes
+
+    @property
+    def is_pooled(self) -> bool:
+        """Whether the sample is an encoder's, which decodes nothing."""
+        return self.prompt_tokens == len(self.tokens)

@@ -98,6 +98,7 @@ def test_a_cross_encoder_is_loaded_by_a_request_and_reranks(fleet, folder):
     long, cut = ("b " * count for count in (500, 61))  # after [CLS] a [SEP]
     assert len(set(scores(post(fleet, "/v1/rerank", model="cross-encoder", query="a", documents=[long, cut])))) == 1
     post(fleet, "/v1/rerank", 400, model="cross-encoder", query="a " * 100, documents=["b"])
+    assert main(["verify", "cross-encoder", "--peer", fleet.address("hub")]) == 0
 
 
 def test_qwen3s_reranker_scores_over_two_stages(fleet, folder):

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+import tiny_files
 import vulkan
 
 from mesh.devices.probe import write_model
@@ -55,6 +56,19 @@ def test_sound_rows_agree_and_other_rows_differ(tmp_path, backend, code):
         shifted = np.roll(np.frombuffer(outputs, np.uint8).reshape(len(TOKENS), -1), 1, axis=0).tobytes()
         for wrong in (shifted, outputs[:-1]):
             assert recompute(a, sample._replace(outputs=wrong), load_unchecked).differs
+
+
+@pytest.mark.parametrize("ranks", [False, True])
+def test_an_encoders_results_agree_and_others_differ(tmp_path, ranks):
+    a = vulkan.assignment(tiny_files.bert(tmp_path / "bert.gguf", ranks=ranks), 0, 2, ggml_device="", stages=1)
+    stage, recorder, tokens = load_unchecked(a), SampleRecorder(), list(range(5, 25))
+    for position in (0, 10):
+        parts = [BatchSlice(1, position, 10, 0, 32, 20, pooled=True)]
+        recorder.note(parts, stage.forward(parts, tokens=tokens[position : position + 10]), {1: REQUEST}.get)
+    sample = StageSample(tokens, 20, b"", recorder.take(REQUEST, 20))
+    assert recompute(a, sample, load_unchecked).distance < 0.01
+    wrong = np.frombuffer(sample.outputs, np.float32) + 1
+    assert recompute(a, sample._replace(outputs=wrong.tobytes()), load_unchecked).differs
 
 
 def test_a_stage_keeps_nothing_of_a_users_request(tmp_path):

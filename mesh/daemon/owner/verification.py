@@ -21,6 +21,7 @@ from mesh.daemon.owner.job import OwnedJob, wire_epoch
 from mesh.daemon.owner.requests.manager import RequestManager
 from mesh.errors import MeshError, PeerBusy, RequestError, WorkerError
 from mesh.protocol.assignment import Assignment, assignments
+from mesh.protocol.pooling import pooling_request
 from mesh.protocol.samples import DECODED_ROWS, RECOMPUTE, SAMPLE_MARK, SAMPLE_ROWS, StageSample
 from mesh.sampling import SamplingParams
 from mesh.weights.locate import shown
@@ -48,7 +49,7 @@ _MAX_VERIFIERS: Final = 3
 async def verify(job: OwnedJob, serving: RequestManager, view: ClusterView, user: str) -> list[dict[str, Any]]:
     """Verify each stage of one ring, and return a document for each: see `mesh.client.blocking.Job.verify`.
 
-    Raises RequestError unless the ring generates text now, and PeerBusy if it changes meanwhile.
+    Raises RequestError unless the ring is ready, and PeerBusy if it changes meanwhile.
     """
     if (plan := job.plan) is None or not serving.ready:
         raise RequestError(f"job {job.id} is {job.state}: verify it when it is ready")
@@ -63,32 +64,43 @@ async def _samples(
 ) -> list[StageSample]:
     """Run a request through the ring, and collect each stage's rows."""
     epoch, nonce = job.epoch, secrets.token_hex(8)
-    text = _TEXT.format(1000 + secrets.randbelow(9000), secrets.randbits(128))
-    prompt = (await serving.tokenize(mesh_pb2.GenerateRequest(text=text))).token_ids[: SAMPLE_ROWS - DECODED_ROWS]
-    no_adapter = {0: 0.0} if plan.model.adapters else {}
-    options = {"temperature": 0, "prompt_logprobs": 0, "lora": no_adapter}  # logits for every row
-    message = mesh_pb2.GenerateRequest(
-        tokens=mesh_pb2.GenerateRequest.Tokens(ids=prompt),
-        max_tokens=DECODED_ROWS + 1,
-        sampling=SamplingParams.parse(options).pack(),
-        ignore_eos=True,
-        undrafted=True,
-        user=nonce,  # so that it shares no cached prefix
-        request=SAMPLE_MARK.removeprefix(".") + nonce,
-    )
+    message = await _message(plan, serving)
+    message.user = nonce  # so that it shares no cached prefix
+    message.request = SAMPLE_MARK.removeprefix(".") + nonce
     [request] = await serving.prepare(message, user)
     await serving.serve(request, lambda event: None, lambda: job.epoch != epoch)
-    tokens, rows = [*request.prompt, *request.tokens[:DECODED_ROWS]], [b""]
+    decoded = 0 if message.HasField("inputs") else DECODED_ROWS
+    tokens, rows = [*request.prompt, *request.tokens[:decoded]], [b""]
     if job.epoch != epoch:
         raise PeerBusy(f"job {job.id} has changed its ring meanwhile: try again")
-    if len(request.tokens) <= DECODED_ROWS:
+    if decoded and len(request.tokens) <= decoded:
         raise RequestError(f"job {job.id} has too short a context for a sample of {SAMPLE_ROWS + 1} tokens")
     for stage in plan.stages:
         asked = peer_pb2.SampleRequest(
             job=job.id, epoch=wire_epoch(epoch), device=stage.rank0.device, request=request.name, end=len(tokens)
         )
         rows.append(await view.peer(stage.rank0.site).sample(asked))
-    return [StageSample(tokens, len(prompt), *rows[index : index + 2]) for index in range(len(plan.stages))]
+    return [StageSample(tokens, len(request.prompt), *rows[index : index + 2]) for index in range(len(plan.stages))]
+
+
+async def _message(plan: Plan, serving: RequestManager) -> mesh_pb2.GenerateRequest:
+    """A request of at most `SAMPLE_ROWS` positions: a generation, or for an encoder one input."""
+    year = 1000 + secrets.randbelow(9000)
+    found = await serving.tokenize(mesh_pb2.GenerateRequest(text=_TEXT.format(year, secrets.randbits(128))))
+    prompt = found.token_ids[: SAMPLE_ROWS - DECODED_ROWS]
+    if found.is_encoder and found.embeds:
+        return pooling_request("", [prompt], {})
+    if found.is_encoder:  # a reranker takes only texts
+        return pooling_request("", [f"In the year {year}"], {}, query="When?")
+    no_adapter = {0: 0.0} if plan.model.adapters else {}
+    options = {"temperature": 0, "prompt_logprobs": 0, "lora": no_adapter}  # logits for every row
+    return mesh_pb2.GenerateRequest(
+        tokens=mesh_pb2.GenerateRequest.Tokens(ids=prompt),
+        max_tokens=DECODED_ROWS + 1,
+        sampling=SamplingParams.parse(options).pack(),
+        ignore_eos=True,
+        undrafted=True,
+    )
 
 
 async def _report(job: OwnedJob, plan: Plan, index: int, sample: StageSample, view: ClusterView) -> dict[str, Any]:

@@ -13,9 +13,9 @@ from mesh.protocol.worker import ProtocolError
 from mesh.worker.backends.contract import Backend, BatchSlice
 from mesh.worker.backends.whole_stage import BoundaryStates
 from mesh.worker.checks.comparison import Comparison, compare, distances
-from mesh.worker.checks.recorder import some_logits
+from mesh.worker.checks.recorder import at_each_position, some_logits
 from mesh.worker.checks.rows import Load, StageOutput, through
-from mesh.worker.checks.windows import joined, windows_of, within
+from mesh.worker.checks.windows import encoder_window, joined, windows_of, within
 
 
 def recompute(a: Assignment, sample: StageSample, load: Load) -> Comparison:
@@ -23,16 +23,19 @@ def recompute(a: Assignment, sample: StageSample, load: Load) -> Comparison:
 
     Returns the worse of the prompt and the decode steps. Raises ModelError, and WorkerError if this device fails.
     """
-    windows, count = windows_of(a), len(sample.tokens)
+    windows, count = [encoder_window(a)] if sample.is_pooled else windows_of(a), len(sample.tokens)
 
     def given(stage: Backend) -> np.ndarray:
         return (
             np.array(sample.tokens) if a.first else _table(sample.inputs, count, _tap_bytes(a, a.start, stage.hidden))
         )
 
-    part = BatchSlice(0, 0, count, max_len=count + 1, prompt_len=sample.prompt_tokens)
+    part = BatchSlice(0, 0, count, max_len=count + 1, prompt_len=sample.prompt_tokens, pooled=sample.is_pooled)
     output = through(a, within(windows, a.memory_bytes // 2), part, given, load)
-    expected = some_logits(output.rows) if a.last else output.values(replace(a, code=""))
+    if sample.is_pooled:
+        expected = at_each_position(output.rows, count)
+    else:
+        expected = some_logits(output.rows) if a.last else output.values(replace(a, code=""))
     if not np.isfinite(expected).all():
         raise WorkerError("the numbers here are not finite either")
     found, slack = _claimed(a, sample, output, expected.shape), 0.0
@@ -40,7 +43,7 @@ def recompute(a: Assignment, sample: StageSample, load: Load) -> Comparison:
         states = BoundaryStates(replace(a, code_in=a.code), expected.shape[1])
         slack = float(distances(states.unpack(states.pack(expected), count), expected).max())
     phases = (slice(sample.prompt_tokens), slice(sample.prompt_tokens, count))
-    return max(compare(found[each], expected[each], joined(windows), slack) for each in phases)
+    return max(compare(found[each], expected[each], joined(windows), slack) for each in phases if len(found[each]))
 
 
 def _claimed(a: Assignment, sample: StageSample, own: StageOutput, shape: tuple[int, ...]) -> np.ndarray:

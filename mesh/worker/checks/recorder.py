@@ -45,8 +45,16 @@ def some_logits(logits: np.ndarray) -> np.ndarray:
     return logits[:, :: -(-logits.shape[1] // _LOGITS)]
 
 
+def at_each_position(results: np.ndarray, count: int) -> np.ndarray:
+    """An encoder's results as `count` rows. One that pools by itself gives a single row."""
+    return np.broadcast_to(results, (count, results.shape[1]))
+
+
 def _rows(parts: Sequence[BatchSlice], index: int, output: BatchOutput) -> np.ndarray:
     """One slice's rows of a step's output."""
+    if parts[index].pooled and output.final_states:
+        rows = output.final_states[index]
+        return at_each_position(rows, parts[index].prompt_len) if len(rows) else rows
     if output.states is not None:
         counts = [part.num_tokens for part in parts]
         on_host = output.states.cpu() if hasattr(output.states, "cpu") else memoryview(output.states)
