@@ -11,6 +11,7 @@ from mesh.daemon.owner.planning import capacity
 from mesh.daemon.owner.planning.planning import RingPlanner
 from mesh.daemon.owner.restart.stored import StoredJob
 from mesh.errors import ModelError, NotAllowed, PeerUnreachable, PlanError
+from mesh.wire.v1 import peer_pb2
 from mesh.wire.v1.mesh_pb2 import DrainRequest
 from simulations.peers import peer
 from simulations.peers.faults import Fault
@@ -150,6 +151,23 @@ def test_a_keep_alive_goes_on_over_a_restart(down_s, comes_back):
         mesh.start("a", 3)
         assert [job.state for job in mesh.jobs()] == ["ready"] * comes_back
         mesh.wait(55)
+        assert not mesh.jobs()
+
+
+def test_embeddings_renew_a_keep_alive_though_they_generate_no_tokens():
+    async def embed_at_the_rings_site(client):
+        for coordinator in mesh.sites["a"].registry:
+            coordinator.serving.note_direct(peer_pb2.DirectEvent(prompt_tokens=9))
+
+    with running("a", gib=16.0) as mesh:
+        mesh.cancel("a", mesh.submit(foreground=True), unless_shared=True, keep_alive_s=60)
+        mesh.stop("a")
+        mesh.start("a", 3)
+        mesh.wait(40)
+        mesh.ask("a", embed_at_the_rings_site)
+        mesh.wait(40)
+        assert [job.state for job in mesh.jobs()] == ["ready"]
+        mesh.wait(35)
         assert not mesh.jobs()
 
 

@@ -30,12 +30,12 @@ async def end_when_idle(coordinator: Coordinator) -> None:
     The cancellation may be late by a tenth of that time, or by half a second if that is longer.
     """
     job, requests = coordinator.job, coordinator.requests
-    tokens = -1
+    answered_s = -1.0
     while not job.ended:
         await requests.idle()
         now_s = trio.current_time()
-        if job.held or not job.is_ready or requests.tokens_total != tokens:
-            tokens, job.used_at_s = requests.tokens_total, now_s
+        if job.held or not job.is_ready or requests.answered_s > answered_s:
+            answered_s, job.used_at_s = requests.answered_s, now_s
         elif ends_in_s(coordinator) <= 0:
             coordinator.cancel()
             return

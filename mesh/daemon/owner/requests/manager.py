@@ -67,6 +67,8 @@ class RequestManager:
         cache_keys: CacheKeys | None = None,
     ) -> None:
         self.tokens_total = 0
+        #: When the ring last gave a token or a vector, also to its own site; 0 if it never has.
+        self.answered_s = 0.0
         self.last_token_s = -math.inf
         #: The time of the last progress of a worker, with a step or within one.
         self.worked_s = -math.inf
@@ -476,7 +478,7 @@ class RequestManager:
                 self.passes.add(gap_s, generated, timings, may_draft=not request.message.undrafted)
         if len(self._requests) > 1:
             self._shared_s = request.progress_at
-        self.last_token_s = request.progress_at
+        self.last_token_s = self.answered_s = request.progress_at
         if self._token.statistics().tasks_waiting:
             self._token.set()
             self._token = trio.Event()
@@ -493,6 +495,8 @@ class RequestManager:
         """Record the load that the ring's own site has put on it."""
         self._direct_running, self._direct_queued = event.running, event.queued
         self._used_at = trio.current_time()
+        if event.tokens or event.prompt_tokens:
+            self.answered_s = self._used_at
         self.tokens_total += event.tokens
         self._totals.tokens += event.tokens
         self._totals.prompt_tokens += event.prompt_tokens

@@ -178,6 +178,11 @@ class RequestRouter:
         return sum(manager.tokens_total for manager in self._managers()) + self._replicas.former_tokens
 
     @property
+    def answered_s(self) -> float:
+        """When a ring last gave a token or a vector; 0 if none has."""
+        return max(manager.answered_s for manager in self._managers())
+
+    @property
     def recoveries(self) -> Counter[int]:
         """A histogram of finished requests by the number of recoveries that each went through."""
         return sum((manager.recoveries for manager in self._managers()), self._replicas.former_recoveries)

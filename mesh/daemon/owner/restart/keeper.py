@@ -55,8 +55,8 @@ class _Entry:
 
     stored: StoredJob
     written: StoredJob | None = None
-    #: The job's token count when its keep-alive was last renewed.
-    tokens: int = 0
+    #: The time of the job's last result when its keep-alive was last renewed.
+    answered_s: float = 0.0
     is_revived: bool = False
     #: For a revived job: the sites that it waits for.
     sites: Collection[str] = ()
@@ -339,7 +339,7 @@ class JobKeeper:
         entry.stored = replace(stored, failed=before.failed and job.dormant)
         if entry.stored.failed and not self._is_only(job):
             coordinator.cancel()
-        is_unused = not (job.held or coordinator.requests.running or coordinator.requests.tokens_total)
+        is_unused = not (job.held or coordinator.requests.running or coordinator.requests.answered_s)
         if entry.is_revived and is_unused and entry.stored.expires_at <= self._wall():
             coordinator.cancel()  # a restart does not prolong a keep-alive
 
@@ -352,10 +352,10 @@ class JobKeeper:
         if job.rights.lasting:
             return 0.0
         later = self._wall() + job.keep_alive_s
-        is_used = job.held or requests.running or requests.tokens_total != entry.tokens
+        is_used = job.held or requests.running or requests.answered_s > entry.answered_s
         is_new = not expires_at or job.keep_alive_s != entry.stored.keep_alive_s
         if is_new or (is_used and later - expires_at > KEEP_ALIVE_STEP * job.keep_alive_s):
-            entry.tokens = requests.tokens_total
+            entry.answered_s = requests.answered_s
             return later
         return expires_at
 
