@@ -1,10 +1,13 @@
 """Replicas follow load and callers: the real control plane of three sites that each hold the model, in virtual time."""
 
+from unittest.mock import AsyncMock
+
 import pytest
 import trio
 from sites import running
 
 from mesh.daemon.jobs.rights import MEMBERS
+from mesh.daemon.owner import verification
 from mesh.daemon.owner.deployment import eviction
 from mesh.daemon.owner.planning import demand
 from mesh.errors import JobCancelled, NotAllowed
@@ -82,6 +85,16 @@ def test_a_replica_comes_to_the_callers_answers_them_there_and_goes_with_the_loa
     mesh.until(lambda: not job.scaled)
     mesh.wait(1)
     mesh.ask("c", generate(job, prompt_of(51)))
+
+
+def test_a_replica_at_its_callers_site_is_verified_by_another(scaled, monkeypatch):
+    async def verify(client):
+        return await (await client.job(job.id)).verify()
+
+    mesh, job = scaled
+    monkeypatch.setattr(verification, "_samples", AsyncMock(return_value=[None]))  # simulated workers have no rows
+    monkeypatch.setattr(verification, "_recomputed", AsyncMock(return_value={"differs": False}))
+    assert [each["verdict"] for each in mesh.ask("b", verify)] == ["agrees", "agrees"]
 
 
 def test_a_request_whose_prefix_another_ring_has_goes_there(scaled):

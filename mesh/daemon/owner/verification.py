@@ -46,8 +46,12 @@ _MEMORY_BYTES: Final = 1 << 30
 _MAX_VERIFIERS: Final = 3
 
 
-async def verify(job: OwnedJob, serving: RequestManager, view: ClusterView, user: str) -> list[dict[str, Any]]:
+async def verify(
+    job: OwnedJob, serving: RequestManager, view: ClusterView, user: str, constraints: Constraints
+) -> list[dict[str, Any]]:
     """Verify each stage of one ring, and return a document for each: see `mesh.client.blocking.Job.verify`.
+
+    `constraints` are the whole job's: those of a replica may pin it to its own site.
 
     Raises RequestError unless the ring is ready, and PeerBusy if it changes meanwhile.
     """
@@ -56,7 +60,9 @@ async def verify(job: OwnedJob, serving: RequestManager, view: ClusterView, user
     if old := [site for site in plan.sites if not view.release(site).speaks(_PROTOCOL)]:
         raise RequestError(f"the release at {old[0]} gives no samples: upgrade it")
     samples = await _samples(job, plan, serving, view, user)
-    return [await _report(job, plan, index, sample, view) for index, sample in enumerate(samples)]
+    return [
+        await _report(job, plan, index, sample, view, constraints=constraints) for index, sample in enumerate(samples)
+    ]
 
 
 async def _samples(
@@ -103,12 +109,14 @@ async def _message(plan: Plan, serving: RequestManager) -> mesh_pb2.GenerateRequ
     )
 
 
-async def _report(job: OwnedJob, plan: Plan, index: int, sample: StageSample, view: ClusterView) -> dict[str, Any]:
+async def _report(
+    job: OwnedJob, plan: Plan, index: int, sample: StageSample, view: ClusterView, *, constraints: Constraints
+) -> dict[str, Any]:
     """Have one stage recomputed. A difference gets a second opinion, because the other site may be the faulty one."""
     stage, part = plan.stages[index], _unsharded(job, plan, index)
     opinions: list[dict[str, Any]] = []
     failures: list[str] = []
-    for site, device in list(_verifiers(job, plan, index, part, view))[:_MAX_VERIFIERS]:
+    for site, device in list(_verifiers(job, plan, index, part, view, constraints=constraints))[:_MAX_VERIFIERS]:
         try:
             opinions.append({"by": f"{site}/{device}", **await _recomputed(view, site, device, part, sample)})
         except MeshError as error:
@@ -154,12 +162,14 @@ def _unsharded(job: OwnedJob, plan: Plan, index: int) -> Assignment:
     )
 
 
-def _verifiers(job: OwnedJob, plan: Plan, index: int, part: Assignment, view: ClusterView) -> Iterator[tuple[str, str]]:
+def _verifiers(
+    job: OwnedJob, plan: Plan, index: int, part: Assignment, view: ClusterView, *, constraints: Constraints
+) -> Iterator[tuple[str, str]]:
     """Yield a device of each site that may recompute a stage, the owner and trusted sites first, and CPUs first.
 
     The weights go only to sites that the job's constraints allow.
     """
-    constraints, snapshot = Constraints.parse(job.constraints), view.snapshot()
+    snapshot = view.snapshot()
     others = allowed_sites(snapshot, constraints) - {shard.site for shard in plan.stages[index].shards}
     trusted = Trust.of(constraints, job.owner).early
     sites = [site for site in snapshot.sites if site.name in others and view.release(site.name).speaks(_PROTOCOL)]

@@ -33,7 +33,7 @@ from mesh.rpc.client_bridge import ReplyStream, unary
 from mesh.rpc.credentials import Credentials
 from mesh.rpc.errors import ConnectionLost
 from mesh.wire.v1 import mesh_pb2
-from topology.constraints import PRIORITIES
+from topology.constraints import PRIORITIES, Constraints
 from topology.model import MAX_ADAPTERS
 
 #: The pause after a refresh of the jobs' owners: in a large mesh gossip always has an update for some job.
@@ -298,9 +298,10 @@ class AnyJob:
                 raise PeerBusy(f"job {request.job} is being verified already")
             self._verifying.add(request.job)
             try:
-                stages = await verify(main.job, main.serving, self._view, user.name)
+                constraints = Constraints.parse(main.job.constraints)
+                stages = await verify(main.job, main.serving, self._view, user.name, constraints)
                 for ring in [ring for ring in main.replicas if ring.serving.ready]:
-                    stages += await verify(ring.job, ring.serving, self._view, user.name)
+                    stages += await verify(ring.job, ring.serving, self._view, user.name, constraints)
             finally:
                 self._verifying.discard(request.job)
             return mesh_pb2.Document(json=json.dumps({"stages": stages}))
