@@ -444,8 +444,8 @@ def ending_on_signals() -> Iterator[None]:
     before = {number: signal.signal(number, end) for number in (signal.SIGTERM, signal.SIGHUP)}
     try:
         yield
-    except BaseExceptionGroup:
-        if code:  # nurseries have wrapped it
+    except BaseException:
+        if code:  # nurseries wrap it in groups, and trio's scheduler in a TrioInternalError
             raise SystemExit(code) from None
         raise
     finally:

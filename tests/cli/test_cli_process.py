@@ -95,6 +95,13 @@ def test_sigterm_ends_a_drill_without_a_trace(spawn):
     assert process.returncode == 128 + signal.SIGTERM
 
 
+def test_sigterm_within_the_scheduler_of_trio_ends_a_drill_likewise():
+    hook = "trio.lowlevel.current_trio_token().run_sync_soon(signal.raise_signal, signal.SIGTERM)"
+    script = SLEEPING.replace('print("ready", flush=True)', hook)
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, timeout=30, check=False)
+    assert (done.returncode, done.stderr) == (128 + signal.SIGTERM, b"")
+
+
 def test_a_full_disk_behind_the_output_is_one_line():
     with Path("/dev/full").open("w") as full:
         command = [*MESH, "drill", "list"]
