@@ -3,27 +3,28 @@
     python -m mesh.launchers.ray
 
 is the Ray driver. It is a separate process because Ray's client has many threads, and a driver's resources end with it.
-It reads one line of JSON with the site, the options, the number of nodes and their invitation, and prints status lines.
+It reads an `_Order`, and prints status lines as JSON strings.
 """
 
 from __future__ import annotations
 
 import json
 import logging
-import subprocess
 import sys
 from collections.abc import Mapping
 from importlib.util import find_spec
 from typing import Any, Final
 
-import trio
+from msgspec import Struct
 from pydantic import BaseModel, ConfigDict
 
+from mesh.common.codec import decode_json
 from mesh.errors import ConfigError, MeshError, one_line
 from mesh.launchers import node
 from mesh.launchers.contract import NodeInvitation
 from mesh.launchers.options import read_options
 from mesh.processes.interpreter import pip_install, python_module
+from mesh.processes.line_child import LineChild
 
 logger = logging.getLogger(__name__)
 
@@ -50,6 +51,15 @@ class RayOptions(BaseModel):
         return {"CPU": self.cpus, **({"GPU": self.gpus} if self.gpus else {}), **self.resources}
 
 
+class _Order(Struct):
+    """What the driver reads at its start."""
+
+    site: str
+    options: dict[str, Any]
+    nodes: int
+    entry: str
+
+
 class Ray:
     """The launcher that runs a site's nodes as Ray actors. See `RayOptions` for `options`. Raises ConfigError."""
 
@@ -58,25 +68,20 @@ class Ray:
             raise ConfigError(f"engine=ray needs Ray: {pip_install('ray')}")
         self._options = read_options(RayOptions, options)
         self._site = site
-        self._driver: trio.Process | None = None
+        self._driver: LineChild | None = None
 
     async def start(self, nodes: int, entry: NodeInvitation) -> None:
         """Start the Ray driver in a subprocess, which requests `nodes` machines and runs a node on each."""
-        command = list(python_module("mesh.launchers.ray"))
-        self._driver = await trio.lowlevel.open_process(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-        assert self._driver.stdin is not None
-        order = {"site": self._site, "options": self._options.model_dump(), "nodes": nodes, "entry": entry.packed()}
-        await self._driver.stdin.send_all(f"{json.dumps(order)}\n".encode())
+        self._driver = await LineChild.spawn(python_module("mesh.launchers.ray"), "driver for Ray", stderr=None)
+        await self._driver.send(_Order(self._site, self._options.model_dump(), nodes, entry.packed()))
 
     async def watch(self) -> str:
-        """Log the driver's output until it exits, and return its last line."""
-        assert self._driver is not None and self._driver.stdout is not None
-        last_line, rest = "", ""
-        async for data in self._driver.stdout:
-            *lines, rest = (rest + data.decode(errors="replace")).split("\n")
-            for line in lines:
-                logger.info("%s", line)
-                last_line = line
+        """Log the driver's status lines until it exits, and return the last."""
+        driver, last_line = self._driver, ""
+        assert driver is not None
+        while (line := await driver.receive(str)) is not None:
+            logger.info("%s", line)
+            last_line = line
         return last_line or "Ray's driver has ended"
 
     async def stop(self) -> None:
@@ -86,8 +91,7 @@ class Ray:
         """
         driver, self._driver = self._driver, None
         if driver is not None:
-            driver.kill()
-            await driver.wait()
+            await driver.aclose()
 
 
 class NodeActor:
@@ -112,17 +116,17 @@ def main() -> int:
     from ray.util.placement_group import placement_group
     from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
-    order = json.loads(sys.stdin.readline())
-    options, count, entry = RayOptions(**order["options"]), order["nodes"], NodeInvitation.read(order["entry"])
+    order = decode_json(sys.stdin.readline(), _Order)
+    options, count, entry = RayOptions(**order.options), order.nodes, NodeInvitation.read(order.entry)
     try:
         ray.init(address=options.address, namespace="isthmus", log_to_driver=False, logging_level=logging.ERROR)
         group = placement_group([options.bundle] * count, strategy="STRICT_SPREAD")
         while not group.wait(WAIT_S):
-            print(f"waits for {count} machines of Ray's with {options.bundle} each", flush=True)
+            _say(f"waits for {count} machines of Ray's with {options.bundle} each")
         actors = [
             ray.remote(NodeActor)
             .options(
-                name=f"{order['site']}-{entry.gang}-n{rank}",
+                name=f"{order.site}-{entry.gang}-n{rank}",
                 num_cpus=options.cpus,
                 num_gpus=options.gpus,
                 resources=options.resources,
@@ -133,11 +137,15 @@ def main() -> int:
         ]
         cores = max(1, int(options.cpus))  # Ray accounts for CPUs but does not enforce the limit
         ended, _ = ray.wait([actor.run.remote(entry, rank, cores) for rank, actor in enumerate(actors)])
-        print(f"a node has ended: {ray.get(ended[0])}", flush=True)
+        _say(f"a node has ended: {ray.get(ended[0])}")
     except (RayError, ConnectionError, ValueError, RuntimeError, ImportError) as error:
-        print(f"Ray: {_explained(error, options.address)}", flush=True)
+        _say(f"Ray: {_explained(error, options.address)}")
         return 1
     return 0
+
+
+def _say(status: str) -> None:
+    print(json.dumps(status), flush=True)
 
 
 def _explained(error: Exception, address: str) -> str:

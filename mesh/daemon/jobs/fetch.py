@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Protocol
@@ -11,11 +10,10 @@ from weakref import WeakValueDictionary
 import trio
 from msgspec import Struct
 
-from mesh.common.codec import decode_json
-from mesh.errors import DeadlineExceeded, ModelError
+from mesh.errors import DeadlineExceeded, MeshError, ModelError
 from mesh.models.remote.client import MAX_RATE_WAIT_S, HubUnavailable
-from mesh.processes.forking import OpenProcess
 from mesh.processes.interpreter import python_module
+from mesh.processes.line_child import LineChild
 from mesh.protocol.assignment import Assignment
 
 #: The fetch process times out by itself when no data arrives. If it prints nothing for this long, it is stuck.
@@ -51,10 +49,9 @@ class HubFetch:
     Two jobs of the same model wait for one download.
     """
 
-    def __init__(self, outlines: Path | None, open_process: OpenProcess = trio.lowlevel.open_process) -> None:
+    def __init__(self, outlines: Path | None) -> None:
         """`outlines` is the folder for the outlines. With None, whole models go into the hub's cache instead."""
         self._outlines = outlines
-        self._open_process = open_process
         self._fetching: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
 
     async def __call__(self, model: str, listener: FetchListener) -> None:
@@ -80,7 +77,7 @@ class HubFetch:
             try:
                 async with self._fetching.setdefault(model, trio.Lock()):
                     await self._run(model, show)
-            except (ModelError, DeadlineExceeded) as error:
+            except MeshError as error:
                 failure = error  # an error that crossed the nursery would come out in a group
             nursery.cancel_scope.cancel()
         if failure is not None:
@@ -89,26 +86,16 @@ class HubFetch:
     async def _run(self, model: str, listener: FetchListener) -> None:
         where = () if self._outlines is None else ("--outlines", str(self._outlines))
         command = python_module("mesh.models.fetch", *where, "--", model)
-        process = await self._open_process(
-            list(command), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
-        )
-        assert process.stdout is not None
-        rest = b""
-        try:
+        async with await LineChild.spawn(command, "process to fetch a model") as child:
             with trio.move_on_after(SILENT_S) as scope:
-                async with process.stdout as stream:
-                    async for data in stream:
-                        scope.deadline = trio.current_time() + SILENT_S
-                        *lines, rest = (rest + data).split(b"\n")
-                        for event in map(_read, lines):
-                            if event.waiting is not None or event.total:
-                                listener(event.done, event.total, event.waiting or "")
-                if code := await process.wait():
+                while (event := await child.receive(_Event)) is not None:
+                    scope.deadline = trio.current_time() + SILENT_S
+                    if event.error:
+                        raise (HubUnavailable if event.unavailable else ModelError)(event.message)
+                    if event.waiting is not None or event.total:
+                        listener(event.done, event.total, event.waiting or "")
+                if code := await child.process.wait():
                     raise ModelError(f"the process that fetched {model} ended with code {code}: submit it again")
-        finally:
-            process.kill()
-            with trio.CancelScope(shield=True):
-                await process.wait()
         if scope.cancelled_caught:
             raise DeadlineExceeded(f"nothing more of {model} came from the hub for {SILENT_S:.0f} s: submit it again")
 
@@ -122,11 +109,3 @@ class _Event(Struct):
     error: str = ""
     message: str = ""
     unavailable: bool = False
-
-
-def _read(line: bytes) -> _Event:
-    """Parse one line of the fetch process, and raise the error that it reports, if any."""
-    event = decode_json(line, _Event)
-    if event.error:
-        raise (HubUnavailable if event.unavailable else ModelError)(event.message)
-    return event

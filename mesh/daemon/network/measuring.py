@@ -16,7 +16,6 @@ import logging
 import math
 import random
 import secrets
-import subprocess
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Annotated, Any, Final, Protocol
@@ -24,12 +23,13 @@ from typing import Annotated, Any, Final, Protocol
 import trio
 from msgspec import Meta, Struct
 
-from mesh.common.codec import Malformed, Natural, convert, decode_json, encode_json
+from mesh.common.codec import Malformed, Natural, convert
 from mesh.daemon.host.places import Listener, anywhere, inside, refusal
 from mesh.errors import DeadlineExceeded, MeshError, RequestError, WorkerError
 from mesh.gossip.links import MAX_BANDWIDTH, MAX_RTT_S, MIN_TRANSFER_BYTES
 from mesh.gossip.protocol.rtt import Rtt
 from mesh.processes.interpreter import python_module
+from mesh.processes.line_child import LineChild
 from transport.place import BindAddress
 
 logger = logging.getLogger(__name__)
@@ -40,8 +40,6 @@ LOOK_S: Final = 2.0
 FIRST_LOOK_S: Final = 4.0
 #: The timeout: a process starts and loads cryptography, perhaps UCX, on a busy machine, and then measures.
 START_S, LIMIT_S = 10.0, 10.0
-#: The longest line that is read from a measuring process.
-MAX_LINE_BYTES: Final = 1 << 16
 #: On a longer link UCX does not pay: 1 ms is 100 km of fibre.
 WIDE_RTT_S: Final = 1e-3
 #: How long the choice of a link's transport is cached.
@@ -240,15 +238,13 @@ class LinkMeasurer:
         common = {"key": key.hex(), "limit_s": LIMIT_S}
         if own or "tcp" not in addresses or not await refusal(addresses["tcp"]):
             order = {"addresses": {backend: at.hex() for backend, at in addresses.items()}, **common}
-            process, output = await self._ask(order, START_S + LIMIT_S)
-            await _end(process)
+            child, output = await self._ask(order, START_S + LIMIT_S)
+            await child.aclose()
             return output
-        process, output = await self._ask({**common, **self._listening(backends), "measure": True}, START_S)
-        try:
+        child, output = await self._ask({**common, **self._listening(backends), "measure": True}, START_S)
+        async with child:
             await ask(backends, key, _addresses(output))
-            return await self._reply(process, START_S + LIMIT_S)
-        finally:
-            await _end(process)
+            return await self._reply(child, START_S + LIMIT_S)
 
     async def answer(
         self, backends: Sequence[str], key: bytes, addresses: Mapping[str, bytes] | None = None, site: str = ""
@@ -275,18 +271,18 @@ class LinkMeasurer:
                 order |= {"addresses": {backend: at.hex() for backend, at in found.items()}, "measure": False}
             else:
                 order |= self._listening([each for each in self._backends if each in backends])
-            process, output = await self._ask(order, START_S)
+            child, output = await self._ask(order, START_S)
         except BaseException:
             self._answering = b""
             raise
         for former in self._answerers:
             former.kill()
-        self._answerers.add(process)
-        self._nursery.start_soon(self._see_out, process)
+        self._answerers.add(child.process)
+        self._nursery.start_soon(self._see_out, child)
         try:
             return _addresses(output)
         except WorkerError:
-            process.kill()
+            child.process.kill()
             raise
 
     def _listening(self, backends: Sequence[str]) -> dict[str, Any]:
@@ -301,43 +297,38 @@ class LinkMeasurer:
         for process in self._answerers:
             process.kill()
 
-    async def _see_out(self, process: trio.Process) -> None:
+    async def _see_out(self, child: LineChild) -> None:
         try:
             with trio.move_on_after(2 * LIMIT_S):
-                await process.wait()
+                await child.process.wait()
         finally:
-            self._answerers.discard(process)
+            self._answerers.discard(child.process)
             if not self._answerers:
                 self._answering = b""
-            await _end(process)
+            await child.aclose()
 
-    async def _ask(self, order: Mapping[str, Any], deadline_s: float) -> tuple[trio.Process, Any]:
+    async def _ask(self, order: Mapping[str, Any], deadline_s: float) -> tuple[LineChild, Any]:
         """Start a measuring process, send it `order`, and return it with its first line of JSON. It may keep
         running.
         """
+        child = await LineChild.spawn(self._command, "process to measure links")
         try:
-            process = await trio.lowlevel.open_process(
-                self._command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
-            )
-        except OSError as error:
-            raise WorkerError(f"no process to measure links could be started ({error})") from error
-        try:
-            return process, await self._reply(process, deadline_s, encode_json(order) + b"\n")
+            return child, await self._reply(child, deadline_s, order)
         except BaseException:
-            await _end(process)
+            await child.aclose()
             raise
 
-    async def _reply(self, process: trio.Process, deadline_s: float, order: bytes = b"") -> Any:
+    async def _reply(self, child: LineChild, deadline_s: float, order: Mapping[str, Any] | None = None) -> Any:
         """Send a measuring process `order`, if there is one, and return its next line of JSON."""
-        assert process.stdin is not None
         try:
             with trio.fail_after(deadline_s):
-                await process.stdin.send_all(order)
-                output = decode_json(await _line(process))
+                if order is not None:
+                    await child.send(order)
+                output = await child.receive(dict[str, Any])
         except trio.TooSlowError:
             raise DeadlineExceeded(f"a measurement took more than {deadline_s:g} s") from None
-        except (trio.BrokenResourceError, Malformed):
-            raise WorkerError("the process that measures links ended without an answer") from None
+        if output is None:
+            raise WorkerError("the process that measures links ended without an answer")
         match output:
             # Jobs would otherwise fall back to TCP silently.
             case {"failures": {"ucx": str(reason)}} if reason != self._ucx_failure:
@@ -351,24 +342,3 @@ def _addresses(output: Any) -> dict[str, bytes]:
         return {str(backend): bytes.fromhex(address) for backend, address in output["addresses"].items()}
     except (KeyError, TypeError, ValueError, AttributeError):
         raise WorkerError("the process that measures links sent an unexpected answer") from None
-
-
-async def _line(process: trio.Process) -> bytes:
-    assert process.stdout is not None
-    read = bytearray()
-    while b"\n" not in read and len(read) < MAX_LINE_BYTES:
-        data = await process.stdout.receive_some(MAX_LINE_BYTES)
-        if not data:
-            break
-        read += data
-    return bytes(read)
-
-
-async def _end(process: trio.Process) -> None:
-    """Kill the process, wait for it, and close its pipes."""
-    with trio.CancelScope(shield=True):
-        process.kill()
-        await process.wait()
-        for stream in (process.stdin, process.stdout):
-            if stream is not None:
-                await stream.aclose()
