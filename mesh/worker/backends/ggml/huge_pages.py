@@ -1,4 +1,4 @@
-"""Huge pages for weights, which every step reads from end to end.
+"""Huge pages for weights, which every step reads from end to end, and for KV caches, which a load clears.
 
 With pages of 4 KiB a processor looks up an address for each 4 KiB that it reads, in a virtual machine twice. With pages
 of 2 MiB llama.cpp decodes SmolLM2-135M in Q4_1 in 12.2 ms a token instead of 13.8 (two cores of an EPYC with AVX2).

@@ -29,6 +29,7 @@ import platformdirs
 from mesh.errors import WorkerError
 from mesh.processes.interpreter import pip_install
 from mesh.worker.backends.ggml import abi, wheels
+from mesh.worker.backends.ggml.huge_pages import use_huge_pages
 
 VARIABLE: Final = "MESH_LLAMA_LIBRARY"
 #: ggml's own variable for the file of one more backend.
@@ -74,6 +75,8 @@ class _LlamaLog:
             self.errors.append(text)
         elif self.buffers is not None and (found := _BUFFER_LINE.search(text)) and found[1] != PLACEHOLDERS:
             name, use, size = found[1], found[2], round(float(found[3]) * 2**20)
+            if (name, use) == ("CPU", "KV"):
+                use_huge_pages()  # the cache is allocated, and llama.cpp clears it next
             # Scratch memory is reserved anew; a model with sliding windows has two KV caches.
             self.buffers[name, use] = size + (0 if use == "compute" else self.buffers.get((name, use), 0))
 
