@@ -12,7 +12,7 @@ from typing import Any, Final
 import trio
 
 from mesh.app.peer import Peer
-from mesh.common.address import PORT, outbound_site
+from mesh.common.address import outbound_site
 from topology.units import format_bytes
 
 #: How long a site that has just started may take to meet its hub, and how often that is checked.
@@ -65,8 +65,7 @@ def _joining(address: str, identity: Mapping[str, Any] | None) -> str:
     """
     if identity is not None:
         where = "here" if identity["authority"] else f"at {identity['issuer']}"
-        command = f"mesh up --site NAME --listen 0.0.0.0:{PORT} --invite invitation"
-        return f"another site joins with `{command}`, after `mesh invite > invitation` {where}"
+        return f"another site joins with `mesh join invitation`, after `mesh invite > invitation` {where}"
     command = f"mesh up --site NAME --listen 127.0.0.1:0 --join {address}"
     return f"another site on this machine joins with `{command}`; those on others need `mesh cluster create` first"
 

@@ -115,7 +115,7 @@ def _cluster(tmp_path_factory):
 
 
 def test_each_site_says_how_another_joins_and_who_invites(cluster):
-    command = "mesh up --site NAME --listen 0.0.0.0:7700 --invite invitation"
+    command = "mesh join invitation"
     for site, where in zip(cluster, ("here", "at ams", "at ams"), strict=True):
         until(lambda site=site: "\nready" in site.log.read_text(), f"{site.name} is not ready")
         assert f"`{command}`, after `mesh invite > invitation` {where}\n" in site.log.read_text()

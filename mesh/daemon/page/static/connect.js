@@ -20,7 +20,7 @@ export function Connect({ here, jobs }) {
       ? html`<${Line} label="join from this machine" text=${`mesh up --site NAME --listen 127.0.0.1:0 --join ${here.address} --data-dir NAME`} />
         <p class="quiet">On this machine and account. Sites on other machines need a cluster: <code>mesh cluster create</code>.</p>`
       : html`<${Line} label="make an invitation" text="mesh invite > invitation" />
-        <${Line} label="join with it" text="mesh up --site NAME --listen 0.0.0.0:7700 --invite invitation" />
+        <${Line} label="join with it" text="mesh join invitation" />
         <p class="quiet">The first at the site of the cluster's authority, the second at the new site. An invitation is valid once, for an hour.</p>`}
   </section>`;
 }
