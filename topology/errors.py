@@ -31,6 +31,8 @@ class Shortfall:
     available: float
     missing: float
     unit: str
+    #: The `site/device` that the figures are of; empty if they are of the whole mesh.
+    device: str = ""
 
     def __str__(self) -> str:
         required, available, missing = (
@@ -39,7 +41,8 @@ class Shortfall:
         best = _BEST.get(self.constraint)
         if best is not None:
             return f"{self.constraint}: {best.format(required=required, available=available, missing=missing)}"
-        return f"{self.constraint}: needs {required}, {available} available, {missing} missing"
+        where = f" on one device, such as {self.device}" if self.device else ""
+        return f"{self.constraint}: needs {required}{where}, {available} available, {missing} missing"
 
 
 #: Message templates for limits: what the constraint allows, and what the closest plan achieves.

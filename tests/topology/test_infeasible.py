@@ -88,6 +88,18 @@ def test_pieces_too_small_for_whole_layers_are_a_shortfall_too() -> None:
     assert refusal.value.shortfalls[0].missing > 0
 
 
+def test_devices_too_small_for_an_end_of_the_model_are_told_what_one_of_them_needs() -> None:
+    def devices(first: int) -> Snapshot:
+        sizes = (first, *[90 * MIB] * 11)
+        return Snapshot((site("a", *(cpu(f"c{i}", memory=size) for i, size in enumerate(sizes))),), ())
+
+    error = refused(devices(120 * MIB), {"shards": 1})
+    (memory,) = error.shortfalls
+    assert "on one device, such as a/c0, 120 MiB available" in str(error)
+    partition(devices(int(memory.required)), SMOL, {"shards": 1})
+    refused(devices(int(memory.required - memory.missing / 5)), {"shards": 1})
+
+
 def test_the_error_survives_pickling() -> None:
     error = refused(SMALL, {"max_sites": 1})
     again = pickle.loads(pickle.dumps(error))

@@ -6,8 +6,10 @@ the model needs.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final
 
 from topology.constraints import Constraints
@@ -19,10 +21,12 @@ from topology.network.network_model import NetworkModel, Node, build_network_mod
 from topology.search.formats import smallest
 from topology.search.rings.candidate import Candidate
 from topology.search.site_search import SearchOutcome, SiteSearch
-from topology.snapshot import Snapshot
+from topology.snapshot import Device, Site, Snapshot
 
 #: The work for each plan that is tried to see whether a constraint prevents one.
 TRY_WORK: Final = 2_000
+#: A device is tried with up to this many times the model's size on top, since a backend's buffers may exceed the model.
+MAX_GROWTH: Final = 8
 
 #: Limits: the objective that comes nearest to meeting each, the unit, and the figure.
 _LIMITS: Final[dict[str, tuple[str, str, Callable[[Candidate], float]]]] = {
@@ -49,11 +53,14 @@ def shortfalls(
     `held` gives each device's weight format by `site/device`; None means the model's dtype.
     """
 
-    def tried(asked: Constraints, *, ignore_unreachable: bool = False) -> Candidate | None:
+    def tried(asked: Constraints, *, ignore_unreachable: bool = False, on: Snapshot = snapshot) -> Candidate | None:
         network = build_network_model(
-            snapshot, model, asked, reserve=False, ignore_unreachable=ignore_unreachable, origin=origin, dtypes=held
+            on, model, asked, reserve=False, ignore_unreachable=ignore_unreachable, origin=origin, dtypes=held
         )
         return SiteSearch(network, model, context, asked, strategy, max_work=TRY_WORK).run().best
+
+    def fits(device: str, more_bytes: int) -> bool:
+        return tried(constraints, on=_enlarged(snapshot, device, more_bytes)) is not None
 
     network = build_network_model(snapshot, model, constraints, reserve=False, origin=origin, dtypes=held)
     asked = constraints
@@ -104,7 +111,7 @@ def shortfalls(
     if constraints.trusted_layers is not None:
         found += _trusted_layers(constraints, tried)
     if not found or (joined is None and not constraints.forced):
-        found.insert(0, _memory(network, model, context, constraints))
+        found.insert(0, _memory(network, model, context, constraints, fits))
     return tuple(found)
 
 
@@ -169,11 +176,17 @@ def _devices(name: str, wider: Candidate, network: NetworkModel) -> Shortfall:
     return Shortfall(name, len(used & here) + missing, len(used & here), missing, "devices")
 
 
-def _memory(network: NetworkModel, model: ModelSpec, context: int, constraints: Constraints) -> Shortfall:
+def _memory(
+    network: NetworkModel,
+    model: ModelSpec,
+    context: int,
+    constraints: Constraints,
+    fits: Callable[[str, int], bool] | None = None,
+) -> Shortfall:
     """The memory shortfall: the model's size over as many stages as allowed, against the largest sites' free memory.
 
     The model counts in the smallest format that any device supports. The memory of a device that would dequantise it is
-    scaled down accordingly.
+    scaled down accordingly. `fits(device, more_bytes)` says whether a plan exists if a device has more memory.
     """
     minimum = smallest(model, {node.dtype for nodes in network.nodes.values() for node in nodes})
     shrunk, model = minimum.layer_bytes / model.layer_bytes, minimum
@@ -186,12 +199,39 @@ def _memory(network: NetworkModel, model: ModelSpec, context: int, constraints: 
     available = sum(capacities[:maximum])
     need = needed_bytes(model, context, maximum, constraints.requests)
     if need <= available:
-        # There is enough memory in total, but whole layers do not fit into the pieces: at least one layer's memory is
-        # missing.
+        # There is enough memory in total, but a layer or an end of the model does not fit into the pieces.
         piece = model.layer_bytes + model.kv_bytes_per_token(1) * context * constraints.requests
         piece += states_bytes(model, constraints.requests)
+        roomiest = max((node for name in network.sites for node in network.nodes[name]), key=room)
+        if fits and (more := _least(partial(fits, roomiest.key), piece, MAX_GROWTH * need)):
+            free = roomiest.real_bytes(roomiest.usable_bytes)
+            return Shortfall("memory", free + more, free, more, "bytes", roomiest.key)
         return Shortfall("memory", available + piece, available, piece, "bytes")
     return Shortfall("memory", need, available, need - available, "bytes")
+
+
+def _least(suffices: Callable[[int], bool], low: int, high: int) -> int:
+    """The least amount from `low` to `high` that suffices, at most a tenth too high; 0 if none does."""
+    if suffices(low):
+        return low
+    if not suffices(high):
+        return 0
+    while high > 1.1 * low + 1:
+        middle = max(math.isqrt(low * high), low + 1)
+        low, high = (low, middle) if suffices(middle) else (middle, high)
+    return high
+
+
+def _enlarged(snapshot: Snapshot, key: str, more_bytes: int) -> Snapshot:
+    """The snapshot with more free memory on the device `key`."""
+
+    def grown(site: Site, device: Device) -> Device:
+        if f"{site.name}/{device.name}" != key:
+            return device
+        return replace(device, memory_bytes=device.memory_bytes + more_bytes, free_bytes=device.free_bytes + more_bytes)
+
+    sites = (replace(site, devices=tuple(grown(site, each) for each in site.devices)) for site in snapshot.sites)
+    return replace(snapshot, sites=tuple(sites))
 
 
 def _nowhere(snapshot: Snapshot, constraints: Constraints, need: int) -> Shortfall:
