@@ -8,7 +8,7 @@ from test_coordinator import request
 from test_sharing import ADA, registry
 
 from mesh.daemon.jobs.rights import Rights, User
-from mesh.errors import JobNotFound, NotAllowed, QuotaExceeded, RequestError
+from mesh.errors import JobNotFound, NotAllowed, PlanError, QuotaExceeded, RequestError
 from mesh.identity.users.quota import Quota
 
 BOB, OPS = User("bob"), User("ops", administrator=True)
@@ -105,6 +105,31 @@ async def test_quotas_count_jobs_requests_memory_and_tokens_of_one_user(tmp_path
         small = User("small", quota=Quota(memory_bytes=1000))
         with pytest.raises(QuotaExceeded, match="a quota of 1000 B: ask for less context"):
             await made.wait_planned(small, made.submit(small, *ASKED))
+
+
+@pytest.mark.parametrize("limit", ["jobs", "memory_bytes"])
+async def test_a_users_idle_model_makes_room_in_the_quota(tmp_path, autojump_clock, limit):
+    async def load(user, asked=ASKED):
+        job = made.submit(user, *asked)
+        await made.wait_planned(user, job)
+        await job.wait_ready()
+        made.cancel(user, job.id, unless_shared=True, keep_alive_s=1000)
+        return job
+
+    async with registry(tmp_path) as made:
+        first = await load(User("one"))
+        one = User("one", quota=Quota(**{limit: 1 if limit == "jobs" else first.claimed_bytes * 3 // 2}))
+        async with aclosing(events(made, one, first.id, 40)) as answer:
+            await anext(answer)
+            with pytest.raises(QuotaExceeded):
+                await load(one)
+        await made.get(first.id).requests.idle()
+        with pytest.raises(PlanError):
+            await load(one, (*ASKED[:2], {"stages": 99}))
+        assert not first.withdrawn
+        await made.wait_planned(one, made.submit(one, *ASKED))
+        await trio.sleep(1)
+        assert first.state == "cancelled"
 
 
 def test_what_is_no_users_name_is_not_granted():

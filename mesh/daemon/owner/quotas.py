@@ -9,8 +9,8 @@ a user can spend a minute's quota at once, and in the long run no more than the 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -45,6 +45,23 @@ def check_memory(user: User, held_bytes: int, more_bytes: int) -> None:
             f"this job would take {format_bytes(more_bytes)} of memory; {user.name} has jobs of "
             f"{format_bytes(held_bytes)} here and a quota of {format_bytes(maximum)}: {then}"
         )
+
+
+def to_unload(user: User, taken: Mapping[str, int], idle: Sequence[str], more_bytes: int) -> Sequence[str]:
+    """The first of the user's `idle` jobs, as many as must end for one more job to fit the quota.
+
+    `taken` is the memory of each of the user's jobs. Raises QuotaExceeded if ending all idle jobs would not do.
+    """
+
+    def check_without(ended: Sequence[str]) -> Sequence[str]:
+        check_jobs(user, len(taken) - len(ended))
+        check_memory(user, sum(size for job, size in taken.items() if job not in ended), more_bytes)
+        return ended
+
+    for count in range(len(idle)):
+        with suppress(QuotaExceeded):
+            return check_without(idle[:count])
+    return check_without(idle)
 
 
 @dataclass

@@ -31,7 +31,7 @@ from mesh.daemon.owner.planning.adapters import open_with_adapters
 from mesh.daemon.owner.planning.drafting import with_draft
 from mesh.daemon.owner.planning.holders import held_up
 from mesh.daemon.owner.priority import effective_priority
-from mesh.daemon.owner.quotas import check_jobs, check_memory
+from mesh.daemon.owner.quotas import check_jobs, to_unload
 from mesh.daemon.owner.requests.counters import RequestTotals
 from mesh.daemon.owner.requests.streams import RequestStreams
 from mesh.daemon.owner.shutdown import hand_over_or_end
@@ -223,7 +223,8 @@ class Registry:
                 f"priority {job.priority} may end other users' jobs, so only administrators may set it: "
                 f"leave it out, or make it negative, so that other jobs may evict this one"
             )
-        check_jobs(user, len(self._jobs_of(user)))
+        idle = [] if job.workload else self._idle_jobs_of(user)  # `_admit` ends them once the job has a plan
+        check_jobs(user, len(self._jobs_of(user)) - len(idle))
 
     def _begin(self, user: User, coordinator: Workload) -> OwnedJob:
         coordinator.job.rights.submitted(user)
@@ -360,16 +361,24 @@ class Registry:
         jobs = (coordinator.job for coordinator in self)
         return [job for job in jobs if job.rights.submitter == user.name and not job.ended]
 
+    def _idle_jobs_of(self, user: User) -> list[OwnedJob]:
+        """The user's jobs that nobody holds or asks."""
+        unheld = (self.get(job.id) for job in self._jobs_of(user) if not job.held)
+        return [each.job for each in unheld if not (each.requests.running or each.requests.waiting)]
+
     def _admit(self, user: User, job: OwnedJob, index: str, plan: Plan) -> None:
         """Check that a job's first plan is the one that the user requested, if any, and fits the user's memory quota.
 
-        Raises PlanError and QuotaExceeded.
+        The user's idle jobs end as far as the quota requires it. Raises PlanError and QuotaExceeded.
         """
         if index not in ("", *compat.plan_indices(plan)):
             raise PlanError(f"the plan has changed, and its index is now {plan.index}: see `mesh plan`")
         needed_bytes = sum(plan.needed_bytes.values())
         others = [other for other in self._jobs_of(user) if other is not job]
-        check_memory(user, sum(max(o.claimed_bytes, sum(o.held_bytes.values())) for o in others), needed_bytes)
+        taken = {other.id: max(other.claimed_bytes, sum(other.held_bytes.values())) for other in others}
+        idle = sorted(self._idle_jobs_of(user), key=lambda each: (each.id not in plan.displaces, each.used_at_s))
+        for other in to_unload(user, taken, [each.id for each in idle if each is not job], needed_bytes):
+            self.withdraw(other)
         job.claimed_bytes, job.quota_bytes = needed_bytes, user.quota.memory_bytes or math.inf
 
     def _quota_left(self, job: OwnedJob) -> float:
