@@ -260,6 +260,7 @@ class ControlPlane:
                     find_models, config.models, config.model_stores, config.data_dir.absolute() / "stores"
                 ),
                 prefixes=s.prefixes,
+                keep_alive_s=config.keep_alive,
             )
         self.owner = JobReplicator(self.registry, self.view, s.appointments, self._publish_jobs)
         self.successor = Successor(

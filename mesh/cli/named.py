@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from mesh.errors import JobNotFound, MeshError, ModelError, RequestError
+from mesh.errors import JobCancelled, JobNotFound, MeshError, ModelError, RequestError
 from mesh.names.forms import listed_name, name_key
-from mesh.protocol.job_states import ENDED
+from mesh.protocol.job_states import ENDED, JobState
 
 if TYPE_CHECKING:
     from mesh.client.blocking import Job, Mesh
@@ -23,21 +23,22 @@ def job_named(mesh: Mesh, name: str) -> Job:
     """
     from mesh.client.blocking import Job
 
-    jobs = mesh.jobs()
-    try:
-        return Job(mesh, find(name, jobs))
-    except JobNotFound:
-        listed = listed_as(mesh, name, jobs) if name and jobs else name
-        if not any(name_key(listed) in _names(job) for job in jobs):
-            raise
-    return Job(mesh, find(listed, jobs))
+    return Job(mesh, one_of(name, jobs_named(mesh, name)))
+
+
+def served_job(mesh: Mesh, name: str) -> Job:
+    """As `job_named`, but raises JobCancelled with the way to load it for the name of a model that was unloaded."""
+    job = job_named(mesh, name)
+    if job.id != name and job.last.state == JobState.CANCELLED and not job.last.workload:
+        raise JobCancelled(f"{name} is not served any more: `mesh run {job.model}` loads it")
+    return job
 
 
 def job_to_ask(mesh: Mesh, name: str) -> tuple[Job, SamplingOptions]:
-    """Find a job as `job_named` does, or else by one of its adapters, with the options that choose that."""
+    """Find a job as `served_job` does, or else by one of its adapters, with the options that choose that."""
     try:
-        return job_named(mesh, name), {}
-    except JobNotFound:
+        return served_job(mesh, name), {}
+    except (JobNotFound, JobCancelled):
         if (found := job_with_adapter(mesh, name)) is None:
             raise
         return found
@@ -55,6 +56,31 @@ def job_with_adapter(mesh: Mesh, name: str) -> tuple[Job, SamplingOptions] | Non
     return None
 
 
+def jobs_named(mesh: Mesh, name: str) -> list[JobStatus]:
+    """The job whose id is `name`, or else all jobs of that name or model. An empty `name` means the live jobs."""
+    jobs = mesh.jobs()
+    if not name:
+        return [job for job in jobs if job.state not in ENDED]
+
+    def called(name: str) -> list[JobStatus]:
+        return [job for job in jobs if name_key(name) in _names(job)]
+
+    return jobs and ([job for job in jobs if job.id == name] or called(name) or called(listed_as(mesh, name, jobs)))
+
+
+def held_as(typed: str, held: Collection[str], aliases: Mapping[str, str]) -> str | None:
+    """The one of the `held` models that `typed` names, or None."""
+    if not held:
+        return None
+    from mesh.names.resolver import KnownModel, NameResolver
+
+    try:
+        name = NameResolver(aliases, held=[KnownModel(each, each) for each in held]).resolve(typed)
+    except ModelError:
+        return None
+    return next((each for each in held if name_key(each) == name_key(name)), None)
+
+
 def listed_as(mesh: Mesh, typed: str, jobs: Iterable[JobStatus]) -> str:
     """Resolve `typed` (a short name, a URL or a path) to the model name under which its jobs are listed."""
     from mesh.names.resolver import KnownModel, NameResolver
@@ -67,14 +93,14 @@ def listed_as(mesh: Mesh, typed: str, jobs: Iterable[JobStatus]) -> str:
         return typed
 
 
-def find(name: str, jobs: Iterable[JobStatus]) -> JobStatus:
-    """Select the job among `jobs` whose id, name or model is `name`. Ended jobs match only if no live job does."""
-    known = list(jobs)
-    for job in known:
-        if job.id == name:
-            return job
-    called = [job for job in known if not name or name_key(name) in _names(job)]
-    meant = [job for job in called if job.state not in ENDED] or (called if name else [])
+def one_of(name: str, called: Sequence[JobStatus]) -> JobStatus:
+    """Select among the jobs that are `called` by `name`. Ended jobs match only if no live job does."""
+    meant = [job for job in called if job.state not in ENDED]
+    if not meant and called:
+        # A model ends a job each time that it is unloaded, whereas each training has a result of its own.
+        # The peer lists its own jobs first, the oldest first.
+        latest = [job for job in called if job.owner == called[0].owner][-1]
+        meant = list(called) if any(job.workload for job in called) else [latest]
     if len(meant) > 1:
         several = ", ".join(f"{job.id} ({job.model}, {job.state})" for job in meant[:10])
         raise RequestError(

@@ -133,7 +133,8 @@ class Mesh(ClientBase):
         """Return the models available in the mesh: `{"sites", "aliases", "hub"}`.
 
         `sites` lists each site's models, the connected peer's first. `aliases` are the model names that its operator
-        has set. `hub` says whether it downloads models from the Hugging Face hub.
+        has set. `hub` says whether it downloads models from the Hugging Face hub. `on_request` names the models that
+        a request of yours loads there, until they have been idle for `keep_alive_s`.
         """
         return document_from(self._ask("Models", pb.ModelsRequest(), "models", PLAN_S).json)
 

@@ -44,7 +44,7 @@ def happening(status: JobStatus, progress: Callable[[dict[str, Any]], str] = lam
     if status.state == JobState.FAILED:
         return status.error or "it failed without a reason"
     if status.state == JobState.CANCELLED:
-        return "somebody who may end it did"
+        return "a user ended it, or it was unloaded while idle"
     if status.workload:
         return progress(status.report)
     if status.keep_alive_s:

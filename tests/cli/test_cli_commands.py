@@ -153,7 +153,9 @@ def test_a_job_is_called_by_its_models_name_while_that_says_which(run, peer):
     code, out, err = run("cancel", "model")
     assert (code, out) == (3, "") and "several jobs are called 'model'" in err and "job-2 (org/model, ready)" in err
     run("cancel", "job-1")
-    assert run("cancel", "model") == (0, "", "job job-2 is cancelled\n")
+    assert run("cancel", "model") == run("stop", "model") == (0, "", "job job-2 is cancelled\n")
+    for command in (("chat", "model", "Hi"), ("generate", "model", "The"), ("verify", "model")):
+        assert run(*command) == (9, "", "error: model is not served any more: `mesh run org/model` loads it\n")
 
 
 def test_every_ring_of_a_job_is_shown(run, monkeypatch):

@@ -1,4 +1,4 @@
-"""The chat commands: `run` loads a model if necessary, `chat` uses a served one, and `serve` serves one to tools."""
+"""The chat commands: `run` loads a model if necessary, `chat` uses a listed one, and `serve` serves one to tools."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from mesh.cli.frame import Debug, Peer, note, printable
 from mesh.cli.interrupt import INTERRUPT
 from mesh.cli.models.chat_hold import ChatHold
 from mesh.cli.models.jobs import Timeout, full_context, note_resolved, prompt_from
+from mesh.cli.models.on_request import hold_named
 from mesh.cli.models.plan import ConstraintsOption, Model, Strategy
 from mesh.cli.models.timings import Timings, show_timings
 from mesh.cli.pauses import reporting_pauses
@@ -142,18 +143,20 @@ def chat(
     peer: Peer = None,
     debug: Debug = False,
 ) -> None:
-    """Chat with a model that is served already.
+    """Chat with a model that is served, or that a site holds.
 
     Example: mesh chat SmolLM2-135M-Instruct "Why is the sky blue?"
     """
-    from mesh.cli.named import job_to_ask
     from mesh.client.blocking import Mesh
 
     question = _single_message(message)
     options = {"max_tokens": max_tokens, "temperature": temperature, "timings": timings}
     with Mesh(peer) as mesh:
-        found, choice = job_to_ask(mesh, job)
-        _talk(found, question, system, {**options, **choice})
+        hold, choice = hold_named(mesh, job)
+        try:
+            _talk(hold.job(), question, system, {**options, **choice}, hold)
+        finally:
+            hold.release()
 
 
 def serve(

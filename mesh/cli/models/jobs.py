@@ -12,6 +12,7 @@ import typer
 from mesh.cli.answer import Watch, answer
 from mesh.cli.frame import Debug, Json, Peer, note, print_json, printable
 from mesh.cli.interrupt import INTERRUPT
+from mesh.cli.models.on_request import hold_named
 from mesh.cli.models.plan import ConstraintsOption, Model, Strategy
 from mesh.cli.models.timings import Timings, show_timings
 from mesh.cli.pauses import reporting_pauses
@@ -114,7 +115,6 @@ def generate(
     Example: mesh generate SmolLM2-135M-Instruct "The sea is" --max-tokens 16
     """
     from mesh.cli.constraints import parse
-    from mesh.cli.named import job_to_ask
     from mesh.client.blocking import Mesh
     from mesh.protocol.options import generate_request
 
@@ -136,8 +136,11 @@ def generate(
     generate_request("", chat_or_text, options)  # report a bad prompt or option before the peer is asked
     with Mesh(peer) as mesh:
         if model is None:
-            found, choice = job_to_ask(mesh, job)
-            _generate(found, chat_or_text, {**options, **choice}, json=json)
+            hold, choice = hold_named(mesh, job, timeout_s)
+            try:
+                _generate(hold.job(), chat_or_text, {**options, **choice}, json=json)
+            finally:
+                hold.release()
             return
         INTERRUPT.handle_termination()
         with waiting(planning_line(model)):

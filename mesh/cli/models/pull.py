@@ -6,7 +6,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -15,7 +15,7 @@ from mesh.cli.frame import Debug, Json, note, print_json
 from mesh.cli.load_meter import duration
 from mesh.cli.models.inspection import inspected, say_wait
 from mesh.cli.progress import LINE_S
-from mesh.errors import ModelError, one_line
+from mesh.errors import MeshError, ModelError, one_line
 
 
 def pull(
@@ -38,6 +38,12 @@ def pull(
     from mesh.names.local import resolve_here
     from mesh.weights.locate import there
 
+    if held := _held_by_sites(model):
+        if json:
+            print_json(versioned({"model": held["name"], "path": None, "bytes": held["bytes"], "sites": held["sites"]}))
+        else:
+            note(f"{held['name']} is held at {', '.join(held['sites'])} and needs no pull: `mesh run {model}` loads it")
+        return
     name = resolve_here(model)
     if there(name) or parse(name) is None:
         raise ModelError(f"{name} is not a model at the Hugging Face hub: give an id such as OWNER/NAME")
@@ -52,6 +58,26 @@ def pull(
         print_json(versioned({"model": name, "path": str(path), "bytes": size}))
     else:
         note(f"{name} ({size_of(size)}) is at {path}")
+
+
+def _held_by_sites(typed: str) -> dict[str, Any] | None:
+    """The row of `mesh list` for a site's own model of this name or alias. None without one, or without a peer.
+
+    A catalog's short name or a hub id still means the download.
+    """
+    if "/" in typed:
+        return None
+    from mesh.client.blocking import Mesh
+    from mesh.names.forms import name_key, repository_of
+    from mesh.names.listing import listing
+
+    try:
+        with Mesh(None) as mesh:
+            found = listing((), mesh.models(), 0)
+    except MeshError:
+        return None
+    own = (row for row in found["models"] if row["sites"] and not repository_of(row["name"]))
+    return next((row for row in own if name_key(row["name"]) == name_key(found["aliases"].get(typed, typed))), None)
 
 
 @contextmanager

@@ -127,7 +127,9 @@ class MeshServicer:
 
     async def Models(self, request: mesh_pb2.ModelsRequest, context: CallContext) -> mesh_pb2.Document:
         """List the models that the sites hold, and the aliases that this site's operator defined."""
-        return await _document({} if self._directory is None else await self._directory.describe())
+        if self._directory is None:
+            return await _document({})
+        return await _document(await self._directory.describe() | await self._directory.on_request(self._user(context)))
 
     async def Remove(self, request: mesh_pb2.ModelRef, context: CallContext) -> mesh_pb2.Document:
         """Delete this site's copy of a model, or its prefix cache on disk."""

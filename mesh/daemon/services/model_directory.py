@@ -53,7 +53,8 @@ class ModelDirectory:
     """Resolves, lists and removes the models that a peer knows of.
 
     `models` is the site's folder of models, and `aliases` are names that its operator defined: see `PeerConfig`.
-    `find_files()` lists the GGUF models that the site offers, and blocks on disk.
+    `find_files()` lists the GGUF models that the site offers, and blocks on disk. `keep_alive_s` is the
+    peer's `keep_alive`.
     """
 
     def __init__(
@@ -67,7 +68,9 @@ class ModelDirectory:
         aliases: Mapping[str, str],
         prefixes: SitePrefixes | None = None,
         find_files: Callable[[], dict[str, FoundModel]] = dict,
+        keep_alive_s: float = 0.0,
     ) -> None:
+        self._keep_alive_s = keep_alive_s
         self._find_files = find_files
         self._prefixes = prefixes
         self._elsewhere = elsewhere
@@ -101,6 +104,11 @@ class ModelDirectory:
         paths = self._aliases.items() if self._may_name_paths(user) else ()
         aliases = {shown(target): alias for alias, target in paths if is_path(target)}
         return aliases | {name: name for name in names}
+
+    async def on_request(self, user: User) -> dict[str, Any]:
+        """The keys of `Mesh.Models` that say which models a request of the user loads, and for how long."""
+        names = sorted(await self.held(user)) if self._keep_alive_s and user.quota.allows_jobs else []
+        return {"on_request": names, "keep_alive_s": self._keep_alive_s}
 
     def may_stand_in(self, name: str) -> bool:
         """Whether a held model may answer for a Hugging Face id that ends with its name.
