@@ -208,6 +208,11 @@ def test_a_gpu_without_llama_cpp_widens_the_weights_and_the_plan_names_the_alter
     assert not says(planned(snapshot, IN_BFLOAT16), "widened")
 
 
+def test_a_cpu_that_widens_the_weights_is_not_told_to_install_kernels():
+    plan = planned(joined(site("a", device("cpu0", "cpu", 64, 50e9, 1e12, ggml=False))), QWEN_8B)
+    assert says(plan, "widened", "backend=ggml") and not says(plan, "`mesh kernels`")
+
+
 def test_a_refusal_speaks_of_memory_in_the_format_that_the_devices_have():
     with pytest.raises(NoFeasiblePlan, match=r"needs 1\d\d.\d GiB, 22.5 GiB available.*`mesh kernels`") as refused:
         partition(joined(site("a", card(ggml=False))), QWEN_32B)

@@ -60,6 +60,8 @@ def widened(nodes: Iterable[Node], model: ModelSpec, asked: Constraints) -> list
     elif _is_requested(asked):
         instead = f"llama.cpp would keep them in {own.name}: leave out backend, dtype, formats and shards"
         instead += f" (it cannot shard this file: {own.no_sharding})" if asked.shards and own.no_sharding else ""
+    elif all(node.kind == "cpu" for node in wide):  # the installed wheel is for CPUs
+        instead = f"llama.cpp would keep them in {own.name}: `mesh plan` with backend=ggml says what it lacks"
     else:
         instead = f"llama.cpp would keep them in {own.name}: `mesh kernels` there installs the library"
     factor = _bytes_per_weight(wide[0], model) / file_bytes
