@@ -9,6 +9,7 @@ default settings. A first run, which is listed apart, fills that directory. Prog
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import shutil
 import subprocess
@@ -20,8 +21,8 @@ from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import Final
+from urllib.request import urlopen
 
-import httpx
 import psutil
 
 from benchmarks.command import command
@@ -95,7 +96,7 @@ def ollama(program: str, model: Path, folder: Path, runs: int) -> tuple[str, str
 
         def unload() -> None:
             _seconds(program, "stop", "model", env=env)
-            while httpx.get(f"http://{host}/api/ps").json()["models"]:
+            while json.load(urlopen(f"http://{host}/api/ps", timeout=START_S))["models"]:
                 time.sleep(0.1)
 
         ask = partial(_seconds, program, "run", "model", QUESTION, env=env)
