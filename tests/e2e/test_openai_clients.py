@@ -65,8 +65,8 @@ def test_chats_and_prompts_are_answered(fleet, client):
     assert answer.choices[0].text.startswith("Once upon a time")
 
 
-class Weather(BaseModel):
-    """What is asked for as JSON, and as the arguments of a tool."""
+class Weather(BaseModel, extra="forbid"):
+    """What is asked for as JSON, and as the arguments of a tool. A sampled answer might never end a further key."""
 
     town: Literal["Bergen", "Oslo"]
     days: int = Field(ge=1, le=9)
