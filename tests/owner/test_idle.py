@@ -59,7 +59,7 @@ async def test_a_job_that_may_stay_for_next_to_nothing_does_not_keep_the_loop_bu
     job = OwnedJob("j", "toy", "auto", {}, "a", state=JobState.LOADING, keep_alive_s=1e-9)
     coordinator = SimpleNamespace(
         job=job,
-        requests=SimpleNamespace(idle=idle, tokens_total=0, running=0, reports=[]),
+        requests=SimpleNamespace(idle=idle, answered_s=0.0, running=0, reports=[]),
         cancel=lambda: job.transition(JobState.CANCELLED),
     )
     with trio.move_on_after(10):
