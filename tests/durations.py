@@ -16,7 +16,7 @@ from filelock import FileLock
 ROOT = Path(__file__).resolve().parent.parent
 MEASURED, RECORD = ROOT / "build" / "durations.json", ROOT / "tests" / "durations.json"
 #: `make quick` and `make test` leave out the files that take longer, with three pytest workers on two cores.
-SLOW_S = 25
+SLOW_S = 18
 
 
 @functools.cache
