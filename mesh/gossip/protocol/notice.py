@@ -10,7 +10,8 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from mesh.common.codec import decode, encode
+import msgpack
+
 from mesh.gossip.protocol.sealing import Foreign
 from mesh.version import UNVERSIONED, Release
 
@@ -29,14 +30,15 @@ class Notice(NamedTuple):
 
     def pack(self) -> bytes:
         """Encode the notice's body, which follows the datagram's header."""
-        return encode([self.asks, *self.release])
+        packed: bytes = msgpack.packb([self.asks, *self.release])
+        return packed
 
     @classmethod
     def read(cls, body: bytes) -> Notice | None:
         """Decode a version notice from a datagram's body. Returns None if the body is not a valid notice."""
         try:
-            asks, version, *protocols = decode(body, list, max_items=16)
-        except ValueError:
+            asks, version, *protocols = msgpack.unpackb(body, max_array_len=16, max_map_len=16, max_ext_len=0)
+        except (ValueError, TypeError, msgpack.UnpackException):
             return None
         release = Release.read({"version": version, "protocols": protocols})
         return None if release is UNVERSIONED else cls(asks is True, release)
