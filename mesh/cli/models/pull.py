@@ -65,7 +65,9 @@ def _held_by_sites(typed: str) -> dict[str, Any] | None:
 
     A catalog's short name or a hub id still means the download.
     """
-    if "/" in typed:
+    from mesh.names.catalog import catalog
+
+    if "/" in typed or any(typed in entry.names for entry in catalog()):
         return None
     from mesh.client.blocking import Mesh
     from mesh.names.forms import name_key, repository_of
