@@ -34,18 +34,18 @@ def served_job(mesh: Mesh, name: str) -> Job:
     return job
 
 
-def job_to_ask(mesh: Mesh, name: str) -> tuple[Job, SamplingOptions]:
-    """Find a job as `served_job` does, or else by one of its adapters, with the options that choose that."""
+def job_to_ask(mesh: Mesh, name: str) -> Job:
+    """Find a job as `served_job` does, or else by one of its adapters."""
     try:
-        return served_job(mesh, name), {}
+        return served_job(mesh, name)
     except (JobNotFound, JobCancelled):
         if (found := job_with_adapter(mesh, name)) is None:
             raise
-        return found
+        return found[0]
 
 
 def job_with_adapter(mesh: Mesh, name: str) -> tuple[Job, SamplingOptions] | None:
-    """Find a job that this user may use and that has the adapter `name` beside its model, as `job_to_ask`."""
+    """Find a job that this user may use and that has the adapter `name`, with the options that choose the adapter."""
     from mesh.client.blocking import Job
 
     for status in mesh.jobs():

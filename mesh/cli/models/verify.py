@@ -23,7 +23,7 @@ def verify(job: JobArgument = "", *, peer: Peer = None, json: Json = False, debu
     from mesh.client.blocking import Mesh
 
     with Mesh(peer) as mesh:
-        found, _ = job_to_ask(mesh, job)
+        found = job_to_ask(mesh, job)
         with waiting(f"other sites recompute the stages of job {found.id}"):
             stages = found.verify()
     if json:
