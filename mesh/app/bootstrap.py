@@ -30,7 +30,7 @@ from mesh.daemon.trust.account import LocalPeers, account_secret
 from mesh.daemon.trust.cluster import Cluster
 from mesh.daemon.trust.opening import open_cluster
 from mesh.daemon.trust.reissue import reissued
-from mesh.devices.local import LocalDevice, discover, log_notices
+from mesh.devices.local import LocalDevice, log_notices
 from mesh.gossip import Gossip, GossipConfig, open_gossip
 from mesh.gossip.shell import open_udp
 from mesh.launchers.nodes import Nodes
@@ -86,12 +86,13 @@ def _node_machine(config: PeerConfig, nodes: Nodes, device: str) -> Machine:
 
 
 @asynccontextmanager
-async def open_foundation(config: PeerConfig, data: DataDir) -> AsyncIterator[Bootstrap]:
+async def open_foundation(
+    config: PeerConfig, data: DataDir, forks: ForkServer, found: list[LocalDevice]
+) -> AsyncIterator[Bootstrap]:
     """Open a peer's basic resources in the order of `Bootstrap`'s fields, and yield them. Raises MeshError."""
     host, port = await own_host(config)
     address, advertise = join_address(host, port), advertised(config, host, port)
     nodes = nodes_of(config)
-    found = await discover(config, config.data_dir) if nodes is None and config.has_devices else []
     log_notices(found)
     devices = left_for_jobs(config, found)
     transports = backends(config, devices, rdma=bool(await trio.to_thread.run_sync(rdma.usable_devices)))
@@ -122,8 +123,7 @@ async def open_foundation(config: PeerConfig, data: DataDir) -> AsyncIterator[Bo
             gossip_config, datagrams=datagrams, sealer=proofs.sealer, prover=prover, exchange=reaching.exchange
         ) as gossip,
         trio.open_nursery() as nursery,
-        open_helpers() as helper_calls,
-        ForkServer.open() as forks,
+        open_helpers(forks.open_process) as helper_calls,
         WorkerPool.open(
             place=place,
             backends=transports,

@@ -1,6 +1,6 @@
-"""The peer daemon that `mesh up` runs. Starts all components in order, and stops them in reverse.
+"""The peer daemon that `mesh.app.main` runs. Starts all components in order, and stops them in reverse.
 
-bootstrap (devices, gossip, processes) -> control plane -> gRPC -> background tasks -> HTTP -> ... -> leave
+bootstrap (identity, gossip, processes) -> control plane -> gRPC -> background tasks -> HTTP -> ... -> leave
 
 The daemon itself never touches a tensor; workers do, in processes of their own.
 """
@@ -8,9 +8,7 @@ The daemon itself never touches a tensor; workers do, in processes of their own.
 from __future__ import annotations
 
 import logging
-import os
-import signal
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from functools import partial
 
@@ -22,17 +20,14 @@ from mesh.app.control_plane import ControlPlane, Surroundings
 from mesh.app.datadir import DataDir
 from mesh.app.distillation import DraftDistiller
 from mesh.app.free_memory import follow_free_memory
-from mesh.app.greeting import greet, wait_for_hub
 from mesh.app.http import open_http
 from mesh.app.lan import start_lan_services
 from mesh.app.messages import MessageLog
 from mesh.app.peer import Peer
-from mesh.app.preloading import preload_for_jobs
+from mesh.app.preloading import preload, preload_for_jobs
 from mesh.app.sharing import SharingServicer
-from mesh.app.systemd import keep_alive, notify
 from mesh.app.tasks import shared
 from mesh.app.watching import watch_health
-from mesh.common.logs import SITE, STYLE, log_to_stderr
 from mesh.config import PeerConfig
 from mesh.config.values import OFF
 from mesh.daemon.host.prefixes import SitePrefixes
@@ -56,9 +51,8 @@ from mesh.daemon.trust.guard import Guard
 from mesh.daemon.trust.rejoin import rejoin
 from mesh.daemon.trust.revocation import end_revoked
 from mesh.devices.local import LocalDevice, calibrate
-from mesh.errors import MeshError
 from mesh.launchers.nodes import Nodes
-from mesh.processes.limits import OPEN_FILES, allow_open_files
+from mesh.processes.forking import ForkServer
 from mesh.rpc.channel import Connection
 from mesh.rpc.running import called
 from mesh.rpc.server_bridge import Bridge
@@ -71,81 +65,12 @@ from mesh.wire.v1 import drill_pb2_grpc, identity_pb2_grpc, sharing_pb2_grpc, ta
 logger = logging.getLogger(__name__)
 
 
-def run(config: PeerConfig, on_ready: Callable[[], None] = lambda: None) -> None:
-    """Run a peer until SIGTERM or SIGINT. Raises the MeshError that prevented its start."""
-    os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
-    if config.llama_library is not None:
-        os.environ["MESH_LLAMA_LIBRARY"] = str(config.llama_library)  # workers inherit it
-    os.environ["MESH_ENFORCE_EAGER"] = str(int(config.enforce_eager))
-    os.environ.setdefault("JAX_COMPILATION_CACHE_DIR", str(config.data_dir / "xla"))  # what XLA compiles is kept there
-    os.environ.update({STYLE: config.logs, SITE: config.site})
-    allow_open_files(OPEN_FILES)
-    log_to_stderr()
-    for chatty in ("hypercorn", "mesh.http"):
-        logging.getLogger(chatty).setLevel(logging.WARNING)
-    # This logger writes a traceback for every malformed message from anybody; the caller gets an error anyway.
-    logging.getLogger("grpc._common").setLevel(logging.CRITICAL)
-    with DataDir(config.data_dir) as data:
-        try:
-            trio.run(_guarded, config, data, on_ready)
-        except BaseExceptionGroup as group:
-            raise _bare(group) from None
-
-
-def _bare(group: BaseExceptionGroup[BaseException]) -> BaseException:
-    """Return the first MeshError in nested exception groups, to show to the user; the group itself if it has none."""
-    found, _ = group.split(MeshError)
-    while isinstance(found, BaseExceptionGroup):
-        found = found.exceptions[0]  # type: ignore[assignment]
-    return found or group
-
-
-async def _guarded(config: PeerConfig, data: DataDir, on_ready: Callable[[], None]) -> None:
-    stop, up = trio.Event(), trio.Event()
-    async with trio.open_nursery() as nursery:
-        await nursery.start(_signals, stop, up, nursery.cancel_scope)
-        try:
-            async with open_peer(config, data) as peer:
-                up.set()
-                await wait_for_hub(peer, stop)
-                on_ready()
-                greet(peer)
-                notify("READY=1")
-                nursery.start_soon(keep_alive)
-                await stop.wait()
-                notify("STOPPING=1")
-                await peer.leave()
-        except MeshError:
-            # Ctrl-C in a terminal also kills the start-up subprocesses. Their failure is then no error.
-            if up.is_set() or not stop.is_set():
-                raise
-        nursery.cancel_scope.cancel()
-
-
-async def _signals(
-    stop: trio.Event,
-    up: trio.Event,
-    starting: trio.CancelScope,
-    task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
-) -> None:
-    """Handle SIGTERM and SIGINT. The first makes the peer leave or cancels its start; a second ends the process at
-    once.
-    """
-    with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as received:
-        task_status.started()
-        async for number in received:
-            if stop.is_set():
-                signal.signal(number, signal.SIG_DFL)
-                os.kill(os.getpid(), number)
-            stop.set()
-            if not up.is_set():
-                starting.cancel()
-
-
 @asynccontextmanager
-async def open_peer(config: PeerConfig, data: DataDir) -> AsyncIterator[Peer]:
-    """Start a peer, yield it, and stop it when the block ends. Raises the MeshError that prevents its start."""
-    async with open_foundation(config, data) as base:
+async def open_peer(
+    config: PeerConfig, data: DataDir, forks: ForkServer, found: list[LocalDevice]
+) -> AsyncIterator[Peer]:
+    """Run a peer for the block, on the devices that discovery `found`. Raises the MeshError that prevents its start."""
+    async with open_foundation(config, data, forks, found) as base:
         audit = Audit(base.cluster)
         guard = Guard(base.proofs.authenticate, audit.refused)
         control = _control_plane(config, base, guard, data)
@@ -319,6 +244,10 @@ def _run_beside(config: PeerConfig, base: Bootstrap, control: ControlPlane, docu
         async with calibrating:
             return await calibrate(config, config.data_dir)
 
+    def release() -> None:
+        base.helper_calls.release()  # first, because helpers are children of the fork server
+        base.forks.release()
+
     if base.nodes is None:
         nursery.start_soon(follow_free_memory, control.service, calibrating)
     if any(local.device.preliminary for local in base.devices):
@@ -329,22 +258,9 @@ def _run_beside(config: PeerConfig, base: Bootstrap, control: ControlPlane, docu
         nursery.start_soon(lessons.run)
     if base.nodes is not None:
         nursery.start_soon(_keep_nodes, config, base.nodes, base, control)
-    nursery.start_soon(_preload, config, base, control.peer)
+    if config.preload is not True:
+        nursery.start_soon(preload_for_jobs, control.peer.knows_jobs, partial(preload, config, base.forks), release)
     watch_health(config, base, control.peer)
-
-
-async def _preload(config: PeerConfig, base: Bootstrap, peer: Peer) -> None:
-    """Have the fork server import what workers need, as `config.preload` says."""
-
-    async def preload() -> None:
-        if config.preload and config.has_devices and base.nodes is None:
-            await base.forks.preload("mesh.worker.inspect", "mesh.worker.process", pytorch=config.preload is True)
-
-    def release() -> None:
-        base.forks.release()
-        base.helper_calls.release()
-
-    await (preload() if config.preload is True else preload_for_jobs(peer.knows_jobs, preload, release))
 
 
 async def _keep_nodes(config: PeerConfig, nodes: Nodes, base: Bootstrap, control: ControlPlane) -> None:

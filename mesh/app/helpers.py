@@ -17,6 +17,7 @@ import trio
 from mesh.common.fair_limiter import FairLimiter
 from mesh.daemon.owner.helpers import Body
 from mesh.errors import DeadlineExceeded, MeshError, PeerBusy, WorkerError
+from mesh.processes.forking import OpenProcess
 from mesh.processes.interpreter import python_module
 from mesh.processes.pipe_calls import PipeCalls
 
@@ -68,9 +69,11 @@ class _Work:
 class HelperPool:
     """A pool of up to `size` helper processes of one kind. Start `run` in a nursery."""
 
-    def __init__(self, kind: str, size: int, command: Sequence[str] = COMMAND) -> None:
+    def __init__(self, kind: str, size: int, open_process: OpenProcess = trio.lowlevel.open_process) -> None:
         self._what = f"the helper for {kind}"
-        self._helpers = [PipeCalls(command, self._what, on_line=self._log) for _ in range(size)]
+        self._helpers = [
+            PipeCalls(COMMAND, self._what, on_line=self._log, open_process=open_process) for _ in range(size)
+        ]
         self._near: dict[PipeCalls, set[str]] = {helper: set() for helper in self._helpers}
         self._idle = list(self._helpers)
         self._capacity = FairLimiter(size)
@@ -195,9 +198,9 @@ class _Joined:
 
 
 @asynccontextmanager
-async def open_helpers(sizes: Mapping[str, int] = SIZES) -> AsyncIterator[HelperCalls]:
+async def open_helpers(open_process: OpenProcess) -> AsyncIterator[HelperCalls]:
     """Open a daemon's helper pools, and yield the callable that sends operations to them."""
-    pools = {kind: HelperPool(kind, size) for kind, size in sizes.items()}
+    pools = {kind: HelperPool(kind, size, open_process) for kind, size in SIZES.items()}
     async with trio.open_nursery() as nursery:
         for pool in pools.values():
             await nursery.start(pool.run)

@@ -22,12 +22,8 @@ START_BYTES: Final = 256 << 10
 START_US: Final = 600_000_000
 
 
-def wait_for_machine(config: PeerConfig, tell: Callable[[str], None]) -> None:
-    """Block until the machine is ready, however long that takes. `tell` gets a line for each new reason to wait."""
-    trio.run(_wait, config, tell)
-
-
-async def _wait(config: PeerConfig, tell: Callable[[str], None]) -> None:
+async def wait_for_machine(config: PeerConfig, tell: Callable[[str], None]) -> None:
+    """Wait until the machine is ready, however long that takes. `tell` gets a line for each new reason to wait."""
     told = ""
     while reason := await _lack_of_network(config) or _lack_of_space(config):
         if told != (told := reason):

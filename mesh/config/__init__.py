@@ -161,8 +161,8 @@ class PeerConfig(BaseSettings):
     transport: Literal["auto", "tcp", "ucx"] = "auto"
     #: Whether short bursts may measure the bandwidth of this site's links.
     probes: bool = True
-    #: What to import ahead for workers. "auto" is what GGUF models need, from the mesh's first job until half an hour
-    #: after its last. True also keeps torch and transformers from the start: 400 MB, for 7 s off their first job.
+    #: What to import ahead for workers. "auto" is what GGUF models need, at the start and until half an hour after
+    #: the mesh's last job. True also keeps torch and transformers: 400 MB, for 7 s off their first job.
     preload: bool | Literal["auto"] = "auto"
     #: The Mbit/s that this peer may relay for sites that cannot reach each other; 0 disables relaying.
     relay_mbps: float = Field(default=1000.0, ge=0.0, le=1e6)
@@ -289,6 +289,11 @@ class PeerConfig(BaseSettings):
     def has_devices(self) -> bool:
         """Whether this site offers compute devices: False for `--device none`."""
         return self.device != NO_DEVICE
+
+    @property
+    def has_local_devices(self) -> bool:
+        """Whether the site's workers run on this machine, and not on a cluster's nodes or nowhere."""
+        return self.has_devices and self.engine == "local"
 
     @classmethod
     def settings_customise_sources(

@@ -39,6 +39,7 @@ IMPORTS = {
     "mesh.worker.process": (*_RING, "mesh.worker.backends.pytorch.stage"),
     f"mesh.worker.process {NO_PYTORCH}": (*_RING, "mesh.worker.backends.ggml.stage"),
     f"mesh.worker.inspect {NO_PYTORCH}": ("mesh.worker.inspect", "topology.model", "numpy"),
+    "mesh.frontend": ("mesh.frontend.operations", "topology.planner"),
     "mesh.tasks.worker": ("mesh.tasks.worker",),
     "mesh.training.worker": ("mesh.training.loop",),
     "mesh.training.sharded.worker": ("mesh.training.sharded.loop",),
@@ -140,6 +141,7 @@ class ForkedProcess:
         self.stdout: trio.abc.ReceiveStream | None = None
         self.stderr: trio.abc.ReceiveStream | None = None
         self.ended = trio.Event()
+        self.is_killed = False
         self._handle = open(handle)  # noqa: SIM115 - a file object closes the pidfd with it
 
     async def wait(self) -> int:
@@ -150,6 +152,7 @@ class ForkedProcess:
 
     def kill(self) -> None:
         """Kill the process."""
+        self.is_killed = True
         if sys.platform == "linux" and self.returncode is None:
             with suppress(ProcessLookupError):
                 signal.pidfd_send_signal(self._handle.fileno(), signal.SIGKILL)
@@ -219,8 +222,8 @@ class ForkServer:
                     await connection.send(_request(0, module, () if pytorch else (NO_PYTORCH,)))
 
     def release(self) -> None:
-        """Let the fork server exit, unless it has children. The next child starts another server."""
-        if self._socket is not None and not self._children and not self._pending:
+        """Let the fork server exit, unless it has children that were not killed. The next child starts another."""
+        if self._socket is not None and not self._pending and all(each.is_killed for each in self._children.values()):
             self._socket.shutdown(socket.SHUT_WR)
 
     async def run_process(self, command: Sequence[str]) -> subprocess.CompletedProcess[bytes]:

@@ -19,6 +19,7 @@ import trio
 from mesh.errors import DeadlineExceeded, WorkerError
 from mesh.processes import liveness
 from mesh.processes.child import Child
+from mesh.processes.forking import OpenProcess
 from topology.units import format_bytes
 
 logger = logging.getLogger(__name__)
@@ -41,7 +42,7 @@ class _Call:
 class PipeCalls:
     """An RPC client for a child process, which is started by the first call and restarted by the next if it dies.
 
-    `what` is the process's name in errors. `on_line` receives the lines of its stderr: see `Child.spawn`.
+    `what` is the process's name in errors. For `on_line` and `open_process` see `Child.spawn`.
     """
 
     def __init__(
@@ -51,7 +52,9 @@ class PipeCalls:
         *,
         on_news: Callable[[Message], None] = lambda message: None,
         on_line: Callable[[str], None] | None = None,
+        open_process: OpenProcess = trio.lowlevel.open_process,
     ) -> None:
+        self._open_process = open_process
         self._command = tuple(command)
         self._what = what
         self._on_event = on_news
@@ -166,7 +169,9 @@ class PipeCalls:
                     f"{self._what} gave an answer of more than {format_bytes(MAX_MESSAGE_BYTES)}"
                 ) from None
 
-        child = await Child.spawn(self._command, hear, self._what, on_line=self._on_line)
+        child = await Child.spawn(
+            self._command, hear, self._what, on_line=self._on_line, open_process=self._open_process
+        )
         task_status.started(child)
         try:
             await child.run()

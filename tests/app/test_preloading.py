@@ -9,8 +9,8 @@ from mesh.app.preloading import KEEP_S, preload_for_jobs
 @pytest.mark.parametrize(
     ("jobs", "expected"),
     [
-        ([], [("release", 1), ("release", 2), ("release", 3)]),
-        ([(0.5, 2)], [("preload", 0.5), ("release", 3)]),
+        ([], [("release", 0), ("release", 1), ("release", 2), ("release", 3)]),
+        ([(0.5, 2)], [("release", 0), ("preload", 0.5), ("release", 3)]),
         ([(0, 1), (1.5, 2)], [("preload", 0), ("release", 3)]),
         ([(0, 1), (2.5, 9)], [("preload", 0), ("release", 2), ("preload", 2.5)]),
     ],
@@ -19,7 +19,7 @@ async def test_a_job_brings_the_processes_and_a_long_rest_ends_them(autojump_clo
     calls = []
 
     def note(what):
-        calls.append((what, round(trio.current_time() / KEEP_S, 2)))
+        calls.append((what, round(trio.current_time() / KEEP_S, 1)))
 
     async def preload():
         note("preload")

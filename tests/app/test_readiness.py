@@ -6,6 +6,7 @@ import tempfile
 from unittest.mock import Mock
 
 import pytest
+import trio
 
 from mesh.app import readiness
 from mesh.config import load
@@ -15,7 +16,9 @@ from mesh.errors import ConfigError
 
 def waited_for(listen, data_dir):
     told = []
-    readiness.wait_for_machine(load({"listen": listen, "data_dir": data_dir}, {}, has_identity=bool), told.append)
+    trio.run(
+        readiness.wait_for_machine, load({"listen": listen, "data_dir": data_dir}, {}, has_identity=bool), told.append
+    )
     return told
 
 

@@ -56,7 +56,7 @@ def test_a_command_with_listen_recalls_only_where_its_site_joined(enrol):
 )
 def test_a_start_says_what_it_recalls_and_erases_nothing_that_it_overrides(enrol, monkeypatch, capsys, env):
     enrol("home")
-    monkeypatch.setattr("mesh.app.daemon.run", lambda config, on_ready: on_ready())
+    monkeypatch.setattr("mesh.app.main.run", lambda config, on_ready, tell: on_ready())
     monkeypatch.setattr("mesh.cli.interrupt.INTERRUPT.hand_over", lambda: None)
     for name, value in env.items():
         monkeypatch.setenv(name, value)

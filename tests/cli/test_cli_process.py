@@ -184,7 +184,7 @@ def test_demo_without_the_drill_says_how_to_get_it(monkeypatch, capsys):
 def test_up_passes_only_what_was_given(monkeypatch, tmp_path):
     seen = []
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
-    monkeypatch.setattr("mesh.app.daemon.run", lambda config, on_ready: seen.append(config))
+    monkeypatch.setattr("mesh.app.main.run", lambda config, on_ready, tell: seen.append(config))
     (file := tmp_path / "x.toml").write_text('region = "north"')
     assert main(["up"]) == 0
     device = "cpu,name=cpu0,threads=1,memory=209715200B"

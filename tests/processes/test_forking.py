@@ -128,6 +128,19 @@ async def test_a_released_fork_server_ends_only_without_children_and_comes_back(
             assert (await server.run_process(child())).stdout == b"0\n"
 
 
+async def test_a_child_that_was_just_killed_does_not_keep_a_released_fork_server(tmp_path):
+    (tmp_path / "isthmus_child.py").write_text("import sys\nsys.stdin.read()\n")
+    with trio.fail_after(30):
+        async with ForkServer.open() as server:
+            process = await server.open_process(child(), stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=None)
+            parent = psutil.Process(process.pid).parent()
+            process.kill()
+            server.release()
+            await trio.to_thread.run_sync(wait_until_ended, [parent])
+            assert await process.wait() == -signal.SIGKILL
+            await process.stdin.aclose()
+
+
 def test_nothing_outlives_a_killed_daemon():
     daemon = """
 import subprocess, trio

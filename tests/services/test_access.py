@@ -15,10 +15,12 @@ from mesh.app.datadir import DataDir
 from mesh.config import load
 from mesh.daemon.trust.cluster import Cluster
 from mesh.daemon.trust.guard import SERVES, CallerKind
+from mesh.devices.local import discover
 from mesh.identity.authority.authority import Authority
 from mesh.identity.certificate import tls_name
 from mesh.identity.invitation import Invitation
 from mesh.identity.site import Joiner
+from mesh.processes.forking import ForkServer
 from mesh.rpc.channel import Connection
 from mesh.rpc.credentials import Credentials, for_user
 from mesh.wire.errors import METADATA_KEY
@@ -95,7 +97,8 @@ async def serving(tmp_path):
     identity.take(authority.handover(identity.certificate.der, now), now)
     config = load({"site": "ams", "data_dir": tmp_path / "ams", "listen": "127.0.0.1:0", "device": [DEVICE]}, {})
     with DataDir(config.data_dir) as data:
-        async with open_peer(config, data) as peer:
+        found = await discover(config, config.data_dir)
+        async with ForkServer.open() as forks, open_peer(config, data, forks, found) as peer:
             tokens[CallerKind.LOCAL] = str(tmp_path / "ams" / "identity" / "local.token")
             for kind, token in tokens.items():
                 callers[kind] = await trio.to_thread.run_sync(for_user, token, peer.address)

@@ -39,6 +39,8 @@ def relays(snapshot: Snapshot, before: Mapping[Pair, str] | None = None) -> dict
 
     Pairs are sorted by name. `before` is the previous result.
     """
+    if len(snapshot.sites) < 3:
+        return {}
     before = before or {}
     graph, broken = _measured(snapshot)
     willing = {site.name for site in snapshot.sites if site.relays}

@@ -107,6 +107,8 @@ def near_sets(network: NetworkModel, model: ModelSpec) -> list[frozenset[str]]:
     It pays below an RTT of T_decode * (1 - 1/n) / L, for n devices, L layers and a one-shot all-reduce. This is only a
     preselection: the cost model decides on each set.
     """
+    if len(network.sites) < 2:
+        return []
     import networkx as nx  # here, because the daemon imports this module, and plans in another process
 
     graph: nx.Graph[str] = nx.Graph()

@@ -68,14 +68,15 @@ def run(
 
     Example: mesh run smollm2:135m "Why is the sky blue?"
     """
+    from mesh.cli.site.background import ensure_peer
+
+    question, address = _single_message(message), ensure_peer(peer)  # before the imports: see `ensure_peer`
     from mesh.cli.constraints import parse
     from mesh.cli.named import job_with_adapter
-    from mesh.cli.site.background import ensure_peer
     from mesh.client.blocking import Mesh
     from mesh.client.spec import model_name
 
-    question = _single_message(message)
-    with Mesh(ensure_peer(peer)) as mesh:
+    with Mesh(address) as mesh:
         INTERRUPT.handle_termination()
         options = {"max_tokens": max_tokens, "temperature": temperature, "timings": timings}
         constraints = parse(constraint or [])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import os
 import signal
 import subprocess
@@ -9,7 +10,8 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import IO, Final
 
@@ -28,7 +30,8 @@ MAX_LOG_BYTES: Final = 10 << 20
 def ensure_peer(peer: str | None) -> str | None:
     """Return the address for a command's client, first starting a background peer if none runs on this machine.
 
-    No peer is started if `peer` or `$MESH_PEER` is set. Raises the MeshError that kept the peer from starting.
+    No peer is started if `peer` or `$MESH_PEER` is set. The client is imported while the peer starts. Raises the
+    MeshError that kept the peer from starting.
     """
     from mesh.rpc.address import resolve
     from mesh.rpc.diagnosis import Responder, look
@@ -42,7 +45,7 @@ def ensure_peer(peer: str | None) -> str | None:
     note("no peer runs on this machine: starting one in the background")
     note_recalled(recalled({}, os.environ, None))
     try:
-        start((), data_dir)
+        start((), data_dir, meanwhile=partial(importlib.import_module, "mesh.client.blocking"))
     except DataDirInUse:
         pass  # another command started it concurrently
     started = wait_ready(data_dir)
@@ -71,8 +74,8 @@ def how_to_stop(data_dir: Path) -> str:
     return f"`mesh down` stops it, and its log is {data_dir / LOG_FILE}"
 
 
-def start(options: Sequence[str], data_dir: Path) -> list[str]:
-    """Run `mesh up OPTIONS` in a new session, and return its start-up output once it is ready.
+def start(options: Sequence[str], data_dir: Path, meanwhile: Callable[[], object] = lambda: None) -> list[str]:
+    """Run `mesh up OPTIONS` in a new session, call `meanwhile`, and return the peer's output once it is ready.
 
     Raises the MeshError that the peer exited with, and DeadlineExceeded after `START_S`.
     """
@@ -87,6 +90,7 @@ def start(options: Sequence[str], data_dir: Path) -> list[str]:
             start_new_session=True,
         )
         try:
+            meanwhile()
             greeting = _greeting(process, output)
         except BaseException:
             process.terminate()

@@ -153,14 +153,12 @@ def _start(
     note_recalled(former)
     keep = partial(remember, loaded.data_dir, env=os.environ, has_file=bool(config or os.environ.get("MESH_CONFIG")))
     options["site"] = loaded.site
+    if invitation is not None or detach:
+        import trio
 
-    def wait() -> None:
         from mesh.app.readiness import wait_for_machine
 
-        wait_for_machine(loaded, note)
-
-    if invitation is not None or detach:
-        wait()
+        trio.run(wait_for_machine, loaded, note)
     if invitation is not None:
         from mesh.app.enrolment import enrol
 
@@ -176,8 +174,7 @@ def _start(
     # Before the daemon's imports, so that a command right after `mesh up &` waits for it.
     with announced(loaded.site, loaded.data_dir, loaded.listen, loaded.listen, STARTING):
         with frozen_imports():
-            from mesh.app.daemon import run
+            from mesh.app.main import run
 
         INTERRUPT.hand_over()  # the daemon handles Ctrl-C itself and leaves gracefully
-        wait()
-        run(loaded, on_ready=partial(keep, options))
+        run(loaded, on_ready=partial(keep, options), tell=note)

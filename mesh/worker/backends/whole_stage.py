@@ -130,7 +130,7 @@ class WholeStage:
 
     def _output(self, out: np.ndarray, rows: BatchRows) -> BatchOutput:
         """Wrap the computed rows in a `BatchOutput`, marking the parts with non-finite values."""
-        non_finite = tuple(np.unique(rows.owners[rows.wanted][damaged_rows(out)]).tolist())
+        non_finite = tuple(sorted(set(rows.owners[rows.wanted][damaged_rows(out)].tolist())))
         if rows.pooled:
             return BatchOutput(non_finite=non_finite, final_states=np.split(out, np.flatnonzero(rows.within == 0)[1:]))
         if self._a.last:
