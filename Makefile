@@ -14,6 +14,7 @@
 #   make slim     the same with the distribution that has no PyTorch
 #   make bench    measured figures; `make bench ARGS="--json FILE"` writes them down
 #   make docs     the documentation as a site, in build/docs
+#   make tools    the next four
 #   make browser  install a Chromium for the tests of the page, where there is none (Debian, as root)
 #   make nftables install iproute2 and nftables for the tests of sites behind routers (Debian, as root)
 #   make kube     install what the tests of Kubernetes run, where it is missing (micromamba)
@@ -42,7 +43,8 @@ PYTEST = PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest -n $(WORKERS) --dist l
 export HF_HUB_OFFLINE := 1
 export TOKENIZERS_PARALLELISM := false
 
-.PHONY: setup demo test test-all durations quick long rdma nat check wheel slim lowest bench docs browser nftables kube vulkan format proto clean distclean
+.PHONY: setup demo test test-all durations quick long rdma nat check lint types types-darwin wheel slim lowest bench docs
+.PHONY: tools browser nftables kube vulkan format proto clean distclean
 
 # pip compiles what it installs, but not a checkout. Where Python writes no bytecode itself, as in many containers, each
 # daemon, worker and command would compile the project anew, which takes it a second.
@@ -109,14 +111,21 @@ rdma: setup
 nat: setup nftables
 	$(BIN)/python -m pytest -m "long or not long" -rs tests/nat $(ARGS)
 
-check: setup
+check: lint types types-darwin
+
+lint: setup
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	$(BIN)/mypy
-	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin
 	$(BIN)/lint-imports
 
-wheel: setup
+types: setup
+	$(BIN)/mypy
+
+types-darwin: setup
+	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin
+
+# This needs nothing of `setup`, so CI runs the two side by side: pip uses one core.
+wheel: | $(VENV)/.created
 	$(BIN)/python scripts/try_installation.py --torch "$(TORCH)" $(ARGS)
 
 slim: setup
@@ -130,6 +139,10 @@ bench: setup
 
 docs: setup
 	$(BIN)/mkdocs build --quiet
+
+# One at a time, because apt and micromamba each hold a lock.
+tools: | $(VENV)/.created
+	scripts/install_browser && scripts/install_nftables && scripts/install_kubernetes && scripts/install_vulkan
 
 browser:
 	scripts/install_browser

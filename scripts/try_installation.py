@@ -27,10 +27,10 @@ import urllib.request
 import venv
 from pathlib import Path
 
-from simulations.processes import free_ports
-
 ROOT = Path(__file__).resolve().parent.parent
-MODEL = ROOT / ".models" / "SmolLM2-135M-Instruct"
+NAME = "SmolLM2-135M-Instruct"
+#: The file of `make setup`. The slim distribution cannot write its own.
+GGUF = ROOT / ".models" / f"{NAME}.Q4_1.gguf"
 #: The prompt's hidden states are long enough to be encrypted in chunks.
 QUESTION, ANSWER = "What is the capital of France?", "Paris"
 LARGE = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
@@ -63,15 +63,13 @@ class Installation:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.listen, self.http, self.second = (f"127.0.0.1:{port}" for port in free_ports(3))
+        self.listen = self.http = self.second = ""
         inherited = {name: value for name, value in os.environ.items() if not name.startswith(("MESH_", "PYTHON"))}
         inherited.pop("HF_HUB_OFFLINE", None)
         self._env = inherited | {
             "PATH": f"{folder / 'venv' / 'bin'}{os.pathsep}{os.environ['PATH']}",
             "XDG_DATA_HOME": str(folder / "data"),
             "XDG_RUNTIME_DIR": str(folder),
-            "MESH_LISTEN": self.listen,
-            "MESH_HTTP": self.http,
         }
 
     def run(self, *words: str | Path, shown: str = "") -> str:
@@ -98,6 +96,12 @@ class Installation:
             self.run(*uv, "--resolution", "lowest-direct", "--requirements", ROOT / project / "pyproject.toml")
         self.run(*pip, source)
         print(" ".join(self.run("python", "-m", "pip", "list", "--format", "freeze").split()))
+        self.listen, self.http, self.second = self._free_addresses(3)
+        self._env |= {"MESH_LISTEN": self.listen, "MESH_HTTP": self.http}
+
+    def _free_addresses(self, count: int) -> list[str]:
+        code = f"from simulations.processes import free_ports; print(*free_ports({count}))"
+        return [f"127.0.0.1:{port}" for port in self.run("python", "-c", code, shown="find free ports").split()]
 
     def _wheel(self, project: str) -> Path:
         # Built from a copy: setuptools would pack what an earlier build left in the checkout's `build`.
@@ -113,23 +117,26 @@ class Installation:
     def serve(self) -> None:
         """Answer with one command, then over two sites."""
         self.run("python", "-c", IMPORT_ALL, shown="import every module")
-        self.run("python", "-c", WRITE_GPT2, MODEL, "gpt2", shown="write a tiny GPT-2")
-        _expect(self.run("mesh", "run", MODEL, QUESTION, "--max-tokens", "12", "--keep-alive", "0"))
+        model = self.folder / NAME
+        self.run("python", ROOT / "scripts" / "fetch_small_model.py", self.folder)
+        self.run("python", ROOT / "scripts" / "make_small_gguf.py", model, GGUF.name)
+        self.run("python", "-c", WRITE_GPT2, model, "gpt2", shown="write a tiny GPT-2")
+        _expect(self.run("mesh", "run", model, QUESTION, "--max-tokens", "12", "--keep-alive", "0"))
         self.run("mesh", "doctor")
         over_both = self._join_second()
         self.run("mesh", "run", "./gpt2", QUESTION, *over_both)
-        self.run("mesh", "run", f"{MODEL}.Q4_1.gguf", QUESTION, *over_both)  # in four bits it does not know the answer
-        _expect(self.run("mesh", "run", MODEL, QUESTION, *over_both))
-        _expect(self._ask_for_json(MODEL.name))
+        self.run("mesh", "run", f"./{GGUF.name}", QUESTION, *over_both)  # in four bits it does not know the answer
+        _expect(self.run("mesh", "run", model, QUESTION, *over_both))
+        _expect(self._ask_for_json(NAME))
 
     def serve_slim(self) -> None:
         """Without PyTorch, answer from a GGUF file with one command, then over two sites."""
         self.run("python", "-c", "import importlib.util; assert not importlib.util.find_spec('torch')")
-        ask = ("mesh", "run", f"{MODEL}.Q4_1.gguf", "Why is the sky blue?")
+        ask = ("mesh", "run", GGUF, "Why is the sky blue?")
         _expect(self.run(*ask, "--max-tokens", "12", "--keep-alive", "0"), "The ")
         self.run("mesh", "doctor")
         _expect(self.run(*ask, *self._join_second()), "The ")
-        _expect(self._ask_for_json(f"{MODEL.name}.Q4_1.gguf"))
+        _expect(self._ask_for_json(GGUF.name))
 
     def _join_second(self) -> tuple[str, ...]:
         """Start a second site. Returns the options of `mesh run` for an answer over both."""
@@ -140,7 +147,7 @@ class Installation:
     def serve_large(self) -> None:
         """Serve a model that no site can hold, through the loss of one site and a restart of all."""
         self.run("mesh", "down", "--all")
-        sites = {site: f"127.0.0.1:{port}" for site, port in zip(("ams", "fra", "nyc"), free_ports(3), strict=True)}
+        sites = dict(zip(("ams", "fra", "nyc"), self._free_addresses(3), strict=True))
         ask = ("mesh", "run", LARGE, "--peer", sites["ams"], "--keep", "--max-tokens", "32")
         story = "Tell a story about a lighthouse."
         self._start(sites)
