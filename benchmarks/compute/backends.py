@@ -44,7 +44,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = parser.parse_args(arguments)
     cases = [case for case in CASES if options.only in (None, case[1].get("backend"))]
     device = f"cpu,threads={options.threads}"
-    with ending_on_signals(), Fleet([SiteSpec("here", (device,))]) as fleet:
+    with ending_on_signals(), Fleet([SiteSpec("here", (device,))], settings={"preload": True}) as fleet:
         wait_calibrated(fleet, "here", TIMEOUT_S)
         with mesh.connect(fleet.address("here")) as client:
             rows = [_row(client, model, asked, options.tokens) for model, asked in cases]

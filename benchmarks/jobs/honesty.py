@@ -173,7 +173,7 @@ def measure(
         sites = [SiteSpec(name, tuple(CPU.format(size) for size in sizes)) for name, sizes in world.memory.items()]
         pairs = (("a", "b"), ("a", "c"), ("b", "c"))
         rtts = {frozenset(pair): rtt for pair, rtt in zip(pairs, world.rtts_ms, strict=True) if rtt}
-        with Fleet(sites, rtts_ms=rtts, settings={"reserve": 0.0}) as fleet:
+        with Fleet(sites, rtts_ms=rtts, settings={"reserve": 0.0, "preload": True}) as fleet:
             wait_converged(fleet, "a", TIMEOUT_S)
             if rtts:
                 time.sleep(SETTLE_S)

@@ -31,7 +31,7 @@ class PeerFigures:
 def measure() -> PeerFigures:
     """Start three peers, and watch one of them idle as soon as their devices are calibrated."""
     started = time.perf_counter()
-    with Fleet([SiteSpec(name) for name in SITES]) as fleet:
+    with Fleet([SiteSpec(name) for name in SITES], settings={"preload": True}) as fleet:
         wait_converged(fleet, SITES[0], CONVERGE_TIMEOUT_S)
         converged_s = time.perf_counter() - started
         wait_calibrated(fleet, SITES[0], CALIBRATE_TIMEOUT_S)

@@ -3,6 +3,8 @@
 A peer that is new on its machine serves at once, with estimated speeds. When it has been idle for a while, a
 low-priority process measures the devices. If a job needs them meanwhile, that process is stopped, and another starts
 later. On a machine that other programs keep busy, the peer gives up until its next start.
+
+llama.cpp measures the CPU. PyTorch measures it too, but only after the site's first job that needs PyTorch.
 """
 
 from __future__ import annotations

@@ -242,7 +242,14 @@ def _run_beside(config: PeerConfig, base: Bootstrap, control: ControlPlane, docu
 
     async def measure() -> list[LocalDevice]:
         async with calibrating:
-            return await calibrate(config, config.data_dir)
+            return await calibrate(config, config.data_dir, pytorch=base.forks.uses_pytorch.is_set())
+
+    async def calibrate_backends() -> None:
+        if any(local.device.preliminary for local in base.devices):
+            await calibrate_when_idle(measure, is_taken, control.calibrated)
+        await base.forks.uses_pytorch.wait()
+        if any(local.is_assumed and not local.device.preliminary for local in control.service.devices):
+            await calibrate_when_idle(measure, is_taken, control.calibrated)
 
     def release() -> None:
         base.helper_calls.release()  # first, because helpers are children of the fork server
@@ -250,8 +257,7 @@ def _run_beside(config: PeerConfig, base: Bootstrap, control: ControlPlane, docu
 
     if base.nodes is None:
         nursery.start_soon(follow_free_memory, control.service, calibrating)
-    if any(local.device.preliminary for local in base.devices):
-        nursery.start_soon(calibrate_when_idle, measure, is_taken, control.calibrated)
+        nursery.start_soon(calibrate_backends)
     if config.learn_drafts:
         logger.info("learn_drafts is experimental: no gain in speed has been measured for it")
         lessons = DraftDistiller(base.pool, control.service.learning, is_taken, config.data_dir)

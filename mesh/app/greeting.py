@@ -73,6 +73,7 @@ def _joining(address: str, identity: Mapping[str, Any] | None) -> str:
 def _device(device: Mapping[str, Any]) -> str:
     """Describe a device's kind, memory and speed in one line."""
     speeds = ", ".join(f"{speed / 1e9:.0f} GFLOP/s in {dtype}" for dtype, speed in device["flops"].items())
+    speeds = speeds or f"{device['memory_bandwidth'] / 1e9:.1f} GB/s"  # llama.cpp alone computes there
     memory = f"{format_bytes(device['free_bytes'])} of {format_bytes(device['memory_bytes'])} free"
-    about = "about " if device["preliminary"] and speeds else ""
-    return f"{device['kind']} of {device['vendor']}, {memory}, {about}{speeds or 'speed not measured'}"
+    about = "about " if device["preliminary"] else ""
+    return f"{device['kind']} of {device['vendor']}, {memory}, {about}{speeds}"

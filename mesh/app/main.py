@@ -102,7 +102,8 @@ async def _started(config: PeerConfig, tell: Callable[[str], None]) -> AsyncIter
             with frozen_imports():
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(trio.to_thread.run_sync, lambda: importlib.import_module("mesh.app.daemon"))
-                    found = await discover(config, config.data_dir) if config.has_local_devices else []
+                    pytorch = forks.uses_pytorch.is_set()
+                    found = await discover(config, config.data_dir, pytorch=pytorch) if config.has_local_devices else []
             from mesh.app.daemon import open_peer
 
             async with open_peer(config, data, forks, found) as peer:

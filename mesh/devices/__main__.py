@@ -1,9 +1,10 @@
 """Prints this site's devices as one line of JSON.
 
-    python -m mesh.devices --cache DIR [--device SPEC]... [--reserve F] [--cores N] [--calibrate]
+    python -m mesh.devices --cache DIR [--device SPEC]... [--reserve F] [--cores N] [--calibrate] [--no-pytorch]
 
 The line is a list of `LocalDevice` documents, or {"error": code, "message": text} with the error's exit code. Speeds
-that are not cached are estimated in a second, or with `--calibrate` measured in half a minute.
+that are not cached are estimated in a second, or with `--calibrate` measured in half a minute. With `--no-pytorch`
+llama.cpp alone measures the CPU.
 
 A GPU's library may crash the process. So before PyTorch touches an accelerator, a line {"trying": label} names it, and
 `--broken LABEL` skips it in the next attempt.
@@ -34,7 +35,7 @@ from mesh.devices.cache import SpeedCache, undisturbed
 from mesh.devices.calibration import Speed, calibrate
 from mesh.devices.device import LocalDevice
 from mesh.devices.discovery import discover
-from mesh.devices.estimate import estimate, only_in_ggml
+from mesh.devices.estimate import assumed_from, estimate, only_in_ggml
 from mesh.devices.ggml_process import timed_out
 from mesh.devices.spec import parse_specs
 from mesh.devices.survey import survey
@@ -42,7 +43,7 @@ from mesh.devices.vendors import cpu, label_of
 from mesh.devices.vendors.driver_files import may_have_accelerator
 from mesh.devices.vendors.hardware import DeviceNotice, Hardware
 from mesh.errors import MeshError, WorkerError
-from mesh.processes.libraries import has_pytorch
+from mesh.processes.libraries import NO_PYTORCH, has_pytorch
 from mesh.processes.orphans import end_with_parent
 from mesh.worker.backends.ggml.library import identity
 from mesh.worker.backends.jax.support import installed
@@ -71,12 +72,13 @@ def run(
     thorough: bool,
     cores: int = 0,
     broken: Collection[str] = (),
+    pytorch: bool = True,
 ) -> list[LocalDevice]:
     """Discover devices and their speeds. Speeds that are not cached are estimated, or measured if `thorough`.
 
     `shared_folder` is shared by the peers of this machine, so that only one measures at a time: loading torch during a
     measurement was seen to halve the result. `cores` limits the CPU's cores; 0 is no limit. PyTorch does not touch the
-    `broken` accelerators. Raises MeshError.
+    `broken` accelerators, nor without `pytorch` a CPU on which llama.cpp works. Raises MeshError.
     """
     cache, processor = SpeedCache(cache_folder), cpu.find()
     with_torch = has_pytorch()
@@ -106,6 +108,8 @@ def run(
                 return survey(load_torch, notices, has_driver=True)
 
         def measure(found: Hardware, threads: int) -> Speed:
+            if found.kind == "cpu" and with_torch and not pytorch and cache.get(_key(found, threads)) is None:
+                return spare_torch(found, threads)
             if found.kind == "cpu" or not found.dtypes:
                 return speed_of(found, threads)
             if (label := label_of(found.kind, found.index)) in broken:
@@ -113,14 +117,17 @@ def run(
             with _trying(label):
                 return speed_of(found, threads)
 
+        def spare_torch(found: Hardware, threads: int) -> Speed:
+            try:
+                in_ggml = speed_of(replace(found, dtypes=()), threads)
+            except WorkerError as error:
+                if timed_out(str(error)):
+                    raise
+                return speed_of(found, threads)  # PyTorch is the only backend then
+            return assumed_from(in_ggml, found, threads) if in_ggml.decoding else speed_of(found, threads)
+
         def speed_of(found: Hardware, threads: int) -> Speed:
-            key = f"{found.kind} {found.model} threads={threads} torch={version('torch') if with_torch else 'none'}"
-            if found.kind == "cpu" or found.ggml_device:
-                key += f" llama={identity()}"
-            if found.kind != "cpu":
-                key += f" ggml={found.ggml_device.rstrip('0123456789')} dtypes={len(found.dtypes)}"
-            if with_jax := installed():
-                key += f" jax={with_jax}"
+            key = _key(found, threads)
             if (known := cache.get(key)) is not None and not timed_out(known.no_ggml):  # 0.2.0 saved those
                 return known
             # Only JAX can use a TPU, and an estimate would take as long as a full calibration.
@@ -145,6 +152,19 @@ def run(
         return discover(
             parse_specs(specs), cpu=processor, accelerators=look_for_accelerators, measure=measure, reserve=reserve
         )
+
+
+def _key(found: Hardware, threads: int) -> str:
+    """The cache key of a device's speed: all that the speed depends on."""
+    with_torch = found.dtypes if found.kind == "cpu" else has_pytorch()
+    key = f"{found.kind} {found.model} threads={threads} torch={version('torch') if with_torch else 'none'}"
+    if found.kind == "cpu" or found.ggml_device:
+        key += f" llama={identity()}"
+    if found.kind != "cpu":
+        key += f" ggml={found.ggml_device.rstrip('0123456789')} dtypes={len(found.dtypes)}"
+    if with_jax := installed():
+        key += f" jax={with_jax}"
+    return key
 
 
 @contextlib.contextmanager
@@ -238,6 +258,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--cores", type=int, default=0, help="use at most so many of the CPU")
     parser.add_argument("--calibrate", action="store_true", help="measure, with low priority, what was never measured")
     parser.add_argument("--broken", action="append", default=[], help="an accelerator to keep PyTorch off")
+    parser.add_argument(NO_PYTORCH, action="store_true", help="measure the CPU with llama.cpp alone")
     options = parser.parse_args(arguments)
     if options.calibrate:
         os.nice(_NICE)
@@ -251,6 +272,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             thorough=options.calibrate,
             cores=options.cores,
             broken=options.broken,
+            pytorch=not options.no_pytorch,
         )
     except MeshError as error:
         print(json.dumps({"error": error.code, "message": str(error)}))

@@ -81,7 +81,7 @@ class SpeedCache:
         document = {
             "format": _FORMAT,
             "speeds": {
-                name: {key: value for key, value in asdict(entry).items() if key != "steady"}
+                name: {key: value for key, value in asdict(entry).items() if key in _StoredSpeed.__struct_fields__}
                 for name, entry in newest.items()
             },
         }

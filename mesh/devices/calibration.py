@@ -61,6 +61,8 @@ class Speed:
     no_ggml: str = ""
     #: Whether llama.cpp's backend for the device computes whole models only.
     whole_models: bool = False
+    #: Whether the figures of PyTorch and JAX are assumed, because llama.cpp alone has measured the device.
+    is_assumed: bool = False
 
 
 class Busy(Exception):

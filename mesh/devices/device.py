@@ -29,6 +29,8 @@ class LocalDevice:
     #: Discovery's warnings about the whole machine. Only the first device carries them. Any device may add the
     #: models that it is left out for.
     notices: tuple[DeviceNotice, ...] = ()
+    #: As in `mesh.devices.calibration.Speed`.
+    is_assumed: bool = False
 
     def calibrated(self, now: LocalDevice) -> LocalDevice:
         """This device with the speeds of the newer measurement `now`.

@@ -96,6 +96,7 @@ def discover(
             dedicated_bytes=found.dedicated_bytes,
             model=found.model,
             notices=() if devices else tuple(dict.fromkeys(notices)),
+            is_assumed=speed.is_assumed,
         )
         devices.append(local)
     return devices

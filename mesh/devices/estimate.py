@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import cache
 from typing import Any, Final
 
 from mesh.devices.calibration import RunTimer, Speed, calibrate
@@ -75,6 +76,14 @@ def only_in_ggml(found: Hardware, threads: int, formats: Iterable[str] = CALIBRA
     return Speed({}, max(each.bandwidth for each in decoding.values()), decoding=decoding, whole_models=whole)
 
 
+def assumed_from(in_ggml: Speed, found: Hardware, threads: int) -> Speed:
+    """Add PyTorch and JAX to a CPU's speed, as if they decoded like llama.cpp in float32 and multiplied like numpy."""
+    like = in_ggml.decoding.get(f"{GGML} float32") or next(iter(in_ggml.decoding.values()))
+    names = ["float32", *(name for name in other_formats(found) if name.startswith(JAX))]
+    decoding = dict.fromkeys(names, replace(like, flops=0.0)) | in_ggml.decoding
+    return replace(in_ggml, flops={"float32": _flops(threads)}, decoding=decoding, is_assumed=True)
+
+
 def _budget_bytes(found: Hardware) -> int:
     """The memory budget for measuring, with a floor so that a GPU filled by another program is measured too."""
     return max(found.free_bytes, _MIN_ROOM_BYTES)
@@ -88,26 +97,28 @@ def other_formats(found: Hardware) -> list[str]:
     return names + ([f"{JAX} {name}" for name in DTYPES] if has_jax else [])
 
 
-def _of_cpu(found: Hardware, threads: int) -> Speed:
+def _per_s(threads: int, left: tuple[int, ...], right: tuple[int, ...]) -> float:
+    """How many float32 products of these shapes `threads` cores compute in a second, in sum."""
     os.environ["OPENBLAS_NUM_THREADS"] = "1"  # read when numpy is imported; the pool below provides the threads
     import numpy as np
 
-    rows = max(1, min(_STREAM_BYTES, found.free_bytes // 4) // (4 * _COLUMNS * threads))
-
-    def typical_s(run: Callable[[], object]) -> float:
+    def on_one_core(_: int) -> float:
+        a, b = np.ones(left, np.float32), np.ones(right, np.float32)
         # Thread CPU time, so that time lost to other processes does not count.
-        return RunTimer(time.thread_time, lambda: None).typical_s(run, budget_s=_BUDGET_S)
-
-    def flops(_: int) -> float:
-        square = np.ones((_SIZE, _SIZE), np.float32)
-        return 2 * _SIZE**3 / typical_s(lambda: square @ square)
-
-    def bandwidth(_: int) -> float:
-        weights, row = np.ones((rows, _COLUMNS), np.float32), np.ones(_COLUMNS, np.float32)
-        return weights.nbytes / typical_s(lambda: weights @ row)
+        return 1 / RunTimer(time.thread_time, lambda: None).typical_s(lambda: a @ b, budget_s=_BUDGET_S)
 
     with ThreadPoolExecutor(threads) as cores:
-        speed, read = (sum(cores.map(figure, range(threads))) for figure in (flops, bandwidth))
+        return sum(cores.map(on_one_core, range(threads)))
+
+
+@cache
+def _flops(threads: int) -> float:
+    return 2 * _SIZE**3 * _per_s(threads, (_SIZE, _SIZE), (_SIZE, _SIZE))
+
+
+def _of_cpu(found: Hardware, threads: int) -> Speed:
+    rows = max(1, min(_STREAM_BYTES, found.free_bytes // 4) // (4 * _COLUMNS * threads))
+    speed, read = _flops(threads), 4 * rows * _COLUMNS * _per_s(threads, (rows, _COLUMNS), (_COLUMNS,))
     if not found.dtypes:
         if not os.environ.get(VARIABLE):
             library()  # raises why it does not load: there is no other backend

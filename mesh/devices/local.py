@@ -16,6 +16,7 @@ from mesh.common.logs import relay_warnings
 from mesh.devices.device import LocalDevice
 from mesh.errors import DeadlineExceeded, WorkerError
 from mesh.processes.interpreter import python_module
+from mesh.processes.libraries import NO_PYTORCH
 from mesh.processes.replies import NoReply, reply_of
 
 __all__ = ["DeviceSettings", "LocalDevice", "calibrate", "discover", "log_notices"]
@@ -45,6 +46,7 @@ async def discover(
     data_dir: Path,
     *,
     cores: int = 0,
+    pytorch: bool = False,
     timeout_s: float = _TIMEOUT_S,
     quiet_s: float = _QUIET_S,
     command: Sequence[str] = python_module("mesh.devices"),
@@ -52,13 +54,14 @@ async def discover(
     """Discover this site's devices (at least one) in a subprocess.
 
     Speeds come from the cache in `data_dir`, or else are `preliminary` estimates. `cores` limits the site's CPU cores;
-    0 is no limit. Tests replace `command`. Raises ConfigError for a spec that cannot be met, DeadlineExceeded after
-    `timeout_s`, and WorkerError if the process fails otherwise.
+    0 is no limit. Without `pytorch`, a CPU that llama.cpp alone has measured counts as calibrated. Tests replace
+    `command`. Raises ConfigError for a spec that cannot be met, DeadlineExceeded after `timeout_s`, and WorkerError if
+    the process fails otherwise.
     """
     notice = threading.Timer(quiet_s, logger.info, ["finding this machine's devices; the peer answers after that"])
     notice.start()
     try:
-        return await _run([*command, *_arguments(config, data_dir, cores)], timeout_s)
+        return await _run([*command, *_arguments(config, data_dir, cores, pytorch=pytorch)], timeout_s)
     finally:
         notice.cancel()
 
@@ -74,6 +77,7 @@ async def calibrate(
     data_dir: Path,
     *,
     cores: int = 0,
+    pytorch: bool = True,
     timeout_s: float = _TIMEOUT_S,
     command: Sequence[str] = python_module("mesh.devices"),
 ) -> list[LocalDevice]:
@@ -82,10 +86,10 @@ async def calibrate(
     A device stays `preliminary` if other load disturbed its measurement. Raises the same errors as `discover`.
     Cancellation kills the subprocess.
     """
-    return await _run([*command, *_arguments(config, data_dir, cores), "--calibrate"], timeout_s)
+    return await _run([*command, *_arguments(config, data_dir, cores, pytorch=pytorch), "--calibrate"], timeout_s)
 
 
-def _arguments(config: DeviceSettings, data_dir: Path, cores: int) -> list[str]:
+def _arguments(config: DeviceSettings, data_dir: Path, cores: int, *, pytorch: bool) -> list[str]:
     specs = [word for spec in config.device for word in ("--device", spec)]
     return [
         "--cache",
@@ -93,6 +97,7 @@ def _arguments(config: DeviceSettings, data_dir: Path, cores: int) -> list[str]:
         "--reserve",
         repr(config.reserve),
         *specs,
+        *([] if pytorch else [NO_PYTORCH]),
         *(["--cores", str(cores)] if cores else []),
     ]
 

@@ -78,7 +78,7 @@ def run(entry: NodeInvitation, rank: int, cores: int = 0) -> None:
 
 async def _run(entry: NodeInvitation, rank: int, folder: Path, cores: int) -> None:
     settings = _Settings(entry.device, entry.reserve)
-    devices = await discover(settings, folder, cores=cores)
+    devices = await discover(settings, folder, cores=cores, pytorch=True)
     if any(local.device.preliminary for local in devices):
         # Calibrate before connecting, because the site plans with these devices at once.
         devices = await calibrate(settings, folder, cores=cores)

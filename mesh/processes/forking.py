@@ -50,6 +50,8 @@ IMPORTS = {
     ),
     "mesh.worker.inspect": ("mesh.worker.loader.skeleton", "transformers.models.llama.modeling_llama"),
 }
+#: The entry points that import PyTorch unless they get `NO_PYTORCH`.
+_WITH_PYTORCH = ("mesh.worker.", "mesh.training.")
 #: How long the fork server may take for a child: importing transformers takes up to ten seconds from a cold disk.
 FORK_S = 60.0
 #: How long a killed process may take to give its memory back.
@@ -176,6 +178,8 @@ class ForkServer:
     """The daemon's client of the fork server. Create it with `ForkServer.open`; the server starts on first use."""
 
     def __init__(self, nursery: trio.Nursery, environment: Mapping[str, str] | None = None) -> None:
+        #: Set once a child, or `preload`, has needed PyTorch.
+        self.uses_pytorch = trio.Event()
         self._nursery = nursery
         self._environment = environment
         self._opening = trio.Lock()
@@ -203,6 +207,8 @@ class ForkServer:
 
         Each stream is `subprocess.PIPE` or `DEVNULL`; stderr may also be None.
         """
+        if NO_PYTORCH not in command and any(word.startswith(_WITH_PYTORCH) for word in command):
+            self.uses_pytorch.set()
         if FORKS and tuple(command[: len(_INTERPRETER)]) == _INTERPRETER:
             with suppress(OSError, trio.TooSlowError, trio.BrokenResourceError):
                 return await self._fork(command[len(_INTERPRETER) :], (stdin, stdout, stderr))
@@ -215,6 +221,8 @@ class ForkServer:
         """Have the fork server import what these entry points need, so that the first child starts as fast as later
         ones. Without `pytorch`, that is what they need for GGUF models.
         """
+        if pytorch:
+            self.uses_pytorch.set()
         if FORKS:
             with suppress(OSError):  # starting the first child will report the error
                 connection = await self._connected()

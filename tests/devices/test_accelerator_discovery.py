@@ -24,7 +24,7 @@ from mesh.devices.kernels import suitable
 from mesh.devices.matching import merged
 from mesh.devices.notices import hidden_from_ggml, hidden_from_torch, slow_on_cpu
 from mesh.devices.spec import parse_specs
-from mesh.devices.survey import accelerators
+from mesh.devices.survey import accelerators, suits_a_driver
 from mesh.devices.vendors import VENDORS, cpu, rocm
 from mesh.devices.vendors.driver_files import Card, cards
 from mesh.devices.vendors.hardware import Hardware
@@ -207,6 +207,7 @@ def test_a_gpu_that_the_driver_or_the_build_of_torch_hides_is_named(tmp_path):
 
     def notices(torch, **environment):
         reasons = {}
+        suits_a_driver(vars(torch.version), reasons)
         return [
             str(each) for each in hidden_from_torch(cards(root), accelerators(torch, reasons), reasons, environment)
         ]
@@ -221,6 +222,23 @@ def test_a_gpu_that_the_driver_or_the_build_of_torch_hides_is_named(tmp_path):
     assert "PyTorch does not see it: The NVIDIA driver is too old.;" in notices(old)[0]
     assert "CUDA_VISIBLE_DEVICES= hides it" in notices(old, CUDA_VISIBLE_DEVICES="")[0]
     assert notices(fake_torch(cuda=1)) == []
+
+
+@pytest.mark.parametrize(
+    ("build", "drivers", "is_asked"),
+    [
+        ({"cuda": "13.0"}, ("rocm", "xpu", "vulkan"), False),
+        ({"cuda": None}, ("cuda",), False),
+        ({"cuda": "13.0"}, ("cuda",), True),
+        ({"hip": "7.2"}, ("rocm", "vulkan"), True),
+        ({}, ("mps",), True),
+        ({}, ("tpu",), True),
+        (None, ("vulkan",), True),
+    ],
+)
+def test_pytorch_is_imported_only_for_a_driver_that_its_build_suits(monkeypatch, build, drivers, is_asked):
+    monkeypatch.setattr("mesh.devices.survey.with_driver", lambda: [VENDORS[kind] for kind in drivers])
+    assert suits_a_driver(build, {}) is is_asked
 
 
 def library(*backends, devices=(), features=()):

@@ -13,6 +13,7 @@ from mesh.common.codec import convert
 from mesh.devices.calibration import Speed
 from mesh.devices.local import LocalDevice, calibrate, discover
 from mesh.errors import ConfigError, DeadlineExceeded, MeshError, WorkerError
+from topology.snapshot import Decoding
 
 
 @dataclass(frozen=True)
@@ -149,6 +150,29 @@ def test_a_new_peer_gets_an_estimate_without_torch_and_without_waiting_for_a_cal
     q4, q8, plain = (device.decoding[f"ggml {name}"] for name in ("q4_k", "q8_0", "bfloat16"))
     assert q4.bandwidth < q8.bandwidth < plain.bandwidth and 0 < q4.flops < device.flops["float32"]
     assert not list(tmp_path.iterdir())  # only what was measured is kept
+
+
+@pytest.mark.parametrize("ggml_works", [True, False])
+def test_pytorch_measures_the_cpu_only_when_it_is_wanted_or_the_only_backend(tmp_path, monkeypatch, ggml_works):
+    from mesh.devices import __main__ as command
+
+    def measure(load_torch, found, threads):
+        if found.dtypes:
+            return Speed({"float32": 9e10}, 2e10)
+        if not ggml_works:
+            raise WorkerError("no llama.cpp")
+        return Speed({}, 2e10, decoding={"ggml float32": Decoding(0.0, 0.0, 2e10, flops=5e10)})
+
+    def found(**options):
+        (local,) = command.run(tmp_path, ["cpu"], 0.2, shared_folder=tmp_path / "shared", **options)
+        assert not local.device.preliminary
+        return local.device.flops["float32"], local.is_assumed
+
+    monkeypatch.setattr(command, "_measured", measure)
+    monkeypatch.setattr("mesh.devices.estimate._flops", lambda threads: 7e10)
+    first = (7e10, True) if ggml_works else (9e10, False)
+    assert found(thorough=True, pytorch=False) == found(thorough=False, pytorch=False) == first
+    assert found(thorough=True, pytorch=True) == found(thorough=False, pytorch=False) == (9e10, False)
 
 
 def test_the_command_refuses_in_json_with_the_errors_code(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -36,7 +36,12 @@ def may_have_accelerator(root: Path = Path("/")) -> bool:
 
     Tests pass another file system `root`.
     """
-    return sys.platform != "linux" or any(_has_driver(vendor, root) for vendor in VENDORS.values())
+    return bool(with_driver(root))
+
+
+def with_driver(root: Path = Path("/")) -> list[Vendor]:
+    """List the vendors whose driver may be loaded: outside Linux, all."""
+    return [vendor for vendor in VENDORS.values() if sys.platform != "linux" or _has_driver(vendor, root)]
 
 
 def cards(root: Path = Path("/")) -> list[Card]:
