@@ -395,7 +395,7 @@ def _shortened(model: str) -> str:
 
 def _entry(job: OwnedJob) -> dict[str, Any]:
     """Build a job's record for the gossip entry "jobs"."""
-    proof = {"appointments": job.appointments} if job.appointments else {}
+    proof = {"appointments": job.ownership.appointments} if job.ownership.appointments else {}
     if job.withdrawn:
         return {"state": FINISHED if job.state == FINISHED else WITHDRAWN, **proof}
     return {
@@ -403,18 +403,22 @@ def _entry(job: OwnedJob) -> dict[str, Any]:
         **({"draft": _shortened(job.draft_name)} if job.draft_name else {}),
         **({"adapters": list(map(_shortened, job.adapter_names))} if job.adapter_names else {}),
         "state": str(job.state),
-        **({"epoch": 0, "dormant": job.counter} if job.has_weak_claim else {"epoch": job.counter}),
+        **job.ownership.published_epoch(job.counter),
         "priority": job.priority,
         "user": job.rights.submitter,
         **({"for": job.rights.published} if job.rights.granted else {}),
         "held": job.held_bytes,
-        **({"scaled": {name: plan.needed_bytes for name, plan in job.scaled.items()}} if job.scaled else {}),
-        **({"idle": job.idle} if job.idle else {}),
-        **({"successors": job.successors} if job.successors else {}),
+        **({"scaled": job.scaled.needed_bytes} if job.scaled.plans else {}),
+        **({"idle": job.scaled.idle} if job.scaled.idle else {}),
+        **({"successors": job.successors.sites} if job.successors.sites else {}),
         **proof,
         **({"names": job.names} if job.names else {}),
         **({"asked": [mark(job.owner, request) for request in job.idempotency_keys]} if job.idempotency_keys else {}),
         **({"workload": job.workload} if job.workload else {}),
         **({"listed": job.listed} if job.listed else {}),
-        **({"waiting": job.waiting[:MAX_WAITING_CHARACTERS]} if job.lacking or (job.dormant and job.waiting) else {}),
+        **(
+            {"waiting": job.waiting[:MAX_WAITING_CHARACTERS]}
+            if job.lacking or (job.ownership.dormant and job.waiting)
+            else {}
+        ),
     }

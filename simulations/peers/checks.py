@@ -227,9 +227,14 @@ def owners_are_lost_before_they_are_succeeded(simulation: CheckedRun) -> Iterato
     for site in simulation.sites.values():
         for coordinator in site.registry or ():
             job, former = coordinator.job, simulation.owners.get(coordinator.job.id)
-            if job.dormant and former is not None and former[1].provisional and former[1].yielded:
+            if (
+                job.ownership.dormant
+                and former is not None
+                and former[1].ownership.provisional
+                and former[1].ownership.yielded
+            ):
                 del simulation.owners[job.id]  # a site that had reached nobody has left the job to its restarted owner
-            if job.dormant or (site.name, site.starts, job.id) in simulation.owned:
+            if job.ownership.dormant or (site.name, site.starts, job.id) in simulation.owned:
                 continue
             simulation.owned.add((site.name, site.starts, job.id))
             simulation.owners[job.id] = site, job
@@ -269,9 +274,10 @@ def recoveries_have_a_reason(simulation: CheckedRun) -> Iterator[str]:
     maximum = RACES + breaks + 2 * len(begun) + lasted_s / RECOVERY_S
     for site in simulation.sites.values():
         for coordinator in site.registry or ():
-            if coordinator.job.recovery_count > maximum:
+            if coordinator.job.recovery_log.losses > maximum:
                 job = coordinator.job
-                yield f"job {job.id} of {site.name} has recovered {job.recovery_count} times; last: {job.last_loss}"
+                log = job.recovery_log
+                yield f"job {job.id} of {site.name} has recovered {log.losses} times; last: {log.last_loss}"
 
 
 def failures_are_of_their_epoch(simulation: CheckedRun) -> Iterator[str]:
@@ -376,7 +382,7 @@ def workers_are_those_of_plans(simulation: CheckedRun) -> Iterator[str]:
         (job.id, each.key)
         for job in (ring.job for first in owned for ring in (first, *first.replicas))
         if job.plan is not None and job.state == "ready"
-        for each in (*job.plan.shards, *job.without_failed_standbys(job.plan).standbys)
+        for each in (*job.plan.shards, *job.standbys.without_failed(job.plan).standbys)
     )
     there = Counter(
         (each.job.partition("/")[2], each.name)

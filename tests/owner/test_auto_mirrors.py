@@ -80,16 +80,16 @@ async def test_no_mirror_where_it_does_not_pay_or_is_not_allowed(tmp_path, autoj
     async with streaming(tmp_path, **case) as (world, job, tokens):
         assert tokens
         assert sum(bool(peer.prepared) for peer in world.peers.values()) == 2
-        assert not job.mirrors
+        assert not job.standbys.mirrors
 
 
 async def test_the_mirror_takes_over_and_the_stream_goes_on(tmp_path, autojump_clock):
     async with streaming(tmp_path) as (world, job, tokens):
-        standby = job.mirrors[0].offer.standby
+        standby = job.standbys.mirrors[0].offer.standby
         world.peers[job.plan.ring[standby.stage]].kill()
         await trio.sleep(30)
         assert job.plan.ring[standby.stage] == standby.site
-        assert (job.counter, job.mirrors, job.plan.standbys) == (2, (), ())
+        assert (job.counter, job.standbys.mirrors, job.plan.standbys) == (2, (), ())
         assert all(keep for _, keep in world.peers[standby.site].released)
         assert tokens == [token_at(PROMPT + index) for index in range(120)]
 
@@ -98,7 +98,7 @@ async def test_the_mirror_takes_over_and_the_stream_goes_on(tmp_path, autojump_c
 async def test_the_mirror_goes_without_a_new_epoch(tmp_path, autojump_clock, cause):
     left = [math.inf]
     async with streaming(tmp_path, quota=lambda: left[0]) as (world, job, _):
-        site = job.mirrors[0].offer.standby.site
+        site = job.standbys.mirrors[0].offer.standby.site
         peer = world.peers[site]
         match cause:
             case "reclaim":
@@ -114,10 +114,10 @@ async def test_the_mirror_goes_without_a_new_epoch(tmp_path, autojump_clock, cau
             case "forbidden":
                 job.forbid_mirrors()
         await trio.sleep(1)
-        assert (job.mirrors, job.standing_by) == ((), frozenset())
+        assert (job.standbys.mirrors, job.standbys.ready) == ((), frozenset())
         assert peer.dead or peer.released == [(1, ())]
         await trio.sleep(15)
-        assert (job.counter, job.mirrors) == (1, ())
+        assert (job.counter, job.standbys.mirrors) == (1, ())
 
 
 async def test_a_mirror_that_is_forbidden_before_it_is_placed_never_comes(tmp_path, autojump_clock, monkeypatch):
@@ -134,21 +134,21 @@ async def test_a_device_that_other_programs_use_gets_no_mirror(tmp_path, autojum
     monkeypatch.setattr(SlowWorld, "_device", lambda self, site: replace(usual(self, site), **change))
     async with streaming(tmp_path) as (_, job, tokens):
         assert tokens
-        assert not job.mirrors
+        assert not job.standbys.mirrors
 
 
 async def test_the_mirror_stays_for_the_next_turn_and_then_goes(tmp_path, autojump_clock, monkeypatch):
     monkeypatch.setattr(auto_mirrors, "KEEP_S", KEEP_S)
     async with streaming(tmp_path) as (_, job, _):
         await trio.sleep(KEEP_S / 2)
-        assert job.mirrors
+        assert job.standbys.mirrors
         await trio.sleep(KEEP_S)
-        assert not job.mirrors
+        assert not job.standbys.mirrors
 
 
 async def test_a_successor_promotes_the_mirror_of_the_owners_stage(tmp_path, autojump_clock):
     async with streaming(tmp_path) as (world, job, _):
-        standby = job.mirrors[0].offer.standby
+        standby = job.standbys.mirrors[0].offer.standby
         owner = job.plan.ring[standby.stage]
         recorded = RecordedJob.read(pack_job(replace(job, owner=owner), world.coordinator.info, b""), "j", "c").job
         assert recorded.plan.promoted({owner}).ring[standby.stage] == standby.site

@@ -521,7 +521,7 @@ async def test_a_request_that_fails_in_a_step_fails_alone_and_nothing_recovers(t
             with pytest.raises(RequestError, match="a/cpu0: no finite logits"):
                 await tokens_of(world, request(20), fail)
         assert others == [expected(40)]
-        assert (job.recovery_count, job.counter) == (0, 1)
+        assert (job.recovery_log.losses, job.counter) == (0, 1)
         assert not any(peer.stopped for peer in world.peers.values())  # the workers dropped it themselves
 
 

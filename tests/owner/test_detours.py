@@ -140,7 +140,7 @@ async def test_an_idle_job_turns_direct_and_keeps_its_plan(tmp_path, autojump_cl
         del world.relays[APART]
         await trio.sleep(SURE_S)
         job = world.coordinator.job
-        assert (job.state, job.counter, job.recovery_count) == ("ready", 2, 0)
+        assert (job.state, job.counter, job.recovery_log.losses) == ("ready", 2, 0)
         assert vias(world, 2) == {""}
         assert job.plan.stages == plan.stages
         assert (await tokens_of(world, request(5)))[0] == expected(5)
@@ -236,4 +236,4 @@ async def test_paths_that_fail_now_and_then_do_not_add_up_to_a_failed_job(tmp_pa
         del world.relays[APART]
         await trio.sleep(MAX_SETBACKS * 30)
         job = world.coordinator.job
-        assert job.recovery_count >= MAX_SETBACKS > MAX_ATTEMPTS and job.error is None
+        assert job.recovery_log.losses >= MAX_SETBACKS > MAX_ATTEMPTS and job.error is None

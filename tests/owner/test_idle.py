@@ -120,7 +120,7 @@ async def test_a_model_from_the_hub_is_fetched_before_it_is_planned(tmp_path, au
             await registry.wait_planned(ADA, job)
         assert (job.state, job.plan) == ("fetching", None)
         await trio.sleep(4000)
-        assert (job.loaded_bytes, job.total_bytes) == (50, 100)
+        assert (job.progress.loaded_bytes, job.progress.total_bytes) == (50, 100)
         await job.wait_ready()
         while not gone.ended:
             await gone.changed()

@@ -16,6 +16,8 @@ from mesh.daemon.jobs.rights import Rights, User
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.restart.store import JobFolder
 from mesh.daemon.owner.restart.stored import StoredJob
+from mesh.daemon.owner.state.ownership import Ownership
+from mesh.daemon.owner.state.successors import Successors
 from mesh.daemon.owner.succession.claims import claim_of, own_claim
 from mesh.daemon.owner.succession.record import RecordedJob, pack_job
 from topology import Device, Site, Snapshot, partition
@@ -27,8 +29,8 @@ INFO = ModelInfo(SPEC, Path(), frozenset({2}), content="word")
 
 def job(name="0123456789ab"):
     found = OwnedJob(name, "/models/toy", "auto", {"priority": 3}, "a", names=["house"], rights=Rights("ada", {"bob"}))
-    found = replace(found, counter=7, plan=PLAN, successors=("b", "c"), appointments=(b"\x00\xff",), offer=b"\x01")
-    found = replace(found, listed="key", listed_by="b")
+    found = replace(found, counter=7, plan=PLAN, successors=Successors(("b", "c")), offer=b"\x01")
+    found = replace(found, listed="key", listed_by="b", ownership=Ownership((b"\x00\xff",)))
     found.rights.submitted(User("ada"))
     return found
 

@@ -159,7 +159,7 @@ async def test_a_stream_goes_on_elsewhere_when_its_site_is_drained(tmp_path, aut
         assert tokens == expected(200)
         job = world.coordinator.job
         assert victim not in job.plan.sites
-        assert (job.counter, job.recovery_count) == (2, 0)
+        assert (job.counter, job.recovery_log.losses) == (2, 0)
         assert max(later - one for one, later in pairwise(times)) < 0.5
         told = job.recovery_log.last[-1]
         assert (told.failed, told.noticed.how) == (f"{victim} is drained", "drain")
@@ -229,7 +229,7 @@ async def test_a_plan_on_preliminary_speeds_is_made_again_when_the_devices_are_c
         assert tokens == expected(100)
         assert (job.plan.sites, job.counter) == (("a",), 1)  # no request gets other last bits
         await trio.sleep(5)
-        assert (job.plan.sites, job.counter, job.recovery_count) == (("b",), 2, 0)
+        assert (job.plan.sites, job.counter, job.recovery_log.losses) == (("b",), 2, 0)
         assert job.recovery_log.last[-1].failed == "a/cpu0, b/cpu0, c/cpu0 are calibrated now"
         assert 1 in world.peers["b"].prepared  # loaded beside the ring that still served
 

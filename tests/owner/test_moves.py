@@ -27,7 +27,7 @@ async def test_a_stream_leaves_a_device_that_has_become_slow(tmp_path, autojump_
         await trio.sleep(STEADY_S - 3)
         assert job.plan.sites == ("a",)
         assert (await tokens_of(world, request(200)))[0] == expected(200)
-        assert (job.plan.sites, job.counter, job.recovery_count) == (("b",), 2, 0)
+        assert (job.plan.sites, job.counter, job.recovery_log.losses) == (("b",), 2, 0)
         assert job.plan.predicted.gain > 0.9  # the fixed costs of a step stay
         told = job.recovery_log.last[-1]
         assert (told.failed, told.noticed.how, told.requests) == ("a/cpu0 has become slower", "rebalancing", 1)
@@ -93,7 +93,7 @@ async def test_a_job_stays_if_the_better_site_cannot_load_its_model(tmp_path, au
         job = await settled(world)
         world.slowdowns["a"], world.peers["b"].prepare_error = 3.0, ModelError("its file is damaged")
         await trio.sleep(SOON_S)
-        assert (job.state, job.plan.sites, job.recovery_count) == ("ready", ("a",), 0)
+        assert (job.state, job.plan.sites, job.recovery_log.losses) == ("ready", ("a",), 0)
 
 
 @pytest.mark.parametrize("why", ["lost", "full"])
@@ -108,4 +108,4 @@ async def test_a_standby_that_stays_away_is_replaced(tmp_path, autojump_clock, w
             world.held["other"] = "a", RunningJob("other", 0, {before.standbys[0].key: MEMORY})
         await trio.sleep(RETRY_S + SOON_S)
         assert job.plan.stages == before.stages
-        assert job.standing_by == {job.plan.standbys[0].key} != {before.standbys[0].key}
+        assert job.standbys.ready == {job.plan.standbys[0].key} != {before.standbys[0].key}

@@ -95,7 +95,7 @@ async def test_a_request_that_breaks_its_ring_breaks_no_other(tmp_path, autojump
         world.poison[9, 8] = 0
         with pytest.raises(RequestError, match="broke 3 times"):
             await tokens_of(world, request(text="w9 w8"))
-        assert sorted((world.coordinator.job.recovery_count, replica.job.recovery_count)) == [0, 3]
+        assert sorted((world.coordinator.job.recovery_log.losses, replica.job.recovery_log.losses)) == [0, 3]
 
 
 async def test_a_loss_ends_no_more_replicas_than_it_takes_although_gossip_is_late(tmp_path, autojump_clock):

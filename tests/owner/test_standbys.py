@@ -49,7 +49,7 @@ async def test_losing_a_standby_is_no_loss_to_the_job(tmp_path, autojump_clock):
         epoch = job.epoch
         world.peers[job.plan.standbys[0].site].kill()
         await job.changed()
-        assert not job.standing_by
+        assert not job.standbys.ready
         await trio.sleep(20)
         assert (job.state, job.epoch) == ("ready", epoch)
 
@@ -155,7 +155,7 @@ async def test_a_job_gets_a_standby_again_although_the_planner_would_not_keep_th
         await trio.sleep(5)
         assert not job.plan.standbys
         await trio.sleep(STEADY_S + 10)
-        assert (job.state, len(job.standing_by)) == ("ready", 1)
+        assert (job.state, len(job.standbys.ready)) == ("ready", 1)
 
     await run(tmp_path, during)
 
@@ -176,7 +176,7 @@ async def lose_the_mirrored_stage(world, job, *, standby_tells=True):
             world.peers[lost].kill()
 
     assert (await tokens_of(world, request(30), at))[0] == expected(30)
-    assert job.recovery_count == 1
+    assert job.recovery_log.losses == 1
     assert job.plan.stages[standby.stage].rank0.key == standby.key
     return standby
 
@@ -241,7 +241,7 @@ async def test_sites_that_stand_by_for_each_other_are_asked_if_both_connections_
         one, other = (stage.rank0 for stage in job.plan.stages[:2])
         crossed = Standby(other.site, "cpu1", 0, 0, 1), Standby(one.site, "cpu1", 1, 0, 1)
         job.plan = replace(job.plan, standbys=crossed)
-        job.standing_by = frozenset(each.key for each in crossed)
+        job.standbys = replace(job.standbys, ready=frozenset(each.key for each in crossed))
         live = LiveEpoch(job, job.plan, world, world.coordinator.serving, {})
         live._broken = {one.site}
         assert await live.unreachable_sites({one.site}) == {one.site}

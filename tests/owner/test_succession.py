@@ -84,7 +84,7 @@ class Sites(World):
         found = {}
         for site, registry in self.registries.items():
             for job in (each.job for each in registry if not each.job.ended):
-                entry = {"epoch": job.counter, "state": job.state, "successors": list(job.successors)}
+                entry = {"epoch": job.counter, "state": job.state, "successors": list(job.successors.sites)}
                 if site != side.site and side.alive(site) and job.epoch > found.get(job.id, (0, (0, "")))[1]:
                     found[job.id] = ((site, entry), job.epoch)
         return {job: told for job, (told, _) in found.items()}
@@ -187,7 +187,7 @@ async def test_a_successor_that_lacks_the_named_draft_model_goes_on_without_it(t
     monkeypatch.setattr(drafting, "_bytes", lambda draft, positions: (1000, 1000))
     async with three_sites(tmp_path, draft="small") as (world, job):
         assert job.plan.model.drafting is not None
-        heir = world.registries[job.successors[0]]
+        heir = world.registries[job.successors.sites[0]]
         had = await read(world.registries["a"], request(job), 20)
         world.lose("a")
         await trio.sleep(2)
@@ -197,7 +197,7 @@ async def test_a_successor_that_lacks_the_named_draft_model_goes_on_without_it(t
 
 async def test_a_successor_goes_on_with_job_and_requests_of_a_lost_owner(tmp_path, autojump_clock):
     async with three_sites(tmp_path) as (world, job):
-        heir, other = job.successors
+        heir, other = job.successors.sites
         had = await read(world.registries["a"], request(job), 20)
         world.lose("a")
         lost_at = trio.current_time()
@@ -246,7 +246,7 @@ async def test_successors_have_connections_to_the_sites_of_the_workers_before_th
 @pytest.mark.parametrize("state", ["loyal", "vacant"])
 async def test_an_owner_that_only_a_successor_does_not_reach_keeps_its_job(tmp_path, autojump_clock, state):
     async with three_sites(tmp_path) as (world, job):
-        heir = job.successors[0]
+        heir = job.successors.sites[0]
         for peer in world.peers.values():
             setattr(peer, state, True)
         world.cut.add(frozenset(("a", heir)))
@@ -259,7 +259,7 @@ async def test_an_owner_that_only_a_successor_does_not_reach_keeps_its_job(tmp_p
 
 async def test_a_silent_owner_is_succeeded_once_the_peers_of_its_workers_hear_it_no_more(tmp_path, autojump_clock):
     async with three_sites(tmp_path) as (world, job):
-        heir = job.successors[0]
+        heir = job.successors.sites[0]
         for peer in world.peers.values():
             peer.loyal = True
         world.silent.add("a")
@@ -280,7 +280,7 @@ async def test_an_owner_whose_machine_vanished_is_succeeded_within_seconds(tmp_p
         world.vanished.add("a")
         await trio.sleep(2 * SILENT_S)
         assert all(world.peers[site].inherited for site in job.plan.sites)
-        assert job.id in world.registries[job.successors[0]]  # although gossip still has what "a" published
+        assert job.id in world.registries[job.successors.sites[0]]  # although gossip still has what "a" published
 
 
 async def test_a_successor_that_stood_still_itself_asks_the_owner_before_it_takes_over(tmp_path, autojump_clock):
@@ -297,7 +297,7 @@ async def test_a_successor_that_stood_still_itself_asks_the_owner_before_it_take
 
 async def test_after_a_partition_there_is_one_owner_and_its_streams_go_on_there(tmp_path, autojump_clock):
     async with three_sites(tmp_path) as (world, job):
-        heir = job.successors[0]
+        heir = job.successors.sites[0]
         had, moved = [], trio.Event()
 
         async def client():
@@ -324,7 +324,7 @@ async def test_after_a_partition_there_is_one_owner_and_its_streams_go_on_there(
 
 async def parted(world, job):
     """The job goes on at both sides of a partition. Gives its new owner."""
-    heir = job.successors[0]
+    heir = job.successors.sites[0]
     world.cut |= {frozenset(("a", site)) for site in "bc"}
     while job.id not in world.registries[heir]:
         await trio.sleep(0.1)
@@ -377,7 +377,7 @@ async def test_a_job_that_nobody_wants_any_more_ends_on_both_sides_of_a_partitio
 
 async def test_an_owner_that_leaves_hands_its_job_over_with_the_workers(tmp_path, autojump_clock):
     async with three_sites(tmp_path) as (world, job):
-        heir, had = job.successors[0], []
+        heir, had = job.successors.sites[0], []
 
         async def client():
             with pytest.raises(JobMoved):
@@ -408,7 +408,8 @@ async def test_an_owner_whose_successors_leave_as_well_ends_its_requests_first(t
             nursery.start_soon(world.registries["a"].close, 10)
             await trio.sleep(0.1)
             assert world.registries["a"].get(job.id).requests.running
-            job.set_successors(())
+            job.successors.sites = ()
+            job.notify()
         assert job.state == "cancelled"
 
 
@@ -428,7 +429,7 @@ async def test_an_owner_with_a_stage_leaves_when_that_has_moved_and_its_successo
             world.drained.add("a")
             await world.registries["a"].close(10)
         assert job.counter == 2 and "a" not in job.plan.sites
-        heir = job.successors[0]
+        heir = job.successors.sites[0]
         with trio.fail_after(1):
             while job.id not in world.registries[heir]:
                 await trio.sleep(0.01)
@@ -440,16 +441,16 @@ async def test_only_sites_that_have_the_record_are_named_as_successors(tmp_path,
         job = world.registries["a"].submit(ADA, "toy", "auto", {"sites": ["b", "c"]}, alone=True)
         await job.wait_ready()
         world.owners["a"].appoint()
-        assert job.successors and not job.status().successors
+        assert job.successors.sites and not job.status().successors
         await trio.sleep(0.1)
-        assert tuple(job.status().successors) == job.successors
+        assert tuple(job.status().successors) == job.successors.sites
 
 
 async def test_a_private_job_has_no_successor(tmp_path, autojump_clock):
     async with three_sites(tmp_path, sites=["a"], private=True) as (world, job):
         world.lose("a")
         await trio.sleep(30)
-        assert job.successors == () and not any(job.id in world.registries[site] for site in "bc")
+        assert job.successors.sites == () and not any(job.id in world.registries[site] for site in "bc")
 
 
 def test_after_a_partition_the_owner_whose_ring_works_has_the_job():
@@ -486,7 +487,7 @@ async def test_successors_are_told_how_often_a_request_broke_a_replica(tmp_path,
         (replica,) = coordinator.replicas
         suspect = replica.serving._requests["any"] = (await coordinator.serving.prepare(request(job)))[0]
         suspect.started_with = 0
-        site = job.successors[0]
+        site = job.successors.sites[0]
         async with world.follow(Side(world, site), "a", peer_pb2.FollowRequest(job=job.id)) as records:
             assert not RecordedJob.read((await anext(records)).job, job.id, site).job.breaks
             replica.serving.lost("a step failed", blameless=False)
@@ -497,12 +498,12 @@ async def test_successors_are_told_how_often_a_request_broke_a_replica(tmp_path,
 
 async def test_a_request_of_the_record_breaks_the_ring_once_at_most_unless_its_client_is_back(tmp_path, autojump_clock):
     async with three_sites(tmp_path) as (world, job):
-        heir, message = world.registries[job.successors[0]], request(job)
+        heir, message = world.registries[job.successors.sites[0]], request(job)
         had = await read(world.registries["a"], message, 20)
         world.poison[1, 2, 3] = 22
         world.lose("a")
         await trio.sleep(10)
-        assert heir.get(job.id).job.recovery_count == 1
+        assert heir.get(job.id).job.recovery_log.losses == 1
         assert heir.requests.get(message.request) is None
         world.poison.clear()
         assert had + await read(heir, request(job, received=had)) == expected(TOKENS)
@@ -534,9 +535,9 @@ async def test_an_owner_that_hashes_for_long_is_not_taken_for_lost(tmp_path, aut
     lacking_the_model(monkeypatch, hashing_s=60)
     async with three_sites(tmp_path, stages=2) as (world, job):
         await trio.sleep(55)
-        assert not job.in_sync_successors
+        assert not job.successors.in_sync(job.counter)
         await trio.sleep(10)
-        assert job.in_sync_successors == job.successors
+        assert job.successors.in_sync(job.counter) == job.successors.sites
         assert not any(peer.inherited for peer in world.peers.values()) and "has stopped" not in caplog.text
 
 
@@ -546,7 +547,7 @@ async def test_a_job_survives_its_owner_leaving_right_after_ready(tmp_path, auto
         await world.registries["a"].close(10.0)
         world.lose("a")
         await trio.sleep(3)
-        assert world.registries[job.successors[0]].get(job.id).job.state == "ready"
+        assert world.registries[job.successors.sites[0]].get(job.id).job.state == "ready"
 
 
 async def test_a_successor_keeps_the_models_offer_though_the_last_record_came_without(
@@ -562,4 +563,4 @@ async def test_a_successor_keeps_the_models_offer_though_the_last_record_came_wi
         await trio.sleep(5)
         world.lose("a")
         await trio.sleep(10)
-        assert world.registries[job.successors[0]].get(job.id).job.offer == b"offer"
+        assert world.registries[job.successors.sites[0]].get(job.id).job.offer == b"offer"

@@ -6,7 +6,7 @@ import pytest
 import trio
 from weight_models import write_folder
 
-from mesh.daemon.jobs.progress import SiteProgress
+from mesh.daemon.jobs.progress import JobProgress, SiteProgress
 from mesh.daemon.owner.job import OwnedJob
 from mesh.errors import ModelError
 from mesh.protocol.job_states import JobState
@@ -84,7 +84,8 @@ async def test_a_model_that_changed_is_not_known_by_its_root_any_more(tmp_path):
 
 
 def test_a_job_says_that_files_are_verified_while_it_loads():
-    job = OwnedJob("j", "m", "auto", {}, "a", state=JobState.LOADING, steps=(SiteProgress("a", "verifying", 1, 2),))
+    job = OwnedJob("j", "m", "auto", {}, "a", state=JobState.LOADING)
+    job.set_progress(JobProgress(steps=(SiteProgress("a", "verifying", 1, 2),)))
     assert job.status().verifying
     job.transition(JobState.READY)
     assert not job.status().verifying

@@ -72,7 +72,7 @@ def _recovery(job: Job, before: int, began_s: float, log: Callable[[str], None])
             line = f"{job.id}: {status.state}, epoch {status.epoch}"
             if status.state == JobState.READY and status.plan is not None:
                 line += f": {' -> '.join(status.plan.ring)}"
-            if line != last and (status.epoch, status.state) != (before, "ready"):
+            if line != last and (status.epoch, status.state) != (before, JobState.READY):
                 log(f"{after_s:8.2f} s  {line}")
             last = line
             if status.state in ENDED or (status.state == JobState.READY and status.epoch > before):

@@ -48,6 +48,19 @@ class SiteProgress(NamedTuple):
     total_bytes: int
 
 
+class JobProgress(NamedTuple):
+    """How far a job's weights are fetched or loaded at one moment, and what each site does for it."""
+
+    loaded_bytes: int = 0
+    total_bytes: int = 0
+    steps: tuple[SiteProgress, ...] = ()
+
+    @property
+    def is_verifying(self) -> bool:
+        """Whether some site is hashing files."""
+        return any(each.step in ("hashing", "verifying") for each in self.steps)
+
+
 @dataclass(slots=True)
 class _ShardLoad:
     """One shard's loading progress. `fraction` is the overall progress, `base` its value when the current step
@@ -109,6 +122,10 @@ class LoadProgress:
     def loaded_bytes(self) -> int:
         """The progress of all shards, on a scale from 0 to `total_bytes`."""
         return sum(int(shard.fraction * shard.size_bytes) for shard in self._shards.values())
+
+    def snapshot(self) -> JobProgress:
+        """The present progress, for the job's status."""
+        return JobProgress(self.loaded_bytes, self.total_bytes, self.sites)
 
     @property
     def sites(self) -> tuple[SiteProgress, ...]:

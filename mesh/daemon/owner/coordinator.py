@@ -25,7 +25,7 @@ from mesh.daemon.jobs.drafts import Drafters
 from mesh.daemon.jobs.fetch import Download, Fetch, nothing_to_fetch
 from mesh.daemon.jobs.model import Inspector, ModelInfo
 from mesh.daemon.jobs.peers import ClusterView
-from mesh.daemon.jobs.progress import LoadProgress
+from mesh.daemon.jobs.progress import JobProgress, LoadProgress
 from mesh.daemon.owner.deployment.auto_mirrors import AutoMirrors
 from mesh.daemon.owner.deployment.deploy import EpochSpec, deploy, release
 from mesh.daemon.owner.deployment.detours import Detours
@@ -276,7 +276,7 @@ class Coordinator(Workload):
         if self.job.plan is None:
             await self._fetch(self.job.model, self._report_fetch)
             if self.job.state == JobState.FETCHING:
-                self.job.set_progress(0, 0)
+                self.job.set_progress(JobProgress())
                 self._transition(JobState.PLANNING)
         info = await open_with_adapters(self.job.model, self.job.constraints, self._inspector, self._drafters)
         info = await with_roots(info, self._view)
@@ -385,7 +385,9 @@ class Coordinator(Workload):
                     self.job.counter + 1, outcome.reason, tuple(sorted(outcome.sites)), live.detection()
                 )
                 self.job.recovery_log.begin(plan, recovery, trio.current_time())
-            final_plan = self.job.with_mirrors(self.job.plan or plan, ready=True)  # while they still count as ready
+            final_plan = self.job.standbys.with_mirrors(
+                self.job.plan or plan, ready=True
+            )  # while they still count as ready
             self._live = None
             nursery.cancel_scope.cancel()
         if isinstance(outcome, PlannedEnd):
@@ -396,7 +398,7 @@ class Coordinator(Workload):
             counter=self.job.counter,
             spec=spec,
             plan=plan,
-            final_plan=self.job.without_failed_standbys(final_plan),
+            final_plan=self.job.standbys.without_failed(final_plan),
             holdings=live.holdings,
             computed=self.serving.computed(),
             was_ready=live.was_ready,
@@ -423,7 +425,7 @@ class Coordinator(Workload):
                 self.job.note_loss(reason)
                 self._changed()
                 await trio.sleep(pause_s)
-                return replace(spec, plan=spec.plan and self.job.without_mirrors(spec.plan))
+                return replace(spec, plan=spec.plan and self.job.standbys.without_mirrors(spec.plan))
             case WaitForMemory(error):
                 self._losses.note_no_memory()
                 self._transition(JobState.RECOVERING)
@@ -449,7 +451,9 @@ class Coordinator(Workload):
                 plan = spec.plan or await self.planning.following(self._model)
                 if not self.planning.sizing.is_outgrown(plan):
                     if former is not None:
-                        plan = self.planning.compromised(plan, self.job.last_loss, has_served=self._has_served)
+                        plan = self.planning.compromised(
+                            plan, self.job.recovery_log.last_loss, has_served=self._has_served
+                        )
                     return plan, spec
             except (PlanError, TopologyError) as error:
                 if former is None:
@@ -532,7 +536,7 @@ class Coordinator(Workload):
         job.begin_epoch(plan)
         self._changed()
         if downloaded is not None:
-            job.set_progress(downloaded.loaded_bytes, downloaded.total_bytes, downloaded.sites)
+            job.set_progress(downloaded.snapshot())
         if job.state in (JobState.PLANNING, JobState.FETCHING):
             self._transition(JobState.LOADING)
         await self._release_workers(former, plan, restart=spec.restart_worker)
@@ -580,7 +584,7 @@ class Coordinator(Workload):
         deployment.
         """
         if is_device_fault(failure.error):
-            self.job.note_refusal(failure.worker, failure.error)
+            self.job.feedback.note_refusal(failure.worker, failure.error)
             return DeployFailure(failure)
         if isinstance(failure.error, PlanError) and (smaller := self.planning.sizing.shrunk(live.plan)) is not None:
             return PlanChange(smaller)  # it may have lacked only the memory that it took by default
@@ -613,12 +617,12 @@ class Coordinator(Workload):
     def _report_fetch(self, done: int, total: int, waiting: str = "") -> None:
         if self.job.state != JobState.FETCHING:
             self._transition(JobState.FETCHING)
-        self.job.set_progress(done, total)
+        self.job.set_progress(JobProgress(done, total))
         self.job.set_waiting(waiting)
 
     def _report_download(self, progress: LoadProgress, waiting: str) -> None:
         self._report_fetch(progress.loaded_bytes, progress.total_bytes, waiting)
-        self.job.set_progress(progress.loaded_bytes, progress.total_bytes, progress.sites)
+        self.job.set_progress(progress.snapshot())
 
     async def _publish_when_recovered(self) -> None:
         await wait_recovered(self.job)
@@ -637,9 +641,14 @@ class Coordinator(Workload):
         if former is None:
             return
         lost = self._losses.sites(trio.current_time())
-        if mirrors := self.job.mirrors:
-            former, following = self.job.with_mirrors(former), following and self.job.with_mirrors(following)
-            self.job.set_mirrors(tuple(each for each in mirrors if following and each.standby_in(following)))
+        if mirrors := self.job.standbys.mirrors:
+            former, following = (
+                self.job.standbys.with_mirrors(former),
+                following and self.job.standbys.with_mirrors(following),
+            )
+            self.job.set_standbys(
+                self.job.standbys.mirrored(each for each in mirrors if following and each.standby_in(following))
+            )
         if self.handed_over:  # workers elsewhere go on
             others = {shard.site for shard in former.shards} | {standby.site for standby in former.standbys}
             lost |= others - {self.job.owner}

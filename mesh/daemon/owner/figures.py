@@ -60,8 +60,8 @@ def advice(job: OwnedJob) -> dict[str, str] | None:
 
 def progress(job: OwnedJob) -> dict[str, Any]:
     """How far a job's weights are fetched or loaded, in all and in the step that is under way at each site."""
-    steps = [] if job.ended else [step._asdict() for step in job.steps]
-    return {"loaded_bytes": job.loaded_bytes, "total_bytes": job.total_bytes, "progress": steps}
+    steps = [] if job.ended else [step._asdict() for step in job.progress.steps]
+    return {"loaded_bytes": job.progress.loaded_bytes, "total_bytes": job.progress.total_bytes, "progress": steps}
 
 
 def described(coordinator: Workload, snapshot: Snapshot, wall: Callable[[], float] = time.time) -> str:

@@ -4,20 +4,25 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import AsyncGenerator, Set
+from collections.abc import AsyncGenerator
 from dataclasses import dataclass, field, replace
 
 import trio
 
-from mesh.daemon.jobs.progress import SiteProgress
+from mesh.daemon.jobs.progress import JobProgress
 from mesh.daemon.jobs.rights import Rights
 from mesh.daemon.owner.recovery import RecoveryLog
-from mesh.errors import JobCancelled, JobFailed, MeshError, RequestError, is_device_fault
+from mesh.daemon.owner.state.feedback import DeviceFeedback
+from mesh.daemon.owner.state.ownership import Ownership
+from mesh.daemon.owner.state.scaled import ScaledReplicas
+from mesh.daemon.owner.state.standbys import StandbyState
+from mesh.daemon.owner.state.successors import Successors
+from mesh.errors import JobCancelled, JobFailed, MeshError, RequestError
 from mesh.protocol.job_states import ENDED, JobState, next_state
 from mesh.weights.locate import root_of, shown
 from mesh.wire.v1 import mesh_pb2, peer_pb2
 from topology.constraints import PRIORITIES
-from topology.plan import Plan, Replica, device_of
+from topology.plan import Plan
 from topology.recovery.mirror_offer import PlacedMirror
 
 logger = logging.getLogger(__name__)
@@ -47,6 +52,8 @@ class OwnedJob:
     owner: str
     #: Identifies the model's files, once they were inspected: see `ModelInfo.content`.
     content: str = ""
+    #: Identifies the model of a job that began at another site: see `SiteWeights.offer`.
+    offer: bytes = field(default=b"", repr=False)
     #: Whether the job answers one submission only, and is not shared with equal ones.
     alone: bool = False
     #: The job's aliases, beside its model's name.
@@ -61,6 +68,8 @@ class OwnedJob:
     listed_by: str = ""
     #: What the job does if it serves no model, such as `TRAINING`: see `WorkloadJob`.
     workload: str = ""
+    #: Whether this is one of another job's `scaled` replicas.
+    is_scaled: bool = False
 
     # Its status.
 
@@ -68,16 +77,10 @@ class OwnedJob:
     #: The number of the present epoch; 0 before the first.
     counter: int = 0
     plan: Plan | None = None
-    #: By `site/device`, how a device differs from the CPU on this model (`mesh.worker.checks.device_check`).
-    faulty_devices: dict[str, str] = field(default_factory=dict)
     #: The total memory that the first plan needs, set once the quota check has passed.
     claimed_bytes: int = 0
     #: The submitter's memory quota: infinite if there is none, and 0 if it is unknown.
     quota_bytes: float = 0.0
-    #: The progress of fetching or loading the weights, and what each site does for it.
-    loaded_bytes: int = 0
-    total_bytes: int = 0
-    steps: tuple[SiteProgress, ...] = ()
     #: What the job waits for, in words for its users; empty if nothing holds it up.
     waiting: str = ""
     #: The error for requests while the job has been waiting for capacity for longer than a request may.
@@ -88,50 +91,20 @@ class OwnedJob:
     error: MeshError | None = None
     #: Whether a user has ended the job, or it has done its work. That also ends it at every other site that owns it.
     withdrawn: bool = False
-    #: Whether the job was read from the disk and is not deployed yet (`restart.revival`).
-    dormant: bool = False
-    #: Whether this site has had the job while it reached nobody. Another owner may have served everybody else.
-    provisional: bool = False
-    #: Whether this site has left the job to another owner.
-    yielded: bool = False
-    #: By worker: how many spare bytes its site lets the job keep, and when it last reported that (`planning.sizing`).
-    reclaimed: dict[str, tuple[int, float]] = field(default_factory=dict, repr=False)
     #: By sorted pair of sites: which of the two opens the connections between their workers (`deployment.routes`).
     dials: dict[tuple[str, str], str] = field(default_factory=dict)
-    #: The plans of the replicas that follow load, by id, which `plan` does not list (`planning.autoscaler`).
-    scaled: dict[str, Plan] = field(default_factory=dict)
-    #: The ids of those of them that are idle, and the job's own if it is.
-    idle: list[str] = field(default_factory=list)
-    #: Whether this is such a replica of another job.
-    is_scaled: bool = False
-
-    # Failover of its workers.
-
-    #: How many losses the job has recovered from, and the reason of the last one.
-    recovery_count: int = 0
-    last_loss: str = ""
-    #: The details of the last recoveries and migrations.
-    recovery_log: RecoveryLog = field(default_factory=RecoveryLog, repr=False)
     #: By request: how often in a row the ring broke under it, and how many tokens it had then.
     breaks: dict[str, tuple[int, int]] = field(default_factory=dict)
-    #: The standbys that would take a lost shard over at once, and those whose last attempt failed.
-    standing_by: frozenset[str] = frozenset()
-    failed_standbys: frozenset[str] = frozenset()
-    #: The mirrors on idle devices, which `plan` does not list (`deployment.auto_mirrors`).
-    mirrors: tuple[PlacedMirror, ...] = ()
 
-    # Failover of its owner (`mesh.daemon.owner.succession`).
+    # Its parts, most of them in `mesh.daemon.owner.state`.
 
-    #: The backup owners, in the order in which they would take over. Each keeps a copy of the job's record.
-    successors: tuple[str, ...] = ()
-    #: By successor: the counter of the epoch whose record it has.
-    synced_counters: dict[str, int] = field(default_factory=dict)
-    #: By successor that is still obtaining the model: when it last reported that.
-    preparing_at: dict[str, float] = field(default_factory=dict)
-    #: For a job that began at another site: the signed delegations which prove that it is this owner's, and the offer
-    #: that identifies its model (`SiteWeights.offer`).
-    appointments: tuple[bytes, ...] = ()
-    offer: bytes = field(default=b"", repr=False)
+    progress: JobProgress = field(default_factory=JobProgress)
+    feedback: DeviceFeedback = field(default_factory=DeviceFeedback, repr=False)
+    scaled: ScaledReplicas = field(default_factory=ScaledReplicas)
+    standbys: StandbyState = field(default_factory=StandbyState)
+    recovery_log: RecoveryLog = field(default_factory=RecoveryLog, repr=False)
+    ownership: Ownership = field(default_factory=Ownership)
+    successors: Successors = field(default_factory=Successors)
 
     _changed: trio.Event = field(default_factory=trio.Event, repr=False)
     _plan_cache: tuple[Plan | None, tuple[PlacedMirror, ...], str] = field(default=(None, (), ""), repr=False)
@@ -182,11 +155,6 @@ class OwnedJob:
         return self.waiting if is_down else ""
 
     @property
-    def has_weak_claim(self) -> bool:
-        """Whether this site yields the job to any other that went on with it: see `claims.claim_of`."""
-        return self.dormant or self.provisional
-
-    @property
     def priority(self) -> int:
         """The job's eviction priority: the one in its constraints, or the lowest if only its keep-alive keeps it
         running.
@@ -212,16 +180,16 @@ class OwnedJob:
         return {} if self.ended or self.plan is None else self.plan.needed_bytes
 
     @property
+    def charged_bytes(self) -> int:
+        """The memory that counts against the submitter's quota, without automatic mirrors and scaled replicas."""
+        return max(self.claimed_bytes, sum(self.held_bytes.values()))
+
+    @property
     def sites(self) -> frozenset[str]:
         """The sites that have workers of the job, standbys included."""
         if self.plan is None:
             return frozenset()
         return frozenset((*self.plan.sites, *(standby.site for standby in self.plan.standbys)))
-
-    @property
-    def in_sync_successors(self) -> tuple[str, ...]:
-        """The successors that can take the job over, because they have the record of its present epoch."""
-        return tuple(site for site in self.successors if self.synced_counters.get(site) == self.counter)
 
     @property
     def is_ready(self) -> bool:
@@ -232,30 +200,6 @@ class OwnedJob:
     def ended(self) -> bool:
         """Whether the job has ended for good."""
         return self.state in ENDED
-
-    def without_failed_standbys(self, plan: Plan) -> Plan:
-        """The plan without the standbys that have failed: they hold no memory, and would take nothing over."""
-        return replace(plan, standbys=tuple(each for each in plan.standbys if each.key not in self.failed_standbys))
-
-    def with_mirrors(self, plan: Plan, *, ready: bool = False) -> Plan:
-        """The plan with the automatic mirrors of its stages as standbys; with `ready` only those that caught up."""
-        found = (standby for mirror in self.mirrors if (standby := mirror.standby_in(plan)) is not None)
-        added = tuple(standby for standby in found if not ready or standby.key in self.standing_by)
-        return replace(plan, standbys=(*plan.standbys, *added)) if added else plan
-
-    def without_mirrors(self, plan: Plan) -> Plan:
-        """The plan without the standbys that `with_mirrors` has added."""
-        keys = {mirror.offer.standby.key for mirror in self.mirrors}
-        return replace(plan, standbys=tuple(each for each in plan.standbys if each.key not in keys)) if keys else plan
-
-    def has_standby_for(self, worker: str) -> bool:
-        """Whether a standby is ready to take over the stage of that worker (`site/device`) alone."""
-        plan = self.plan
-        if plan is None:
-            return False
-        plan = self.with_mirrors(plan)
-        stages = (index for index, stage in enumerate(plan.stages) if worker in {each.key for each in stage.shards})
-        return any(each is not None and each.key in self.standing_by for each in map(plan.follower, stages))
 
     def transition(self, wanted: JobState) -> None:
         """Enter a state, unless the job has ended. Raises TransitionError where `TRANSITIONS` does not allow it."""
@@ -282,22 +226,22 @@ class OwnedJob:
 
     def activate(self) -> None:
         """Mark a job restored from disk as no longer dormant, so that its ownership claim counts."""
-        self.dormant = False
+        self.ownership.dormant = False
         self.notify()
 
     def begin_epoch(self, plan: Plan) -> None:
         """Start the next epoch, on `plan`. Nothing of it is loaded yet."""
         self.plan, self.counter, self.waiting, self.overdue = plan, self.counter + 1, "", None
-        self.set_progress(0, 0)
+        self.set_progress(JobProgress())
 
     def amend_plan(self, plan: Plan) -> None:
         """Replace the plan within an epoch: the same ring, with other standbys, replicas or predictions."""
         self.plan = plan
         self.notify()
 
-    def set_progress(self, loaded_bytes: int, total_bytes: int, steps: tuple[SiteProgress, ...] = ()) -> None:
+    def set_progress(self, progress: JobProgress) -> None:
         """Record how far the weights are fetched or loaded."""
-        self.loaded_bytes, self.total_bytes, self.steps = loaded_bytes, total_bytes, steps
+        self.progress = progress
         self.notify()
 
     def set_waiting(self, what: str) -> None:
@@ -324,14 +268,9 @@ class OwnedJob:
         self.idempotency_keys = (*self.idempotency_keys, key)[-MAX_IDEMPOTENCY_KEYS:]
         self.notify()
 
-    def note_refusal(self, worker: str, error: MeshError) -> None:
-        """Record why a worker did not load. If its device differs from the CPU, further plans leave that out."""
-        if is_device_fault(error):
-            self.faulty_devices[device_of(worker)] = str(error).removeprefix(f"{worker.partition('/')[2]}: ")
-
     def note_loss(self, reason: str) -> None:
         """Record that the job has lost a site, a worker or a connection, and enter the recovering state."""
-        self.recovery_count, self.last_loss = self.recovery_count + 1, reason
+        self.recovery_log.note_loss(reason)
         self.transition(JobState.RECOVERING)
 
     def set_breaks(self, breaks: dict[str, tuple[int, int]]) -> None:
@@ -341,32 +280,15 @@ class OwnedJob:
         self.breaks = breaks
         self.notify()
 
-    def note_reclaim(self, site: str, event: peer_pb2.WorkerEvent) -> None:
-        """Record that a site wants spare memory of the job back."""
-        self.reclaimed[f"{site}/{event.device}"] = (event.reclaim.keep_bytes, trio.current_time())
-
-    def note_standby_ready(self, worker: str) -> None:
-        """Record that a standby is loaded, and would take over at once."""
-        self.standing_by |= {worker}
-        self.failed_standbys -= {worker}
-        self.notify()
-
-    def note_standby_stopped(self, worker: str, *, failed: bool) -> None:
-        """Record that a standby is no longer ready: it has `failed`, or its epoch is over."""
-        self.standing_by -= {worker}
-        if failed:
-            self.failed_standbys |= {worker}
-        self.notify()
-
-    def set_mirrors(self, mirrors: tuple[PlacedMirror, ...]) -> None:
-        """Replace the job's automatic mirrors."""
-        self.mirrors = mirrors
+    def set_standbys(self, standbys: StandbyState) -> None:
+        """Replace the state of the job's standbys and automatic mirrors."""
+        self.standbys = standbys
         self.notify()
 
     def set_scaled(self, plans: dict[str, Plan]) -> None:
         """Replace the plans of the replicas that follow load."""
-        if plans != self.scaled:
-            self.scaled, self._plan_cache = plans, (None, (), "")
+        if plans != self.scaled.plans:
+            self.scaled.plans, self._plan_cache = plans, (None, (), "")
             self.notify()
 
     def forbid_mirrors(self) -> None:
@@ -375,30 +297,8 @@ class OwnedJob:
         self.constraints = {**others, "mirror": False}
         self.notify()
 
-    def forget_standbys_except(self, workers: Set[str]) -> None:
-        """Forget the failures of standbys that the plan does not have any more."""
-        self.failed_standbys = self.failed_standbys.intersection(workers)
-        self.notify()
-
-    def set_successors(self, sites: tuple[str, ...]) -> None:
-        """Replace the list of the job's successors, the sites that take over if this owner is lost."""
-        self.successors = sites
-        self.notify()
-
-    def note_synced(self, successor: str, counter: int) -> None:
-        """Record that a successor has the model, and a copy of the job's state as of the epoch with that counter."""
-        self.preparing_at.pop(successor, None)
-        if self.synced_counters.get(successor) != counter:
-            self.synced_counters[successor] = counter
-            self.notify()
-
-    def note_unsynced(self, successor: str) -> None:
-        """Record that a successor no longer receives updates of the job's state."""
-        self.synced_counters.pop(successor, None)
-        self.notify()
-
     def notify(self) -> None:
-        """Wake the tasks that wait for a change. Call it after changing `rights` or `recovery_log`."""
+        """Wake the tasks that wait for a change. Call it after changing `rights`, `successors` or `recovery_log`."""
         self._changed.set()
         self._changed = trio.Event()
 
@@ -441,7 +341,6 @@ class OwnedJob:
 
     def status(self) -> mesh_pb2.JobStatus:
         """Build the job's status message for clients."""
-        verifying = any(each.step in ("hashing", "verifying") for each in self.steps)
         return mesh_pb2.JobStatus(
             job=self.id,
             model=self.model_name,  # every user sees it
@@ -449,11 +348,11 @@ class OwnedJob:
             owner=self.owner,
             epoch=self.counter,
             plan_json=self._plan_json(),
-            loaded_bytes=self.loaded_bytes,
-            total_bytes=self.total_bytes,
-            verifying=verifying and self.state in (JobState.LOADING, JobState.RECOVERING),
-            progress=[mesh_pb2.SiteProgress(**each._asdict()) for each in self.steps if not self.ended],
-            recovering_from=self._recovering_from(),
+            loaded_bytes=self.progress.loaded_bytes,
+            total_bytes=self.progress.total_bytes,
+            verifying=self.progress.is_verifying and self.state in (JobState.LOADING, JobState.RECOVERING),
+            progress=[mesh_pb2.SiteProgress(**each._asdict()) for each in self.progress.steps if not self.ended],
+            recovering_from=self.recovery_log.cause if self.state == JobState.RECOVERING else "",
             error=str(self.error or ""),
             error_code=self.error.code if self.error else "",
             submitter=self.rights.submitter,
@@ -462,42 +361,21 @@ class OwnedJob:
             adapters=self.adapter_names,
             recoveries_json=self.recovery_log.to_json(),
             waiting_for="" if self.ended else self.waiting,
-            successors=self.in_sync_successors,
+            successors=self.successors.in_sync(self.counter),
             keep_alive_s=0.0 if self.held else self.keep_alive_s,
             workload=self.workload,
-            standing_by=sorted(self.standing_by),
+            standing_by=sorted(self.standbys.ready),
         )
-
-    def _recovering_from(self) -> str:
-        recovery = self.recovery_log.ongoing
-        if recovery is None or self.state != JobState.RECOVERING:
-            return ""
-        return f"the loss of {', '.join(recovery.lost)}" if recovery.lost else recovery.failed
 
     def _plan_json(self) -> str:
         """The job's plan as JSON. Cached, because every change of the job is sent to every watcher."""
-        if self.plan is not self._plan_cache[0] or self.mirrors is not self._plan_cache[1]:
-            plan = self.plan and self.with_mirrors(self.plan)
-            plan = plan and replace(plan, why=(*plan.why, *(mirror.offer.why for mirror in self.mirrors)))
-            plan = plan and _with_scaled(plan, list(self.scaled.values()))
-            self._plan_cache = (self.plan, self.mirrors, json.dumps(plan.to_dict()) if plan else "")
+        mirrors = self.standbys.mirrors
+        if self.plan is not self._plan_cache[0] or mirrors is not self._plan_cache[1]:
+            plan = self.plan and self.standbys.with_mirrors(self.plan)
+            plan = plan and replace(plan, why=(*plan.why, *(mirror.offer.why for mirror in mirrors)))
+            plan = plan and self.scaled.added_to(plan)
+            self._plan_cache = (self.plan, mirrors, json.dumps(plan.to_dict()) if plan else "")
         return self._plan_cache[2]
-
-
-def scaled_share(own: Plan, scaled: Plan) -> float:
-    """The weight by which requests go to a replica that follows load, beside the `share` of the job's own ring."""
-    return own.share * own.predicted.token_ms / max(scaled.predicted.token_ms, 1e-9)
-
-
-def _with_scaled(plan: Plan, scaled: list[Plan]) -> Plan:
-    """The plan as users see it: with the replicas that follow load, and shares that add up to 1."""
-    if not scaled:
-        return plan
-    added = [Replica.of(each, scaled_share(plan, each)) for each in scaled]
-    total = 1 + sum(each.share for each in added)
-    replicas = tuple(replace(each, share=each.share / total) for each in (*plan.replicas, *added))
-    why = (f"a replica runs at {', '.join(each.sites)} while the load lasts" for each in scaled)
-    return replace(plan, share=plan.share / total, replicas=replicas, why=(*plan.why, *why))
 
 
 def wire_epoch(epoch: tuple[int, str]) -> peer_pb2.Epoch:

@@ -40,7 +40,7 @@ class JobMetrics:
     def keep(self, forgotten: Workload) -> None:
         """Add the counters of a job that is being removed to the totals."""
         self._tokens += forgotten.requests.tokens_total
-        self._recoveries += forgotten.job.recovery_count
+        self._recoveries += forgotten.job.recovery_log.losses
         self._request_recoveries += forgotten.requests.recoveries
         add_steps(self._step_s, forgotten.job.recovery_log.step_s)
 
@@ -52,7 +52,7 @@ class JobMetrics:
     @property
     def recoveries_total(self) -> int:
         """The total number of recoveries of all jobs."""
-        return self._recoveries + sum(each.job.recovery_count for each in self._jobs)
+        return self._recoveries + sum(each.job.recovery_log.losses for each in self._jobs)
 
     @property
     def recovery_step_s(self) -> dict[str, float]:

@@ -96,6 +96,19 @@ class RecoveryLog:
         self.step_s: dict[str, float] = {}
         self._former: Plan | None = None
         self._stepped = 0.0
+        #: How many losses the ring has had, and the reason of the last one.
+        self.losses, self.last_loss = 0, ""
+
+    def note_loss(self, reason: str) -> None:
+        """Count the loss of a site, a worker or a connection."""
+        self.losses, self.last_loss = self.losses + 1, reason
+
+    @property
+    def cause(self) -> str:
+        """What the ring is recovering from, in words for users; empty if it serves."""
+        if (recovery := self.ongoing) is None:
+            return ""
+        return f"the loss of {', '.join(recovery.lost)}" if recovery.lost else recovery.failed
 
     @property
     def ongoing(self) -> Recovery | None:

@@ -160,7 +160,7 @@ class Registry:
                         break
             else:
                 return self.submit(user, model, strategy, constraints, others=others, name=name, index=index), False
-        if job.mirrors and not requested.auto_mirror:
+        if job.standbys.mirrors and not requested.auto_mirror:
             with trio.CancelScope(shield=True):  # the caller has to learn of the job, which it holds by now
                 await trio.sleep(MIRRORS_END_S)
         return job, True
@@ -375,7 +375,7 @@ class Registry:
             raise PlanError(f"the plan has changed, and its index is now {plan.index}: see `mesh plan`")
         needed_bytes = sum(plan.needed_bytes.values())
         others = [other for other in self._jobs_of(user) if other is not job]
-        taken = {other.id: max(other.claimed_bytes, sum(other.held_bytes.values())) for other in others}
+        taken = {other.id: other.charged_bytes for other in others}
         idle = sorted(self._idle_jobs_of(user), key=lambda each: (each.id not in plan.displaces, each.used_at_s))
         for other in to_unload(user, taken, [each.id for each in idle if each is not job], needed_bytes):
             self.withdraw(other)
@@ -387,9 +387,9 @@ class Registry:
         if math.isinf(job.quota_bytes) or (not job.quota_bytes and submitter.startswith(LOCAL)):
             return math.inf
         jobs = self._jobs_of(User(submitter))
-        mirrored = sum(mirror.offer.standby.memory_bytes for each in jobs for mirror in each.mirrors)
-        taken = sum(max(each.claimed_bytes, sum(each.held_bytes.values())) for each in jobs)
-        scaled = sum(sum(plan.needed_bytes.values()) for each in jobs for plan in each.scaled.values())
+        mirrored = sum(mirror.offer.standby.memory_bytes for each in jobs for mirror in each.standbys.mirrors)
+        taken = sum(each.charged_bytes for each in jobs)
+        scaled = sum(sum(plan.needed_bytes.values()) for each in jobs for plan in each.scaled.plans.values())
         return job.quota_bytes - taken - mirrored - scaled
 
     def __contains__(self, job: str) -> bool:
@@ -428,9 +428,9 @@ class Registry:
 
     def _hand_over(self, coordinator: Workload) -> None:
         job = coordinator.job
-        self.handed_over.append(replace(job, state=JobState.RECOVERING))
+        self.handed_over.append(replace(job, state=JobState.RECOVERING, scaled=copy(job.scaled)))
         coordinator.hand_over()
-        self.give_up(job.id, job.successors[0])
+        self.give_up(job.id, job.successors.sites[0])
 
     async def _has_files(self, coordinator: Workload, model: str, adapters: Sequence[str]) -> bool:
         """Whether a job runs the files that a submission's `model`, which may be an adapter, and `adapters` are now."""
@@ -544,13 +544,13 @@ class Registry:
 
     def set_provisional(self, job: OwnedJob, provisional: bool) -> None:
         """Weaken this site's claim to a job, or let it count in full again."""
-        job.provisional = provisional
+        job.ownership.provisional = provisional
         self._on_change()
 
     def give_up(self, job: str, owner: str) -> None:
         """Drop a job that another site, `owner`, has taken over, and redirect its request streams to that site."""
         coordinator = self._coordinators[job]
-        coordinator.job.yielded = not coordinator.job.ended
+        coordinator.job.ownership.yielded = not coordinator.job.ended
         self.requests.move(job, owner)
         coordinator.cancel()
         self._forget(job)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterable
 from typing import Final
 
@@ -36,7 +35,7 @@ async def hand_over_or_end(
         job = coordinator.job
         if not Constraints.parse(job.constraints).private and not is_alone():
             await _wait_for_sync(job, grace_s)
-        if job.in_sync_successors:
+        if job.successors.in_sync(job.counter):
             with trio.move_on_after(grace_s):
                 while coordinator.requests.running and not _has_migrated_off(job, site):
                     with trio.move_on_after(POLL_S):  # its requests may end meanwhile
@@ -44,7 +43,7 @@ async def hand_over_or_end(
                 if coordinator.requests.running:  # so that clients do not wait for both changes back to back
                     await trio.sleep(POLL_S)
             await _wait_for_sync(job, grace_s)
-            if job.successors and not job.ended:  # the others may have left meanwhile, too
+            if job.successors.sites and not job.ended:  # the others may have left meanwhile, too
                 hand_over(coordinator)
                 return
         coordinator.requests.close()
@@ -69,8 +68,8 @@ async def _wait_for_sync(job: OwnedJob, grace_s: float) -> None:
     with trio.move_on_after(max(grace_s, SYNC_S)):
         while not job.ended:
             now = trio.current_time()
-            preparing = any(now - job.preparing_at.get(site, -math.inf) < SYNC_S for site in job.successors)
-            if not preparing and (job.in_sync_successors or now >= began + SYNC_S):
+            preparing = job.successors.any_preparing(since=now - SYNC_S)
+            if not preparing and (job.successors.in_sync(job.counter) or now >= began + SYNC_S):
                 return
             with trio.move_on_after(POLL_S):
                 await job.changed()

@@ -133,7 +133,7 @@ class Documents:
         """The last jobs that failed at other peers, then their live jobs. A failure never hides a live job."""
         live, own = self._elsewhere(), {coordinator.job.id for coordinator in self._registry}
         failed = [
-            {**_remote_job(job, site, entry), "state": "failed", "error": str(entry.get("error", ""))}
+            {**_remote_job(job, site, entry), "state": str(JobState.FAILED), "error": str(entry.get("error", ""))}
             for job, (site, entry) in read_failures(self._gossip).items()
             if job not in live and job not in own and site != self._view.site
         ]
@@ -165,7 +165,9 @@ class Documents:
 
 
 def _seen(job: OwnedJob) -> Seen:
-    detail = str(job.error or "") if job.ended else job.last_loss if job.state == JobState.RECOVERING else ""
+    detail = (
+        str(job.error or "") if job.ended else job.recovery_log.last_loss if job.state == JobState.RECOVERING else ""
+    )
     return Seen(_name(job.names, job.model_name), job.state, job.counter, detail, job.recovery_log.finished)
 
 

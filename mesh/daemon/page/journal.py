@@ -21,7 +21,7 @@ _MEMBERS = {
     "restarted": "was started again",
 }
 #: Events that somebody should look at.
-_GRAVE = {"dead", "suspect", "failed", "recovering"}
+_GRAVE = {"dead", "suspect", JobState.FAILED, JobState.RECOVERING}
 
 
 class Seen(NamedTuple):

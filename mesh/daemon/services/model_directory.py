@@ -298,7 +298,9 @@ class ModelDirectory:
         await self._scan()
         local = self._weights.local
         jobs = [each.job for each in self._registry if not (each.job.ended or each.job.workload)]
-        jobs = [job for job in jobs if not (job.dormant and job.state == JobState.PLANNING)]  # their names are as typed
+        jobs = [
+            job for job in jobs if not (job.ownership.dormant and job.state == JobState.PLANNING)
+        ]  # their names are as typed
         served = [
             KnownModel(job.model_name, job.model, tuple(job.names))
             for job in jobs

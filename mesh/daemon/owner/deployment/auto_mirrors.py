@@ -1,6 +1,6 @@
 """Keeps mirrors on idle devices while a job holds long texts, unless its constraints decide on standbys.
 
-`topology.recovery.idle_mirrors` chooses them. They are in `OwnedJob.mirrors` and not in the job's plan, so they count
+`topology.recovery.idle_mirrors` chooses them. They are in `OwnedJob.standbys` and not in the job's plan, so they count
 for no planning and come and go within an epoch. A mirror ends as soon as anything else wants its device.
 """
 
@@ -63,7 +63,7 @@ class AutoMirrors:
             await self.release_all(live)  # they may have been turned off between two epochs
             return
         async with trio.open_nursery() as nursery:
-            for mirror in job.mirrors:
+            for mirror in job.standbys.mirrors:
                 nursery.start_soon(self._keep, live, standbys, mirror)
             long_since, asked_at, asked_for = math.inf, -math.inf, 0
             while True:
@@ -78,12 +78,12 @@ class AutoMirrors:
 
     async def release_all(self, live: LiveEpoch) -> None:
         """End the mirrors' workers after `run` was cancelled, because the ring may move to their devices."""
-        for mirror in live.job.mirrors:
+        for mirror in live.job.standbys.mirrors:
             await self._release(live, mirror)
 
     async def _place(self, live: LiveEpoch, requested: Constraints, positions: int) -> list[PlacedMirror]:
-        job, plan = live.job, live.job.with_mirrors(live.plan)
-        if _is_forbidden(live) or len(job.mirrors) == len(plan.stages) or self._quota_left() <= 0:
+        job, plan = live.job, live.job.standbys.with_mirrors(live.plan)
+        if _is_forbidden(live) or len(job.standbys.mirrors) == len(plan.stages) or self._quota_left() <= 0:
             return []
         if not (idle := self._idle_devices(live)):
             return []
@@ -100,7 +100,7 @@ class AutoMirrors:
                 logger.info("job %s: %s", job.id, offer.why)
                 placed.append(PlacedMirror(offer, plan.stages[offer.standby.stage]))
                 self._needed_at[offer.standby.key] = trio.current_time()
-                job.set_mirrors((*job.mirrors, placed[-1]))
+                job.set_standbys(job.standbys.mirrored((*job.standbys.mirrors, placed[-1])))
         return placed
 
     def _idle_devices(self, live: LiveEpoch) -> list[str]:
@@ -141,7 +141,7 @@ class AutoMirrors:
                     reason = str(error) or reason
                 nursery.cancel_scope.cancel()
         finally:
-            job.note_standby_stopped(key, failed=False)
+            job.set_standbys(job.standbys.stopped(key, failed=False))
         logger.info("job %s gives up its mirror on %s: %s", job.id, key, reason)
         if trio.current_time() - self._needed_at[key] < KEEP_S:
             self._avoided_until[key] = trio.current_time() + KEEP_S
@@ -152,7 +152,7 @@ class AutoMirrors:
         standby, now = mirror.offer.standby, trio.current_time()
         if live.serving.positions >= mirror.offer.positions:
             self._needed_at[standby.key] = now
-        if live.job.reclaimed.get(standby.key, (0, -math.inf))[1] >= began or standby.key in _used_devices(live):
+        if standby.key in live.job.feedback.spare_limits(since=began) or standby.key in _used_devices(live):
             return "another job or a task needs the device"
         if not any(site.name == standby.site and not site.drained for site in live.view.recent().sites):
             return "its site is drained or gone"
@@ -164,7 +164,7 @@ class AutoMirrors:
 
     async def _release(self, live: LiveEpoch, mirror: PlacedMirror) -> None:
         job, former = live.job, replace(live.plan, standbys=(mirror.offer.standby,))
-        job.set_mirrors(tuple(each for each in job.mirrors if each is not mirror))
+        job.set_standbys(job.standbys.mirrored(each for each in job.standbys.mirrors if each is not mirror))
         self._on_change()
         with trio.move_on_after(PING_DEADLINE_S, shield=True):
             await release(live.view, former, live.plan, job=job.id, epoch=live.epoch, lost=())

@@ -155,7 +155,7 @@ async def deploy(
     progress = downloaded or LoadProgress(job.owner, weight_sizes(plan))
 
     def publish() -> None:
-        job.set_progress(progress.loaded_bytes, progress.total_bytes, progress.sites)
+        job.set_progress(progress.snapshot())
         job.set_waiting(progress.waiting_for)
 
     def report(key: str, done: int, total: int, step: LoadStep = LoadStep.LOADING) -> None:

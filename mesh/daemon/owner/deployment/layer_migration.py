@@ -62,7 +62,7 @@ async def migrate_layers(present: Standbys, following: Plan, name: str = "growth
                 await load_shard(present.view, site, request, part, unheard)
             ready.add(key)
         except MeshError as error:
-            job.note_refusal(key, error)
+            job.feedback.note_refusal(key, error)
             logger.info("no layers migrate to %s while it serves: %s", key, error)
         answered[key].set()
 

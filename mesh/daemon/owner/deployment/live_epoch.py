@@ -227,7 +227,7 @@ class LiveEpoch:
             sites,
             self.served_s,
             hung_worker=ending.worker,
-            replaceable_worker=accused if self.job.has_standby_for(accused) else "",
+            replaceable_worker=accused if self.job.standbys.covers(self.job.plan, accused) else "",
             reports_missing=ending.reports_missing,
         )
 
@@ -318,7 +318,7 @@ class LiveEpoch:
         if (event.epoch.counter, event.epoch.owner) != self.epoch:
             return  # from an older epoch, or from the peer itself, which sends no epoch
         if event.HasField("reclaim"):
-            self.job.note_reclaim(site, event)
+            self.job.feedback.note_reclaim(site, event, trio.current_time())
             return
         worker, now = f"{site}/{event.device}", trio.current_time()
         self._workers.reported(worker, now)
@@ -352,8 +352,10 @@ class LiveEpoch:
         Pinging such sites would take as long as failing over.
         """
         sites = self._broken
-        ready = sites and all(self.job.has_standby_for(shard.key) for shard in self.plan.shards if shard.site in sites)
-        covered = self.job.with_mirrors(self.job.without_failed_standbys(self.plan), ready=True)
+        ready = sites and all(
+            self.job.standbys.covers(self.job.plan, shard.key) for shard in self.plan.shards if shard.site in sites
+        )
+        covered = self.job.standbys.with_mirrors(self.job.standbys.without_failed(self.plan), ready=True)
         return sites if ready and covered.promoted(sites) is not None else set()
 
     def _is_standby(self, worker: str) -> bool:

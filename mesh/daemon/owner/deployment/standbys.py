@@ -83,7 +83,7 @@ class Standbys:
 
     async def keep(self) -> None:
         """Keep every standby running. Runs until cancelled."""
-        self.job.forget_standbys_except({each.key for each in self.plan.standbys})
+        self.job.set_standbys(self.job.standbys.planned({each.key for each in self.plan.standbys}))
         async with trio.open_nursery() as nursery:
             for standby in self.plan.standbys:
                 nursery.start_soon(self._keep, standby)
@@ -98,7 +98,7 @@ class Standbys:
                 logger.warning("job %s: no standby on %s for now: %s", self.job.id, standby.key, error)
                 failed = True
             finally:
-                self.job.note_standby_stopped(standby.key, failed=failed)
+                self.job.set_standbys(self.job.standbys.stopped(standby.key, failed=failed))
             self._holdings.forget(standby.key)
             await trio.sleep(RETRY_S)
 
@@ -139,7 +139,7 @@ class Standbys:
         failed.
         """
         if event.HasField("reclaim"):
-            self.job.note_reclaim(standby.site, event)
+            self.job.feedback.note_reclaim(standby.site, event, trio.current_time())
         if event.device != standby.device:
             return False
         if event.HasField("failure"):
@@ -171,7 +171,7 @@ class Standbys:
         try:
             return await load_shard(self.view, standby.site, request, part, unheard)
         except MeshError as error:
-            job.note_refusal(standby.key, error)
+            job.feedback.note_refusal(standby.key, error)
             raise
 
     async def _probe_routes(self, standby: Standby, offered: Mapping[str, bytes]) -> None:
@@ -262,7 +262,7 @@ class _StandbyListener:
 
     def started(self, value: object = None) -> None:
         """Mark the standby as ready in the job's status."""
-        self.job.note_standby_ready(self.worker)
+        self.job.set_standbys(self.job.standbys.loaded(self.worker))
 
 
 def spare(channel: ShardChannel) -> ShardChannel:

@@ -80,7 +80,7 @@ class Autoscaler:
         try:
             await self._follow()
         finally:
-            self._job.idle = []  # nothing keeps it current until the next epoch serves
+            self._job.scaled.idle = []  # nothing keeps it current until the next epoch serves
 
     async def _follow(self) -> None:
         began = trio.current_time()
@@ -111,20 +111,20 @@ class Autoscaler:
     def _must_end(self, replica: OwnedJob) -> bool:
         """Whether a replica's quota is needed for a later job, or it would have to move, perhaps to busy devices."""
         is_drained = any(site.drained and site.name in replica.sites for site in self._view.recent().sites)
-        return bool(replica.recovery_count) or is_drained or self._quota_left() < 0
+        return bool(replica.recovery_log.losses) or is_drained or self._quota_left() < 0
 
     def _publish_idle(self, served_s: float) -> None:
         """Publish which of the job and its scaled replicas other jobs' replicas may evict."""
         quiet_s = {ring.job.id: ring.serving.quiet_s for ring in self._replicas.scaled() if ring.job.is_ready}
         idle = [name for name, seconds in quiet_s.items() if seconds >= MIN_IDLE_S]
         idle += [self._job.id] * (min(served_s, self._requests.quiet_s) >= self._idle_s and not self._job.held)
-        if idle != self._job.idle:
-            self._job.idle = idle
+        if idle != self._job.scaled.idle:
+            self._job.scaled.idle = idle
             self._on_change()
 
     def _taken(self) -> frozenset[str]:
         """The devices (`site/device`) that are busy, have a ring of the job, or compute its model wrongly."""
-        return self._view.busy_devices() | self._replicas.taken().union(self._job.faulty_devices)
+        return self._view.busy_devices() | self._replicas.taken().union(self._job.feedback.faulty)
 
     async def _add(self) -> bool:
         """Start a replica at the callers' site, or else anywhere. Returns whether one has a plan."""
@@ -160,7 +160,7 @@ class Autoscaler:
             raise PlanError("the idle devices do not hold the model")
         if plan.predicted.token_ms > MAX_SLOWDOWN * own.predicted.token_ms:
             raise PlanError("the idle devices are too slow")
-        price = sum(each.predicted.price_per_hour for each in (own, plan, *self._job.scaled.values()))
+        price = sum(each.predicted.price_per_hour for each in (own, plan, *self._job.scaled.plans.values()))
         if price > (Constraints.parse(self._job.constraints).max_price_per_hour or math.inf):
             raise PlanError("it would exceed max_price_per_hour")
         if sum(plan.needed_bytes.values()) > self._quota_left():

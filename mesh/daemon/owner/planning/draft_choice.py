@@ -269,6 +269,6 @@ class DraftChoice:
     def _over_quota(self, drafted: Plan) -> str:
         """An objection if a job that has had an epoch may not grow to `drafted`. A new job is checked on admission."""
         job = self._job
-        more_bytes = sum(drafted.needed_bytes.values()) - max(job.claimed_bytes, sum(job.held_bytes.values()))
+        more_bytes = sum(drafted.needed_bytes.values()) - job.charged_bytes
         is_over = job.counter > 0 and more_bytes > self._quota_left()
         return "its user's memory quota has no room for it" if is_over else ""

@@ -104,7 +104,7 @@ class Moves:
 
     def _cause(self, plan: Plan, requested: Constraints) -> Cause | None:
         snapshot, now = self._view.recent(), trio.current_time()
-        lost = self._losses.sites(now) | self._job.failed_standbys
+        lost = self._losses.sites(now) | self._job.standbys.failed
         change = requested.rebalance and self._changes.look(snapshot, plan, lost, now, requested.standbys)
         if drained := [site.name for site in snapshot.sites if site.drained and site.name in self._job.sites]:
             return Cause(f"{_are(drained)} drained", DRAIN)
@@ -122,7 +122,7 @@ class Moves:
         """
 
         def lacks(each: Plan) -> tuple[int, int]:
-            working = self._job.without_failed_standbys(each)
+            working = self._job.standbys.without_failed(each)
             return len(dropped(requested, working, rings=1)), -len(working.standbys)
 
         if following.displaces or lacks(following) > lacks(plan):

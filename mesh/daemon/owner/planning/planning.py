@@ -156,12 +156,12 @@ class RingPlanner:
         job = self._job
         constraints = Constraints.parse(job.constraints)
         # The memory of the job's current shards counts as free. That of its replicas does not, except for `freed`.
-        present = job.plan and smallest(job.without_failed_standbys(job.plan))
+        present = job.plan and smallest(job.standbys.without_failed(job.plan))
         previous = present and by_device(present)
         holds = not (job.waiting or self._doubts_memory)
         held = self._held_bytes(present) if present and holds else {}
         avoid |= self._losses.sites(trio.current_time())
-        taken = taken.union(job.faulty_devices)
+        taken = taken.union(job.feedback.faulty)
         self._preliminary = self._view.recent().preliminary
         snapshot = self._view.snapshot().without(avoid).without_devices(taken).with_freed(held).with_freed(freed)
         try:
@@ -187,7 +187,7 @@ class RingPlanner:
 
     def _left_out(self) -> list[str]:
         """A line about each site and device that no plan of this job may use."""
-        faulty = (f"{WARNING}{device} is left out: {why}" for device, why in sorted(self._job.faulty_devices.items()))
+        faulty = (f"{WARNING}{device} is left out: {why}" for device, why in sorted(self._job.feedback.faulty.items()))
         return [*left_out(self._view), *faulty]
 
     async def on_measured_links(self, info: ModelInfo, plan: Plan) -> Plan:

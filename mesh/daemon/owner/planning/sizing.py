@@ -96,7 +96,7 @@ class CacheSizer:
         """The spare memory that the plan may take, by `site/device`. Sites that could not reclaim it allow no spare."""
         job, now = self._job, trio.current_time()
         own = (
-            replace(job.without_failed_standbys(job.plan), replicas=()).spare_bytes
+            replace(job.standbys.without_failed(job.plan), replicas=()).spare_bytes
             if job.plan is not None and holds
             else {}
         )
@@ -108,7 +108,7 @@ class CacheSizer:
         return free_bytes | {key: min(size, free_bytes.get(key, 0)) for key, size in self._limits(now).items()}
 
     def _limits(self, now: float) -> dict[str, int]:
-        return {key: size for key, (size, at) in self._job.reclaimed.items() if now - at < RECLAIMED_S}
+        return self._job.feedback.spare_limits(since=now - RECLAIMED_S)
 
     def shrunk(self, plan: Plan, context: int = 0, concurrency: int = 0) -> Plan | None:
         """Shrink the plan's KV caches to the given size, by default the minimum, but not below what running requests
@@ -155,7 +155,7 @@ class CacheSizer:
             elif now - compared >= COMPARE_S:
                 compared, own = now, replace(plan, replicas=())
                 free_bytes = self._spare_bytes(
-                    own, self._view.recent().with_freed(self._job.without_failed_standbys(own).needed_bytes), holds=True
+                    own, self._view.recent().with_freed(self._job.standbys.without_failed(own).needed_bytes), holds=True
                 )
                 if seen != (plan, free_bytes):  # trying sizes takes long with hundreds of shards
                     seen, before, better = (plan, free_bytes), better, self._better(plan, free_bytes)

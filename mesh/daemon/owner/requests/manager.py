@@ -379,7 +379,7 @@ class RequestManager:
 
     async def _wait_for_capacity(self, request: Request, emit: EventSink, should_move: Callable[[], bool]) -> bool:
         """Queue a request until the ring can admit it. Returns False if it should move to another ring instead."""
-        queued_at, steps = trio.current_time(), self._job.steps
+        queued_at, steps = trio.current_time(), self._job.progress.steps
         self._queue.append(request)
         self._totals.waiting += 1
         self._next = None
@@ -388,7 +388,7 @@ class RequestManager:
                 if should_move():
                     return False
                 self._job.raise_if_unavailable()
-                loads, steps = self._job.steps != steps, self._job.steps
+                loads, steps = self._job.progress.steps != steps, self._job.progress.steps
                 works = self.worked_s > trio.current_time() - HEARTBEAT_S  # on the requests ahead of this one
                 emit(mesh_pb2.GenerateEvent(working=loads or works, waiting_for=self._job.waiting))
                 await self.changed()
@@ -443,13 +443,13 @@ class RequestManager:
             if self._job.waiting != waiting_for:
                 waiting_for = self._job.waiting
                 emit(mesh_pb2.GenerateEvent(waiting_for=waiting_for))
-            began, steps = trio.current_time(), self._job.steps
+            began, steps = trio.current_time(), self._job.progress.steps
             with trio.move_on_after(HEARTBEAT_S) as scope:
                 await request.wait()
             if scope.cancelled_caught:
                 started = request.started_with is not None and not request.breaks
                 # Weights that travel for a recovery count too: a large model's take longer than a client's timeout.
-                working = (started and self.worked_s > began) or self._job.steps != steps
+                working = (started and self.worked_s > began) or self._job.progress.steps != steps
                 emit(mesh_pb2.GenerateEvent(working=working, waiting_for=self._job.waiting))
 
     # -- from the workers

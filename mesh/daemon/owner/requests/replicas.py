@@ -18,7 +18,8 @@ import trio
 
 from mesh.common.backoff import Backoff
 from mesh.daemon.jobs.ids import REPLICA
-from mesh.daemon.owner.job import OwnedJob, scaled_share
+from mesh.daemon.owner.job import OwnedJob
+from mesh.daemon.owner.state.scaled import scaled_share
 from topology.plan import Plan, Replica, device_of
 
 if TYPE_CHECKING:

@@ -29,6 +29,7 @@ from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.restart.revival import Resolve, Revival
 from mesh.daemon.owner.restart.store import MAX_TOMBSTONES, JobStore
 from mesh.daemon.owner.restart.stored import StoredJob
+from mesh.daemon.owner.state.ownership import Ownership
 from mesh.daemon.owner.succession.successor import Adopt
 from mesh.errors import MeshError
 from mesh.protocol.job_states import JobState
@@ -186,7 +187,7 @@ class JobKeeper:
                 self._site,
                 state=JobState.CANCELLED,
                 withdrawn=True,
-                appointments=self._tombstones[job],
+                ownership=Ownership(self._tombstones[job]),
             )
             for job in sorted(self._contested & self._tombstones.keys())
             if not self._is_live(job)
@@ -273,7 +274,7 @@ class JobKeeper:
         Two owners yield to each other if each goes by a claim that the other has just lost.
         """
         job, now = entry.job, trio.current_time()
-        if job is not None and job.yielded and job.is_desired and job.id not in self._withdrawn():
+        if job is not None and job.ownership.yielded and job.is_desired and job.id not in self._withdrawn():
             entry.yielded_at = min(entry.yielded_at, now)
             if now < entry.yielded_at + YIELDED_S:
                 return
@@ -291,7 +292,7 @@ class JobKeeper:
             return
         elif job.withdrawn:
             self._make_tombstone(entry.stored)
-        elif job.state != JobState.FAILED and job.dormant:
+        elif job.state != JobState.FAILED and job.ownership.dormant:
             self._forget(job.id)  # its record may be out of date
         elif job.state != JobState.FAILED:
             self._make_tombstone(entry.stored)
@@ -336,7 +337,7 @@ class JobKeeper:
         if job.is_ready:
             entry.retries = None
         stored = StoredJob.of(job, plan, known, path, self._expiry(coordinator, entry))
-        entry.stored = replace(stored, failed=before.failed and job.dormant)
+        entry.stored = replace(stored, failed=before.failed and job.ownership.dormant)
         if entry.stored.failed and not self._is_only(job):
             coordinator.cancel()
         is_unused = not (job.held or coordinator.requests.running or coordinator.requests.answered_s)

@@ -136,7 +136,7 @@ class ListedModels:
         if job not in self._registry:
             return job in self._withdrawn()
         own = self._registry.get(job).job
-        return own.withdrawn and not (own.dormant and job in self._withdrawn())
+        return own.withdrawn and not (own.ownership.dormant and job in self._withdrawn())
 
     def _begin(self, key: str, sites: Collection[str]) -> None:
         model, user = self._models[key], LOCAL + self._site

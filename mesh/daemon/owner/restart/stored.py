@@ -14,6 +14,8 @@ from mesh.common.codec import Malformed, convert, decode_json, encode_json
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.rights import Rights
 from mesh.daemon.owner.job import OwnedJob
+from mesh.daemon.owner.state.ownership import Ownership
+from mesh.daemon.owner.state.successors import Successors
 from mesh.daemon.owner.succession.record import (
     InfoDocument,
     Quota,
@@ -80,8 +82,8 @@ class StoredJob:
             keep_alive_s=job.keep_alive_s,
             expires_at=expires_at,
             counter=job.counter,
-            successors=job.successors,
-            appointments=job.appointments,
+            successors=job.successors.sites,
+            appointments=job.ownership.appointments,
             offer=job.offer,
             listed=job.listed,
             listed_by=job.listed_by,
@@ -105,13 +107,12 @@ class StoredJob:
             keep_alive_s=self.keep_alive_s,
             state=JobState.PLANNING if self.plan is None else JobState.RECOVERING,
             counter=self.counter,
-            successors=self.successors,
-            appointments=self.appointments,
+            successors=Successors(self.successors),
+            ownership=Ownership(self.appointments, dormant=True),
             offer=self.offer,
             listed=self.listed,
             listed_by=self.listed_by,
             quota_bytes=self.quota_bytes,
-            dormant=True,
         )
 
     def encode(self) -> bytes:

@@ -10,7 +10,7 @@ from mesh.daemon.owner.job import OwnedJob
 from mesh.protocol.job_states import JobState
 
 #: What a site publishes as the state of a job that has ended for good: a user has ended it, or it has done its work.
-WITHDRAWN, FINISHED = "withdrawn", "finished"
+WITHDRAWN, FINISHED = "withdrawn", str(JobState.FINISHED)
 
 #: Whether a job of this id is the site's, by the appointments that it publishes: `Appointments.prove`.
 Proves = Callable[[str, str, Any], bool]
@@ -64,7 +64,7 @@ def between_owners(
 ) -> dict[str, tuple[str, Mapping[str, Any]]]:
     """The jobs whose owner is `lost` and that a live successor can take over, with their state set to "recovering"."""
     return {
-        job: (site, {**entry, "state": "recovering"})
+        job: (site, {**entry, "state": str(JobState.RECOVERING)})
         for job, (site, entry) in owned(lost, proves, lambda site: True).items()
         if any(map(alive, published_successors(entry)))
     }
@@ -90,7 +90,7 @@ def claim_of(site: str, entry: Mapping[str, Any]) -> Claim:
 
 def own_claim(job: OwnedJob) -> Claim:
     """The strength of this site's claim to own one of its jobs, as a tuple comparable with the result of `claim_of`."""
-    return int(job.is_ready) - 2 * job.has_weak_claim, job.epoch
+    return int(job.is_ready) - 2 * job.ownership.is_weak, job.epoch
 
 
 def published_successors(entry: Mapping[str, Any]) -> tuple[str, ...]:

@@ -122,7 +122,7 @@ def pack_job(job: OwnedJob, info: ModelInfo | None, appointment: bytes, weights:
         counter=job.counter,
         plan=None if job.plan is None else _with_owners_mirrors(job, job.plan).to_dict(),
         dials=[(*pair, site) for pair, site in job.dials.items()],
-        successors=job.successors,
+        successors=job.successors.sites,
         info=None if info is None else info_document(info),
         workload=job.workload,
         work=job.work if isinstance(job, WorkloadJob) else b"",
@@ -130,7 +130,7 @@ def pack_job(job: OwnedJob, info: ModelInfo | None, appointment: bytes, weights:
         report=job.report if isinstance(job, WorkloadJob) else {},
         asked=job.idempotency_keys,
         breaks=dict(islice(job.breaks.items(), MAX_REQUESTS)),
-        appointments=(*job.appointments, appointment),
+        appointments=(*job.ownership.appointments, appointment),
         weights=weights,
         foreground=dict(job.rights.foreground),
         listed=(job.listed, job.listed_by),
@@ -140,7 +140,7 @@ def pack_job(job: OwnedJob, info: ModelInfo | None, appointment: bytes, weights:
 
 def _with_owners_mirrors(job: OwnedJob, plan: Plan) -> Plan:
     """The plan with the automatic mirrors of the stages at the owner's site, which a successor promotes."""
-    added = job.with_mirrors(plan, ready=True).standbys[len(plan.standbys) :]
+    added = job.standbys.with_mirrors(plan, ready=True).standbys[len(plan.standbys) :]
     own = tuple(standby for standby in added if plan.ring[standby.stage] == job.owner)
     return replace(plan, standbys=(*plan.standbys, *own))
 

@@ -70,8 +70,9 @@ class JobReplicator:
         needs = {(name, compat.is_new_plan(job.plan)) for name, job in jobs.items()}
         for job in [jobs[name] for name, _ in needs - self._appointed]:
             wanted = successors(job.id, job.owner, job.constraints, snapshot, job.plan)
-            if wanted != job.successors:
-                job.set_successors(wanted)
+            if wanted != job.successors.sites:
+                job.successors.sites = wanted
+                job.notify()
                 changed = True
         self._appointed = needs
         if changed:
@@ -84,10 +85,10 @@ class JobReplicator:
         """
         coordinator = self._registry.get(request.job)
         job, cursor = coordinator.job, SuccessorCursor()
-        if job.dormant:  # a successor that still has the record has the workers and the requests, too
+        if job.ownership.dormant:  # a successor that still has the record has the workers and the requests, too
             raise JobNotFound(f"{job.owner} has started again, and does not serve job {job.id} yet")
         changes = _AutoResetEvent()
-        weights, is_hashing = b"", request.wants_weights and site in job.successors
+        weights, is_hashing = b"", request.wants_weights and site in job.successors.sites
         has_no_offer = False
 
         async def offer() -> None:
@@ -107,7 +108,7 @@ class JobReplicator:
             with self._registry.requests.listening(job.id, changes.set), _tracking_sync(job, site) as mark_synced:
                 fingerprint: tuple[object, ...] = ()
                 packed = b""
-                while site in job.successors and not job.ended and job.id in self._registry:
+                while site in job.successors.sites and not job.ended and job.id in self._registry:
                     counter = job.counter
                     is_ready = not (request.preparing or is_hashing or has_no_offer)
                     if fingerprint != (fingerprint := (*_fingerprint(coordinator), weights)):
@@ -117,12 +118,12 @@ class JobReplicator:
                     if packed and is_ready:
                         mark_synced(counter)
                     elif packed and not has_no_offer:
-                        job.preparing_at[site] = trio.current_time()
+                        job.successors.note_preparing(site, trio.current_time())
                     await trio.sleep(BATCH_S)
                     with trio.move_on_after(HEARTBEAT_S):
                         await changes.wait()
             nursery.cancel_scope.cancel()
-        if site not in job.successors:
+        if site not in job.successors.sites:
             raise NotAllowed(f"{site} is not a successor for job {job.id}")
         await send(peer_pb2.JobRecord(ended=not coordinator.handed_over, handed_over=coordinator.handed_over))
 
@@ -133,7 +134,7 @@ class JobReplicator:
         job, info = replace(coordinator.job, breaks=coordinator.breaks), coordinator.info
         if not job.sites:
             return b""
-        return pack_job(job, info, self._appointments.make(job.id, job.successors), weights)
+        return pack_job(job, info, self._appointments.make(job.id, job.successors.sites), weights)
 
 
 def _fingerprint(coordinator: Workload) -> tuple[object, ...]:
@@ -146,8 +147,8 @@ def _fingerprint(coordinator: Workload) -> tuple[object, ...]:
     names, dials = tuple(job.names), frozenset(job.dials.items())
     granted, breaks = frozenset(rights.granted), frozenset(coordinator.breaks.items())
     keys = job.idempotency_keys, job.keep_alive_s
-    plan = id(job.plan), job.standing_by if job.mirrors else None
-    return (job.counter, plan, job.successors, names, dials, granted, submissions, keys, breaks)
+    plan = id(job.plan), job.standbys.ready if job.standbys.mirrors else None
+    return (job.counter, plan, job.successors.sites, names, dials, granted, submissions, keys, breaks)
 
 
 @contextmanager
@@ -161,13 +162,15 @@ def _tracking_sync(job: OwnedJob, site: str) -> Iterator[Callable[[int], None]]:
     def mark_synced(counter: int) -> None:
         nonlocal has_synced
         has_synced = True
-        job.note_synced(site, counter)
+        if job.successors.note_synced(site, counter):
+            job.notify()
 
     try:
         yield mark_synced
     finally:
         if has_synced:  # otherwise the site's next call may have done so already
-            job.note_unsynced(site)
+            job.successors.note_unsynced(site)
+            job.notify()
 
 
 class _AutoResetEvent:

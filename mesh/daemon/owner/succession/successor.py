@@ -145,12 +145,12 @@ class Successor:
     def _end_void_jobs(self) -> None:
         """End the jobs that came from a revoked site. They would hold memory, and no other site would see them."""
         for each in list(self._registry):
-            if not each.job.ended and (site := self._revoked_signer(each.job.id, each.job.appointments)):
+            if not each.job.ended and (site := self._revoked_signer(each.job.id, each.job.ownership.appointments)):
                 each.abort(JobFailed(f"it was taken over from {site}, which was revoked: submit it again"))
 
     def _confirm_uncontested(self) -> None:
         """End the provisional state of jobs that no other site claims, although there are other sites again."""
-        for job in (each.job for each in self._registry if each.job.provisional):
+        for job in (each.job for each in self._registry if each.job.ownership.provisional):
             if not self._others():
                 self._alone_at = trio.current_time()
             elif trio.current_time() > self._alone_at + UNCONTESTED_S and job.id not in self._jobs():
@@ -171,7 +171,7 @@ class Successor:
         if (self._met and self._compared_at > before + ASLEEP_S) or (recent > 1 and not others):
             self._alone_at = trio.current_time()
             for job in jobs:
-                if not job.provisional:
+                if not job.ownership.provisional:
                     self._registry.set_provisional(job, True)
 
     def _others(self) -> list[str]:
@@ -403,7 +403,9 @@ class Successor:
 
     def _may_take(self, job: str) -> bool:
         """Whether a job has neither ended for good nor come here meanwhile: a site may follow two of its owners."""
-        if job in self._registry and ((own := self._registry.get(job).job).withdrawn or not (own.ended or own.dormant)):
+        if job in self._registry and (
+            (own := self._registry.get(job).job).withdrawn or not (own.ended or own.ownership.dormant)
+        ):
             return False
         return job not in self._withdrawn()
 
@@ -452,10 +454,10 @@ class Successor:
         assert followed.job is not None
         job = followed.job.job
         job.offer = followed.offer
-        job.appointments = shortened(followed.job.appointments, self._site)
+        job.ownership.appointments = shortened(followed.job.appointments, self._site)
         now = trio.current_time()
         if provisional and not job.workload:  # a training that yields loses its rounds
-            job.provisional, self._alone_at = True, now
+            job.ownership.provisional, self._alone_at = True, now
         self._taken = {taken: epoch for taken, epoch in self._taken.items() if taken in self._registry}
         self._taken[job.id] = job.counter, followed.owner
         self._registry.inherit(job, info, followed.owner, now - followed.received_at)

@@ -22,7 +22,7 @@ from mesh.common.backoff import Backoff, Setbacks
 from mesh.common.codec import decode
 from mesh.daemon.jobs.deadlines import PREPARE_DEADLINE_S
 from mesh.daemon.jobs.peers import ClusterView
-from mesh.daemon.jobs.progress import LoadProgress, LoadStep
+from mesh.daemon.jobs.progress import JobProgress, LoadProgress, LoadStep
 from mesh.daemon.owner.deployment.deploy import on_all
 from mesh.daemon.owner.deployment.outcomes import ShardFailed
 from mesh.daemon.owner.job import wire_epoch
@@ -229,7 +229,7 @@ class PipelineSupervisor:
 
         def note(key: str, done: int, total: int, step: LoadStep = LoadStep.LOADING) -> None:
             progress.report(key, done, total, step)
-            job.set_progress(progress.loaded_bytes, progress.total_bytes, progress.sites)
+            job.set_progress(progress.snapshot())
 
         async def prepare(key: str) -> None:
             stage = stages[key]
@@ -239,7 +239,7 @@ class PipelineSupervisor:
             members[key] = TrainingMember(stage.site, stage.device, loaded.addresses)
 
         await on_all(stages, prepare, PREPARE_DEADLINE_S, "loading its layers")
-        job.set_progress(progress.total_bytes, progress.total_bytes)
+        job.set_progress(JobProgress(progress.total_bytes, progress.total_bytes))
         return {key: members[key] for key in stages}
 
     def _position(self, stage: TrainingStage) -> StagePosition:

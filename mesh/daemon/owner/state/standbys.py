@@ -1,0 +1,59 @@
+"""Which of a job's standbys are ready or have failed, and the automatic mirrors that its plan does not list."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Set
+from dataclasses import dataclass, replace
+
+from topology.plan import Plan
+from topology.recovery.mirror_offer import PlacedMirror
+
+
+@dataclass(frozen=True)
+class StandbyState:
+    """The state of a job's standbys, which are named `site/device`."""
+
+    #: The standbys that would take a lost shard over at once, and those whose last attempt failed.
+    ready: frozenset[str] = frozenset()
+    failed: frozenset[str] = frozenset()
+    #: The mirrors on idle devices (`deployment.auto_mirrors`).
+    mirrors: tuple[PlacedMirror, ...] = ()
+
+    def loaded(self, worker: str) -> StandbyState:
+        """The state after a standby has become ready."""
+        return replace(self, ready=self.ready | {worker}, failed=self.failed - {worker})
+
+    def stopped(self, worker: str, *, failed: bool) -> StandbyState:
+        """The state after a standby has `failed`, or its epoch has ended."""
+        return replace(self, ready=self.ready - {worker}, failed=self.failed | {worker} if failed else self.failed)
+
+    def planned(self, workers: Set[str]) -> StandbyState:
+        """The state once the plan has only these standbys: the failures of others are forgotten."""
+        return replace(self, failed=self.failed.intersection(workers))
+
+    def mirrored(self, mirrors: Iterable[PlacedMirror]) -> StandbyState:
+        """The state with these automatic mirrors in place of the present ones."""
+        return replace(self, mirrors=tuple(mirrors))
+
+    def without_failed(self, plan: Plan) -> Plan:
+        """The plan without the standbys that have failed: they hold no memory, and would take nothing over."""
+        return replace(plan, standbys=tuple(each for each in plan.standbys if each.key not in self.failed))
+
+    def with_mirrors(self, plan: Plan, *, ready: bool = False) -> Plan:
+        """The plan with the automatic mirrors of its stages as standbys; with `ready` only those that caught up."""
+        found = (standby for mirror in self.mirrors if (standby := mirror.standby_in(plan)) is not None)
+        added = tuple(standby for standby in found if not ready or standby.key in self.ready)
+        return replace(plan, standbys=(*plan.standbys, *added)) if added else plan
+
+    def without_mirrors(self, plan: Plan) -> Plan:
+        """The plan without the standbys that `with_mirrors` has added."""
+        keys = {mirror.offer.standby.key for mirror in self.mirrors}
+        return replace(plan, standbys=tuple(each for each in plan.standbys if each.key not in keys)) if keys else plan
+
+    def covers(self, plan: Plan | None, worker: str) -> bool:
+        """Whether a standby is ready to take over the stage of that worker (`site/device`) alone."""
+        if plan is None:
+            return False
+        plan = self.with_mirrors(plan)
+        stages = (index for index, stage in enumerate(plan.stages) if worker in {each.key for each in stage.shards})
+        return any(each is not None and each.key in self.ready for each in map(plan.follower, stages))
