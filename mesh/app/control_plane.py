@@ -27,9 +27,13 @@ from mesh.app.peer import Peer
 from mesh.app.reaching import PeerDialer
 from mesh.config import PeerConfig
 from mesh.daemon.host.links import WorkerLinks
+from mesh.daemon.host.loading import Loader
 from mesh.daemon.host.places import Listener, anywhere, refusal
 from mesh.daemon.host.prefixes import SitePrefixes
-from mesh.daemon.host.service import PeerService, cleared
+from mesh.daemon.host.service import PeerService
+from mesh.daemon.host.site_load import SiteLoad
+from mesh.daemon.host.supervisor import WorkerSupervisor, cleared
+from mesh.daemon.host.takeovers import Takeovers
 from mesh.daemon.host.weights.weights import SiteWeights
 from mesh.daemon.host.workers import WorkerPool
 from mesh.daemon.jobs.appointments import Appointments
@@ -76,7 +80,7 @@ class Surroundings:
     """The dependencies of the control plane, which a real or a simulated machine provides.
 
     The callbacks `inspect`, `serves` and `adopt` look up models at this site. For `listener` and `refusal` see
-    `WorkerLinks`, for `cleared` `PeerService`, and for `trainings` and `states` `TrainingHost`.
+    `WorkerLinks`, for `cleared` `WorkerSupervisor`, and for `trainings` and `states` `TrainingHost`.
     """
 
     config: PeerConfig
@@ -148,22 +152,19 @@ class ControlPlane:
             switched=self._switched,
             bridge=self._bridge,
         )
-        training = partial(TrainingHost, trainings=s.trainings, states=s.states)
+        training = partial(
+            TrainingHost, trainings=s.trainings, states=s.states, weights=weights, sealed=links.seal_inside
+        )
+        prefix_folder = s.prefixes.for_workers if s.prefixes else ()
+        self.load = SiteLoad(site, s.devices, self._publish_load)
         self.service = PeerService(
-            site,
+            self.load,
             s.pool,
-            s.devices,
+            supervisor=WorkerSupervisor(s.pool, self.load, {TRAINING: training}, s.cleared),
+            loader=Loader(s.pool, s.inspect, weights, learn_drafts=config.learn_drafts, prefix_folder=prefix_folder),
             links=links,
-            on_load=self._publish_load,
-            inspector=s.inspect,
+            takeovers=Takeovers(site, self.load.jobs, s.appointments.appoints, self._responds),
             displace=self._displace,
-            appoints=s.appointments.appoints,
-            responds=self._responds,
-            weights=weights,
-            workloads={TRAINING: partial(training, weights=weights, sealed=links.seal_inside)},
-            cleared=s.cleared,
-            learn_drafts=config.learn_drafts,
-            prefix_folder=s.prefixes.for_workers if s.prefixes else (),
         )
         self.view = MeshView(
             site,
@@ -188,7 +189,7 @@ class ControlPlane:
             lambda other: self.view.remote(other).answer,
             place=s.place,
             backends=s.backends,
-            busy=lambda: self.service.busy,
+            busy=lambda: self.load.busy,
             enabled=config.probes,
             on_nodes=config.engine != "local",
             listener=s.listener,
@@ -357,12 +358,12 @@ class ControlPlane:
 
     def calibrated(self, devices: Iterable[LocalDevice]) -> None:
         """Record the measured speeds of these devices, and publish them."""
-        self.service.calibrated(devices)
+        self.load.calibrated(devices)
         self._publish_capabilities()
 
     def use(self, devices: Iterable[LocalDevice], *, staying: bool) -> None:
         """Replace the site's devices and publish the change. Unless `staying`, jobs move to other sites."""
-        self.service.use(devices)
+        self.load.use(devices)
         self.peer.staying = staying
         self._publish_capabilities()
         self._publish_load()
@@ -389,12 +390,12 @@ class ControlPlane:
 
     def _publish_capabilities(self) -> None:
         # A site that has lost its devices leaves the former ones published; they accept no work.
-        if self.service.devices or not self._around.config.has_devices:
-            self._around.gossip.publish("capabilities", capabilities(self._around.config, self.service.devices))
+        if self.load.devices or not self._around.config.has_devices:
+            self._around.gossip.publish("capabilities", capabilities(self._around.config, self.load.devices))
 
     def _publish_load(self) -> None:
         self.peer.publish_load()
-        self.on_load(self.service.free_bytes(), self.service.spare.by_device())
+        self.on_load(self.load.free_bytes(), self.load.spare.by_device())
 
     def _publish_jobs(self) -> None:
         self.on_jobs()  # first, so that other sites learn why a job has failed before they miss it

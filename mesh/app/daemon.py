@@ -31,7 +31,7 @@ from mesh.app.watching import watch_health
 from mesh.config import PeerConfig
 from mesh.config.values import OFF
 from mesh.daemon.host.prefixes import SitePrefixes
-from mesh.daemon.host.service import cleared
+from mesh.daemon.host.supervisor import cleared
 from mesh.daemon.http.middleware import AuthMiddleware
 from mesh.daemon.jobs.appointments import Appointments
 from mesh.daemon.network.relaying import keep_detours
@@ -80,7 +80,7 @@ async def open_peer(
         await sharing.lender.apply()
         if base.tasks is not None:
             control.on_load = base.tasks.leave
-            control.service.spare.of_tasks = base.tasks.device_bytes
+            control.load.spare.of_tasks = base.tasks.device_bytes
         events, open_calls = MessageLog(), OpenCalls()
         pacer = GossipPacer(base.gossip, has_jobs=control.peer.knows_jobs, has_users=lambda: open_calls.of_users > 0)
         open_calls.on_user = pacer.wake
@@ -164,7 +164,7 @@ def _control_plane(config: PeerConfig, base: Bootstrap, guard: Guard, data: Data
     weights.attach(
         control.view,
         control.view.remote,
-        stepping=lambda: control.service.stepping,
+        stepping=lambda: control.load.stepping,
         bandwidth=control.view.bandwidth,
         cut=reaching.is_cut,
         listener=reaching.listener,
@@ -238,7 +238,7 @@ def _run_beside(config: PeerConfig, base: Bootstrap, control: ControlPlane, docu
     calibrating = trio.Lock()
 
     def is_taken() -> bool:
-        return control.service.busy or control.service.is_paused
+        return control.load.busy or control.service.is_paused
 
     async def measure() -> list[LocalDevice]:
         async with calibrating:
@@ -248,7 +248,7 @@ def _run_beside(config: PeerConfig, base: Bootstrap, control: ControlPlane, docu
         if any(local.device.preliminary for local in base.devices):
             await calibrate_when_idle(measure, is_taken, control.calibrated)
         await base.forks.uses_pytorch.wait()
-        if any(local.is_assumed and not local.device.preliminary for local in control.service.devices):
+        if any(local.is_assumed and not local.device.preliminary for local in control.load.devices):
             await calibrate_when_idle(measure, is_taken, control.calibrated)
 
     def release() -> None:
@@ -256,11 +256,11 @@ def _run_beside(config: PeerConfig, base: Bootstrap, control: ControlPlane, docu
         base.forks.release()
 
     if base.nodes is None:
-        nursery.start_soon(follow_free_memory, control.service, calibrating)
+        nursery.start_soon(follow_free_memory, control.load, calibrating)
         nursery.start_soon(calibrate_backends)
     if config.learn_drafts:
         logger.info("learn_drafts is experimental: no gain in speed has been measured for it")
-        lessons = DraftDistiller(base.pool, control.service.learning, is_taken, config.data_dir)
+        lessons = DraftDistiller(base.pool, control.load.learning, is_taken, config.data_dir)
         nursery.start_soon(lessons.run)
     if base.nodes is not None:
         nursery.start_soon(_keep_nodes, config, base.nodes, base, control)
@@ -278,7 +278,7 @@ async def _keep_nodes(config: PeerConfig, nodes: Nodes, base: Bootstrap, control
         control.use(shared(config, nodes, base.tasks), staying=nodes.staying)
 
     async def idle() -> None:
-        await control.service.idle()
+        await control.load.idle()
         if base.tasks is not None:
             await base.tasks.idle()
 

@@ -22,7 +22,7 @@ MIN_SHARE, MIN_BYTES = 0.05, 2**29
 
 
 class DeviceHost(Protocol):
-    """The methods of `mesh.daemon.host.service.PeerService` that `follow_free_memory` needs."""
+    """The methods of `mesh.daemon.host.site_load.SiteLoad` that `follow_free_memory` needs."""
 
     @property
     def devices(self) -> list[LocalDevice]: ...

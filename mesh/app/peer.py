@@ -126,7 +126,7 @@ class Peer:
         self.publish_load()
         with trio.move_on_after(move_s + GRACE_S, shield=True):  # the pause holds even if its caller has gone
             with trio.move_on_after(move_s if paused else 0):
-                await self._service.idle()
+                await self._service.load.idle()
             if self._service.is_paused:
                 await self._service.vacate()
 
@@ -142,7 +142,7 @@ class Peer:
         with trio.move_on_after(self._config.move_s):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._registry.close, GRACE_S)
-                await self._service.idle()
+                await self._service.load.idle()
         self.on_leave()
         await self._gossip.leave(LEAVE_S)
         with trio.move_on_after(GRACE_S):
@@ -152,12 +152,12 @@ class Peer:
         """Publish the memory available to a new job, how much of that is lent to running jobs as spare memory, and
         which devices are busy, or slower than calibrated.
         """
-        spare = self._service.spare.by_device()
+        spare = self._service.load.spare.by_device()
         load: dict[str, Any] = {
-            "free": {name: size + spare.get(name, 0) for name, size in self._service.free_bytes().items()},
-            "lent": self._service.spare.lent_bytes(),
-            "slowdown": self._service.slowdowns(),
-            "busy": sorted(self._service.busy_devices()),
+            "free": {name: size + spare.get(name, 0) for name, size in self._service.load.free_bytes().items()},
+            "lent": self._service.load.spare.lent_bytes(),
+            "slowdown": dict(self._service.load.activity.slowdowns),
+            "busy": sorted(self._service.load.activity.busy),
         }
         load |= {} if self.staying and not self._is_drained else {"drained": True}
         try:
@@ -227,7 +227,7 @@ class Peer:
         """Build the JSON document that `mesh status` shows. Model paths are included only for an `administrator`."""
         rtts = self.rtts_s()
         regions = {site.name: site.region for site in self._view.recent().sites}
-        free, slowdowns = self._service.free_bytes(), self._service.slowdowns()
+        free, slowdowns = self._service.load.free_bytes(), self._service.load.activity.slowdowns
         return {
             **({} if self._cluster is None else {"identity": self._cluster.describe()}),
             "site": self.site,
@@ -269,7 +269,7 @@ class Peer:
                     "slowdown": slowdowns.get(local.device.name, 1.0),
                     "pace": slowdowns.get(local.device.name, 1.0),  # its earlier name
                 }
-                for local in self._service.devices
+                for local in self._service.load.devices
             ],
             "models": [] if self._weights is None else self._weights.local.describe(paths=administrator),
             "holdings": [] if self._weights is None else self._weights.local.holdings(),
@@ -348,10 +348,10 @@ class Peer:
 
     def devices(self) -> Mapping[str, DeviceMemory]:
         """The total and free memory of each device."""
-        free = self._service.free_bytes()
+        free = self._service.load.free_bytes()
         return {
             local.device.name: DeviceMemory(local.device.memory_bytes, free[local.device.name])
-            for local in self._service.devices
+            for local in self._service.load.devices
         }
 
     def tokens_total(self) -> int:

@@ -24,8 +24,8 @@ class SharingServicer:
     def __init__(self, config: PeerConfig, gossip: Gossip, control: ControlPlane, guard: Guard) -> None:
         self._guard = guard
         self._peer = control.peer
-        self.lender = Lender(config.data_dir, control.service, control.peer.give_way, Sensors())
-        self.usage = UsageKeeper(config.site, config.data_dir, gossip, control.service)
+        self.lender = Lender(config.data_dir, control.load, control.peer.give_way, Sensors())
+        self.usage = UsageKeeper(config.site, config.data_dir, gossip, control.load)
         #: None at a peer that has no identity or serves no HTTP.
         self.guests: GuestPort | None = None
         control.any_job.on_usage = self.usage.count

@@ -398,7 +398,7 @@ def nothing_is_left(simulation: CheckedRun) -> Iterator[str]:
     yield from (f"a worker of job {worker.job} is left at {worker.name}" for worker in simulation.floor.workers)
     for site in simulation.sites.values():
         if site.peer is not None:
-            free = site.peer._service.free_bytes()
+            free = site.peer._service.load.free_bytes()
             if any(size < site.memory_bytes for size in free.values()):
                 yield f"{site.name} has not all of its memory back: {free}"
         # Processes for users' functions are kept for the next ones, and have tasks of their own.

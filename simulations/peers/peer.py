@@ -239,7 +239,7 @@ class SimulatedSite:
                 services,
                 guard=guard,
                 stale=self.stale.append,
-                hosts=lambda request: control.service._jobs.find(request) is not None,
+                hosts=lambda request: control.load.jobs.find(request) is not None,
             )
             await nursery.start(self._server.run)
             if switch is not None:

@@ -10,6 +10,7 @@ import trio
 
 from mesh.app.peer import Peer
 from mesh.config import load
+from mesh.daemon.host.site_load import SiteLoad
 
 
 @pytest.mark.parametrize(
@@ -17,8 +18,8 @@ from mesh.config import load
     [({}, 100, 15), ({"MESH_MOVE_S": "300"}, 100, 100), ({"MESH_MOVE_S": "300"}, math.inf, 300)],
 )
 async def test_it_serves_until_jobs_have_moved_for_move_s_at_most(autojump_clock, variables, moved_s, left_s):
-    service = SimpleNamespace(idle=partial(trio.sleep, moved_s), drain=AsyncMock(), free_bytes=dict, slowdowns=dict)
-    service.spare, service.busy_devices = SimpleNamespace(by_device=dict, lent_bytes=dict), set
+    service = SimpleNamespace(load=SiteLoad("a", [], Mock()), drain=AsyncMock())
+    service.load.idle = partial(trio.sleep, moved_s)
     gossip, registry = Mock(leave=AsyncMock()), Mock(close=AsyncMock())
     peer = Peer(config=load({}, variables), gossip=gossip, view=None, registry=registry, service=service, proves=None)
     began_s = trio.current_time()

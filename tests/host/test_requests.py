@@ -169,7 +169,7 @@ def test_nothing_that_a_member_asks_touches_the_job_of_another_or_makes_memory_u
     async def attack():
         async with serving() as (service, pool), service.events(peer_pb2.EventsRequest(job="j", epoch=epoch(1))):
             await service.prepare(prepare(memory=600), nothing)
-            victim = service._jobs.by_name["owner/j"]
+            victim = service.load.jobs.by_name["owner/j"]
             before = replace(victim, reserved_bytes=dict(victim.reserved_bytes), shards=dict(victim.shards))
             for request in requests:
                 with trio.move_on_after(60):
@@ -178,9 +178,9 @@ def test_nothing_that_a_member_asks_touches_the_job_of_another_or_makes_memory_u
                         await ASKED[type(request)](service, request)
                     except MeshError:
                         pass
-                free = service.free_bytes()
+                free = service.load.free_bytes()
                 assert 0 <= free["cpu0"] <= MEMORY - 600 and 0 <= free["cpu1"] <= MEMORY
-            assert victim == before and service._jobs.by_name["owner/j"] is victim
+            assert victim == before and service.load.jobs.by_name["owner/j"] is victim
             prepared = [assignment.job for _, assignment in pool.prepared[1:]]
             assert "owner/j" not in [*prepared, *pool.asked, *(name for name, _ in pool.released)]
 

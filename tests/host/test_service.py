@@ -13,7 +13,11 @@ import trio
 import trio.lowlevel
 
 from mesh.daemon.host.links import WorkerLinks
+from mesh.daemon.host.loading import Loader
 from mesh.daemon.host.service import LEASE_S, PeerService
+from mesh.daemon.host.site_load import SiteLoad
+from mesh.daemon.host.supervisor import WorkerSupervisor
+from mesh.daemon.host.takeovers import Takeovers
 from mesh.daemon.host.workers import PoolEvent
 from mesh.daemon.jobs.appointments import Appointment
 from mesh.daemon.jobs.peers import LoadedShard
@@ -99,16 +103,16 @@ async def serving(**options):
     async def displace(request):
         raise RequestError("no such job")
 
-    rights = {name: options.pop(name) for name in ("appoints", "responds", "workloads") if name in options}
+    rights = {name: options.pop(name) for name in ("appoints", "responds") if name in options}
+    load = SiteLoad("here", devices, lambda: loads.append(1))
     service = PeerService(
-        "here",
+        load,
         pool,
-        devices,
+        supervisor=WorkerSupervisor(pool, load, options.pop("workloads", {})),
+        loader=Loader(pool, inspect, None),
         links=WorkerLinks(site="here", delay_s=lambda site: 0.04, measure=None, relay=None, **options),
-        on_load=lambda: loads.append(1),
-        inspector=inspect,
+        takeovers=Takeovers("here", load.jobs, **rights),
         displace=displace,
-        **rights,
     )
     async with trio.open_nursery() as nursery:
         nursery.start_soon(service.run)
@@ -140,7 +144,7 @@ async def test_a_shard_gets_the_devices_own_name_and_threads_and_its_memory_is_c
         assert await service.prepare(prepare(), nothing) == LoadedShard({"tcp": b"address"})
         name, assignment = pool.prepared[0]
         assert (name, assignment.device, assignment.threads) == ("cpu0", "cpu", 3)
-        assert service.free_bytes() == {"cpu0": 400, "cpu1": 1000}
+        assert service.load.free_bytes() == {"cpu0": 400, "cpu1": 1000}
 
 
 async def test_a_gguf_file_is_opened_as_what_this_site_prepared_of_it(autojump_clock):
@@ -156,7 +160,7 @@ async def test_memory_that_another_job_holds_is_refused_and_ones_own_is_not(auto
         with pytest.raises(PlanError, match="here/cpu0 has"):
             await service.prepare(prepare("second"), nothing)
         await service.prepare(prepare("first", counter=2, memory=900), nothing)
-        assert service.free_bytes()["cpu0"] == 100
+        assert service.load.free_bytes()["cpu0"] == 100
 
 
 async def test_a_shard_that_fails_to_load_gives_its_memory_back(autojump_clock):
@@ -164,7 +168,7 @@ async def test_a_shard_that_fails_to_load_gives_its_memory_back(autojump_clock):
         pool.error = ModelError("damaged")
         with pytest.raises(ModelError):
             await service.prepare(prepare(), nothing)
-        assert service.free_bytes()["cpu0"] == MEMORY
+        assert service.load.free_bytes()["cpu0"] == MEMORY
 
 
 async def test_a_shard_that_fails_to_load_ends_the_worker_that_an_earlier_epoch_left(autojump_clock):
@@ -174,7 +178,7 @@ async def test_a_shard_that_fails_to_load_ends_the_worker_that_an_earlier_epoch_
         with pytest.raises(ModelError):
             await service.prepare(prepare(counter=2), nothing)
         assert pool.released == [("owner/j", "cpu0")]
-        assert service.free_bytes()["cpu0"] == MEMORY
+        assert service.load.free_bytes()["cpu0"] == MEMORY
 
 
 async def test_a_worker_that_cannot_take_in_more_layers_serves_on_with_its_memory(autojump_clock):
@@ -183,12 +187,12 @@ async def test_a_worker_that_cannot_take_in_more_layers_serves_on_with_its_memor
         grown = prepare(memory=700)
         grown.grows = True
         await service.prepare(grown, nothing)
-        assert service.free_bytes()["cpu0"] == MEMORY - 700
+        assert service.load.free_bytes()["cpu0"] == MEMORY - 700
         grown = prepare(memory=900)
         grown.grows, pool.error = True, WorkerError("it has other layers")
         with pytest.raises(WorkerError):
             await service.prepare(grown, nothing)
-        assert service.free_bytes()["cpu0"] == MEMORY - 700
+        assert service.load.free_bytes()["cpu0"] == MEMORY - 700
         assert pool.released == []
 
 
@@ -211,7 +215,7 @@ async def test_what_fails_under_an_older_epoch_leaves_the_memory_of_the_next_one
             await begun.wait()
             pool.prepare = load
             await service.prepare(prepare(counter=2), nothing)
-        assert service.free_bytes()["cpu0"] == MEMORY - 600
+        assert service.load.free_bytes()["cpu0"] == MEMORY - 600
         assert pool.released == []
 
 
@@ -300,7 +304,7 @@ async def test_workers_end_when_nobody_listens_for_the_length_of_the_lease(autoj
         assert not pool.released
         await trio.sleep(LEASE_S * 2)
         assert pool.released == [("owner/j", "cpu0")]
-        assert service.free_bytes()["cpu0"] == MEMORY
+        assert service.load.free_bytes()["cpu0"] == MEMORY
 
 
 async def test_a_listener_that_returns_within_the_lease_keeps_the_workers(autojump_clock):
@@ -319,7 +323,7 @@ async def test_release_keeps_the_devices_that_the_next_plan_uses(autojump_clock)
         await service.prepare(prepare(device="cpu1"), nothing)
         await service.release(peer_pb2.ReleaseRequest(job="j", epoch=epoch(2), keep=["cpu1"]))
         assert pool.released == [("owner/j", "cpu0")]
-        assert service.free_bytes() == {"cpu0": 1000, "cpu1": 400}
+        assert service.load.free_bytes() == {"cpu0": 1000, "cpu1": 400}
 
 
 async def test_an_owner_that_hangs_up_while_workers_end_leaves_none_and_no_memory_taken(autojump_clock):
@@ -335,7 +339,7 @@ async def test_an_owner_that_hangs_up_while_workers_end_leaves_none_and_no_memor
         with trio.move_on_after(2):
             await service.release(peer_pb2.ReleaseRequest(job="j", epoch=epoch(2)))
         assert sorted(pool.released) == ["cpu0", "cpu1"]
-        assert service.free_bytes() == {"cpu0": MEMORY, "cpu1": MEMORY}
+        assert service.load.free_bytes() == {"cpu0": MEMORY, "cpu1": MEMORY}
 
 
 async def test_a_worker_that_begins_while_the_one_before_it_ends_has_its_memory(autojump_clock):
@@ -352,13 +356,13 @@ async def test_a_worker_that_begins_while_the_one_before_it_ends_has_its_memory(
             await trio.sleep(1)
             await service.prepare(prepare(counter=2), nothing)
         assert pool.released == ["cpu0"]
-        assert service.free_bytes()["cpu0"] == MEMORY - 600
+        assert service.load.free_bytes()["cpu0"] == MEMORY - 600
 
 
 async def test_a_site_whose_nodes_are_away_says_so_when_it_is_to_publish(autojump_clock):
     host = partial(TrainingHost, trainings=Trainings("here", "on", Path()), states=None)
     async with serving(workloads={"training": host}) as (service, _):
-        service.use([])
+        service.load.use([])
         with pytest.raises(PeerUnreachable, match="here has no devices now"):
             await service.publish(peer_pb2.PublishRequest(training={"workload": "training"}))
 
@@ -368,8 +372,8 @@ async def test_everybody_who_waits_for_the_last_worker_is_told_that_it_has_ended
         await service.prepare(prepare(), nothing)
         with trio.fail_after(2):
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(service.idle)
-                nursery.start_soon(service.idle)
+                nursery.start_soon(service.load.idle)
+                nursery.start_soon(service.load.idle)
                 await trio.sleep(1)
                 await service.release(peer_pb2.ReleaseRequest(job="j", epoch=epoch(1)))
 
@@ -397,19 +401,19 @@ async def test_a_worker_that_is_gone_gives_its_memory_back(autojump_clock):
         await service.prepare(prepare(counter=2), nothing)  # by another worker, before that is heard
         pool.send.send_nowait(PoolEvent("owner/j", gone))
         await trio.sleep(0.1)
-        assert service.free_bytes()["cpu0"] < MEMORY
+        assert service.load.free_bytes()["cpu0"] < MEMORY
         gone.epoch.counter = 2
         pool.send.send_nowait(PoolEvent("owner/j", gone))
         with trio.fail_after(1):
-            await service.idle()
-        assert service.free_bytes()["cpu0"] == MEMORY
+            await service.load.idle()
+        assert service.load.free_bytes()["cpu0"] == MEMORY
 
 
 async def test_two_shards_of_one_job_share_a_device_under_two_names(autojump_clock):
     async with serving() as (service, _pool):
         await service.prepare(prepare(device="cpu0", memory=400), lambda done, total: None)
         await service.prepare(prepare(device="cpu0#1", memory=400), lambda done, total: None)
-        assert service.free_bytes()["cpu0"] == MEMORY - 800
+        assert service.load.free_bytes()["cpu0"] == MEMORY - 800
         with pytest.raises(PlanError, match="left"):
             await service.prepare(prepare(device="cpu0#2", memory=400), lambda done, total: None)
 
@@ -420,12 +424,12 @@ async def test_a_device_whose_steps_take_longer_than_calibrated_is_told_as_slowe
         alive = peer_pb2.WorkerEvent(device="cpu0", alive=peer_pb2.AliveEvent(steps=1))
         pool.send.send_nowait(PoolEvent("owner/j", alive, DecodeTotals(400, 4.0, 400)))
         await trio.sleep(2)
-        assert service.slowdowns() == {}
+        assert service.load.activity.slowdowns == {}
         pool.send.send_nowait(PoolEvent("owner/j", alive, DecodeTotals(800, 4.0 + 100.0, 800)))
         await trio.sleep(2)
-        assert service.slowdowns() == {"cpu0": 20.0}
+        assert service.load.activity.slowdowns == {"cpu0": 20.0}
         await trio.sleep(700)
-        assert service.slowdowns() == {}
+        assert service.load.activity.slowdowns == {}
 
 
 async def test_calibrated_speeds_replace_the_estimates_and_what_was_held_against_those(autojump_clock):
@@ -434,16 +438,16 @@ async def test_calibrated_speeds_replace_the_estimates_and_what_was_held_against
         alive = peer_pb2.WorkerEvent(device="cpu0", alive=peer_pb2.AliveEvent(steps=1))
         pool.send.send_nowait(PoolEvent("owner/j", alive, DecodeTotals(400, 100.0, 400)))
         await trio.sleep(2)
-        assert service.slowdowns() == {"cpu0": 20.0}
-        first, second = service.devices
+        assert service.load.activity.slowdowns == {"cpu0": 20.0}
+        first, second = service.load.devices
         slower = {"float32": replace(DECODING, layer_s=0.25)}
         measured = replace(first, device=replace(first.device, free_bytes=1, decoding=slower))
         disturbed = replace(second, device=replace(second.device, flops={}, preliminary=True))
-        service.calibrated([measured, disturbed])
-        assert service.devices == [replace(first, device=replace(first.device, decoding=slower)), second]
+        service.load.calibrated([measured, disturbed])
+        assert service.load.devices == [replace(first, device=replace(first.device, decoding=slower)), second]
         pool.send.send_nowait(PoolEvent("owner/j", alive, DecodeTotals(800, 200.0, 800)))
         await trio.sleep(2)
-        assert service.slowdowns() == {}
+        assert service.load.activity.slowdowns == {}
 
 
 async def test_what_rests_on_a_key_that_is_revoked_ends_and_what_does_not_goes_on(autojump_clock):
@@ -458,7 +462,7 @@ async def test_what_rests_on_a_key_that_is_revoked_ends_and_what_does_not_goes_o
         await service.drop_revoked("owner")
         assert pool.released == [("owner/theirs", "cpu1")]
         assert pool.aborted == [("fra/ours", (1, "fra"), "cpu0")]
-        assert service.free_bytes() == {"cpu0": 400, "cpu1": 1000}
+        assert service.load.free_bytes() == {"cpu0": 400, "cpu1": 1000}
 
 
 async def test_a_worker_that_does_not_obey_keeps_no_other_from_dropping_a_revoked_site(autojump_clock):
@@ -472,7 +476,9 @@ async def test_a_worker_that_does_not_obey_keeps_no_other_from_dropping_a_revoke
         dropped = []
 
         async def abort(job, epoch, device):
-            service._jobs.by_name[job].neighbours["cpu0#1"] = frozenset()  # its owner connects another one meanwhile
+            service.load.jobs.by_name[job].neighbours["cpu0#1"] = (
+                frozenset()
+            )  # its owner connects another one meanwhile
             if device == "cpu0":
                 raise WorkerError("cpu0: no answer to abort")
             dropped.append(device)
@@ -635,4 +641,4 @@ async def test_a_worker_keeps_what_it_holds_while_the_owner_is_asked_where_a_mod
         pool.error = ModelMissing("which model drafts?")
         with pytest.raises(ModelMissing):
             await service.prepare(prepare(counter=2, memory=700), nothing)
-        assert (pool.released, service.free_bytes()["cpu0"]) == ([], 400)
+        assert (pool.released, service.load.free_bytes()["cpu0"]) == ([], 400)

@@ -18,6 +18,7 @@ from seeds import PINNED
 
 from mesh.daemon.host.hosted import HostedJobs
 from mesh.daemon.host.service import PeerService
+from mesh.daemon.host.supervisor import WorkerSupervisor
 from mesh.daemon.jobs.rights import Rights
 from mesh.daemon.network.view import MeshView
 from mesh.daemon.owner.deployment.live_epoch import LiveEpoch
@@ -213,7 +214,7 @@ def ended_jobs_keep_their_memory(patch):
     def drop(original, self, job):
         pass
 
-    @patch(PeerService, "_end")
+    @patch(WorkerSupervisor, "end_job")
     async def end(original, self, job, keep):
         reserved = dict(job.reserved_bytes)
         await original(self, job, keep)

@@ -10,10 +10,12 @@ from itertools import chain, repeat
 from pathlib import Path
 
 from mesh.common.codec import encode
+from mesh.daemon.host import site_devices
 from mesh.daemon.host.weights.weights import ModelLocation, SiteWeights
 from mesh.daemon.host.workers import WorkerPool
 from mesh.daemon.jobs.model import Inspector
 from mesh.daemon.jobs.peers import LoadedShard, ProgressListener
+from mesh.devices.local import LocalDevice
 from mesh.errors import MeshError, ModelError, ModelMissing, RequestError
 from mesh.models.gguf_parts import is_bare
 from mesh.protocol.assignment import Assignment
@@ -25,13 +27,29 @@ logger = logging.getLogger(__name__)
 class Loader:
     """Finds or fetches a shard's model files, and has a worker load them.
 
-    Without `weights`, a model is opened by the name in its assignment.
+    Without `weights`, a model is opened by the name in its assignment. `learn_drafts` allows draft models here to be
+    distilled from completions. For `prefix_folder` see `Assignment`.
     """
 
-    def __init__(self, pool: WorkerPool, inspector: Inspector, weights: SiteWeights | None) -> None:
+    def __init__(
+        self,
+        pool: WorkerPool,
+        inspector: Inspector,
+        weights: SiteWeights | None,
+        *,
+        learn_drafts: bool = False,
+        prefix_folder: tuple[object, ...] = (),
+    ) -> None:
         self._pool = pool
         self._inspector = inspector
         self._weights = weights
+        self._learn_drafts, self._prefix_folder = learn_drafts, prefix_folder
+
+    def place(self, assignment: Assignment, local: LocalDevice, host: LocalDevice | None) -> Assignment:
+        """Complete an owner's assignment with this site's device and settings. Raises as `placed`."""
+        return site_devices.placed(
+            assignment, local, learns=self._learn_drafts, host=host, prefix_folder=self._prefix_folder
+        )
 
     async def load(self, own: Assignment, request: peer_pb2.PrepareRequest, progress: ProgressListener) -> LoadedShard:
         """Have a worker load its shard and its draft model, if any. Raises the errors of `PeerCalls.prepare`."""

@@ -27,7 +27,7 @@ LOOK_S: Final = 1.0
 
 
 class LentDevices(Protocol):
-    """The methods of `mesh.daemon.host.service.PeerService` that `Lender` needs."""
+    """The methods of `mesh.daemon.host.site_load.SiteLoad` that `Lender` needs."""
 
     @property
     def devices(self) -> list[LocalDevice]: ...

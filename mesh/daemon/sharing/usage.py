@@ -29,7 +29,7 @@ ACTIVE_S, HOLDING_S = 5, 300
 
 
 class WorkingDevices(Protocol):
-    """The methods of `mesh.daemon.host.service.PeerService` that `UsageKeeper` needs."""
+    """The methods of `mesh.daemon.host.site_load.SiteLoad` that `UsageKeeper` needs."""
 
     @property
     def stepping(self) -> bool: ...

@@ -1,0 +1,94 @@
+"""What this site's devices hold and compute, for the peer to publish and for background work to give way to."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+
+import trio
+
+from mesh.daemon.host.activity import Activity
+from mesh.daemon.host.hosted import HostedJob, HostedJobs
+from mesh.daemon.host.site_devices import SiteDevices
+from mesh.daemon.host.spare_memory import SpareMemory
+from mesh.devices.local import LocalDevice
+
+
+class SiteLoad:
+    """The hosted `jobs`, the memory that they leave on the site's devices, and their workers' `activity`.
+
+    `on_change` is called whenever there is a new load to publish.
+    """
+
+    def __init__(self, site: str, devices: Iterable[LocalDevice], on_change: Callable[[], None]) -> None:
+        self.site = site
+        self.jobs = HostedJobs(site)
+        self.capacity = SiteDevices(site, self.jobs)
+        self.spare = SpareMemory(site, self.jobs, self.capacity)
+        self.use(devices)
+        #: How many workers are loading weights.
+        self.loading = 0
+        self._on_change = on_change
+        self._changed = trio.Event()
+
+    @property
+    def devices(self) -> list[LocalDevice]:
+        """The site's devices. Their free memory accounts for other programs, but not for jobs' reservations."""
+        return list(self.capacity)
+
+    def use(self, devices: Iterable[LocalDevice]) -> None:
+        """Replace the site's list of devices."""
+        self.capacity.use(devices)
+        self.activity = Activity(self.capacity.decoding())
+
+    def calibrated(self, devices: Iterable[LocalDevice]) -> None:
+        """Update the devices' speeds from a new calibration."""
+        self.capacity.calibrated(devices)
+        self.activity.calibrated(self.capacity.decoding())
+
+    def free_bytes(self) -> dict[str, int]:
+        """The free memory of each device, by name."""
+        return self.capacity.free_bytes()
+
+    def devices_in_use(self) -> set[str]:
+        """The devices on which jobs or tasks hold memory."""
+        return self.capacity.in_use() | self.spare.lent_bytes().keys()
+
+    def set_free_bytes(self, free_bytes: Mapping[str, int]) -> None:
+        """Update how much memory other programs leave free on each device."""
+        self.capacity.set_free_bytes(free_bytes)
+        self.notify()
+
+    @property
+    def busy(self) -> bool:
+        """Whether any local worker is loading weights, or has computed a step in the last few seconds."""
+        return self.loading > 0 or self.stepping
+
+    @property
+    def stepping(self) -> bool:
+        """Whether any local worker has computed a step in the last few seconds."""
+        return self.activity.is_stepping(trio.current_time())
+
+    def learning(self) -> list[tuple[HostedJob, str]]:
+        """The (job, device) of each local worker that records completions to distil its draft model."""
+        return [
+            (job, device)
+            for job in self.jobs
+            for device, own in job.shards.items()
+            if own.draft is not None and own.draft.learns and device in job.reserved_bytes
+        ]
+
+    async def idle(self) -> None:
+        """Wait until this peer has no workers. The caller sets the timeout."""
+        while any(job.reserved_bytes for job in self.jobs):
+            await self._changed.wait()
+
+    def update(self, now: float) -> None:
+        """Publish the load if the workers' activity or the memory of other users has changed. Call it each second."""
+        if self.spare.follow_tasks() | self.activity.update(now):
+            self._on_change()
+
+    def notify(self) -> None:
+        """Publish the load, and wake those who wait in `idle`. Call it after changing a reservation."""
+        self._changed.set()
+        self._changed = trio.Event()
+        self._on_change()
