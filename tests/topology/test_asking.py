@@ -200,3 +200,17 @@ def test_a_document_of_the_first_version_is_still_read() -> None:
     held = Held("smol", "float32", 0, 3, (0, 3), (0, 1536))
     snapshot = Snapshot((site("x", cpu(held=(held,))),), ())
     assert Snapshot.from_dict(json.loads(json.dumps(snapshot.to_dict()))) == snapshot
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "stated"),
+    [("trusted_only", True, {"trusted": False}), ("max_price_per_hour", 1, {"price_per_hour": 0.5})],
+)
+def test_a_limit_on_what_no_site_states_gets_a_warning(key, value, stated):
+    def warns(snapshot):
+        return any(
+            line.startswith(f"warning: {key} excludes no site") for line in partition(snapshot, SMOL, {key: value}).why
+        )
+
+    assert warns(WIDE)
+    assert not warns(replace(WIDE, sites=(replace(WIDE.sites[0], **stated), *WIDE.sites[1:])))

@@ -52,13 +52,21 @@ def check_names(snapshot: Snapshot, constraints: Constraints, origin: str | None
 
 
 def unmatched(snapshot: Snapshot, constraints: Constraints) -> tuple[str, ...]:
-    """A warning for each `exclude_regions` pattern that matches no region, because it may be misspelt."""
-    regions = sorted({site.region for site in snapshot.sites if site.region})
-    return tuple(
-        f"{WARNING}exclude_regions={pattern} excludes no site: the regions are {', '.join(regions[:20]) or 'not set'}"
+    """A warning for each constraint that cannot exclude any site, although its user probably relies on that."""
+    sites = snapshot.sites
+    regions = sorted({site.region for site in sites if site.region})
+    lines = [
+        f"exclude_regions={pattern} excludes no site: the regions are {', '.join(regions[:20]) or 'not set'}"
         for pattern in constraints.exclude_regions
         if not _matches_any(regions, pattern)
-    )
+    ]
+    # Only a cluster file states trust and prices. A refusal would break programs that pass these on a running mesh.
+    if constraints.trusted_only and all(site.trusted for site in sites):
+        lines.append("trusted_only excludes no site: all count as trusted; name those that you trust with sites=A,B")
+    has_prices = any(site.price_per_hour or any(each.price_per_hour for each in site.devices) for site in sites)
+    if constraints.max_price_per_hour is not None and not has_prices:
+        lines.append("max_price_per_hour excludes no site: none has a price; avoid costly ones with exclude_sites=A,B")
+    return tuple(WARNING + line for line in lines)
 
 
 def computes(device: Device, held: str, constraints: Constraints) -> bool:

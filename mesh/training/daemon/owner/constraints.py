@@ -24,7 +24,7 @@ UNKNOWN_S: Final = 3.0
 
 
 async def check(constraints: Constraints, view: ClusterView, *, pipeline: bool = False) -> list[str]:
-    """Validate a training job's constraints, and return a warning for each pattern that excludes nothing.
+    """Validate a training job's constraints, and return a warning for each one that excludes nothing.
 
     Raises RequestError for a constraint that applies only to serving, and for a site, region or vendor that the mesh
     does not have. `pipeline` is whether the training may run through one.
