@@ -244,6 +244,7 @@ class ControlPlane:
             reaching.passing_on,
             has_identity=s.cluster is not None,
             direct=self.direct,
+            restart_wait_s=config.restart_wait_s,
             cache_salt=s.prefixes.salt if s.prefixes else lambda user: b"",
         )
         #: Resolves the names of models; None in a simulation, which has no files.

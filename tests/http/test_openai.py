@@ -566,6 +566,14 @@ async def test_a_model_that_waits_for_capacity_says_for_what_and_when_to_ask_aga
     assert "waits for 38 MiB on any site" in answer.json()["error"]["message"]
 
 
+@pytest.mark.parametrize(("back_s", "status", "took_s"), [(8, 200, 8), (60, 503, 20)])
+async def test_a_request_waits_for_a_model_that_a_restart_brings_back(autojump_clock, back_s, status, took_s):
+    jobs, down = Jobs(), JOBS[0]._replace(state="recovering", lacking="b to start again", expected_by=20)
+    jobs.known = lambda caller: [down if trio.current_time() < back_s else JOBS[0]]
+    answer = await post(jobs, "/v1/chat/completions", CHAT)
+    assert (answer.status_code, round(trio.current_time())) == (status, took_s)
+
+
 async def test_a_job_that_failed_says_why():
     jobs = Jobs()
     jobs.jobs = [JOBS[0]._replace(state="failed", error=JobFailed("no plan is left"))]

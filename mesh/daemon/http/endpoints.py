@@ -42,6 +42,8 @@ _log = logging.getLogger(__name__)
 _MAX_LOGGED, _SHOWN = 256, 40
 #: Within this time gossip stops listing a job that has ended.
 UNLISTED_S = 5.0
+#: How often a request looks at a job that it waits for.
+POLL_S = 0.1
 #: The name of the prompt field for each kind of body in which it is not "prompt".
 _PROMPTS = {
     **dict.fromkeys(("response", "embeddings", "ollama-embed"), "input"),
@@ -331,10 +333,10 @@ class ApiHandlers:
         """Run all generation requests of one HTTP body concurrently.
 
         `on_event` gets each event with the index of its request. The first error cancels the other requests, and is
-        raised. A model that waits for capacity refuses new requests, because that may take all night.
+        raised.
         """
         if routed.job.lacking and LAST_EVENT_ID not in call.request.headers:
-            raise PlanError(f"{routed.model} waits for {routed.job.lacking}")
+            await self._wait_for_return(routed, call.caller)
 
         async def serve(index: int, request: mesh_pb2.GenerateRequest) -> None:
             events = self._loading_again(routed, request, call)
@@ -347,6 +349,18 @@ class ApiHandlers:
 
         with _naming_prompt(routed.kind):
             await run_all((partial(serve, *each) for each in enumerate(routed.requests)), len(routed.requests))
+
+    async def _wait_for_return(self, routed: RoutedRequest, caller: Caller) -> None:
+        """Wait for a model that is coming back after a restart.
+
+        Raises PlanError if it lacks capacity for longer than that explains, because such a wait may take all night.
+        """
+        lacking = routed.job.lacking
+        while lacking:
+            if trio.current_time() >= routed.job.expected_by:
+                raise PlanError(f"{routed.model} waits for {lacking}")
+            await trio.sleep(POLL_S)
+            lacking = next((job.lacking for job in self._jobs.known(caller) if job.job == routed.job.job), "")
 
     async def _loading_again(
         self, routed: RoutedRequest, request: mesh_pb2.GenerateRequest, call: AuthenticatedRequest
@@ -364,7 +378,7 @@ class ApiHandlers:
                 raise
         with trio.move_on_after(UNLISTED_S):
             while request.job in (job.job for job in models.live(self._jobs.known(call.caller))):  # noqa: ASYNC110
-                await trio.sleep(UNLISTED_S / 50)
+                await trio.sleep(POLL_S)
         request.job = (await self._find(routed.model, call)).job
         async with aclosing(self._jobs.generate(request, call.caller, call.credential)) as events:
             async for event in events:

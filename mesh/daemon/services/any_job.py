@@ -6,6 +6,7 @@ The caller's credential is forwarded too, so that the owner knows the user.
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, aclosing, suppress
 from dataclasses import replace
@@ -46,6 +47,9 @@ Elsewhere = Callable[[], Mapping[str, tuple[str, Mapping[str, Any]]]]
 
 T = TypeVar("T")
 
+#: How long after a site's start a job may take to notice it and to get a plan.
+RETURN_S = 20.0
+
 
 class JobLocation(NamedTuple):
     """A job as this peer knows it for routing one user's requests: its names, its state, and the user's access."""
@@ -71,6 +75,8 @@ class JobLocation(NamedTuple):
     gives_way: bool = False
     #: The names of its LoRA adapters, in the order of their ids.
     adapters: tuple[str, ...] = ()
+    #: Until this time on trio's clock, a site that has just started may bring what the job is `lacking`.
+    expected_by: float = -math.inf
 
 
 class AnyJob:
@@ -88,15 +94,19 @@ class AnyJob:
         has_identity: bool = True,
         cache_salt: Callable[[str], bytes] = lambda user: b"",
         direct: DirectRings | None = None,
+        restart_wait_s: float = 0.0,
     ) -> None:
         """`forwarding_credentials(site, caller, credential)` returns the credentials for forwarding a caller's call to
         `site`. Unless the site `has_identity`, its account is an administrator at every peer. For `cache_salt` see
-        `SitePrefixes.salt`. `direct` answers requests from rings at this site.
+        `SitePrefixes.salt`. `direct` answers requests from rings at this site. For `restart_wait_s` see `PeerConfig`.
         """
         #: Called with the user, the prompt's tokens and the answer's when a request that entered the mesh here ends.
         self.on_usage: Callable[[str, int, int], None] = lambda user, prompt_tokens, tokens: None
         self._has_identity, self._cache_salt = has_identity, cache_salt
         self._direct = direct
+        self._restart_wait_s = restart_wait_s
+        #: When a site last started or came back, this one included.
+        self._arrived_at = trio.current_time()
         self._registry = registry
         self._view = view
         self._elsewhere = elsewhere
@@ -115,6 +125,8 @@ class AnyJob:
         async def listen() -> None:
             with changes() as events:
                 async for event in events:
+                    if event.kind in ("joined", "restarted"):
+                        self._arrived_at = trio.current_time()
                     if event.key in ("", "jobs"):  # a member joins or leaves, or publishes its jobs
                         gossiped.set()
 
@@ -158,6 +170,7 @@ class AnyJob:
                 job.lacking,
                 not job.held,
                 job.adapter_names,
+                self._expected_by(is_dormant=job.ownership.dormant),
             )
         for job_id, (_, entry) in self._elsewhere().items():
             if entry.get("workload"):
@@ -180,7 +193,12 @@ class AnyJob:
                 lacking=lacking,
                 gives_way=entry.get("priority") == PRIORITIES[0],
                 adapters=_adapters_of(entry),
+                expected_by=self._expected_by(is_dormant="dormant" in entry),
             )
+
+    def _expected_by(self, *, is_dormant: bool) -> float:
+        """See `JobLocation.expected_by`. A dormant job first waits for all its former sites."""
+        return self._arrived_at + RETURN_S + (self._restart_wait_s if is_dormant else 0.0)
 
     def _account_may_use(self, account: str, entry: Mapping[str, Any]) -> bool:
         """Whether an account may use another peer's job, going by its gossip entry. The owner decides."""
