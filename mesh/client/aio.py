@@ -13,7 +13,7 @@ unary calls, and one thread per open stream (`mesh.rpc.client_bridge`). Cancelli
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import aclosing, closing, suppress
 from pathlib import Path
 from types import TracebackType
@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Self, Unpack
 import grpc
 import trio
 
-from mesh.client.base import ClientBase
+from mesh.client.base import ClientBase, StreamBase
 from mesh.client.failover import PeerCandidates
 from mesh.client.handle import AGAIN_S, Handle, checked_end, found, warn_of, watch_ended
 from mesh.client.spec import job_spec
@@ -31,7 +31,6 @@ from mesh.protocol.options import Options, Prompt, generate_request
 from mesh.protocol.pooling import EmbedOptions, Inputs, in_order, pooling_request, vector_of
 from mesh.protocol.values import (
     Chunk,
-    Collected,
     Generation,
     JobStatus,
     document_from,
@@ -42,7 +41,6 @@ from mesh.rpc.channel import ASK_S, CANCEL_S, IDLE_S, PLAN_S, VERIFY_S, WAIT_S
 from mesh.rpc.client_bridge import ReplyStream, explained, meet, unary
 from mesh.rpc.credentials import has_token
 from mesh.rpc.errors import silent
-from mesh.sampling import SamplingParams
 from mesh.wire.v1 import mesh_pb2 as pb
 
 if TYPE_CHECKING:
@@ -137,11 +135,6 @@ class Mesh(ClientBase):
         """Return a handle to the job with this id. Raises JobNotFound."""
         return Job(self, await self._look(job))
 
-    def close(self) -> None:
-        """Close the connection. Jobs continue in the mesh; streams of this client end."""
-        for connection in (*self._former, self._connection):
-            connection.close()
-
     async def __aenter__(self) -> Self:
         return self
 
@@ -149,9 +142,6 @@ class Mesh(ClientBase):
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
-
-    def __repr__(self) -> str:
-        return f"<Mesh at {self.address}>"
 
     async def _ask(
         self, method: str, request: Any, what: str, deadline_s: float = ASK_S, *, anywhere: bool = True
@@ -251,9 +241,6 @@ class Mesh(ClientBase):
                 raise silent(self.address, f"the state of job {job}", deadline_s)
             await trio.sleep(AGAIN_S)
 
-    def _stream(self, request: pb.GenerateRequest, idle_timeout_s: float) -> Stream:
-        return Stream(self, request, idle_timeout_s)
-
 
 class Job(Handle):
     """A handle to a job in the mesh. `status` and `plan` are as last received; `refresh` updates them."""
@@ -312,7 +299,7 @@ class Job(Handle):
 
     def stream(self, prompt: Prompt, *, idle_timeout_s: float = IDLE_S, **options: Unpack[Options]) -> Stream:
         """Stream the completion of `prompt`. The request starts at the first read. Use it in an `async with` block."""
-        return self.mesh._stream(generate_request(self.id, prompt, options), idle_timeout_s)
+        return Stream(self.mesh, generate_request(self.id, prompt, options), idle_timeout_s)
 
     async def embed(
         self, inputs: Inputs, *, idle_timeout_s: float = IDLE_S, **options: Unpack[EmbedOptions]
@@ -328,7 +315,7 @@ class Job(Handle):
         return [score for score, *_ in await self._pool(request, idle_timeout_s)]
 
     async def _pool(self, request: pb.GenerateRequest, idle_timeout_s: float) -> list[list[float]]:
-        async with self.mesh._stream(request, idle_timeout_s) as stream:
+        async with Stream(self.mesh, request, idle_timeout_s) as stream:
             await stream.result()
             return list(map(vector_of, in_order(stream._collected.outputs, request)))
 
@@ -354,28 +341,15 @@ class Job(Handle):
             self._cancelled(JobStatus.from_wire(reply), unless_shared)
 
 
-class Stream(AsyncIterator[Chunk]):
+class Stream(StreamBase, AsyncIterator[Chunk]):
     """An async iterator over the chunks of one generation. If its peer is lost, it resumes at another peer.
 
     Leaving its `async with` block cancels the request.
     """
 
     def __init__(self, mesh: Mesh, request: pb.GenerateRequest, idle_timeout_s: float) -> None:
-        self._mesh = mesh
-        self._connection = mesh._connection
-        self._request = mesh._identified(request)
-        self._places = PeerCandidates(mesh.address, mesh._peers)
-        self._idle_s = idle_timeout_s
-        self._collected = Collected(SamplingParams.unpack(request.sampling).seed)
+        super().__init__(mesh, request, idle_timeout_s)
         self._messages: ReplyStream[pb.GenerateEvent] | None = None
-        self._open = True
-        #: Called with what the job waits for, if no plan is left after a loss.
-        self.on_waiting: Callable[[str], object] = lambda what: None
-
-    @property
-    def generation(self) -> Generation:
-        """The generation assembled from the chunks read so far; complete once the stream is exhausted."""
-        return self._collected.generation()
 
     async def result(self) -> Generation:
         """Read to the end and return the whole text."""

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
 from mesh.client.failover import PeerCandidates
 from mesh.common.address import peer_address
+from mesh.protocol.values import Collected, Generation
 from mesh.rpc.address import resolve
 from mesh.rpc.channel import Connection
 from mesh.rpc.credentials import for_user
+from mesh.sampling import SamplingParams
 from mesh.wire.v1 import mesh_pb2 as pb
 
 R = TypeVar("R", pb.GenerateRequest, pb.JobRef, pb.JobSpec, pb.TrainSpec)
@@ -33,6 +35,14 @@ class ClientBase:
     def address(self) -> str:
         """The `HOST:PORT` of the peer that the client currently uses."""
         return self._connection.address
+
+    def close(self) -> None:
+        """Close the connection. Jobs continue in the mesh; streams of this client end."""
+        for connection in (*self._former, self._connection):
+            connection.close()
+
+    def __repr__(self) -> str:
+        return f"<Mesh at {self.address}>"
 
     def _identified(self, request: R) -> R:
         """Give the request an idempotency key, by which another peer recognises a retry, and return it."""
@@ -72,3 +82,23 @@ class ClientBase:
         if connection is not self._connection:  # the stream has failed over: adopt its connection
             self._former.append(self._connection)
             self._connection = connection
+
+
+class StreamBase:
+    """The state of a blocking or an async token stream: its request, its peers, and what it has received."""
+
+    def __init__(self, mesh: ClientBase, request: pb.GenerateRequest, idle_timeout_s: float) -> None:
+        self._mesh = mesh
+        self._connection = mesh._connection
+        self._request = mesh._identified(request)
+        self._places = PeerCandidates(mesh.address, mesh._peers)
+        self._idle_s = idle_timeout_s
+        self._collected = Collected(SamplingParams.unpack(request.sampling).seed)
+        self._open = True
+        #: Called with what the job waits for, if no plan is left after a loss.
+        self.on_waiting: Callable[[str], object] = lambda what: None
+
+    @property
+    def generation(self) -> Generation:
+        """The generation assembled from the chunks read so far; complete once the stream is exhausted."""
+        return self._collected.generation()

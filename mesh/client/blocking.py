@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 from types import TracebackType
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Self, Unpack
 
 import grpc
 
-from mesh.client.base import ClientBase
+from mesh.client.base import ClientBase, StreamBase
 from mesh.client.failover import PeerCandidates
 from mesh.client.handle import AGAIN_S, Handle, checked_end, found, warn_of, watch_ended
 from mesh.client.spec import job_spec
@@ -21,7 +21,6 @@ from mesh.protocol.options import Options, Prompt, generate_request
 from mesh.protocol.pooling import EmbedOptions, Inputs, in_order, pooling_request, vector_of
 from mesh.protocol.values import (
     Chunk,
-    Collected,
     Generation,
     JobStatus,
     document_from,
@@ -31,7 +30,6 @@ from mesh.protocol.values import (
 from mesh.rpc.channel import ASK_S, CANCEL_S, IDLE_S, PLAN_S, VERIFY_S, WAIT_S
 from mesh.rpc.credentials import has_token
 from mesh.rpc.errors import silent
-from mesh.sampling import SamplingParams
 from mesh.wire.v1 import mesh_pb2 as pb
 
 if TYPE_CHECKING:
@@ -194,11 +192,6 @@ class Mesh(ClientBase):
         finally:
             call.cancel()
 
-    def close(self) -> None:
-        """Close the connection. Jobs continue in the mesh; streams of this client end."""
-        for connection in (*self._former, self._connection):
-            connection.close()
-
     def __enter__(self) -> Self:
         return self
 
@@ -207,9 +200,6 @@ class Mesh(ClientBase):
     ) -> None:
         for connection in (*self._former, self._connection):
             connection.end(kind)
-
-    def __repr__(self) -> str:
-        return f"<Mesh at {self.address}>"
 
     def _ask(self, method: str, request: Any, what: str, deadline_s: float = ASK_S, *, anywhere: bool = True) -> Any:
         """Make one unary call, failing over to another peer if this one is lost.
@@ -305,9 +295,6 @@ class Mesh(ClientBase):
                 raise silent(self.address, f"the state of job {job}", deadline_s)
             time.sleep(AGAIN_S)
 
-    def _stream(self, request: pb.GenerateRequest, idle_timeout_s: float) -> Stream:
-        return Stream(self, request, idle_timeout_s)
-
 
 class Job(Handle):
     """A job in the mesh. Dropping this object does not end the job; `cancel` does."""
@@ -379,7 +366,7 @@ class Job(Handle):
 
     def stream(self, prompt: Prompt, *, idle_timeout_s: float = IDLE_S, **options: Unpack[Options]) -> Stream:
         """Stream the completion of `prompt`. Closing the stream (or leaving its `with` block) cancels the request."""
-        return self.mesh._stream(generate_request(self.id, prompt, options), idle_timeout_s)
+        return Stream(self.mesh, generate_request(self.id, prompt, options), idle_timeout_s)
 
     def tokenize(self, prompt: Prompt) -> list[int]:
         """Tokenise a prompt with the job's tokenizer. Raises NotAllowed if the job is another user's."""
@@ -404,7 +391,7 @@ class Job(Handle):
         return [score for score, *_ in self._pool(request, idle_timeout_s)]
 
     def _pool(self, request: pb.GenerateRequest, idle_timeout_s: float) -> list[list[float]]:
-        with self.mesh._stream(request, idle_timeout_s) as stream:
+        with Stream(self.mesh, request, idle_timeout_s) as stream:
             stream.result()
             return list(map(vector_of, in_order(stream._collected.outputs, request)))
 
@@ -441,30 +428,17 @@ class Job(Handle):
             self._cancelled(JobStatus.from_wire(reply), unless_shared)
 
 
-class Stream(Iterator[Chunk]):
+class Stream(StreamBase, Iterator[Chunk]):
     """An iterator over the chunks of one generation. If its peer is lost, it resumes at another peer."""
 
     def __init__(self, mesh: Mesh, request: pb.GenerateRequest, idle_timeout_s: float) -> None:
-        self._mesh = mesh
-        self._connection = mesh._connection
-        self._request = mesh._identified(request)
-        self._places = PeerCandidates(mesh.address, mesh._peers)
-        self._idle_s = idle_timeout_s
-        self._collected = Collected(SamplingParams.unpack(request.sampling).seed)
-        self._open = True
-        #: Called with what the job waits for, if no plan is left after a loss.
-        self.on_waiting: Callable[[str], object] = lambda what: None
+        super().__init__(mesh, request, idle_timeout_s)
         self._calls = calls = [self._connection.begin(self._connection.stub.Generate, request)]
 
         def cancel() -> None:  # does not capture `self`, which the watchdog's thread must not keep alive
             calls[-1].cancel()
 
         self._watchdog = Watchdog(cancel, idle_timeout_s)
-
-    @property
-    def generation(self) -> Generation:
-        """The generation assembled from the chunks read so far; complete once the stream is exhausted."""
-        return self._collected.generation()
 
     def result(self) -> Generation:
         """Read to the end and return the whole text."""
