@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Container, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import asdict, replace
 from functools import partial
 from itertools import combinations
@@ -114,14 +115,25 @@ async def connect(
     await on_all(members, connect_one, CONNECT_DEADLINE_S, "connecting to the other sites")
 
 
-async def is_silent(view: ClusterView, site: str) -> bool:
-    """Ping a site, and return whether it fails to answer."""
-    try:
-        with trio.fail_after(PING_S):
-            await view.peer(site).ping(PING_S)
-    except (MeshError, trio.TooSlowError):
-        return True
-    return False
+async def find_silent(view: ClusterView, sites: Iterable[str], on_silent: Callable[[str, str], None]) -> None:
+    """Ping the sites at once, and call `on_silent(site, why)` for each that fails to answer."""
+
+    async def ping(site: str) -> None:
+        try:
+            with trio.fail_after(PING_S):
+                await view.peer(site).ping(PING_S)
+        except (MeshError, trio.TooSlowError):
+            on_silent(site, "it does not answer")
+
+    async with trio.open_nursery() as nursery:
+        for site in sites:
+            nursery.start_soon(ping, site)
+
+
+async def release(job: WorkloadJob, view: ClusterView, site: str, keep: Iterable[str] = ()) -> None:
+    """End a training's workers at a site, except on the devices in `keep`. The caller sets the timeout."""
+    with suppress(MeshError):  # a worker also ends when nobody subscribes to it
+        await view.peer(site).release(peer_pb2.ReleaseRequest(job=job.id, epoch=wire_epoch(job.epoch), keep=keep))
 
 
 async def publish(job: WorkloadJob, spec: TrainingSpec, view: ClusterView, name: str, user: str) -> dict[str, Any]:

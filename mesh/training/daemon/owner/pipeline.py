@@ -11,7 +11,6 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
@@ -30,7 +29,7 @@ from mesh.daemon.owner.workload import FREED_S
 from mesh.daemon.owner.workload_job import WorkloadJob
 from mesh.errors import JobFailed, MeshError, ModelError, NotAllowed, PeerUnreachable, PlanError, RequestError
 from mesh.protocol.job_states import JobState
-from mesh.training.daemon.owner.calls import TrainingMember, connect, has_no_data, is_silent, request_for
+from mesh.training.daemon.owner.calls import TrainingMember, connect, find_silent, has_no_data, release, request_for
 from mesh.training.daemon.owner.placement import StagePlacer, Stages, described
 from mesh.training.daemon.owner.report import TrainingReport
 from mesh.training.daemon.owner.spec import TrainingSpec
@@ -133,7 +132,7 @@ class PipelineSupervisor:
             if self._began:
                 self._job.note_loss(self._loss)
                 self._transition(JobState.RECOVERING)  # which also tells the mesh
-            await self._drop_silent()
+            await find_silent(self._view, sorted(self._job.sites), self._lose)
             self._publish()
             if not has_trained or absent >= self._left_out().keys():  # the same may happen again and again
                 pause_s = self._setbacks.note(served_s=trio.current_time() - began if has_trained else 0.0)
@@ -218,9 +217,8 @@ class PipelineSupervisor:
         mine = [each for each in self._stages if each.site == site]
         is_shared = max(len(mine), sum(each.site == site for each in before)) > 1
         kept = [each.device for each in mine if not is_shared or each[:-1] in [one[:-1] for one in before]]
-        request = peer_pb2.ReleaseRequest(job=self._job.id, epoch=wire_epoch(self._job.epoch), keep=kept)
-        with trio.move_on_after(RELEASE_S), suppress(MeshError):  # a worker also ends when nobody subscribes to it
-            await self._view.peer(site).release(request)
+        with trio.move_on_after(RELEASE_S):
+            await release(self._job, self._view, site, kept)
 
     async def _prepare(self) -> dict[str, TrainingMember]:
         """Have every stage load its layers. Returns the workers in the order of the stages. Raises ShardFailed."""
@@ -299,18 +297,7 @@ class PipelineSupervisor:
                 if site.drained:
                     self._lose(site.name, "it is drained")
             if not all(map(self._view.alive, self._job.sites)):  # gossip also doubts sites that are only slow
-                await self._drop_silent()
-
-    async def _drop_silent(self) -> None:
-        """Ping the sites of the stages, and plan without those that do not answer."""
-
-        async def ping(site: str) -> None:
-            if await is_silent(self._view, site):
-                self._lose(site, "it does not answer")
-
-        async with trio.open_nursery() as nursery:
-            for site in sorted(self._job.sites):
-                nursery.start_soon(ping, site)
+                await find_silent(self._view, sorted(self._job.sites), self._lose)
 
     # -- events
 

@@ -31,7 +31,15 @@ from mesh.daemon.owner.workload_job import WorkloadJob
 from mesh.errors import JobFailed, MeshError, NotAllowed, PeerUnreachable, PlanError, RequestError
 from mesh.processes.libraries import has_pytorch, needs_pytorch
 from mesh.protocol.job_states import JobState
-from mesh.training.daemon.owner.calls import TrainingMember, connect, has_no_data, is_silent, publish, request_for
+from mesh.training.daemon.owner.calls import (
+    TrainingMember,
+    connect,
+    find_silent,
+    has_no_data,
+    publish,
+    release,
+    request_for,
+)
 from mesh.training.daemon.owner.constraints import check
 from mesh.training.daemon.owner.pipeline import PipelineSupervisor
 from mesh.training.daemon.owner.placement import Planner
@@ -319,7 +327,7 @@ class TrainingRun(Workload):
             return
         if self._broken or self._suspected:
             self._suspected = False
-            await self._find_silent()
+            await find_silent(self._view, self._members, self._drop)
             if self._broken and self._members.keys() == self._connected:  # nobody is lost
                 await self._pause("a channel between them broke")
         members = dict(self._members)
@@ -382,19 +390,11 @@ class TrainingRun(Workload):
             )
         await trio.sleep(pause_s)
 
-    async def _find_silent(self) -> None:
-        """Ping all members, and drop those that do not answer."""
-
-        async def ask(site: str) -> None:
-            if await is_silent(self._view, site):
-                if site in self._invited:
-                    self._failed[site] = "it does not answer"
-                    self._invited[site].cancel()
-                self._members.pop(site, None)
-
-        async with trio.open_nursery() as nursery:
-            for site in list(self._members):
-                nursery.start_soon(ask, site)
+    def _drop(self, site: str, why: str) -> None:
+        if site in self._invited:
+            self._failed[site] = why
+            self._invited[site].cancel()
+        self._members.pop(site, None)
 
     # -- reports
 
@@ -416,10 +416,10 @@ class TrainingRun(Workload):
                 except (ValueError, TypeError, KeyError) as error:
                     logger.warning("job %s: %s sent a malformed report: %r", self.job.id, site, error)
 
-    def _on_report(self, site: str, report: Mapping[str, object]) -> None:
+    def _on_report(self, site: str, report: Mapping[str, Any]) -> None:
         exchanges = self._spec.options.exchanges
         if "loaded" in report:
-            loaded = dict(report["loaded"])  # type: ignore[call-overload]
+            loaded = dict(report["loaded"])
             self._paces[site] = TrainingStep(max(1e-6, float(loaded["step_s"])), max(1, int(loaded["tokens"])))
             self._parameters = int(loaded["parameters"])
             for warning in loaded.get("warnings", ()):
@@ -428,17 +428,17 @@ class TrainingRun(Workload):
                 self._resumed.add(site)
             self._woken.set()
         elif "finished" in report:
-            self._report.reached(int(report["finished"]) // exchanges)  # type: ignore[call-overload]
+            self._report.reached(int(report["finished"]) // exchanges)
             self._publish_report()  # a training that resumes at its last round reports nothing else
             self._finished.add(site)
             self._finish_by = min(self._finish_by, trio.current_time() + FINISH_S)
             self._woken.set()
         elif "held_out" in report:
-            found = dict(report["held_out"])  # type: ignore[call-overload]
+            found = dict(report["held_out"])
             self._report.evaluated(site, int(found["round"]), int(found["tokens"]), float(found["loss"]))
             self._publish_report()
         elif "epsilon" in report:
-            self._report.private(site, float(report["epsilon"]))  # type: ignore[arg-type]
+            self._report.private(site, float(report["epsilon"]))
         elif "unsaved" in report:
             self._failed[site] = f"no checkpoint could be written: {report['unsaved']}"
         elif self._report.add(report, exchanges):
@@ -454,15 +454,7 @@ class TrainingRun(Workload):
     async def _release(self) -> None:
         """End the job's workers. After a handover, end only the worker at this site."""
         sites = {self.job.owner} & self.job.sites if self.handed_over else self.job.sites
-
-        async def one(site: str) -> None:
-            try:
-                request = peer_pb2.ReleaseRequest(job=self.job.id, epoch=wire_epoch(self.job.epoch))
-                await self._view.peer(site).release(request)
-            except MeshError:
-                pass  # gone: its worker ends because nobody subscribes to it
-
         with trio.move_on_after(RELEASE_S, shield=True):
             async with trio.open_nursery() as nursery:
                 for site in sites:
-                    nursery.start_soon(one, site)
+                    nursery.start_soon(release, self.job, self._view, site)
