@@ -20,17 +20,6 @@ def _one_device(site: str) -> int:
     return 1
 
 
-def learners(
-    snapshot: Snapshot, constraints: Constraints, memory_bytes: int, named: Collection[str] = ()
-) -> dict[str, str]:
-    """Choose one device for a training job at each site: the fastest allowed one with `memory_bytes` free.
-
-    See `device_groups`.
-    """
-    groups = device_groups(snapshot, constraints, memory_bytes, named, _one_device)
-    return {site: next(iter(group)) for site, group in groups.items()}
-
-
 def device_groups(
     snapshot: Snapshot, constraints: Constraints, memory_bytes: int, named: Collection[str], limit: DeviceLimit
 ) -> dict[str, dict[str, int]]:

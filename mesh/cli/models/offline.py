@@ -20,8 +20,6 @@ if TYPE_CHECKING:
     from topology.plan import Plan, Stage
     from topology.snapshot import Snapshot
 
-#: The file formats for `--schema`.
-SCHEMAS: Final = ("cluster", "model")
 #: A larger file is a mistake: 10,000 sites with all their links take less.
 MAX_FILE_BYTES: Final = 1 << 30
 

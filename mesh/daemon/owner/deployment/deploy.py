@@ -28,7 +28,7 @@ from mesh.daemon.owner.deployment.live_epoch import LiveEpoch
 from mesh.daemon.owner.deployment.outcomes import (
     ShardFailed,
 )
-from mesh.daemon.owner.deployment.resumption import resume, surviving
+from mesh.daemon.owner.deployment.resumption import resume
 from mesh.daemon.owner.deployment.routes import Route, Routes, carries
 from mesh.daemon.owner.job import wire_epoch
 from mesh.errors import DeadlineExceeded, MeshError
@@ -196,7 +196,7 @@ async def deploy(
     texts = live.serving.texts()
     resumed = resume(plan, {key: each.held for key, each in loaded.items()}, texts, spec.refused_counter)
     positions = [len(text) * len(plan.stages) for text in texts.values()]
-    job.recovery_log.replays(positions, surviving(plan, resumed).positions)
+    job.recovery_log.replays(positions, sum(sum(each.starts) for each in resumed))
     starts = live.begin_requests()
     connect_s = CONNECT_DEADLINE_S if spec.move is None else MOVE_DEADLINE_S
     await on_all(shards, connect, connect_s, "connecting to its neighbours")

@@ -8,31 +8,18 @@ loss costs the compute time of one stage, not of the whole ring (`mesh.worker.ri
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
 from mesh.protocol.limits import SHORTEST_CHUNK
 from mesh.protocol.sequences import common
 from mesh.wire.v1 import peer_pb2
 from topology import Plan
-from topology.network.encodings import coded_bytes
 
 #: Each shard's cached requests, by `site/device`.
 HeldBy = Mapping[str, Sequence[peer_pb2.Held]]
 _NOTHING: Final = peer_pb2.Held()
 #: The upper bound of sequence ids. A report with a larger id is ignored.
 _NUMBERS: Final = 2**63
-
-
-class SurvivingState(NamedTuple):
-    """Totals of what survived a change of epoch: requests that resume from KV caches, and their cached positions.
-
-    Positions are summed over stages. `replayed` positions are recomputed, for which stages exchange `replayed_bytes`.
-    """
-
-    requests: int = 0
-    positions: int = 0
-    replayed: int = 0
-    replayed_bytes: int = 0
 
 
 def resume(
@@ -101,18 +88,6 @@ def followed(
         for each in resumed
         if (start := min(positions.get(each.number, 0), max(each.starts)))
     ]
-
-
-def surviving(plan: Plan, resumed: Sequence[peer_pb2.Resumed]) -> SurvivingState:
-    """Sum up the cached and recomputed positions of the `resumed` requests."""
-    lacking = [[max(each.starts) - start for start in each.starts] for each in resumed]
-    sizes = [round(coded_bytes(plan.model, stage.code)) for stage in plan.stages]
-    return SurvivingState(
-        requests=len(resumed),
-        positions=sum(sum(each.starts) for each in resumed),
-        replayed=sum(map(sum, lacking)),
-        replayed_bytes=sum(rows * size for each in lacking for rows, size in zip(each[1:], sizes, strict=False)),
-    )
 
 
 def _sequences(held: Sequence[peer_pb2.Held], request: str, refused: int) -> dict[tuple[int, int], peer_pb2.Held]:
