@@ -23,12 +23,14 @@ def job_named(mesh: Mesh, name: str) -> Job:
     """
     from mesh.client.blocking import Job
 
-    return Job(mesh, one_of(name, jobs_named(mesh, name)))
+    return Job(mesh, one_of(name, jobs_named(mesh, name, mesh.jobs())))
 
 
-def served_job(mesh: Mesh, name: str) -> Job:
-    """As `job_named`, but raises JobCancelled with the way to load it for the name of a model that was unloaded."""
-    job = job_named(mesh, name)
+def served_job(mesh: Mesh, name: str, called: Sequence[JobStatus]) -> Job:
+    """As `one_of`, but raises JobCancelled with the way to load it for the name of a model that was unloaded."""
+    from mesh.client.blocking import Job
+
+    job = Job(mesh, one_of(name, called))
     if job.id != name and job.last.state == JobState.CANCELLED and not job.last.workload:
         raise JobCancelled(f"{name} is not served any more: `mesh run {job.model}` loads it")
     return job
@@ -36,19 +38,20 @@ def served_job(mesh: Mesh, name: str) -> Job:
 
 def job_to_ask(mesh: Mesh, name: str) -> Job:
     """Find a job as `served_job` does, or else by one of its adapters."""
+    jobs = mesh.jobs()
     try:
-        return served_job(mesh, name)
+        return served_job(mesh, name, jobs_named(mesh, name, jobs))
     except (JobNotFound, JobCancelled):
-        if (found := job_with_adapter(mesh, name)) is None:
+        if (found := job_with_adapter(mesh, name, jobs)) is None:
             raise
         return found[0]
 
 
-def job_with_adapter(mesh: Mesh, name: str) -> tuple[Job, SamplingOptions] | None:
+def job_with_adapter(mesh: Mesh, name: str, jobs: Iterable[JobStatus]) -> tuple[Job, SamplingOptions] | None:
     """Find a job that this user may use and that has the adapter `name`, with the options that choose the adapter."""
     from mesh.client.blocking import Job
 
-    for status in mesh.jobs():
+    for status in jobs:
         if status.state not in ENDED and name_key(name) in set(map(name_key, status.adapters)) - _names(status):
             with suppress(MeshError):
                 (job := Job(mesh, status)).tokenize("?")
@@ -56,9 +59,8 @@ def job_with_adapter(mesh: Mesh, name: str) -> tuple[Job, SamplingOptions] | Non
     return None
 
 
-def jobs_named(mesh: Mesh, name: str) -> list[JobStatus]:
+def jobs_named(mesh: Mesh, name: str, jobs: list[JobStatus]) -> list[JobStatus]:
     """The job whose id is `name`, or else all jobs of that name or model. An empty `name` means the live jobs."""
-    jobs = mesh.jobs()
     if not name:
         return [job for job in jobs if job.state not in ENDED]
 

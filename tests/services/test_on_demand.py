@@ -12,6 +12,7 @@ import trio
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.quotas import check_jobs
 from mesh.daemon.services.any_job import JobLocation
+from mesh.daemon.services.model_directory import ModelDirectory
 from mesh.daemon.services.on_demand import OnDemand
 from mesh.daemon.trust.guard import user_of
 from mesh.errors import DeadlineExceeded, QuotaExceeded
@@ -29,13 +30,14 @@ def on_demand(nursery, *, busy_s, keep_alive_s=300, model="gull"):
         return mesh_pb2.Document(json=json.dumps({"serving": serving}))
 
     other = JobLocation("old", ("tern",), "", "ready", False, True, True, gives_way=True)
-    service, registry, directory = AsyncMock(), Mock(__contains__=lambda *_: True), AsyncMock()
+    service, registry = AsyncMock(), Mock(__contains__=lambda *_: True)
     service.plan.return_value = mesh_pb2.Document(json='{"displaces": ["old"]}')
     service.submit.return_value = mesh_pb2.JobStatus(job="new")
     registry.get.return_value.job = OwnedJob("new", model, "auto", {}, "a")
-    directory.held.return_value = {"gull": "gull"}
+    directory = ModelDirectory(registry, None, None, dict, models=None, aliases={}, keep_alive_s=keep_alive_s)
+    directory.held = AsyncMock(return_value={"gull": "gull"})
     jobs = SimpleNamespace(known=lambda caller: [other], describe=describe)
-    return OnDemand("a", service, registry, jobs, directory, nursery=nursery, keep_alive_s=keep_alive_s), service
+    return OnDemand("a", service, registry, jobs, directory, nursery=nursery), service
 
 
 async def test_requests_wait_for_a_busy_model_and_then_share_one_job(nursery, autojump_clock):

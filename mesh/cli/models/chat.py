@@ -85,7 +85,7 @@ def run(
             note(f"{model} is job {named.id} of {named.last.owner}")
             _talk(named, question, system, options)
             return
-        if reuses and not constraints and (adapted := job_with_adapter(mesh, model_name(model))):
+        if reuses and not constraints and (adapted := job_with_adapter(mesh, model_name(model), mesh.jobs())):
             job, choice = adapted
             note(f"{model} is an adapter of job {job.id} of {job.last.owner}")
             _talk(job, question, system, {**options, **choice})

@@ -12,6 +12,7 @@ from mesh.protocol.job_states import ENDED
 
 if TYPE_CHECKING:
     from mesh.client.blocking import Job, Mesh
+    from mesh.protocol.values import JobStatus
     from mesh.sampling import SamplingOptions
 
 
@@ -26,11 +27,10 @@ def hold_named(mesh: Mesh, name: str, timeout_s: float | None = None) -> tuple[C
 
     submitted: dict[str, float] = {}
 
-    def acquire() -> Job:
-        called = jobs_named(mesh, name)
+    def acquire(called: list[JobStatus]) -> Job:
         known = mesh.models() if name and all(job.id != name for job in called) else {}
         if not held_as(name, known.get("on_request", ()), known.get("aliases", {})):
-            return served_job(mesh, name)
+            return served_job(mesh, name, called)
         live = [job for job in called if job.state not in ENDED and not job.workload]
         if usable := [job for job in live if _may_use(Job(mesh, job))]:
             return Job(mesh, one_of(name, usable))
@@ -46,11 +46,13 @@ def hold_named(mesh: Mesh, name: str, timeout_s: float | None = None) -> tuple[C
             drop(job, submitted.pop(job.id))
 
     choice: SamplingOptions = {}
-    if (adapted := job_with_adapter(mesh, name)) and all(job.state in ENDED for job in jobs_named(mesh, name)):
-        name, choice = adapted[0].id, adapted[1]
-    first = acquire()
+    jobs = mesh.jobs()
+    called = jobs_named(mesh, name, jobs)
+    if all(job.state in ENDED for job in called) and (adapted := job_with_adapter(mesh, name, jobs)):
+        name, called, choice = adapted[0].id, [adapted[0].last], adapted[1]
+    first = acquire(called)
     name = name or first.id  # it may not stay the only job
-    return ChatHold(first, acquire=acquire, release=release), choice
+    return ChatHold(first, acquire=lambda: acquire(jobs_named(mesh, name, mesh.jobs())), release=release), choice
 
 
 def _may_use(job: Job) -> bool:

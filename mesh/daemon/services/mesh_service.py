@@ -129,7 +129,8 @@ class MeshServicer:
         """List the models that the sites hold, and the aliases that this site's operator defined."""
         if self._directory is None:
             return await _document({})
-        return await _document(await self._directory.describe() | await self._directory.on_request(self._user(context)))
+        on_request = await self._directory.on_request(self._user(context))
+        return await _document(await self._directory.describe() | {"on_request": on_request})
 
     async def Remove(self, request: mesh_pb2.ModelRef, context: CallContext) -> mesh_pb2.Document:
         """Delete this site's copy of a model, or its prefix cache on disk."""

@@ -70,7 +70,7 @@ class ModelDirectory:
         find_files: Callable[[], dict[str, FoundModel]] = dict,
         keep_alive_s: float = 0.0,
     ) -> None:
-        self._keep_alive_s = keep_alive_s
+        self.keep_alive_s = keep_alive_s
         self._find_files = find_files
         self._prefixes = prefixes
         self._elsewhere = elsewhere
@@ -105,10 +105,9 @@ class ModelDirectory:
         aliases = {shown(target): alias for alias, target in paths if is_path(target)}
         return aliases | {name: name for name in names}
 
-    async def on_request(self, user: User) -> dict[str, Any]:
-        """The keys of `Mesh.Models` that say which models a request of the user loads, and for how long."""
-        names = sorted(await self.held(user)) if self._keep_alive_s and user.quota.allows_jobs else []
-        return {"on_request": names, "keep_alive_s": self._keep_alive_s}
+    async def on_request(self, user: User) -> list[str]:
+        """The names of the models that a request of the user loads at this peer."""
+        return sorted(await self.held(user)) if self.keep_alive_s and user.quota.allows_jobs else []
 
     def may_stand_in(self, name: str) -> bool:
         """Whether a held model may answer for a Hugging Face id that ends with its name.
@@ -188,6 +187,7 @@ class ModelDirectory:
             "sites": self._weights.local.holdings(),
             "aliases": aliases,
             "hub": self._models is None,
+            "keep_alive_s": self.keep_alive_s,
             "idle_bytes": idle_bytes(self._view.running()),
         }
 

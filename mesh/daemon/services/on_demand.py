@@ -44,9 +44,8 @@ class OnDemand:
         directory: ModelDirectory,
         *,
         nursery: trio.Nursery,
-        keep_alive_s: float,
     ) -> None:
-        self.keep_alive_s = keep_alive_s
+        self.keep_alive_s = directory.keep_alive_s
         self._site = site
         self._service = service
         self._registry = registry
@@ -62,8 +61,7 @@ class OnDemand:
 
     async def names(self, caller: Caller) -> list[str]:
         """List the names of the models that the caller's requests may start at this peer."""
-        user = user_of(caller, self._site)
-        return sorted(await self._directory.held(user)) if self.keep_alive_s and user.quota.allows_jobs else []
+        return await self._directory.on_request(user_of(caller, self._site))
 
     def may_stand_in(self, name: str) -> bool:
         """See `ModelDirectory.may_stand_in`."""
