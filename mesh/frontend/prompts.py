@@ -186,7 +186,8 @@ def _chat(
         add_generation_prompt=not options.no_generation_prompt,
     )
     rendered = text.chat(with_tools=bool(tools)).render(messages, tools, settings)
-    return images.encode(rendered, context, add_special_tokens=options.add_special_tokens), rendered
+    special = options.add_special_tokens if options.HasField("add_special_tokens") else text.has_plain_chats
+    return images.encode(rendered, context, add_special_tokens=special), rendered
 
 
 def _with_markup(

@@ -11,6 +11,8 @@ from mesh.models.families import text_part
 
 #: Where transformers keeps chat templates beside the default one.
 TEMPLATES = "additional_chat_templates"
+#: An empty file which marks a copy of tokenizer files as a GGUF model's (`mesh.weights.texts`).
+FROM_GGUF = ".from-gguf"
 #: Where sentence-transformers saves its defaults for requests, beside versions and prompts that are not read here.
 POOLING_DEFAULTS = "config_sentence_transformers.json"
 #: The keys of that file that change results. The inspector writes the last for a GGUF file that names its pooling.

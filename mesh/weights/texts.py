@@ -14,7 +14,8 @@ import tempfile
 from pathlib import Path
 
 from mesh.errors import ModelError
-from mesh.models.files import MAX_SMALL_BYTES, POOLING_FILES, SMALL_NAMES, SMALL_SUFFIXES, TEMPLATES
+from mesh.models.files import FROM_GGUF, MAX_SMALL_BYTES, POOLING_FILES, SMALL_NAMES, SMALL_SUFFIXES, TEMPLATES
+from mesh.models.gguf_names import GGUF_GLOB
 from mesh.names.forms import last_part
 from topology.units import format_bytes
 
@@ -40,6 +41,8 @@ def keep(folder: Path, kept: Path, model: str = "") -> Path:
                 f"{folder} has {len(files)} files of {format_bytes(total)} beside its weights: "
                 f"a model has at most {MAX_FILES} of {format_bytes(MAX_TOTAL_BYTES)}"
             )
+        if any(folder.glob(GGUF_GLOB)) and not any(folder.glob("*.safetensors")):
+            files[Path(FROM_GGUF)] = Path(os.devnull)
         # Errors show the folder's name, so two models with identical files get separate copies.
         digest = hashlib.blake2b(called.encode(), digest_size=16)
         for name, path in sorted(files.items()):

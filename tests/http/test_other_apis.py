@@ -17,6 +17,7 @@ from mesh.daemon.http.server import serve
 from mesh.errors import IdentityError, JobFailed
 from mesh.identity.users.access import BEARER, KEY_PREFIX
 from mesh.identity.users.tokens import LOCAL
+from mesh.weights.texts import keep
 
 USER = {"role": "user", "content": "Rain?"}
 SCHEMA = {"type": "object", "properties": {"town": {"type": "string"}}, "required": ["town"]}
@@ -308,3 +309,13 @@ def test_clients_read_past_keep_alives(job, eager):
 def test_a_failure_after_a_keep_alive_does_not_pass_for_an_answer(job, eager):
     with listening(slowed(job, 0.05, JobFailed("gone")).app()) as url, pytest.raises(httpx.RemoteProtocolError):
         httpx.post(f"{url}/v1/completions", json={"prompt": "Rain?"}, timeout=60, trust_env=False)
+
+
+@pytest.mark.parametrize("path", ["/v1/chat/completions", "/v1/messages", "/api/chat"])
+@pytest.mark.parametrize(("weights", "status", "prompt"), [("gguf", 200, "<bos>A\n\nB\n\nC"), ("safetensors", 400, "")])
+async def test_a_gguf_model_without_a_chat_template_continues_the_messages(tmp_path, path, weights, status, prompt):
+    folder = write_tokenizer(tmp_path / "base", None, bos=True)
+    (folder / f"model.{weights}").touch()
+    job = ScriptedJob(keep(folder, tmp_path / "kept"))
+    messages = [{"role": role, "content": text} for role, text in (("user", "A"), ("assistant", "B"), ("user", "C"))]
+    assert ((await job.post(path, messages=messages)).status_code, job.prompt) == (status, prompt)

@@ -23,6 +23,8 @@ from mesh.errors import NO_CHAT_TEMPLATE, RequestError, one_line
 
 #: Of several templates by name, the one for chats without tools, and the one with.
 DEFAULT, WITH_TOOLS = "default", "tool_use"
+#: Stands in for a missing template: the model continues the messages' texts. ChatML would make it write ChatML's tags.
+PLAIN = "{{ messages | map(attribute='content') | select | join('\\n\\n') }}"
 #: Mistral's templates contain this marker, and reject tool-call ids in any other format.
 _MISTRAL, _MISTRAL_ID = "[TOOL_CALLS]", re.compile(r"[A-Za-z0-9]{9}")
 

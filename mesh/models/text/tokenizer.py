@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
-from functools import cached_property
+from functools import cached_property, partial
 from operator import itemgetter
 from pathlib import Path
 from typing import Any
@@ -12,9 +12,10 @@ from typing import Any
 from tokenizers import Encoding, Tokenizer
 
 from mesh.errors import ModelError, RequestError, context_exceeded, one_line
+from mesh.models.files import FROM_GGUF
 from mesh.models.pooling import PoolingSettings, pooling_settings
 from mesh.models.text.chat_prompt import ChatPrompt
-from mesh.models.text.chat_template import ChatTemplate
+from mesh.models.text.chat_template import PLAIN, ChatTemplate
 from mesh.models.text.content_parts import ContentPartsTemplate
 from mesh.models.text.detokenizer import DecodingRules, Detokenizer
 from mesh.models.text.library_tokenizer import VOCABULARY, LibraryTokenizer
@@ -58,18 +59,22 @@ class Text:
         encoder: LibraryTokenizer | None = None,
         vision: VisionFamily | None = None,
         no_vision: str = "",
+        is_gguf: bool = False,
         now: Callable[[], datetime] = datetime.now,
     ) -> None:
         self._tokenizer = tokenizer
         #: If set, it encodes text in place of `tokenizer`.
         self._encoder = encoder
-        self._template = ChatTemplate(template, special, name=name, now=now)
+        kind = ChatTemplate if vision is None else partial(ContentPartsTemplate, written=vision.written)
+        self._template = kind(template, special, name=name, now=now)
+        #: Whether chats from the HTTP APIs are continued as plain text. Clients of Ollama and llama-server expect an
+        #: answer from a GGUF model without a template, and those of vLLM an error from any other.
+        self.has_plain_chats = is_gguf and not template
+        self._api_template = kind(PLAIN, special, name=name, now=now) if self.has_plain_chats else self._template
         #: How the model takes images; None if it takes none.
         self.vision = vision
         #: Why its settings for images cannot be used; empty if they can, or it has none.
         self.no_vision = no_vision
-        if vision is not None:
-            self._template = ContentPartsTemplate(template, special, written=vision.written, name=name, now=now)
         self._decoding = DecodingRules(tokenizer, clean=clean)
         self._name = name
         self._chats: dict[bool, ChatPrompt] = {}
@@ -110,6 +115,7 @@ class Text:
             encoder=LibraryTokenizer(folder / VOCABULARY) if (folder / VOCABULARY).is_file() else None,
             vision=vision,
             no_vision=no_vision,
+            is_gguf=(folder / FROM_GGUF).is_file(),
             now=now,
         )
 
@@ -246,7 +252,7 @@ class Text:
         template.
         """
         if with_tools not in self._chats:
-            self._chats[with_tools] = ChatPrompt(self._template, with_tools=with_tools)
+            self._chats[with_tools] = ChatPrompt(self._api_template, with_tools=with_tools)
         return self._chats[with_tools]
 
     @property
