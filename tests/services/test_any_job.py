@@ -2,7 +2,7 @@
 
 import math
 import threading
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing, asynccontextmanager, nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -13,12 +13,13 @@ from mesh.daemon.jobs.ids import mark
 from mesh.daemon.jobs.rights import Rights
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.requests.streams import RequestStreams
-from mesh.daemon.services.any_job import AnyJob, status_from_gossip
+from mesh.daemon.services.any_job import RETURN_S, AnyJob, status_from_gossip
 from mesh.daemon.services.mesh_service import MeshServicer
 from mesh.daemon.services.search import RESTARTED_S, OwnerSearch
 from mesh.daemon.services.server import AuthInterceptor, GrpcServer
 from mesh.daemon.services.slots import Slots
 from mesh.errors import JobNotFound, NotAllowed
+from mesh.gossip.core import Event
 from mesh.identity.users.tokens import LOCAL
 from mesh.rpc.channel import Connection
 from mesh.rpc.errors import ConnectionLost
@@ -209,3 +210,15 @@ async def test_an_account_knows_which_jobs_of_other_peers_it_may_use(nursery, is
 )
 def test_another_sites_job_is_listed_with_its_sites(entry, sites):
     assert status_from_gossip("j", "a", entry).sites == sites
+
+
+@pytest.mark.parametrize(("kind", "arrived_at"), [("joined", 500), ("restarted", 500), ("dead", 0)])
+async def test_a_job_is_expected_back_for_a_while_after_a_site_starts(nursery, autojump_clock, kind, arrived_at):
+    entries = {"short": ("a", {}), "stored": ("a", {"dormant": 1})}
+    jobs = AnyJob([], SimpleNamespace(site="b"), lambda: entries, None, has_identity=False, restart_wait_s=120)
+    send, events = trio.open_memory_channel(1)
+    nursery.start_soon(jobs.run, lambda: nullcontext(events))
+    await trio.sleep(500)
+    send.send_nowait(Event(kind, "c"))
+    await trio.sleep(1)
+    assert [job.expected_by - arrived_at for job in jobs.known(LOCAL)] == [RETURN_S, RETURN_S + 120]
