@@ -10,6 +10,7 @@ import pytest
 from fuzzing import refuses, rounds
 from google.protobuf.message import DecodeError
 
+from mesh.common.codec import encode
 from mesh.daemon.trust.account import LocalPeers
 from mesh.daemon.trust.cluster import Cluster
 from mesh.daemon.trust.guard import Guard
@@ -19,7 +20,7 @@ from mesh.identity import invitation
 from mesh.identity.authority.authority import Authority
 from mesh.identity.certificate import claimed, make_csr
 from mesh.identity.invitation import Invitation
-from mesh.identity.packing import from_text, pack, to_text
+from mesh.identity.packing import from_text, to_text
 from mesh.identity.site import Joiner
 from mesh.identity.users import access
 from mesh.identity.users.access import Access, peer_proof, user_proof
@@ -131,7 +132,7 @@ def request(world):
 def enrolment(world):
     """What is in that request, from somebody who knows an invitation but not its secret."""
     known = Invitation.parse(world.authority.invite(NOW, [HERE]))
-    good = pack([known.id, make_csr(world.lima.key, "rome"), bytes(32)])
+    good = encode([known.id, make_csr(world.lima.key, "rome"), bytes(32)])
     return lambda data: world.authority.redeem(data, NOW), [good], MeshError
 
 

@@ -7,17 +7,24 @@ dates the new certificate later. So of two certificates the later one wins, whic
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
+from typing import Annotated
 
+from mesh.common.codec import encode
 from mesh.errors import IdentityError
-from mesh.identity.certificate import MAX_CERTIFICATE_BYTES, Anchor, SiteCertificate
+from mesh.identity.certificate import Anchor, SiteCertificate
 from mesh.identity.errors import Damaged, KeyRevoked, NameTaken
-from mesh.identity.packing import blob, listing, pack, unpack
+from mesh.identity.layouts import (
+    CertificateDer,
+    sized,
+    unpack,
+)
 
 #: More than the largest mesh; one takes about 2 KiB.
 MAX_CERTIFICATES = 8192
 MAX_DIRECTORY_BYTES = 1 << 20
 #: As many as fit `MAX_DIRECTORY_BYTES`.
 MAX_SAVED = 1024
+_Saved = tuple[Annotated[list[CertificateDer], sized(0, MAX_SAVED)]]
 
 
 class CertificateDirectory:
@@ -101,13 +108,12 @@ class CertificateDirectory:
 
     def to_bytes(self) -> bytes:
         """Serialise the known certificates for saving, at most the `MAX_SAVED` most recent."""
-        return pack([[certificate.der for certificate in self][-MAX_SAVED:]])
+        return encode([[certificate.der for certificate in self][-MAX_SAVED:]])
 
     def load(self, data: bytes, now: float) -> None:
         """Add the certificates that `to_bytes` saved, skipping those that are no longer valid. Raises Damaged."""
-        (certificates,) = unpack(data, 1, "directory", MAX_DIRECTORY_BYTES)
-        for der in listing(certificates, "directory", MAX_SAVED):
-            blob(der, "directory", 1, MAX_CERTIFICATE_BYTES)
+        (certificates,) = unpack(data, _Saved, "directory", MAX_DIRECTORY_BYTES)
+        for der in certificates:
             try:
                 self.learn(der, now)
             except Damaged:

@@ -8,12 +8,23 @@ one's documents are ignored, because documents are ordered by takeover time firs
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Annotated, NamedTuple
 
-from mesh.identity.certificate import NAME, Anchor
+from msgspec import UNSET, Meta, UnsetType
+
+from mesh.common.codec import encode
+from mesh.identity.certificate import Anchor
 from mesh.identity.errors import Damaged
-from mesh.identity.keys import FINGERPRINT_BYTES, SIGNATURE_BYTES, PrivateKey, sign, verified
-from mesh.identity.packing import blob, listing, moment, number, pack, unpack
+from mesh.identity.keys import PrivateKey, sign, verified
+from mesh.identity.layouts import (
+    Fingerprint,
+    Moment,
+    Name,
+    NameOrEmpty,
+    Signed,
+    sized,
+    unpack,
+)
 
 #: Key of the gossip entry, and the only one that "@cluster" may have.
 DOCUMENT = "document"
@@ -28,10 +39,25 @@ MAX_DOCUMENT_BYTES = 32_000
 #: the year 2242.
 VERSION_BITS = 28
 MAX_VERSION = 2**VERSION_BITS - 1
-#: Fields of the document as bytes. Older documents have no time of takeover and no issuer.
-_FIELDS, _FIELDS_BEFORE = 10, 8
 _CONTEXT = "cluster document 1"
 _WHAT = "cluster document"
+
+Version = Annotated[int, Meta(ge=1, le=MAX_VERSION)]
+TokenId = Annotated[bytes, sized(TOKEN_ID_BYTES)]
+
+
+class _DocumentBody(NamedTuple):
+    cluster_id: bytes
+    version: Version
+    issued_s: Moment
+    keyring_version: Version
+    keyring: Annotated[tuple[Fingerprint, ...], sized(1, MAX_KEYRING_KEYS)]
+    rotated_s: Moment
+    revoked: Annotated[list[tuple[Fingerprint, Name]], sized(0, MAX_REVOKED)]
+    revoked_tokens: Annotated[tuple[TokenId, ...], sized(0, MAX_REVOKED_TOKENS)]
+    #: Older documents have neither of these two.
+    issuer_since_s: Moment | UnsetType = UNSET
+    issuer: NameOrEmpty | UnsetType = UNSET
 
 
 @dataclass(frozen=True)
@@ -60,57 +86,22 @@ class ClusterDocument:
 
     def signed(self, key: PrivateKey, anchor: Anchor) -> bytes:
         """The document as bytes, signed by the authority. Raises Damaged if it is out of bounds."""
-        body = pack(
-            [
-                anchor.cluster_id,
-                self.version,
-                self.issued_s,
-                self.keyring_version,
-                list(self.keyring),
-                self.rotated_s,
-                [[mark, site] for mark, site in self.revoked.items()],
-                list(self.revoked_tokens),
-                self.issuer_since_s,
-                self.issuer,
-            ]
-        )
-        data = pack([body, sign(key, _CONTEXT, body)])
+        fields = vars(self) | {"cluster_id": anchor.cluster_id, "revoked": list(self.revoked.items())}
+        body = encode([fields[name] for name in _DocumentBody._fields])
+        data = encode(Signed(body, sign(key, _CONTEXT, body)))
         ClusterDocument.check(data, anchor)
         return data
 
     @classmethod
     def check(cls, data: bytes, anchor: Anchor) -> ClusterDocument:
         """Parse a document and check the authority's signature. Raises Damaged."""
-        body, signature = unpack(data, 2, _WHAT, MAX_DOCUMENT_BYTES)
-        blob(body, _WHAT, 1, MAX_DOCUMENT_BYTES)
-        blob(signature, _WHAT, SIGNATURE_BYTES)
+        body, signature = unpack(data, Signed, _WHAT, MAX_DOCUMENT_BYTES)
         if not verified(anchor.public_key, _CONTEXT, body, signature):
             raise Damaged(f"{_WHAT}: not signed by this cluster's authority")
-        fields = unpack(body, (_FIELDS, _FIELDS_BEFORE), _WHAT, MAX_DOCUMENT_BYTES)
-        cluster_id, version, issued_s, keyring_version, keyring, rotated_s, revoked, tokens = fields[:_FIELDS_BEFORE]
-        issuer_since_s, issuer = fields[_FIELDS_BEFORE:] or (0, "")
-        if type(issuer) is not str or (issuer and not NAME.fullmatch(issuer)):
+        found = unpack(body, _DocumentBody, _WHAT, MAX_DOCUMENT_BYTES)
+        if found.issuer is UNSET and found.issuer_since_s is not UNSET:
             raise Damaged(f"{_WHAT}: its issuer is not readable")
-        if cluster_id != anchor.cluster_id:
+        fields = {name: value for name, value in found._asdict().items() if value is not UNSET}
+        if fields.pop("cluster_id") != anchor.cluster_id:
             raise Damaged(f"{_WHAT}: of another cluster")
-        keys = tuple(blob(mark, _WHAT, FINGERPRINT_BYTES) for mark in listing(keyring, _WHAT, MAX_KEYRING_KEYS))
-        if not keys:
-            raise Damaged(f"{_WHAT}: without a gossip key")
-        return cls(
-            number(version, _WHAT, 1, MAX_VERSION),
-            moment(issued_s, _WHAT),
-            number(keyring_version, _WHAT, 1, MAX_VERSION),
-            keys,
-            moment(rotated_s, _WHAT),
-            dict(_revoked(item) for item in listing(revoked, _WHAT, MAX_REVOKED)),
-            tuple(blob(item, _WHAT, TOKEN_ID_BYTES) for item in listing(tokens, _WHAT, MAX_REVOKED_TOKENS)),
-            signature,
-            moment(issuer_since_s, _WHAT),
-            issuer,
-        )
-
-
-def _revoked(item: Any) -> tuple[bytes, str]:
-    if type(item) is not list or len(item) != 2 or type(item[1]) is not str or not NAME.fullmatch(item[1]):
-        raise Damaged(f"{_WHAT}: a revoked site is not readable")
-    return blob(item[0], _WHAT, FINGERPRINT_BYTES), item[1]
+        return cls(**fields | {"revoked": dict(found.revoked)}, signature=signature)

@@ -10,12 +10,22 @@ from __future__ import annotations
 
 import hmac
 from dataclasses import dataclass
+from typing import Annotated, NamedTuple
 
+from mesh.common.codec import encode
 from mesh.gossip.config import valid_address
-from mesh.identity.certificate import MAX_CERTIFICATE_BYTES, MAX_REQUEST_BYTES, NAME, Anchor
+from mesh.identity.certificate import MAX_REQUEST_BYTES, Anchor
 from mesh.identity.document import MAX_DOCUMENT_BYTES
 from mesh.identity.errors import Damaged
-from mesh.identity.packing import blob, from_text, listing, moment, pack, to_text, unpack
+from mesh.identity.layouts import (
+    CertificateDer,
+    Moment,
+    Name,
+    NameOrEmpty,
+    sized,
+    unpack,
+)
+from mesh.identity.packing import from_text, to_text
 
 PREFIX = "isthmus1."
 ID_BYTES = 8
@@ -25,6 +35,31 @@ MAX_INVITATION_BYTES = 2048
 MAX_ENROLMENT_BYTES = 2048
 MAX_GRANT_BYTES = MAX_DOCUMENT_BYTES + 4096
 _WHAT = "invitation"
+
+
+class _InvitationBody(NamedTuple):
+    anchor: CertificateDer
+    issuer: Name
+    addresses: Annotated[tuple[str, ...], sized(1, MAX_ADDRESSES)]
+    id: Annotated[bytes, sized(ID_BYTES)]
+    secret: Annotated[bytes, sized(SECRET_BYTES)]
+    expires_s: Moment
+    site: NameOrEmpty
+
+
+class EnrolmentRequest(NamedTuple):
+    """A new site's certificate request, with the id of its invitation and the `request_mac` of both."""
+
+    id: Annotated[bytes, sized(ID_BYTES)]
+    csr: Annotated[bytes, sized(1, MAX_REQUEST_BYTES)]
+    mac: Annotated[bytes, sized(32)]
+
+
+class EnrolmentGrant(NamedTuple):
+    """The response to an enrolment: the site's certificate, and the handover of document and gossip keys."""
+
+    certificate: CertificateDer
+    handover: Annotated[bytes, sized(1, MAX_GRANT_BYTES)]
 
 
 @dataclass(frozen=True)
@@ -47,35 +82,22 @@ class Invitation:
     @property
     def text(self) -> str:
         """The invitation encoded as one line of text, for copy and paste."""
-        fields = [self.anchor.der, self.issuer, list(self.addresses), self.id, self.secret, self.expires_s, self.site]
-        return to_text(PREFIX, pack(fields))
+        fields = self.anchor.der, self.issuer, self.addresses, self.id, self.secret, self.expires_s, self.site
+        return to_text(PREFIX, encode(_InvitationBody(*fields)))
 
     @classmethod
     def parse(cls, text: str) -> Invitation:
         """Decode an invitation from its one line of text. Raises Damaged."""
-        der, issuer, addresses, identifier, secret, expires_s, site = unpack(
-            from_text(PREFIX, text, _WHAT, MAX_INVITATION_BYTES), 7, _WHAT, MAX_INVITATION_BYTES
-        )
-        places = listing(addresses, _WHAT, MAX_ADDRESSES)
-        if not places or not all(valid_address(place) for place in places):
+        data = from_text(PREFIX, text, _WHAT, MAX_INVITATION_BYTES)
+        found = unpack(data, _InvitationBody, _WHAT, MAX_INVITATION_BYTES)
+        if not all(map(valid_address, found.addresses)):
             raise Damaged(f"{_WHAT}: its addresses are not HOST:PORT")
-        if type(issuer) is not str or type(site) is not str or not NAME.fullmatch(issuer):
-            raise Damaged(f"{_WHAT}: a name in it is not readable")
-        if site and not NAME.fullmatch(site):
-            raise Damaged(f"{_WHAT}: a name in it is not readable")
-        return cls(
-            Anchor(blob(der, _WHAT, 1, MAX_CERTIFICATE_BYTES)),
-            issuer,
-            tuple(places),
-            blob(identifier, _WHAT, ID_BYTES),
-            blob(secret, _WHAT, SECRET_BYTES),
-            moment(expires_s, _WHAT),
-            site,
-        )
+        return cls(Anchor(found.anchor), *found[1:])
 
     def request(self, csr: bytes) -> bytes:
         """The enrolment request: the invitation's id, the certificate request, and the MAC over both."""
-        return pack([self.id, csr, request_mac(secret_hash(self.secret), self.anchor.cluster_id, self.id, csr)])
+        mac = request_mac(secret_hash(self.secret), self.anchor.cluster_id, self.id, csr)
+        return encode(EnrolmentRequest(self.id, csr, mac))
 
 
 def secret_hash(secret: bytes) -> bytes:
@@ -88,22 +110,11 @@ def request_mac(hashed: bytes, cluster_id: bytes, identifier: bytes, csr: bytes)
     return hmac.digest(hashed, b"isthmus enrolment 1\0" + cluster_id + identifier + csr, "sha256")
 
 
-def read_request(data: bytes) -> tuple[bytes, bytes, bytes]:
-    """Parse an enrolment request into the invitation's id, the certificate request and the MAC. Raises Damaged."""
-    identifier, csr, mac = unpack(data, 3, "enrolment", MAX_ENROLMENT_BYTES)
-    return (
-        blob(identifier, "enrolment", ID_BYTES),
-        blob(csr, "enrolment", 1, MAX_REQUEST_BYTES),
-        blob(mac, "enrolment", 32),
-    )
+def read_request(data: bytes) -> EnrolmentRequest:
+    """Parse an enrolment request. Raises Damaged."""
+    return unpack(data, EnrolmentRequest, "enrolment", MAX_ENROLMENT_BYTES)
 
 
-def write_grant(certificate: bytes, handover: bytes) -> bytes:
-    """Pack the response to an enrolment: the site's certificate, and the handover of document and gossip keys."""
-    return pack([certificate, handover])
-
-
-def read_grant(data: bytes) -> tuple[bytes, bytes]:
-    """Parse an enrolment response into (certificate, packed cluster document and gossip keys). Raises Damaged."""
-    certificate, handover = unpack(data, 2, "grant", MAX_GRANT_BYTES)
-    return blob(certificate, "grant", 1, MAX_CERTIFICATE_BYTES), blob(handover, "grant", 1, MAX_GRANT_BYTES)
+def read_grant(data: bytes) -> EnrolmentGrant:
+    """Parse the response to an enrolment. Raises Damaged."""
+    return unpack(data, EnrolmentGrant, "grant", MAX_GRANT_BYTES)

@@ -1,7 +1,4 @@
-"""Strict parsing of the small msgpack lists in invitations, documents and tokens.
-
-Every parser raises the same error class, `Damaged`. Sizes are checked before anything is parsed.
-"""
+"""Invitations, tokens and API keys as lines of text with a checksum, which people copy and paste."""
 
 from __future__ import annotations
 
@@ -9,67 +6,15 @@ import base64
 import binascii
 import hashlib
 import re
-from typing import Any
-
-import msgpack
 
 from mesh.common.stored_formats import newer_format
 from mesh.identity.errors import Damaged
 
-#: Timestamps stay in a range that every library can print (year 2200 at most).
-MAX_TIME_S = 7_258_118_400
 _CHECK_BYTES = 4
 #: The prefix of a text: its kind, and the version of its format.
 _PREFIX = re.compile(r"([a-z-]+)([0-9]{1,9})\.")
 #: Longer than any likely name of a file.
 _EMBEDDED = re.compile(r"(isthmus(?:-[a-z]+)?[0-9]+\.)([A-Za-z0-9_-]{100,8192})")
-
-
-def pack(fields: list[Any]) -> bytes:
-    """Encode fields as a msgpack list."""
-    data: bytes = msgpack.packb(fields, use_bin_type=True)
-    return data
-
-
-def unpack(data: object, count: int | tuple[int, ...], what: str, limit_bytes: int) -> list[Any]:
-    """Parse `data` as a msgpack list of `count` fields; a tuple gives several allowed lengths. Raises Damaged."""
-    if type(data) is not bytes or not 0 < len(data) <= limit_bytes:
-        raise Damaged(f"{what}: not between 1 and {limit_bytes} bytes")
-    try:
-        fields = msgpack.unpackb(
-            data, raw=False, strict_map_key=True, max_array_len=1024, max_map_len=0, max_ext_len=0, max_str_len=4096
-        )
-    except Exception as error:  # msgpack raises half a dozen unrelated classes; for us they all mean the same
-        raise Damaged(f"{what}: not readable ({type(error).__name__})") from None
-    if type(fields) is not list or len(fields) not in ((count,) if isinstance(count, int) else count):
-        raise Damaged(f"{what}: not a list of {count} fields")
-    return fields
-
-
-def blob(value: object, what: str, low: int, high: int | None = None) -> bytes:
-    """Validate a bytes field of `low` to `high` bytes (exactly `low` without `high`). Raises Damaged."""
-    if type(value) is not bytes or not low <= len(value) <= (low if high is None else high):
-        raise Damaged(f"{what}: a field has the wrong size")
-    return value
-
-
-def number(value: object, what: str, low: int, high: int) -> int:
-    """Validate an integer field from `low` to `high`. Raises Damaged."""
-    if type(value) is not int or not low <= value <= high:
-        raise Damaged(f"{what}: a number is out of bounds")
-    return value
-
-
-def moment(value: object, what: str) -> int:
-    """Validate a timestamp field, in whole seconds of Unix time. Raises Damaged."""
-    return number(value, what, 0, MAX_TIME_S)
-
-
-def listing(value: object, what: str, maximum: int) -> list[Any]:
-    """Validate a list field of at most `maximum` items. Raises Damaged."""
-    if type(value) is not list or len(value) > maximum:
-        raise Damaged(f"{what}: a list is missing or too long")
-    return value
 
 
 def to_text(prefix: str, data: bytes) -> str:

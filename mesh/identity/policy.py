@@ -9,10 +9,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from mesh.common.codec import encode
 from mesh.identity.certificate import Anchor
 from mesh.identity.errors import Damaged
-from mesh.identity.keys import SIGNATURE_BYTES, PrivateKey, sign, verified
-from mesh.identity.packing import blob, moment, pack, unpack
+from mesh.identity.keys import PrivateKey, sign, verified
+from mesh.identity.layouts import (
+    Moment,
+    Signed,
+    unpack,
+)
 
 #: The name of its file in `identity`, and the key of its gossip entry.
 POLICY: Final = "policy"
@@ -31,15 +36,14 @@ class Policy:
 
     def following(self, key: PrivateKey, issuer_since_s: int, now: float, *, is_open: bool) -> bytes:
         """Sign the policy that replaces this one, even if the clock was set back meanwhile."""
-        body = pack([issuer_since_s, max(int(now), self.order[1] + 1), int(is_open)])
-        return pack([body, sign(key, _CONTEXT, body)])
+        body = encode([issuer_since_s, max(int(now), self.order[1] + 1), int(is_open)])
+        return encode(Signed(body, sign(key, _CONTEXT, body)))
 
     @classmethod
     def check(cls, data: bytes, anchor: Anchor) -> Policy:
         """Parse a policy and check the authority's signature. Raises Damaged."""
-        body, signature = unpack(data, 2, _WHAT, MAX_POLICY_BYTES)
-        blob(body, _WHAT, 1, MAX_POLICY_BYTES)
-        if not verified(anchor.public_key, _CONTEXT, body, blob(signature, _WHAT, SIGNATURE_BYTES)):
+        body, signature = unpack(data, Signed, _WHAT, MAX_POLICY_BYTES)
+        if not verified(anchor.public_key, _CONTEXT, body, signature):
             raise Damaged(f"{_WHAT}: not signed by this cluster's authority")
-        issuer_since_s, issued_s, is_open = unpack(body, 3, _WHAT, MAX_POLICY_BYTES)
-        return cls((moment(issuer_since_s, _WHAT), moment(issued_s, _WHAT)), is_open == 1, data)
+        issuer_since_s, issued_s, is_open = unpack(body, tuple[Moment, Moment, int], _WHAT, MAX_POLICY_BYTES)
+        return cls((issuer_since_s, issued_s), is_open == 1, data)

@@ -16,8 +16,9 @@ import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
+from mesh.common.codec import encode
 from mesh.common.stored_formats import check_folder
 from mesh.errors import ConfigError
 from mesh.identity.certificate import Anchor, SiteCertificate, check_site, from_pem, make_csr
@@ -40,7 +41,10 @@ from mesh.identity.keys import (
     versioned_folder,
     write_private,
 )
-from mesh.identity.packing import blob, pack, unpack
+from mesh.identity.layouts import (
+    sized,
+    unpack,
+)
 from mesh.identity.policy import POLICY, Policy
 from mesh.identity.sealing import gossip_keys
 from mesh.identity.sealing.gossip_keys import MAX_KEYRING_BYTES, Keyring
@@ -53,6 +57,8 @@ logger = logging.getLogger(__name__)
 
 #: A handover is a cluster document and an encrypted keyring.
 MAX_HANDOVER_BYTES = MAX_DOCUMENT_BYTES + MAX_KEYRING_BYTES + 512
+#: The cluster document, and the encrypted keyring.
+_Handover = tuple[bytes, Annotated[bytes, sized(1, MAX_KEYRING_BYTES + 128)]]
 #: The private key of a site whose enrolment is not complete, kept so that a retry uses the same key.
 _PENDING = "pending-key.pem"
 
@@ -325,14 +331,14 @@ def _reading(path: Path, remedy: str = "copy that file from another member, or f
 
 def make_handover(document_bytes: bytes, keyring: Keyring, receiver: SiteCertificate, entropy: Entropy) -> bytes:
     """Pack a cluster document and the gossip keys, with the keys encrypted for `receiver`."""
-    return pack([document_bytes, seal_to(receiver.public_key, gossip_keys.NAME, keyring.to_bytes(), entropy)])
+    return encode([document_bytes, seal_to(receiver.public_key, gossip_keys.NAME, keyring.to_bytes(), entropy)])
 
 
 def read_handover(data: bytes, key: PrivateKey, anchor: Anchor) -> tuple[bytes, ClusterDocument, Keyring]:
     """Decrypt the output of `make_handover`, and verify that its keys match its document. Raises Damaged."""
-    document_bytes, sealed = unpack(data, 2, "handover", MAX_HANDOVER_BYTES)
-    document = ClusterDocument.check(blob(document_bytes, "handover", 1, MAX_DOCUMENT_BYTES), anchor)
-    keyring = open_sealed(key, gossip_keys.NAME, blob(sealed, "handover", 1, MAX_KEYRING_BYTES + 128))
+    document_bytes, sealed = unpack(data, _Handover, "handover", MAX_HANDOVER_BYTES)
+    document = ClusterDocument.check(document_bytes, anchor)
+    keyring = open_sealed(key, gossip_keys.NAME, sealed)
     return document_bytes, document, Keyring.check(keyring, anchor.cluster_id, document)
 
 

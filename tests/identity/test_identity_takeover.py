@@ -4,6 +4,7 @@ import shutil
 
 import pytest
 
+from mesh.common.codec import encode
 from mesh.daemon.trust.opening import open_cluster
 from mesh.errors import ConfigError, IdentityError, PeerUnreachable
 from mesh.identity.authority.authority import Authority
@@ -12,7 +13,6 @@ from mesh.identity.document import ClusterDocument
 from mesh.identity.errors import Damaged, InvitationUnknown
 from mesh.identity.invitation import Invitation
 from mesh.identity.keys import sign
-from mesh.identity.packing import pack
 from mesh.identity.site import Joiner, SiteIdentity
 
 
@@ -203,8 +203,8 @@ def test_a_backup_is_for_its_owner_alone(backup):
 
 def test_a_document_from_before_authorities_could_be_taken_over_is_still_read(cluster):
     document, anchor = cluster.authority.document, cluster.authority.anchor
-    body = pack([anchor.cluster_id, 7, document.issued_s, 1, list(document.keyring), document.rotated_s, [], []])
-    old = ClusterDocument.check(pack([body, sign(cluster.authority.key, "cluster document 1", body)]), anchor)
+    body = encode([anchor.cluster_id, 7, document.issued_s, 1, list(document.keyring), document.rotated_s, [], []])
+    old = ClusterDocument.check(encode([body, sign(cluster.authority.key, "cluster document 1", body)]), anchor)
     assert (old.version, old.order, old.issuer) == (7, 7, "")
     assert old.order < document.order
 

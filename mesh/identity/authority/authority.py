@@ -14,11 +14,13 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
+from mesh.common.codec import encode
 from mesh.errors import ConfigError, IdentityError
 from mesh.gossip.config import valid_address
 from mesh.identity.authority import token_book
 from mesh.identity.authority.files import AuthorityFiles, IssuedCertificate
-from mesh.identity.authority.invitation_book import InvitationBook
+from mesh.identity.authority.invitation_book import InvitationBook, InvitationRecord
+from mesh.identity.authority.token_book import TokenRecord
 from mesh.identity.certificate import (
     BACKDATED_S,
     CLUSTER_ID_BYTES,
@@ -45,11 +47,11 @@ from mesh.identity.invitation import (
     ID_BYTES,
     MAX_ADDRESSES,
     SECRET_BYTES,
+    EnrolmentGrant,
     Invitation,
     read_request,
     request_mac,
     secret_hash,
-    write_grant,
 )
 from mesh.identity.keys import (
     Entropy,
@@ -262,7 +264,7 @@ class Authority(AuthorityFiles):
                 int(now + ttl_s),
                 site or "",
             )
-            record = {
+            record: InvitationRecord = {
                 "secret_hash": secret_hash(invitation.secret).hex(),
                 "expires_s": invitation.expires_s,
                 "site": invitation.site,
@@ -303,7 +305,7 @@ class Authority(AuthorityFiles):
                     identifier, {**record, "fingerprint": mark, "used_by": csr_site, "used_s": int(now)}
                 )
             certificate = self._issue(key, csr_site, now)
-            return write_grant(certificate, self._handover(certificate, now))
+            return encode(EnrolmentGrant(certificate, self._handover(certificate, now)))
 
     def _check_free(self, site: str, key: PublicKey, *, is_named: bool) -> None:
         """Refuse a taken name before the invitation is used up, so that the site can try another one."""
@@ -403,7 +405,7 @@ class Authority(AuthorityFiles):
             quota=quota,
             lineage=lineage,
         )
-        row = {"id": identifier.hex(), "name": name, "role": role, "created_s": int(now), "expires_s": expires_s}
+        row = TokenRecord(id=identifier.hex(), name=name, role=role, created_s=int(now), expires_s=expires_s)
         row |= {"quota": asdict(quota), "lineage": [each.hex() for each in lineage]}
         with self.locked():
             rows = token_book.kept(self._token_rows(), self.document.revoked_tokens, now)
@@ -414,8 +416,8 @@ class Authority(AuthorityFiles):
         """List the access tokens: id, name, role, quota, created_s, expires_s, and state (`token_book.state`)."""
         return token_book.listed(self._token_rows(), self.document.revoked_tokens, now)
 
-    def _token_rows(self) -> list[dict[str, Any]]:
-        return list(self.parsed("tokens.json", token_book.is_book)) if self.files.exists("tokens.json") else []
+    def _token_rows(self) -> list[TokenRecord]:
+        return self.read_json("tokens.json", list[TokenRecord]) if self.files.exists("tokens.json") else []
 
     def revoke_token(self, identifier: bytes, now: float) -> ClusterDocument:
         """Revoke a token at all sites, along with the tokens and open invitations created with it.

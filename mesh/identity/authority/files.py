@@ -19,13 +19,14 @@ from __future__ import annotations
 import fcntl
 import json
 import os
-from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, NotRequired, TypedDict, TypeVar
 
+from mesh.common.codec import Malformed, convert, decode_json
 from mesh.common.stored_formats import check_folder
 from mesh.errors import ConfigError, IdentityError
 from mesh.identity.authority.audit import AuditLog
@@ -33,11 +34,31 @@ from mesh.identity.certificate import Anchor, SiteCertificate, from_pem
 from mesh.identity.document import ClusterDocument
 from mesh.identity.kept import SecretFiles
 from mesh.identity.keys import Entropy, PrivateKey, fingerprint, load_key, read_file
+from mesh.identity.layouts import Hex
 from mesh.identity.sealing import gossip_keys
 from mesh.identity.sealing.gossip_keys import Keyring, commitment
 
 if TYPE_CHECKING:
     from mesh.identity.site import SiteIdentity
+
+_T = TypeVar("_T")
+
+
+class SiteRecord(TypedDict):
+    """A site's newest certificate, in the register."""
+
+    fingerprint: Hex
+    not_before_s: int
+    revoked: bool
+
+
+class SiteRegister(TypedDict):
+    """The content of register.json."""
+
+    issuer: str
+    sites: dict[str, SiteRecord]
+    readmits_since_s: NotRequired[int]
+    restored: NotRequired[bool]
 
 
 @dataclass(frozen=True)
@@ -50,7 +71,7 @@ class IssuedCertificate:
     revoked: bool
 
 
-def row(certificate: SiteCertificate, revoked: Collection[bytes] = ()) -> dict[str, Any]:
+def row(certificate: SiteCertificate, revoked: Collection[bytes] = ()) -> SiteRecord:
     """Build a site's record for the register of issued certificates: key fingerprint, start of validity, revoked."""
     return {
         "fingerprint": certificate.fingerprint.hex(),
@@ -122,7 +143,7 @@ class AuthorityFiles:
     @property
     def issuer(self) -> str:
         """The name of the site that this authority belongs to."""
-        return str(self.register()["issuer"])
+        return self.register()["issuer"]
 
     def superseded_by(self, document: ClusterDocument) -> bool:
         """Whether `document` shows that the certificate authority has since been taken over from this copy."""
@@ -197,26 +218,23 @@ class AuthorityFiles:
         finally:
             os.close(descriptor)
 
-    def register(self) -> dict[str, Any]:
-        """The issued certificates: `{"issuer": SITE, "sites": {SITE: row}, "readmits_since_s": TIME}`."""
-        missing = ConfigError(f"{self.folder / 'register.json'}: is missing; restore it from a backup")
-        return self.read_json("register.json", missing=missing)
+    def register(self) -> SiteRegister:
+        """The register of issued certificates. Raises ConfigError."""
+        if not self.files.exists("register.json"):
+            raise ConfigError(f"{self.folder / 'register.json'}: is missing; restore it from a backup")
+        return self.read_json("register.json", SiteRegister)
 
     @staticmethod
-    def issued(register: dict[str, Any]) -> Iterator[IssuedCertificate]:
+    def issued(register: SiteRegister) -> Iterator[IssuedCertificate]:
         """Yield an `IssuedCertificate` for each site in the register of issued certificates."""
         for site, held in register["sites"].items():
             yield IssuedCertificate(site, bytes.fromhex(held["fingerprint"]), held["not_before_s"], held["revoked"])
 
-    def read_json(self, name: str, missing: Exception) -> dict[str, Any]:
-        """Read the JSON object in a file. Raises `missing` if there is no such file, ConfigError if it is damaged."""
-        if not self.files.exists(name):
-            raise missing
-        return dict(self.parsed(name, lambda document: isinstance(document, dict)))
-
-    def parsed(self, name: str, is_valid: Callable[[Any], bool]) -> Any:
-        """The JSON in a file. Raises ConfigError if it is missing, damaged or not valid."""
-        with suppress(ValueError, RecursionError):
-            if is_valid(document := json.loads(self.files.read(name))):
-                return document
-        raise ConfigError(f"{self.folder / name}: damaged; restore it from a backup")
+    def read_json(self, name: str, kind: type[_T]) -> _T:
+        """Read a file of plain lists and dicts. Raises ConfigError if it is missing or damaged."""
+        try:
+            document: _T = decode_json(self.files.read(name))
+            convert(document, kind)  # only a check: the keys of a later release must be written back
+        except Malformed:
+            raise ConfigError(f"{self.folder / name}: damaged; restore it from a backup") from None
+        return document

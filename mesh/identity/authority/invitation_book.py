@@ -3,15 +3,28 @@
 from __future__ import annotations
 
 import json
-from typing import Any
+from typing import NotRequired, TypedDict
 
 from mesh.errors import ConfigError
 from mesh.identity.authority.files import AuthorityFiles
 from mesh.identity.errors import InvitationUnknown
+from mesh.identity.layouts import Hex
 
 #: Used and expired invitations are remembered this long, for helpful error messages.
 REMEMBERED_S = 7 * 86400
 MAX_INVITATIONS = 1024
+
+
+class InvitationRecord(TypedDict):
+    """The file of an invitation. It gets the last three keys when it is used."""
+
+    secret_hash: Hex
+    expires_s: int
+    site: str
+    lineage: NotRequired[list[Hex]]
+    fingerprint: NotRequired[Hex]
+    used_by: NotRequired[str]
+    used_s: NotRequired[int]
 
 
 class InvitationBook:
@@ -23,19 +36,20 @@ class InvitationBook:
         self._authority = authority
         self._folder = authority.folder / "invitations"
 
-    def add(self, identifier: bytes, record: dict[str, Any]) -> None:
+    def add(self, identifier: bytes, record: InvitationRecord) -> None:
         """Store a new invitation."""
         self._authority.files.write(_open(identifier), json.dumps(record).encode())
 
-    def find(self, identifier: bytes) -> tuple[bool, dict[str, Any]]:
+    def find(self, identifier: bytes) -> tuple[bool, InvitationRecord]:
         """Return whether an invitation was used, and its record. Raises InvitationUnknown."""
-        unknown = InvitationUnknown("invitation: not known here")
         if self._authority.files.exists(_used(identifier)):
-            record = self._authority.read_json(_used(identifier), missing=unknown)
+            record = self._authority.read_json(_used(identifier), InvitationRecord)
             return "fingerprint" in record, record  # earlier versions could crash before recording the key
-        return False, self._authority.read_json(_open(identifier), missing=unknown)
+        if not self._authority.files.exists(_open(identifier)):
+            raise InvitationUnknown("invitation: not known here")
+        return False, self._authority.read_json(_open(identifier), InvitationRecord)
 
-    def use(self, identifier: bytes, record: dict[str, Any]) -> None:
+    def use(self, identifier: bytes, record: InvitationRecord) -> None:
         """Mark an invitation as used, and record by which site and key.
 
         After a crash before this write, the invitation is still open. After a later crash, only the same key can retry.
@@ -55,7 +69,7 @@ class InvitationBook:
         """Delete invitations that expired long ago. Raises ConfigError if too many are open."""
         kept = 0
         for path in list(self._folder.glob("*.*")):
-            record = self._authority.read_json(f"invitations/{path.name}", missing=ConfigError(f"{path}: vanished"))
+            record = self._authority.read_json(f"invitations/{path.name}", InvitationRecord)
             if now > record["expires_s"] + REMEMBERED_S:
                 path.unlink(missing_ok=True)
             else:
@@ -68,7 +82,7 @@ class InvitationBook:
         `token`.
         """
         names = (f"invitations/{path.name}" for path in self._folder.glob("*.used"))
-        records = [self._authority.read_json(name, missing=ConfigError(f"{name}: vanished")) for name in names]
+        records = [self._authority.read_json(name, InvitationRecord) for name in names]
         return ", ".join(sorted(each["used_by"] for each in records if token.hex() in each.get("lineage", ())))
 
 

@@ -17,18 +17,24 @@ import re
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Annotated
 
+from msgspec import Meta
+
+from mesh.common.codec import encode
 from mesh.common.stored_formats import check_folder, newer_format
 from mesh.errors import ConfigError
 from mesh.identity.authority.authority import Authority
-from mesh.identity.authority.files import row
+from mesh.identity.authority.files import SiteRecord, row
 from mesh.identity.certificate import BACKDATED_S, Anchor, check_site, from_pem, make_site_certificate
 from mesh.identity.document import MAX_REVOKED
 from mesh.identity.errors import Damaged
 from mesh.identity.folders import AUTHORITY, IDENTITY, has_authority, has_site
 from mesh.identity.keys import Entropy, new_key, private_folder, read_file, versioned_folder, write_private
-from mesh.identity.packing import blob, listing, pack, unpack
+from mesh.identity.layouts import (
+    sized,
+    unpack,
+)
 from mesh.identity.sealing import gossip_keys
 from mesh.identity.sealing.gossip_keys import Keyring
 from mesh.identity.site import SiteIdentity, read_handover
@@ -43,6 +49,7 @@ MAX_BACKUP_BYTES = 8 << 20
 #: Versions are bumped by this much when the latest ones are unknown, as with etcd's `--bump-revision`.
 LEAP = 10_000
 _WHAT = "backup"
+_Backup = tuple[Annotated[list[tuple[str, Annotated[bytes, Meta(min_length=1)]]], sized(0, len(FILES))]]
 
 #: Fetches a member's document and keyring, authenticated as the given identity; see `SiteIdentity.take`.
 Ask = Callable[[SiteIdentity], bytes]
@@ -53,7 +60,7 @@ def write_backup(data_dir: Path, target: Path) -> None:
     authority = Authority.load(data_dir)
     with authority.locked():
         files = [[name, read_file(authority.folder / name)] for name in FILES if (authority.folder / name).exists()]
-    write_private(target, MAGIC + pack([files]))
+    write_private(target, MAGIC + encode([files]))
 
 
 def read_backup(source: Path) -> dict[str, bytes]:
@@ -71,19 +78,13 @@ def read_backup(source: Path) -> dict[str, bytes]:
             raise ConfigError(f"{source} {newer_format(int(header[1]), FORMAT)}")
         if not data.startswith(MAGIC):
             raise ConfigError(f"{source}: not what `mesh cluster backup` writes, nor a copy of the folder authority")
-        (packed,) = unpack(data[len(MAGIC) :], 1, _WHAT, MAX_BACKUP_BYTES)
-        files = dict(_file(item) for item in listing(packed, _WHAT, len(FILES)))
+        files = dict(unpack(data[len(MAGIC) :], _Backup, _WHAT, MAX_BACKUP_BYTES)[0])
+        if files.keys() - FILES:
+            raise Damaged(f"{_WHAT}: holds a file that an authority does not have")
     lacking = [name for name in NEEDED if name not in files]
     if lacking:
         raise ConfigError(f"{source}: not a whole authority, without {', '.join(lacking)}")
     return files
-
-
-def _file(item: object) -> tuple[str, bytes]:
-    name, content = listing(item, _WHAT, 2)
-    if name not in FILES:
-        raise Damaged(f"{_WHAT}: holds a file that an authority does not have")
-    return name, blob(content, _WHAT, 1, MAX_BACKUP_BYTES)
 
 
 def restore(
@@ -195,9 +196,7 @@ def _take_authority(
     return identity
 
 
-def _newcomer(
-    authority: Authority, data_dir: Path, site: str, former: Mapping[str, Any] | None, now: float
-) -> SiteIdentity:
+def _newcomer(authority: Authority, data_dir: Path, site: str, former: SiteRecord | None, now: float) -> SiteIdentity:
     """Create an unsaved identity with a new key for `site`, superseding any earlier certificate for that name."""
     key, begins_s = new_key(), int(now) - BACKDATED_S
     if former is not None:

@@ -10,10 +10,16 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import Annotated, NamedTuple
 
-from mesh.identity.document import MAX_KEYRING_KEYS, MAX_VERSION, ClusterDocument
+from mesh.common.codec import Natural, encode
+from mesh.identity.document import MAX_KEYRING_KEYS, ClusterDocument, Version
 from mesh.identity.errors import Damaged
-from mesh.identity.packing import blob, listing, moment, number, pack, unpack
+from mesh.identity.layouts import (
+    Moment,
+    sized,
+    unpack,
+)
 
 KEY_BYTES = 32
 ID_BYTES = 4
@@ -26,6 +32,14 @@ MAX_KEYRING_BYTES = 512
 _WHAT = "keyring"
 #: The keyring's name on disk, in gossip and as an encryption context. Changing it would break mixed-version meshes.
 NAME = "ring"
+
+
+class _KeyringBody(NamedTuple):
+    version: Version
+    secrets: Annotated[list[Annotated[bytes, sized(KEY_BYTES)]], sized(1, MAX_KEYRING_KEYS)]
+    active: Natural
+    received_s: Moment
+    switched_s: Moment
 
 
 def commitment(cluster_id: bytes, secret: bytes) -> bytes:
@@ -101,25 +115,16 @@ class Keyring:
     def to_bytes(self) -> bytes:
         """The keys as bytes, for a file or to be encrypted for another site."""
         index = list(self.keys).index(self.active)
-        return pack([self.version, list(self.keys.values()), index, self.received_s, self.switched_s])
+        return encode(_KeyringBody(self.version, list(self.keys.values()), index, self.received_s, self.switched_s))
 
     @classmethod
     def check(cls, data: bytes, cluster_id: bytes, document: ClusterDocument | None) -> Keyring:
         """Parse a keyring. If `document` is given, its version and keys must match. Raises Damaged."""
-        version, secrets, index, received_s, switched_s = unpack(data, 5, _WHAT, MAX_KEYRING_BYTES)
-        held = [blob(secret, _WHAT, KEY_BYTES) for secret in listing(secrets, _WHAT, MAX_KEYRING_KEYS)]
-        keys = {commitment(cluster_id, secret)[:ID_BYTES]: secret for secret in held}
-        if not keys or len(keys) != len(held):
-            raise Damaged(f"{_WHAT}: no keys, or the same twice")
-        active = list(keys)[number(index, _WHAT, 0, len(keys) - 1)]
-        keyring = cls(
-            cluster_id,
-            number(version, _WHAT, 1, MAX_VERSION),
-            keys,
-            active,
-            moment(received_s, _WHAT),
-            moment(switched_s, _WHAT),
-        )
+        version, secrets, index, received_s, switched_s = unpack(data, _KeyringBody, _WHAT, MAX_KEYRING_BYTES)
+        keys = {commitment(cluster_id, secret)[:ID_BYTES]: secret for secret in secrets}
+        if len(keys) != len(secrets) or index >= len(keys):
+            raise Damaged(f"{_WHAT}: has the same key twice, or lacks the active one")
+        keyring = cls(cluster_id, version, keys, list(keys)[index], received_s, switched_s)
         if document is not None:
             marks = keyring.commitments()
             if (

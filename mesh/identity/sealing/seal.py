@@ -22,18 +22,24 @@ from __future__ import annotations
 import hmac
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Hashable
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from mesh.common.codec import encode
 from mesh.errors import IdentityError
 from mesh.gossip.protocol.sealing import Forged, Malformed, Plaintext, Replayed, Revoked, Skewed, Stale
-from mesh.identity.certificate import MAX_CERTIFICATE_BYTES, SiteCertificate
+from mesh.identity.certificate import SiteCertificate
 from mesh.identity.errors import Damaged, Expired, KeyRevoked, NotYetValid
-from mesh.identity.keys import SIGNATURE_BYTES, Entropy, agree, derive, sign, verified
+from mesh.identity.keys import Entropy, agree, derive, sign, verified
+from mesh.identity.layouts import (
+    CertificateDer,
+    Moment,
+    Signature,
+    unpack,
+)
 from mesh.identity.limit import Limit
-from mesh.identity.packing import blob, moment, pack, unpack
 from mesh.identity.sealing.holder import KeyHolder
 from mesh.identity.sealing.replay import Once, ReplayGuard
 from mesh.identity.users.proofs import SKEW_S
@@ -78,6 +84,13 @@ PER_SOURCE = (2.0, 6.0)
 OVERALL = (200.0, 1000.0)
 MAX_SKEWED = 256
 _HELLO_CONTEXT = "hello 1"
+
+
+class _HelloBody(NamedTuple):
+    certificate: CertificateDer
+    sealed_s: Moment
+    echo: bytes
+    signature: Signature
 
 
 class SiteSealer:
@@ -243,7 +256,7 @@ class SiteSealer:
         self.counters["hellos_sent"] += 1
         gossip_key_id, salt, own = self._identity.keyring.active, self._entropy(SALT_BYTES), self._directory.own
         signed = self._hello_message(own.fingerprint, gossip_key_id, salt, _seconds(wall), echo)
-        plain = pack([own.der, _seconds(wall), echo, sign(self._identity.key, _HELLO_CONTEXT, signed)])
+        plain = encode(_HelloBody(own.der, _seconds(wall), echo, sign(self._identity.key, _HELLO_CONTEXT, signed)))
         length = len(plain).to_bytes(2)
         if not echo:
             self._pending.put(salt, (address, wall + PENDING_S))
@@ -256,7 +269,7 @@ class SiteSealer:
         return derive(self._gossip_key(gossip_key_id), salt, b"isthmus hello 1\0" + self._cluster_id + gossip_key_id)
 
     def _hello_message(self, sender: bytes, gossip_key_id: bytes, salt: bytes, sealed_s: int, echo: bytes) -> bytes:
-        return pack([self._cluster_id, sender, gossip_key_id, salt, sealed_s, echo])
+        return encode([self._cluster_id, sender, gossip_key_id, salt, sealed_s, echo])
 
     def _open_hello(self, data: bytes, source: str) -> Plaintext:
         gossip_key_id, salt, wall = data[1:5], data[5:21], self._wall()
@@ -270,12 +283,9 @@ class SiteSealer:
             size = int.from_bytes(padded[:2])
             if any(padded[2 + size :]):
                 raise Damaged("hello: something behind it")
-            der, sealed_s, echo, signature = unpack(padded[2 : 2 + size], 4, "hello", _HELLO_BODY)
-            blob(der, "hello", 1, MAX_CERTIFICATE_BYTES)
-            blob(signature, "hello", SIGNATURE_BYTES)
-            moment(sealed_s, "hello")
-            if echo != b"":
-                blob(echo, "hello", SALT_BYTES)
+            der, sealed_s, echo, signature = unpack(padded[2 : 2 + size], _HelloBody, "hello", _HELLO_BODY)
+            if len(echo) not in (0, SALT_BYTES):
+                raise Damaged("hello: its echo has the wrong size")
         except Damaged as error:
             raise Malformed(str(error)) from None
         sender = self._learn(der, wall)

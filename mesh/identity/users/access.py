@@ -9,11 +9,18 @@ from __future__ import annotations
 import base64
 import os
 from dataclasses import dataclass
+from typing import Annotated
 
-from mesh.identity.certificate import MAX_CERTIFICATE_BYTES, Anchor
+from mesh.common.codec import encode
+from mesh.identity.certificate import Anchor
 from mesh.identity.errors import Damaged
 from mesh.identity.keys import SECRET_BYTES, Entropy, PrivateKey, from_secret, secret_of
-from mesh.identity.packing import blob, from_text, pack, to_text, unpack
+from mesh.identity.layouts import (
+    CertificateDer,
+    sized,
+    unpack,
+)
+from mesh.identity.packing import from_text, to_text
 from mesh.identity.users.proofs import MAX_PROOF_BYTES, CredentialHolder
 from mesh.identity.users.tokens import KEY_PROOF, MAX_TOKEN_BYTES, USER_PROOF
 
@@ -31,6 +38,7 @@ _WHAT = "access token"
 #: The prefixes of a version 1 token: as a user stores it, and as an old client sends it.
 _FIRST_FORMAT = (f"{MARK}1.", "isthmus-api1.")
 _OLDER = f"{_WHAT}: of an older version; ask for another with: mesh token create, and use it with a current client"
+_AccessBody = tuple[CertificateDer, Annotated[bytes, sized(1, MAX_TOKEN_BYTES)], Annotated[bytes, sized(SECRET_BYTES)]]
 
 
 @dataclass(frozen=True)
@@ -47,16 +55,16 @@ class Access:
     @property
     def text(self) -> str:
         """The credentials encoded as the one line of text that the user stores."""
-        return to_text(PREFIX, pack([self.anchor.der, self.token, secret_of(self.key)]))
+        return to_text(PREFIX, encode([self.anchor.der, self.token, secret_of(self.key)]))
 
     @classmethod
     def parse(cls, text: str) -> Access:
         """Decode a user's credentials from their one line of text. Raises Damaged."""
         if text.strip().startswith(_FIRST_FORMAT):
             raise Damaged(_OLDER)
-        der, token, secret = unpack(from_text(PREFIX, text, _WHAT, MAX_ACCESS_BYTES), 3, _WHAT, MAX_ACCESS_BYTES)
-        anchor = Anchor(blob(der, _WHAT, 1, MAX_CERTIFICATE_BYTES))
-        return cls(anchor, blob(token, _WHAT, 1, MAX_TOKEN_BYTES), from_secret(blob(secret, _WHAT, SECRET_BYTES)))
+        data = from_text(PREFIX, text, _WHAT, MAX_ACCESS_BYTES)
+        der, token, secret = unpack(data, _AccessBody, _WHAT, MAX_ACCESS_BYTES)
+        return cls(Anchor(der), token, from_secret(secret))
 
     def api_key(self, audience: bytes, now: float, entropy: Entropy = os.urandom) -> str:
         """Create an API key for HTTP, valid only at the site with the key fingerprint `audience`, as long as the token.

@@ -10,21 +10,19 @@ import hmac
 from collections import OrderedDict
 from collections.abc import Callable
 from hashlib import sha256
-from typing import Generic, Protocol, TypeVar
+from typing import Annotated, Generic, NamedTuple, Protocol, TypeVar
 
+from mesh.common.codec import encode
 from mesh.identity.certificate import Anchor
 from mesh.identity.errors import Damaged, Expired, NotYetValid
-from mesh.identity.keys import (
-    FINGERPRINT_BYTES,
-    SIGNATURE_BYTES,
-    Entropy,
-    PrivateKey,
-    PublicKey,
-    fingerprint,
-    sign,
-    verified,
+from mesh.identity.keys import Entropy, PrivateKey, PublicKey, fingerprint, sign, verified
+from mesh.identity.layouts import (
+    Fingerprint,
+    Moment,
+    Signature,
+    sized,
+    unpack,
 )
-from mesh.identity.packing import blob, moment, pack, unpack
 
 #: Kerberos' bound on the difference of two clocks (RFC 4120, 7.5.8).
 SKEW_S = 300
@@ -34,6 +32,14 @@ MAX_PROOF_BYTES = 1400
 NONCE_BYTES = 16
 #: Cached valid proofs, which save two signature checks for each call within five minutes.
 MAX_REMEMBERED = 4096
+
+
+class _ProofBody(NamedTuple):
+    credential: Annotated[bytes, sized(1, MAX_PROOF_BYTES)]
+    audience: Fingerprint
+    issued_s: Moment
+    nonce: Annotated[bytes, sized(NONCE_BYTES)]
+    signature: Signature
 
 
 class Credential(Protocol):
@@ -74,7 +80,7 @@ class CredentialHolder:
             return held[1]
         nonce, issued_s = self._entropy(NONCE_BYTES), int(now)
         message = _message(self._anchor, self._fingerprint, audience, issued_s, nonce)
-        made = pack([self._credential, audience, issued_s, nonce, sign(self._key, self._context, message)])
+        made = encode(_ProofBody(self._credential, audience, issued_s, nonce, sign(self._key, self._context, message)))
         self._made[audience] = (now, made)
         while len(self._made) > MAX_REMEMBERED:
             self._made.popitem(last=False)
@@ -121,12 +127,9 @@ class Checker(Generic[C]):
 
     def _checked(self, data: bytes, audience: bytes) -> tuple[C, int]:
         what = self._what
-        credential_bytes, site, issued_s, nonce, signature = unpack(data, 5, what, MAX_PROOF_BYTES)
-        moment(issued_s, what)
-        blob(nonce, what, NONCE_BYTES)
-        blob(signature, what, SIGNATURE_BYTES)
-        credential = self._read(blob(credential_bytes, what, 1, MAX_PROOF_BYTES))  # signatures are checked last
-        if not hmac.compare_digest(blob(site, what, FINGERPRINT_BYTES), audience):
+        credential_bytes, site, issued_s, nonce, signature = unpack(data, _ProofBody, what, MAX_PROOF_BYTES)
+        credential = self._read(credential_bytes)  # signatures are checked last
+        if not hmac.compare_digest(site, audience):
             raise Damaged(f"{what}: of {credential.holder}, made for another site")
         message = _message(self._anchor, credential.fingerprint, site, issued_s, nonce)
         if not verified(credential.public_key, self._context, message, signature):
@@ -135,4 +138,4 @@ class Checker(Generic[C]):
 
 
 def _message(anchor: Anchor, maker: bytes, audience: bytes, issued_s: int, nonce: bytes) -> bytes:
-    return pack([anchor.cluster_id, maker, audience, issued_s, nonce])
+    return encode([anchor.cluster_id, maker, audience, issued_s, nonce])

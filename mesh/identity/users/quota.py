@@ -6,10 +6,8 @@ Each peer counts usage separately, and only for the jobs that it owns: see `mesh
 from __future__ import annotations
 
 from dataclasses import astuple, dataclass
-from typing import Any
 
 from mesh.errors import ConfigError
-from mesh.identity.packing import listing, number
 
 #: The largest allowed limit: above any real need, and still exact as a double or a 64-bit integer.
 MOST = 1 << 53
@@ -41,16 +39,6 @@ class Quota:
             if not 0 <= value <= MOST:
                 raise ConfigError(f"quota {value}: write a number from 0, which is no limit, to {MOST}")
         return self
-
-    def fields(self) -> list[int]:
-        """Return the limits as a list of integers, as an access token stores them."""
-        return list(astuple(self))
-
-    @classmethod
-    def read(cls, value: Any, what: str) -> Quota:
-        """Parse a quota from the list of integers in an access token. Raises Damaged."""
-        numbers = [number(each, what, 0, MOST) for each in listing(value, what, 4)]
-        return cls(*numbers)
 
 
 #: The default quota: no limits.

@@ -12,16 +12,19 @@ from __future__ import annotations
 import hmac
 import math
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from functools import cached_property
+from typing import Annotated, NamedTuple
 
+from msgspec import Meta
+
+from mesh.common.codec import encode
 from mesh.errors import ConfigError
 from mesh.identity.certificate import NAME, Anchor, SiteCertificate
-from mesh.identity.document import TOKEN_ID_BYTES
+from mesh.identity.document import TOKEN_ID_BYTES, TokenId
 from mesh.identity.errors import Damaged, Expired, ForeignCluster, KeyRevoked, TokenRevoked
 from mesh.identity.keys import (
     POINT_BYTES,
-    SIGNATURE_BYTES,
     Entropy,
     PrivateKey,
     PublicKey,
@@ -31,9 +34,15 @@ from mesh.identity.keys import (
     sign,
     verified,
 )
-from mesh.identity.packing import blob, listing, moment, pack, unpack
+from mesh.identity.layouts import (
+    Moment,
+    Name,
+    Signed,
+    sized,
+    unpack,
+)
 from mesh.identity.users.proofs import PROOF_S, Checker, CredentialHolder
-from mesh.identity.users.quota import UNBOUNDED, Quota
+from mesh.identity.users.quota import MOST, UNBOUNDED, Quota
 
 #: Each role includes the rights of those before it.
 ROLES = ("observe", "submit", "execute", "administer")
@@ -104,6 +113,17 @@ class Token:
         return fingerprint(self.public_key)
 
 
+class _TokenBody(NamedTuple):
+    cluster_id: bytes
+    id: TokenId
+    name: Name
+    role: str
+    expires_s: Moment
+    holder: Annotated[bytes, sized(POINT_BYTES)]
+    quota: Annotated[tuple[Annotated[int, Meta(ge=0, le=MOST)], ...], sized(0, 4)]
+    lineage: Annotated[tuple[TokenId, ...], sized(0, MAX_LINEAGE)]
+
+
 def make_token(
     key: PrivateKey,
     anchor: Anchor,
@@ -127,28 +147,25 @@ def make_token(
     if len(lineage) > MAX_LINEAGE:
         raise ConfigError("token: yours cannot create more, after a long chain of others; ask at the authority's site")
     identifier = entropy(TOKEN_ID_BYTES)
-    fields = [anchor.cluster_id, identifier, name, role, expires_s, public_point(holder), quota.check().fields()]
-    body = pack([*fields, list(lineage)])
-    return pack([body, sign(key, _TOKEN_CONTEXT, body)]), identifier
+    fields = anchor.cluster_id, identifier, name, role, expires_s, public_point(holder), astuple(quota.check())
+    body = encode(_TokenBody(*fields, tuple(lineage)))
+    return encode(Signed(body, sign(key, _TOKEN_CONTEXT, body))), identifier
 
 
 def read_token(data: bytes, anchor: Anchor) -> Token:
     """Parse a token and check the authority's signature. `Users` checks whether it is still valid. Raises Damaged or
     ForeignCluster.
     """
-    body, signature = unpack(data, 2, _WHAT, MAX_TOKEN_BYTES)
-    blob(body, _WHAT, 1, MAX_TOKEN_BYTES)
-    cluster_id, identifier, name, role, expires_s, point, quota, lineage = unpack(body, 8, _WHAT, MAX_TOKEN_BYTES)
-    if cluster_id != anchor.cluster_id:
+    body, signature = unpack(data, Signed, _WHAT, MAX_TOKEN_BYTES)
+    found = unpack(body, _TokenBody, _WHAT, MAX_TOKEN_BYTES)
+    if found.cluster_id != anchor.cluster_id:
         raise ForeignCluster(f"{_WHAT}: of another cluster")
-    if not verified(anchor.public_key, _TOKEN_CONTEXT, body, blob(signature, _WHAT, SIGNATURE_BYTES)):
+    if not verified(anchor.public_key, _TOKEN_CONTEXT, body, signature):
         raise Damaged(f"{_WHAT}: not signed by this cluster's authority")
-    blob(identifier, _WHAT, TOKEN_ID_BYTES)
-    if type(name) is not str or not NAME.fullmatch(name) or role not in ROLES:
-        raise Damaged(f"{_WHAT}: its name or role is not readable")
-    key = from_point(blob(point, _WHAT, POINT_BYTES))
-    makers = tuple(blob(each, _WHAT, TOKEN_ID_BYTES) for each in listing(lineage, _WHAT, MAX_LINEAGE))
-    return Token("user", identifier, name, role, moment(expires_s, _WHAT), key, Quota.read(quota, _WHAT), makers)
+    if found.role not in ROLES:
+        raise Damaged(f"{_WHAT}: its role is not readable")
+    key, quota = from_point(found.holder), Quota(*found.quota)
+    return Token("user", found.id, found.name, found.role, found.expires_s, key, quota, found.lineage)
 
 
 class Users:
