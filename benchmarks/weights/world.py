@@ -21,6 +21,19 @@ import trio
 from benchmarks.weights.tokens import Tokens
 from mesh.daemon.host.weights.store_process import StoreProcess
 from mesh.errors import MeshError
+from mesh.weights.calls import (
+    AddSource,
+    Admission,
+    AdmitToModel,
+    BytesDone,
+    FetchModel,
+    FetchReady,
+    NoteTokens,
+    ReleaseFetch,
+    ScanFolder,
+    StoreEvent,
+)
+from mesh.weights.transfer.fetching import BlockSource
 from simulations.wide_area import NEAR_HOST, Line, WideArea, WideAreaUnavailable, far_host
 
 #: Of a packet of 1500 bytes, what TCP with time stamps leaves for data.
@@ -97,48 +110,41 @@ class World:
             await nursery.start(store.run)
         await self.polite(False)  # the process is there before anything is timed
         for store in self._sources:
-            answer = await store.call("scan", _CALL_S, path=str(model), name="weights")
-            self.root = bytes(answer["root"])
+            self.root, _ = await store.call(ScanFolder(str(model), "weights"), _CALL_S)
 
     async def polite(self, tokens: bool) -> None:
         """Report that the fetching site serves tokens, or no longer."""
-        await self.here.call("tokens", _CALL_S, travel=tokens)
+        await self.here.call(NoteTokens(tokens), _CALL_S)
 
     async def fetch(self, assignment: dict[str, Any], progress: Callable[[int, int], None]) -> dict[str, int]:
         """Fetch the missing slices. Returns the bytes received, by source. Raises ModelError if the fetcher dies."""
-        answer: dict[str, Any] = {}
         failure: MeshError | None = None
         async with trio.open_nursery() as nursery:
 
-            def on_event(event: dict[str, Any]) -> None:
-                if "ready" in event:
-                    nursery.start_soon(self._introduce, int(event["id"]))
-                elif "total" in event:
-                    progress(int(event["done"]), int(event["total"]))
+            def on_event(event: StoreEvent) -> None:
+                if isinstance(event, FetchReady):
+                    nursery.start_soon(self._introduce, event.id)
+                elif isinstance(event, BytesDone) and not event.verifying:
+                    progress(event.done, event.total)
 
             try:
-                answer = await self.here.call(
-                    "fetch", _CALL_S, on_event, root=self.root, name="weights", assignment=assignment, cut=True
-                )
+                answer = await self.here.call(FetchModel(self.root, "weights", assignment, cut=True), _CALL_S, on_event)
             except MeshError as error:
                 failure = error
             nursery.cancel_scope.cancel()
         if failure is not None:
             raise failure
-        await self.here.call("release", _CALL_S, fetch=answer["call"])
-        found: dict[str, int] = answer["fetched"]
-        return found
+        await self.here.call(ReleaseFetch(answer.fetch), _CALL_S)
+        return answer.fetched
 
     async def _introduce(self, fetch: int) -> None:
         for number, store in enumerate(self._sources):
             key, hello = secrets.token_bytes(32), secrets.token_bytes(16)
             delay_s = 0.0 if self.emulated else self.lines[number].rtt_s / 2
-            admitted = await store.call(
-                "admit", _CALL_S, root=self.root, key=key, hello=hello, site="here", delay_s=delay_s
-            )
+            address = await store.call(AdmitToModel(Admission("here", key, hello, delay_s=delay_s), self.root), _CALL_S)
             self._giving += 1
-            ticket = {"address": admitted["address"], "key": key, "hello": hello, "delay_s": delay_s}
-            await self.here.call("source", _CALL_S, fetch=fetch, site=f"source{number}", **ticket)
+            source = BlockSource(f"source{number}", address, key, hello, delay_s)
+            await self.here.call(AddSource(fetch, source), _CALL_S)
 
     async def settled(self) -> int:
         """Wait until the sources have noticed the end of the fetch. Returns the bytes that they sent so far."""

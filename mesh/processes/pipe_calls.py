@@ -1,6 +1,6 @@
 """RPC to a child process over its pipes, in msgpack. Each request has an id, which its reply repeats.
 
-{"id": n, "op": name, ...} -> {"id": n, "ok": {...}} or {"id": n, "error": ...}, and before it any events of id n
+{"id": n, "op": name, "body": ...} -> {"id": n, "ok": ...} or {"id": n, "error": ...}, after any events of id n
 
 The child's messages without an id go to the callback `on_news`.
 """
@@ -16,6 +16,7 @@ from typing import Any
 import msgpack
 import trio
 
+from mesh.common.codec import encode
 from mesh.errors import DeadlineExceeded, WorkerError
 from mesh.processes import liveness
 from mesh.processes.child import Child
@@ -119,7 +120,7 @@ class PipeCalls:
         """
         number = next(self._numbers)
         try:
-            packed = msgpack.packb({"id": number, **message})
+            packed = encode({"id": number, **message})
         except (OverflowError, TypeError, ValueError) as error:  # a user's number may be too large for msgpack
             raise WorkerError(f"{self._what} cannot be sent {message['op']!r}: {error}") from None
         child = await self.ensure_running()
@@ -136,12 +137,12 @@ class PipeCalls:
             del self._calls[number]
             if not taken and cancel is not None:
                 with suppress(trio.BrokenResourceError):  # nothing is left to cancel
-                    child.send(msgpack.packb({"id": next(self._numbers), **cancel(number)}))
+                    child.send(encode({"id": next(self._numbers), **cancel(number)}))
         if not taken:
             raise DeadlineExceeded(f"{self._what} did not answer {message['op']!r} within {deadline_s:g} s")
         if "died" in call.answer:
             raise WorkerError(str(call.answer["died"]))
-        return {**call.answer, "id": number}
+        return call.answer
 
     async def _answered(self, call: _Call, child: Child) -> None:
         """Wait for the child's reply to `call`. A suspended child is killed, because it may never be resumed."""

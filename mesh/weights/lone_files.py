@@ -4,12 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Protocol
 
 import trio
 
 from mesh.errors import ModelError, ModelMissing
 from mesh.models.blocks.manifest import Manifest
+from mesh.weights.calls import (
+    Admission,
+    Emit,
+    FetchReady,
+)
 from mesh.weights.transfer.fetching import BlockSource, Fetch
 from mesh.weights.transfer.files import FetchedFile, FileLayout, SentFile
 
@@ -31,27 +36,23 @@ class LoneFiles:
     """
 
     def __init__(
-        self, admit: Callable[..., dict[str, Any]], run_fetch: RunFetch, emit: Callable[[dict[str, Any]], None]
+        self, admit: Callable[[Callable[[], SentFile], Admission], bytes], run_fetch: RunFetch, emit: Emit
     ) -> None:
         self._admit = admit
         self._run_fetch = run_fetch
         self._emit = emit
         self._locks: dict[str, trio.Lock] = {}
 
-    def admit(self, *, path: str, manifest: str = "", root: bytes = b"", **ticket: Any) -> dict[str, Any]:
-        """Register a ticket that lets a site read a local file, and return the address to connect to (see
-        `Channels.admit`).
-
-        `manifest` is the path of the file's manifest, which must hash to `root`.
-        """
+    def admit(self, ticket: Admission, path: str, manifest: str = "", root: bytes = b"") -> bytes:
+        """Register a ticket for a local file. See `AdmitToFile`. Raises ModelMissing."""
         try:
             known = Manifest.decode(Path(manifest).read_bytes(), root, "file") if manifest else None
             held = SentFile(Path(path), known)
         except (OSError, ModelError):
             raise ModelMissing("the file is not here, or not any more") from None
-        return self._admit(lambda: held, **ticket)
+        return self._admit(lambda: held, ticket)
 
-    async def fetch(self, number: int, *, path: str, size: int, source: dict[str, Any]) -> dict[str, Any]:
+    async def fetch(self, number: int, path: str, size: int, source: BlockSource) -> bytes:
         """Fetch a file from the site that issued the ticket `source`. Returns the data's SHA-256. Raises ModelError."""
         why = ""
 
@@ -64,25 +65,25 @@ class LoneFiles:
             with FetchedFile(Path(path), FileLayout(size)) as file:
 
                 async def body(fetch: Fetch) -> None:
-                    fetch.add(BlockSource(**source))
+                    fetch.add(source)
                     await fetch.blocks(file, list(range(file.manifest.blocks)))
 
                 with trio.CancelScope() as scope:
                     await self._run_fetch(number, body, lost)
                 if scope.cancelled_caught:
-                    raise ModelError(f"{source['site']} stopped sending: {why}")
-                return {"digest": await trio.to_thread.run_sync(file.digest)}
+                    raise ModelError(f"{source.site} stopped sending: {why}")
+                return await trio.to_thread.run_sync(file.digest)
         except OSError as error:
             raise ModelError(f"{path} cannot be written: {error.strerror}") from None
 
-    async def fetch_hashed(self, number: int, *, path: str, root: bytes, most_bytes: int) -> dict[str, Any]:
+    async def fetch_hashed(self, number: int, path: str, root: bytes, most_bytes: int) -> dict[str, int]:
         """Fetch the file with this root hash from several sites at once, resuming from any valid blocks at `path`.
 
         Raises ModelError, also if the file exceeds `most_bytes`.
         """
 
         async def body(fetch: Fetch) -> None:
-            self._emit({"id": number, "ready": True})
+            self._emit(FetchReady(number))
             manifest = await fetch.manifest(root, "file")
             if manifest.total_bytes > most_bytes:
                 raise ModelError(f"the file has {manifest.total_bytes} bytes, and {most_bytes} at most were expected")
@@ -91,4 +92,4 @@ class LoneFiles:
                 await fetch.blocks(file, list(range(manifest.blocks)))
 
         async with self._locks.setdefault(path, trio.Lock()):  # a cancelled fetch may still be writing
-            return {"fetched": await self._run_fetch(number, body)}
+            return await self._run_fetch(number, body)

@@ -1,20 +1,8 @@
 """The process that stores and transfers weights: `python -m mesh.weights.process DIR`, started by a peer's daemon.
 
 It hashes folders of models, sends their blocks to other sites and fetches blocks into the cache in DIR, so no byte of
-weights goes through the daemon. It never imports torch. Its stdin and stdout belong to the daemon and carry msgpack
-maps:
-
-    {"id", "op", ...}                        a request
-    {"id", "ok": {...}} {"id", "error": line}  its answer
-    {"id", "verified", "total"}              before the answer, while files are hashed
-    {"id", "done", "total"}                  before the answer, during a fetch
-    {"id", "lost": site, "why": line, "lied"}  before the answer, when a fetch drops a source
-    {"id", "waiting": text}                  before the answer, for the hub's rate limit; empty when that is over
-    {"held": [...], "cache"}                 at any time: what is here, after every change
-    {"sent": site, "bytes", "seconds"}       at any time: how fast a site gets blocks
-    {"gave": site, "bytes"}                  when a site disconnects: how much it got
-
-The end of stdin ends the process.
+weights goes through the daemon. It never imports torch. Its stdin and stdout belong to the daemon and carry the
+messages of `mesh.weights.calls`. The end of stdin ends the process.
 """
 
 from __future__ import annotations
@@ -24,11 +12,11 @@ import json
 import logging
 import os
 from pathlib import Path
-from typing import Any
 
 import msgpack
 import trio
 
+from mesh.common.codec import encode
 from mesh.common.logs import log_to_stderr
 from mesh.processes.limits import limit_memory
 from mesh.weights.requests import RequestHandler
@@ -73,9 +61,9 @@ def main() -> None:
 
 
 async def _run(options: argparse.Namespace, commands: int, events: int) -> None:
-    send, outbox = trio.open_memory_channel[dict[str, Any]](10_000)
+    send, outbox = trio.open_memory_channel[object](10_000)
 
-    def tell(message: dict[str, Any]) -> None:
+    def tell(message: object) -> None:
         try:
             send.send_nowait(message)
         except (trio.WouldBlock, trio.BrokenResourceError, trio.ClosedResourceError):
@@ -112,10 +100,10 @@ async def _run(options: argparse.Namespace, commands: int, events: int) -> None:
     fabric.close()
 
 
-async def _write(stream: trio.lowlevel.FdStream, outbox: trio.MemoryReceiveChannel[dict[str, Any]]) -> None:
+async def _write(stream: trio.lowlevel.FdStream, outbox: trio.MemoryReceiveChannel[object]) -> None:
     async for message in outbox:
         try:
-            await stream.send_all(msgpack.packb(message))
+            await stream.send_all(encode(message))
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             return
 

@@ -3,53 +3,17 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable
-from typing import Any, Protocol
+from collections.abc import Callable
+from typing import Any
 
 import trio
 
-from mesh.errors import MeshError, ModelMissing, RequestError
-from mesh.weights.hub.files import HubFiles
-from mesh.weights.lone_files import LoneFiles
+from mesh.errors import MeshError, ModelMissing
+from mesh.processes.requests import ChildRequest, read_request
+from mesh.weights import calls
+from mesh.weights.store import Store
 
 logger = logging.getLogger("mesh.weights")
-
-
-class StoreOperations(Protocol):
-    """The operations that the daemon can request, implemented by `mesh.weights.store.Store`."""
-
-    @property
-    def address(self) -> Callable[..., dict[str, Any]]: ...
-
-    @property
-    def admit(self) -> Callable[..., dict[str, Any]]: ...
-
-    @property
-    def files(self) -> LoneFiles: ...
-
-    @property
-    def hub(self) -> HubFiles: ...
-
-    @property
-    def drop_revoked(self) -> Callable[..., dict[str, Any]]: ...
-
-    @property
-    def release(self) -> Callable[..., dict[str, Any]]: ...
-
-    @property
-    def remove(self) -> Callable[..., dict[str, Any]]: ...
-
-    @property
-    def source(self) -> Callable[..., dict[str, Any]]: ...
-
-    @property
-    def tokens(self) -> Callable[..., dict[str, Any]]: ...
-
-    @property
-    def scan(self) -> Callable[..., Awaitable[dict[str, Any]]]: ...
-
-    @property
-    def fetch(self) -> Callable[..., Awaitable[dict[str, Any]]]: ...
 
 
 class RequestHandler:
@@ -59,13 +23,13 @@ class RequestHandler:
         self._emit = emit
         self._scopes: dict[int, trio.CancelScope] = {}
 
-    async def take(self, store: StoreOperations, request: dict[str, Any]) -> None:
+    async def take(self, store: Store, request: dict[str, Any]) -> None:
         """Handle one request that the daemon sent to the weight store."""
         number = int(request["id"])
         scope = self._scopes[number] = trio.CancelScope()
         try:
             with scope:
-                self._emit({"id": number, "ok": await self._do(store, number, request)})
+                self._emit({"id": number, "ok": await self._do(store, number, read_request(request, calls))})
         except MeshError as error:
             self._emit({"id": number, "error": str(error), "missing": isinstance(error, ModelMissing)})
         except Exception as error:
@@ -76,40 +40,40 @@ class RequestHandler:
             if scope.cancel_called:  # the cancellation may have arrived after the fetch completed
                 store.release(number)
 
-    async def _do(self, store: StoreOperations, number: int, request: dict[str, Any]) -> dict[str, Any]:
-        body = {key: value for key, value in request.items() if key not in ("id", "op")}
-        steps: dict[str, Callable[..., dict[str, Any]]] = {
-            "address": store.address,
-            "admit": store.admit,
-            "admit_file": store.files.admit,
-            "drop_revoked": store.drop_revoked,
-            "release": store.release,
-            "remove": store.remove,
-            "source": store.source,
-            "tokens": store.tokens,
-            "cancel": lambda other: self._cancel(store, other),
-        }
-        waits: dict[str, Callable[..., Awaitable[dict[str, Any]]]] = {
-            "scan": lambda **options: store.scan(number, **options),
-            "fetch": lambda **options: store.fetch(number, **options),
-            "fetch_file": lambda **options: store.files.fetch(number, **options),
-            "fetch_hashed_file": lambda **options: store.files.fetch_hashed(number, **options),
-            "hub_needs": store.hub.needs,
-            "hub_survey": store.hub.survey,
-            "hub_hash": lambda **options: store.hub.hash(number, **options),
-            "hub_manifest": store.hub.manifest,
-            "hub_compare": store.hub.compare,
-        }
-        operation = request["op"]
-        if operation in steps:
-            return steps[operation](**body)
-        if operation in waits:
-            return await waits[operation](**body)
-        raise RequestError(f"no operation {operation!r}")
-
-    def _cancel(self, store: StoreOperations, other: int) -> dict[str, Any]:
-        """Cancel the daemon's request with the id `other`, and unpin any model that it has fetched."""
-        scope = self._scopes.get(other)
-        if scope is not None:
-            scope.cancel()
-        return store.release(other)
+    async def _do(self, store: Store, number: int, request: ChildRequest[Any]) -> object:
+        match request:
+            case calls.ScanFolder(path, name):
+                return await store.scan(number, path, name)
+            case calls.GetAddress():
+                return store.channels.address
+            case calls.AdmitToModel(ticket, root, relay):
+                return store.admit(ticket, root, relay=relay)
+            case calls.AdmitToFile(ticket, path, manifest, root):
+                return store.files.admit(ticket, path, manifest, root)
+            case calls.FetchModel():
+                return await store.fetch(number, request)
+            case calls.FetchFile(path, size, source):
+                return await store.files.fetch(number, path, size, source)
+            case calls.FetchHashedFile(path, root, most_bytes):
+                return await store.files.fetch_hashed(number, path, root, most_bytes)
+            case calls.RemoveModels(roots):
+                return store.remove(roots)
+            case calls.FindNeededBlocks(outline, folder, parts):
+                return await store.hub.needs(outline, folder, parts)
+            case calls.BuildManifest(outline, folder):
+                return await store.hub.manifest(outline, folder)
+            case calls.CompareHeaders(outline, root):
+                return await store.hub.compare(outline, root)
+            case calls.ReadHubFiles():
+                return await (store.hub.hash(number, request) if request.download else store.hub.survey(request))
+            case calls.AddSource(fetch, source):
+                store.source(fetch, source)
+            case calls.NoteTokens(travel):
+                store.tokens(travel)
+            case calls.DropRevoked(site):
+                store.drop_revoked(site)
+            case calls.ReleaseFetch(fetch):
+                if fetch in self._scopes:
+                    self._scopes[fetch].cancel()
+                store.release(fetch)
+        return None

@@ -11,7 +11,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import trio
 
@@ -20,6 +19,18 @@ from mesh.models.blocks.manifest import BLOCK_BYTES, Manifest
 from mesh.models.remote.listing import Listing
 from mesh.protocol.assignment import Assignment
 from mesh.weights.cache import CachedModel, WeightsCache
+from mesh.weights.calls import (
+    Admission,
+    BytesDone,
+    Emit,
+    FetchedModel,
+    FetchModel,
+    FetchReady,
+    ScannedFolder,
+    SourceLost,
+    StoreContents,
+    StoredModel,
+)
 from mesh.weights.hub.files import HubFiles
 from mesh.weights.hub.hashing import HashBook
 from mesh.weights.hub.origin import describes
@@ -48,7 +59,7 @@ SWEEP_S = 5.0
 
 
 class Store:
-    """Implements the operations of the store process, and holds their state. `tell` sends a message to the daemon."""
+    """Implements the operations of the store process, and holds their state."""
 
     def __init__(
         self,
@@ -56,7 +67,7 @@ class Store:
         driver: Driver,
         acceptor: Acceptor,
         nursery: trio.Nursery,
-        emit: Callable[[dict[str, Any]], None],
+        emit: Emit,
         *,
         limit_bytes: int = 0,
         bucket: TokenBucket | None = None,
@@ -125,13 +136,13 @@ class Store:
         ]
         self._listed = {row["root"] for row in rows}
         used = sum(occupant.bytes for occupant in self._cache.used())
-        self._emit({"held": rows, "cache": {"used": used, "limit": self._limit(used)}})
+        self._emit(StoreContents(rows, {"used": used, "limit": self._limit(used)}))
 
-    def _row(self, root: bytes, manifest: Manifest, cached: CachedModel | None) -> dict[str, Any]:
+    def _row(self, root: bytes, manifest: Manifest, cached: CachedModel | None) -> StoredModel:
         folder = self._own.models[root].folder if cached is None else cached.folder
         former = self._own.models[root].former if cached is None else None
         layers = layers_present(manifest, lambda block: cached is None or block in cached.have)
-        return {
+        row: StoredModel = {
             "root": root,
             "name": manifest.name,
             "path": str(folder),
@@ -140,9 +151,12 @@ class Store:
             "total_bytes": manifest.total_bytes,
             "layers": [list(run) for run in layers],
             "in_use": cached is not None and self._cache.in_use(root),
-            **({"former_root": former.manifest.root.hex()} if former else {}),
-            **({"staged": True} if cached is not None and cached.is_staged else {}),
         }
+        if former:
+            row["former_root"] = former.manifest.root.hex()
+        if cached is not None and cached.is_staged:
+            row["staged"] = True
+        return row
 
     def _holding(self, root: bytes, relay: bool) -> BlockHolder:
         if (local := self._own.find(root)) is not None:
@@ -154,57 +168,34 @@ class Store:
 
     # -- requests
 
-    async def scan(self, number: int, path: str, name: str) -> dict[str, Any]:
+    async def scan(self, number: int, path: str, name: str) -> ScannedFolder:
         """Hash the model in a folder. Returns its root hash and the `same_files` fingerprint of its files."""
         folder = Path(path)
         home = folder.parent
         if home.parent == self._cache.path:
-            return {"root": bytes.fromhex(home.name), "files": ""}
+            return ScannedFolder(bytes.fromhex(home.name), "")
         try:
             local = await self._own.hashed(folder, name, self._verifying(number))
         finally:
             self.publish()
-        return {"root": local.manifest.root, "files": local.files}
+        return ScannedFolder(local.manifest.root, local.files)
 
     def _verifying(self, number: int) -> Progress:
-        return lambda done, total: self._emit({"id": number, "verified": done, "total": total})
+        return lambda done, total: self._emit(BytesDone(number, done, total, verifying=True))
 
-    def address(self) -> dict[str, Any]:
-        """The address at which other sites' stores connect to transfer blocks."""
-        return {"address": self.channels.address}
+    def admit(self, ticket: Admission, root: bytes, *, relay: bool = False) -> bytes:
+        """Register a ticket for a model's blocks. See `Channels.admit`."""
+        return self.channels.admit(partial(self._holding, root, relay), ticket)
 
-    def admit(self, *, root: bytes, relay: bool = False, **ticket: Any) -> dict[str, Any]:
-        """Register a ticket that lets a site read a model's blocks, and return the address to connect to.
-
-        With `relay`, missing blocks are served from the hub. See `Channels.admit`.
-        """
-        return self.channels.admit(partial(self._holding, root, relay), **ticket)
-
-    async def fetch(
-        self,
-        number: int,
-        *,
-        root: bytes,
-        name: str,
-        assignment: dict[str, Any] | None,
-        cut: bool,
-        whole: bool = False,
-        own: Sequence[str] = (),
-        alone: bool = False,
-        origin: bytes = b"",
-    ) -> dict[str, Any]:
-        """Provide the model folder for `assignment`: a local folder whose content matches `root`, or else the cache's.
-
-        The blocks that the assignment needs, or those of the `whole` model, are fetched into the cache, and stay pinned
-        until `release(number)`. `own` lists local folders that may hold the model. `alone` means that no other site
-        offers it. `origin` is its packed `Listing` at the hub, if the job's owner knows one.
-        """
-        part = None if assignment is None else Assignment.from_dict(assignment)
+    async def fetch(self, number: int, request: FetchModel) -> FetchedModel:
+        """Find or fetch a model, which stays pinned until `release(number)`. Raises ModelError."""
+        root, name = request.root, request.name
+        part = None if request.assignment is None else Assignment.from_dict(request.assignment)
         self._cache.pins[root] = self._cache.pins.get(root, 0) + 1
         done = False
 
         def needs(manifest: Manifest) -> list[int]:
-            return list(range(manifest.blocks)) if whole else wanted(manifest, part, cut=cut)
+            return list(range(manifest.blocks)) if request.whole else wanted(manifest, part, cut=request.cut)
 
         try:
             async with self._locks.setdefault(root, trio.Lock()):
@@ -214,21 +205,21 @@ class Store:
                     cached.touch()
                     done = True
                     self._pinned[number] = root
-                    return {"path": str(cached.folder), "fetched": {}, "files": ""}
-                mine = await self._mine(number, root, own, name)
+                    return FetchedModel(number, str(cached.folder), "", {})
+                mine = await self._mine(number, root, request.own, name)
                 chosen = suiting(mine, root, part, None if cached is None else cached.manifest)
                 if chosen is not None:
-                    return _opened(chosen)
-                listing = _listing(origin) or (None if cached is None else cached.origin)
+                    return FetchedModel(number, str(chosen.folder), chosen.files, {})
+                listing = _listing(request.origin) or (None if cached is None else cached.origin)
                 has_hub = self.hub.online and listing is not None
-                if alone and not (has_hub and cached is not None):
+                if request.alone and not (has_hub and cached is not None):
                     raise ModelError(f"no site sends the weights of {name}")
 
                 found: CachedModel | None = cached
 
                 async def body(fetch: Fetch) -> None:
                     nonlocal found, chosen
-                    self._emit({"id": number, "ready": True, **({"hub": True} if has_hub else {})})
+                    self._emit(FetchReady(number, has_hub))
                     manifest = found.manifest if found is not None else await fetch.manifest(root, name)
                     chosen = suiting(mine, root, part, manifest)
                     if chosen is not None:
@@ -254,12 +245,12 @@ class Store:
                     self._cache.settle(root)
                     self.publish()
                 if chosen is not None:
-                    return _opened(chosen)
+                    return FetchedModel(number, str(chosen.folder), chosen.files, {})
                 assert found is not None
                 found.touch()
                 done = True
                 self._pinned[number] = root
-                return {"path": str(found.folder), "fetched": fetched, "files": ""}
+                return FetchedModel(number, str(found.folder), "", fetched)
         finally:
             if not done:
                 self._cache.unpin(root)
@@ -314,10 +305,10 @@ class Store:
             now = trio.current_time()
             if have >= total or now - reported_at > PROGRESS_S:
                 reported_at = now
-                self._emit({"id": number, "done": have, "total": total})
+                self._emit(BytesDone(number, have, total))
 
         def tell_lost(site: str, why: str) -> None:
-            self._emit({"id": number, "lost": site, "why": why, "lied": site in fetch.liars})
+            self._emit(SourceLost(number, site, why, site in fetch.liars))
 
         fetch = Fetch(self._driver, self.channels.meet, lost=lost or tell_lost, progress=progress, busy=self.busy)
         self._fetches[number] = fetch
@@ -329,35 +320,32 @@ class Store:
             self._rest()
         return fetch.fetched
 
-    def source(self, fetch: int, **ticket: Any) -> dict[str, Any]:
+    def source(self, fetch: int, ticket: BlockSource) -> None:
         """Add a site, given by its ticket, as a source of blocks for a running fetch. No effect if the fetch
         has ended.
         """
         if fetch in self._fetches:
-            self._fetches[fetch].add(BlockSource(**ticket))
-        return {}
+            self._fetches[fetch].add(ticket)
 
     def busy(self) -> bool:
         """Whether this site is running inference, as last reported by the daemon."""
         return self._serving_jobs
 
-    def tokens(self, travel: bool) -> dict[str, Any]:
+    def tokens(self, travel: bool) -> None:
         """Record whether this site is running inference. Weight transfers are throttled while it is."""
         self._serving_jobs = travel
         self._rest()
-        return {}
 
     def _rest(self) -> None:
         self._driver.rest_s = REST_S if self._fetches and not self._serving_jobs else 0.0
 
-    def release(self, fetch: int) -> dict[str, Any]:
+    def release(self, fetch: int) -> None:
         """Unpin the model of a completed fetch, so that it can be evicted."""
         root = self._pinned.pop(fetch, None)
         if root is not None:
             self._cache.unpin(root)
-        return {}
 
-    def remove(self, roots: Sequence[bytes]) -> dict[str, Any]:
+    def remove(self, roots: Sequence[bytes]) -> int:
         """Evict these models from the cache, and forget their hashes. Raises ModelError if one is in use."""
         cached = [self._cache.models[root] for root in roots if root in self._cache.models]
         for model in cached:
@@ -369,14 +357,13 @@ class Store:
         for root in roots:
             self._own.models.pop(root, None)
         self.publish()
-        return {"bytes": freed}
+        return freed
 
-    def drop_revoked(self, site: str) -> dict[str, Any]:
+    def drop_revoked(self, site: str) -> None:
         """A site's key was revoked: end all transfers to and from it."""
         self.channels.drop(site)
         for fetch in self._fetches.values():
             fetch.drop(site, "its key was revoked")
-        return {}
 
     def close(self) -> None:
         """Close the files of all cached models."""
@@ -393,7 +380,3 @@ def _listing(origin: bytes) -> Listing | None:
     except ModelError as error:
         logger.warning("the hub is not used: %s", error)
         return None
-
-
-def _opened(local: LocalModel) -> dict[str, Any]:
-    return {"path": str(local.folder), "fetched": {}, "files": local.files}

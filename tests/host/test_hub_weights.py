@@ -26,6 +26,7 @@ from mesh.models.pooling import pooling_settings
 from mesh.models.remote.outline import fetch_outline, find_outline, prune_outlines
 from mesh.models.resolve import resolve
 from mesh.protocol.assignment import Assignment
+from mesh.weights.calls import RemoveModels
 from mesh.weights.hub.hashing import HashBook
 from mesh.weights.hub.staging import provisional_manifest
 from mesh.weights.scan import scan
@@ -244,7 +245,7 @@ async def test_a_model_is_not_removed_while_it_is_downloaded(hub, tmp_path):
             assert await trio.to_thread.run_sync(begun.wait, 30)
             try:
                 with pytest.raises(ModelError, match="is in use"):
-                    await s.weights["a"].store.call("remove", 30, roots=[provisional_manifest(listing, ID).root])
+                    await s.weights["a"].store.call(RemoveModels([provisional_manifest(listing, ID).root]), 30)
             finally:
                 resume.set()
         await s.check("a", (0, LAYERS), hub.folder)

@@ -36,12 +36,12 @@ class FakeFetches:
         self.gate = trio.Event()
         self.gate.set()
 
-    async def run(self, operation, holders, request, progress, *, path, root, most_bytes):
+    async def run(self, order, holders, request, progress):
         self.requests.append(request)
         await self.gate.wait()
         if self.error:
             raise self.error
-        await trio.Path(path).write_bytes(root)
+        await trio.Path(order.path).write_bytes(order.root)
 
 
 @asynccontextmanager

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 import trio
+from msgspec.structs import asdict
 from weight_models import assignment, write_folder
 
 from mesh.daemon.host.weights.contents import WeightsOffer, files_of
@@ -17,6 +18,13 @@ from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.owner.job import OwnedJob
 from mesh.errors import ModelError, ModelMissing, NotAllowed, PeerUnreachable, WorkerError
 from mesh.protocol.assignment import Assignment
+from mesh.weights.calls import (
+    FetchedModel,
+    FetchModel,
+    FetchReady,
+    ScanFolder,
+    ScannedFolder,
+)
 from mesh.weights.same_machine import SameMachine
 from topology.model import ModelSpec
 from topology.snapshot import Snapshot
@@ -32,17 +40,17 @@ class FakeStore:
         self.calls, self.root, self.error, self.runs = [], ROOT, "", False
         self.hold, self.filled = lambda rows: None, "/cache/m"
 
-    async def call(self, operation, deadline_s, on_event=None, **body):
+    async def call(self, request, deadline_s, on_event=None):
         await trio.lowlevel.checkpoint()
-        self.calls.append((operation, body))
-        if operation == "scan":
-            return {"root": self.root, "files": await files_of(body["path"]), "call": 1}
-        if operation == "fetch" and self.error:
+        self.calls.append(request)
+        if isinstance(request, ScanFolder):
+            return ScannedFolder(self.root, await files_of(request.path))
+        if isinstance(request, FetchModel) and self.error:
             raise ModelError(self.error)
-        return {"path": self.filled, "files": "", "fetched": {}, "call": 2}
+        return FetchedModel(2, self.filled, "", {})
 
-    def asked(self, operation):
-        return [body for name, body in self.calls if name == operation]
+    def asked(self, kind):
+        return [asdict(each) for each in self.calls if isinstance(each, kind)]
 
 
 @asynccontextmanager
@@ -134,9 +142,9 @@ async def test_another_site_hashes_what_it_has_and_asks_for_the_content(tmp_path
         with pytest.raises(ModelMissing, match="by its content"):
             await place(s.weights, shard(folder, "the owner's word"))
         await trio.testing.wait_all_tasks_blocked()
-        assert [body["path"] for body in s.store.asked("scan")] == [str(folder)]
+        assert [body["path"] for body in s.store.asked(ScanFolder)] == [str(folder)]
         assert (await place(s.weights, shard(folder, "the owner's word"), OFFER)).path == "/cache/m"
-        (asked,) = s.store.asked("fetch")
+        (asked,) = s.store.asked(FetchModel)
         assert (asked["root"], asked["own"], asked["alone"]) == (ROOT, [str(folder)], False)
 
 
@@ -162,7 +170,7 @@ async def test_a_path_in_another_sites_request_is_neither_hashed_nor_opened(tmp_
         await trio.testing.wait_all_tasks_blocked()
         assert not s.store.calls
         assert (await place(s.weights, shard(folder, "ab" * 16), OFFER)).path == "/cache/m"
-        assert s.store.asked("fetch")[0]["own"] == [] and s.weights.local.describe() == []
+        assert s.store.asked(FetchModel)[0]["own"] == [] and s.weights.local.describe() == []
 
 
 def told(root, name="m"):
@@ -177,13 +185,13 @@ async def test_a_name_that_leads_nowhere_is_filled_by_a_root_that_was_named_alon
             await s.weights.inspect("/models/m")
         assert not s.store.calls
         await s.weights.inspect(f"root:{OTHER.hex()}")
-        assert s.store.asked("fetch")[0]["root"] == OTHER
+        assert s.store.asked(FetchModel)[0]["root"] == OTHER
         with pytest.raises(ModelError, match="no model at nothing"):
             await s.weights.inspect("nothing")
     async with site(tmp_path, held=held, trust_texts=("os*",)) as s:
         s.store.filled = filled
         await s.weights.inspect("/models/m")
-        assert s.store.asked("fetch")[0]["root"] == ROOT
+        assert s.store.asked(FetchModel)[0]["root"] == ROOT
     async with site(tmp_path, held=held, trust_texts=("*",)) as s:
         with pytest.raises(ModelError, match=r"that of lima .* that of oslo"):
             await s.weights.inspect("/models/m")
@@ -215,11 +223,11 @@ async def test_a_user_who_is_no_administrator_cannot_find_out_which_paths_exist(
 
 async def test_a_long_fetch_asks_for_no_new_snapshot_of_the_mesh_twice_a_second(tmp_path, autojump_clock):
     class Slow(FakeStore):
-        async def call(self, operation, deadline_s, on_event=None, **body):
-            if operation == "fetch":
-                on_event({"ready": True, "id": 1})
+        async def call(self, request, deadline_s, on_event=None):
+            if isinstance(request, FetchModel):
+                on_event(FetchReady(1))
                 await trio.sleep(60)
-            return await super().call(operation, deadline_s, on_event, **body)
+            return await super().call(request, deadline_s, on_event)
 
     def nobody(site):
         raise PeerUnreachable(f"nobody answers at {site}")
@@ -244,7 +252,7 @@ async def test_a_withheld_model_is_offered_by_its_root_alone(tmp_path):
         s.store.error = "nobody"
         with pytest.raises(ModelError, match="owner withholds the weights of m"):
             await place(s.weights, shard("elsewhere", info.content), offer)
-        assert s.store.asked("fetch")[0]["alone"]
+        assert s.store.asked(FetchModel)[0]["alone"]
 
 
 async def test_a_job_serves_what_a_name_leads_to_now(tmp_path):

@@ -230,7 +230,7 @@ async def test_a_cache_that_was_deleted_is_no_longer_listed(tmp_path, autojump_c
     shutil.rmtree(tmp_path / "weights")
     with trio.move_on_after(3 * SWEEP_S):
         await store.forget_deleted()
-    assert [[row["name"] for row in each["held"]] for each in told] == [["m"], []]
+    assert [[row["name"] for row in each.models] for each in told] == [["m"], []]
 
 
 def test_a_mac_knows_its_boot_without_proc(tmp_path, monkeypatch):

@@ -2,7 +2,6 @@
 
 import shutil
 from contextlib import asynccontextmanager
-from functools import partial
 from hashlib import sha256
 from pathlib import Path
 
@@ -14,14 +13,17 @@ from hypothesis import strategies as st
 from test_weights_cache import model
 from weight_models import assignment, write_folder
 
+from mesh.common.codec import decode, encode
 from mesh.daemon.host.weights.store_process import StoreProcess
 from mesh.errors import ModelError, ModelMissing
 from mesh.models.blocks.manifest import BLOCK_BYTES
 from mesh.models.blocks.presence import Presence
 from mesh.weights.cache import WeightsCache
+from mesh.weights.calls import Admission, FetchedModel, FetchFile, FetchHashedFile, FetchModel, FetchReady, ReleaseFetch
 from mesh.weights.requests import RequestHandler
 from mesh.weights.scan import same_files, scan_file
 from mesh.weights.store import Store
+from mesh.weights.transfer.fetching import BlockSource
 from transport import Acceptor, open_fabric
 from transport.channels.trio_shell import open_driver
 
@@ -146,6 +148,10 @@ def test_however_fetches_begin_and_end_the_cache_stays_within_its_limit(tmp_path
 # ------------------------------------------------------------------------------------------------ the store
 
 
+def piped(message):
+    return decode(encode(message))
+
+
 class Shop:
     """A store that fetches, and one that has the models, in one process."""
 
@@ -157,26 +163,24 @@ class Shop:
         self.number = 0
 
     async def has(self, folder, name):
-        self.roots[name] = (await self.there.scan(0, str(folder), name))["root"]
+        self.roots[name] = (await self.there.scan(0, str(folder), name)).root
 
     def begin(self, name, **more):
         """Ask for a whole model; the request's number."""
         self.number += 1
         order = {"root": self.roots[name], "name": name, "assignment": assignment(0, 4), "cut": False, **more}
-        request = {"id": self.number, "op": "fetch", **order}
+        request = {"id": self.number, **FetchModel(**order).message()}
         self.nursery.start_soon(self.handler.take, self.here, request)
         return self.number
 
     async def sourced(self, number, name, *, connects=False):
         """Once the fetch is ready for it, the other store is its source, and may be who connects."""
-        await self.until(lambda: {"id": number, "ready": True} in self.said)
+        await self.until(lambda: piped(FetchReady(number)) in self.said)
         hello = f"{name}-{number}".encode()
-        address = self.here.address()["address"] if connects else b""
-        ticket = self.there.admit(
-            root=self.roots[name], key=KEY, hello=hello, site="here", delay_s=0.0, address=address
-        )
-        assert bool(ticket["address"]) != connects
-        self.here.source(number, site="there", address=ticket["address"], key=KEY, hello=hello)
+        address = self.here.channels.address if connects else b""
+        address = self.there.admit(Admission("here", KEY, hello, address), self.roots[name])
+        assert bool(address) != connects
+        self.here.source(number, BlockSource("there", address, KEY, hello))
 
     async def answer(self, number):
         def found():
@@ -189,9 +193,9 @@ class Shop:
         while not true():
             await trio.sleep(0.005)
 
-    async def tell(self, operation, **body):
+    async def tell(self, request):
         self.number += 1
-        await self.handler.take(self.here, {"id": self.number, "op": operation, **body})
+        await self.handler.take(self.here, piped({"id": self.number, **request.message()}))
 
 
 @asynccontextmanager
@@ -201,7 +205,9 @@ async def shop(tmp_path, limit_bytes):
     said = []
     async with open_driver(fabric) as driver, trio.open_nursery() as nursery:
         own = Acceptor(fabric, fabric.listen())
-        here = Store(tmp_path / "here", driver, own, nursery, said.append, limit_bytes=limit_bytes)
+        here = Store(
+            tmp_path / "here", driver, own, nursery, lambda event: said.append(piped(event)), limit_bytes=limit_bytes
+        )
         there = Store(tmp_path / "there", driver, acceptor, nursery, lambda message: None)
         nursery.start_soon(here.channels.accept)
         nursery.start_soon(there.channels.accept)
@@ -230,7 +236,7 @@ async def test_of_two_fetches_at_once_the_one_that_does_not_fit_says_so_and_the_
         third = s.begin("two")
         await s.sourced(third, "two")
         assert "one, in use, holds 8 MiB" in (await s.answer(third))["error"]
-        await s.tell("release", fetch=first)
+        await s.tell(ReleaseFetch(first))
         fourth = s.begin("two")
         await s.sourced(fourth, "two")
         assert "ok" in await s.answer(fourth)
@@ -248,7 +254,7 @@ async def test_a_fetch_that_is_cancelled_gives_its_room_back(tmp_path):
         first = s.begin("one")  # and nobody gives it anything, but for the manifest
         await s.sourced(first, "one")
         await s.until(lambda: any(each.get("id") == first and each.get("total") for each in s.said))
-        await s.tell("cancel", other=first)
+        await s.tell(ReleaseFetch(first))
         second = s.begin("two")
         await s.sourced(second, "two")
         assert "ok" in await s.answer(second)
@@ -259,7 +265,7 @@ async def test_an_answer_that_nobody_waits_for_any_more_keeps_nothing(tmp_path):
         first = s.begin("one")
         await s.sourced(first, "one")
         assert "ok" in await s.answer(first)
-        await s.tell("cancel", other=first)  # it was on its way
+        await s.tell(ReleaseFetch(first))  # it was on its way
         second = s.begin("two")
         await s.sourced(second, "two")
         assert "ok" in await s.answer(second)
@@ -270,9 +276,9 @@ async def test_a_copy_of_this_site_is_opened_where_it_lies(tmp_path):
         own = shutil.copytree(tmp_path / "one", tmp_path / "copy")
         (own / "README.md").write_text("a copy")
         answer = await s.answer(s.begin("one", own=[str(tmp_path / "gone"), str(own)]))
-        assert answer["ok"] == {"path": str(own), "files": same_files(own), "fetched": {}}
+        assert answer["ok"] == FetchedModel(1, str(own), same_files(own), {})
         # It is known from now on, under whatever name it is asked for; until it changes.
-        assert (await s.answer(s.begin("one")))["ok"]["path"] == str(own)
+        assert (await s.answer(s.begin("one")))["ok"].path == str(own)
         (own / "config.json").write_text('{"model_type": "llama", "num_key_value_heads": 2}')
         assert "no site sends" in (await s.answer(s.begin("one", own=[str(own)], alone=True)))["error"]
 
@@ -286,9 +292,9 @@ async def test_of_another_model_of_this_site_only_what_differs_is_fetched(tmp_pa
         number = s.begin("one", own=[str(own)])
         await s.sourced(number, "one")
         answer = (await s.answer(number))["ok"]
-        assert answer["fetched"] == {"there": 1 << 20} and not answer["files"]
+        assert answer.fetched == {"there": 1 << 20} and not answer.files
         whole = (tmp_path / "one" / "model.safetensors").read_bytes()
-        assert (Path(answer["path"]) / "model.safetensors").read_bytes() == whole
+        assert (Path(answer.path) / "model.safetensors").read_bytes() == whole
 
 
 async def test_whoever_is_cancelled_as_the_answer_comes_says_so():
@@ -305,11 +311,11 @@ async def test_whoever_is_cancelled_as_the_answer_comes_says_so():
 
     process.ensure_running = start
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(process.call, "fetch", 60.0)
+        nursery.start_soon(process.call, FetchModel(b"", "m", None, True), 60.0)
         await trio.testing.wait_all_tasks_blocked()
         nursery.cancel_scope.cancel()
         process._take({"id": 1, "ok": {"path": "/there"}})
-    assert [b"fetch" in sent[0], b"cancel" in sent[1]] == [True, True]
+    assert [b"FetchModel" in sent[0], b"ReleaseFetch" in sent[1]] == [True, True]
 
 
 async def test_a_site_whose_key_is_revoked_neither_gives_nor_takes_blocks(tmp_path):
@@ -317,13 +323,15 @@ async def test_a_site_whose_key_is_revoked_neither_gives_nor_takes_blocks(tmp_pa
         fetch = s.begin("one")
         await s.sourced(fetch, "one")
         s.here.drop_revoked("there")
-        assert "its key was revoked" in next(each["why"] for each in s.said if each.get("lost") == "there")
-        await s.tell("cancel", other=fetch)
+        assert "its key was revoked" in next(
+            each["why"] for each in s.said if "why" in each and each["site"] == "there"
+        )
+        await s.tell(ReleaseFetch(fetch))
         s.said.clear()
         fetch = s.begin("two")
         await s.sourced(fetch, "two")
         s.there.drop_revoked("here")  # which has a ticket, and has not shown it yet
-        await s.until(lambda: any(each.get("lost") == "there" for each in s.said))
+        await s.until(lambda: any("why" in each and each["site"] == "there" for each in s.said))
 
 
 @pytest.mark.parametrize("connects", [False, True])
@@ -334,18 +342,18 @@ async def test_a_file_that_is_no_model_travels_in_the_same_way(tmp_path, connect
     sent.write_bytes(data)
     async with shop(tmp_path, 12 << 20) as s:
         ticket = {"key": KEY, "hello": b"file", "delay_s": 0.0}
-        address = s.here.address()["address"] if connects else b""
+        address = s.here.channels.address if connects else b""
 
         def admit():
-            return s.there.files.admit(path=str(sent), site="here", address=address, **ticket)["address"]
+            return s.there.files.admit(Admission("here", address=address, **ticket), path=str(sent))
 
-        source = {"site": "there", "address": b"" if connects else admit(), **ticket}
-        s.nursery.start_soon(partial(s.tell, "fetch_file", path=str(arrived), size=len(data), source=source))
+        source = BlockSource("there", b"" if connects else admit(), **ticket)
+        s.nursery.start_soon(s.tell, FetchFile(path=str(arrived), size=len(data), source=source))
         if connects:
             await s.until(lambda: b"file" in s.here.channels._sources)
             admit()
         await s.until(lambda: any("ok" in each for each in s.said))
-        assert next(each["ok"] for each in s.said if "ok" in each) == {"digest": sha256(data).digest()}
+        assert next(each["ok"] for each in s.said if "ok" in each) == sha256(data).digest()
         assert arrived.read_bytes() == data
 
 
@@ -353,10 +361,10 @@ async def test_a_file_whose_only_source_breaks_off_is_given_up_at_once(tmp_path)
     (tmp_path / "sent").write_bytes(bytes(2 * BLOCK_BYTES))
     async with shop(tmp_path, 12 << 20) as s:
         ticket = {"key": KEY, "hello": b"file", "delay_s": 0.0}
-        address = s.there.files.admit(path=str(tmp_path / "sent"), site="here", **ticket)["address"]
-        source = {"site": "there", "address": address, **ticket}
+        address = s.there.files.admit(Admission("here", **ticket), path=str(tmp_path / "sent"))
+        source = BlockSource("there", address, **ticket)
         size = 1 << 40  # it will never have so much
-        s.nursery.start_soon(partial(s.tell, "fetch_file", path=str(tmp_path / "arrived"), size=size, source=source))
+        s.nursery.start_soon(s.tell, FetchFile(path=str(tmp_path / "arrived"), size=size, source=source))
         await s.until(lambda: any("error" in each for each in s.said))
         assert "there stopped sending: " in next(each["error"] for each in s.said if "error" in each)
 
@@ -372,19 +380,21 @@ async def test_a_file_of_known_content_comes_from_several_sites_and_what_is_ther
     arrived.write_bytes(data[: 3 * BLOCK_BYTES] + bytes(20 * BLOCK_BYTES))
     async with shop(tmp_path, 12 << 20) as s:
         order = {"path": str(arrived), "root": known.root, "most_bytes": len(data)}
-        s.nursery.start_soon(partial(s.tell, "fetch_hashed_file", **order))
-        await s.until(lambda: {"id": 1, "ready": True} in s.said)
+        s.nursery.start_soon(s.tell, FetchHashedFile(**order))
+        await s.until(lambda: piped(FetchReady(1)) in s.said)
         for site in (bad, good):
             ticket = {"key": KEY, "hello": site.name.encode(), "delay_s": 0.0}
-            given = s.there.files.admit(path=str(site), manifest=str(manifest), root=known.root, site="here", **ticket)
-            s.here.source(1, site=site.name, address=given["address"], **ticket)
+            given = s.there.files.admit(
+                Admission("here", **ticket), path=str(site), manifest=str(manifest), root=known.root
+            )
+            s.here.source(1, BlockSource(site.name, given, **ticket))
             if site is bad:
-                await s.until(lambda: any(each.get("lost") == "bad" and each["lied"] for each in s.said))
-        fetched = (await s.answer(1))["ok"]["fetched"]
+                await s.until(lambda: any(each.get("site") == "bad" and each["lied"] for each in s.said))
+        fetched = (await s.answer(1))["ok"]
         assert arrived.read_bytes() == data
         assert fetched["good"] == len(data) - 3 * BLOCK_BYTES
         with pytest.raises(ModelMissing):
-            s.there.files.admit(path=str(good), manifest=str(manifest), root=bytes(32), site="here", **ticket)
+            s.there.files.admit(Admission("here", **ticket), path=str(good), manifest=str(manifest), root=bytes(32))
 
 
 async def test_a_whole_model_is_fetched_for_those_that_read_all_of_it(tmp_path):
@@ -392,6 +402,6 @@ async def test_a_whole_model_is_fetched_for_those_that_read_all_of_it(tmp_path):
     async with shop(tmp_path, 12 << 20) as s:
         fetch = s.begin("one", assignment=None, whole=True)
         await s.sourced(fetch, "one")
-        path = Path((await s.answer(fetch))["ok"]["path"])
+        path = Path((await s.answer(fetch))["ok"].path)
         for file in (tmp_path / "one").iterdir():
             assert (path / file.name).read_bytes() == file.read_bytes()

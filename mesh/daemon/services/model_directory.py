@@ -31,6 +31,9 @@ from mesh.names.forms import is_path, listed_name, repository_of
 from mesh.names.listing import idle_bytes
 from mesh.names.resolver import MAX_NAME_CHARACTERS, KnownModel, NameResolver, UnknownModel
 from mesh.protocol.job_states import JobState
+from mesh.weights.calls import (
+    RemoveModels,
+)
 from mesh.weights.locate import places, root_of, shown, there
 from mesh.wire.v1 import peer_pb2
 
@@ -239,10 +242,10 @@ class ModelDirectory:
         """Evict a model from the cache of weights. Returns the bytes freed, or None if it is not there."""
         rows = [row for row in self._weights.local.rows if row["cached"]]
         roots = [row["root"] for row in rows if _covers(name, row["name"]) or row["root"] == root_of(name)]
-        answer = await self._weights.store.call("remove", REMOVE_S, roots=roots) if roots else None
+        freed = await self._weights.store.call(RemoveModels(roots), REMOVE_S) if roots else None
         for each in {name, *(row["name"] for row in rows if row["root"] in roots)}:
             await trio.to_thread.run_sync(self._weights.forget_outline, each)
-        return None if answer is None else int(answer["bytes"])
+        return freed
 
     def _remove_files(self, name: str) -> int | None:
         """Delete a model from the hub's cache. Returns the bytes freed, or None if it is not there. Raises OSError."""
@@ -254,7 +257,7 @@ class ModelDirectory:
         gone = await trio.to_thread.run_sync(lambda: {path for path in paths if not _has_weights(Path(path))})
         local.forget(gone)
         if roots := [row["root"] for row in local.rows if row["path"] in gone]:
-            await self._weights.store.call("remove", REMOVE_S, roots=roots)
+            await self._weights.store.call(RemoveModels(roots), REMOVE_S)
 
     async def _jobs_using(self, name: str) -> list[str]:
         """The live jobs of a model, or of a file in its repository, that this site owns or computes for.

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -21,6 +22,10 @@ from mesh.errors import ModelError
 from mesh.protocol.worker import FetchEvent
 from mesh.training.daemon.policy import folder_of
 from mesh.training.joining import MANIFEST, STATE
+from mesh.weights.calls import (
+    AdmitToFile,
+    FetchHashedFile,
+)
 from mesh.wire.v1 import peer_pb2
 
 logger = logging.getLogger(__name__)
@@ -48,14 +53,8 @@ class StateExchange:
     async def ticket(self, request: peer_pb2.WeightsRequest) -> peer_pb2.WeightsTicket:
         """Issue a ticket (address and key) that lets a site read a local training state. Raises ModelMissing."""
         folder = folder_of(self._folder, request.name)
-        return await self._tickets.give(
-            "admit_file",
-            request.site,
-            request.address,
-            path=str(folder / STATE),
-            manifest=str(folder / MANIFEST),
-            root=request.root,
-        )
+        admit = partial(AdmitToFile, path=str(folder / STATE), manifest=str(folder / MANIFEST), root=request.root)
+        return await self._tickets.give(request.site, request.address, admit)
 
     @asynccontextmanager
     async def fetched(self, lacks: FetchEvent) -> AsyncIterator[Path]:
@@ -69,15 +68,8 @@ class StateExchange:
         except OSError as error:
             raise ModelError(f"{path.parent} cannot be made: {error.strerror}") from error
         request = peer_pb2.WeightsRequest(root=lacks.root, site=self._site, name=lacks.training, state=True)
-        await self._fetches.run(
-            "fetch_hashed_file",
-            lambda: lacks.sites,
-            request,
-            unheard,
-            path=str(path),
-            root=lacks.root,
-            most_bytes=lacks.most_bytes,
-        )
+        order = FetchHashedFile(str(path), lacks.root, lacks.most_bytes)
+        await self._fetches.run(order, lambda: lacks.sites, request, unheard)
         yield path
         await trio.to_thread.run_sync(_remove, path)
 

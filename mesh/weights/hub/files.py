@@ -19,6 +19,13 @@ from mesh.models.remote.listing import PARALLEL, Listing, cached_file
 from mesh.models.remote.outline import Outline
 from mesh.protocol.assignment import Assignment
 from mesh.weights.cache import CachedModel, WeightsCache, disk_full
+from mesh.weights.calls import (
+    BytesDone,
+    Emit,
+    HubSurvey,
+    HubWait,
+    ReadHubFiles,
+)
 from mesh.weights.hub.hashing import FileHasher, HashBook
 from mesh.weights.hub.origin import HubBlocks, RelayedModel, describes
 from mesh.weights.hub.staging import adopt, no_hashes, provisional_manifest
@@ -34,15 +41,14 @@ MAX_PASSES: Final = 64
 class HubFiles:
     """Downloads and hashes files of the hub, and builds manifests from the hashes.
 
-    `online`: this site may contact the hub. `book` stores the hashes that this site has computed. `tell` sends a
-    message to the daemon.
+    `online`: this site may contact the hub. `book` stores the hashes that this site has computed.
     """
 
     def __init__(
         self,
         cache: WeightsCache,
         book: HashBook,
-        emit: Callable[[dict[str, Any]], None],
+        emit: Emit,
         publish: Callable[[], None],
         *,
         online: bool,
@@ -57,13 +63,13 @@ class HubFiles:
 
     # -- at the job's owner
 
-    async def needs(self, *, outline: str, folder: str, parts: list[Any] | None) -> dict[str, Any]:
+    async def needs(self, outline: str, folder: str, parts: list[Any] | None) -> tuple[bytes, list[int]]:
         """Compute which weight blocks of a hub model the shard assignments `parts` need (None: all blocks).
 
         Returns a bitmap and a count per file. `folder` is the inspector's folder for the model's outline.
         """
 
-        def compute() -> dict[str, Any]:
+        def compute() -> tuple[bytes, list[int]]:
             found = _load(outline)
             manifest = scan(Path(folder), found.name, hashes=[no_hashes(file) for file in found.listing.weights])
             needed = [0] * len(found.listing.weights)
@@ -73,11 +79,11 @@ class HubFiles:
                 if parts is None or block in blocks:
                     keep.add(block)
                     needed[manifest.place(block)[0]] += 1
-            return {"keep": keep.bits, "needed": needed}
+            return keep.bits, needed
 
         return await trio.to_thread.run_sync(compute)
 
-    async def manifest(self, *, outline: str, folder: str) -> dict[str, Any]:
+    async def manifest(self, outline: str, folder: str) -> bytes:
         """Build a fully hashed model's manifest, and cache it with the small files. Returns the root hash."""
 
         def make() -> tuple[Listing, Manifest]:
@@ -107,9 +113,9 @@ class HubFiles:
             raise _unwritable(error) from error
         finally:
             self._publish()
-        return {"root": manifest.root}
+        return manifest.root
 
-    async def compare(self, *, outline: str, root: bytes) -> dict[str, Any]:
+    async def compare(self, outline: str, root: bytes) -> bool:
         """Check whether the unverified tensor headers in a model's outline equal the hash-verified ones in the weight
         cache.
         """
@@ -123,40 +129,34 @@ class HubFiles:
             return True
 
         model = self._cache.models[root]
-        return {"same": await trio.to_thread.run_sync(same)}
+        return await trio.to_thread.run_sync(same)
 
     # -- at every site
 
-    async def survey(self, *, name: str, listing: Any, keep: bytes, files: Sequence[int]) -> dict[str, Any]:
-        """Report, without downloading, which of `files` are already hashed and which are in the Hugging Face cache.
+    async def survey(self, request: ReadHubFiles) -> HubSurvey:
+        """Report, without downloading, which files are already hashed and which are in the Hugging Face cache."""
+        listed, files = request.listing, request.files
+        manifest = await trio.to_thread.run_sync(provisional_manifest, listed, request.name)
 
-        "no_room" in the reply says why the blocks in `keep` do not fit into the weight cache, and is empty if they do.
-        """
-        listed = Listing.from_dict(listing)
-        manifest = await trio.to_thread.run_sync(provisional_manifest, listed, name)
-
-        def look() -> dict[str, Any]:
-            known = [[number, self._book.get(listed.weights[number])] for number in files]
-            return {
-                "hashes": [row for row in known if row[1] is not None],
-                "cached": [number for number in files if cached_file(listed, listed.weights[number])],
-            }
+        def look() -> HubSurvey:
+            hashes = [(file, known) for file in files if (known := self._book.get(listed.weights[file])) is not None]
+            return HubSurvey(hashes, [file for file in files if cached_file(listed, listed.weights[file])], "")
 
         answer = await trio.to_thread.run_sync(look)
         try:
-            self._cache.check_capacity(manifest, BlockMap(manifest.blocks, keep))
+            self._cache.check_capacity(manifest, BlockMap(manifest.blocks, request.keep))
         except ModelError as error:
-            return {**answer, "no_room": str(error)}
-        return {**answer, "no_room": ""}
+            return answer._replace(no_room=str(error))
+        return answer
 
-    async def hash(self, number: int, *, name: str, listing: Any, keep: bytes, files: Sequence[int]) -> dict[str, Any]:
+    async def hash(self, number: int, request: ReadHubFiles) -> HubSurvey:
         """Download and verify the hub's `files`, and return their block hashes. Raises ModelError.
 
         The blocks in `keep` are saved in the weight cache, in a provisional entry.
         """
-        listed = Listing.from_dict(listing)
-        manifest = await trio.to_thread.run_sync(provisional_manifest, listed, name)
-        kept, root = BlockMap(manifest.blocks, keep), manifest.root
+        listed, files = request.listing, request.files
+        manifest = await trio.to_thread.run_sync(provisional_manifest, listed, request.name)
+        kept, root = BlockMap(manifest.blocks, request.keep), manifest.root
         blocks = (block for file in files for block in manifest.covering(file, 0, manifest.files[file].size))
         async with self._locks.setdefault(root, trio.Lock()):
             try:
@@ -170,11 +170,11 @@ class HubFiles:
                 if root in self._cache.models and not len(self._cache.models[root].have):
                     self._cache.evict(root)
                 self._publish()
-        return {"hashes": hashes}
+        return HubSurvey(hashes, [], "")
 
     async def _hash_all(
         self, number: int, listing: Listing, staged: CachedModel, keep: BlockMap, files: Sequence[int]
-    ) -> list[list[Any]]:
+    ) -> list[tuple[int, bytes]]:
         root, total = staged.manifest.root, sum(listing.weights[file].size for file in files)
         hashes = {file: await trio.to_thread.run_sync(self._book.get, listing.weights[file]) for file in files}
         passes = {
@@ -194,7 +194,7 @@ class HubFiles:
             if trio.current_time() - reported_at > PROGRESS_S:
                 reported_at = trio.current_time()
                 left = sum(listing.weights[file].size - each.done_bytes for file, each in passes.items())
-                self._emit({"id": number, "done": total - left, "total": total})
+                self._emit(BytesDone(number, total - left, total))
 
         async def one(file: int) -> None:
             try:
@@ -216,13 +216,13 @@ class HubFiles:
                 client.stop()
         if failures:
             raise failures[0]
-        self._emit({"id": number, "done": total, "total": total})
-        return [[file, found] for file, found in hashes.items()]
+        self._emit(BytesDone(number, total, total))
+        return [(file, found) for file, found in hashes.items() if found is not None]
 
     def _on_wait(self, number: int) -> Callable[[str], None]:
         """Build a thread-safe callback that reports to the daemon what request `number` is waiting for."""
         token = trio.lowlevel.current_trio_token()
-        return lambda what: token.run_sync_soon(self._emit, {"id": number, "waiting": what})
+        return lambda what: token.run_sync_soon(self._emit, HubWait(number, what))
 
     async def adopt(self, manifest: Manifest, listing: Listing, progress: Callable[[int, int], None]) -> None:
         """Move the blocks that were downloaded before a model had a manifest into its final cache entry. Raises

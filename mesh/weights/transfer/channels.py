@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import trio
 
 from mesh.errors import MeshError, ModelError
+from mesh.weights.calls import (
+    Admission,
+    BytesSent,
+    Emit,
+)
 from mesh.weights.hub.origin import RelayedModel
 from mesh.weights.transfer.fetching import HELLO_S, BlockSource
 from mesh.weights.transfer.serving import BlockHolder, serve
@@ -33,7 +38,7 @@ class _Ticket(NamedTuple):
 class Channels:
     """Opens and accepts transfer channels, and serves blocks on them. Start `accept` in a nursery.
 
-    `tell` receives the bytes sent to each site, and the rate. `busy()` returns whether this site is serving tokens.
+    `emit` receives the bytes sent to each site, and the rate. `busy()` returns whether this site is serving tokens.
     `bucket` limits the upload rate.
     """
 
@@ -42,7 +47,7 @@ class Channels:
         driver: Driver,
         acceptor: Acceptor,
         nursery: trio.Nursery,
-        emit: Callable[[dict[str, Any]], None],
+        emit: Emit,
         *,
         busy: Callable[[], bool],
         bucket: TokenBucket | None = None,
@@ -62,22 +67,12 @@ class Channels:
         """The address at which other sites can connect."""
         return self._acceptor.address
 
-    def admit(
-        self,
-        find: Callable[[], BlockHolder],
-        *,
-        key: bytes,
-        hello: bytes,
-        site: str,
-        delay_s: float,
-        address: bytes = b"",
-        bytes_per_s: float = 0.0,
-    ) -> dict[str, Any]:
-        """Register a ticket for a site, and return the address that the site should connect to.
+    def admit(self, find: Callable[[], BlockHolder], admission: Admission) -> bytes:
+        """Register a ticket, and return the address that its site should connect to; empty if this one connects.
 
-        If `address` is given, connect to the site there instead. `bytes_per_s` is the measured rate to it, or 0.
         Raises ModelError, or what `find` raises.
         """
+        site, key, hello, address, delay_s, bytes_per_s = admission
         held = find()
         if address:
             try:
@@ -87,12 +82,12 @@ class Channels:
             except TransportError as error:
                 raise ModelError(f"cannot connect to {site}: {error}") from error
             self._nursery.start_soon(self._give, channel, held, site, bytes_per_s)
-            return {"address": b""}
+            return b""
         now = trio.current_time()
         self._forget(lambda ticket: ticket.ends_at < now)
         self._tickets[hello] = _Ticket(find, site, now + TICKET_S, bytes_per_s)
         self._acceptor.expect(hello, name=site, key=key, delay_s=delay_s)
-        return {"address": self.address}
+        return self.address
 
     async def meet(self, source: BlockSource) -> Channel:
         """Open the channel to a source: connect to its address or, if it has none, wait for the source to connect.
@@ -142,7 +137,7 @@ class Channels:
 
     async def _give(self, channel: Channel, held: BlockHolder, site: str, bytes_per_s: float) -> None:
         def report(count: int, seconds: float) -> None:
-            self._emit({"sent": site, "bytes": count, "seconds": seconds})
+            self._emit(BytesSent(site, count, seconds))
 
         scope = trio.CancelScope()
         self._giving[scope] = site
@@ -157,7 +152,7 @@ class Channels:
                     busy=self._busy,
                     line_bytes_per_s=bytes_per_s,
                 )
-                self._emit({"gave": site, "bytes": gave})
+                self._emit(BytesSent(site, gave))
         finally:
             del self._giving[scope]
             if isinstance(held, RelayedModel):

@@ -6,12 +6,15 @@ from __future__ import annotations
 
 import logging
 import math
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
-from typing import Any, NamedTuple, Protocol
+from dataclasses import replace
+from typing import Any, Protocol, TypeVar
 
 import trio
 
+from mesh.common.backoff import Backoff
 from mesh.daemon.host.weights.holdings import ROOT_BYTES, has_root, read_held
 from mesh.daemon.host.weights.store_process import StoreProcess
 from mesh.daemon.host.weights.tickets import STORE_S, Tickets, Ways
@@ -20,13 +23,26 @@ from mesh.daemon.jobs.fetch import FetchListener
 from mesh.daemon.jobs.peers import ProgressListener
 from mesh.daemon.jobs.progress import LoadStep
 from mesh.errors import MeshError, WorkerError
+from mesh.processes.requests import ChildRequest
 from mesh.protocol.assignment import Assignment
-from mesh.weights.transfer.fetching import HUB
+from mesh.weights.calls import (
+    AddSource,
+    BytesDone,
+    FetchedModel,
+    FetchModel,
+    FetchReady,
+    HubWait,
+    ReleaseFetch,
+    SourceLost,
+    StoreEvent,
+)
+from mesh.weights.transfer.fetching import HUB, BlockSource
 from mesh.weights.transfer.near import MAX_SOURCES, nearest
 from mesh.wire.v1 import peer_pb2
 from topology.snapshot import Snapshot
 
 logger = logging.getLogger(__name__)
+_R = TypeVar("_R")
 
 #: The timeout for a ticket request. The holder answers from memory, but may have to start its store first.
 TICKET_S = 20.0
@@ -57,14 +73,6 @@ class HolderView(Ways, Protocol):
 
     def recent(self) -> Snapshot: ...
     def alive(self, site: str) -> bool: ...
-
-
-class FetchedModel(NamedTuple):
-    """The model folder that the store found locally or filled from other sites."""
-
-    path: str
-    #: See `ModelLocation.files`. Empty for a model in the cache.
-    files: str
 
 
 class Fetches:
@@ -140,38 +148,24 @@ class Fetches:
         offers the blocks. For `origin`, see `WeightsOffer`. Raises ModelError, with the message that `refusal` builds
         from the cause.
         """
-        found: dict[str, Any] = {}
+        order = FetchModel(root, name, None if a is None else a.to_dict(), cut, whole, list(own), alone, origin)
+        request = peer_pb2.WeightsRequest(root=root, site=self.site, name=name)
         try:
-            try:
-                found = await self.run(
-                    "fetch",
-                    lambda: self.holders(root, name, offered),
-                    peer_pb2.WeightsRequest(root=root, site=self.site, name=name),
-                    progress,
-                    root=root,
-                    name=name,
-                    assignment=None if a is None else a.to_dict(),
-                    cut=cut,
-                    whole=whole,
-                    own=list(own),
-                    alone=alone,
-                    origin=origin,
-                )
-            except MeshError as error:
-                raise type(error)(refusal(str(error))) from None
-            yield FetchedModel(str(found["path"]), str(found["files"]))
+            found = await self.run(order, lambda: self.holders(root, name, offered), request, progress)
+        except MeshError as error:
+            raise type(error)(refusal(str(error))) from None
+        try:
+            yield found
         finally:
-            if found:
-                await self._release(int(found["call"]))
+            await self._release(found.fetch)
 
     async def run(
         self,
-        operation: str,
+        order: ChildRequest[_R],
         holders: Callable[[], Sequence[str]],
         request: peer_pb2.WeightsRequest,
         progress: ProgressListener,
-        **body: Any,
-    ) -> dict[str, Any]:
+    ) -> _R:
         """Run a download in the store process, and request access tickets for it from the nearest of the sites in
         `holders`.
 
@@ -180,37 +174,36 @@ class Fetches:
         ready = trio.Event()
         live: set[str] = set()
         retry_at: dict[str, float] = {}
-        waits: dict[str, float] = {}
+        waits: dict[str, Backoff] = defaultdict(lambda: Backoff(RETRY_S, MAX_RETRY_S))
         number, received = 0, (0, 0)
         changed = trio.Event()
 
         def give_up(site: str, *, lied: bool = False) -> None:
             live.discard(site)
-            waits[site] = min(MAX_RETRY_S, waits.get(site, RETRY_S / 2) * 2)
-            retry_at[site] = math.inf if lied else trio.current_time() + waits[site]
+            retry_at[site] = math.inf if lied else trio.current_time() + waits[site].next_s()
             changed.set()
 
-        def on_event(event: dict[str, Any]) -> None:
+        def on_event(event: StoreEvent) -> None:
             nonlocal number, received
-            if "verified" in event:
-                progress(int(event["verified"]), int(event["total"]), LoadStep.VERIFYING)
-            elif "total" in event:
-                received = int(event["done"]), int(event["total"])
-                progress(*received, LoadStep.RECEIVING)
-            elif event.get("waiting"):
-                logger.warning("%s waits for %s", request.name, event["waiting"])
-                progress(*received, LoadStep.RATE_LIMITED)
-            elif event.get("lost") == HUB:
-                logger.warning("%s comes from peers only: %s", request.name, event["why"])
-                request.held_only = False
-            elif "lost" in event:
-                lied = bool(event.get("lied"))
-                level = logging.WARNING if lied else logging.INFO
-                logger.log(level, "weights: %s is no longer used as a source: %s", event["lost"], event["why"])
-                give_up(str(event["lost"]), lied=lied)
-            elif "ready" in event:
-                number, request.held_only = int(event["id"]), bool(event.get("hub"))
-                ready.set()
+            match event:
+                case BytesDone(verifying=True):
+                    progress(event.done, event.total, LoadStep.VERIFYING)
+                case BytesDone():
+                    received = event.done, event.total
+                    progress(*received, LoadStep.RECEIVING)
+                case HubWait() if event.what:
+                    logger.warning("%s waits for %s", request.name, event.what)
+                    progress(*received, LoadStep.RATE_LIMITED)
+                case SourceLost() if event.site == HUB:
+                    logger.warning("%s comes from peers only: %s", request.name, event.why)
+                    request.held_only = False
+                case SourceLost():
+                    level = logging.WARNING if event.lied else logging.INFO
+                    logger.log(level, "weights: %s is no longer used as a source: %s", event.site, event.why)
+                    give_up(event.site, lied=event.lied)
+                case FetchReady():
+                    number, request.held_only = event.id, event.hub
+                    ready.set()
 
         async def feed() -> None:
             nonlocal changed
@@ -232,38 +225,36 @@ class Fetches:
             try:
                 held_only = request.held_only
                 ticket = await self._ticket_of(site, request)
-                await self._store.call("source", STORE_S, fetch=number, held_only=held_only, **ticket)
+                await self._store.call(AddSource(number, replace(ticket, held_only=held_only)), STORE_S)
             except MeshError as error:
                 logger.info("weights: %s sent no ticket: %s", site, error)
                 give_up(site)
 
-        failure: MeshError | None = None
-        found: dict[str, Any] = {}
-        done = False
+        found: _R | MeshError | None = None
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(feed)
                 try:
-                    found = await self._store.call(operation, DOWNLOAD_DEADLINE_S, on_event, **body)
+                    found = await self._store.call(order, DOWNLOAD_DEADLINE_S, on_event)
                 except MeshError as error:
-                    failure = error  # an error that crossed the nursery would come out in a group
+                    found = error  # an error that crossed the nursery would come out in a group
                 nursery.cancel_scope.cancel()
-            done = True
-        finally:
-            if found and not done:  # cancelled at the last moment
-                await self._release(int(found["call"]))
-        if failure is not None:
-            raise failure
+        except BaseException:
+            if isinstance(found, FetchedModel):  # cancelled at the last moment
+                await self._release(found.fetch)
+            raise
+        if isinstance(found, MeshError):
+            raise found
         return found
 
     async def _release(self, fetch: int) -> None:
         with trio.move_on_after(STORE_S, shield=True):
             try:
-                await self._store.call("release", STORE_S, fetch=fetch)
+                await self._store.call(ReleaseFetch(fetch), STORE_S)
             except MeshError as error:
                 logger.warning("%s", error)
 
-    async def _ticket_of(self, site: str, request: peer_pb2.WeightsRequest) -> dict[str, Any]:
+    async def _ticket_of(self, site: str, request: peer_pb2.WeightsRequest) -> BlockSource:
         async def ask(address: bytes) -> peer_pb2.WeightsTicket:
             if self._peer is None:
                 raise WorkerError("this peer is starting")

@@ -8,6 +8,10 @@ from pathlib import Path
 from mesh.daemon.host.weights.fetches import SCAN_S
 from mesh.daemon.host.weights.store_process import StoreProcess
 from mesh.daemon.host.weights.tickets import TicketFields, Tickets
+from mesh.weights.calls import (
+    AdmitToFile,
+    FetchFile,
+)
 from mesh.wire.v1 import peer_pb2
 
 
@@ -22,7 +26,7 @@ class FileExchange:
         """Issue a ticket that lets a site read a local file. If `address` is given, the local store connects to the
         site there.
         """
-        return await self._tickets.give("admit_file", site, address, path=str(path))
+        return await self._tickets.give(site, address, lambda ticket: AdmitToFile(ticket, str(path)))
 
     async def fetch(self, path: Path, size: int, site: str, ask: Callable[[bytes], Awaitable[TicketFields]]) -> bytes:
         """Fetch a file of `size` bytes from a site into `path`. Returns the SHA-256 of the received data.
@@ -30,5 +34,4 @@ class FileExchange:
         The callback `ask(address)` requests the access ticket from that site. Raises MeshError.
         """
         source = await self._tickets.get(site, ask)
-        answer = await self._store.call("fetch_file", SCAN_S, path=str(path), size=size, source=source)
-        return bytes(answer["digest"])
+        return await self._store.call(FetchFile(str(path), size, source), SCAN_S)

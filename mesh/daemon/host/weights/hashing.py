@@ -11,6 +11,9 @@ from mesh.daemon.host.weights.fetches import SCAN_S
 from mesh.daemon.host.weights.local_models import LocalModels
 from mesh.daemon.host.weights.store_process import StoreProcess
 from mesh.errors import MeshError
+from mesh.weights.calls import (
+    ScanFolder,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -71,7 +74,7 @@ class FolderHasher:
 
     async def _hash(self, path: str, name: str) -> None:
         try:
-            await self._store.call("scan", SCAN_S, path=path, name=name)
+            await self._store.call(ScanFolder(path, name), SCAN_S)
         except MeshError as error:
             logger.warning("%s is not offered to other sites: %s", path, error)
         finally:

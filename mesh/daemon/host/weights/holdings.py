@@ -18,6 +18,9 @@ from typing import Annotated, Any, TypedDict
 from msgspec import Meta
 
 from mesh.common.codec import Malformed, convert
+from mesh.weights.calls import (
+    StoredModel,
+)
 
 #: The key of gossip's entry.
 HELD = "held"
@@ -51,7 +54,7 @@ class _CacheUse(TypedDict):
     limit: _Size
 
 
-def of_store(row: Mapping[str, Any]) -> dict[str, Any]:
+def of_store(row: StoredModel) -> dict[str, Any]:
     """Convert the weight store's description of a model into a row of the model list that this site gossips."""
     runs = sorted(row["layers"], key=lambda run: run[0] - run[1])[:MAX_RUNS]
     return {

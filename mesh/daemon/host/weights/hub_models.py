@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 import trio
 
@@ -19,6 +19,15 @@ from mesh.models.blocks.manifest import MAX_NAME_CHARACTERS
 from mesh.models.remote.listing import Checksum, Listing
 from mesh.models.remote.outline import Outline
 from mesh.protocol.assignment import Assignment
+from mesh.weights.calls import (
+    BuildManifest,
+    BytesDone,
+    CompareHeaders,
+    FindNeededBlocks,
+    HubWait,
+    ReadHubFiles,
+    StoreEvent,
+)
 from mesh.weights.hub.hashing import HashBook
 from mesh.wire.v1 import peer_pb2
 
@@ -176,8 +185,8 @@ class HubModels:
         sites = []
         for site, assignments in {self._site: (), **parts}.items():
             packed = None if assignments is None else [each.to_dict() for each in assignments]
-            answer = await self._store.call("hub_needs", LOOK_S, outline=str(outline.home), folder=folder, parts=packed)
-            sites.append(Downloader(site, answer["keep"], answer["needed"]))
+            keep, needed = await self._store.call(FindNeededBlocks(str(outline.home), folder, packed), LOOK_S)
+            sites.append(Downloader(site, keep, needed))
         return sites
 
     async def _ask(self, site: str, request: peer_pb2.HubFilesRequest, listener: FetchListener) -> Events:
@@ -188,15 +197,14 @@ class HubModels:
 
     async def manifest(self, outline: Outline, folder: str) -> bytes:
         """Put the model's manifest and small files into the cache, and return its root hash. Call `download` first."""
-        answer = await self._store.call("hub_manifest", LOOK_S, outline=str(outline.home), folder=folder)
-        return bytes(answer["root"])
+        return await self._store.call(BuildManifest(str(outline.home), folder), LOOK_S)
 
     async def has_same_headers(self, outline: Outline, root: bytes) -> bool:
         """Whether the unverified tensor headers that a job was planned from match the hash-verified ones.
 
         The verified headers must already be in the weight cache.
         """
-        return bool((await self._store.call("hub_compare", LOOK_S, outline=str(outline.home), root=root))["same"])
+        return await self._store.call(CompareHeaders(str(outline.home), root), LOOK_S)
 
     # -- at every site
 
@@ -210,23 +218,20 @@ class HubModels:
         # Another site must know a file's hash, or it could read anything that this site's hub token can access.
         allowed = {n for n in request.files if own or Checksum(listing.weights[n]).is_binding}
         has_copy = await self._has_copy(request.name)
-        body: dict[str, Any] = {
-            "name": request.name,
-            "listing": listing.to_dict(),
-            "keep": b"" if has_copy else request.blocks,
-            "files": sorted(allowed),
-        }
+        order = ReadHubFiles(
+            request.name, listing, b"" if has_copy else request.blocks, sorted(allowed), request.download
+        )
         events = []
         if request.download:
             if not self._uses_cache:
                 raise ModelError(f"{self._site} has a folder of models, and does not contact the hub")
-            answer = await self._store.call("hub_hash", DOWNLOAD_DEADLINE_S, _progress(request.name, listener), **body)
+            answer = await self._store.call(order, DOWNLOAD_DEADLINE_S, _progress(request.name, listener))
         else:
-            answer = await self._store.call("hub_survey", LOOK_S, **body)
-            cached = answer["cached"] if self._uses_cache else []
+            answer = await self._store.call(order, LOOK_S)
+            cached = answer.cached if self._uses_cache else []
             readable = allowed if self.online else cached
-            events.append(peer_pb2.HubFilesEvent(readable=readable, cached=cached, no_room=answer["no_room"]))
-        return events + [peer_pb2.HubFilesEvent(file=file, hashes=hashes) for file, hashes in answer["hashes"]]
+            events.append(peer_pb2.HubFilesEvent(readable=readable, cached=cached, no_room=answer.no_room))
+        return events + [peer_pb2.HubFilesEvent(file=file, hashes=hashes) for file, hashes in answer.hashes]
 
 
 def _listing_of(request: peer_pb2.HubFilesRequest) -> Listing:
@@ -241,18 +246,20 @@ def _listing_of(request: peer_pb2.HubFilesRequest) -> Listing:
     return listing
 
 
-def _progress(name: str, listener: FetchListener) -> Callable[[dict[str, Any]], None]:
+def _progress(name: str, listener: FetchListener) -> Callable[[StoreEvent], None]:
     """Build a callback that forwards the store's progress events to `listener`.
 
     A rate-limit wait is reported with the latest byte counts, and stays set until an event clears it.
     """
-    last: dict[str, Any] = {"done": 0, "total": 0, "waiting": ""}
+    done, total, waiting = 0, 0, ""
 
-    def on_event(event: dict[str, Any]) -> None:
-        if event.get("waiting"):
-            logger.warning("%s waits for %s", name, event["waiting"])
-        last.update(event)
-        listener(last["done"], last["total"], last["waiting"])
+    def on_event(event: StoreEvent) -> None:
+        nonlocal done, total, waiting
+        if isinstance(event, BytesDone):
+            done, total = event.done, event.total
+        elif isinstance(event, HubWait) and (waiting := event.what):
+            logger.warning("%s waits for %s", name, waiting)
+        listener(done, total, waiting)
 
     return on_event
 

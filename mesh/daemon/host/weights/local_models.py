@@ -24,6 +24,9 @@ from mesh.daemon.host.weights.withheld import effective, fits, unmatched
 from mesh.models.gguf_names import is_gguf, without_gguf
 from mesh.names.drafts import source_of
 from mesh.names.folders import FoundModel
+from mesh.weights.calls import (
+    StoredModel,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -48,7 +51,7 @@ class LocalModels:
         self._publish = publish
         self._held = held
         #: What the store holds, and the names of the opened folders by their paths.
-        self.rows: list[dict[str, Any]] = []
+        self.rows: list[StoredModel] = []
         self.opened: dict[str, str] = {}
         #: The sizes of the models in the Hugging Face cache, by name. They are published, but other sites can fetch
         #: only those that a job has opened.
@@ -95,7 +98,7 @@ class LocalModels:
         """The `files` of the other sites."""
         return {name for site, entry in self._held().items() if site != self.site for name in read_files(entry)}
 
-    def store_changed(self, rows: list[dict[str, Any]], cache: dict[str, int]) -> None:
+    def store_changed(self, rows: list[StoredModel], cache: dict[str, int]) -> None:
         """Record the store's latest list of models and its cache usage, and publish them."""
         self.rows, self._cache = rows, cache
         self._tell()

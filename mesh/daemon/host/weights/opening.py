@@ -17,6 +17,9 @@ from mesh.daemon.jobs.model import Inspector
 from mesh.models.hub import offline
 from mesh.models.remote.outline import prune_outlines
 from mesh.processes.interpreter import python_module
+from mesh.weights.calls import (
+    StoredModel,
+)
 from mesh.weights.locate import there
 from mesh.weights.same_machine import SameMachine, default_folder
 from mesh.weights.texts import prune
@@ -60,7 +63,7 @@ async def open_weights(
     await trio.to_thread.run_sync(prune_outlines, outlines)
     weights: SiteWeights
 
-    def changed(rows: list[dict[str, Any]], cache: dict[str, int]) -> None:
+    def changed(rows: list[StoredModel], cache: dict[str, int]) -> None:
         weights.local.store_changed(rows, cache)
 
     store = StoreProcess(command, changed, sent)

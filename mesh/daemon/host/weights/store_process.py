@@ -3,10 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import TypeVar
 
+from mesh.common.codec import convert
 from mesh.errors import DeadlineExceeded, ModelError, ModelMissing, WorkerError
 from mesh.processes.pipe_calls import Message, PipeCalls
+from mesh.processes.requests import ChildRequest
+from mesh.weights.calls import (
+    BytesSent,
+    ReleaseFetch,
+    StoreContents,
+    StoredModel,
+    StoreEvent,
+    StoreNews,
+)
+
+_R = TypeVar("_R")
 
 
 class StoreProcess(PipeCalls):
@@ -19,7 +31,7 @@ class StoreProcess(PipeCalls):
     def __init__(
         self,
         command: Sequence[str],
-        on_held: Callable[[list[dict[str, Any]], dict[str, int]], None] = lambda rows, cache: None,
+        on_held: Callable[[list[StoredModel], dict[str, int]], None] = lambda rows, cache: None,
         on_sent: Callable[[str, int, float], None] = lambda site, count, seconds: None,
         on_gave: Callable[[str, int], None] = lambda site, count: None,
     ) -> None:
@@ -29,34 +41,31 @@ class StoreProcess(PipeCalls):
         self._on_gave = on_gave
 
     async def call(
-        self,
-        operation: str,
-        deadline_s: float,
-        on_event: Callable[[Message], None] = lambda event: None,
-        **body: Any,
-    ) -> Message:
-        """Call an operation of the store and return the reply, with the call's id under "call". Raises the store's
-        error.
+        self, request: ChildRequest[_R], deadline_s: float, on_event: Callable[[StoreEvent], None] = lambda event: None
+    ) -> _R:
+        """Send a request of `mesh.weights.calls`, and return its result. Raises the store's error.
 
         Cancellation propagates to the store, which also releases a fetch that has already completed.
         """
         try:
-            answer = await self.ask({"op": operation, **body}, deadline_s, on_event, _cancel)
+            answer = await self.ask(
+                request.message(),
+                deadline_s,
+                lambda event: on_event(convert(event, StoreEvent)),
+                lambda number: ReleaseFetch(number).message(),
+            )
         except DeadlineExceeded as error:
             raise WorkerError(str(error)) from None
         if "error" in answer:
             kind = ModelMissing if answer.get("missing") else ModelError
             raise kind(str(answer["error"]))
-        return {**answer.get("ok", {}), "call": answer["id"]}
+        return request.result(answer["ok"])
 
     def _on_output(self, message: Message) -> None:
-        if "held" in message:
-            self._on_held(message["held"], message["cache"])
-        elif "sent" in message:
-            self._on_sent(message["sent"], message["bytes"], message["seconds"])
-        elif "gave" in message:
-            self._on_gave(message["gave"], message["bytes"])
-
-
-def _cancel(number: int) -> Message:
-    return {"op": "cancel", "other": number}
+        match convert(message, StoreNews):
+            case StoreContents(models, cache):
+                self._on_held(models, cache)
+            case BytesSent(site, count, None):
+                self._on_gave(site, count)
+            case BytesSent(site, count, float(seconds)):
+                self._on_sent(site, count, seconds)

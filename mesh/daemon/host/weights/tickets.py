@@ -9,11 +9,17 @@ from __future__ import annotations
 import logging
 import secrets
 from collections.abc import Awaitable, Callable
-from typing import Any, Protocol
+from typing import Protocol
 
 from mesh.daemon.host.places import Listener, anywhere, refusal
 from mesh.daemon.host.weights.store_process import StoreProcess
 from mesh.errors import MeshError, PeerUnreachable, RequestError, WorkerError
+from mesh.processes.requests import ChildRequest
+from mesh.weights.calls import (
+    Admission,
+    GetAddress,
+)
+from mesh.weights.transfer.fetching import BlockSource
 from mesh.wire.v1 import peer_pb2
 
 logger = logging.getLogger(__name__)
@@ -77,17 +83,18 @@ class Tickets:
         """Start the store process early, so that the first ticket is not delayed. Raises WorkerError."""
         await self._store.ensure_running()
 
-    async def give(self, operation: str, site: str, address: bytes, **what: Any) -> peer_pb2.WeightsTicket:
+    async def give(
+        self, site: str, address: bytes, admit: Callable[[Admission], ChildRequest[bytes]]
+    ) -> peer_pb2.WeightsTicket:
         """Issue a ticket (address and key) that lets `site` read data from the local weight store.
 
-        The store's `operation`, called with the arguments `what`, selects the data. If `address` is given, the local
+        The callback `admit` builds the store's request, which selects the data. If `address` is given, the local
         store connects to it. Raises PeerUnreachable if that address cannot be reached, or the store's error.
         """
         address = await self._reachable(site, address) if address else b""
         key, hello = secrets.token_bytes(32), b"weights/" + secrets.token_hex(8).encode()
-        what |= {"delay_s": self._delay_s(site), "bytes_per_s": self.bandwidth(site)}
-        answer = await self._store.call(operation, STORE_S, key=key, hello=hello, site=site, address=address, **what)
-        return peer_pb2.WeightsTicket(address=answer["address"], key=key, hello=hello)
+        request = admit(Admission(site, key, hello, address, self._delay_s(site), self.bandwidth(site)))
+        return peer_pb2.WeightsTicket(address=await self._store.call(request, STORE_S), key=key, hello=hello)
 
     async def _reachable(self, site: str, address: bytes) -> bytes:
         """The address to dial for the store of a site that could not connect to this one. Raises PeerUnreachable."""
@@ -98,7 +105,7 @@ class Tickets:
             raise PeerUnreachable(f"from {self.site}, {why}")
         return await self._listener(site, address)
 
-    async def get(self, site: str, ask: Callable[[bytes], Awaitable[TicketFields]]) -> dict[str, Any]:
+    async def get(self, site: str, ask: Callable[[bytes], Awaitable[TicketFields]]) -> BlockSource:
         """Request a ticket from `site` with `ask(address)`, and return the connection parameters for the local store.
 
         Raises MeshError.
@@ -110,9 +117,9 @@ class Tickets:
         if why := await refusal(address):
             # Try the reverse direction. The other site raises if it cannot connect either.
             logger.info("weights: %s connects to this site, because the other direction failed: %s", site, why)
-            own = bytes((await self._store.call("address", STORE_S))["address"])
+            own = await self._store.call(GetAddress(), STORE_S)
             ticket, address = await ask(own), b""
-        return {"site": site, "address": address, "key": ticket.key, "hello": ticket.hello, "delay_s": delay_s}
+        return BlockSource(site, address, ticket.key, ticket.hello, delay_s)
 
     async def _way_to(self, site: str, address: bytes) -> tuple[bytes, float]:
         """The address to dial for another store's `address`, directly or through a relay, and the emulated delay.

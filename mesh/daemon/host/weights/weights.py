@@ -47,6 +47,14 @@ from mesh.models.remote.listing import Listing, listing_of_cached
 from mesh.models.remote.outline import Outline, find_outline, remove_outline
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.disk_tier import QUICK_HASH_BYTES
+from mesh.weights.calls import (
+    AdmitToModel,
+    BytesDone,
+    DropRevoked,
+    NoteTokens,
+    ScanFolder,
+    StoreEvent,
+)
 from mesh.weights.locate import candidates, places, root_of
 from mesh.weights.same_machine import SameMachine
 from mesh.weights.scan import parts
@@ -192,7 +200,7 @@ class SiteWeights:
             warned = warned and self._store.runs  # a restarted store has lost the flag
             if self._store.runs and self._stepping() != warned:
                 try:
-                    await self._store.call("tokens", STORE_S, travel=not warned)
+                    await self._store.call(NoteTokens(travel=not warned), STORE_S)
                     warned = not warned
                 except MeshError as error:
                     logger.warning("%s", error)
@@ -200,7 +208,7 @@ class SiteWeights:
     async def drop_revoked(self, site: str) -> None:
         """A site's key was revoked: end all transfers to and from it."""
         if self._store.runs:
-            await self._store.call("drop_revoked", STORE_S, site=site)
+            await self._store.call(DropRevoked(site), STORE_S)
 
     # -- the owner's side
 
@@ -317,8 +325,7 @@ class SiteWeights:
     async def publish(self, name: str, user: str, made: Path) -> bytes:
         """Move a new model's folder into the published models, and return its root hash. Raises OSError, ModelError."""
         path = str(await trio.to_thread.run_sync(self.published.place, name, made))
-        answer = await self._store.call("scan", SCAN_S, path=path, name=name)
-        root = bytes(answer["root"])
+        root, _ = await self._store.call(ScanFolder(path, name), SCAN_S)
         await trio.to_thread.run_sync(self.published.note, name, user, root)
         self.local.note_opened(path, name)
         return root
@@ -391,16 +398,15 @@ class SiteWeights:
             known = await self._with_manifest(known, progress)
         gives = not known.path  # without a local folder, any blocks here are in the cache and cannot change
         if known.path and await self._is(known.path, word):
-            answer = await self._store.call(
-                "scan",
-                SCAN_S,
-                lambda event: progress(int(event["verified"]), int(event["total"]), LoadStep.VERIFYING),
-                path=known.path,
-                name=known.name,
-            )
-            gives = answer["files"] == word
+
+            def on_event(event: StoreEvent) -> None:
+                if isinstance(event, BytesDone):
+                    progress(event.done, event.total, LoadStep.VERIFYING)
+
+            root, files = await self._store.call(ScanFolder(known.path, known.name), SCAN_S, on_event)
+            gives = files == word
             if gives:
-                known = known._replace(root=bytes(answer["root"]))
+                known = known._replace(root=root)
                 if self.hub_models.online:  # the hub may be faster for other sites than this one is
                     known = known._replace(origin=await on_disk(known.path, partial(_origin_of, known.path)))
                 self._contents.note(known)
@@ -586,7 +592,7 @@ class SiteWeights:
             raise RequestError("a root has 32 bytes")
         await self._hashing.find(request.root, request.name, TICKET_S / 2)
         ticket = await self.tickets.give(
-            "admit", request.site, request.address, root=request.root, relay=not request.held_only
+            request.site, request.address, partial(AdmitToModel, root=request.root, relay=not request.held_only)
         )
         # The store reports its models before any reply, so a model that it issued a ticket for is among the rows.
         rows = [row for row in self.local.rows if has_root(row, request.root)]
