@@ -7,7 +7,7 @@ dates the new certificate later. So of two certificates the later one wins, whic
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 from mesh.common.codec import encode
 from mesh.errors import IdentityError
@@ -24,7 +24,10 @@ MAX_CERTIFICATES = 8192
 MAX_DIRECTORY_BYTES = 1 << 20
 #: As many as fit `MAX_DIRECTORY_BYTES`.
 MAX_SAVED = 1024
-_Saved = tuple[Annotated[list[CertificateDer], sized(0, MAX_SAVED)]]
+
+
+class _SavedDirectory(NamedTuple):
+    certificates: Annotated[list[CertificateDer], sized(0, MAX_SAVED)]
 
 
 class CertificateDirectory:
@@ -112,7 +115,7 @@ class CertificateDirectory:
 
     def load(self, data: bytes, now: float) -> None:
         """Add the certificates that `to_bytes` saved, skipping those that are no longer valid. Raises Damaged."""
-        (certificates,) = unpack(data, _Saved, "directory", MAX_DIRECTORY_BYTES)
+        (certificates,) = unpack(data, _SavedDirectory, "directory", MAX_DIRECTORY_BYTES)
         for der in certificates:
             try:
                 self.learn(der, now)

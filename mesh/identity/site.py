@@ -16,7 +16,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 from mesh.common.codec import encode
 from mesh.common.stored_formats import check_folder
@@ -57,10 +57,13 @@ logger = logging.getLogger(__name__)
 
 #: A handover is a cluster document and an encrypted keyring.
 MAX_HANDOVER_BYTES = MAX_DOCUMENT_BYTES + MAX_KEYRING_BYTES + 512
-#: The cluster document, and the encrypted keyring.
-_Handover = tuple[bytes, Annotated[bytes, sized(1, MAX_KEYRING_BYTES + 128)]]
 #: The private key of a site whose enrolment is not complete, kept so that a retry uses the same key.
 _PENDING = "pending-key.pem"
+
+
+class _HandoverBody(NamedTuple):
+    document: bytes
+    sealed_keyring: Annotated[bytes, sized(1, MAX_KEYRING_BYTES + 128)]
 
 
 class SiteIdentity:
@@ -336,7 +339,7 @@ def make_handover(document_bytes: bytes, keyring: Keyring, receiver: SiteCertifi
 
 def read_handover(data: bytes, key: PrivateKey, anchor: Anchor) -> tuple[bytes, ClusterDocument, Keyring]:
     """Decrypt the output of `make_handover`, and verify that its keys match its document. Raises Damaged."""
-    document_bytes, sealed = unpack(data, _Handover, "handover", MAX_HANDOVER_BYTES)
+    document_bytes, sealed = unpack(data, _HandoverBody, "handover", MAX_HANDOVER_BYTES)
     document = ClusterDocument.check(document_bytes, anchor)
     keyring = open_sealed(key, gossip_keys.NAME, sealed)
     return document_bytes, document, Keyring.check(keyring, anchor.cluster_id, document)

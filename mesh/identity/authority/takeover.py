@@ -17,7 +17,7 @@ import re
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
@@ -49,10 +49,13 @@ MAX_BACKUP_BYTES = 8 << 20
 #: Versions are bumped by this much when the latest ones are unknown, as with etcd's `--bump-revision`.
 LEAP = 10_000
 _WHAT = "backup"
-_Backup = tuple[Annotated[list[tuple[str, Annotated[bytes, Meta(min_length=1)]]], sized(0, len(FILES))]]
 
 #: Fetches a member's document and keyring, authenticated as the given identity; see `SiteIdentity.take`.
 Ask = Callable[[SiteIdentity], bytes]
+
+
+class _BackupBody(NamedTuple):
+    files: Annotated[list[tuple[str, Annotated[bytes, Meta(min_length=1)]]], sized(0, len(FILES))]
 
 
 def write_backup(data_dir: Path, target: Path) -> None:
@@ -78,7 +81,7 @@ def read_backup(source: Path) -> dict[str, bytes]:
             raise ConfigError(f"{source} {newer_format(int(header[1]), FORMAT)}")
         if not data.startswith(MAGIC):
             raise ConfigError(f"{source}: not what `mesh cluster backup` writes, nor a copy of the folder authority")
-        files = dict(unpack(data[len(MAGIC) :], _Backup, _WHAT, MAX_BACKUP_BYTES)[0])
+        files = dict(unpack(data[len(MAGIC) :], _BackupBody, _WHAT, MAX_BACKUP_BYTES)[0])
         if files.keys() - FILES:
             raise Damaged(f"{_WHAT}: holds a file that an authority does not have")
     lacking = [name for name in NEEDED if name not in files]

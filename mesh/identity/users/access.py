@@ -9,7 +9,7 @@ from __future__ import annotations
 import base64
 import os
 from dataclasses import dataclass
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 from mesh.common.codec import encode
 from mesh.identity.certificate import Anchor
@@ -38,7 +38,12 @@ _WHAT = "access token"
 #: The prefixes of a version 1 token: as a user stores it, and as an old client sends it.
 _FIRST_FORMAT = (f"{MARK}1.", "isthmus-api1.")
 _OLDER = f"{_WHAT}: of an older version; ask for another with: mesh token create, and use it with a current client"
-_AccessBody = tuple[CertificateDer, Annotated[bytes, sized(1, MAX_TOKEN_BYTES)], Annotated[bytes, sized(SECRET_BYTES)]]
+
+
+class _AccessBody(NamedTuple):
+    anchor: CertificateDer
+    token: Annotated[bytes, sized(1, MAX_TOKEN_BYTES)]
+    secret: Annotated[bytes, sized(SECRET_BYTES)]
 
 
 @dataclass(frozen=True)
