@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import MISSING, asdict, dataclass, fields, replace
+from dataclasses import asdict, dataclass, replace
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from topology.compat import split_formats, whole_formats
-from topology.documents import known_fields
+from topology.documents import read_document
 
 #: Bytes of one element, by torch's dtype name.
 DTYPE_BYTES = {"float32": 4, "bfloat16": 2, "float16": 2}
@@ -497,28 +497,7 @@ class ModelSpec:
 
         Raises KeyError for a missing field without a default.
         """
-        values = {f.name: document[f.name] for f in fields(cls) if f.name in document or f.default is MISSING}
-        if values.get("extras") is not None:
-            values["extras"] = Extras(**known_fields(Extras, values["extras"]))
-        if values.get("drafting") is not None:
-            values["drafting"] = Drafting(**known_fields(Drafting, values["drafting"]))
-        if values.get("head") is not None:
-            head = known_fields(DraftHeadSpec, values["head"])
-            values["head"] = DraftHeadSpec(**{**head, "taps": tuple(head.get("taps", ()))})
-        adapters = values.get("adapters", ())
-        values["adapters"] = tuple(AdapterSpec(**known_fields(AdapterSpec, each)) for each in adapters)
-        values["group_starts"] = tuple(values.get("group_starts", ()))
-        values["formats"] = tuple(map(_format, whole_formats(document)))
-        if values.get("packing") is not None:
-            values["packing"] = Packing(**known_fields(Packing, values["packing"]))
-        return cls(**values)
-
-
-def _format(document: dict[str, Any]) -> Format:
-    values = known_fields(Format, document)
-    if values.get("sharding") is not None:
-        values["sharding"] = Sharding(**known_fields(Sharding, values["sharding"]))
-    return Format(**values)
+        return read_document({**document, "formats": whole_formats(document)}, cls)
 
 
 @lru_cache(maxsize=64)  # the planner calls this for every size that it computes

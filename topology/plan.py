@@ -12,7 +12,7 @@ from typing import Any
 
 from topology.cost.heads import whole_groups
 from topology.cost.weights import Spans, rescaled
-from topology.documents import known_fields
+from topology.documents import read_document
 from topology.model import GGML, WHOLE, Fractions, ModelSpec, Sharding
 from topology.versions import DOCUMENT_VERSION, check_version
 
@@ -384,62 +384,4 @@ class Plan:
         Raises KeyError or TypeError for a malformed document, and NewerDocument for one in a later format.
         """
         check_version(document, "plan")
-        plain = ("objective", "concurrency", "in_flight", "share")
-        return cls(
-            model=ModelSpec.from_dict(document["model"]),
-            strategy=document["strategy"],
-            context=document["context"],
-            stages=tuple(_stage(stage) for stage in document["stages"]),
-            predicted=Predicted(**known_fields(Predicted, document["predicted"])),
-            why=tuple(document["why"]),
-            **{name: document[name] for name in plain if name in document},
-            standbys=tuple(_standby(each) for each in document.get("standbys", ())),
-            replicas=tuple(_replica(each) for each in document.get("replicas", ())),
-            pareto=tuple(_choice(each) for each in document.get("pareto", ())),
-            alternatives=tuple(_choice(each) for each in document.get("alternatives", ())),
-            displaces=tuple(document.get("displaces", ())),
-            elastic=_elastic(document.get("elastic")),
-        )
-
-
-def _elastic(document: dict[str, Any] | None) -> Elastic | None:
-    return None if document is None else Elastic(**known_fields(Elastic, document))
-
-
-def _stage(document: dict[str, Any]) -> Stage:
-    shards = tuple(_shard(shard) for shard in document["shards"])
-    return Stage(document["start"], document["end"], shards, document.get("code", ""))
-
-
-def _shard(document: dict[str, Any]) -> Shard:
-    ranges = {key: (document[key][0], document[key][1]) for key in ("kv_heads", "columns", "vocabulary")}
-    memory_bytes, dtype, heads = document["memory_bytes"], document.get("dtype", ""), document.get("heads")
-    return Shard(
-        document["site"],
-        document["device"],
-        **ranges,
-        memory_bytes=memory_bytes,
-        dtype=dtype,
-        heads=None if heads is None else (heads[0], heads[1]),
-        backend=document.get("backend", ""),
-        format=document.get("format", ""),
-        kind=document.get("kind", ""),
-        spare_bytes=document.get("spare_bytes", 0),
-        host_experts=document.get("host_experts", 0),
-        host_bytes=document.get("host_bytes", 0),
-        host=document.get("host", ""),
-    )
-
-
-def _standby(document: dict[str, Any]) -> Standby:
-    whole = document.get("whole")
-    return Standby(**{**known_fields(Standby, document), "whole": None if whole is None else _shard(whole)})
-
-
-def _replica(document: dict[str, Any]) -> Replica:
-    stages = tuple(_stage(stage) for stage in document["stages"])
-    return Replica(**{**known_fields(Replica, document), "stages": stages})
-
-
-def _choice(document: dict[str, Any]) -> Choice:
-    return Choice(**{**known_fields(Choice, document), "counts": tuple(document["counts"])})
+        return read_document({**document, "model": ModelSpec.from_dict(document["model"])}, cls)

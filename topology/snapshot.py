@@ -8,7 +8,7 @@ from functools import wraps
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from topology.compat import EXTENSIONS, extended_sites, take_extensions
-from topology.documents import known_fields
+from topology.documents import read_document
 from topology.versions import DOCUMENT_VERSION, check_version
 
 if TYPE_CHECKING:
@@ -292,27 +292,12 @@ class Snapshot:
         Raises KeyError or TypeError for a malformed document, and NewerDocument for one in a later format.
         """
         check_version(document, "snapshot")
-        sites = tuple(
-            Site(**{**known_fields(Site, site), "devices": tuple(device_from(device) for device in site["devices"])})
-            for site in extended_sites(document)
-        )
-        links = tuple(Link(**known_fields(Link, link)) for link in document["links"])
-        notes = ({**known_fields(PathNote, note), "sites": tuple(note["sites"])} for note in document.get("notes", ()))
-        return cls(sites, links, tuple(PathNote(**note) for note in notes))
-
-
-_RANGES = ("kv_heads", "columns", "heads")
+        sites = [{**site, "devices": list(map(device_from, site["devices"]))} for site in extended_sites(document)]
+        return read_document({**document, "sites": sites}, cls)
 
 
 def device_from(document: dict[str, Any]) -> Device:
     """Rebuild a device from the output of `asdict`. Raises KeyError or TypeError for a malformed document."""
     if "memory_bandwidth_bytes_per_s" in document and "memory_bandwidth" not in document:
         raise TypeError("a cluster file, not a snapshot: read it with topology.files.cluster.read_cluster")
-    entries = (known_fields(Held, entry) for entry in document.get("held", ()))
-    held = tuple(
-        Held(**{**entry, **{key: tuple(entry[key]) for key in _RANGES if entry.get(key) is not None}})
-        for entry in entries
-    )
-    decoding = {dtype: Decoding(**known_fields(Decoding, each)) for dtype, each in document.get("decoding", {}).items()}
-    renamed = {"slowdown": document["pace"]} if "pace" in document else {}
-    return Device(**{**renamed, **known_fields(Device, document), "held": held, "decoding": decoding})
+    return read_document({"slowdown": document["pace"], **document} if "pace" in document else document, Device)
