@@ -37,7 +37,8 @@ from mesh.daemon.services.open_calls import OpenCalls
 from mesh.daemon.services.slots import Slots
 from mesh.daemon.trust.guard import Caller, Guard
 from mesh.errors import NotAllowed
-from mesh.frontend.bodies import ParsedBody, read
+from mesh.frontend.bodies import read
+from mesh.frontend.calls import ParsedBody
 from mesh.wire.v1 import mesh_pb2
 
 JOB = JobLocation("1111", ("model",), "", "ready", True, True, True, 4096)

@@ -15,8 +15,13 @@ from typing import Any
 import trio
 
 from mesh.common.fair_limiter import FairLimiter
-from mesh.daemon.owner.helpers import Body
 from mesh.errors import DeadlineExceeded, MeshError, PeerBusy, WorkerError
+from mesh.frontend.calls import (
+    DecodeBatch,
+    DecodeTokens,
+    HelperRequest,
+    OpenTokenizer,
+)
 from mesh.processes.forking import OpenProcess
 from mesh.processes.interpreter import python_module
 from mesh.processes.pipe_calls import PipeCalls
@@ -24,12 +29,6 @@ from mesh.processes.pipe_calls import PipeCalls
 logger = logging.getLogger(__name__)
 
 COMMAND = python_module("mesh.frontend")
-#: Longest an operation may take. 8 MiB of text take 10 s to tokenise on a slow core; plans of 64 sites take seconds.
-LIMIT_S = {
-    **dict.fromkeys(("open", "read", "decode"), 10.0),
-    **dict.fromkeys(("compare", "details", "prepare", "prepare_inputs", "tokenize"), 30.0),
-    **dict.fromkeys(("plan", "spread", "mirrors", "losses", "load_planner"), 120.0),
-}
 #: Additional time for a helper that has to start and load a tokenizer: 2 s on a quiet machine.
 LOAD_S = 60.0
 #: If a tokenizer takes longer than this to load (8 s for 30 MiB, 0.5 s for 128,000 words), a separate helper
@@ -39,14 +38,7 @@ SLOW_S = 1.0
 MAX_SLOW = 256
 #: The kinds of helpers, and how many of each there are. A process starts when all running ones are busy, so the last
 #: one starts only for a second user. The streams share one: each of their calls takes 0.1 ms.
-_KIND = {
-    **dict.fromkeys(("open", "compare", "details", "prepare", "prepare_inputs", "tokenize", "read"), "prompts"),
-    "decode": "texts",
-    **dict.fromkeys(("plan", "spread", "mirrors", "losses", "load_planner"), "plans"),
-}
 SIZES: Mapping[str, int] = {"prompts": 3, "texts": 1, "slow texts": 1, "plans": 3}
-#: Operations whose arguments are built in a thread: the document of a mesh of 64 sites takes 50 ms.
-_LARGE = frozenset({"prepare", "prepare_inputs", "tokenize", "plan", "spread", "mirrors", "losses"})
 #: How long a call may wait for a free helper.
 QUEUE_S = 60.0
 #: An abandoned call may continue for this long, because that costs less than a new process.
@@ -56,10 +48,10 @@ LEFT_S = 1.0
 class _Work:
     """One pending call to a helper subprocess, with its answer or error. `scope` cancels the call."""
 
-    def __init__(self, message: dict[str, Any], limit_s: float, near: str) -> None:
-        self.message = message
+    def __init__(self, request: Any, limit_s: float) -> None:
+        self.request = request
         self.limit_s = limit_s
-        self.near = near
+        self.near: str = request.near
         self.answer: Mapping[str, Any] = {}
         self.error: MeshError | None = None
         self.done = trio.Event()
@@ -88,8 +80,8 @@ class HelperPool:
             task_status.started()
             await trio.sleep_forever()
 
-    async def call(self, operation: str, body: Mapping[str, Any], limit_s: float, near: str = "") -> Mapping[str, Any]:
-        """Run an operation in a helper, preferably one that has loaded the tokenizer in the folder `near`.
+    async def call(self, request: HelperRequest[Any], limit_s: float) -> Mapping[str, Any]:
+        """Run a request in a helper, preferably one that has loaded its tokenizer.
 
         The timeout `limit_s` does not include loading that tokenizer. Raises WorkerError if the helper dies,
         DeadlineExceeded on a timeout, and PeerBusy if no helper becomes free.
@@ -99,10 +91,10 @@ class HelperPool:
         if scope.cancelled_caught:
             raise PeerBusy(f"{self._what} was busy for {QUEUE_S:.0f} s: try again later")
         assert self._nursery is not None, "calls are made while `run` runs"
-        helper = self._choose(near)
+        helper = self._choose(near := request.near)
         if near and near not in self._near[helper]:
             limit_s += LOAD_S
-        work = _Work({"op": operation, "limit_s": limit_s + LEFT_S, "body": body}, limit_s, near)
+        work = _Work(request, limit_s)
         # A separate task, because a caller that disconnects must not end a helper that others use.
         self._nursery.start_soon(self._do, helper, work, caller)
         try:
@@ -123,7 +115,8 @@ class HelperPool:
     async def _do(self, helper: PipeCalls, work: _Work, caller: str) -> None:
         try:
             with work.scope:
-                work.answer = await helper.ask(work.message, work.limit_s)
+                message = {**work.request.message(), "limit_s": work.limit_s + LEFT_S}
+                work.answer = await helper.ask(message, work.limit_s)
                 self._near[helper].add(work.near)
         except DeadlineExceeded:
             work.error = DeadlineExceeded(f"it took {self._what} more than {work.limit_s:g} s")
@@ -159,9 +152,9 @@ class _Joined:
         self._waiting: list[_Work] = []
         self._runs = False
 
-    async def call(self, operation: str, body: Mapping[str, Any], limit_s: float, near: str) -> Mapping[str, Any]:
+    async def call(self, request: DecodeTokens, limit_s: float) -> Mapping[str, Any]:
         """Queue a call for the next batch and return its answer. Arguments and errors are as in `HelperPool.call`."""
-        work = _Work({"op": operation, "body": body}, limit_s, near)
+        work = _Work(request, limit_s)
         self._waiting.append(work)
         if not self._runs:
             self._runs = True
@@ -180,9 +173,9 @@ class _Joined:
         self._runs = False
 
     async def _do(self, works: Sequence[_Work]) -> None:
-        body = {"calls": [work.message for work in works]}
+        batch = DecodeBatch(works[0].near, [work.request for work in works])
         try:
-            found = await self._pool.call("each", body, max(work.limit_s for work in works), works[0].near)
+            found = await self._pool.call(batch, max(work.limit_s for work in works))
         except MeshError as error:
             if len(works) > 1 and not isinstance(error, PeerBusy):
                 for work in works:  # retry one by one, so that only the faulty call fails
@@ -220,24 +213,20 @@ class HelperCalls:
         self._nursery = nursery
         self._slow: dict[str, None] = {}
 
-    async def __call__(self, operation: str, body: Body, *, near: str = "") -> Mapping[str, Any]:
-        """Run a helper operation in the pool for its kind, and return its answer, which has "ok" or "error".
-
-        See `mesh.daemon.owner.helpers.HelperCall`.
-        """
-        made = await trio.to_thread.run_sync(body) if operation in _LARGE else body()
-        kind = self._kind(operation, near)
-        pool = self._texts[kind] if operation == "decode" else self._pools[kind]
-        # A helper's first body needs `LOAD_S` too, or on a busy machine every new helper is killed as it starts.
-        answer = await pool.call(operation, made, LIMIT_S[operation], operation if operation == "read" else near)
-        if operation == "open" and "ok" in answer:
+    async def __call__(self, request: HelperRequest[Any]) -> Mapping[str, Any]:
+        """Run a request in the pool for its kind, and return the reply."""
+        near = request.near
+        if isinstance(request, DecodeTokens):
+            return await self._texts[self._decoding_pool(near)].call(request, request.limit_s)
+        answer = await self._pools[request.pool].call(request, request.limit_s)
+        if isinstance(request, OpenTokenizer) and "ok" in answer:
             if answer["ok"] > SLOW_S:
                 self._slow[near] = None
                 if len(self._slow) > MAX_SLOW:
                     del self._slow[next(iter(self._slow))]
             # Preload the tokenizer in the detokenising helper while the weights load, so that the first token does not
             # wait for it. One that failed to load is not tried there, or all streams would wait.
-            self._nursery.start_soon(self._warm, made, near)
+            self._nursery.start_soon(self._warm, request)
         return answer
 
     def release(self) -> None:
@@ -245,10 +234,9 @@ class HelperCalls:
         for pool in self._pools.values():
             pool.release()
 
-    async def _warm(self, body: Mapping[str, Any], near: str) -> None:
+    async def _warm(self, request: OpenTokenizer) -> None:
         with suppress(MeshError):  # a call that needs the tokenizer gets the error then
-            await self._pools[self._kind("decode", near)].call("open", body, LIMIT_S["open"], near)
+            await self._pools[self._decoding_pool(request.near)].call(request, request.limit_s)
 
-    def _kind(self, operation: str, near: str) -> str:
-        kind = _KIND[operation]
-        return "slow texts" if kind == "texts" and near in self._slow else kind
+    def _decoding_pool(self, near: str) -> str:
+        return "slow texts" if near in self._slow else DecodeTokens.pool

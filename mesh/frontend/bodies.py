@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from hashlib import blake2b
-from typing import Any, NotRequired, TypedDict
+from typing import Any, TypedDict
 
 from pydantic import BaseModel, Field, ValidationError
 
@@ -17,6 +17,7 @@ from mesh.errors import RequestError
 from mesh.frontend import body_options, grammars
 from mesh.frontend.anthropic_body import MessagesBody
 from mesh.frontend.body_options import TextFields
+from mesh.frontend.calls import ParsedBody
 from mesh.frontend.forms import Form, TranslatedBody, content_of, unknown_content
 from mesh.frontend.ollama_body import (
     OLLAMA_SAMPLING,
@@ -39,40 +40,6 @@ from mesh.wire.v1 import mesh_pb2
 MAX_CHOICES = 128
 #: OpenAI's default of `max_tokens` for text prompts.
 _COMPLETION_TOKENS = 16
-
-
-class ParsedBody(TypedDict):
-    """A parsed HTTP request body, as a helper returns it to the daemon."""
-
-    #: The model's name; may be empty.
-    model: str
-    #: Serialised `GenerateRequest`s without a job, one for each choice. Empty if the body only names a model.
-    requests: list[bytes]
-    #: How many consecutive choices share one prompt.
-    choices_per_prompt: int
-    #: The JSON types of each callable function's arguments.
-    tools: dict[str, dict[str, list[str]]]
-    stream: bool
-    #: Report token counts at the end of a stream.
-    usage: bool
-    #: Each choice starts with its prompt, and each result of a reranking has its document.
-    echo: bool
-    #: `max_tokens` was 0: one token is generated, and dropped.
-    prompt_only: bool
-    #: The stop string is part of the text.
-    with_stop: bool
-    #: The unknown fields.
-    ignored: list[str]
-    #: Embeddings are written as base64.
-    base64: NotRequired[bool]
-    #: How many documents a reranking returns; 0 for all.
-    top_n: NotRequired[int]
-    #: The namespace and the own name of each function in a `namespace` tool, by the name that the model sees.
-    namespaced: NotRequired[dict[str, list[str]]]
-    #: The body asks Ollama to unload the model.
-    unloads: NotRequired[bool]
-    #: How long Ollama's client wants the model to stay loaded while idle.
-    keep_alive_s: NotRequired[float | None]
 
 
 class BodyRefusal(TypedDict):

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, NotRequired, TypedDict
 
 from mesh.errors import RequestError
+from mesh.frontend.calls import TokenisedPrompt
 from mesh.frontend.images import ChatImages, marked
 from mesh.models.pooling import PoolingSettings
 from mesh.models.text import markup
@@ -22,24 +21,6 @@ from mesh.wire.v1 import mesh_pb2
 _MARK_TOKENS = 16
 #: The most log probabilities for one prompt, including those of the top tokens: 4 MB on their way to the owner.
 MAX_PROMPT_LOGPROBS = 1 << 18
-
-
-class TokenisedPrompt(TypedDict):
-    """A prompt that is ready to run: its token ids, its sampling parameters, and how to detokenise the answer."""
-
-    tokens: list[int]
-    #: A packed `SamplingParams`.
-    sampling: bytes
-    #: The special tokens that stay in the answer's text.
-    shown: list[int]
-    #: If the prompt ends inside a reasoning block, the tag that closes the block; otherwise empty.
-    reasoning_end: str
-    #: Whether the reasoning tags are special tokens that the client does not parse. See `ThinkTags`.
-    retag: bool
-    #: The fields of each `PromptImage`, without its file.
-    images: NotRequired[Sequence[Sequence[Any]]]
-    #: The lengths and hashes of some prefixes of a generation's prompt, which choose its replica.
-    prefixes: NotRequired[list[tuple[int, bytes]]]
 
 
 def prompt_of(message: mesh_pb2.GenerateRequest) -> Prompt:

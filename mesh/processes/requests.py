@@ -1,36 +1,41 @@
-"""Declares the requests to a long-lived child process, each with the type of its result. Pure.
+"""Declares the requests to a long-lived child process, each with the type of its result.
 
     class CountWords(ChildRequest[int]):
         text: str
 
-`mesh.processes.pipe_calls` carries them.
+`mesh.processes.pipe_calls` carries them, and `serve` is the main loop of a child that takes one at a time.
 """
 
 from __future__ import annotations
 
+import os
+from collections.abc import Callable
 from types import ModuleType
 from typing import Any, Generic, TypeVar, cast, get_args
 
+import msgpack
 from msgspec import Struct
 
-from mesh.common.codec import Malformed, convert
+from mesh.common.codec import Malformed, convert, encode
 from mesh.errors import WorkerError
+from mesh.processes.limits import limit_time
 
-_R = TypeVar("_R")
+_R_co = TypeVar("_R_co", covariant=True)
+_READ_BYTES = 1 << 20
 
 
-class ChildRequest(Struct, Generic[_R]):
+class ChildRequest(Struct, Generic[_R_co]):
     """The arguments of one operation."""
 
     def message(self) -> dict[str, Any]:
         """The request under the name of its class, for `read_request`."""
         return {"op": type(self).__name__, "body": self}
 
-    def result(self, value: object) -> _R:
+    def result(self, value: object) -> _R_co:
         """Build the result from the decoded value in a reply. Raises WorkerError."""
         (kind,) = get_args(cast("Any", self).__orig_bases__[0])
         try:
-            return cast("_R", convert(value, kind))
+            return cast("_R_co", convert(value, kind))
         except Malformed as error:
             raise WorkerError(f"the reply to {type(self).__name__} is malformed: {error}") from None
 
@@ -39,3 +44,21 @@ def read_request(message: dict[str, Any], declared: ModuleType) -> ChildRequest[
     """Build a request of the module `declared` from its decoded `message`. Raises Malformed."""
     request: ChildRequest[Any] = convert(message["body"], getattr(declared, message["op"]))
     return request
+
+
+def serve(answer: Callable[[dict[str, Any]], dict[str, Any]], max_request_bytes: int) -> None:
+    """Reply on stdout to the messages on stdin, until that closes. `answer` returns a dict with "ok" or "error".
+
+    A request that takes more than its "limit_s" ends the process, even if its parent is gone.
+    """
+    out = os.fdopen(os.dup(1), "wb")
+    os.dup2(2, 1)  # output of libraries must not mix with replies
+    messages = msgpack.Unpacker(max_buffer_size=max_request_bytes)
+    while data := os.read(0, _READ_BYTES):
+        messages.feed(data)
+        for message in messages:
+            limit_time(message["limit_s"])
+            reply = answer(message)
+            limit_time(0.0)
+            out.write(encode({"id": message["id"], **reply}))
+            out.flush()

@@ -2,20 +2,27 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 import trio
+from msgspec import structs
 
+from mesh.common.codec import decode, encode
 from mesh.daemon.jobs.model import ModelInfo
-from mesh.daemon.owner.helpers import Body
 from mesh.daemon.owner.restart.store import StoredJobs
 from mesh.daemon.owner.restart.stored import StoredJob
 from mesh.errors import ConfigError
+from mesh.frontend.calls import (
+    DecodeTokens,
+    HelperRequest,
+    OpenTokenizer,
+    PreparePrompt,
+)
 from mesh.frontend.operations import HelperOperations
+from mesh.frontend.planning import FindMirrors, MakePlan, SpreadLayers
 from mesh.gossip.membership.absent import KnownSite
 from mesh.protocol.prefixes import prefix_hashes
 from mesh.wire.v1 import mesh_pb2
@@ -97,48 +104,47 @@ class Planner:
         `dead(site)` returns the sites that this site's gossip considers dead.
         """
         self.plans = 0
-        self._known: dict[str, Mapping[str, Any]] = {}
+        self._known: dict[bytes, Mapping[str, Any]] = {}
         self._operations = HelperOperations()
         self._misplaced = misplaced
         self._dead = dead
 
-    async def __call__(self, operation: str, body: Body, *, near: str = "") -> Mapping[str, Any]:
+    async def __call__(self, request: HelperRequest[Any]) -> Mapping[str, Any]:
         """Run a helper process's operation, such as planning, inline and return its answer.
 
         Prompts and answers are only token ids here, without text. See `mesh.daemon.owner.helpers.HelperCall`.
         """
-        request = body()
-        match operation:
-            case "plan":
-                if dead := {site["name"] for site in request["snapshot"]["sites"]} & set(self._dead(request["origin"])):
-                    self._misplaced(f"{request['origin']} would plan on {sorted(dead)}, which it holds dead")
+        match request:
+            case MakePlan():
+                if dead := {site.name for site in request.snapshot.sites} & set(self._dead(request.origin)):
+                    self._misplaced(f"{request.origin} would plan on {sorted(dead)}, which it holds dead")
                 await trio.sleep(PLANNING_S)
                 return self._plan(_rounded(request))
-            case "spread" | "mirrors":
+            case SpreadLayers() | FindMirrors():
                 await trio.sleep(PLANNING_S)
-                return self._operations.answer(operation, dict(request))
-            case "prepare":
+                return self._operations.answer(decode(encode(request.message())))
+            case PreparePrompt():
                 await trio.lowlevel.checkpoint()
-                message = mesh_pb2.GenerateRequest.FromString(request["request"])
+                message = mesh_pb2.GenerateRequest.FromString(request.request)
                 prompt = {"tokens": list(message.tokens.ids), "sampling": message.sampling}
                 hashes = prefix_hashes(message.tokens.ids)
                 return {"ok": {**prompt, "prefixes": hashes, "shown": [], "reasoning_end": "", "retag": False}}
-            case "decode":
+            case DecodeTokens():
                 await trio.lowlevel.checkpoint()
-                return {"ok": ([""] * len(request["tokens"]), "", [b""] * len(request["raw"]))}
+                return {"ok": ([""] * len(request.tokens), "", [b""] * len(request.raw))}
         await trio.lowlevel.checkpoint()
-        return {"ok": 0.0}
+        return {"ok": 0.0 if isinstance(request, OpenTokenizer) else None}
 
-    def _plan(self, request: dict[str, Any]) -> Mapping[str, Any]:
-        question = json.dumps(request, sort_keys=True)
+    def _plan(self, request: MakePlan) -> Mapping[str, Any]:
+        question = encode(request.message())
         if question not in self._known:
             self.plans += 1
-            self._known[question] = self._operations.answer("plan", request)
+            self._known[question] = self._operations.answer(decode(question))
         found = self._known[question]
         if "ok" in found:
-            absent = set(json.loads(found["ok"])["sites"]) - {site["name"] for site in request["snapshot"]["sites"]}
+            absent = set(found["ok"].sites) - {site.name for site in request.snapshot.sites}
             if absent:
-                self._misplaced(f"the plan of {request['origin']} uses {sorted(absent)}, which its snapshot has not")
+                self._misplaced(f"the plan of {request.origin} uses {sorted(absent)}, which its snapshot has not")
         return found
 
 
@@ -164,16 +170,10 @@ async def serves(model: str, job: Any) -> bool:
     return bool(job.model == model)
 
 
-def _rounded(request: Mapping[str, Any]) -> dict[str, Any]:
+def _rounded(request: MakePlan) -> MakePlan:
     """Round away the noise in a plan request's links, which changes no plan, so that the cache has more hits."""
-    links = [
-        {
-            **link,
-            "rtt_s": round(link["rtt_s"], 2) or 0.005,
-            "jitter_s": 0.0,
-            "loss": round(link["loss"], 1),
-            "age_s": None,
-        }
-        for link in request["snapshot"]["links"]
-    ]
-    return {**request, "snapshot": {**request["snapshot"], "links": links}}
+    links = tuple(
+        replace(link, rtt_s=round(link.rtt_s, 2) or 0.005, jitter_s=0.0, loss=round(link.loss, 1), age_s=None)
+        for link in request.snapshot.links
+    )
+    return structs.replace(request, snapshot=replace(request.snapshot, links=links))

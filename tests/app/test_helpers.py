@@ -12,10 +12,11 @@ from tokenizers import Tokenizer
 from tokenizers.models import WordLevel
 from tokenizers.pre_tokenizers import WhitespaceSplit
 
-from mesh.app.helpers import LIMIT_S, SIZES, HelperCalls, HelperPool
+from mesh.app.helpers import SIZES, HelperCalls, HelperPool
 from mesh.common.fair_limiter import working_for
 from mesh.daemon.owner.helpers import Helpers
 from mesh.errors import DeadlineExceeded, RequestError, WorkerError
+from mesh.frontend.calls import DecodeBatch, DecodeTokens, OpenTokenizer, PreparePrompt, ReadBody
 from mesh.frontend.operations import HelperOperations
 from mesh.processes.child import Child
 from mesh.processes.pipe_calls import PipeCalls
@@ -52,7 +53,7 @@ async def pool(size=1):
 
 def prompt(folder, content):
     request = mesh_pb2.GenerateRequest(chat={"messages": [{"role": "user", "content": content}]})
-    return {"folder": str(folder), "request": request.SerializeToString(), "context": 100}
+    return PreparePrompt(str(folder), request.SerializeToString(), 100)
 
 
 async def test_a_process_that_is_being_started_while_the_peer_stops_does_not_stay(monkeypatch, nursery):
@@ -89,41 +90,42 @@ async def test_an_answer_that_is_too_long_fails_its_call_and_not_the_daemon(monk
 
 async def test_what_cannot_be_sent_fails_its_call_and_not_the_daemon():
     async with pool() as helpers:
-        with pytest.raises(WorkerError, match="cannot be sent 'plan'"):
-            await helpers.call("plan", {"context": 10**30}, 5.0)
+        with pytest.raises(WorkerError, match="cannot be sent 'PreparePrompt'"):
+            await helpers.call(PreparePrompt("", b"", 10**30), 5.0)
 
 
 async def test_a_helper_that_runs_too_long_or_dies_costs_that_call_alone_and_is_replaced(folder):
     async with pool() as helpers:
+        await helpers.call(OpenTokenizer(str(folder)), 30.0)
         with pytest.raises(DeadlineExceeded, match=r"more than 1 s"):
-            await helpers.call("prepare", prompt(folder, "loop"), 1.0)
-        assert (await helpers.call("prepare", prompt(folder, "w1 w2"), 30.0))["ok"]["tokens"] == [1, 2]
+            await helpers.call(prompt(folder, "loop"), 1.0)
+        assert (await helpers.call(prompt(folder, "w1 w2"), 30.0))["ok"]["tokens"] == [1, 2]
         (helper,) = helpers._helpers
         pid = (await helper.ensure_running()).process.pid
-        answer = await helpers.call("prepare", prompt(folder, "grow"), 30.0)
+        answer = await helpers.call(prompt(folder, "grow"), 30.0)
         assert answer["error"] == "request"  # memory has a limit, and reaching it is an error like any other
         assert (await helper.ensure_running()).process.pid == pid
         with pytest.raises(WorkerError, match="killed by SIGKILL"):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_kill_soon, helper)
                 try:
-                    await helpers.call("prepare", prompt(folder, "loop"), 30.0)
+                    await helpers.call(prompt(folder, "loop"), 30.0)
                 except WorkerError as error:
                     killed = error
             raise killed
-        assert (await helpers.call("prepare", prompt(folder, "w3"), 30.0))["ok"]["tokens"] == [3]
+        assert (await helpers.call(prompt(folder, "w3"), 30.0))["ok"]["tokens"] == [3]
 
 
 async def test_a_helper_that_is_stopped_is_replaced_long_before_its_time_is_over(folder, monkeypatch):
     monkeypatch.setattr("mesh.processes.liveness.SILENCE_S", 0.1)
     monkeypatch.setattr("mesh.processes.liveness.LOOK_S", 0.1)
     async with pool() as helpers:
-        assert (await helpers.call("prepare", prompt(folder, "w1"), 30.0))["ok"]["tokens"] == [1]
+        assert (await helpers.call(prompt(folder, "w1"), 30.0))["ok"]["tokens"] == [1]
         (helper,) = helpers._helpers
         os.kill((await helper.ensure_running()).process.pid, signal.SIGSTOP)
         with trio.fail_after(60), pytest.raises(WorkerError, match="killed by SIGKILL"):
-            await helpers.call("prepare", prompt(folder, "w2"), 3600.0)
-        assert (await helpers.call("prepare", prompt(folder, "w3"), 30.0))["ok"]["tokens"] == [3]
+            await helpers.call(prompt(folder, "w2"), 3600.0)
+        assert (await helpers.call(prompt(folder, "w3"), 30.0))["ok"]["tokens"] == [3]
 
 
 async def _kill_soon(helper):
@@ -133,11 +135,11 @@ async def _kill_soon(helper):
 
 async def test_a_caller_that_goes_away_leaves_the_helper_to_others(folder):
     async with pool() as helpers:
-        await helpers.call("open", {"folder": str(folder)}, 30.0)
+        await helpers.call(OpenTokenizer(str(folder)), 30.0)
         pid = (await helpers._helpers[0].ensure_running()).process.pid
         with trio.move_on_after(0):
-            await helpers.call("prepare", prompt(folder, "w1"), 30.0)
-        assert (await helpers.call("prepare", prompt(folder, "w2"), 30.0))["ok"]["tokens"] == [2]
+            await helpers.call(prompt(folder, "w1"), 30.0)
+        assert (await helpers.call(prompt(folder, "w2"), 30.0))["ok"]["tokens"] == [2]
         assert (await helpers._helpers[0].ensure_running()).process.pid == pid
 
 
@@ -168,31 +170,31 @@ async def test_a_tokenizer_that_loads_slowly_holds_up_the_texts_of_its_own_strea
         def __init__(self, kind):
             self.kind = kind
 
-        async def call(self, operation, body, limit_s, near=""):
+        async def call(self, request, limit_s):
             await trio.lowlevel.checkpoint()
-            asked.append((self.kind, operation, near))
-            if operation == "each":
-                return {"ok": [{"ok": None} for _ in body["calls"]]}
+            asked.append((self.kind, type(request), near := request.near))
+            if isinstance(request, DecodeBatch):
+                return {"ok": [{"ok": None} for _ in request.requests]}
             return {"ok": 8.0 if near == "slow" else 0.2} if near != "none" else {"error": "model"}
 
     async with trio.open_nursery() as nursery:
         calls = HelperCalls({kind: Pool(kind) for kind in SIZES}, nursery)
         for near in ("slow", "quick", "none"):
-            for operation in ("open", "decode"):
-                await calls(operation, dict, near=near)
+            for request in (OpenTokenizer(near), DecodeTokens(near, "j.1", 0, [], False)):
+                await calls(request)
                 await trio.testing.wait_all_tasks_blocked()
     of = {near: {kind for kind, _, other in asked if other == near} - {"prompts"} for near in ("slow", "quick")}
     assert of == {"slow": {"slow texts"}, "quick": {"texts"}}
-    assert ("texts", "open", "none") not in asked  # what cannot be loaded is not tried where streams would wait
+    assert ("texts", OpenTokenizer, "none") not in asked  # what cannot be loaded is not tried where streams would wait
 
 
 async def test_texts_of_many_streams_go_to_their_helper_together_and_fail_alone():
     messages, answers = [], {}
 
     class Pool:
-        async def call(self, operation, body, limit_s, near=""):
+        async def call(self, request, limit_s):
             await trio.lowlevel.checkpoint()
-            streams = [call["body"]["stream"] for call in body["calls"]]
+            streams = [call.stream for call in request.requests]
             messages.append(streams)
             if "bad" in streams:
                 raise WorkerError("it died")
@@ -203,7 +205,7 @@ async def test_texts_of_many_streams_go_to_their_helper_together_and_fail_alone(
 
         async def ask(stream):
             try:
-                answers[stream] = (await calls("decode", lambda: {"stream": stream}))["ok"]
+                answers[stream] = (await calls(DecodeTokens("", stream, 0, [], False)))["ok"]
             except WorkerError as error:
                 answers[stream] = str(error)
 
@@ -218,7 +220,7 @@ async def test_one_user_never_has_all_helpers_of_a_kind(folder):
 
         async def ask(user, content):
             working_for.set(user)
-            return await helpers.call("prepare", prompt(folder, content), 60.0)
+            return await helpers.call(prompt(folder, content), 60.0)
 
         for _ in range(3):
             nursery.start_soon(ask, "ada", "loop")
@@ -231,16 +233,16 @@ async def test_one_user_never_has_all_helpers_of_a_kind(folder):
 async def test_what_a_helper_loads_first_does_not_count_against_an_operations_limit(folder):
     async with pool() as helpers:
         # Starting an interpreter takes longer than that, and on a busy machine much longer.
-        assert (await helpers.call("prepare", prompt(folder, "w1"), 0.01, str(folder)))["ok"]["tokens"] == [1]
+        assert (await helpers.call(prompt(folder, "w1"), 0.01))["ok"]["tokens"] == [1]
 
 
 async def test_a_helper_that_died_or_was_stopped_for_no_fault_of_the_request_costs_it_a_wait(folder):
     errors = []
 
-    async def call(operation, body, *, near=""):
+    async def call(request):
         if errors:
             raise errors.pop()
-        return HelperOperations().answer(operation, body())
+        return HelperOperations().answer(request.message())
 
     helpers = Helpers(call)
     request = mesh_pb2.GenerateRequest(text="w1 w2")
@@ -260,9 +262,9 @@ async def test_a_helper_that_died_or_was_stopped_for_no_fault_of_the_request_cos
 async def test_a_prompt_that_cannot_fit_is_refused_before_it_is_tokenised(folder):
     seen = []
 
-    async def call(operation, body, *, near=""):
-        seen.append(operation)
-        return HelperOperations().answer(operation, body())
+    async def call(request):
+        seen.append(request)
+        return HelperOperations().answer(request.message())
 
     helpers = Helpers(call)
     with pytest.raises(RequestError, match=r"301 characters: the context of this job holds 100 tokens, none longer"):
@@ -286,24 +288,24 @@ def test_a_panic_of_the_tokenizer_is_an_answer(folder, monkeypatch):
     monkeypatch.setattr("mesh.models.text.tokenizer.Text.encode", panic)
     # Compiling the fixture's template takes 10 GB, and this process has no limit.
     (folder / "chat_template.jinja").write_text("{{ messages[0].content }}")
-    answer = HelperOperations().answer("prepare", prompt(folder, "w1"))
-    assert answer == {"error": "request", "message": "prepare failed with PanicException: not a char boundary"}
+    answer = HelperOperations().answer(prompt(folder, "w1").message())
+    assert answer == {"error": "request", "message": "PreparePrompt failed with PanicException: not a char boundary"}
 
 
 async def test_the_start_of_a_helper_does_not_count_against_the_time_for_a_body(monkeypatch, nursery):
-    monkeypatch.setitem(LIMIT_S, "read", 0.0)
+    monkeypatch.setattr(ReadBody, "limit_s", 0.0)
     async with pool() as prompts:
         calls = HelperCalls({"prompts": prompts}, nursery)
-        answer = await calls("read", lambda: {"kind": "chat", "body": b"{", "response_id": ""})
+        answer = await calls(ReadBody("chat", b"{", ""))
         assert "JSON" in str(answer)
 
 
 async def test_a_released_helper_ends_quietly_and_the_next_call_starts_another(folder, caplog):
     others = set(psutil.Process().children())
     async with pool() as helpers:
-        await helpers.call("open", {"folder": str(folder)}, 60)
+        await helpers.call(OpenTokenizer(str(folder)), 60)
         (first,) = set(psutil.Process().children()) - others
         helpers.release()
-        assert "ok" in await helpers.call("open", {"folder": str(folder)}, 60)
+        assert "ok" in await helpers.call(OpenTokenizer(str(folder)), 60)
         assert not first.is_running()
     assert not caplog.records

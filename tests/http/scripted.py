@@ -11,6 +11,7 @@ import httpx
 import numpy as np
 from tokenizers import AddedToken, Tokenizer, decoders, models, pre_tokenizers, processors
 
+from mesh.common.codec import decode, encode
 from mesh.daemon.http.anthropic import Anthropic
 from mesh.daemon.http.app import build_app
 from mesh.daemon.http.middleware import AuthMiddleware
@@ -75,8 +76,8 @@ class ScriptedJob:
         self.folder, self.text = folder, Text.load(folder)
         operations = HelperOperations()
 
-        async def call(operation, body, *, near=""):
-            return operations.answer(operation, dict(body()))
+        async def call(request):
+            return decode(encode(operations.answer(decode(encode(request.message())))))
 
         self.helpers = Helpers(call)
         self.library = create_autospec(Library, instance=True)

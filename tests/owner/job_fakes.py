@@ -13,12 +13,14 @@ from tokenizers import Tokenizer
 from tokenizers.models import WordLevel
 from tokenizers.pre_tokenizers import WhitespaceSplit
 
+from mesh.common.codec import decode, encode
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.peers import LoadedShard
 from mesh.daemon.owner.coordinator import Coordinator
 from mesh.daemon.owner.helpers import Helpers
 from mesh.errors import DeadlineExceeded, JobNotFound, MeshError, PeerUnreachable, RequestError
 from mesh.frontend.operations import HelperOperations
+from mesh.frontend.planning import LoadPlanner, MakePlan
 from mesh.version import THIS_RELEASE
 from mesh.wire.v1 import peer_pb2
 from topology.model import ModelSpec
@@ -220,9 +222,9 @@ def helpers_here(planner_s: float = 0.0) -> Helpers:
     """Helpers that compute in this very process, and at once: but it takes `planner_s` to start the one that plans."""
     operations, starting_s = HelperOperations(), [planner_s]
 
-    async def call(operation, body, *, near=""):
-        await trio.sleep(starting_s.pop() if "plan" in operation and starting_s else 0.0)
-        return operations.answer(operation, body())
+    async def call(request):
+        await trio.sleep(starting_s.pop() if isinstance(request, MakePlan | LoadPlanner) and starting_s else 0.0)
+        return decode(encode(operations.answer(decode(encode(request.message())))))
 
     return Helpers(call)
 

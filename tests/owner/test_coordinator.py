@@ -12,6 +12,7 @@ from job_fakes import STEP_S, World, coordinator, generate, token_at, write_toke
 from mesh.daemon.owner.deployment.failure_detector import STALL_S
 from mesh.daemon.owner.job import OwnedJob
 from mesh.errors import JobCancelled, JobFailed, ModelError, PeerBusy, PlanError, RequestError, WorkerError
+from mesh.frontend.planning import MakePlan
 from mesh.protocol import admission
 from mesh.protocol.pooling import pooling_request, vector_of
 from mesh.wire.v1 import mesh_pb2, peer_pb2
@@ -147,11 +148,11 @@ async def test_a_job_recovers_also_if_its_plan_waits_for_minutes_behind_those_of
         await job.wait_ready()
         call = helpers._call
 
-        async def crowded(operation, body, *, near=""):
-            if operation == "plan" and waits_s:
+        async def crowded(request):
+            if isinstance(request, MakePlan) and waits_s:
                 await trio.sleep(waits_s.pop())
                 raise PeerBusy("the helper for plans was busy for 60 s: try again later")
-            return await call(operation, body, near=near)
+            return await call(request)
 
         helpers._call = crowded
         world.peers["b"].kill()

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from meshes import MIB, assert_covers, cpu, mesh, site
 
+from mesh.common.codec import decode, encode
 from mesh.daemon.jobs.progress import weight_sizes
 from mesh.daemon.owner.planning.changes import STEADY_S, Changes
 from mesh.daemon.owner.requests.pass_log import PassLog
@@ -255,7 +256,7 @@ def test_all_reduces_that_were_measured_to_be_slow_count_in_the_next_plan() -> N
         passes, stage = PassLog(1), {"compute_s": plan.predicted.compute_ms / 1e3, "network_s": network_s}
         for _ in range(300):
             passes.add(sum(stage.values()), 1, {"stages": [stage]}, may_draft=False)
-        measured = MeasuredRing.from_dict(MeasuredRing(plan, passes.steps).to_dict())
+        measured = decode(encode(MeasuredRing(plan, passes.steps)), MeasuredRing)
         return planned(corrected(TWO, measured), previous=plan)
 
     assert after(0.03).predicted.network_ms == pytest.approx(30)

@@ -3,6 +3,7 @@
 import pytest
 from meshes import MIB, SMOL, cpu, mesh, site
 
+from mesh.common.codec import decode, encode
 from topology import partition
 from topology.replan.measured import MeasuredRing, StageStep, corrected
 
@@ -11,7 +12,7 @@ PLAN = partition(SNAPSHOT, SMOL, {"sites": ["x", "y"]})
 
 
 def ring(**seconds):
-    return MeasuredRing.from_dict(MeasuredRing(PLAN, [StageStep(seconds[name]) for name in PLAN.ring]).to_dict())
+    return decode(encode(MeasuredRing(PLAN, [StageStep(seconds[name]) for name in PLAN.ring])), MeasuredRing)
 
 
 def speeds(snapshot):

@@ -17,6 +17,7 @@ from safetensors.numpy import save_file
 from tokenizers import AddedToken, Tokenizer, decoders, models, pre_tokenizers
 
 from mesh.errors import ModelError
+from mesh.frontend.calls import OpenTokenizer
 from mesh.frontend.operations import HelperOperations
 from mesh.models.blocks.manifest import Manifest
 from mesh.models.families import check_served
@@ -174,7 +175,7 @@ def of_tokenizer(folder):
         wrong = chance.choice(list(files))
         for name, document in files.items():
             (folder / name).write_bytes(changed(document, chance) if name == wrong else json.dumps(document).encode())
-        answer = HelperOperations().answer("open", {"folder": str(folder)})
+        answer = HelperOperations().answer(OpenTokenizer(str(folder)).message())
         if "error" in answer:
             assert answer["error"] == ModelError.code
             raise ModelError(answer["message"])

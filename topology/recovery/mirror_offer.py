@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import Any
 
 from topology.plan import Plan, Stage, Standby
 
@@ -15,11 +14,6 @@ class MirrorOffer:
     standby: Standby
     positions: int
     why: str
-
-    @classmethod
-    def from_dict(cls, document: dict[str, Any]) -> MirrorOffer:
-        """Rebuild an offer from the output of `dataclasses.asdict`."""
-        return cls(Standby(**document["standby"]), document["positions"], document["why"])
 
 
 @dataclass(frozen=True, slots=True)

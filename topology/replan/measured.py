@@ -6,11 +6,11 @@ this model costs on this device now.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from statistics import median
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from topology.constraints import Constraints
 from topology.cost.computing import PREFILL_TOKENS
@@ -44,15 +44,6 @@ class MeasuredRing(NamedTuple):
 
     plan: Plan
     steps: Sequence[StageStep]
-
-    def to_dict(self) -> dict[str, Any]:
-        """A JSON document, the inverse of `from_dict`."""
-        return {"plan": self.plan.to_dict(), "steps": [list(each) for each in self.steps]}
-
-    @classmethod
-    def from_dict(cls, document: Mapping[str, Any]) -> MeasuredRing:
-        """Rebuild it from the document of `to_dict`."""
-        return cls(Plan.from_dict(document["plan"]), [StageStep(*each) for each in document["steps"]])
 
 
 def corrected(snapshot: Snapshot, measured: MeasuredRing) -> Snapshot:

@@ -35,7 +35,7 @@ from mesh.wire.v1 import mesh_pb2
 if TYPE_CHECKING:
     from opentelemetry.trace import Tracer
 
-    from mesh.frontend.bodies import ParsedBody
+    from mesh.frontend.calls import ParsedBody
 
 _log = logging.getLogger(__name__)
 #: How many ignored fields are logged, and how many characters of each.

@@ -31,7 +31,7 @@ from topology.constraints import PRIORITIES
 from topology.plan import Plan
 
 if TYPE_CHECKING:
-    from mesh.frontend.prompts import TokenisedPrompt
+    from mesh.frontend.calls import TokenisedPrompt
 
 #: Bounds of a client's stop strings.
 MAX_STOPS, MAX_STOP_CHARACTERS = 16, 256

@@ -1,0 +1,123 @@
+"""The requests that run the planner in a helper. Each imports the search when it runs, so that a daemon never does."""
+
+from __future__ import annotations
+
+import importlib
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any, TypeVar
+
+from mesh.errors import PlanError, RequestError
+from mesh.frontend.calls import HelperRequest
+from topology import Constraints, Plan, Snapshot
+from topology.explain.eviction import RunningJob
+from topology.model import ModelSpec
+from topology.recovery.mirror_offer import MirrorOffer
+from topology.replan.measured import MeasuredRing, corrected
+
+_R = TypeVar("_R")
+
+
+class _PlannerRequest(HelperRequest[_R]):
+    # Plans of 64 sites take seconds.
+    pool, limit_s, blamed = "plans", 120.0, PlanError
+
+
+class LoadPlanner(_PlannerRequest[None]):
+    """Import the planner ahead of time. That takes a second, for which the first plan would otherwise wait."""
+
+    def run(self) -> None:
+        """Import the search."""
+        for module in ("topology.planner", "networkx"):
+            importlib.import_module(module)
+
+
+class MakePlan(_PlannerRequest[Plan]):
+    """The arguments of `topology.partition`. `measured` corrects the speeds of the snapshot's devices."""
+
+    snapshot: Snapshot
+    model: ModelSpec
+    constraints: dict[str, Any]
+    strategy: str
+    previous: Plan | None
+    origin: str
+    running: list[RunningJob]
+    measured: MeasuredRing | None
+
+    def run(self) -> Plan:
+        """Search for the best plan. Raises TopologyError."""
+        from topology import partition
+
+        return partition(
+            self.snapshot if self.measured is None else corrected(self.snapshot, self.measured),
+            self.model,
+            self.constraints,
+            strategy=self.strategy,
+            previous=self.previous,
+            origin=self.origin,
+            running=self.running,
+        )
+
+
+class SpreadLayers(_PlannerRequest[Plan | None]):
+    """The arguments of `topology.planner.spread_lost_layers`."""
+
+    snapshot: Snapshot
+    previous: Plan
+    plain: Plan
+    constraints: dict[str, Any]
+    positions: int
+    origin: str
+
+    def run(self) -> Plan | None:
+        """Search for a plan that recovers sooner than `plain`."""
+        from topology.planner import spread_lost_layers
+
+        given = self.snapshot, self.previous, self.plain, Constraints.parse(self.constraints)
+        return spread_lost_layers(*given, positions=self.positions, origin=self.origin)
+
+
+class FindMirrors(_PlannerRequest[list[MirrorOffer]]):
+    """The arguments of `topology.recovery.idle_mirrors`."""
+
+    snapshot: Snapshot
+    plan: Plan
+    constraints: dict[str, Any]
+    positions: int
+    idle: list[str]
+    origin: str
+
+    def run(self) -> list[MirrorOffer]:
+        """List the mirrors that the idle devices could hold."""
+        from topology.recovery.idle_mirrors import idle_mirrors
+
+        given = self.snapshot, self.plan, Constraints.parse(self.constraints)
+        return list(idle_mirrors(*given, positions=self.positions, idle=self.idle, origin=self.origin))
+
+
+class PredictLosses(_PlannerRequest[str]):
+    """What losing the sites `lost` would do to the jobs; without any, the worst single losses, the worst first."""
+
+    snapshot: Snapshot
+    #: As their owners describe them: `job`, `plan`, `owner`, `strategy` and `constraints`.
+    jobs: Sequence[Mapping[str, Any]]
+    lost: Sequence[str]
+
+    def run(self) -> str:
+        """Return documents of `topology.whatif`, as JSON. Raises RequestError."""
+        from topology.whatif import PlacedJob, aftermath, worst
+
+        if unknown := set(self.lost) - {site.name for site in self.snapshot.sites}:
+            raise RequestError(f"{', '.join(sorted(unknown))[:200]} cannot be lost: no site of that name is there")
+        placed = [
+            PlacedJob(
+                each["job"],
+                Plan.from_dict(each["plan"]),
+                each["owner"],
+                each["strategy"],
+                Constraints.parse(each["constraints"]),
+            )
+            for each in self.jobs
+        ]
+        found = [aftermath(self.snapshot, placed, self.lost)] if self.lost else worst(self.snapshot, placed)
+        return json.dumps([each.to_dict() for each in found])
