@@ -207,7 +207,7 @@ class SamplingParams:
     def pack(self) -> bytes:
         """The options that differ from their defaults, as msgpack."""
         given = {each.name: getattr(self, each.name) for each in fields(self)}
-        packed: bytes = msgpack.packb({name: value for name, value in given.items() if value != _default(name)})
+        packed: bytes = msgpack.packb({name: value for name, value in given.items() if value != _DEFAULTS[name]})
         return packed
 
     @classmethod
@@ -219,7 +219,7 @@ class SamplingParams:
             options = msgpack.unpackb(data, strict_map_key=False, max_map_len=MAX_BIASES) if data else {}
             if not isinstance(options, dict) or not all(isinstance(name, str) for name in options):
                 raise ValueError("no options")
-        except (ValueError, msgpack.UnpackException) as error:
+        except (ValueError, TypeError, msgpack.UnpackException) as error:
             raise RequestError(f"the sampling options cannot be read: {error}") from None
         return cls.parse(options)
 
@@ -248,7 +248,3 @@ _DEFAULTS = {
     each.name: each.default_factory() if each.default_factory is not MISSING else each.default
     for each in fields(SamplingParams)
 }
-
-
-def _default(name: str) -> Any:
-    return _DEFAULTS[name]

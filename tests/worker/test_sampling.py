@@ -5,7 +5,7 @@ import math
 
 import numpy as np
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from mesh.errors import RequestError
@@ -189,6 +189,7 @@ def test_options_travel_as_bytes(params):
 
 
 @given(st.binary(max_size=99))
+@example(b"\x81\x90\x01")  # an array as a key
 def test_any_bytes_are_options_or_refused(data):
     try:
         SamplingParams.unpack(data)
