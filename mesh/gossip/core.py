@@ -110,6 +110,7 @@ class GossipCore:
         self._flushed_s = -math.inf
         self._packed_head: tuple[object, bytes] = (None, b"")
         self._distances = Distances(config.site, config.rng)
+        self.link_table = self._distances.links
         self._swim = Swim(
             config,
             self.address,
@@ -259,10 +260,6 @@ class GossipCore:
         self.is_resting = is_resting
         self._swim.prober.rest(is_resting, now)
 
-    def refresh_bandwidths(self, refreshes: bool) -> None:
-        """Decide whether `bandwidth_probe` also names links whose bandwidth is known but old."""
-        self._distances.links.refreshes = refreshes
-
     def look_for(self, site: str, now: float) -> None:
         """Ping `site` early if it is considered dead. Call this when a path to it has opened."""
         self._swim.absent.hint(site, now)
@@ -361,21 +358,6 @@ class GossipCore:
         """Record that sending `size_bytes` to `site` took `seconds`, as a sample of the link's bandwidth."""
         self._distances.links.transferred(site, size_bytes, seconds, now)
         self._links_due_s = now
-
-    def bandwidth_probe(self, now: float) -> str | None:
-        """Return a site whose bandwidth is due to be measured, or (usually) None.
-
-        The caller times a short transfer and reports it with `transferred`.
-        """
-        return self._distances.links.to_probe(now)
-
-    def probe_failed(self, site: str, now: float, *, refused: bool = False) -> None:
-        """Record that the transfer requested by `bandwidth_probe` failed."""
-        self._distances.links.probe_failed(site, now, refused=refused)
-
-    def chose(self, site: str, transport: str | None, rtt_s: float | None = None) -> None:
-        """Store which transport was fastest to `site`, and its round trip."""
-        self._distances.links.chose(site, transport, rtt_s)
 
     # ---------------------------------------------------------------- anti-entropy
 

@@ -22,7 +22,6 @@ from mesh.gossip.config import GossipConfig, valid_address
 from mesh.gossip.core import Event, GossipCore, StreamRequest
 from mesh.gossip.links import LinkReport
 from mesh.gossip.membership.absent import KnownSite
-from mesh.gossip.protocol.coordinates import Coordinate
 from mesh.gossip.protocol.members import Member
 from mesh.gossip.protocol.proof import Prover
 from mesh.gossip.protocol.rtt import Rtt
@@ -70,6 +69,10 @@ class Gossip:
         self._changed = trio.Event()
         self._nursery: trio.Nursery | None = None
         self._errors: Counter[str] = Counter()
+        # These need no clock and send nothing, so they are the core's own.
+        self.members, self.member, self.known = core.members, core.member, core.known
+        self.entry, self.entries = core.entry, core.entries
+        self.rtts, self.coordinate, self.chose = core.rtts, core.coordinate, core.link_table.chose
 
     # ---------------------------------------------------------------- queries
 
@@ -77,24 +80,6 @@ class Gossip:
     def address(self) -> str:
         """The "host:port" that this peer advertises."""
         return self._core.address
-
-    def members(self) -> tuple[Member, ...]:
-        """Return all known members, including this site, sorted by name."""
-        return self._core.members()
-
-    def member(self, site: str) -> Member | None:
-        """Return the member named `site`, or None."""
-        return self._core.member(site)
-
-    def entry(self, site: str, key: str) -> dict[str, Any] | None:
-        """Return a copy of the latest value of `site` under `key`, or None. A dead site's values stay until it is
-        removed.
-        """
-        return self._core.entry(site, key)
-
-    def entries(self, key: str) -> dict[str, dict[str, Any]]:
-        """Return site -> a copy of its value under `key`, for every alive or suspect site, including this one."""
-        return self._core.entries(key)
 
     def lost_entries(self, key: str, within_s: float) -> dict[str, dict[str, Any]]:
         """Site -> last value under `key`, for every site that died, left or restarted within the last `within_s`."""
@@ -108,17 +93,9 @@ class Gossip:
         """Return site -> the addresses of two processes that have lately used its name, the holder's first."""
         return self._core.namesakes.recent(self._clock())
 
-    def rtts(self) -> dict[str, Rtt]:
-        """Site -> measured round trip, for every live site that has answered a probe."""
-        return self._core.rtts()
-
     def links(self) -> dict[str, LinkReport]:
         """Return site -> link measurements (RTT, loss, reachability each way, bandwidth), for every live site."""
         return self._core.links(self._clock())
-
-    def coordinate(self) -> Coordinate:
-        """Return this site's network coordinate. `estimate_s` of two sites' coordinates estimates their RTT."""
-        return self._core.coordinate()
 
     def transferred(self, site: str, size_bytes: int, seconds: float) -> None:
         """Record that sending `size_bytes` to `site` took `seconds`, as a sample of the link's bandwidth."""
@@ -129,15 +106,11 @@ class Gossip:
 
         The caller times a short transfer and reports it with `transferred` or `probe_failed`.
         """
-        return self._core.bandwidth_probe(self._clock())
+        return self._core.link_table.to_probe(self._clock())
 
     def probe_failed(self, site: str, *, refused: bool = False) -> None:
         """Record that the transfer requested by `bandwidth_probe` failed, and back off from `site`."""
-        self._core.probe_failed(site, self._clock(), refused=refused)
-
-    def chose(self, site: str, transport: str | None, rtt_s: float | None = None) -> None:
-        """Store which transport was fastest to `site`, and its round trip; None clears either."""
-        self._core.chose(site, transport, rtt_s)
+        self._core.link_table.probe_failed(site, self._clock(), refused=refused)
 
     def counters(self) -> Mapping[str, int]:
         """Return the counters for metrics.
@@ -203,10 +176,6 @@ class Gossip:
         self._core.remember(known, self._clock())
         self._pump()
 
-    def known(self) -> list[KnownSite]:
-        """Return the members to persist across a restart, including this site and removed ones, sorted by name."""
-        return self._core.known()
-
     def move(self, address: str) -> None:
         """Announce a new address. Members that knew the old address briefly consider this site dead."""
         self._core.move(address)
@@ -224,7 +193,7 @@ class Gossip:
 
     def refresh_bandwidths(self, refreshes: bool) -> None:
         """Decide whether `bandwidth_probe` also names links whose bandwidth is known but old."""
-        self._core.refresh_bandwidths(refreshes)
+        self._core.link_table.refreshes = refreshes
 
     def look_for(self, site: str) -> None:
         """Ping `site` early if it is considered dead. Call this when a path to it has opened."""
