@@ -9,6 +9,7 @@ from typing import Final
 import trio
 
 from mesh.common.address import split_address
+from mesh.common.backoff import Backoff
 from mesh.daemon.lan.interfaces import lan_interfaces
 from mesh.daemon.lan.mdns import MulticastDns
 from mesh.errors import MeshError
@@ -85,19 +86,19 @@ class LanDiscovery:
         back-off.
         """
         before: dict[str, str] = {}
-        pause_s, due_s = CHECK_S, 0.0
+        pauses, due_s = Backoff(2 * CHECK_S, LONGEST_PAUSE_S), 0.0
         while True:
             states = {member.site: str(member.state) for member in self._members()}
             if states != before:
-                before, pause_s, due_s = states, CHECK_S, 0.0
+                before, due_s = states, 0.0
+                pauses.reset()
             present = {site for site, state in states.items() if state in ("alive", "suspect")} | {self._site}
             if (len(present) == 1 or "dead" in states.values()) and trio.current_time() >= due_s:
                 found = await trio.to_thread.run_sync(mdns.search, present, abandon_on_cancel=True)
                 async with trio.open_nursery() as nursery:
                     for address in found:
                         nursery.start_soon(self._try, address)
-                pause_s = min(LONGEST_PAUSE_S, 2 * pause_s)
-                due_s = trio.current_time() + pause_s
+                due_s = trio.current_time() + pauses.next_s()
             await trio.sleep(CHECK_S)
 
     async def _try(self, address: str) -> None:

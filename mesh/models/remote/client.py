@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, TypeVar
 from urllib.parse import quote, urljoin, urlsplit
 
+from mesh.common.backoff import Backoff
 from mesh.errors import ModelError, one_line
 from mesh.models.hub import offline
 
@@ -130,8 +131,8 @@ class HubClient:
 
         `position()` reports the download's progress. Raises ModelError if that does not advance for `SILENT_S` seconds.
         """
-        reached, moved_at, pause_s, limited_s, attempts = position(), time.monotonic(), RETRY_S, 0.0, 0
-        refusals = 0
+        reached, moved_at, limited_s, attempts = position(), time.monotonic(), 0.0, 0
+        refusals, pauses = 0, Backoff(RETRY_S, MAX_RETRY_S)
         while True:
             self.check_running()
             try:
@@ -140,7 +141,8 @@ class HubClient:
                 failure = error
             attempts += 1
             if position() > reached:
-                reached, moved_at, pause_s, limited_s = position(), time.monotonic(), RETRY_S, 0.0
+                reached, moved_at, limited_s = position(), time.monotonic(), 0.0
+                pauses.reset()
             refusals = refusals + 1 if failure.refusal else 0
             if failure.refusal and refusals >= _FIRST_ATTEMPTS:
                 raise failure.refusal
@@ -155,8 +157,7 @@ class HubClient:
                     f"nothing more of {self.repository} came from {self.endpoint} for {SILENT_S:.0f} s ({failure}): "
                     f"try again to resume"
                 )
-            self._stopped.wait(pause_s)
-            pause_s = min(MAX_RETRY_S, 2 * pause_s)
+            self._stopped.wait(pauses.next_s())
 
     def _wait_for_limit(self, wait_s: float, waited_s: float) -> float:
         advice = "" if self._token else "; a token in HF_TOKEN raises the limit"
