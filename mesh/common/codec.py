@@ -75,12 +75,21 @@ def decode(data: Buffer, kind: type[_T], *, max_items: int = -1) -> _T: ...
 def decode(data: Buffer, kind: Any = Any, *, max_items: int = -1) -> Any: ...
 def decode(data: Buffer, kind: Any = Any, *, max_items: int = -1) -> Any:
     """Parse one msgpack value of the type `kind`, whose arrays have at most `max_items` each. Raises Malformed."""
+    value = _unpacked(data, max_array_len=max_items)
+    return value if kind is Any else convert(value, kind)
+
+
+def decode_small(data: Buffer, kind: type[_T], max_items: int) -> _T:
+    """Like `decode`, for data that nobody has vouched for: maps are bounded too, and extensions have no content."""
+    return convert(_unpacked(data, max_array_len=max_items, max_map_len=max_items, max_ext_len=0), kind)
+
+
+def _unpacked(data: Buffer, **limits: int) -> Any:
     try:
         # msgspec's parser would take arrays as keys where a type is open, and a sender can make their hashes collide.
-        value = msgpack.unpackb(data, max_array_len=max_items)
+        return msgpack.unpackb(data, **limits)
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise Malformed(str(error) or "it is not msgpack") from None
-    return value if kind is Any else convert(value, kind)
 
 
 @overload

@@ -13,8 +13,8 @@ from mesh.errors import ConfigError
 from mesh.version import VERSION
 
 FORMAT_FILE: Final = ".format"
-#: The format version of the data directory, and of `identity`, `authority` and `published` in it. Raise it when an
-#: earlier release would misread their files.
+#: The format version of the data directory, with its terms of lending, usage and guest port, and of `identity`,
+#: `authority` and `published` in it. Raise it when an earlier release would misread their files.
 FOLDER_FORMAT: Final = 1
 
 

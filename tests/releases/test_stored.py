@@ -311,6 +311,7 @@ def test_cached_weights_of_a_later_format_are_left_alone(old, caplog):
     [
         ("published/.index.json", lambda old: PublishedModels(old.ams / "published")),
         ("authority/tokens.json", lambda old: Authority.load(old.ams).create_token("eve", "submit", NOW)),
+        ("authority/register.json", lambda old: Authority.load(old.ams)),
     ],
 )
 def test_a_damaged_list_is_refused_and_not_replaced(old, name, open_it, content):

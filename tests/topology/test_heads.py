@@ -4,7 +4,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from topology.cost.heads import belong, blocks, kv_span, whole_groups
-from topology.plan import Shard, _shard
+from topology.documents import read_document
+from topology.plan import Shard
 
 
 @settings(max_examples=50, deadline=None, derandomize=True)
@@ -36,8 +37,8 @@ def test_query_heads_of_other_kv_heads_do_not_belong() -> None:
 
 def test_a_shard_of_an_older_document_has_all_query_heads_of_its_kv_heads() -> None:
     document = {"site": "a", "device": "cpu0", "kv_heads": [0, 2], "columns": [0, 8], "vocabulary": [0, 0]}
-    shard = _shard({**document, "memory_bytes": 1})
+    shard = read_document({**document, "memory_bytes": 1}, Shard)
     assert shard.heads is None
-    assert _shard({**document, "memory_bytes": 1, "heads": [0, 5]}) == Shard(
+    assert read_document({**document, "memory_bytes": 1, "heads": [0, 5]}, Shard) == Shard(
         "a", "cpu0", (0, 2), (0, 8), (0, 0), 1, heads=(0, 5)
     )

@@ -10,13 +10,19 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-import msgpack
-
+from mesh.common.codec import Malformed, decode_small, encode
 from mesh.gossip.protocol.sealing import Foreign
 from mesh.version import UNVERSIONED, Release
 
 #: The value of the header's version byte that marks a notice.
 NOTICE_VERSION: Final = 0
+
+
+class _NoticeBody(NamedTuple):
+    asks: object
+    version: str
+    oldest: int
+    newest: int
 
 
 class Notice(NamedTuple):
@@ -30,15 +36,14 @@ class Notice(NamedTuple):
 
     def pack(self) -> bytes:
         """Encode the notice's body, which follows the datagram's header."""
-        packed: bytes = msgpack.packb([self.asks, *self.release])
-        return packed
+        return encode(_NoticeBody(self.asks, *self.release))
 
     @classmethod
     def read(cls, body: bytes) -> Notice | None:
         """Decode a version notice from a datagram's body. Returns None if the body is not a valid notice."""
         try:
-            asks, version, *protocols = msgpack.unpackb(body, max_array_len=16, max_map_len=16, max_ext_len=0)
-        except (ValueError, TypeError, msgpack.UnpackException):
+            asks, version, *protocols = decode_small(body, _NoticeBody, 16)
+        except Malformed:
             return None
         release = Release.read({"version": version, "protocols": protocols})
         return None if release is UNVERSIONED else cls(asks is True, release)

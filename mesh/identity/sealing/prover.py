@@ -13,9 +13,7 @@ from functools import lru_cache
 from hashlib import sha256
 from typing import Any, Literal
 
-import msgpack
-
-from mesh.common.codec import Malformed, decode_exactly
+from mesh.common.codec import Malformed, decode_exactly, decode_small
 from mesh.errors import IdentityError
 from mesh.gossip.protocol.proof import CLUSTER, IDENTITY
 from mesh.identity.certificate import SiteCertificate
@@ -153,8 +151,6 @@ def _entry(message: bytes) -> _SignedEntry | None:
 
 def _value(data: bytes) -> dict[str, Any]:
     try:
-        # Unlike `decode`, this also bounds maps and refuses extensions: the entry is not verified yet.
-        value = msgpack.unpackb(data, max_array_len=16, max_map_len=16, max_ext_len=0)
-    except (ValueError, TypeError, msgpack.UnpackException):
+        return decode_small(data, dict, 16)
+    except Malformed:
         return {}
-    return value if type(value) is dict else {}

@@ -10,8 +10,11 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
-from typing import Any, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
 
+from msgspec import Meta, Struct
+
+from mesh.common.codec import Malformed, convert, decode_json
 from mesh.errors import ModelError
 from mesh.models.files import FLAT_POOLING, MAX_SMALL_BYTES, POOLING_FILES, SMALL_NAMES, SMALL_SUFFIXES, TEMPLATES
 from mesh.models.gguf_names import is_gguf, projector_for
@@ -88,6 +91,13 @@ class Checksum:
             )
 
 
+class _ListingDocument(Struct):
+    repository: str
+    commit: Annotated[str, Meta(pattern=rf"(?a)\A{_WORD.pattern}\Z")]
+    weights: Annotated[list[tuple[str, int, str]], Meta(min_length=1, max_length=MAX_FILES)]
+    small: Annotated[list[tuple[str, int, str]], Meta(max_length=MAX_FILES)]
+
+
 class Listing(NamedTuple):
     """The files of a hub model at one commit."""
 
@@ -119,8 +129,8 @@ class Listing(NamedTuple):
     def unpacked(cls, data: bytes) -> Listing:
         """Parse a list of weight files that another site serialised with `packed`. Raises ModelError."""
         try:
-            return cls.from_dict(json.loads(zlib.decompressobj().decompress(data, _MAX_JSON_BYTES)))
-        except (zlib.error, ValueError, RecursionError) as error:
+            return cls.from_dict(decode_json(zlib.decompressobj().decompress(data, _MAX_JSON_BYTES)))
+        except (zlib.error, Malformed) as error:
             raise ModelError(f"the list of a model's files at the hub is invalid: {error}") from None
 
     @classmethod
@@ -129,15 +139,13 @@ class Listing(NamedTuple):
         try:
             if document["version"] != VERSION:
                 raise ValueError(f"it has version {document['version']!r:.20}, and this release reads {VERSION}")
-            repository, commit = document["repository"], document["commit"]
-            if HubName.parse(repository) != HubName(repository) or not _WORD.fullmatch(commit):
-                raise ValueError("it names no repository and commit")
-            if not 0 < len(document["weights"]) <= MAX_FILES or len(document["small"]) > MAX_FILES:
-                raise ValueError("it has no files, or too many")
-            weights, small = (tuple(HubFile.checked(*row) for row in document[key]) for key in ("weights", "small"))
+            found = convert(document, _ListingDocument)
+            if HubName.parse(found.repository) != HubName(found.repository):
+                raise ValueError("it names no repository")
+            weights, small = (tuple(HubFile.checked(*row) for row in rows) for rows in (found.weights, found.small))
         except (KeyError, TypeError, ValueError) as error:
             raise ModelError(f"the list of a model's files at the hub is invalid: {error}") from None
-        return cls(repository, commit, weights, small)
+        return cls(found.repository, found.commit, weights, small)
 
 
 def cached_file(listing: Listing, file: HubFile) -> Path | None:
