@@ -25,6 +25,7 @@ from mesh.weights.calls import (
     AddSource,
     Admission,
     AdmitToModel,
+    BlockSource,
     BytesDone,
     FetchModel,
     FetchReady,
@@ -33,7 +34,6 @@ from mesh.weights.calls import (
     ScanFolder,
     StoreEvent,
 )
-from mesh.weights.transfer.fetching import BlockSource
 from simulations.wide_area import NEAR_HOST, Line, WideArea, WideAreaUnavailable, far_host
 
 #: Of a packet of 1500 bytes, what TCP with time stamps leaves for data.

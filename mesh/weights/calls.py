@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Any, NamedTuple, NotRequired, TypedDict
 
 from msgspec import Struct
 
 from mesh.models.remote.listing import Listing
 from mesh.processes.requests import ChildRequest
-from mesh.weights.transfer.fetching import BlockSource
 
 
 class ScannedFolder(NamedTuple):
@@ -38,6 +38,19 @@ class HubSurvey(NamedTuple):
     cached: list[int]
     #: Why the blocks to keep do not fit into the weight cache; empty if they do.
     no_room: str
+
+
+@dataclass(frozen=True, slots=True)
+class BlockSource:
+    """The ticket for fetching blocks from one site. If `address` is empty, that site connects to this one."""
+
+    site: str
+    address: bytes
+    key: bytes
+    hello: bytes
+    delay_s: float = 0.0
+    #: Whether the site sends only the blocks that it holds, and relays none from the hub.
+    held_only: bool = False
 
 
 class Admission(NamedTuple):

@@ -21,6 +21,7 @@ from mesh.protocol.assignment import Assignment
 from mesh.weights.cache import CachedModel, WeightsCache
 from mesh.weights.calls import (
     Admission,
+    BlockSource,
     BytesDone,
     Emit,
     FetchedModel,
@@ -39,7 +40,7 @@ from mesh.weights.own import OwnModels, copy_shared, suiting
 from mesh.weights.ranges import layers_present, wanted
 from mesh.weights.scan import Progress
 from mesh.weights.transfer.channels import Channels
-from mesh.weights.transfer.fetching import BlockSource, Fetch
+from mesh.weights.transfer.fetching import Fetch
 from mesh.weights.transfer.serving import BlockHolder, LocalModel
 from transport import Acceptor
 from transport.channels.trio_shell import Driver

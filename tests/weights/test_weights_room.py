@@ -19,11 +19,19 @@ from mesh.errors import ModelError, ModelMissing
 from mesh.models.blocks.manifest import BLOCK_BYTES
 from mesh.models.blocks.presence import Presence
 from mesh.weights.cache import WeightsCache
-from mesh.weights.calls import Admission, FetchedModel, FetchFile, FetchHashedFile, FetchModel, FetchReady, ReleaseFetch
+from mesh.weights.calls import (
+    Admission,
+    BlockSource,
+    FetchedModel,
+    FetchFile,
+    FetchHashedFile,
+    FetchModel,
+    FetchReady,
+    ReleaseFetch,
+)
 from mesh.weights.requests import RequestHandler
 from mesh.weights.scan import same_files, scan_file
 from mesh.weights.store import Store
-from mesh.weights.transfer.fetching import BlockSource
 from transport import Acceptor, open_fabric
 from transport.channels.trio_shell import open_driver
 

@@ -10,9 +10,10 @@ from weight_models import write_folder
 from mesh.errors import ModelError
 from mesh.models.blocks.manifest import BLOCK_BYTES
 from mesh.weights.cache import WeightsCache
+from mesh.weights.calls import BlockSource
 from mesh.weights.scan import scan
 from mesh.weights.transfer import fetching
-from mesh.weights.transfer.fetching import BlockSource, Fetch
+from mesh.weights.transfer.fetching import Fetch
 from mesh.weights.transfer.messages import BLOCK, HAVE, MANIFEST, THROTTLE, WANT, numbers, read_numbers
 from mesh.weights.transfer.serving import MAX_BYTES, MIN_BYTES, LocalModel, Stretch, serve
 from transport import Acceptor, TransportError, connect_channel, open_fabric

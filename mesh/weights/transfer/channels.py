@@ -10,11 +10,12 @@ import trio
 from mesh.errors import MeshError, ModelError
 from mesh.weights.calls import (
     Admission,
+    BlockSource,
     BytesSent,
     Emit,
 )
 from mesh.weights.hub.origin import RelayedModel
-from mesh.weights.transfer.fetching import HELLO_S, BlockSource
+from mesh.weights.transfer.fetching import HELLO_S
 from mesh.weights.transfer.serving import BlockHolder, serve
 from transport import Acceptor, Channel, TransportError, connect_channel
 from transport.channels.trio_shell import Driver

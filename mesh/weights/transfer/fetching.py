@@ -12,7 +12,6 @@ send only the blocks that they hold. If it fails, the peers are added again and 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
 from typing import Protocol
 
 import trio
@@ -21,6 +20,7 @@ from mesh.errors import MeshError, ModelError
 from mesh.models.blocks.have import BlockMap
 from mesh.models.blocks.manifest import MAX_MANIFEST_BYTES, Manifest
 from mesh.weights.cache import disk_full
+from mesh.weights.calls import BlockSource
 from mesh.weights.transfer.messages import (
     BLOCK,
     CANCEL,
@@ -84,19 +84,6 @@ class Origin(Protocol):
     def has(self, block: int) -> bool: ...
     def read(self, lane: int, block: int, last: int) -> bytes: ...
     def close(self) -> None: ...
-
-
-@dataclass(frozen=True, slots=True)
-class BlockSource:
-    """The ticket for fetching blocks from one site. If `address` is empty, that site connects to this one."""
-
-    site: str
-    address: bytes
-    key: bytes
-    hello: bytes
-    delay_s: float = 0.0
-    #: Whether the site sends only the blocks that it holds, and relays none from the hub.
-    held_only: bool = False
 
 
 class Fetch:

@@ -27,6 +27,7 @@ from mesh.processes.requests import ChildRequest
 from mesh.protocol.assignment import Assignment
 from mesh.weights.calls import (
     AddSource,
+    BlockSource,
     BytesDone,
     FetchedModel,
     FetchModel,
@@ -36,7 +37,7 @@ from mesh.weights.calls import (
     SourceLost,
     StoreEvent,
 )
-from mesh.weights.transfer.fetching import HUB, BlockSource
+from mesh.weights.transfer.fetching import HUB
 from mesh.weights.transfer.near import MAX_SOURCES, nearest
 from mesh.wire.v1 import peer_pb2
 from topology.snapshot import Snapshot

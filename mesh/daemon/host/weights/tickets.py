@@ -17,9 +17,9 @@ from mesh.errors import MeshError, PeerUnreachable, RequestError, WorkerError
 from mesh.processes.requests import ChildRequest
 from mesh.weights.calls import (
     Admission,
+    BlockSource,
     GetAddress,
 )
-from mesh.weights.transfer.fetching import BlockSource
 from mesh.wire.v1 import peer_pb2
 
 logger = logging.getLogger(__name__)
