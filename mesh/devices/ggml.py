@@ -51,11 +51,11 @@ def _measure(arguments: Sequence[str], *, whole: bool) -> dict[str, Any]:
     return {name: asdict(each) for name, each in found.items() if each is not None}
 
 
-def _answer(arguments: Sequence[str]) -> dict[str, Any]:
+def _answer(arguments: Sequence[str]) -> object:
     whole = arguments[0] == "--whole"
     match arguments[whole:]:
         case ["--list"]:
-            return inventory().to_dict()
+            return inventory()
         case ["--try", device]:
             try_device(device, whole=whole)
             return {}

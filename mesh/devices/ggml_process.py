@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any, Final
+from typing import Final, TypeVar
 
 from mesh.errors import WorkerError
 from mesh.processes.interpreter import python_module
@@ -18,21 +18,22 @@ from topology.snapshot import Decoding
 #: A GPU's driver may compile kernels at their first use.
 _TIMEOUT_S: Final = 180.0
 _TIMED_OUT: Final = "llama.cpp took more than"
+_T = TypeVar("_T")
 
 
 def listed(build: Path | None = None) -> Inventory:
     """List the devices of this machine's llama.cpp, or of another `build`, in a subprocess. Raises WorkerError."""
-    return Inventory.from_dict(_call("listing its devices", "--list", build=build))
+    return _call(Inventory, "listing its devices", "--list", build=build)
 
 
 def needs_whole_models(ggml_device: str) -> bool:
     """Try in subprocesses whether an accelerator computes whole models only. Raises WorkerError if not even those."""
     try:
-        _call("trying a part of a model", "--try", ggml_device, build=None)
+        _call(object, "trying a part of a model", "--try", ggml_device, build=None)
     except WorkerError as error:
         if timed_out(str(error)):
             raise
-        _call("trying a model", "--whole", "--try", ggml_device, build=None)
+        _call(object, "trying a model", "--whole", "--try", ggml_device, build=None)
         return True
     return False
 
@@ -52,11 +53,18 @@ def measured(
     """
     try:
         document = _call(
-            "measuring", *["--whole"] * whole, str(threads), str(free_bytes), ggml_device, *formats, build=build
+            dict[str, Decoding],
+            "measuring",
+            *["--whole"] * whole,
+            str(threads),
+            str(free_bytes),
+            ggml_device,
+            *formats,
+            build=build,
         )
     except WorkerError as error:
         return {}, str(error)
-    return {f"{GGML} {name}": Decoding(**each) for name, each in document.items()}, ""
+    return {f"{GGML} {name}": each for name, each in document.items()}, ""
 
 
 def timed_out(error: str) -> bool:
@@ -64,11 +72,11 @@ def timed_out(error: str) -> bool:
     return error.startswith(_TIMED_OUT)
 
 
-def _call(doing: str, *arguments: str, build: Path | None) -> dict[str, Any]:
+def _call(result: type[_T], doing: str, *arguments: str, build: Path | None) -> _T:
     command = python_module("mesh.devices.ggml", *arguments)
     env = None if build is None else {**os.environ, VARIABLE: str(build)}
     try:
-        return call(command, dict[str, Any], _TIMEOUT_S, env)
+        return call(command, result, _TIMEOUT_S, env)
     except NoReplyInTime:
         raise WorkerError(f"{_TIMED_OUT} {_TIMEOUT_S:.0f} s for {doing}") from None
     except NoReply as error:

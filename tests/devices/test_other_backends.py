@@ -58,7 +58,7 @@ def test_devices_of_unnamed_backends_are_found_and_a_card_counts_once():
 
 @pytest.mark.parametrize(("failing", "whole"), [((), False), (("--try",), True), (("--try", "--whole"), None)])
 def test_trying_tells_whether_a_backend_computes_parts_of_models(monkeypatch, failing, whole):
-    def call(doing, *arguments, build):
+    def call(result, doing, *arguments, build):
         if arguments[0] in failing:
             raise WorkerError("llama.cpp ended its process")
 

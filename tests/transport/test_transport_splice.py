@@ -21,10 +21,10 @@ async def _join(nursery):
         def join(**order):
             outer = [socket.create_connection(listener.getsockname()) for _ in range(2)]
             with listener.accept()[0] as one, listener.accept()[0] as other:
-                ours.sendmsg([splice.encode_order(**order)], rights(one.fileno(), other.fileno()))
+                ours.sendmsg([splice.SpliceOrder(**order).encode()], rights(one.fileno(), other.fileno()))
             return [stack.enter_context(trio.socket.from_stdlib_socket(sock)) for sock in outer]
 
-        join.order = lambda **order: ours.send(splice.encode_order(**order))
+        join.order = lambda **order: ours.send(splice.SpliceOrder(**order).encode())
         yield join
         nursery.cancel_scope.cancel()
 

@@ -2,7 +2,6 @@
 
 import ctypes
 import ctypes.util
-import json
 import os
 import subprocess
 import sys
@@ -13,6 +12,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from mesh.common.codec import decode_json
 from mesh.errors import ModelError, WorkerError
 from mesh.worker.backends.ggml import abi, inventory, library, wheels
 from mesh.worker.backends.ggml.files import virtual_file
@@ -127,11 +127,12 @@ def test_the_inventory_needs_neither_torch_nor_numpy_and_travels_as_json():
     script = (
         "import json, sys\n"
         "from mesh.worker.backends.ggml.inventory import inventory\n"
-        "print(json.dumps(inventory().to_dict()))\n"
+        "from dataclasses import asdict\n"
+        "print(json.dumps(asdict(inventory())))\n"
         "assert not {'torch', 'numpy'} & set(sys.modules)\n"
     )
     done = subprocess.run([sys.executable, "-c", script], check=True, capture_output=True, timeout=120)
-    found = Inventory.from_dict(json.loads(done.stdout))
+    found = decode_json(done.stdout, Inventory)
     assert found.build == inventory.inventory().build
     assert (found.build.release, found.build.pinned) == ("b11549", True)
     assert {"AVX2", "NEON"} & set(found.build.cpu_features)

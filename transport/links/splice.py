@@ -3,10 +3,7 @@
     python -m transport.links.splice BYTES_PER_S
 
 Its standard input is a Unix socket, and the process exits when that closes. It sends one byte when it is ready, and
-then reads commands of `ORDER_BYTES` each, as JSON padded with spaces:
-
-    {"tags": ["ams", "#7"], "payer": "fra"}    with two sockets: join them
-    {"close": "ams"}                           reset every pair that has this tag
+then reads `SpliceOrder`s. A pipe could not carry the sockets that come with them.
 
 A pair with a payer is relayed on behalf of that site. Such pairs share `BYTES_PER_S`, and each payer has a limited
 number of them. When one side half-closes or resets a connection, the same is done on the other side.
@@ -20,8 +17,9 @@ import socket
 import struct
 import sys
 from collections import Counter
+from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 import trio
 
@@ -40,9 +38,16 @@ MAX_UNTAGGED: Final = MAX_PAIRS // 2
 HALF_CLOSED_S: Final = 30.0
 
 
-def encode_order(**fields: object) -> bytes:
-    """Encode a command for the splice process: JSON, padded to `ORDER_BYTES`."""
-    return json.dumps(fields).encode().ljust(ORDER_BYTES)
+class SpliceOrder(NamedTuple):
+    """With two sockets: join them, under `tags`. Without: reset every pair that has the tag `close`."""
+
+    tags: Sequence[str] = ()
+    payer: str = ""
+    close: str | None = None
+
+    def encode(self) -> bytes:
+        """The order as JSON, padded to `ORDER_BYTES`."""
+        return json.dumps(self).encode().ljust(ORDER_BYTES)
 
 
 class SpliceLoop:
@@ -50,7 +55,7 @@ class SpliceLoop:
 
     def __init__(self, bytes_per_s: float) -> None:
         self._rate = TokenBucket(bytes_per_s)
-        self._pairs: dict[trio.CancelScope, list[str]] = {}
+        self._pairs: dict[trio.CancelScope, Sequence[str]] = {}
         self._paid: Counter[str] = Counter()
 
     async def run(self, orders: socket.socket) -> None:
@@ -65,12 +70,12 @@ class SpliceLoop:
                     break
                 if not message:
                     break
-                self._handle_order(json.loads(message), sockets, nursery)
+                self._handle_order(SpliceOrder(*json.loads(message)), sockets, nursery)
             nursery.cancel_scope.cancel()
 
-    def _handle_order(self, order: dict[str, object], sockets: list[socket.socket], nursery: trio.Nursery) -> None:
-        payer, tags = str(order.get("payer", "")), order.get("tags")
-        if len(sockets) == 2 and isinstance(tags, list) and self._has_capacity(tags, payer):
+    def _handle_order(self, order: SpliceOrder, sockets: list[socket.socket], nursery: trio.Nursery) -> None:
+        tags, payer, close = order
+        if len(sockets) == 2 and self._has_capacity(tags, payer):
             scope = trio.CancelScope()
             self._pairs[scope] = tags
             self._paid[payer] += 1
@@ -80,10 +85,10 @@ class SpliceLoop:
         for sock in sockets:
             sock.close()
         for scope, held in self._pairs.items():
-            if order.get("close") in held:
+            if close in held:
                 scope.cancel()
 
-    def _has_capacity(self, tags: list[str], payer: str) -> bool:
+    def _has_capacity(self, tags: Sequence[str], payer: str) -> bool:
         if len(self._pairs) >= MAX_PAIRS or (payer and self._paid[payer] >= MAX_PAIRS_OF_PAYER):
             return False
         return bool(tags) or sum(not held for held in self._pairs.values()) < MAX_UNTAGGED

@@ -24,18 +24,15 @@ class LibraryTokenizer(LibraryProcess):
 
     def encode(self, text: str, *, add_special_tokens: bool) -> list[int]:
         """The token ids of `text`. Raises ModelError."""
-        ids: list[int] = self._call("encode", text, add_special_tokens)
-        return ids
+        return self._call(list[int], "encode", text, add_special_tokens)
 
     def encode_pair(self, query: str, document: str, template: str) -> tuple[list[int], int]:
         """The token ids of a reranker's input, and how many of them follow the document. Raises ModelError."""
-        ids, closing = self._call("encode_pair", query, document, template)
-        return ids, closing
+        return self._call(tuple[list[int], int], "encode_pair", query, document, template)
 
     def describe(self) -> tuple[list[bytes], list[int]]:
         """The bytes of each token by id, and the ids that end an answer. Raises ModelError."""
-        pieces, ends = self._call("describe")
-        return pieces, ends
+        return self._call(tuple[list[bytes], list[int]], "describe")
 
 
 def write_vocabulary(fields: Mapping[str, Any], path: Path) -> None:

@@ -7,7 +7,7 @@ the job.
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from mesh.errors import ModelError, RequestError
 from mesh.models.library_process import LibraryProcess
@@ -15,6 +15,15 @@ from mesh.models.vision.families import MAX_TILES, ImageTokens, VisionFamily
 
 #: The headers of the decoder and of the projector. Their suffix makes them small files of the model, and not weights.
 OUTLINES: Final = ("decoder_outline.model", "projector_outline.model")
+
+
+class ImageLayout(NamedTuple):
+    """The tokens that stand for an image: see `mesh.models.vision.families.ImageTokens`."""
+
+    ids: list[int]
+    spans: list[tuple[int, int]]
+    columns: int
+    bidirectional: bool
 
 
 class ProjectorVision(VisionFamily, LibraryProcess):
@@ -29,7 +38,7 @@ class ProjectorVision(VisionFamily, LibraryProcess):
     def tokens(self, height: int, width: int) -> ImageTokens:
         """Ask llama.cpp for the token ids and the tiles of an image of so many pixels."""
         try:
-            ids, spans, columns, self.bidirectional = self._call("layout", height, width)
+            ids, spans, columns, self.bidirectional = self._call(ImageLayout, "layout", height, width)
         except ModelError as error:
             raise RequestError(f"the projector does not take it: {str(error)[:300]}") from None
         if len(spans) > MAX_TILES:

@@ -12,7 +12,7 @@ import trio
 
 from mesh.daemon.network.nat.sockets import Socket
 from mesh.processes.interpreter import python_module
-from transport.links.splice import encode_order
+from transport.links.splice import SpliceOrder
 from transport.tcp.handover import rights
 
 logger = logging.getLogger(__name__)
@@ -36,7 +36,7 @@ class Splicer:
         relayed for.
         """
         try:
-            self._orders.send_nowait((encode_order(tags=list(tags), payer=payer), (one, other)))
+            self._orders.send_nowait((SpliceOrder(tuple(tags), payer).encode(), (one, other)))
         except trio.WouldBlock:
             one.close()
             other.close()
@@ -44,7 +44,7 @@ class Splicer:
     def close(self, tag: str) -> None:
         """Reset the spliced socket pairs that were joined with this tag."""
         with suppress(trio.WouldBlock):
-            self._orders.send_nowait((encode_order(close=tag), ()))
+            self._orders.send_nowait((SpliceOrder(close=tag).encode(), ()))
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Keep the copying subprocess running until cancelled. `nursery.start` returns once it is first ready."""

@@ -8,9 +8,8 @@ from __future__ import annotations
 import ctypes
 import itertools
 import os
-from collections.abc import Mapping
-from dataclasses import asdict, dataclass, replace
-from typing import Any, Final
+from dataclasses import dataclass, replace
+from typing import Final
 
 from mesh.worker.backends.ggml import abi, wheels
 from mesh.worker.backends.ggml.library import Library, library, processor_flags
@@ -74,16 +73,6 @@ class Inventory:
     def gpus(self) -> list[GgmlDevice]:
         """The GPUs that the CPU does not emulate."""
         return [each for each in self.devices if each.kind != "cpu" and not each.software]
-
-    def to_dict(self) -> dict[str, Any]:
-        """Return the inventory as a JSON-serialisable dict, which `from_dict` reads."""
-        return asdict(self)
-
-    @classmethod
-    def from_dict(cls, document: Mapping[str, Any]) -> Inventory:
-        """Rebuild an inventory from the output of `to_dict`. Raises KeyError or TypeError if it is malformed."""
-        lists = {name: tuple(document["build"][name]) for name in ("backends", "cpu_features")}
-        return cls(Build(**{**document["build"], **lists}), tuple(GgmlDevice(**each) for each in document["devices"]))
 
 
 def inventory() -> Inventory:

@@ -13,12 +13,12 @@ import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 import numpy as np
 
 from mesh.errors import ModelError, RequestError
-from mesh.models.vision.projector import OUTLINES
+from mesh.models.vision.projector import OUTLINES, ImageLayout
 from mesh.worker.backends.ggml import abi
 from mesh.worker.backends.ggml.answering import answer_with
 from mesh.worker.backends.ggml.context import ROWS
@@ -30,15 +30,6 @@ from mesh.worker.backends.ggml.mtmd import TEXT_CHUNK, InputText, mtmd
 _DECODER_BYTES, _PROJECTOR_BYTES = 1 << 44, 2 << 30
 #: What the result of one of the encoder's layers is called.
 _LAYER_RESULT: Final = b"layer_out"
-
-
-class ImageLayout(NamedTuple):
-    """The tokens that stand for an image: see `mesh.models.vision.families.ImageTokens`."""
-
-    ids: list[int]
-    spans: list[tuple[int, int]]
-    columns: int
-    bidirectional: bool
 
 
 class Projector:
