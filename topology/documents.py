@@ -6,6 +6,7 @@ is a typo.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import fields
 from functools import cache
@@ -14,21 +15,15 @@ from typing import Any, TypeVar
 _T = TypeVar("_T")
 
 
-class MalformedDocument(TypeError, KeyError):
-    """A document lacks a field, or has one of another type. The text names the place."""
-
-    def __str__(self) -> str:
-        return str(self.args[0])
-
-
 def read_document(document: object, kind: type[_T]) -> _T:
-    """Build the dataclass `kind`, and those in it, by the types of their fields. Raises MalformedDocument."""
+    """Build the dataclass `kind`, and those in it, by the types of their fields. Raises KeyError, TypeError."""
     import msgspec  # here, because most commands that import these types read no document
 
     try:
         return msgspec.convert(document, kind, strict=False)  # programs write 24e9 for a number of bytes
     except (msgspec.ValidationError, UnicodeError) as error:
-        raise MalformedDocument(str(error)) from None
+        missing = re.match(r"Object missing required field `(\w+)`", str(error))
+        raise (KeyError(missing[1]) if missing else TypeError(str(error))) from None
 
 
 def known_fields(kind: Any, document: Mapping[str, Any]) -> dict[str, Any]:

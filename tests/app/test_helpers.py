@@ -309,3 +309,15 @@ async def test_a_released_helper_ends_quietly_and_the_next_call_starts_another(f
         assert "ok" in await helpers.call(OpenTokenizer(str(folder)), 60)
         assert not first.is_running()
     assert not caplog.records
+
+
+async def test_a_helper_says_what_the_loss_of_a_site_would_do(nursery):
+    device = Device("cpu0", "cpu", "generic", 1 << 30, 1 << 30, {"float32": 1e11}, 1e10)
+    snapshot = Snapshot((Site("a", "here", (device,)),), ())
+    plan = partition(snapshot, MODEL, {"context": 128}).to_dict()
+    jobs = [{"job": "j7", "owner": "a", "plan": plan, "strategy": "auto", "constraints": {}}]
+    async with pool() as plans:
+        helpers = Helpers(HelperCalls({"plans": plans}, nursery))
+        assert "j7" in await helpers.losses(snapshot, jobs, ["a"])
+        with pytest.raises(RequestError, match="b cannot be lost"):
+            await helpers.losses(snapshot, jobs, ["b"])
