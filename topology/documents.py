@@ -6,10 +6,13 @@ is a typo.
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import fields
-from functools import cache
+from functools import cache, reduce
+from numbers import Real
 from typing import Any, TypeVar
 
 _T = TypeVar("_T")
@@ -20,10 +23,34 @@ def read_document(document: object, kind: type[_T]) -> _T:
     import msgspec  # here, because most commands that import these types read no document
 
     try:
-        return msgspec.convert(document, kind, strict=False)  # programs write 24e9 for a number of bytes
+        with suppress(msgspec.ValidationError):
+            return msgspec.convert(document, kind)
+        return msgspec.convert(_with_plain_numbers(document, msgspec.inspect.type_info(kind)), kind, strict=False)
     except (msgspec.ValidationError, UnicodeError) as error:
         missing = re.match(r"Object missing required field `(\w+)`", str(error))
         raise (KeyError(missing[1]) if missing else TypeError(str(error))) from None
+
+
+def _with_plain_numbers(value: Any, shape: object) -> Any:
+    """Give numbers the types of their fields. Programs pass numpy's numbers, and `0.9 * 2**34` as a number of bytes."""
+    from msgspec import inspect
+
+    match shape, value:
+        case inspect.IntType(), Real() if math.isfinite(value):
+            return round(value)
+        case inspect.FloatType(), Real():
+            return float(value)
+        case inspect.UnionType(types=options), _:
+            return reduce(_with_plain_numbers, options, value)
+        case inspect.TupleType(item_types=types), [*items] if len(items) == len(types):
+            return list(map(_with_plain_numbers, items, types))
+        case inspect.CollectionType(item_type=each), [*items]:
+            return [_with_plain_numbers(item, each) for item in items]
+        case inspect.DictType(value_type=each), dict():
+            return {key: _with_plain_numbers(item, each) for key, item in value.items()}
+        case inspect.DataclassType(fields=known), dict():
+            return {f.name: _with_plain_numbers(value[f.name], f.type) for f in known if f.name in value}
+    return value
 
 
 def known_fields(kind: Any, document: Mapping[str, Any]) -> dict[str, Any]:
