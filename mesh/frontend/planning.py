@@ -26,10 +26,13 @@ class _PlannerRequest(HelperRequest[_R]):
 class LoadPlanner(_PlannerRequest[None]):
     """Import the planner ahead of time. That takes a second, for which the first plan would otherwise wait."""
 
+    has_links: bool
+
     def run(self) -> None:
-        """Import the search."""
-        for module in ("topology.planner", "networkx"):
-            importlib.import_module(module)
+        """Import the search, and networkx unless the mesh is one site."""
+        importlib.import_module("topology.planner")
+        if self.has_links:
+            importlib.import_module("networkx")
 
 
 class MakePlan(_PlannerRequest[Plan]):

@@ -39,7 +39,7 @@ IMPORTS = {
     "mesh.worker.process": (*_RING, "mesh.worker.backends.pytorch.stage"),
     f"mesh.worker.process {NO_PYTORCH}": (*_RING, "mesh.worker.backends.ggml.stage"),
     f"mesh.worker.inspect {NO_PYTORCH}": ("mesh.worker.inspect", "topology.model", "numpy"),
-    "mesh.frontend": ("mesh.frontend.operations", "topology.planner"),
+    "mesh.frontend": ("mesh.frontend.operations", "mesh.frontend.planning", "topology.planner"),
     "mesh.tasks.worker": ("mesh.tasks.worker",),
     "mesh.training.worker": ("mesh.training.loop",),
     "mesh.training.sharded.worker": ("mesh.training.sharded.loop",),

@@ -215,7 +215,7 @@ class Coordinator(Workload):
 
         async def load_planner() -> None:
             with suppress(MeshError):  # the first plan gets the error too
-                await self._helpers.load_planner()
+                await self._helpers.load_planner(has_links=bool(self._view.recent().links))
             loaded.set()
 
         self._spawn(load_planner)

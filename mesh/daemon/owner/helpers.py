@@ -100,9 +100,9 @@ class Helpers:
         """Parse the body of an HTTP request in a helper process (`mesh.frontend.bodies.read`). Raises RequestError."""
         return await self._insist(ReadBody(kind, body, response_id), RequestError, "this body could not be read")
 
-    async def load_planner(self) -> None:
+    async def load_planner(self, *, has_links: bool = True) -> None:
         """Load the planner in a helper process in advance, so that a recovery need not wait. Raises MeshError."""
-        await self._ask(LoadPlanner())
+        await self._ask(LoadPlanner(has_links))
 
     async def plan(
         self,

@@ -224,6 +224,7 @@ class SiteWeights:
 
     async def _fetch_outline(self, model: str, listener: FetchListener) -> None:
         if await on_disk(model, lambda: self.names.is_at_hub(model) and not self._is_outlined(model)):
+            await self._store.ensure_running()  # it starts meanwhile, and then downloads the weights
             await self._hub(model, listener)
 
     async def _fetch_outline_soon(self, model: str) -> None:
