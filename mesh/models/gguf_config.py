@@ -88,17 +88,6 @@ def architecture(header: Header) -> str:
     return str(found)
 
 
-def check_not_ollamas(header: Header) -> None:
-    """Raise ModelError for a file that ollama has converted for its own engine, with other settings and tensors."""
-    family = header.fields.get("general.architecture")
-    has_encoder = {"blk", "v"} <= {name.partition(".")[0] for name in header.tensors}
-    if has_encoder or family == "gptoss" or f"{family}.rope.global.freq_base" in header.fields:
-        raise ModelError(
-            f"{header.path} is in ollama's own layout, which llama.cpp does not read: take this model's GGUF file "
-            "from Hugging Face, with `mesh run PUBLISHER/MODEL-GGUF:Q4_K_M`"
-        )
-
-
 def untranslated(header: Header) -> str:
     """Why a GGUF file cannot be converted to a transformers config, so that only llama.cpp can run it; else ""."""
     found = str(header.fields.get("general.architecture"))

@@ -27,6 +27,8 @@ _MAX_NESTING = 4
 MAX_HEADER_BYTES = 64 << 20
 _SCALARS = {0: "B", 1: "b", 2: "H", 3: "h", 4: "I", 5: "i", 6: "f", 7: "?", 10: "Q", 11: "q", 12: "d"}
 _STRING, _ARRAY, _UINT64 = 8, 9, 10
+#: The type of the experts in ollama's first files of gpt-oss, whose bits are in another order than ggml's.
+_OLLAMAS_MXFP4 = 4
 
 
 class Uint64List(list[int]):
@@ -58,6 +60,8 @@ class Header:
     tensors: dict[str, GgufTensorInfo]
     #: The file offset of the first tensor.
     data: int
+    #: Whether the file is in ollama's layout, so that these are not the stored fields and names (`gguf_ollama`).
+    is_translated: bool = False
 
 
 def read_header(path: Path, stream: BinaryIO | None = None) -> Header:
@@ -90,6 +94,8 @@ class _Reader:
         self._most = min(self._size, MAX_HEADER_BYTES)
 
     def header(self) -> Header:
+        from mesh.models import gguf_ollama
+
         if self._size < 4 or self._file.read(4) != MAGIC:
             raise ModelError(f"{self._path} is not a GGUF file")
         version = self._number("I")
@@ -112,8 +118,14 @@ class _Reader:
         for name, number, shape, offset in found:
             if name in placed:
                 raise self._damaged(f"tensor {name} is there twice")
+            if number == _OLLAMAS_MXFP4 and gguf_ollama.is_ollamas(fields, ()):
+                raise ModelError(f"{self._path} {gguf_ollama.REFUSAL}")
             placed[name] = self._place(name, number, shape, data + offset)
-        return Header(self._path, fields, placed, min((each.offset for each in placed.values()), default=self._size))
+        first = min((each.offset for each in placed.values()), default=self._size)
+        if translated := gguf_ollama.translate(fields, {name: each.shape for name, each in placed.items()}):
+            fields, names = translated
+            placed = {name: placed[stored] for name, stored in names.items()}
+        return Header(self._path, fields, placed, first, is_translated=bool(translated))
 
     def _tensor(self) -> tuple[str, int, tuple[int, ...], int]:
         name = self._string()

@@ -39,9 +39,10 @@ from mesh.models.files import (
     read_config,
     weight_files,
 )
-from mesh.models.gguf_config import check_not_ollamas, config_of, untranslated
+from mesh.models.gguf_config import config_of, untranslated
 from mesh.models.gguf_header import Header
 from mesh.models.gguf_names import PROJECTOR
+from mesh.models.gguf_ollama import REFUSAL, is_ollamas
 from mesh.models.gguf_parts import gguf_of, model_files, parts, parts_and_head, projector_of
 from mesh.models.gguf_pooling import check_classifier, is_gguf_encoder, pooling_defaults
 from mesh.models.head_files import is_head_file
@@ -223,9 +224,18 @@ def _describe_gguf(
     headers: Sequence[Header], head: Header | None, path: Path, part: Path, config: dict[str, Any] | None = None
 ) -> tuple[ModelSpec, Mapping[str, Any]]:
     """Return the spec and the config.json of GGUF files. `config` is the one that they were given before, if any."""
+    if is_ollamas(headers[0].fields, headers[0].tensors):
+        raise ModelError(f"{headers[0].path} {REFUSAL}")
+    spec, settings = _describe_by_kind(headers, head, path, part, config)
+    return replace(spec, protocol=3) if headers[0].is_translated else spec, settings  # 0.2 does not translate
+
+
+def _describe_by_kind(
+    headers: Sequence[Header], head: Header | None, path: Path, part: Path, config: dict[str, Any] | None
+) -> tuple[ModelSpec, Mapping[str, Any]]:
+    """Describe a decoder that PyTorch computes too, a draft head, an encoder, or a decoder for llama.cpp alone."""
     from mesh.worker.backends.ggml.projector_spec import with_projector
 
-    check_not_ollamas(headers[0])
     check_classifier(headers)
     if not is_head_file(headers, head) and not untranslated(headers[0]):
         config = config or config_of(headers)

@@ -12,7 +12,6 @@ from tiny_files import chat, picture
 
 from benchmarks.families.tiny_gguf import save
 from mesh.cli.models.chat_images import parts_of
-from mesh.errors import ModelError
 from mesh.frontend.prompts import prepare
 from mesh.models.gguf_names import projector_for
 from mesh.models.gguf_parts import projector_of
@@ -118,19 +117,6 @@ def test_among_several_models_a_projector_without_a_name_belongs_to_the_one_in_i
     settings = {"general.architecture": "clip", "general.name": "Qwen2.5 VL 7B Instruct"}
     save(tmp_path / "mmproj-F16.gguf", settings, {"v.post_ln.weight": np.ones(4, np.float32)})
     assert list(map(projector_of, models)) == [tmp_path / "mmproj-F16.gguf", None]
-
-
-@pytest.mark.parametrize(
-    "added",
-    [
-        {"tensors": {"v.post_layernorm.weight": np.ones(4, np.float32)}},
-        {"settings": {"gemma3.rope.global.freq_base": 1e6}},
-    ],
-)
-def test_a_file_for_ollamas_own_engine_is_refused_as_such(tmp_path, added):
-    file = tiny_files.decoder(tmp_path / "gemma3:4b.gguf", "gemma3", **added)
-    with pytest.raises(ModelError, match="ollama's own layout"):
-        inspect_model(str(file), tmp_path / "cache", pytorch=False)
 
 
 def test_a_message_has_the_images_whose_paths_it_names(tmp_path):
