@@ -1,15 +1,11 @@
 """The real model, and what it says in one process, for all end-to-end tests of a session."""
 
 import json
-import os
 from pathlib import Path
 
 import pytest
-from drills import MODEL, PROMPTS, TOKENS
-from filelock import FileLock
-from small import write_model
-
-from simulations.reference import reference_tokens
+from drills import MODEL
+from small import write_gguf, write_model
 
 FAILED = pytest.StashKey[bool]()
 
@@ -25,11 +21,14 @@ def pytest_runtest_makereport(item, call):
         item.stash[FAILED] = True
 
 
-@pytest.hookimpl(trylast=True)
+@pytest.hookimpl(wrapper=True)
 def pytest_runtest_teardown(item):
     """After a failure the module's fixtures end, so the next test gets a new fleet and not this one's leftovers."""
-    if FAILED in item.stash:
-        item.session._setupstate.teardown_exact(item.getparent(pytest.Module).parent)  # pytest has no public way
+    try:
+        return (yield)
+    finally:  # also where a fixture of the test fails to end
+        if FAILED in item.stash:
+            item.session._setupstate.teardown_exact(item.getparent(pytest.Module).parent)  # pytest has no public way
 
 
 @pytest.fixture(scope="session")
@@ -40,21 +39,18 @@ def model():
 
 
 @pytest.fixture(scope="session")
-def expected(model, tmp_path_factory):
-    """What transformers says to each prompt, greedy, in float32. Processes that share the tests share the answer."""
-    requests = [{"prompt": prompt, "max_tokens": TOKENS, "ignore_eos": True} for prompt in PROMPTS]
-    run = os.environ.get("PYTEST_XDIST_TESTRUNUID")
-    folder = tmp_path_factory.getbasetemp()
-    kept = (folder.parent if run else folder) / f"expected-{run}.json"
-    with FileLock(f"{kept}.lock"):
-        if not kept.exists():
-            kept.write_text(json.dumps(reference_tokens(str(model), requests)))
-        tokens = json.loads(kept.read_text())
-    assert [len(answer) for answer in tokens] == [TOKENS] * len(PROMPTS)
-    return tokens
+def expected():
+    """What transformers says to each of `drills.PROMPTS`, greedy, in float32. test_exactness.py checks the record."""
+    return json.loads(Path(__file__).with_name("expected.json").read_text())
 
 
 @pytest.fixture(scope="session")
 def tiny(model, tmp_path_factory):
     """The folder of a model with random weights that loads at once."""
     return write_model(tmp_path_factory.mktemp("models") / "tiny", model)
+
+
+@pytest.fixture(scope="session")
+def tiny_gguf(model, tmp_path_factory):
+    """Such a model as a quantised GGUF file, for which no process spends seconds on importing PyTorch."""
+    return write_gguf(tmp_path_factory.mktemp("models") / "tiny.gguf", model)

@@ -26,6 +26,8 @@ TOKENS = 64
 SPEED = "flops=50e9,bandwidth=10e9"
 CONVERGE_TIMEOUT_S = 60.0
 READY_TIMEOUT_S = 120.0
+#: For fleets whose tests are not about links. A probe starts two processes, for each pair and after each restart.
+NO_PROBES = {"probes": False}
 
 
 @contextlib.contextmanager

@@ -13,6 +13,7 @@ import subprocess
 import sys
 import time
 
+import gguf
 import numpy
 import psutil
 from safetensors.numpy import save_file
@@ -78,15 +79,73 @@ def write_model(folder, tokenizer, *, config=None, weights=None):
     return folder
 
 
-def steady(folder, prompt, tokens, *, seed, temperature, top_k):
-    """Whether exactly `tokens` follow the prompt even if each logit is wrong by MARGIN, in the worst combination."""
+def write_gguf(path, tokenizer):
+    """A Q8_0 file with the chat template and the most frequent tokens of the model at `tokenizer`.
+
+    Its logits depend on the batch by more than MARGIN, so its tokens may differ after a recovery.
+    """
+    hidden, vocab, kind = 64, 4096, gguf.GGMLQuantizationType.Q8_0
+    writer = gguf.GGUFWriter(path, "llama")
+    writer.add_file_type(gguf.LlamaFileType.MOSTLY_Q8_0)
+    writer.add_block_count(LAYERS)
+    writer.add_context_length(8192)  # an answer that fills it lasts long enough to be stopped
+    writer.add_embedding_length(hidden)
+    writer.add_feed_forward_length(hidden)
+    writer.add_head_count(2)
+    writer.add_head_count_kv(2)
+    writer.add_layer_norm_rms_eps(CONFIG["rms_norm_eps"])
+    _add_tokenizer(writer, tokenizer, vocab)
+    matrices = ("attn_q", "attn_k", "attn_v", "attn_output", "ffn_gate", "ffn_up", "ffn_down")
+    rows = {f"blk.{layer}.{name}": hidden for layer in range(LAYERS) for name in matrices}
+    random = numpy.random.default_rng(7)
+    for name, count in {"token_embd": vocab, "output": vocab, **rows}.items():
+        values = random.standard_normal((count, hidden), numpy.float32) * (0.1 if name in rows else 1)
+        writer.add_tensor(f"{name}.weight", gguf.quantize(values, kind), raw_dtype=kind)
+    for name in ("output", *(f"blk.{layer}.{part}" for layer in range(LAYERS) for part in ("attn", "ffn"))):
+        writer.add_tensor(f"{name}_norm.weight", numpy.ones(hidden, numpy.float32))
+    writer.write_header_to_file()
+    writer.write_kv_data_to_file()
+    writer.write_tensors_to_file()
+    writer.close()
+    return path
+
+
+def _add_tokenizer(writer, folder, vocab):
+    whole, special = json.loads((folder / "tokenizer.json").read_text()), gguf.SpecialVocab(folder, load_merges=True)
+    ids, added = whole["model"]["vocab"], {each["content"] for each in whole["added_tokens"]}
+    tokens = sorted(ids, key=ids.get)[:vocab]
+    special.merges = [each for each in special.merges if ids[each.replace(" ", "")] < vocab]
+    writer.add_tokenizer_model("gpt2")
+    writer.add_tokenizer_pre("smollm")
+    writer.add_token_list(tokens)
+    writer.add_token_types([gguf.TokenType.CONTROL if each in added else gguf.TokenType.NORMAL for each in tokens])
+    writer.add_add_bos_token(False)
+    special.add_to_gguf(writer, quiet=True)
+
+
+def logits_of(folder, prompt, tokens):
+    """transformers' logits for each of the `tokens` that follow a text, a chat or token ids: float32, in one pass."""
     import torch
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
-    text = AutoTokenizer.from_pretrained(folder)(prompt)["input_ids"]
+    if isinstance(prompt, str):
+        prompt = AutoTokenizer.from_pretrained(folder)(prompt)["input_ids"]
+    elif isinstance(prompt[0], dict):
+        tokenizer = AutoTokenizer.from_pretrained(folder)
+        prompt = tokenizer.apply_chat_template(prompt, add_generation_prompt=True, return_dict=False)
     model = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
     with torch.inference_mode():
-        logits = model(torch.tensor([[*text, *tokens]])).logits[0, len(text) - 1 : -1].double().numpy()
+        return model(torch.tensor([[*prompt, *tokens]])).logits[0, len(prompt) - 1 : -1].numpy()
+
+
+def likeliest(folder, prompt, tokens):
+    """The token that transformers would choose in the place of each. Only its greedy answer is returned unchanged."""
+    return logits_of(folder, prompt, tokens).argmax(1).tolist()
+
+
+def steady(folder, prompt, tokens, *, seed, temperature, top_k):
+    """Whether exactly `tokens` follow the prompt even if each logit is wrong by MARGIN, in the worst combination."""
+    logits = logits_of(folder, prompt, tokens).astype(numpy.float64)
     params, ids = SamplingParams(seed=seed, temperature=temperature, top_k=top_k), numpy.arange(VOCAB)
     for index, (row, token) in enumerate(zip(logits, tokens, strict=True)):
         # A token's share of the walk is left at one end if all before it gain, and at the other if all behind it do.

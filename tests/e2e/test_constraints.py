@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from drills import MODEL, PROMPTS, TOKENS, converged, running, site
-from small import eventually
+from drills import MODEL, NO_PROBES, PROMPTS, TOKENS, converged, running, site
+from small import eventually, likeliest
 from test_packed import checkpoint
 from tokenizers import Tokenizer
 from tokenizers.models import WordLevel
@@ -29,12 +29,17 @@ IDLE_TIMEOUT_S = 60.0
 
 @pytest.fixture(scope="module", name="peers")
 def _peers():
-    with converged(SITES, transport="tcp", rtts_ms={frozenset(("a", "b")): 8.0}) as (fleet, client):
+    with converged(SITES, transport="tcp", rtts_ms={frozenset(("a", "b")): 8.0}, **NO_PROBES) as (fleet, client):
         yield fleet, client
 
 
 def generate(job, prompt, tokens=TOKENS):
     return job.generate(prompt, max_tokens=tokens, ignore_eos=True, idle_timeout_s=IDLE_TIMEOUT_S)
+
+
+def assert_greedy(folder, answers, count):
+    for prompt, tokens in zip(PROMPTS, answers, strict=False):
+        assert len(tokens) == count and tokens == likeliest(folder, prompt, tokens)
 
 
 def test_a_private_job_keeps_token_ids_at_the_submitting_site(peers, model, expected):
@@ -60,13 +65,13 @@ def test_the_first_layers_and_the_last_stage_stay_at_trusted_sites(peers, tiny):
     assert tokens == said(max_sites=1)[1]
 
 
-def test_several_requests_of_the_whole_context_run_at_once(peers, model, expected):
+def test_several_requests_of_the_whole_context_run_at_once(peers, tiny):
     _, client = peers
-    with running(client, model, {"context": 96, "concurrency": 3}) as job:
+    with running(client, tiny, {"context": 96, "concurrency": 3, "stages": 2}) as job:
         assert job.plan.concurrency == 3
         with ThreadPoolExecutor(3) as pool:
             made = list(pool.map(lambda prompt: list(generate(job, prompt).token_ids), PROMPTS[:3]))
-        assert made == expected[:3]
+        assert_greedy(tiny, made, TOKENS)
 
 
 def dequantised_tokens(folder, prompt, count):
@@ -133,14 +138,14 @@ def test_one_device_mirrors_a_stage_of_two_and_no_token_is_lost(model, expected)
         assert "float32 now, and were in float32 on 2 devices" in told["inexact"]
 
 
-def test_replicas_answer_with_the_same_tokens(peers, model, expected):
+def test_replicas_answer_with_the_same_tokens(peers, tiny):
     _, client = peers
-    with running(client, model, {**SMALL, "objective": "throughput", "replicas": 2, "max_sites": 2}) as job:
+    with running(client, tiny, {**SMALL, "objective": "throughput", "replicas": 2, "stages": 2}) as job:
         assert len(job.plan.replicas) == 1
         for _ in range(2):  # the second ring may still load while the first answers
             with ThreadPoolExecutor(4) as pool:
                 made = list(pool.map(lambda prompt: list(generate(job, prompt, 24).token_ids), PROMPTS[:4]))
-            assert made == [tokens[:24] for tokens in expected[:4]]
+            assert_greedy(tiny, made, 24)
 
 
 @pytest.mark.long

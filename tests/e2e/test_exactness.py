@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from drills import DRAFT, PROMPTS, converged, needs, running, site
+from small import likeliest
 
 #: Three sites of one device, one of two, one of four: a plan takes as few sites as fit, so each has what it is for.
 SITES = [site("a", count=4), site("b"), site("c"), site("d"), site("e", count=2)]
@@ -47,6 +48,11 @@ def client(transport):
 def sampled():
     """The sampled tokens of the first plan that ran, which all others are held to."""
     return []
+
+
+def test_the_recorded_tokens_are_those_of_transformers(model, expected):
+    """For other prompts, `python -m simulations.reference` prints the new expected.json."""
+    assert [likeliest(model, *each) for each in zip(PROMPTS, expected, strict=True)] == expected
 
 
 @pytest.mark.parametrize("plan", [pytest.param(plan, marks=[pytest.mark.long] * (plan in LONG)) for plan in PLANS])

@@ -24,7 +24,7 @@ print(client.chat.completions.create(model=model, messages=messages, max_tokens=
 
 
 @pytest.mark.timeout(600)
-def test_a_guest_is_served_and_counted_and_a_home_keeps_its_hours_through_a_restart(model, tmp_path, capsys):
+def test_a_guest_is_served_and_counted_and_a_home_keeps_its_hours_through_a_restart(tiny_gguf, tmp_path, capsys):
     def run(site, *words, code=0):
         assert main([*words, "--peer", fleet.address(site)]) == code
         return capsys.readouterr().out
@@ -46,7 +46,7 @@ def test_a_guest_is_served_and_counted_and_a_home_keeps_its_hours_through_a_rest
     sites = [SiteSpec("hub", ("none",)), SiteSpec("kim", ("cpu,threads=1,memory=1GiB,flops=50e9,bandwidth=10e9",))]
     with Friends(sites, http=True, settings={"download_drafts": False, "probes": False}) as fleet:
         until(have_met)
-        run("kim", "submit", f"{model}.Q4_1.gguf")
+        run("kim", "submit", str(tiny_gguf))
         until(lambda: "ready" in run("hub", "ps"))
         address = f"127.0.0.1:{free_ports(1)[0]}"
         for wrong in ("../x", "0.0.0.0", "127.0.0.1:0", fleet.address("kim")):
@@ -76,12 +76,12 @@ def test_a_guest_is_served_and_counted_and_a_home_keeps_its_hours_through_a_rest
 
         with mesh.connect(fleet.address("kim")) as kim:
             kim.job(kim.jobs()[0].id).cancel()
-        until(lambda: "startable" in httpx.get(f"http://{fleet.http_address('hub')}/v1/models/{model.name}.Q4_1").text)
+        until(lambda: "startable" in httpx.get(f"http://{fleet.http_address('hub')}/v1/models/tiny").text)
         key = {"authorization": f"Bearer {pasted.partition('OPENAI_API_KEY=')[2].split()[0]}"}
         with httpx.Client(base_url=f"http://{fleet.http_address('hub')}", headers=key, timeout=WAIT_S) as sam:
             assert sam.get("/v1/models").json()["data"] == []
-            assert sam.post("/api/generate", json={"model": f"{model.name}.Q4_1"}).status_code == 404
-        run("kim", "submit", f"{model}.Q4_1.gguf", "--for", "local@hub")
+            assert sam.post("/api/generate", json={"model": "tiny"}).status_code == 404
+        run("kim", "submit", str(tiny_gguf), "--for", "local@hub")
         until(lambda: "ready" in run("hub", "ps"))
         second = json.loads(run("hub", "guest", "add", "eve", "--json"))
         assert second["models"] == [] and second["certificate"].strip() in pasted

@@ -1,15 +1,19 @@
 """A cluster as its operator meets it: made, joined by invitation, used with tokens, rotated, and a site revoked."""
 
+import contextlib
+import io
 import json
 import os
 import signal
 import subprocess
 import sys
 import time
+from unittest import mock
 
 import pytest
 from drills import MODEL
 
+from mesh.cli import main
 from simulations.processes import free_ports
 
 pytestmark = pytest.mark.e2e
@@ -32,23 +36,29 @@ class Site:
 
     def up(self, *options, invite=None):
         arguments = ["up", "--site", self.name, "--data-dir", str(self.data), "--listen", self.address]
+        settings = {"MESH_INVITE": invite or "", "MESH_MODELS": str(self.models), "MESH_PRELOAD": "false"}
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
                 [*self.command, *arguments, "--device", DEVICE, *options],
                 stdin=subprocess.DEVNULL, stdout=log, stderr=subprocess.STDOUT, start_new_session=True,
-                env={**os.environ, "MESH_INVITE": invite or "", "MESH_MODELS": str(self.models)},
+                env={**os.environ, **settings},
             )  # fmt: skip
         return self
 
     def run(self, *arguments, token=None, code=0):
-        """A command with this peer's own local token, or another; its output."""
-        environment = {**os.environ, "MESH_TOKEN": token or str(self.data / "identity" / "local.token")}
-        done = subprocess.run(
-            [*MESH, *arguments, "--peer", self.address],
-            check=False, env=environment, capture_output=True, text=True, timeout=300,
-        )  # fmt: skip
-        assert done.returncode == code, done.stderr + self.log.read_text()
-        return done.stdout.strip() if code == 0 else done.stderr.strip()
+        """A command with this peer's own local token, or another; its output.
+
+        It runs in this process: tests poll with commands, and a new interpreter for each would keep a core busy.
+        """
+        with (
+            mock.patch.dict(os.environ, MESH_TOKEN=token or str(self.data / "identity" / "local.token")),
+            contextlib.redirect_stdout(io.StringIO()) as out,
+            contextlib.redirect_stderr(io.StringIO()) as err,
+            mock.patch("sys.stdin", io.StringIO()),
+        ):
+            ended = main([*arguments, "--peer", self.address])
+        assert ended == code, err.getvalue() + self.log.read_text()
+        return (err if code else out).getvalue().strip()
 
     def refused(self, *arguments, token=None, code=15):
         """What a command that is refused says; empty if it is not."""
@@ -94,10 +104,12 @@ def until(true, what):
 
 
 @pytest.fixture(name="cluster", scope="module")
-def _cluster(tmp_path_factory):
+def _cluster(tmp_path_factory, tiny_gguf):
     """Three sites: `ams` holds the authority, `fra` and `nyc` were invited."""
     root = tmp_path_factory.mktemp("cluster")
     sites = [Site(root, name, port) for name, port in zip(("ams", "fra", "nyc"), free_ports(3), strict=True)]
+    for site in sites:
+        site.models = tiny_gguf.parent
     try:
         ams = sites[0]
         create = [*MESH, "cluster", "create", "lab", "--site", "ams", "--data-dir", str(ams.data)]
@@ -129,14 +141,14 @@ def test_private_keys_are_read_by_their_owner_alone(cluster):
     assert not (cluster[1].data / "authority").exists()
 
 
-def test_a_job_runs_over_members_and_a_role_bounds_what_a_token_opens(cluster):
+def test_a_job_runs_over_members_and_a_role_bounds_what_a_token_opens(cluster, tiny_gguf):
     ams, fra, _ = cluster
     looker = ams.run("token", "create", "looker", "--role", "observe")
     worker = ams.run("token", "create", "worker", "--role", "submit")
-    assert "needs 'submit'" in fra.run("submit", str(MODEL), token=looker, code=16)
+    assert "needs 'submit'" in fra.run("submit", str(tiny_gguf), token=looker, code=16)
     assert json.loads(fra.run("status", "--json", token=looker))["site"] == "fra"
-    options = ["--constraint", "stages=2", "--constraint", "context=128", "--constraint", "dtype=float32"]
-    said = fra.run("run", str(MODEL), "Hello", "--max-tokens", "6", *options, token=worker)
+    options = ["--constraint", "stages=2", "--constraint", "context=128"]
+    said = fra.run("run", str(tiny_gguf), "Hello", "--max-tokens", "6", *options, token=worker)
     assert said
     assert "needs 'administer'" in ams.run("rotate", token=worker, code=16)
     (row,) = [row for row in json.loads(fra.run("token", "list", "--json"))["tokens"] if row["name"] == "worker"]

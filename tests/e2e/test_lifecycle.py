@@ -15,7 +15,7 @@ import grpc
 import httpx
 import psutil
 import pytest
-from drills import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, SPEED
+from drills import CONVERGE_TIMEOUT_S, NO_PROBES, READY_TIMEOUT_S, SPEED
 from noise import make_noise, ports_of
 from small import COMMAND_S, all_ended, command, ended, eventually, interpreters, member, python, steady, workers
 
@@ -87,7 +87,10 @@ class Mesh3:
 @pytest.fixture(scope="module")
 def mesh3(tiny):
     sites = [SiteSpec(name, DEVICES) for name in SITES]
-    with Fleet(sites, rtts_ms=DISTANCES, http=True) as fleet, mesh.Mesh(fleet.address("a")) as client:
+    with (
+        Fleet(sites, rtts_ms=DISTANCES, settings=NO_PROBES, http=True) as fleet,
+        mesh.Mesh(fleet.address("a")) as client,
+    ):
         wait_converged(fleet, "a", CONVERGE_TIMEOUT_S)
         yield Mesh3(fleet, client, tiny)
 

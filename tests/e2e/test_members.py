@@ -58,14 +58,14 @@ class Thief:
 
 
 @pytest.fixture(name="sites", scope="module")
-def _sites(tmp_path_factory, tiny):
+def _sites(tmp_path_factory, tiny_gguf):
     """`ams`, which holds the authority, `fra`, and the thief."""
     root = tmp_path_factory.mktemp("members")
     ams, fra = (Site(root, name, port) for name, port in zip(("ams", "fra"), free_ports(2), strict=True))
     try:
         create = [*MESH, "cluster", "create", "lab", "--site", "ams", "--data-dir", str(ams.data)]
         subprocess.run(create, check=True, capture_output=True, timeout=60)
-        ams.models = fra.models = tiny.parent
+        ams.models = fra.models = tiny_gguf.parent
         ams.up()
         until(lambda: ams.members() == {"ams": "alive"}, ams.log.read_text)
         fra.up(invite=ams.run("invite", "--site", "fra"))
@@ -115,12 +115,13 @@ def free_bytes(site):
     return [device["free_bytes"] for device in json.loads(site.run("status", "--json"))["devices"]]
 
 
-def test_a_member_neither_ends_nor_hears_nor_feeds_the_job_of_another(sites, tiny):
+def test_a_member_neither_ends_nor_hears_nor_feeds_the_job_of_another(sites, tiny_gguf):
     ams, fra, thief = sites
     with mesh.Mesh(fra.address, token=str(fra.data / "identity" / "local.token")) as client:
-        job = client.submit(tiny, constraints={"stages": 2, "context": 128, "dtype": "float32"})
+        job = client.submit(tiny_gguf, constraints={"stages": 2, "context": 128, "draft": "off"})
         job.wait(120)
         assert set(job.plan.sites) == {"ams", "fra"}
+        job.generate("The sea is", max_tokens=1)  # both answers find the prompt cached, and so round alike
         undisturbed = job.generate("The sea is", **OPTIONS).token_ids
         free = free_bytes(ams), free_bytes(fra)
         made, tried = [], [(site, *attack) for site in (ams, fra) for attack in attacks(job.id)]

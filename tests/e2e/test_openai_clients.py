@@ -8,16 +8,19 @@ import ollama
 import pytest
 import torch
 import trio
-from drills import CONVERGE_TIMEOUT_S, running, site
+from drills import CONVERGE_TIMEOUT_S, NO_PROBES, running, site
 from openai import AsyncOpenAI, BadRequestError, NotFoundError, OpenAI, pydantic_function_tool
 from pydantic import BaseModel, Field
+from small import write_model
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import mesh
 from simulations.processes import Fleet, wait_converged
 
 CHAT = [{"role": "user", "content": "Why is the sky blue?"}]
-LENGTH = 12
+NAME, LENGTH = "Parrot-2M-Instruct", 12
+#: More than the characters of the longest call that the schema allows.
+CALL_TOKENS = 128
 #: How long a model that a request started may be idle.
 IDLE_S = 2.0
 #: Of the client itself: its word for plain completions, and how it leaves a stream that is broken off.
@@ -27,15 +30,23 @@ pytestmark = [
 ]
 
 
+@pytest.fixture(scope="module")
+def parrot(model, tmp_path_factory):
+    """The real model's tokenizer and template with random weights: test_main_job.py has its words over these APIs."""
+    return write_model(tmp_path_factory.mktemp("served") / NAME, model)
+
+
 @pytest.fixture(scope="module", name="fleet")
-def _fleet(model, tiny):
+def _fleet(parrot, tiny):
     """Two peers; the first owns a job that serves the model in two stages."""
     models = {"models": str(tiny.parent), "keep_alive": IDLE_S}
-    with Fleet([site("a", count=2), replace(site("b", memory="64MiB"), settings=models)], http=True) as fleet:
+    sites = [site("a", count=2), replace(site("b", memory="64MiB"), settings=models)]
+    with Fleet(sites, settings=NO_PROBES, http=True) as fleet:
         wait_converged(fleet, "a", CONVERGE_TIMEOUT_S)
-        with mesh.connect(fleet.address("a")) as client, running(client, model, {"max_sites": 1, "stages": 2}) as job:
+        with mesh.connect(fleet.address("a")) as client, running(client, parrot, {"sites": ["a"], "stages": 2}) as job:
             fleet.job = job
             fleet.said = job.generate(CHAT, max_tokens=LENGTH).text
+            assert len(set(fleet.said.split())) > 3
             yield fleet
 
 
@@ -48,7 +59,7 @@ def _client(fleet, request):
 def test_chats_and_prompts_are_answered(fleet, client):
     served, *others = client.models.list()
     assert {each.state for each in others} <= {"startable"}
-    assert served.id == "SmolLM2-135M-Instruct"
+    assert served.id == NAME
     asked = {"model": served.id, "temperature": 0, "max_tokens": LENGTH}
     answer = client.chat.completions.create(messages=CHAT, **asked)
     assert answer.choices[0].message.content == fleet.said
@@ -75,7 +86,7 @@ class Weather(BaseModel, extra="forbid"):
 
 def test_answers_and_calls_keep_to_their_schema(client):
     """The small model does not know what is wanted of it: only the schema can tell."""
-    asked = {"model": "SmolLM2-135M-Instruct", "messages": CHAT, "max_tokens": 64}
+    asked = {"model": NAME, "messages": CHAT, "max_tokens": CALL_TOKENS}
     answer = client.chat.completions.parse(response_format=Weather, temperature=1.5, seed=4, **asked)
     assert isinstance(answer.choices[0].message.parsed, Weather)
     tool = pydantic_function_tool(Weather, name="weather")
@@ -89,14 +100,14 @@ def test_answers_and_calls_keep_to_their_schema(client):
     assert isinstance(response.output_parsed, Weather)
 
 
-def test_log_probabilities_of_a_prompt_are_those_of_transformers(client, model):
+def test_log_probabilities_of_a_prompt_are_those_of_transformers(client, parrot):
     """What lm-eval reckons with."""
     prompt = "The capital of France is Paris, and that of Norway is Oslo. " * 12  # longer than a chunk
-    asked = {"model": "SmolLM2-135M-Instruct", "prompt": prompt, "max_tokens": 1, "temperature": 0}
+    asked = {"model": NAME, "prompt": prompt, "max_tokens": 1, "temperature": 0}
     found = client.completions.create(echo=True, logprobs=1, **asked).choices[0].logprobs
-    tokens = AutoTokenizer.from_pretrained(model)(prompt, return_tensors="pt").input_ids
+    tokens = AutoTokenizer.from_pretrained(parrot)(prompt, return_tensors="pt").input_ids
     with torch.inference_mode():
-        said = AutoModelForCausalLM.from_pretrained(model, dtype=torch.float32)(tokens).logits[0].double()
+        said = AutoModelForCausalLM.from_pretrained(parrot, dtype=torch.float32)(tokens).logits[0].double()
     expected = said.log_softmax(-1)[:-1].gather(1, tokens[0, 1:, None])[:, 0]
     assert found.token_logprobs[0] is None
     assert found.token_logprobs[1:-1] == pytest.approx(expected.tolist(), abs=1e-3)
@@ -105,19 +116,19 @@ def test_log_probabilities_of_a_prompt_are_those_of_transformers(client, model):
 
 
 def test_mistakes_are_the_errors_that_clients_know(client):
-    with pytest.raises(NotFoundError, match=r"name one of .*SmolLM2-135M-Instruct"):
+    with pytest.raises(NotFoundError, match=f"name one of .*{NAME}"):
         client.chat.completions.create(model="SmolLM2", messages=CHAT)
     with pytest.raises(BadRequestError, match="temperature") as refused:
-        client.chat.completions.create(model="SmolLM2-135M-Instruct", messages=CHAT, temperature=1e9)
+        client.chat.completions.create(model=NAME, messages=CHAT, temperature=1e9)
     assert refused.value.param == "temperature"
     with pytest.raises(BadRequestError, match="the context of this job holds 1024") as refused:
-        client.completions.create(model="SmolLM2-135M-Instruct", prompt="long " * 2000)
+        client.completions.create(model=NAME, prompt="long " * 2000)
     assert (refused.value.code, refused.value.param) == ("context_length_exceeded", "prompt")
 
 
 def test_anthropics_client_gets_the_same_answer_and_a_call(fleet):
     with anthropic.Anthropic(base_url=f"http://{fleet.http_address('b')}", api_key="any") as client:
-        asked = {"model": "SmolLM2-135M-Instruct", "messages": CHAT}
+        asked = {"model": NAME, "messages": CHAT}
         with client.messages.stream(max_tokens=LENGTH, extra_body={"temperature": 0}, **asked) as stream:
             message = stream.get_final_message()
         assert (message.content[0].text, message.stop_reason) == (fleet.said, "max_tokens")
@@ -127,7 +138,7 @@ def test_anthropics_client_gets_the_same_answer_and_a_call(fleet):
             [{"name": "weather", "input_schema": Weather.model_json_schema()}],
             {"type": "tool", "name": "weather"},
         )
-        (call,) = client.messages.create(max_tokens=96, tools=tools, tool_choice=choice, **asked).content
+        (call,) = client.messages.create(max_tokens=CALL_TOKENS, tools=tools, tool_choice=choice, **asked).content
         assert Weather.model_validate(call.input)
 
 

@@ -41,14 +41,14 @@ def _browser():
 
 
 @pytest.fixture(scope="module", name="fleet")
-def _fleet(browser, tiny):
+def _fleet(browser, tiny_gguf):
     """Three sites; `a` owns a job that runs over two of them. Those have locations."""
     settings = {"a": {"location": "35.7,139.7"}, "b": {}, "c": {"location": "37.8,-122.4"}}
     with Fleet([SiteSpec(name, device(), settings=settings[name]) for name in "abc"], http=True) as fleet:
         wait_converged(fleet, "a", CONVERGE_TIMEOUT_S)
         with mesh.connect(fleet.address("a")) as client:
-            asked = {"stages": 2, "sites": ["a", "c"], "context": 1024, "dtype": "float32"}
-            fleet.job = client.submit(tiny, constraints=asked, name=MARKUP)
+            asked = {"stages": 2, "sites": ["a", "c"], "context": 8192}
+            fleet.job = client.submit(tiny_gguf, constraints=asked, name=MARKUP)
             fleet.job.wait(READY_TIMEOUT_S)
             yield fleet
 
@@ -139,13 +139,13 @@ def test_one_can_chat_with_any_job(open_tab, site):
         expect(tab.view.locator(".waterfall")).to_contain_text(part)
 
 
-def test_a_model_is_planned_started_asked_and_stopped_from_the_page(open_tab, tiny, tmp_path):
+def test_a_model_is_planned_started_asked_and_stopped_from_the_page(open_tab, tiny_gguf, tmp_path):
     tab, other = open_tab("Models", "b"), open_tab("Models", "a")
     name, outcome = tab.view.get_by_label("Name of a model"), tab.view.locator("#start .outcome")
     name.fill(str(tmp_path / "absent"))
     tab.view.get_by_role("button", name="Start", exact=True).click()
     expect(outcome.locator(".error")).to_contain_text("absent", timeout=TOLD_MS)
-    name.fill(str(shutil.copytree(tiny, tmp_path / "second")))
+    name.fill(str(shutil.copy(tiny_gguf, tmp_path / "second.gguf")))
     tab.view.get_by_role("button", name="Check the fit").click()
     expect(outcome).to_contain_text("fits, with a context of", timeout=READY_MS)
     name.press("Enter")
@@ -153,7 +153,7 @@ def test_a_model_is_planned_started_asked_and_stopped_from_the_page(open_tab, ti
     expect(job.locator(".state")).to_have_text("ready", timeout=READY_MS)
     job.get_by_label("Chat with second").click()
     ask_for_a_long_answer(tab)
-    expect(tab.view.locator(".turn.assistant small")).to_contain_text("second · first token", timeout=TOLD_MS)
+    expect(tab.view.locator(".turn.assistant small")).to_contain_text("second.gguf · first token", timeout=TOLD_MS)
     tab.view.get_by_role("button", name="Stop").click()
     tab.show("Models")
     seen.get_by_label("Stop second").click()
@@ -166,9 +166,9 @@ def test_a_model_is_planned_started_asked_and_stopped_from_the_page(open_tab, ti
     other.complaints[:] = [each for each in other.complaints if "404" not in each]
 
 
-def test_no_other_origin_starts_or_stops_a_model(fleet, tiny):
+def test_no_other_origin_starts_or_stops_a_model(fleet, tiny_gguf):
     with httpx.Client(base_url=f"http://{fleet.http_address('a')}/page", timeout=30) as client:
-        body, job = {"model": str(tiny)}, f"/jobs/{fleet.job.id}"
+        body, job = {"model": str(tiny_gguf)}, f"/jobs/{fleet.job.id}"
         for foreign in ({"origin": "https://stranger.invalid"}, {"origin": "null"}, {"host": "stranger.invalid"}):
             for method, path in (("POST", "/jobs"), ("POST", "/plans"), ("DELETE", job), ("GET", "/models")):
                 assert client.request(method, path, json=body, headers=foreign).status_code == 403
@@ -249,13 +249,13 @@ def test_a_stranger_is_asked_for_a_key(browser, fleet):
     assert tab.foreign == []
 
 
-def test_it_replays_a_simulation_with_why_a_job_waits_and_how_it_recovers(fleet, tiny, open_tab, tmp_path):
+def test_it_replays_a_simulation_with_why_a_job_waits_and_how_it_recovers(fleet, tiny_gguf, open_tab, tmp_path):
     crash = Fault("crash", 6, 8, ("s1",))
     simulation = Simulation(Scenario(1, {"s0": 6.0, "s1": 6.0}, (crash,), users=1, faulty_s=15.0))
     with recorded(simulation, tmp_path / "run.jsonl"):
         simulation.run()
     # The model fits these sites in one way only, so other plans are added. The counts of drafts get a known ratio.
-    others = fleet.job.mesh.plan(tiny, constraints={"context": 64}).to_dict()["alternatives"]
+    others = fleet.job.mesh.plan(tiny_gguf, constraints={"context": 64}).to_dict()["alternatives"]
     told = (tmp_path / "run.jsonl").read_text().replace('"alternatives":[]', f'"alternatives":{json.dumps(others)}')
     (tmp_path / "run.jsonl").write_text(re.sub(r'"drafted":\d+,"accepted":\d+', '"drafted":8,"accepted":6', told))
     lines = [json.loads(line) for line in told.splitlines()[1:]]

@@ -8,7 +8,8 @@ import time
 
 import psutil
 import pytest
-from drills import CONVERGE_TIMEOUT_S, PROMPTS, TOKENS, converged, needs, running, site
+import vulkan
+from drills import CONVERGE_TIMEOUT_S, NO_PROBES, PROMPTS, TOKENS, converged, needs, running, site
 
 import mesh
 from mesh.cli import main
@@ -27,9 +28,11 @@ DISTANCES = {
 #: A job needs all three at first, and two suffice once what is kept in reserve may be used.
 MEMORY = "400MiB"
 SAMPLED = {"temperature": 0.9, "top_p": 0.95, "top_k": 50, "seed": 7}
+#: For tiny models, which one site could hold.
+SPREAD = {"stages": 3, "dtype": None, "context": 128, "backend": "ggml"}
 
 #: What a loss looks like differs between the backends; what follows from it does not.
-on_both = pytest.mark.parametrize("mesh_of_three", ["tcp", "ucx"], indirect=True, scope="module")
+on_ucx = pytest.mark.parametrize("mesh_of_three", ["ucx"], indirect=True, scope="module")
 on_one = pytest.mark.parametrize("mesh_of_three", ["tcp"], indirect=True, scope="module")
 
 
@@ -37,7 +40,7 @@ on_one = pytest.mark.parametrize("mesh_of_three", ["tcp"], indirect=True, scope=
 def mesh_of_three(request):
     needs(request.param)
     sites = [site(name, memory=MEMORY) for name in SITES]
-    with converged(sites, rtts_ms=DISTANCES, transport=request.param) as (fleet, client):
+    with converged(sites, rtts_ms=DISTANCES, transport=request.param, **NO_PROBES) as (fleet, client):
         yield fleet, client
 
 
@@ -64,27 +67,35 @@ def stream_through(job, prompt, after, act, **options):
         return stream.generation
 
 
-async def drilled(whole, model, expected, name):
-    """The record of a drill, whose job is held to what transformers says."""
+async def drilled(whole, folder, name):
+    """The record of a drill on a tiny GGUF file, whose job is held to what one process says."""
     fleet, _ = whole
-    request = Question(PROMPTS[3], TOKENS, expected[3])
-    return await perform(DRILLS[name], DrillSites(fleet), model, {"dtype": "float32", "context": 2048}, request)
+    path, prompt, count = vulkan.write_model(folder / "tiny.gguf"), list(range(29, 41)), 48
+    request = Question(prompt, count, vulkan.cpu_tokens(path, prompt, count))
+    return await perform(DRILLS[name], DrillSites(fleet), path, {**SPREAD, "draft": "off"}, request)
 
 
-@on_both
-@pytest.mark.parametrize(
-    "name", ["kill-stage", *(pytest.param(name, marks=pytest.mark.long) for name in ("kill-middle", "kill-workers"))]
-)
-async def test_a_drill_costs_no_token(whole, model, expected, name):
-    record = await drilled(whole, model, expected, name)
+def assert_recovered(record):
     assert set(record.plan.sites) == set(SITES)
     assert record.faults == []
     assert record.epoch_after > record.epoch
 
 
+@pytest.mark.parametrize(
+    "mesh_of_three", ["tcp", pytest.param("ucx", marks=pytest.mark.long)], indirect=True, scope="module"
+)
+@pytest.mark.parametrize(
+    "name", ["kill-stage", *(pytest.param(name, marks=pytest.mark.long) for name in ("kill-middle", "kill-workers"))]
+)
+async def test_a_drill_costs_no_token(whole, model, expected, name):
+    fleet, _ = whole
+    request, constraints = Question(PROMPTS[3], TOKENS, expected[3]), {"dtype": "float32", "context": 2048}
+    assert_recovered(await perform(DRILLS[name], DrillSites(fleet), model, constraints, request))
+
+
 @on_one
-async def test_a_stopped_worker_is_replaced(whole, model, expected):
-    record = await drilled(whole, model, expected, "stop-workers")
+async def test_a_stopped_worker_is_replaced(whole, tmp_path):
+    record = await drilled(whole, tmp_path, "stop-workers")
     assert record.faults == []
     fleet, _ = whole
     assert all(worker.status() != psutil.STATUS_STOPPED for site in SITES for worker in fleet.workers(site))
@@ -117,9 +128,9 @@ def test_a_site_that_is_stopped_is_missed_at_once_and_does_no_harm_when_it_goes_
 
 
 @on_one
-def test_an_operator_kills_workers_of_a_running_mesh_and_sees_the_recovery(whole, model, capsys):
+def test_an_operator_kills_workers_of_a_running_mesh_and_sees_the_recovery(whole, tiny_gguf, capsys):
     _, client = whole
-    with running(client, model, {"context": 2048}) as job:
+    with running(client, tiny_gguf, SPREAD) as job:
         victim = next(name for name in job.plan.ring if name != SITES[0])
         command = ["drill", "run", "kill", "--site", victim, "--peer", client.address, "--json"]
         assert main([*command, "--yes-kill", "another"]) != 0
@@ -160,9 +171,9 @@ def test_a_site_that_comes_back_is_planned_on_again(whole, model, expected):
 
 
 @on_one
-def test_no_worker_outlives_its_daemon(whole, model):
+def test_no_worker_outlives_its_daemon(whole, tiny_gguf):
     fleet, client = whole
-    with running(client, model, {"context": 2048}) as job:
+    with running(client, tiny_gguf, SPREAD) as job:
         victim = next(name for name in reversed(job.plan.ring) if name != SITES[0])
         orphans = fleet.workers(victim)
         assert orphans
@@ -170,6 +181,11 @@ def test_no_worker_outlives_its_daemon(whole, model):
         gone, alive = psutil.wait_procs(orphans, timeout=5.0)
         assert not alive
         assert len(gone) == len(orphans)
+
+
+@on_ucx
+async def test_a_killed_site_costs_no_token_of_a_gguf_file(whole, tmp_path):
+    assert_recovered(await drilled(whole, tmp_path, "kill-stage"))
 
 
 def wait_gone(client, name, timeout_s=30.0):

@@ -6,14 +6,14 @@ import time
 
 import pytest
 from drills import CONVERGE_TIMEOUT_S, device, running
+from small import likeliest
 
 import mesh
 from simulations.processes import Fleet, SiteSpec
-from simulations.reference import reference_tokens
 
 APART = frozenset(("a", "b"))
 RTTS_MS = {frozenset(("a", "c")): 10.0, frozenset(("b", "c")): 20.0}
-REQUEST = {"prompt": "Once upon a time", "max_tokens": 12, "ignore_eos": True}
+PROMPT = "Once upon a time"
 #: `mesh up` whose cut ends when a file appears.
 HEALING = """
 import os, sys
@@ -91,15 +91,15 @@ def job(relayed, tiny):
 
 def test_a_job_runs_over_both_with_the_right_tokens(job, tiny):
     assert set(job.plan.sites) == {"a", "b"}
-    tokens = job.generate(REQUEST["prompt"], max_tokens=12, ignore_eos=True).token_ids
-    assert list(tokens) == list(reference_tokens(str(tiny), [REQUEST])[0])
+    tokens = job.generate(PROMPT, max_tokens=12, ignore_eos=True).token_ids
+    assert len(tokens) == 12 and tokens == likeliest(tiny, PROMPT, tokens)
 
 
 def test_a_stream_turns_direct_in_its_midst_and_needs_the_relay_no_more(relayed, healed, job, tiny):
     fleet, client = relayed  # the last test that has use for it
     direct_from, tokens = 0, []
     before = job.refresh().epoch
-    with job.stream(REQUEST["prompt"], max_tokens=2000, ignore_eos=True, idle_timeout_s=60.0) as stream:
+    with job.stream(PROMPT, max_tokens=2000, ignore_eos=True, idle_timeout_s=60.0) as stream:
         for _ in stream:
             tokens = stream.generation.token_ids
             if len(tokens) == 5:
@@ -113,7 +113,7 @@ def test_a_stream_turns_direct_in_its_midst_and_needs_the_relay_no_more(relayed,
     after = job.refresh()
     assert (after.epoch, after.state) == (before + 1, "ready")
     assert "continues over other paths: a - b directly" in fleet.log("a")
-    assert list(tokens) == list(reference_tokens(str(tiny), [{**REQUEST, "max_tokens": len(tokens)}])[0])
+    assert list(tokens) == likeliest(tiny, PROMPT, tokens)
 
 
 @pytest.mark.long

@@ -2,19 +2,18 @@
 
 import shutil
 
-from drills import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, SPEED
+from drills import CONVERGE_TIMEOUT_S, NO_PROBES, READY_TIMEOUT_S, SPEED
 from small import eventually
 
 import mesh
 from simulations.processes import Fleet, SiteSpec, wait_converged
 
-#: One of these does not hold the tiny model with its caches.
-DEVICE = (f"cpu,threads=1,memory=16MiB,{SPEED}",)
+DEVICE = (f"cpu,threads=1,memory=100MiB,{SPEED}",)
 
 
 def cached(fleet):
     """Every file of weights in the sites' caches: where it is, and when it was written."""
-    files = (path for site in "abc" for path in (fleet.data_dir(site) / "weights").rglob("*.safetensors"))
+    files = (path for site in "abc" for path in (fleet.data_dir(site) / "weights").rglob("*.gguf"))
     return {path: path.stat().st_mtime_ns for path in files}
 
 
@@ -23,15 +22,15 @@ def jobs(fleet, site):
         return [(job.id, job.owner) for job in client.jobs()]
 
 
-def test_a_model_is_served_again_after_a_site_without_its_files_took_it_over(tiny, tmp_path):
-    shutil.copytree(tiny, tmp_path / "a" / "tiny")
-    for site in "bc":
+def test_a_model_is_served_again_after_a_site_without_its_files_took_it_over(tiny_gguf, tmp_path):
+    for site in "abc":
         (tmp_path / site).mkdir()
+    shutil.copy(tiny_gguf, tmp_path / "a")
     sites = [SiteSpec(site, DEVICE, settings={"models": str(tmp_path / site)}) for site in "abc"]
-    with Fleet(sites) as fleet:
+    with Fleet(sites, settings=NO_PROBES) as fleet:
         wait_converged(fleet, "a", CONVERGE_TIMEOUT_S)
         with mesh.connect(fleet.address("a")) as client:
-            job = client.submit("tiny", "auto", {"dtype": "float32", "context": 2048}, name="house")
+            job = client.submit("tiny.gguf", "auto", {"stages": 3, "context": 2048}, name="house")
             job.wait(READY_TIMEOUT_S)
             tokens = job.generate([5, 6, 7], max_tokens=8, ignore_eos=True).token_ids
         assert fleet.leave("a") == 0

@@ -231,7 +231,7 @@ def test_a_task_keeps_to_its_limits(three):
         three.executor.task(os.abort, retries=1).result(WAIT_S)
 
 
-def test_a_task_uses_a_job_of_another_site_without_a_network(three, tiny):
+def test_a_task_uses_a_job_of_another_site_without_a_network(three, tiny_gguf):
     def ask(job):
         with mesh.connect() as client:
             there = client.job(job)
@@ -240,7 +240,7 @@ def test_a_task_uses_a_job_of_another_site_without_a_network(three, tiny):
             return there.generate("Once", max_tokens=8).token_ids
 
     with mesh.connect(three.fleet.address("ams")) as client:
-        job = client.submit(tiny).wait(WAIT_S)
+        job = client.submit(tiny_gguf).wait(WAIT_S)
         said = job.generate("Once", max_tokens=8).token_ids
         assert three.executor.task(ask, job.id, sites=["fra"]).result(WAIT_S) == said
         job.cancel()

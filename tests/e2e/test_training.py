@@ -4,7 +4,7 @@ import time
 from pathlib import Path
 
 import pytest
-from drills import CONVERGE_TIMEOUT_S, SPEED
+from drills import CONVERGE_TIMEOUT_S, NO_PROBES, SPEED
 from pipelines import PipelineProof
 from safetensors.numpy import load_file
 
@@ -25,7 +25,7 @@ def fleet():
     settings["c"] |= {"tasks": "trusted", "task_data": str(PROGRAM.parent)}
     twice = (DEVICES[0].replace("600MiB", "1200MiB"),)  # tasks keep half of it
     sites = [SiteSpec(name, twice if name == "c" else DEVICES, settings=each) for name, each in settings.items()]
-    with Fleet(sites) as fleet:
+    with Fleet(sites, settings=NO_PROBES) as fleet:
         wait_converged(fleet, "a", CONVERGE_TIMEOUT_S)
         yield fleet
 

@@ -2,11 +2,12 @@
 
 import contextlib
 import time
+from pathlib import Path
 from types import SimpleNamespace
 
 import httpx
 import pytest
-from drills import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, device
+from drills import CONVERGE_TIMEOUT_S, NO_PROBES, READY_TIMEOUT_S, device
 from small import eventually
 
 import mesh
@@ -23,13 +24,13 @@ from mesh.rpc.credentials import Credentials, api_key
 from mesh.wire.v1 import identity_pb2, identity_pb2_grpc, mesh_pb2
 from simulations.processes import Fleet, SiteSpec
 
-ASKED = {"context": 256, "dtype": "float32", "sites": ["ams"]}
+ASKED = {"context": 256, "sites": ["ams"]}
 PROMPT = list(range(3, 19))
 ASK_S = 60.0
 
 
 @pytest.fixture(name="cluster", scope="module")
-def _cluster(tmp_path_factory, tiny):
+def _cluster(tmp_path_factory, tiny_gguf):
     """Two sites, tokens by user, and a job of alice's at ams that is ready."""
     folder, now = tmp_path_factory.mktemp("users"), time.time()
     Authority.create_cluster(folder / "ams", "demo", "ams", now)
@@ -45,12 +46,12 @@ def _cluster(tmp_path_factory, tiny):
         "eve": authority.create_token("eve", "observe", now),
         "ops": authority.create_token("ops", "administer", now),
     }
-    models = {"models": str(tiny.parent)}  # where users who are no administrators may name what there is
+    models = {"models": str(tiny_gguf.parent)}  # where users who are no administrators may name what there is
     sites = [
         SiteSpec(name, device(), settings={"data_dir": str(folder / name), "tasks": "on", **models})
         for name in ("ams", "fra")
     ]
-    with Fleet(sites, http=True) as fleet, contextlib.ExitStack() as open_:
+    with Fleet(sites, settings=NO_PROBES, http=True) as fleet, contextlib.ExitStack() as open_:
 
         def client(user, site="ams"):
             return open_.enter_context(mesh.Mesh(fleet.address(site), token=tokens[user].text))
@@ -61,10 +62,10 @@ def _cluster(tmp_path_factory, tiny):
                 return all(len(client("ops", site).topology().sites) == len(sites) for site in fleet.sites)
 
         eventually(ready, CONVERGE_TIMEOUT_S, "a mesh of two sites")
-        job = client("alice").submit(tiny, constraints=ASKED)
+        job = client("alice").submit(tiny_gguf, constraints=ASKED)
         job.wait(READY_TIMEOUT_S)
         yield SimpleNamespace(
-            fleet=fleet, tokens=tokens, client=client, job=job, model=tiny,
+            fleet=fleet, tokens=tokens, client=client, job=job, model=tiny_gguf,
             sites={name: SiteIdentity.load(folder / name, now) for name in ("ams", "fra")},
         )  # fmt: skip
 
@@ -213,11 +214,12 @@ def test_the_page_starts_and_stops_models_with_the_rights_of_the_key(cluster):
 
 def test_where_models_lie_is_told_to_administrators_alone(cluster):
     folder = str(cluster.model.parent)
+    (opened,) = {row["path"] for row in cluster.client("ops").status()["models"]}  # a folder with a link to the file
+    assert (Path(opened) / "model.gguf").samefile(cluster.model)
     for user in ("eve", "bob"):
         client = cluster.client(user)
         told = [client.status(), *client.jobs(), client.topology().to_dict()]
-        assert cluster.model.name in str(told) and folder not in str(told)
-    assert folder in str(cluster.client("ops").status())
+        assert cluster.model.name in str(told) and folder not in str(told) and opened not in str(told)
 
 
 def test_the_account_of_one_peer_is_no_administrator_at_another(cluster):

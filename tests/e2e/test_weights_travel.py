@@ -5,7 +5,8 @@ import shutil
 import time
 
 import pytest
-from drills import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, SPEED
+from drills import CONVERGE_TIMEOUT_S, NO_PROBES, READY_TIMEOUT_S, SPEED
+from small import likeliest
 
 import mesh
 from simulations.processes import Fleet, SiteSpec, wait_converged
@@ -41,7 +42,7 @@ def test_a_model_of_one_site_runs_over_three_and_is_fetched_once_though_a_source
         # Has the model and lends no device worth using: a source and nothing else.
         SiteSpec("d", (f"cpu,threads=1,memory=1MiB,{SPEED}",), settings={"models": str(tmp_path / "second"), **SLOW}),
     ]
-    with Fleet(sites) as fleet:
+    with Fleet(sites, settings=NO_PROBES) as fleet:
         wait_converged(fleet, "a", CONVERGE_TIMEOUT_S)
         with mesh.connect(fleet.address("a")) as client:
             job = client.submit("tiny", "auto", ASKED)
@@ -71,10 +72,4 @@ def test_a_model_of_one_site_runs_over_three_and_is_fetched_once_though_a_source
             job.wait(READY_TIMEOUT_S)
             assert job.generate([5, 6, 7], max_tokens=16, ignore_eos=True).token_ids == tokens
             job.cancel()
-    whole = [SiteSpec("alone", (f"cpu,threads=1,memory=200MiB,{SPEED}",))]
-    with Fleet(whole) as fleet:
-        wait_converged(fleet, "alone", CONVERGE_TIMEOUT_S)
-        with mesh.connect(fleet.address("alone")) as client:
-            job = client.submit(str(tiny), "auto", ASKED)
-            job.wait(READY_TIMEOUT_S)
-            assert job.generate([5, 6, 7], max_tokens=16, ignore_eos=True).token_ids == tokens
+    assert len(tokens) == 16 and tokens == likeliest(tiny, [5, 6, 7], tokens)
