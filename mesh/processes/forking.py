@@ -34,15 +34,15 @@ logger = logging.getLogger(__name__)
 
 _RING = ("mesh.worker.ring.step_loop", "mesh.worker.ring.sampling")
 #: The modules to preload for each entry point, alone or with its first argument. Llama's module pulls in what all of
-#: transformers' models import.
+#: transformers' models import, and every optimiser imports Dynamo.
 IMPORTS = {
     "mesh.worker.process": (*_RING, "mesh.worker.backends.pytorch.stage"),
     f"mesh.worker.process {NO_PYTORCH}": (*_RING, "mesh.worker.backends.ggml.stage"),
     f"mesh.worker.inspect {NO_PYTORCH}": ("mesh.worker.inspect", "topology.model", "numpy"),
     "mesh.frontend": ("mesh.frontend.operations", "mesh.frontend.planning", "topology.planner"),
     "mesh.tasks.worker": ("mesh.tasks.worker",),
-    "mesh.training.worker": ("mesh.training.loop",),
-    "mesh.training.sharded.worker": ("mesh.training.sharded.loop",),
+    "mesh.training.worker": ("mesh.training.loop", "torch._dynamo"),
+    "mesh.training.sharded.worker": ("mesh.training.sharded.loop", "torch._dynamo"),
     "mesh.training.pipeline.worker": (
         "mesh.training.pipeline.loop",
         "transformers.models.llama.modeling_llama",
