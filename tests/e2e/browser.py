@@ -14,6 +14,15 @@ NAMES = ("chromium", "chromium-browser", "google-chrome")
 PICTURES = Path(__file__).resolve().parents[2] / "build" / "page"
 #: Nothing that a browser does for itself over the network.
 OPTIONS = ("--disable-gpu", "--disable-background-networking", "--disable-component-update")
+#: Each window would render its address bar's pop-ups ahead, which takes a second. The list replaces Playwright's own,
+#: so it repeats those features that use the network or delay input.
+DISABLED = (
+    "WebUIOmniboxPopup", "WebUIOmniboxAimPopup", "WebUIOmniboxFullPopup", "PreloadTopChromeWebUI",
+    "SpareRendererForSitePerProcess", "AimEnabled", "AvoidCorsURLLoaderRestartOnRedirect",
+    "AvoidUnnecessaryBeforeUnloadCheckSync", "DestroyProfileOnBrowserClose", "HttpsFirstBalancedModeAutoEnable",
+    "HttpsUpgrades", "LensOverlay", "MediaRouter", "NetworkTimeServiceQuerying", "OptimizationHints", "PaintHolding",
+    "PreconnectToSearch",
+)  # fmt: skip
 VIEWS = ("Chat", "Models", "Mesh", "Activity", "Connect")
 #: Lists what is cut off: elements wider inside than outside, or beyond the window, or hidden by their own height; and
 #: text that reaches out of its picture. uPlot's own layers are measured as a whole.
@@ -39,7 +48,9 @@ def chromium():
         pytest.skip(f"THE PAGE IS NOT TESTED: none of {', '.join(NAMES)} is on PATH; `make browser` installs one")
     expect.set_options(timeout=20_000)  # a deadline for a busy machine, in place of five seconds
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=found, args=list(OPTIONS))
+        browser = playwright.chromium.launch(
+            executable_path=found, args=[*OPTIONS, f"--disable-features={','.join(DISABLED)}"]
+        )
         try:
             yield browser
         finally:

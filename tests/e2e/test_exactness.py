@@ -7,7 +7,7 @@ compared between plans: the random number of token i depends on the seed and on 
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from drills import DRAFT, PROMPTS, converged, needs, running, site
+from drills import DRAFT, NO_PROBES, PROMPTS, converged, needs, running, site
 from small import likeliest
 
 #: Three sites of one device, one of two, one of four: a plan takes as few sites as fit, so each has what it is for.
@@ -40,7 +40,7 @@ def transport(request):
 
 @pytest.fixture(scope="module")
 def client(transport):
-    with converged(SITES, transport=transport) as (_, client):
+    with converged(SITES, transport=transport, **NO_PROBES) as (_, client):
         yield client
 
 

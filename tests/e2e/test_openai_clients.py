@@ -18,7 +18,7 @@ import mesh
 from simulations.processes import Fleet, wait_converged
 
 CHAT = [{"role": "user", "content": "Why is the sky blue?"}]
-NAME, LENGTH = "Parrot-2M-Instruct", 12
+NAME, LENGTH = "SmolLM2-135M-Instruct", 12
 #: More than the characters of the longest call that the schema allows.
 CALL_TOKENS = 128
 #: How long a model that a request started may be idle.
@@ -32,7 +32,7 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def parrot(model, tmp_path_factory):
-    """The real model's tokenizer and template with random weights: test_main_job.py has its words over these APIs."""
+    """The real model's name and tokenizer with a few random weights: test_main_job.py has its words over these APIs."""
     return write_model(tmp_path_factory.mktemp("served") / NAME, model)
 
 

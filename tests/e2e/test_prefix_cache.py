@@ -18,7 +18,7 @@ SHARDS = ("-c", "stages=1", "-c", "shards=2")
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("split", [STAGES, pytest.param(SHARDS, marks=pytest.mark.long)], ids=["stages", "shards"])
-def test_a_prompt_is_cached_after_unloading_and_after_kill_9_until_it_is_removed(model, capsys, split):
+def test_a_prompt_is_cached_after_unloading_and_after_kill_9_until_it_is_removed(tiny_gguf, capsys, split):
     def run(site, *words):
         assert main([*words, "--peer", fleet.address(site)]) == 0
         return capsys.readouterr().out
@@ -29,7 +29,7 @@ def test_a_prompt_is_cached_after_unloading_and_after_kill_9_until_it_is_removed
             return len(snapshot.links) == 2 and all(each.devices for each in snapshot.sites)
 
     def serve(site, *more):
-        job = run(site, "submit", f"{model}.Q4_1.gguf", *split, *more).split()[0]
+        job = run(site, "submit", str(tiny_gguf), *split, *more).split()[0]
         until(lambda: is_ready(job))
         return job
 
@@ -70,5 +70,5 @@ def test_a_prompt_is_cached_after_unloading_and_after_kill_9_until_it_is_removed
         until(lambda: not fleet.workers("kim"))
         run("kim", "rm", "--prefix-cache")
         assert not entries("kim") and entries("sam")
-        assert main(["rm", f"{model}.Q4_1.gguf", "--peer", fleet.address("sam")]) == 5
+        assert main(["rm", str(tiny_gguf), "--peer", fleet.address("sam")]) == 5
         assert "its prefix cache is deleted" in capsys.readouterr().err and not entries("sam")

@@ -5,7 +5,6 @@ device for the whole process, and autograd and `torch.accelerator` then count on
 """
 
 import torch
-from torch.utils._pytree import tree_leaves, tree_map
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
 _setup_privateuseone_for_python_backend("other")
@@ -18,6 +17,21 @@ FACTORIES = (
     "empty.memory_format", "empty_strided", "arange", "arange.start", "arange.start_step", "zeros", "ones", "full",
     "eye", "scalar_tensor",
 )  # fmt: skip
+
+
+def tree_map(function, tree):
+    """Like torch's own for operators' arguments, in a fraction of its time."""
+    if isinstance(tree, list | tuple):
+        return type(tree)([tree_map(function, each) for each in tree])
+    if isinstance(tree, dict):
+        return {name: tree_map(function, each) for name, each in tree.items()}
+    return function(tree)
+
+
+def tree_leaves(tree):
+    leaves = []
+    tree_map(leaves.append, tree)
+    return leaves
 
 
 class DeviceTensor(torch.Tensor):

@@ -244,14 +244,15 @@ def test_numbers_that_are_not_finite_damage_their_own_sequence_alone(ring, golde
 
 @pytest.mark.parametrize("pooled", POOLED)
 def test_a_full_cache_counts_as_out_of_memory_until_something_is_dropped(pooled):
-    ring = Ring(pooled, 1)
+    stage = load(pooled, stages=2, end=2)  # every layer has room for the same number of positions
     with pytest.raises(Exception) as caught:
         for number in range(3 * REQUESTS):  # there may be some padding
-            ring.step([BatchSlice(number, 0, CONTEXT)], [100] * CONTEXT)
+            assert stage.forward([BatchSlice(number, 0, CONTEXT)], tokens=[100] * CONTEXT).non_finite == ()
     assert out_of_memory(caught.value)
-    ring.all("drop", 0)
-    ring.all("drop", 77)
-    ring.step([BatchSlice(99, 0, CONTEXT)], [100] * CONTEXT)
+    stage.drop(0)
+    stage.drop(77)
+    assert stage.forward([BatchSlice(99, 0, CONTEXT)], tokens=[100] * CONTEXT).non_finite == ()
+    stage.close()
 
 
 def test_what_exceeds_the_granted_memory_is_refused_before_it_is_loaded(backend):

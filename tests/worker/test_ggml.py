@@ -237,11 +237,11 @@ def test_memory_that_a_cache_cannot_get_is_an_error_of_the_stage_and_the_process
         "        print(error)\n"
     )
     build("qwen2").save_pretrained(tmp_path)
-    assignments = json.dumps([whole(tmp_path, context=context).to_dict() for context in (1 << 26, 64)])
+    assignments = json.dumps([whole(tmp_path, context=context).to_dict() for context in (1 << 24, 64)])
     command = [sys.executable, "-c", script, assignments]
     done = subprocess.run(command, check=True, capture_output=True, text=True, timeout=120)
     refused, loaded = done.stdout.splitlines()
-    assert refused.startswith(f"a KV cache of {1 << 26} positions: ") and loaded == "loaded"
+    assert refused.startswith(f"a KV cache of {1 << 24} positions: ") and loaded == "loaded"
 
 
 @needs_model

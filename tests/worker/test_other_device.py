@@ -3,6 +3,7 @@
 The cases run in a process of their own, which is this file as a script.
 """
 
+import gc
 import json
 import os
 import subprocess
@@ -110,4 +111,5 @@ def main():
 
 if __name__ == "__main__":
     sys.path.append(str(Path(__file__).parents[2]))  # for `benchmarks`
+    gc.disable()  # the models are tiny, and collecting among the imports takes seconds
     main()

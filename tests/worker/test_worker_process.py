@@ -18,6 +18,7 @@ from worker_models import HALVES, LAYERS, VOCAB, WHOLE, Crew, write_model
 
 from mesh.daemon.host.workers import WorkerPool
 from mesh.errors import RequestError, WorkerError
+from mesh.processes.forking import ForkServer
 from mesh.protocol.serialization import Decoder, encode
 from mesh.protocol.worker import CommandReply, WorkerPing
 from transport.place import LOOPBACK
@@ -34,8 +35,11 @@ def model(tmp_path_factory):
 
 @pytest.fixture
 async def crew(model):
-    with trio.fail_after(180):  # three workers import torch one after the other, on shared cores
-        async with WorkerPool.open(place=LOOPBACK, backends=("tcp",)) as pool:
+    with trio.fail_after(180):
+        async with (
+            ForkServer.open() as forks,
+            WorkerPool.open(place=LOOPBACK, backends=("tcp",), open_process=forks.open_process) as pool,
+        ):
             yield Crew(pool, model)
 
 
