@@ -233,7 +233,8 @@ def _pooling(body: PoolingBody, response_id: str) -> ParsedBody:
     if isinstance(body, EmbeddingsBody):
         parsed["base64"] = body.encoding_format == "base64"
     elif isinstance(body, RerankBody):
-        parsed["top_n"], parsed["echo"] = body.top_n or 0, body.return_documents is not False
+        parsed["top_n"] = min(body.top_n or 0, len(body.documents))  # msgpack has no room for every number of JSON
+        parsed["echo"] = body.return_documents is not False
     return parsed
 
 

@@ -84,6 +84,12 @@ async def test_a_reranking_gives_the_best_documents_first(tmp_path):
     assert job.params == SamplingParams(pooling="score", normalize=1)
 
 
+async def test_a_top_n_beyond_64_bits_gives_all_documents(tmp_path):
+    job = job_with(tmp_path, {"config.json": RERANKER})
+    answer = await job.post("/v1/rerank", query="q", documents=["a", "bb"], top_n=10**30)
+    assert len(answer.json()["results"]) == 2
+
+
 @pytest.mark.parametrize(
     ("files", "path", "body", "field", "words"),
     [
