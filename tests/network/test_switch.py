@@ -11,6 +11,7 @@ import trio
 from mesh.common.address import outbound_address
 from mesh.daemon.host.places import free_port
 from mesh.daemon.network.nat import front, keeper, reachability, rendezvous, secure, sockets, tunnels
+from mesh.daemon.network.nat.messages import BecomeTunnel, NamesakeSeen, RelayStream, StreamRefused
 from mesh.daemon.network.nat.paths import PATHS, PathKind, pair_path, read_paths
 from mesh.daemon.network.nat.settings import SwitchSettings
 from mesh.daemon.network.nat.switch import Switch
@@ -203,8 +204,8 @@ async def test_the_port_serves_members_and_tickets_and_passes_the_rest_to_grpc(n
 
         member = await secure.handshake(await sockets.dial(port), net.settings["a"], "hub")
         with member.sock:
-            await member.send("relay", "127.0.0.1", net.settings["b"].port, b"")
-            assert await member.receive() == ["error", "hub has no tunnel to it"]
+            await member.send(RelayStream("127.0.0.1", net.settings["b"].port, b""))
+            assert await member.receive() == StreamRefused("hub has no tunnel to it")
 
 
 async def test_a_revoked_site_loses_what_is_relayed_for_it_and_gets_no_new_tunnel(network):
@@ -261,8 +262,8 @@ async def test_a_clone_gets_no_tunnel_and_all_three_learn_of_it(network, monkeyp
         sock = await sockets.dial(net.settings["hub"].advertise)
         with sock:
             clone = await secure.handshake(sock, net.settings_of(original.identity))
-            await clone.send("tunnel")
-            assert await clone.receive() == ["namesake", "127.0.0.1", "127.0.0.1"]
+            await clone.send(BecomeTunnel())
+            assert await clone.receive() == NamesakeSeen("127.0.0.1", "127.0.0.1")
             assert list(hub.namesakes.recent(trio.current_time())) == ["a"]
             await until(lambda: net.switches["a"].namesakes.recent(trio.current_time()))
             assert await net.call(hub.client_address("a")) == b"a:hello"

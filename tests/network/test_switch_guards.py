@@ -10,6 +10,7 @@ from trio.testing import wait_all_tasks_blocked
 
 from mesh.daemon.lan.discovery import LanDiscovery
 from mesh.daemon.network.nat import front, keeper, reachability, rendezvous, sockets, streams, switch, tunnels
+from mesh.daemon.network.nat.messages import ToSite, read_message
 from mesh.daemon.network.nat.settings import SwitchSettings
 from mesh.rpc.diagnosis import Diagnosis, Responder
 
@@ -35,7 +36,7 @@ async def test_an_address_with_a_scope_is_not_dialled_and_a_malformed_one_fails_
 async def test_a_fault_in_one_message_drops_only_that_message(caplog):
     on_message = Mock(side_effect=[KeyError("fault"), None])
     table = tunnels.TunnelTable(settings(), on_message=on_message, on_change=Mock())
-    connection = Mock(receive=AsyncMock(side_effect=[["to", "here", []], ["to", "here", []], ConnectionResetError]))
+    connection = Mock(receive=AsyncMock(side_effect=[ToSite("here", []), ToSite("here", []), ConnectionResetError]))
     with pytest.raises(ConnectionResetError):
         await table._read(Mock(site="a"), connection)
     assert on_message.call_count == 2
@@ -62,7 +63,7 @@ async def test_senders_that_a_relay_invents_share_one_allowance(make_switch, moc
     here = make_switch(settings())
     here._gossip, here._nursery = SimpleNamespace(member={"real": object()}.get), Mock()
     for number, site in enumerate([*(f"invented{each}" for each in range(50)), "real"]):
-        here._receive(site, ["offer", 1, [[f"198.51.100.{number}:7700", True, False]], []], "relay")
+        here._receive(site, read_message(["offer", 1, [[f"198.51.100.{number}:7700", True, False]], []]), "relay")
     dialled = [call.args[1].site for call in here._nursery.start_soon.call_args_list if call.args[1].theirs]
     assert dialled == [*(f"invented{each}" for each in range(12)), "real"]
 
@@ -155,4 +156,4 @@ async def test_a_resting_tunnel_pings_rarely_until_a_ping_is_unanswered(autojump
         for second in range(20):
             await trio.sleep_until(second + 0.5)
             tunnel.silent_pings = 0
-    assert [call.args[1] for call in tunnel.post.mock_calls] == pings_s
+    assert [call.args[0].time_s for call in tunnel.post.mock_calls] == pings_s

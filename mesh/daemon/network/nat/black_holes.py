@@ -17,6 +17,7 @@ import trio
 
 from mesh.common.address import join_address, outbound_site, split_address
 from mesh.daemon.host.places import resolved
+from mesh.daemon.network.nat.messages import PathEcho
 from mesh.daemon.network.nat.rendezvous import Rendezvous
 from mesh.daemon.network.nat.settings import SwitchSettings
 from mesh.daemon.network.nat.sockets import faults_logged, is_dialable
@@ -118,7 +119,7 @@ class BlackHoleDetector:
         # The address outlasts its tunnel, which the black hole may end meanwhile.
         connect = partial(self._rendezvous.dial, address) if address else self._rendezvous.connect
         with suppress(OSError), closing(await connect(site, segment_bytes)) as connection:
-            await connection.send("echo", bytes(ECHO_BYTES))
+            await connection.send(PathEcho(bytes(ECHO_BYTES)))
             await connection.receive()  # 0.2.0 answers with a short error, which tests one direction
             return True
         return False

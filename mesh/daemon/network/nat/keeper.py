@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 import trio
 
 from mesh.common.address import outbound_site
+from mesh.daemon.network.nat.messages import BecomeTunnel
 from mesh.daemon.network.nat.paths import PATHS, read_paths
 from mesh.daemon.network.nat.rendezvous import NEW_HOSTS, Rendezvous
 from mesh.daemon.network.nat.secure import SecureConnection
@@ -181,7 +182,7 @@ class TunnelKeeper:
             self._dial(target, is_switching) if target.address else self._rendezvous.connect(target.site)
         )
         with closed_on_error(connection.sock):
-            await connection.send("tunnel")
+            await connection.send(BecomeTunnel())
         return connection
 
     async def _dial(self, target: _Target, is_switching: bool) -> SecureConnection:

@@ -1,15 +1,11 @@
 """Makes direct connections to other sites: by dialling, by having the other site dial back, or by punching a hole.
 
-A site whose port this one has dialled before is dialled again. Otherwise the two exchange messages over their tunnels:
-
-    ["offer", id, candidates, public, retest]    from the site that wants it; without candidates: dial me back
-    ["answer", id, candidates, public]
+A site whose port this one has dialled before is dialled again. Otherwise the two exchange a `PunchOffer` and a
+`PunchAnswer` over their tunnels.
 
 Each end opens a fresh port, learns from a peer what its router makes of that, and names it among its candidates. Then
 each dials the other's candidates, and listens at its own port. The two SYNs open the routers for each other (TCP
 simultaneous open: Ford, Srisuresh and Kegel, USENIX 2005, section 4). The first authenticated connection wins.
-
-With `retest` the other end does not limit its segments, which would pass for the cure of a black hole.
 """
 
 from __future__ import annotations
@@ -18,13 +14,14 @@ import secrets
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple
+from typing import Final
 
 import trio
 
 from mesh.common.address import join_address, split_address
 from mesh.config import is_loopback
-from mesh.daemon.network.nat.paths import PathKind, strings
+from mesh.daemon.network.nat.messages import CandidateAddress, DialledBack, PunchAnswer, PunchOffer, SwitchMessage
+from mesh.daemon.network.nat.paths import PathKind
 from mesh.daemon.network.nat.secure import SecureConnection, handshake
 from mesh.daemon.network.nat.settings import SwitchSettings
 from mesh.daemon.network.nat.sockets import (
@@ -55,16 +52,6 @@ MAX_CANDIDATES: Final = 8
 OFFERS: Final = (20.0, 600.0), (100.0, 2000.0)
 #: Rate limits of new hosts dialled for a site, in the same form, so that no member scans a network through this site.
 NEW_HOSTS: Final = (1 / 60, 12.0), (10.0, 1000.0)
-
-
-class CandidateAddress(NamedTuple):
-    """An address at which a site may be reached."""
-
-    address: str
-    #: Whether the address leads to the permanent port of `listen`, and not to the temporary port of this rendezvous.
-    is_lasting: bool
-    #: Whether it is of use only behind the same router.
-    is_local: bool
 
 
 @dataclass
@@ -153,7 +140,7 @@ class Rendezvous:
         try:
             with scope:
                 if (tunnel := self._tunnels.get(site)) is not None and tunnel.is_accepted:
-                    self._tunnels.send(site, "offer", attempt.number, [], [])
+                    self._tunnels.send(site, PunchOffer(attempt.number, [], ()))
                     await trio.sleep_forever()
                 await self._meet(attempt)
         except BaseException:
@@ -171,21 +158,21 @@ class Rendezvous:
         else:
             attempt.on_connection(connection)
 
-    def receive(self, site: str, message: list[Any], nursery: trio.Nursery, payer: str) -> None:
+    def receive(self, site: str, message: SwitchMessage | None, nursery: trio.Nursery, payer: str) -> None:
         """Handle another site's hole punching offer or answer. An offer counts against the rate limits of `payer`."""
         now = trio.current_time()
         match message:
-            case ["offer", int(number), list(candidates), public, *more] if self._offers.allows(payer, now):
-                limit = 0 if more[:1] == [True] else self._settings.segment_bytes
+            case PunchAnswer(number, candidates, public):
+                if attempt := self._attempts.get((site, number)):
+                    attempt.theirs = self._usable(site, candidates, public, site)
+                    attempt.is_answered.set()
+            case PunchOffer(number, candidates, public, is_retest) if self._offers.allows(payer, now):
+                limit = 0 if is_retest else self._settings.segment_bytes
                 attempt = _Attempt(site, number, self._serve, is_answering=True, segment_bytes=limit)
                 self.on_use(site)
-                attempt.theirs = self._usable(site, candidates, strings(public), payer)
+                attempt.theirs = self._usable(site, candidates, public, payer)
                 attempt.is_answered.set()
                 nursery.start_soon(self._answer, attempt)
-            case ["answer", int(number), list(candidates), public, *_] if (site, number) in self._attempts:
-                attempt = self._attempts[site, number]
-                attempt.theirs = self._usable(site, candidates, strings(public), site)
-                attempt.is_answered.set()
 
     async def _answer(self, attempt: _Attempt) -> None:
         with faults_logged("an offer"), trio.move_on_after(self.deadline_s(attempt.site)), suppress(OSError):
@@ -202,10 +189,10 @@ class Rendezvous:
         if self._tunnels.first_hop(attempt.site) is None:
             raise ConnectionRefusedError("no tunnel leads there")
         async with trio.open_nursery() as nursery, self._fresh_port(attempt, nursery) as fresh:
-            kind = "answer" if attempt.is_answering else "offer"
+            kind = PunchAnswer if attempt.is_answering else PunchOffer
             is_retest = attempt.site in self._settings.black_holes and not attempt.segment_bytes
             candidates = [*self._lasting(), *fresh]
-            self._tunnels.send(attempt.site, kind, attempt.number, candidates, self.public_hosts(), is_retest)
+            self._tunnels.send(attempt.site, kind(attempt.number, candidates, self.public_hosts(), is_retest))
             await attempt.is_answered.wait()
             for candidate in attempt.theirs:
                 nursery.start_soon(self._try_port if candidate.is_lasting else self._punch, attempt, candidate.address)
@@ -259,17 +246,18 @@ class Rendezvous:
             if observed is not None:
                 observed.close()
 
-    def _usable(self, site: str, candidates: list[Any], public: tuple[str, ...], payer: str) -> list[CandidateAddress]:
+    def _usable(
+        self, site: str, candidates: list[CandidateAddress], public: tuple[str, ...], payer: str
+    ) -> list[CandidateAddress]:
         """Filter another site's candidates down to the well-formed addresses that this site may dial."""
         shares_router = bool(set(public) & set(self.public_hosts()))
         hop = self._tunnels.first_hop(site)
         on_one_machine = hop is not None and not self._settings.proxy and is_loopback(host_of(hop.remote))
         found: dict[str, CandidateAddress] = {}
         for each in candidates[:MAX_CANDIDATES]:
-            match each:
-                case [str(address), bool(is_lasting), bool(is_local), *_] if shares_router or not is_local:
-                    if is_dialable(address, loopback=on_one_machine) and self.may_dial(payer, host_of(address)):
-                        found.setdefault(address, CandidateAddress(address, is_lasting, is_local))
+            is_usable = (shares_router or not each.is_local) and is_dialable(each.address, loopback=on_one_machine)
+            if is_usable and self.may_dial(payer, host_of(each.address)):
+                found.setdefault(each.address, each)
         return list(found.values())
 
     def may_dial(self, site: str, host: str) -> bool:
@@ -283,7 +271,7 @@ class Rendezvous:
             connection = await self.dial(address, attempt.site, attempt.segment_bytes)
             if attempt.is_answering:
                 with closed_on_error(connection.sock):
-                    await connection.send("back", attempt.number)
+                    await connection.send(DialledBack(attempt.number))
             attempt.on_connection(connection)
 
     async def _punch(self, attempt: _Attempt, address: str) -> None:

@@ -14,14 +14,14 @@ from __future__ import annotations
 
 import socket
 from hashlib import sha256
-from typing import Any, Final
+from typing import Final
 
-import msgpack
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from mesh.common.address import split_address
 from mesh.common.codec import Malformed, decode
+from mesh.daemon.network.nat.messages import SeenAt, SwitchMessage, pack_message, read_message
 from mesh.daemon.network.nat.settings import SwitchSettings
 from mesh.daemon.network.nat.sockets import Socket, closed_on_error, receive_exactly, remote_address, send_all
 from mesh.errors import IdentityError
@@ -61,21 +61,21 @@ class SecureConnection:
         self._sending, self._receiving = AESGCM(sending), AESGCM(receiving)
         self._sent = self._received = 0
 
-    async def send(self, *message: object) -> None:
-        """Send a message, whose first item names its kind."""
-        packed = msgpack.packb(message)  # it may echo any value that was received, also an extension
+    async def send(self, message: SwitchMessage) -> None:
+        """Encrypt and send a message."""
+        packed = pack_message(message)
         if len(packed) > MAX_MESSAGE_BYTES:  # possible if the message echoes another site's input
             raise ProtocolViolation(f"a message for {self.site} is too long")
         self._sent += 1
         sealed = self._sending.encrypt(self._sent.to_bytes(12), packed, None)
         await send_all(self.sock, len(sealed).to_bytes(2) + sealed)
 
-    async def receive(self) -> list[Any]:
-        """Receive and decrypt the next message."""
+    async def receive(self) -> SwitchMessage | None:
+        """Receive and decrypt the next message; None if this release does not know it."""
         sealed = await receive_exactly(self.sock, int.from_bytes(await receive_exactly(self.sock, 2)))
         self._received += 1
         try:
-            return decode(self._receiving.decrypt(self._received.to_bytes(12), sealed, None), list)
+            return read_message(decode(self._receiving.decrypt(self._received.to_bytes(12), sealed, None), list))
         except InvalidTag:
             raise ProtocolViolation(f"a message was not sealed with the key of {self.site}") from None
         except Malformed:
@@ -109,11 +109,10 @@ async def handshake(sock: Socket, settings: SwitchSettings, expected: str = "") 
             raise ProtocolViolation(f"{member.site} answers there")
         secret = agree(identity.key, member.public_key)
         connection = SecureConnection(sock, member.site, _key(secret, ours, theirs), _key(secret, theirs, ours))
-        await connection.send("seen", remote_address(sock), settings.process)
+        await connection.send(SeenAt(remote_address(sock), settings.process))
         match await connection.receive():
-            case ["seen", str(seen), *more] if _is_address(seen):
-                connection.seen = seen
-                connection.process = more[0] if more and isinstance(more[0], bytes) else b""
+            case SeenAt(seen, process) if _is_address(seen):
+                connection.seen, connection.process = seen, process
                 return connection
         raise ProtocolViolation(f"{member.site} sent a malformed message")
 

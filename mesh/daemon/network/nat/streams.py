@@ -1,15 +1,7 @@
 """The one primitive of the switch: a connected socket to a service of another site, directly or through a relay.
 
-A direct connection (`rendezvous`) begins with one request:
-
-    ["tunnel"]                       it becomes a tunnel
-    ["back", id]                     it is the answer to an offer; the other end sends the request
-    ["echo", bytes]                  it is sent back, as a test of the path
-    ["open", port, cookie]           to the listener with that cookie, or with port 0 to the control port
-    ["relay", site, port, cookie]    the same at `site`, to which the receiver has a tunnel
-
-The last two are answered with ["ok"] or ["error", reason], and after "ok" the bytes are the service's own. They are
-sealed end to end, by TLS or by the transport. A request names a site and never an address.
+A direct connection (`rendezvous`) begins with one request. Once that is granted, the bytes are the service's own. They
+are sealed end to end, by TLS or by the transport. A request names a site and never an address.
 """
 
 from __future__ import annotations
@@ -18,12 +10,22 @@ import hmac
 import logging
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import trio
 
 from mesh.common.address import join_address
 from mesh.daemon.host.places import own_loopback
+from mesh.daemon.network.nat.messages import (
+    BecomeTunnel,
+    DialledBack,
+    OpenStream,
+    PathEcho,
+    RelayStream,
+    StreamOpened,
+    StreamRefused,
+    SwitchMessage,
+)
 from mesh.daemon.network.nat.rendezvous import Rendezvous
 from mesh.daemon.network.nat.secure import SecureConnection
 from mesh.daemon.network.nat.settings import SwitchSettings
@@ -33,7 +35,7 @@ from mesh.daemon.network.nat.tunnels import Tunnel, TunnelTable
 from mesh.errors import one_line
 from mesh.identity.limit import NewTargetLimit
 from transport.tcp.handover import deliver
-from transport.tcp.preface import COOKIE_BYTES, answered, question
+from transport.tcp.preface import answered, question
 
 logger = logging.getLogger(__name__)
 
@@ -93,15 +95,15 @@ class StreamRouter:
 
     async def _open_over(self, tunnel: Tunnel, destination: Destination) -> Socket:
         site, port, cookie, _ = destination
-        request = ("open", port, cookie) if tunnel.site == site else ("relay", site, port, cookie)
+        request = OpenStream(port, cookie) if tunnel.site == site else RelayStream(site, port, cookie)
         connection = await self._rendezvous.connect(tunnel.site)
         with closed_on_error(connection.sock):
             with trio.move_on_after(self._rendezvous.deadline_s(site) + 1):
-                await connection.send(*request)
+                await connection.send(request)
                 match await connection.receive():
-                    case ["ok", *_]:
+                    case StreamOpened():
                         return connection.sock
-                    case ["error", str(reason), *_]:
+                    case StreamRefused(reason):
                         raise ConnectionRefusedError(one_line(reason)[:REASON_CHARACTERS])
             raise TimeoutError(f"{tunnel.site} did not answer")
 
@@ -116,42 +118,42 @@ class StreamRouter:
 
     async def serve(self, connection: SecureConnection) -> None:
         """Read and answer the request of an incoming connection. Takes ownership of the connection."""
-        request: list[Any] = []
+        request = None
         with trio.move_on_after(REQUEST_S), suppress(OSError), closed_on_error(connection.sock):
             request = await connection.receive()
-            if request[:1] != ["tunnel"]:
+            if not isinstance(request, BecomeTunnel):
                 await self._answer(connection, request)
-        if request[:1] == ["tunnel"]:
+        if isinstance(request, BecomeTunnel):
             await self._tunnels.run(connection)
 
-    async def _answer(self, connection: SecureConnection, request: list[Any]) -> None:
+    async def _answer(self, connection: SecureConnection, request: SwitchMessage | None) -> None:
         try:
             match request:
-                case ["back", int(number), *_]:
+                case DialledBack(number):
                     self._rendezvous.dialled_back(connection, number)
-                case ["echo", bytes(data), *_]:
-                    await connection.send("echo", data)
+                case PathEcho():
+                    await connection.send(request)
                     connection.close()
-                case ["open", int(port), bytes(cookie), *_]:
+                case OpenStream(port, cookie):
                     await self._open_here(connection, port, cookie)
-                case ["relay", str(site), int(port), bytes(cookie), *_] if len(cookie) <= COOKIE_BYTES:
+                case RelayStream(site, port, cookie):
                     await self._relay(connection, Destination(site, port, cookie))
                 case _:
                     raise ConnectionRefusedError(f"{self._settings.site} does not know this request")
         except OSError as error:
-            await connection.send("error", str(error))
+            await connection.send(StreamRefused(str(error)))
             raise
 
     async def _open_here(self, connection: SecureConnection, port: int, cookie: bytes) -> None:
         if port and deliver(connection.sock.fileno(), cookie):
-            await connection.send("ok")
+            await connection.send(StreamOpened())
             connection.close()
             return
         if port and not self._new_ports.allows(connection.site, port, trio.current_time()):
             raise ConnectionRefusedError(f"{connection.site} has asked for too many ports of {self._settings.site}")
         near = await (self._dial_listener(port, cookie) if port else dial(self.control))
         with closed_on_error(near):
-            await connection.send("ok")
+            await connection.send(StreamOpened())
         self._splicer.join(connection.sock, near, list(self._tags(connection.site)))
 
     async def _dial_listener(self, port: int, cookie: bytes) -> Socket:
@@ -172,7 +174,7 @@ class StreamRouter:
         if (tunnel := self._tunnels.get(destination.site)) is None:
             raise ConnectionRefusedError(f"{self._settings.site} has no tunnel to it")
         with closed_on_error(await self._open_over(tunnel, destination)) as far:
-            await connection.send("ok")
+            await connection.send(StreamOpened())
         tags = [*self._tags(connection.site), tunnel.site, tunnel.tag]
         self._splicer.join(connection.sock, far, tags, payer=connection.site)
 

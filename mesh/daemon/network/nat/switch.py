@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
-from typing import Any, Final, Literal, TypeVar
+from typing import Final, Literal, TypeVar
 
 import trio
 
@@ -22,6 +22,7 @@ from mesh.daemon.network.nat.broker import SocketBroker
 from mesh.daemon.network.nat.datagrams import SwitchedDatagrams
 from mesh.daemon.network.nat.front import FrontPort, FrontTickets
 from mesh.daemon.network.nat.keeper import LOOK_S, TunnelKeeper
+from mesh.daemon.network.nat.messages import SwitchMessage, TunnelDatagram
 from mesh.daemon.network.nat.paths import PATHS, OutboundCause, SitePaths, read_paths
 from mesh.daemon.network.nat.reachability import ReachabilityCheck
 from mesh.daemon.network.nat.rendezvous import Rendezvous
@@ -33,7 +34,7 @@ from mesh.daemon.network.nat.streams import Destination, StreamRouter
 from mesh.daemon.network.nat.tunnels import Tunnel, TunnelTable
 from mesh.errors import AddressInUse, MeshError, PeerUnreachable, RequestError
 from mesh.gossip import Gossip
-from mesh.gossip.config import MAX_DATAGRAM_BYTES, valid_address
+from mesh.gossip.config import valid_address
 from mesh.gossip.membership.names import Namesakes
 from mesh.gossip.udp import Datagrams
 from mesh.rpc.credentials import Credentials
@@ -244,17 +245,17 @@ class Switch:
 
     def _divert(self, address: str, data: bytes) -> bool:
         if site := outbound_site(address):
-            self._tunnels.send(site, "datagram", data)
+            self._tunnels.send(site, TunnelDatagram(data))
             return True
         if self._settings.outbound is None:
             return False
         site = self._keeper.sites_at.get(address) or self._members_at.get(address, "")
         # UDP is for members without a tunnel. Before the first it would announce a site that nobody can answer yet.
-        return self._tunnels.send(site, "datagram", data) or not self._tunnels
+        return self._tunnels.send(site, TunnelDatagram(data)) or not self._tunnels
 
-    def _receive(self, site: str, message: list[Any], hop: str) -> None:
+    def _receive(self, site: str, message: SwitchMessage | None, hop: str) -> None:
         match message:
-            case ["datagram", bytes(data), *_] if len(data) <= MAX_DATAGRAM_BYTES:
+            case TunnelDatagram(data):
                 # Gossip answers to the source, and the answer has to take a tunnel too.
                 if valid_address(source := outbound_address(site)):
                     self.datagrams.deliver(data, source)

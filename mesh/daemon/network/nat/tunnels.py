@@ -1,13 +1,4 @@
-"""Tunnels: the lasting connections between daemons, and small messages to any site over one or two of them.
-
-    ["ping", time] ["pong", time]      regularly: measures the round trip, and keeps a router's mapping
-    ["state", {...}]                   whether the sender relays, its own tunnels, and a ticket for the receiver
-    ["to", site, message]              for `site`: the receiver itself, or one to which it has a tunnel
-    ["from", site, message]            the same, forwarded
-    ["namesake", holder, claimant]     two processes, at these hosts, have the receiver's key
-
-Unknown messages and further items are skipped, so that later releases can add some.
-"""
+"""Tunnels: the lasting connections between daemons, and small messages to any site over one or two of them."""
 
 from __future__ import annotations
 
@@ -19,9 +10,20 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any, Final
 
-import msgpack
 import trio
 
+from mesh.daemon.network.nat.messages import (
+    FromSite,
+    NamesakeSeen,
+    RelayState,
+    SwitchMessage,
+    ToSite,
+    TunnelPing,
+    TunnelPong,
+    as_array,
+    pack_message,
+    read_message,
+)
 from mesh.daemon.network.nat.paths import MAX_LISTED, PathKind
 from mesh.daemon.network.nat.secure import SecureConnection
 from mesh.daemon.network.nat.settings import SwitchSettings
@@ -36,7 +38,7 @@ REST_PINGS: Final = 15
 #: A tunnel ends after this many pings without a received message. Pings are counted instead of seconds, so that a pause
 #: of this process does not end tunnels.
 SILENT_PINGS: Final = 5
-#: The "state" message is resent, with current round-trip times, after this many pings.
+#: `RelayState` is resent, with current round-trip times, after this many pings.
 STATE_PINGS: Final = 30
 #: The capacity of a tunnel's send queue. Further messages are dropped, as datagrams are.
 QUEUE_MESSAGES: Final = 256
@@ -44,7 +46,7 @@ QUEUE_MESSAGES: Final = 256
 MAX_FORWARDED_BYTES: Final = 2048
 #: The most tunnels to one site: both ends may open one at the same moment, while a broken one has not ended yet.
 MAX_TO_ONE_SITE: Final = 3
-#: The most neighbours in a "state" message, so that it stays within the size limit.
+#: The most neighbours in a `RelayState`, so that it stays within the size limit.
 MAX_NEIGHBOURS: Final = 768
 #: The round-trip time that is assumed until one is measured.
 UNMEASURED_S: Final = 1.0
@@ -77,7 +79,7 @@ class Tunnel:
         self.scope = trio.CancelScope()
         self.silent_pings = 0
         self.rtts_s: deque[float] = deque(maxlen=16)
-        self._outbox, self.waiting = trio.open_memory_channel[tuple[object, ...]](QUEUE_MESSAGES)
+        self._outbox, self.waiting = trio.open_memory_channel[SwitchMessage](QUEUE_MESSAGES)
 
     @property
     def rtt_s(self) -> float:
@@ -89,7 +91,7 @@ class Tunnel:
         """Whether this end dialled the tunnel through NAT, so that the other end sees a different source address."""
         return bool(self.dialled) and host_of(self.seen) != host_of(self.local)
 
-    def post(self, *message: object) -> None:
+    def post(self, message: SwitchMessage) -> None:
         """Queue a message for sending. It is dropped if the queue is full."""
         with suppress(trio.WouldBlock):
             self._outbox.send_nowait(message)
@@ -102,7 +104,7 @@ class TunnelTable:
         self,
         settings: SwitchSettings,
         *,
-        on_message: Callable[[str, list[Any], str], None],
+        on_message: Callable[[str, SwitchMessage | None, str], None],
         on_change: Callable[[Tunnel, bool], None],
         entrance: Callable[[str], str] = lambda site: "",
         is_resting: Callable[[], bool] = bool,
@@ -148,10 +150,10 @@ class TunnelTable:
         """
         return self.get(site) or next(iter(self.relays_to(site)), None)
 
-    def send(self, site: str, *message: object) -> bool:
+    def send(self, site: str, message: SwitchMessage) -> bool:
         """Send a message, which may be lost. False if there is no path to the site."""
         if (tunnel := self.first_hop(site)) is not None:
-            tunnel.post("to", site, message)
+            tunnel.post(ToSite(site, as_array(message)))
         return tunnel is not None
 
     def close(self, site: str) -> None:
@@ -202,8 +204,8 @@ class TunnelTable:
             while await self._answers(holder):
                 is_clone = True
                 self.namesakes.note(site, *hosts, trio.current_time())
-                holder.post("namesake", *hosts)
-                await connection.send("namesake", *hosts)
+                holder.post(NamesakeSeen(*hosts))
+                await connection.send(NamesakeSeen(*hosts))
                 await trio.sleep(CONTEST_S)
         finally:
             self._held_back[site] -= 1
@@ -214,7 +216,7 @@ class TunnelTable:
     async def _answers(self, tunnel: Tunnel) -> bool:
         if tunnel.answered.is_set():
             tunnel.answered = trio.Event()
-        tunnel.post("ping", trio.current_time())
+        tunnel.post(TunnelPing(trio.current_time()))
         with trio.move_on_after(CONTEST_S):
             await tunnel.answered.wait()
             return tunnel in self._by_site.get(tunnel.site, ())
@@ -228,12 +230,12 @@ class TunnelTable:
     def _post_state(self, tunnel: Tunnel) -> None:
         if self._settings.relay_bytes_per_s:
             neighbours = {each.site: each.rtt_s for each in itertools.islice(self, MAX_NEIGHBOURS)}
-            tunnel.post("state", {"neighbours": neighbours, "entrance": self._entrance(tunnel.site)})
+            tunnel.post(RelayState({"neighbours": neighbours, "entrance": self._entrance(tunnel.site)}))
 
     async def _ping(self, tunnel: Tunnel) -> None:
         for count in itertools.count(1):
             if tunnel.silent_pings or count % REST_PINGS == 1 or not self._is_resting():
-                tunnel.post("ping", trio.current_time())
+                tunnel.post(TunnelPing(trio.current_time()))
                 tunnel.silent_pings += 1
             if count % STATE_PINGS == 0:
                 self._post_state(tunnel)
@@ -243,7 +245,7 @@ class TunnelTable:
 
     async def _write(self, tunnel: Tunnel, connection: SecureConnection) -> None:
         async for message in tunnel.waiting:
-            await connection.send(*message)
+            await connection.send(message)
 
     async def _read(self, tunnel: Tunnel, connection: SecureConnection) -> None:
         while True:
@@ -252,33 +254,32 @@ class TunnelTable:
             with faults_logged(f"a message from {tunnel.site}"):
                 self._handle(tunnel, message)
 
-    def _handle(self, tunnel: Tunnel, message: list[Any]) -> None:
+    def _handle(self, tunnel: Tunnel, message: SwitchMessage | None) -> None:
         match message:
-            case ["ping", float(time_s), *_]:
-                tunnel.post("pong", time_s)
-            case ["pong", float(time_s), *_] if 0 <= (rtt_s := trio.current_time() - time_s) < math.inf:
+            case TunnelPing(time_s):
+                tunnel.post(TunnelPong(time_s))
+            case TunnelPong(time_s) if 0 <= (rtt_s := trio.current_time() - time_s) < math.inf:
                 tunnel.rtts_s.append(rtt_s)
                 tunnel.answered.set()
                 if len(tunnel.rtts_s) == 1:
                     for each in self:
                         self._post_state(each)
-            case ["namesake", str(holder), str(claimant), *_]:
+            case NamesakeSeen(holder, claimant):
                 self.namesakes.note(self._settings.site, holder[:64], claimant[:64], trio.current_time())
-            case ["state", {"neighbours": dict(neighbours), "entrance": str(entrance)}, *_]:
-                listed = itertools.islice(neighbours.items(), MAX_LISTED)
-                tunnel.neighbours = {site: s for site, s in listed if isinstance(s, float) and 0 <= s < math.inf}
-                tunnel.entrance = entrance
-            case ["to", str(site), list(inner), *_] if site == self._settings.site:
-                self._on_message(tunnel.site, inner, tunnel.site)
-            case ["to", str(site), list(inner), *_] if self._settings.relay_bytes_per_s:
+            case RelayState(state):
+                tunnel.neighbours = dict(itertools.islice(state["neighbours"].items(), MAX_LISTED))
+                tunnel.entrance = state["entrance"]
+            case ToSite(site, inner) if site == self._settings.site:
+                self._on_message(tunnel.site, read_message(inner), tunnel.site)
+            case ToSite(site, inner) if self._settings.relay_bytes_per_s:
                 if (onward := self.get(site)) is not None and _packed_bytes(inner) <= MAX_FORWARDED_BYTES:
-                    onward.post("from", tunnel.site, inner)
-            case ["from", str(site), list(inner), *_] if site in tunnel.neighbours and site != self._settings.site:
-                self._on_message(site, inner, tunnel.site)
+                    onward.post(FromSite(tunnel.site, inner))
+            case FromSite(site, inner) if site in tunnel.neighbours and site != self._settings.site:
+                self._on_message(site, read_message(inner), tunnel.site)
 
 
 def _packed_bytes(message: list[Any]) -> float:
     try:
-        return len(msgpack.packb([[[message]]]))
+        return len(pack_message([[[message]]]))
     except (ValueError, TypeError):  # nested too deeply to be sent on
         return math.inf
