@@ -12,13 +12,15 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any, Self
 
 import trio
 
 from benchmarks.transport.fault_ends import HOST
+from mesh.common.codec import Malformed, decode, encode
+from transport.links.relay import ForwardName, OpenForward
 from transport.tcp.preface import endpoint, readdressed
 
 #: A relay keeps each forward open for a minute and has at most 64, so it is replaced after this many uses.
@@ -136,6 +138,13 @@ class Helper:
         answer: dict[str, Any] = json.loads(line)
         return answer
 
+    async def forward(self, order: OpenForward) -> int:
+        """Have a relay open a forward, and return its port. Raises OSError, trio.TooSlowError."""
+        with trio.fail_after(_START_S), suppress(trio.BrokenResourceError, trio.ClosedResourceError, Malformed):
+            await self._stream.send_all(encode({"id": 0, **order.message()}))
+            return int(decode(await self._stream.receive_some())["ok"])
+        raise OSError("the relay is gone")
+
     def signal(self, number: int) -> None:
         """Send a signal to the process."""
         self.doomed = self.doomed or number == signal.SIGKILL
@@ -230,13 +239,8 @@ class Relayed:
 
     async def open(self, address: bytes) -> bytes:
         """The address of the same listener, through the relay."""
-        host, port, cookie = endpoint(address)
-        number = self.helper.uses + 1
-        await self.helper.say({"id": number, "open": [host, port], "cookie": cookie.hex()})
-        while (answer := await self.helper.hear(_START_S)) is not None:
-            if answer["id"] == number and "port" in answer:
-                return readdressed(address, HOST, int(answer["port"]))
-        raise OSError("the relay is gone")
+        order = OpenForward(ForwardName(str(self.helper.uses), address=address), *endpoint(address))
+        return readdressed(address, HOST, await self.helper.forward(order))
 
     def __enter__(self) -> Self:
         return self

@@ -32,8 +32,10 @@ from typing import TypeVar
 
 from benchmarks.command import command
 from mesh.cli.tables import table
+from mesh.common.codec import decode, encode
 from simulations.wide_area import Line, Sites, WideAreaUnavailable, enter, host
 from transport import Acceptor, Channel, TransportError, connect_channel
+from transport.links.relay import ForwardName, OpenForward
 from transport.place import BindAddress
 from transport.tcp.congestion import choose_congestion
 from transport.tcp.fabric import TcpFabric
@@ -162,15 +164,14 @@ def _inside(space: str, function: Callable[[], T]) -> T:
 def through_relay(sites: Sites, site: int, addresses: list[bytes]) -> Iterator[list[bytes]]:
     """Run a relay at a site, and yield the addresses through it."""
     arguments = [sys.executable, "-m", "transport.links.relay", json.dumps([host(site)]), "1e9"]
-    with _inside(sites.spaces[site], lambda: subprocess.Popen(arguments, stdin=PIPE, stdout=PIPE, text=True)) as relay:
+    with _inside(sites.spaces[site], lambda: subprocess.Popen(arguments, stdin=PIPE, stdout=PIPE, bufsize=0)) as relay:
         assert relay.stdin is not None and relay.stdout is not None
         try:
             through = []
             for number, address in enumerate(addresses):
-                target = endpoint(address)
-                order = {"id": number, "open": target[:2], "cookie": target.cookie.hex()}
-                print(json.dumps(order), file=relay.stdin, flush=True)
-                through.append(readdressed(address, host(site), json.loads(relay.stdout.readline())["port"]))
+                order = OpenForward(ForwardName(str(number)), *endpoint(address))
+                relay.stdin.write(encode({"id": number, **order.message()}))
+                through.append(readdressed(address, host(site), decode(relay.stdout.read(4096))["ok"]))
             yield through
         finally:
             relay.kill()

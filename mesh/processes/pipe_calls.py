@@ -82,7 +82,7 @@ class PipeCalls:
         async with self._starting:
             if self._child is None or self._child.gone.is_set():
                 if self._nursery is None:
-                    raise WorkerError("this peer is stopping")
+                    raise WorkerError("this peer is stopping, or has not started yet")
                 self._child = await self._nursery.start(self._keep)
             return self._child
 

@@ -4,9 +4,10 @@ import pytest
 import trio
 import trio.testing
 
-from mesh.daemon.network.relaying import ANSWER_S, MAX_FOR_ONE, RelayManager
+from mesh.daemon.network.relaying import ANSWER_S, RelayManager
 from mesh.errors import MeshError, PeerUnreachable, RequestError, WorkerError
 from mesh.wire.v1 import peer_pb2
+from transport.links.relay import MAX_FOR_ONE
 from transport.place import LOOPBACK
 from transport.tcp.fabric import TcpFabric
 
@@ -76,12 +77,16 @@ async def test_a_member_uses_up_its_own_share_of_a_relay_and_nobody_elses():
         with pytest.raises(RequestError, match="16 times for eve already"):
             await relay.open(peer_pb2.RelayRequest(site="eve", other="fra"), "eve")
         assert (await relay.open(peer_pb2.RelayRequest(site="eve", other="site0"), "fra")).address
+        again = peer_pb2.RelayRequest(site="eve", other="site1")
+        assert await relay.open(again, "eve") == await relay.open(again, "eve")
+        await relay.drop_revoked("site1")
+        assert (await relay.open(peer_pb2.RelayRequest(site="eve", other="fra"), "eve")).address
         nursery.cancel_scope.cancel()
 
 
 async def test_a_relay_that_could_not_be_asked_for_is_asked_for_anew():
     relay, request = relaying(None), peer_pb2.RelayRequest(site="eve", other="fra")
-    with pytest.raises(WorkerError, match="does not relay yet"):
+    with pytest.raises(WorkerError, match="has not started yet"):
         await relay.open(request, "eve")
     async with trio.open_nursery() as nursery:
         nursery.start_soon(relay.run)

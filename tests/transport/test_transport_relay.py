@@ -1,6 +1,5 @@
 """A relay hands on what two channels say, to one place and to nobody without the cookie, within its bounds."""
 
-import json
 import socket
 import subprocess
 import sys
@@ -14,8 +13,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from transport_harness import until
 
+from mesh.common.codec import decode, encode
 from transport import Acceptor, AddressError, ChannelBroken, connect_channel, open_fabric
-from transport.links.relay import MAX_CONNECTIONS
+from transport.links.relay import MAX_CONNECTIONS, CloseForwards, ForwardName, OpenForward
 from transport.tcp.preface import endpoint, readdressed
 from transport.token_bucket import TokenBucket
 
@@ -30,7 +30,6 @@ class RelayProcess:
             [sys.executable, "-m", "transport.links.relay", '["127.0.0.1"]', str(bytes_per_s)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
-            text=True,
         )
 
     def __enter__(self):
@@ -41,11 +40,14 @@ class RelayProcess:
         assert self.process.wait(20) == 0
         self.process.stdout.close()
 
-    def forward(self, host, port, cookie=b""):
-        order = {"id": self.number, "open": [host, port], "cookie": cookie.hex() or None}
-        self.process.stdin.write(json.dumps(order) + "\n")
+    def ask(self, order):
+        self.process.stdin.write(encode({"id": 1, **order.message()}))
         self.process.stdin.flush()
-        return json.loads(self.process.stdout.readline())["port"]
+        return decode(self.process.stdout.read1())["ok"]
+
+    def forward(self, host, port, cookie=b""):
+        self.number += 1
+        return self.ask(OpenForward(ForwardName(str(self.number), "fra"), host, port, cookie))
 
     def channel_address(self, address):
         host, port, cookie = endpoint(address)
@@ -101,8 +103,7 @@ def test_a_crowded_relay_refuses_subflows_and_keeps_room_for_channels(fabrics, m
     monkeypatch.setattr("transport.tcp.bulk_streams.WIDE_RTT_S", 0.0)
     with RelayProcess() as relay:
         pairs = []
-        for number in range(12):
-            relay.number = number
+        for _ in range(12):
             pairs.append(joined(relay, fabrics))
             for end in pairs[-1]:
                 end.stripe()
@@ -205,9 +206,7 @@ def test_a_forward_that_is_closed_ends_its_connections():
         port = relay.forward("127.0.0.1", target.getsockname()[1])
         with socket.create_connection(("127.0.0.1", port), 20) as client, target.accept()[0] as served:
             served.settimeout(20)
-            relay.process.stdin.write('{"id": 1, "close": true}\n')
-            relay.process.stdin.flush()
-            assert json.loads(relay.process.stdout.readline()) == {"id": 1, "closed": True}
+            relay.ask(CloseForwards("fra"))
             for end in (client, served):
                 try:
                     assert end.recv(1) == b""

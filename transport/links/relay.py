@@ -2,12 +2,8 @@
 
     python -m transport.links.relay PLACE BYTES_PER_S
 
-PLACE is the address to listen on (a `transport.place.BindAddress` as a JSON list). The process reads commands as JSON
-lines from its standard input, and exits when that closes:
-
-    {"id": 1, "open": ["10.0.0.7", 4711], "cookie": HEX}   -> {"id": 1, "port": 50123}
-    {"id": 1, "keep": true}                                   (is wanted for longer)
-    {"id": 1, "close": true}                                  (ends, and its connections with it)
+PLACE is the address to listen on (a `transport.place.BindAddress` as a JSON list). The process answers requests
+on its standard input, in the format of `mesh.processes.pipe_calls`, and exits when that closes.
 
 A *forward* is a port that forwards each connection to one target. The two ends encrypt the data, by TLS or
 `transport.wire.seal`, and the relay has no key. If the forward has a cookie (the secret in a `TcpListener`'s address),
@@ -26,8 +22,10 @@ import json
 import socket
 import struct
 import sys
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
+import msgpack
+import msgspec
 import trio
 
 from transport.deadlines import allowance_s
@@ -41,6 +39,8 @@ from transport.token_bucket import TokenBucket
 
 #: The max open forwards, and the max connections through all of them: a channel has up to 57.
 MAX_FORWARDS, MAX_CONNECTIONS = 64, 512
+#: How many forwards one site may request, between whatever sites: a quarter of the total.
+MAX_FOR_ONE: Final = MAX_FORWARDS // 4
 #: Connections that have not sent the cookie yet; the oldest is dropped for a new one.
 MAX_STRANGERS: Final = 64
 #: The max connections of a forward without a cookie, whose target has to authenticate them itself.
@@ -54,6 +54,36 @@ UNUSED_S: Final = 60.0
 #: Keep-alives detect a neighbour that vanished silently after 25 seconds: see `deadlines.LINK_S`.
 #: `TCP_KEEPALIVE` is macOS's name for `TCP_KEEPIDLE`.
 _KEEPALIVE = {"TCP_KEEPIDLE": 5, "TCP_KEEPALIVE": 5, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 4}
+
+
+class ForwardName(NamedTuple):
+    """Identifies a forward: the site that wants it, those at its two ends, and a worker's address at the target."""
+
+    caller: str
+    target: str = ""
+    source: str = ""
+    address: bytes = b""
+
+
+class _RelayOrder(msgspec.Struct, tag=True):
+    def message(self) -> dict[str, Any]:
+        """The request without its id."""
+        return {"op": type(self).__name__, "body": self}
+
+
+class OpenForward(_RelayOrder):
+    """Return the port of a forward, which is opened or else kept for longer."""
+
+    name: ForwardName
+    host: str
+    port: int
+    cookie: bytes
+
+
+class CloseForwards(_RelayOrder):
+    """End the forwards for, to and from a site, and their connections."""
+
+    site: str
 
 
 class Forward:
@@ -86,59 +116,52 @@ class Relay:
     def __init__(self, place: BindAddress, bytes_per_s: float) -> None:
         self._place = place
         self._rate = TokenBucket(bytes_per_s)
-        self._forwards: dict[int, Forward] = {}
+        self._forwards: dict[ForwardName, Forward] = {}
         self._connections = 0
         self._strangers: dict[trio.CancelScope, None] = {}
 
     async def run(self, orders: trio.abc.ReceiveStream) -> None:
         """Execute the commands read from `orders` until that stream closes."""
         async with trio.open_nursery() as nursery:
-            self._pacers, rest = HostPacers(nursery), b""
+            self._pacers, requests = HostPacers(nursery), msgpack.Unpacker()
             while data := await orders.receive_some(1 << 16):
-                *lines, rest = (rest + data).split(b"\n")
-                for line in lines:
-                    self._handle_order(json.loads(line), nursery)
+                requests.feed(data)
+                for request in requests:
+                    reply = self._answer(msgspec.convert(request["body"], OpenForward | CloseForwards), nursery)
+                    sys.stdout.buffer.write(msgspec.msgpack.encode({"id": request["id"], **reply}))
+                    sys.stdout.buffer.flush()
             nursery.cancel_scope.cancel()
 
-    def _handle_order(self, order: dict[str, Any], nursery: trio.Nursery) -> None:
-        number = int(order["id"])
-        if "open" not in order:
-            forward = self._forwards.get(number)
-            if forward is not None and "close" in order:
-                forward.serving.cancel()
-            elif forward is not None:
-                forward.used_s = trio.current_time()
-            return
-        if len(self._forwards) >= MAX_FORWARDS:
-            _report({"id": number, "error": f"{MAX_FORWARDS} forwards are open"})
-            return
-        try:
-            sock = trio.socket.from_stdlib_socket(listening(self._place))
-        except AddressError as error:
-            _report({"id": number, "error": str(error)})
-            return
-        unpaced(sock)
-        host, port = order["open"]
-        cookie = bytes.fromhex(order["cookie"]) if order.get("cookie") else None
-        forward = Forward((str(host), int(port)), cookie, trio.SocketListener(sock))
-        self._forwards[number] = forward
-        nursery.start_soon(self._serve, number, forward)
-        _report({"id": number, "port": forward.port})
+    def _answer(self, order: OpenForward | CloseForwards, nursery: trio.Nursery) -> dict[str, object]:
+        self._forwards = {name: each for name, each in self._forwards.items() if not each.serving.cancel_called}
+        if isinstance(order, CloseForwards):
+            for name, each in self._forwards.items():
+                if order.site in (name.caller, name.target, name.source):
+                    each.serving.cancel()
+            return {"ok": None}
+        if (forward := self._forwards.get(order.name)) is None:
+            if sum(name.caller == order.name.caller for name in self._forwards) >= MAX_FOR_ONE:
+                return {"error": f"relays {MAX_FOR_ONE} times for {order.name.caller} already", "over_quota": True}
+            if len(self._forwards) >= MAX_FORWARDS:
+                return {"error": f"cannot relay: {MAX_FORWARDS} forwards are open"}
+            try:
+                sock = trio.socket.from_stdlib_socket(listening(self._place))
+            except AddressError as error:
+                return {"error": f"cannot relay: {error}"}
+            unpaced(sock)
+            forward = Forward((order.host, order.port), order.cookie or None, trio.SocketListener(sock))
+            self._forwards[order.name] = forward
+            nursery.start_soon(self._serve, forward)
+        forward.used_s = trio.current_time()
+        return {"ok": forward.port}
 
-    async def _serve(self, number: int, forward: Forward) -> None:
-        try:
-            with forward.serving:
-                async with trio.open_nursery() as nursery, forward.listener:
-                    nursery.start_soon(self._accept, forward, nursery)
-                    while True:
-                        left_s = forward.wanted_s(trio.current_time())
-                        if left_s <= 0:
-                            break
-                        await trio.sleep(left_s)
-                    nursery.cancel_scope.cancel()
-        finally:
-            del self._forwards[number]
-            _report({"id": number, "closed": True})
+    async def _serve(self, forward: Forward) -> None:
+        with forward.serving:
+            async with trio.open_nursery() as nursery, forward.listener:
+                nursery.start_soon(self._accept, forward, nursery)
+                while (left_s := forward.wanted_s(trio.current_time())) > 0:  # noqa: ASYNC110 - use moves the deadline
+                    await trio.sleep(left_s)
+                forward.serving.cancel()
 
     async def _accept(self, forward: Forward, nursery: trio.Nursery) -> None:
         while True:
@@ -271,10 +294,6 @@ def _reset(stream: trio.SocketStream) -> None:
         stream.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     except OSError:
         pass  # gone already
-
-
-def _report(document: object) -> None:
-    print(json.dumps(document), flush=True)
 
 
 async def _main(place: BindAddress, bytes_per_s: float) -> None:
