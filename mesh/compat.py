@@ -1,7 +1,7 @@
 """What a peer does for the sake of other releases: peers of 0.2, and clients from 0.1.0 on. Pure.
 
 A peer of 0.1.0 is only told to upgrade. `topology.compat` keeps the planner's documents readable for earlier clients.
-Other modules only ask whether a site has a feature, but for `mesh.weights.scan.former_manifest`: 0.2's root hashes.
+Other modules only ask whether a site has a feature.
 """
 
 from __future__ import annotations
@@ -11,6 +11,10 @@ from dataclasses import replace
 from typing import Any, Final
 
 from mesh.errors import RequestError
+from mesh.models.blocks.manifest import Manifest
+from mesh.models.files import POOLING_DEFAULTS
+from mesh.models.gguf_names import PROJECTOR, is_projector
+from mesh.models.vision.projector import OUTLINES
 from mesh.version import BY_WAY_OF, THIS_RELEASE, UNVERSIONED, Release
 from topology.constraints import DEFAULT_CODE, LOSSLESS, Constraints
 from topology.plan import Plan
@@ -62,3 +66,14 @@ def check_protocol(protocol: int | None, *, files_only: bool) -> None:
         raise RequestError(f"this site runs {THIS_RELEASE}, and the job's owner {UNVERSIONED}: upgrade it{BY_WAY_OF}")
     if not (THIS_RELEASE.speaks(protocol) or (files_only and protocol == UNVERSIONED.newest)):
         raise RequestError(f"the ring speaks protocol {protocol}, and this site runs {THIS_RELEASE}")
+
+
+def former_manifest(manifest: Manifest) -> Manifest | None:
+    """The manifest that release 0.2 makes of the same model, without pooling defaults and projector; None if equal.
+
+    Stored jobs, peers of that release and `root:` names still ask for its root hash.
+    """
+    later = (POOLING_DEFAULTS, *OUTLINES)
+    files = tuple(file for file in manifest.files if file.name not in later and not is_projector(file.name))
+    tensors = tuple(tensor for tensor in manifest.tensors if tensor.name != PROJECTOR)
+    return replace(manifest, files=files, tensors=tensors) if 0 < len(files) < len(manifest.files) else None

@@ -47,7 +47,6 @@ from mesh.models.files import (
 from mesh.models.gguf_header import read_header
 from mesh.models.gguf_names import PROJECTOR, is_gguf, is_projector
 from mesh.models.gguf_parts import gguf_of, model_files
-from mesh.models.vision.projector import OUTLINES
 
 logger = logging.getLogger(__name__)
 
@@ -84,17 +83,6 @@ def parts(folder: Path) -> tuple[list[Path], list[Path]]:
 
 def _defaults(folder: Path) -> list[Path]:
     return [folder / POOLING_DEFAULTS] if has_pooling_defaults(folder) else []
-
-
-def former_manifest(manifest: Manifest) -> Manifest | None:
-    """The manifest that release 0.2 makes of the same model, without pooling defaults and projector; None if equal.
-
-    Stored jobs, peers of that release and `root:` names still ask for its root hash.
-    """
-    later = (POOLING_DEFAULTS, *OUTLINES)
-    files = tuple(file for file in manifest.files if file.name not in later and not is_projector(file.name))
-    tensors = tuple(tensor for tensor in manifest.tensors if tensor.name != PROJECTOR)
-    return replace(manifest, files=files, tensors=tensors) if 0 < len(files) < len(manifest.files) else None
 
 
 def _files(folder: Path) -> list[Path]:
@@ -258,7 +246,7 @@ def remembered(kept: Path, folder: Path) -> Manifest | None:
         if then == now:
             return manifest
         last, size, *_ = now.pop()
-        if then == now and last == POOLING_DEFAULTS:  # see `former_manifest`
+        if then == now and last == POOLING_DEFAULTS:  # see `compat.former_manifest`
             return replace(manifest, files=(*manifest.files, _entry(folder / last, size, lambda count: None)))
     except (OSError, ValueError, TypeError, ModelError):
         pass

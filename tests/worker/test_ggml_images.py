@@ -12,6 +12,7 @@ from tiny_files import chat, picture
 
 from benchmarks.families.tiny_gguf import save
 from mesh.cli.models.chat_images import parts_of
+from mesh.compat import former_manifest
 from mesh.frontend.prompts import prepare
 from mesh.models.gguf_names import projector_for
 from mesh.models.gguf_parts import projector_of
@@ -19,7 +20,7 @@ from mesh.models.text.tokenizer import Text
 from mesh.protocol.images import chunk_end, read_images
 from mesh.protocol.options import generate_request
 from mesh.weights.ranges import wanted
-from mesh.weights.scan import former_manifest, scan
+from mesh.weights.scan import scan
 from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.backends.ggml.sizes import layers_of
 from mesh.worker.inspect import inspect_model

@@ -18,11 +18,12 @@ from typing import Protocol
 
 import trio
 
+from mesh.compat import former_manifest
 from mesh.errors import MeshError, ModelError, RequestError
 from mesh.models.blocks.have import BlockMap
 from mesh.models.blocks.manifest import Manifest
 from mesh.models.files import file_in
-from mesh.weights.scan import former_manifest, stat_of, stats
+from mesh.weights.scan import stat_of, stats
 from mesh.weights.transfer.messages import (
     BLOCK,
     CANCEL,
