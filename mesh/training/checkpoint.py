@@ -20,13 +20,14 @@ import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NotRequired, TypedDict
 
 import numpy as np
 from numpy.typing import NDArray
 from safetensors import SafetensorError, safe_open
 from safetensors.numpy import save_file
 
+from mesh.common.codec import Natural, Positive, convert, decode_json
 from mesh.common.stored_formats import newer_format
 from mesh.training.arithmetic.codes import Vector
 
@@ -37,6 +38,20 @@ FORMAT: Final = 1
 
 Layout = Mapping[str, tuple[int, ...]]
 Buffers = Mapping[str, NDArray[Any]]
+
+
+class CheckpointProgress(TypedDict):
+    """How far the training in a checkpoint has come. `round` counts exchanges, of which `exchanges` make a round."""
+
+    round: Natural
+    exchanges: NotRequired[Positive]
+    lineage: str
+    usual: float
+    positions: Mapping[str, Natural]
+    tokens: Natural
+    sent_bytes: Natural
+    #: A pipeline's `Tally`.
+    pipeline: NotRequired[list[Any]]
 
 
 @dataclass(frozen=True)
@@ -53,8 +68,7 @@ class CheckpointState:
 
     parameters: Vector
     momentum: Vector
-    #: The metadata, such as the round.
-    about: Mapping[str, Any]
+    about: CheckpointProgress
     optimiser: Optimiser | None = None
     buffers: Buffers = field(default_factory=dict)
     #: With sparse rounds: `parameters` minus the site's local model.
@@ -94,10 +108,10 @@ def read(path: Path, layout: Layout) -> CheckpointState:
     """Read a checkpoint. Raises ValueError if the file is not a checkpoint of a model with this layout."""
     try:
         with safe_open(path, "numpy") as file:
-            about = json.loads(file.metadata()["training"])
-            if (found := about.pop("format", 1)) > FORMAT:
+            metadata = decode_json(file.metadata()["training"])
+            if (found := metadata.get("format", 1)) > FORMAT:
                 raise _NewerCheckpoint(f"of a later release: it {newer_format(found, FORMAT)}")
-            plain = about.pop("optimiser")
+            about, plain = convert(metadata, CheckpointProgress), metadata["optimiser"]
             parameters, momentum = (_joined(file, part, layout) for part in ("model", "momentum"))
             tensors = {name: file.get_tensor(f"optimiser.{name}") for name in _names(file, "optimiser.")}
             buffers = {name: file.get_tensor(f"model.{name}") for name in _names(file, "model.") if name not in layout}

@@ -66,7 +66,7 @@ def publish(part: TrainingAssignment, target: Path) -> int:
     tokenizer = _tokenizer(module, model, part.name)
     model.save_pretrained(target)
     tokenizer.save_pretrained(target)
-    return int(state.about["round"]) // int(state.about.get("exchanges", 1))
+    return state.about["round"] // state.about.get("exchanges", 1)
 
 
 def _served(module: torch.nn.Module, name: str) -> Any:

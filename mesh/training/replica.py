@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 from hashlib import blake2b
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 import numpy as np
 
@@ -262,7 +262,7 @@ class ModelCopy:
         return self._state(dict(self.positions), self._learner.optimiser() if self.is_parallel else None)
 
     def _state(self, positions: Mapping[str, int], optimiser: checkpoint.Optimiser | None) -> CheckpointState:
-        about: dict[str, Any] = {
+        about: checkpoint.CheckpointProgress = {
             "round": self.round,
             "exchanges": self.options.exchanges,
             "lineage": self.lineage.hex(),
@@ -278,18 +278,16 @@ class ModelCopy:
         values.
         """
         about = state.about
-        lineage, usual, number = bytes.fromhex(about["lineage"]), float(about["usual"]), int(about["round"])
+        lineage, positions = bytes.fromhex(about["lineage"]), dict(about["positions"])
         # The checkpoint may be from another strategy. A partly finished round then counts as finished.
-        number = -(-number * self.options.exchanges // max(1, int(about.get("exchanges", 1))))
-        positions = {str(site): int(position) for site, position in about["positions"].items()}
-        totals = int(about["tokens"]), int(about["sent_bytes"])
+        number = -(-about["round"] * self.options.exchanges // about.get("exchanges", 1))
         self._outer.parameters, self._outer.momentum = state.parameters, state.momentum
         residual = state.residual if self.sparse else None
         self._learner.write(state.parameters if residual is None else state.parameters - residual)
         self._learner.write_buffers(state.buffers)
         self._learner.resume(state.optimiser, max(self._learner.position, positions.get(self.site, 0)))
-        self.round, self.lineage, self.usual, self.positions = number, lineage, usual, positions
-        self.tokens, self.sent_bytes = totals
+        self.round, self.lineage, self.usual, self.positions = number, lineage, about["usual"], positions
+        self.tokens, self.sent_bytes = about["tokens"], about["sent_bytes"]
         self.contribution, self._late = None, 0
         self.work = self.offered = RoundWork()
         self._reset_feedback()

@@ -72,7 +72,7 @@ def write(path: Path, layout: Layout, state: PipelineState, *, steps: int, learn
     for number, name in enumerate(layout):
         tensors[f"{number}.step"] = np.array(tally.updates, np.float32)
         tensors |= {f"{number}.{key}": adapters[name][plane] for plane, key in enumerate(MOMENTS, 1)}
-    about = {
+    about: checkpoint.CheckpointProgress = {
         "round": tally.step,
         "exchanges": steps,
         "lineage": tally.lineage,
@@ -107,10 +107,10 @@ def read(path: Path, layout: Layout, *, steps: int, seed: int) -> PipelineState:
             tally = Tally.read(about["pipeline"])
         else:
             updates = max((int(each.max()) for name, each in tensors.items() if name.endswith(".step")), default=0)
-            totals = int(about["tokens"]), int(about["sent_bytes"])
+            totals = about["tokens"], about["sent_bytes"]
             tally = Tally(seed, 0, updates, updates, *totals, lineage=bytes.fromhex(about["lineage"]).hex())
         # Rounds count, as with any strategy, also if a round had another number of steps.
-        step = -(-int(about["round"]) * steps // max(1, int(about.get("exchanges", 1))))
+        step = -(-about["round"] * steps // about.get("exchanges", 1))
     except (KeyError, TypeError, ValueError) as error:
         raise ValueError(f"not a checkpoint of this model: {type(error).__name__}: {error}") from None
     if not step % steps:

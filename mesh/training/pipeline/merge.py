@@ -46,7 +46,7 @@ def merge(part: TrainingAssignment, target: Path) -> int:
     AutoTokenizer.from_pretrained(part.model).save_pretrained(target)
     if (generation := Path(part.model, "generation_config.json")).is_file():
         shutil.copyfile(generation, target / generation.name)
-    return int(state.about["round"]) // int(state.about.get("exchanges", 1))
+    return state.about["round"] // state.about.get("exchanges", 1)
 
 
 def _merged(skeleton: AdaptedSkeleton, dtype: torch.dtype) -> Iterator[Tensors]:
