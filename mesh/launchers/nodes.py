@@ -10,6 +10,7 @@ from typing import Final
 
 import trio
 
+from mesh.common.backoff import Backoff
 from mesh.daemon.host.machine import Machine
 from mesh.devices.local import LocalDevice
 from mesh.errors import MeshError, WorkerError
@@ -81,12 +82,14 @@ class Nodes:
         self._on_change, self._idle = on_change, idle
         fabric = open_fabric("tcp")
         acceptor = Acceptor(fabric, fabric.listen(place))
-        pause_s = PAUSE_S
+        pauses = Backoff(PAUSE_S, MOST_PAUSE_S)
         try:
             async with open_driver(fabric) as driver:
                 while True:
                     served, why = await self._gang(driver, acceptor)
-                    pause_s = PAUSE_S if served else min(MOST_PAUSE_S, 2 * pause_s)
+                    if served:
+                        pauses.reset()
+                    pause_s = pauses.next_s()
                     logger.warning("this site has no nodes: %s; it asks for others in %g s", why, pause_s)
                     await trio.sleep(pause_s)
         finally:
