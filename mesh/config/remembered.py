@@ -13,7 +13,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from msgspec import Struct
+
 from mesh.common.atomic_file import write_atomically
+from mesh.common.codec import Malformed, convert, decode_json
 from mesh.common.environment import PREFIX
 from mesh.common.stored_formats import newer_format
 from mesh.config import load
@@ -24,6 +27,12 @@ logger = logging.getLogger(__name__)
 
 FILE, VERSION = "options.json", 1
 KEYS: Final = ("site", "listen", "advertise", "join", "worker_ports", "http", "region", "location", "device")
+
+
+class _Versioned(Struct):
+    """What every release's file has. `PeerConfig` declares the options beside it."""
+
+    version: int
 
 
 def remember(data_dir: Path, options: Mapping[str, Any], env: Mapping[str, str], *, has_file: bool) -> None:
@@ -68,16 +77,17 @@ def recalled(cli: Mapping[str, Any], env: Mapping[str, str], file: Path | None) 
 
 
 def _read(data_dir: Path) -> dict[str, Any]:
-    path, options = data_dir / FILE, None
+    path = data_dir / FILE
     try:
         if not has_site(data_dir) or not path.exists():
             return {}
     except OSError:  # opening the data directory says what is wrong with it
         return {}
-    with suppress(OSError, ValueError):
-        options = json.loads(path.read_bytes())
-    if not isinstance(options, dict) or type(options.get("version")) is not int:
-        raise ConfigError(f"{path} cannot be read: delete it, and give `mesh up` its options again")
-    if options["version"] > VERSION:
-        raise ConfigError(f"{path} {newer_format(options['version'], VERSION)}")
+    try:
+        options = decode_json(path.read_bytes(), dict[str, Any])
+        version = convert(options, _Versioned).version
+    except (OSError, Malformed):
+        raise ConfigError(f"{path} cannot be read: delete it, and give `mesh up` its options again") from None
+    if version > VERSION:
+        raise ConfigError(f"{path} {newer_format(version, VERSION)}")
     return options

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 import numpy as np
 
+from mesh.common.codec import decode_json
 from mesh.devices import stacks
 from mesh.devices.calibration import RunTimer, synchronizer
 from mesh.devices.self_test import ProbeRequest
@@ -136,7 +137,7 @@ def _stack(request: ProbeRequest, layers: int) -> stacks.Stack:
 
 def main() -> int:
     """Run the self-test of one backend on one device, and print its logits and speed, or the error, as JSON."""
-    request = ProbeRequest(*json.loads(sys.argv[1]))
+    request = decode_json(sys.argv[1], ProbeRequest)
 
     def work() -> dict[str, Any]:
         try:

@@ -3,13 +3,8 @@
 Importing torch takes 2 s, and transformers' models 5 s more. A fork takes 20 ms and shares their memory. A daemon
 starts a fork server when it first needs a child (`mesh.processes.forking`), and requests all children from it.
 
-Its standard input is a socket that carries one msgpack message per packet:
-
-    [number, module, arguments, imports]   with the descriptors that become the child's standard input, output and
-                                           error; without them it only imports these modules
-    -> ["started", number, pid]            with the child's pidfd
-    -> ["refused", number]                 the system allows no more processes
-    -> ["ended", pid, exit code]           negative for a signal, as in `subprocess`
+Its standard input is a socket that carries one msgpack message per packet: a `ForkOrder` from the daemon, or a
+`ForkReport` to it.
 
 An import would block the server, so a fork of it does the import. That fork then takes over the daemon's socket and the
 requests that waited for the import. The old server answers until then, and stays alive as the parent of its children.
@@ -34,9 +29,10 @@ from contextlib import suppress
 from types import ModuleType
 from typing import NamedTuple, NoReturn
 
-import msgpack
+from msgspec import Struct
 from setproctitle import setproctitle
 
+from mesh.common.codec import decode, encode
 from mesh.processes.heap import frozen_imports
 from mesh.processes.interpreter import python_module
 from mesh.processes.libraries import set_up_libraries
@@ -44,6 +40,38 @@ from mesh.processes.orphans import adopt_orphans, end_adopted, signal_when_orpha
 
 #: The longest message. A path may have 4,096 bytes; a worker's arguments are short.
 MESSAGE_BYTES = 1 << 16
+
+
+class ForkOrder(NamedTuple):
+    """Comes with the descriptors that become the child's standard streams. Without them it only asks for `imports`."""
+
+    number: int
+    module: str
+    arguments: Sequence[str]
+    imports: Sequence[str]
+
+
+class ForkStarted(Struct, array_like=True, tag="started"):
+    """Comes with the child's pidfd."""
+
+    number: int
+    pid: int
+
+
+class ForkRefused(Struct, array_like=True, tag="refused"):
+    """The system allows no more processes."""
+
+    number: int
+
+
+class ForkEnded(Struct, array_like=True, tag="ended"):
+    """A child has exited. `code` is negative for a signal, as in `subprocess`."""
+
+    pid: int
+    code: int
+
+
+ForkReport = ForkStarted | ForkRefused | ForkEnded
 
 
 def main() -> NoReturn:
@@ -116,7 +144,7 @@ class ForkServerLoop:
             request.close()
 
     def _answer(self, request: ForkRequest) -> None:
-        number, module, arguments, imports = msgpack.unpackb(request.packet)
+        number, module, arguments, imports = decode(request.packet, ForkOrder)
         if not self._imported.issuperset(imports):
             self._waiting.append(request)
             if self._way is None:
@@ -149,14 +177,14 @@ class ForkServerLoop:
             return
         self._children.add(pid)
         request.close()
-        _send(self._daemon, msgpack.packb(["started", number, pid]), handle)
+        _send(self._daemon, encode(ForkStarted(number, pid)), handle)
         os.close(handle)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGCHLD})
 
     def _refuse(self, request: ForkRequest) -> None:
         """Refuse a request, so that the daemon starts the process itself. Exiting instead would end all children."""
         request.close()
-        _send(self._daemon, msgpack.packb(["refused", msgpack.unpackb(request.packet)[0]]))
+        _send(self._daemon, encode(ForkRefused(decode(request.packet, ForkOrder).number)))
 
     def _import(self, imports: Sequence[str]) -> None:
         """Fork a new fork server, which imports the modules `imports` and then replaces this one."""
@@ -222,7 +250,7 @@ class ForkServerLoop:
                 self._children.remove(pid)
                 if self._strict:
                     end_adopted({*self._children, self._successor})
-                _send(self._daemon, msgpack.packb(["ended", pid, os.waitstatus_to_exitcode(status)]))
+                _send(self._daemon, encode(ForkEnded(pid, os.waitstatus_to_exitcode(status))))
 
 
 def _receive(way: socket.socket) -> ForkRequest:

@@ -19,13 +19,13 @@ import sys
 from array import array
 from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import Any, Protocol
+from typing import Protocol
 
-import msgpack
 import trio
 
+from mesh.common.codec import decode, encode
 from mesh.processes import accounts
-from mesh.processes.fork_server import MESSAGE_BYTES
+from mesh.processes.fork_server import MESSAGE_BYTES, ForkEnded, ForkOrder, ForkRefused, ForkReport, ForkStarted
 from mesh.processes.interpreter import python_module
 from mesh.processes.libraries import NO_PYTORCH
 from mesh.processes.orphans import end_session
@@ -289,7 +289,7 @@ class ForkServer:
                 data, ancillary, _, _ = await connection.recvmsg(MESSAGE_BYTES, socket.CMSG_SPACE(array("i").itemsize))
                 if not data:
                     break
-                self._take(msgpack.unpackb(data), ancillary)
+                self._take(decode(data, ForkReport), ancillary)
         except OSError:
             pass
         finally:
@@ -305,22 +305,19 @@ class ForkServer:
                 for child in children.values():
                     await child.abandon()
 
-    def _take(self, message: Sequence[Any], ancillary: Sequence[tuple[int, int, bytes]]) -> None:
-        if message[0] == "ended":
-            _, pid, code = message
-            self._children.pop(pid).end(code)
-            return
-        if message[0] == "refused":
-            if message[1] in self._pending:
-                self._pending[message[1]].close()
-            return
-        _, number, pid = message
-        (handle,) = array("i", ancillary[0][2])
-        process = self._children[pid] = ForkedProcess(pid, handle)
-        if number in self._pending:
-            self._pending[number].send_nowait(process)
-        else:
-            process.kill()  # the requester was cancelled
+    def _take(self, report: ForkReport, ancillary: Sequence[tuple[int, int, bytes]]) -> None:
+        match report:
+            case ForkEnded(pid, code):
+                self._children.pop(pid).end(code)
+            case ForkRefused(number) if number in self._pending:
+                self._pending[number].close()
+            case ForkStarted(number, pid):
+                (handle,) = array("i", ancillary[0][2])
+                process = self._children[pid] = ForkedProcess(pid, handle)
+                if number in self._pending:
+                    self._pending[number].send_nowait(process)
+                else:
+                    process.kill()  # the requester was cancelled
 
 
 async def _silent(connection: trio.socket.SocketType) -> None:
@@ -334,8 +331,7 @@ async def _silent(connection: trio.socket.SocketType) -> None:
 def _request(number: int, module: str, arguments: Sequence[str]) -> bytes:
     """Encode a request to the fork server: its number, the module to run, its arguments, and the modules to preload."""
     imports = IMPORTS.get(" ".join((module, *arguments[:1])), IMPORTS.get(module, ()))
-    packed: bytes = msgpack.packb([number, module, arguments, imports])
-    return packed
+    return encode(ForkOrder(number, module, arguments, imports))
 
 
 def _open(streams: Sequence[int | None]) -> tuple[list[int | None], list[int]]:

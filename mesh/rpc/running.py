@@ -8,17 +8,19 @@ machine's addresses is used.
 from __future__ import annotations
 
 import hashlib
-import json
 import os
 import socket
 import time
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass, fields
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Annotated
 
 import platformdirs
+from msgspec import Meta
 
 from mesh.common.address import join_address, split_address
+from mesh.common.codec import decode_json, encode_json
 from mesh.common.peer_lock import LOCK_FILE
 
 #: The file in the data directory with an access token for the running peer.
@@ -44,7 +46,7 @@ class RunningPeer:
     listen: str
     #: The `HOST:PORT` that it gives to others.
     advertise: str
-    pid: int
+    pid: Annotated[int, Meta(ge=1, lt=2**31)]
     host: str
 
     @property
@@ -63,7 +65,7 @@ class RunningPeer:
 
     def to_json(self) -> bytes:
         """Serialise the registration for its file."""
-        return json.dumps(asdict(self)).encode()
+        return encode_json(self)
 
 
 def called(listen: str) -> str:
@@ -158,12 +160,11 @@ def _ours(path: Path) -> bool:
 
 def _read(path: Path) -> RunningPeer | None:
     try:
-        document = json.loads(path.read_bytes())
-        found = RunningPeer(**{each.name: document[each.name] for each in fields(RunningPeer) if each.name in document})
+        found = decode_json(path.read_bytes(), RunningPeer)
         split_address(found.listen)
         split_address(found.advertise)
-        return found if isinstance(found.pid, int) and isinstance(found.data_dir, str) else None
-    except (OSError, ValueError, TypeError, AttributeError):
+        return found
+    except (OSError, ValueError):
         return None  # a file of another version, or deleted meanwhile
 
 

@@ -288,11 +288,6 @@ def test_importing_mesh_is_light():
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.strip() == ""
 
 
-def test_the_client_does_not_import_the_codec_of_messages():
-    code = "import sys, mesh.cli.verbs, mesh.client.blocking; sys.exit('msgspec' in sys.modules)"
-    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
-
-
 def test_the_public_names_are_few_and_all_there():
     assert len(mesh.__all__) <= 40
     for name in mesh.__all__:

@@ -8,17 +8,19 @@ import threading
 import time
 from pathlib import Path
 
+import msgspec
 import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import asdict, replace
 from test_transport_collectives import noise, one_thread, run, summed  # noqa: F401
 from transport_harness import Neighbour, until
 
 from transport import ChannelBroken, TransportTimeout
 from transport.collectives import segment
 from transport.collectives.ranks import Group
-from transport.collectives.segment import RemoteSegment, Segment
+from transport.collectives.segment import RemoteSegment, Segment, SegmentOffer
 from transport.collectives.shared_memory import PIECE_BYTES, SHORT_BYTES, SharedMemory, SharedMemoryUnavailable
 
 pytestmark = pytest.mark.skipif(not segment.available(), reason="memory is shared so on Linux on x86-64 alone")
@@ -246,13 +248,16 @@ def test_a_segment_is_read_but_not_written_by_others_and_is_not_believed_blindly
     assert own.progress()
     assert not own.progress()
     null = os.open(os.devnull, os.O_RDWR)
-    for change in ({"size": 4999}, {"token": "00" * 16}, {"token": "x"}, {"file": null}, {"pid": -1}, {"pid": "no"}):
+    for change in ({"size": 4999}, {"token": "00" * 16}, {"token": "x"}, {"file": null}):
         with pytest.raises(ValueError, match="offer"):
-            RemoteSegment({**offer, **change}, 5000)
+            RemoteSegment(replace(offer, **change), 5000)
+    for pid in (-1, "no"):
+        with pytest.raises(msgspec.ValidationError, match="pid"):
+            msgspec.convert({**asdict(offer), "pid": pid}, SegmentOffer)
     with pytest.raises(ValueError, match="bell"):
-        RemoteSegment({**offer, "rope": null}, 5000)
+        RemoteSegment(replace(offer, rope=null), 5000)
     with pytest.raises(OSError, match="No such"):
-        RemoteSegment({**offer, "file": 10**6}, 5000)
+        RemoteSegment(replace(offer, file=10**6), 5000)
     os.close(null)
     there.close()
     own.close()

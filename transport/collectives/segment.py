@@ -14,14 +14,15 @@ from __future__ import annotations
 
 import errno
 import fcntl
-import json
 import mmap
 import os
 import platform
 import stat
 import sys
 import threading
-from typing import Any
+from typing import Annotated
+
+from msgspec import Meta, Struct
 
 _TOKEN_BYTES = 16
 #: Where a segment's data begins: its first page holds the token, counters and flags.
@@ -38,6 +39,18 @@ def fence() -> None:
     """A full memory barrier: taking and releasing a lock."""
     with _FENCE:
         pass
+
+
+class SegmentOffer(Struct):
+    """What another process needs to attach. With it, any process of the same user can read the segment."""
+
+    pid: Annotated[int, Meta(ge=1)]
+    file: Annotated[int, Meta(ge=0)]
+    rope: Annotated[int, Meta(ge=0)]
+    size: int
+    #: These two are in hex. Only a rank that seals has a key.
+    token: str
+    key: str | None = None
 
 
 class Segment:
@@ -71,17 +84,9 @@ class Segment:
         self.memory[DATA_AT - _TOKEN_BYTES : DATA_AT] = self._token
         self._closed = False
 
-    def offer(self) -> dict[str, Any]:
-        """The details that another process needs to attach. With them, any process of the same user can read the
-        segment.
-        """
-        return {
-            "pid": os.getpid(),
-            "file": self._file,
-            "rope": self._rope,
-            "size": self.size,
-            "token": self._token.hex(),
-        }
+    def offer(self, key: str | None = None) -> SegmentOffer:
+        """The offer of this segment, whose data is sealed with `key`."""
+        return SegmentOffer(os.getpid(), self._file, self._rope, self.size, self._token.hex(), key)
 
     # -- the bell, as something to wait for: see `transport.waiting.wait_any`
 
@@ -121,18 +126,13 @@ class RemoteSegment:
     memory: memoryview
     _rope: int
 
-    def __init__(self, offer: dict[str, Any], size: int) -> None:
-        """Attach to the offered segment. Raises ValueError for a malformed offer or a wrong file, and OSError if the
+    def __init__(self, offer: SegmentOffer, size: int) -> None:
+        """Attach to the offered segment. Raises ValueError for a wrong size or file, and OSError if the
         file is inaccessible (another user or container).
         """
-        try:
-            pid, file, rope = (int(offer[key]) for key in ("pid", "file", "rope"))
-            token = bytes.fromhex(offer["token"])
-        except (KeyError, TypeError, ValueError):
-            raise ValueError("not the offer of a segment") from None
-        if pid <= 0 or file < 0 or rope < 0 or offer.get("size") != size or len(token) != _TOKEN_BYTES:
+        if offer.size != size:
             raise ValueError("the offer of another kind of segment")
-        opened = os.open(f"/proc/{pid}/fd/{file}", os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+        opened = os.open(f"/proc/{offer.pid}/fd/{offer.file}", os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         try:
             about = os.fstat(opened)
             if not stat.S_ISREG(about.st_mode) or about.st_uid != os.geteuid() or about.st_size != DATA_AT + size:
@@ -142,10 +142,10 @@ class RemoteSegment:
             self.memory = memoryview(mmap.mmap(opened, DATA_AT + size, prot=mmap.PROT_READ))
         finally:
             os.close(opened)
-        if bytes(self.memory[DATA_AT - _TOKEN_BYTES : DATA_AT]) != token:
+        if self.memory[DATA_AT - _TOKEN_BYTES : DATA_AT].hex() != offer.token:
             raise ValueError("the offer opens another segment: the processes are in different PID namespaces")
         self._rope = -1
-        self._rope = os.open(f"/proc/{pid}/fd/{rope}", os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+        self._rope = os.open(f"/proc/{offer.pid}/fd/{offer.rope}", os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         if not stat.S_ISFIFO(os.fstat(self._rope).st_mode):
             self.close()
             raise ValueError("the offered bell is not a pipe")
@@ -163,17 +163,3 @@ class RemoteSegment:
             os.close(self._rope)
             self._rope = -1
             self.memory = memoryview(b"")
-
-
-def pack(offer: dict[str, Any]) -> bytes:
-    """Serialise a segment's offer as JSON."""
-    return json.dumps(offer).encode()
-
-
-def unpack(data: bytes) -> dict[str, Any]:
-    """Parse a segment's offer; return an empty dict if `data` is malformed."""
-    try:
-        found = json.loads(data)
-    except ValueError:
-        return {}
-    return found if isinstance(found, dict) else {}

@@ -22,10 +22,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+import msgspec
 from cryptography.exceptions import InvalidTag
 
 from transport.collectives.barrier import Barrier, Pause
-from transport.collectives.segment import DATA_AT, RemoteSegment, Segment, available, pack, unpack
+from transport.collectives.segment import DATA_AT, RemoteSegment, Segment, SegmentOffer, available
 from transport.collectives.tensors import (
     Dtype,
     Tensor,
@@ -114,7 +115,7 @@ class SharedMemory:
         only.
         """
         key = None if self._key is None else self._key.hex()
-        return pack({**self.segment.offer(), "key": key})
+        return msgspec.json.encode(self.segment.offer(key))
 
     def join(self, offers: Sequence[bytes]) -> None:
         """Attach to the segments of all ranks, given their offers in order. Raises SharedMemoryUnavailable."""
@@ -123,13 +124,13 @@ class SharedMemory:
             for rank, data in enumerate(offers):
                 if rank == self.rank:
                     continue
-                offer = unpack(data)
-                if (offer.get("key") is None) != (self._key is None):
+                offer = msgspec.json.decode(data, type=SegmentOffer)
+                if (offer.key is None) != (self._key is None):
                     raise ValueError("one rank seals and another does not")
-                if self._key is not None:
-                    self._keys[rank] = bytes.fromhex(str(offer["key"]))
+                if offer.key is not None:
+                    self._keys[rank] = bytes.fromhex(offer.key)
                 attached[rank] = RemoteSegment(offer, self.segment.size)
-        except (OSError, ValueError) as error:
+        except (OSError, ValueError, msgspec.DecodeError) as error:
             for other in attached.values():
                 other.close()
             raise SharedMemoryUnavailable(f"rank {rank}: {error}") from None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import logging
 from collections.abc import Callable
 from datetime import UTC, datetime
@@ -11,10 +10,12 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 import trio
+from msgspec import Struct
 from starlette.types import ASGIApp
 
 from mesh.common.address import join_address, split_address, with_port
 from mesh.common.atomic_file import write_atomically
+from mesh.common.codec import Malformed, decode_json, encode_json
 from mesh.daemon.http.server import serve
 from mesh.daemon.http.tls import Certificate
 from mesh.daemon.lan.port_mapping import PortMapper
@@ -25,6 +26,10 @@ from mesh.identity.keys import key_pem, new_key
 logger = logging.getLogger(__name__)
 
 GUEST_PORT: Final = 7743
+
+
+class _OpenPort(Struct):
+    address: str
 
 
 class _Server(NamedTuple):
@@ -63,10 +68,10 @@ class GuestPort:
     async def restore(self) -> None:
         """Open the port if it was open before the restart. A failure is only logged."""
         try:
-            await self.open(str(json.loads(self._state.read_bytes())["address"]))
+            await self.open(decode_json(self._state.read_bytes(), _OpenPort).address)
         except FileNotFoundError:
             return
-        except (OSError, ValueError, LookupError, TypeError, MeshError) as error:
+        except (OSError, Malformed, MeshError) as error:
             logger.warning("the guest port of %s stays closed: %s", self._state, error)
 
     async def open(self, address: str = "") -> dict[str, str]:
@@ -84,7 +89,7 @@ class GuestPort:
                 chain, key = await trio.to_thread.run_sync(self._certificate_files, host)
                 if self._server is None:
                     self._server = _Server(address, await self._serve(port, Certificate(chain, key)))
-                await trio.to_thread.run_sync(write_atomically, self._state, json.dumps({"address": address}).encode())
+                await trio.to_thread.run_sync(write_atomically, self._state, encode_json(_OpenPort(address)))
                 if self._mapped:  # a neighbour may have that port at the router
                     address = join_address(host, split_address(self._mapped)[1])
                 return {"url": f"https://{address}/v1", "certificate": chain.read_text()}

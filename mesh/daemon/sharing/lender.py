@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from datetime import datetime
 from pathlib import Path
 from typing import Final, Protocol
 
 import psutil
 import trio
+from msgspec import Struct
 
 from mesh.common.atomic_file import write_atomically
+from mesh.common.codec import Malformed, decode_json, encode_json
 from mesh.daemon.sharing.pressure import MemoryPressure, headroom
 from mesh.daemon.sharing.terms import BATTERY, MEMORY, LendingTerms
 from mesh.devices.device import LocalDevice
@@ -24,6 +25,13 @@ from topology.snapshot import Device
 TERMS_FILE: Final = "lending.json"
 #: How often the terms are checked. With the two seconds that jobs have to move, a device is free within five.
 LOOK_S: Final = 1.0
+
+
+class _StoredTerms(Struct):
+    """`LendingTerms` without their defaults, by which a damaged file would lend the devices at all hours."""
+
+    hours: str
+    give_way: str
 
 
 class LentDevices(Protocol):
@@ -69,11 +77,11 @@ class Lender:
         #: Why the terms keep the devices back now; empty if they do not.
         self.reason = ""
         try:
-            stored = json.loads(self._path.read_bytes())
-            self.terms = LendingTerms(str(stored["hours"]), str(stored["give_way"]))
+            stored = decode_json(self._path.read_bytes(), _StoredTerms)
+            self.terms = LendingTerms(stored.hours, stored.give_way)
         except FileNotFoundError:
             self.terms = LendingTerms()
-        except (OSError, ValueError, LookupError, TypeError, ConfigError):
+        except (OSError, Malformed, ConfigError):
             raise ConfigError(f"{self._path} cannot be read: delete it, and run `mesh lend` again") from None
 
     async def change(self, **changes: str) -> None:
@@ -82,7 +90,7 @@ class Lender:
             terms = replace(self.terms, **changes)
             if terms != self.terms:
                 try:
-                    await trio.to_thread.run_sync(write_atomically, self._path, json.dumps(asdict(terms)).encode())
+                    await trio.to_thread.run_sync(write_atomically, self._path, encode_json(terms))
                 except OSError as error:
                     raise ConfigError(f"{self._path} cannot be written ({error.strerror})") from None
                 self.terms, self._pressure = terms, MemoryPressure()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import json
 import logging
 import time
 from collections.abc import Callable
@@ -13,8 +12,10 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 
 import trio
+from msgspec import Struct
 
 from mesh.common.atomic_file import write_atomically
+from mesh.common.codec import decode_json, encode_json
 from mesh.daemon.sharing.ledger import DEVICES, KEPT_DAYS, UsageLedger
 from mesh.daemon.trust.guard import Caller
 from mesh.gossip import Gossip
@@ -26,6 +27,11 @@ USAGE: Final = "usage"
 #: The seconds between two savings and publications: while there is work, and while models only hold memory. The first
 #: is at least the number of sites, so that all sites' entries together cost a peer about one a second.
 ACTIVE_S, HOLDING_S = 5, 300
+
+
+class _DayFile(Struct):
+    #: Each site's record. `UsageLedger.merge` checks the rows one by one, so that a bad one costs no others.
+    sites: dict[str, Any]
 
 
 class WorkingDevices(Protocol):
@@ -51,9 +57,9 @@ class UsageKeeper:
         self._cannot_save = False
         for path in self._folder.glob("*.json"):
             try:
-                for counted_at, record in json.loads(path.read_bytes())["sites"].items():
+                for counted_at, record in decode_json(path.read_bytes(), _DayFile).sites.items():
                     self._ledger.merge(date.fromisoformat(path.stem), counted_at, record)
-            except (OSError, ValueError, LookupError, TypeError, AttributeError):
+            except (OSError, ValueError):
                 logger.warning("%s cannot be read, so `mesh usage` leaves it out", path)
         self._ledger.unsaved.clear()
 
@@ -118,7 +124,7 @@ class UsageKeeper:
         days, ledger.unsaved = ledger.unsaved.difference(old), set()
         if not days:
             return
-        files = {day: json.dumps({"sites": ledger.days[day]}).encode() for day in days}
+        files = {day: encode_json(_DayFile(ledger.days[day])) for day in days}
         try:
             with trio.CancelScope(shield=True):
                 await trio.to_thread.run_sync(self._write, files, old)
