@@ -80,8 +80,11 @@ def main() -> NoReturn:
     null = os.open(os.devnull, os.O_RDONLY)
     os.dup2(null, 0)
     os.close(null)
-    # Ctrl-C in a terminal reaches the whole process group; the daemon decides what it means.
+    # Ctrl-C in a terminal reaches the whole process group; the daemon decides what it means. So this process starts in
+    # a group of its own, and joins the daemon's only now.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+    with suppress(OSError):  # the daemon has ended
+        os.setpgid(0, os.getpgid(os.getppid()))
     # So that looking for a GPU does not open the driver, which no fork survives.
     os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
     set_up_libraries()

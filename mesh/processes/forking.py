@@ -273,7 +273,7 @@ class ForkServer:
                     command = list(python_module("mesh.processes.fork_server", *options))
                     try:
                         process = await trio.lowlevel.open_process(
-                            command, stdin=theirs.fileno(), env=self._environment
+                            command, stdin=theirs.fileno(), env=self._environment, process_group=0
                         )
                     except BaseException:
                         ours.close()
