@@ -2,6 +2,7 @@
 
 import json
 import random
+from dataclasses import asdict
 
 import grpc
 import msgpack
@@ -95,7 +96,7 @@ def test_plans_snapshots_and_devices_are_read_without_later_fields(plan):
     assert plan_from(wider(json.loads(json.dumps(plan.to_dict())))) == plan
     assert snapshot_from(wider(SNAPSHOT.to_dict())) == SNAPSHOT
     local = LocalDevice(DEVICE, "cpu", 1)
-    assert convert(wider(local.to_dict()), LocalDevice) == local
+    assert convert(wider(asdict(local)), LocalDevice) == local
 
 
 def test_what_users_write_stays_strict():

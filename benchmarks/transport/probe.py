@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-import json
-import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import suppress
 from statistics import median
-from typing import Any
 
-from benchmarks.transport.answers import answer_of
+import trio
+
 from benchmarks.transport.rows import LeftOut, Options, Row
+from mesh.common.codec import convert
+from mesh.errors import MeshError
+from mesh.processes.pipe_calls import PipeCalls
 from simulations.wide_area import FAR_HOST, Line, WideArea, WideAreaUnavailable
+from transport.links.requests import Figures, LinkRequest, ListenForProbe, ProbeReport, RunProbe
+from transport.place import BindAddress
 
 LINES = (
     Line(20e6, 0.030),
@@ -35,40 +38,34 @@ def rows(options: Options) -> Iterator[Row]:
     for line in LINES[:2] if options.quick else LINES:
         if options.wants(f"probe {line}"):
             found = [_first_burst(line, seed) for seed in range(1, options.rounds + 1)]
-            rate = median([each["bytes"] / each["seconds"] for each in found if each["seconds"]] or [0.0])
+            rate = median([each.size_bytes / each.seconds for each in found if each.seconds] or [0.0])
             yield Row("probe", 0, str(line), rate / 1e9, None, rate * 8 / line.rate)
 
 
-def _first_burst(line: Line, seed: int) -> dict[str, float]:
+def _first_burst(line: Line, seed: int) -> Figures:
     """The result of `transport.links.measure` on a fresh link."""
-    with ExitStack() as stack:
-        try:
-            area = stack.enter_context(WideArea(line, seed=seed))
-        except WideAreaUnavailable as reason:
-            raise LeftOut(str(reason)) from None
-        common = {"key": "07" * 32, "limit_s": _LIMIT_S}
-        answering = _started(stack, area.far, {"answer": ["tcp"], "place": [FAR_HOST], **common})
-        addresses = _said(answering)["addresses"]
-        found: dict[str, dict[str, float]] = _said(_started(stack, area.near, {"addresses": addresses, **common}))
-        if "tcp" not in found:
-            raise LeftOut(f"the probe over {line} came to nothing")
-        return found["tcp"]
+    try:
+        with WideArea(line, seed=seed) as area:
+            found = trio.run(_measure, area)
+    except WideAreaUnavailable as reason:
+        raise LeftOut(str(reason)) from None
+    if "tcp" not in found:
+        raise LeftOut(f"the probe over {line} came to nothing")
+    return found["tcp"]
 
 
-def _started(stack: ExitStack, space: str, order: dict[str, Any]) -> subprocess.Popen[str]:
-    process = subprocess.Popen(
-        [sys.executable, "-m", "benchmarks.weights.inside", space, "transport.links.measure"],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        text=True,
-    )
-    stack.callback(process.communicate)
-    stack.callback(process.kill)
-    assert process.stdin is not None
-    process.stdin.write(json.dumps(order) + "\n")
-    process.stdin.flush()
-    return process
+async def _measure(area: WideArea) -> dict[str, Figures]:
+    inside = (sys.executable, "-m", "benchmarks.weights.inside")
+    near, far = (PipeCalls((*inside, at, "transport.links.measure"), "the probe") for at in (area.near, area.far))
+    async with near.running(), far.running(), trio.open_nursery() as nursery:
+        addresses = (await _ask(far, ListenForProbe(["tcp"], BindAddress(FAR_HOST)))).addresses
+        nursery.start_soon(_ask, far, RunProbe(bytes(32), _LIMIT_S, measures=False))
+        report = await _ask(near, RunProbe(bytes(32), _LIMIT_S, measures=True, addresses=addresses))
+        nursery.cancel_scope.cancel()
+    return report.figures
 
 
-def _said(process: subprocess.Popen[str]) -> Any:
-    return json.loads(answer_of(process, 3 * _LIMIT_S, "a process that measures links"))
+async def _ask(process: PipeCalls, request: LinkRequest) -> ProbeReport:
+    with suppress(MeshError):
+        return convert((await process.ask(request.message(), 3 * _LIMIT_S))["ok"], ProbeReport)
+    return ProbeReport()

@@ -42,9 +42,10 @@ from mesh.devices.survey import survey
 from mesh.devices.vendors import cpu, label_of
 from mesh.devices.vendors.driver_files import may_have_accelerator
 from mesh.devices.vendors.hardware import DeviceNotice, Hardware
-from mesh.errors import MeshError, WorkerError
+from mesh.errors import WorkerError
 from mesh.processes.libraries import NO_PYTORCH, has_pytorch
 from mesh.processes.orphans import end_with_parent
+from mesh.processes.replies import answer
 from mesh.worker.backends.ggml.library import identity
 from mesh.worker.backends.jax.support import installed
 from mesh.worker.measures.cores import watched
@@ -170,11 +171,11 @@ def _key(found: Hardware, threads: int) -> str:
 @contextlib.contextmanager
 def _trying(label: str) -> Iterator[None]:
     """Print which accelerator the `with` block uses, so that the parent process knows which one caused a crash."""
-    print(json.dumps({"trying": label}), flush=True)
+    print(json.dumps({"trying": label}), file=sys.__stdout__, flush=True)
     try:
         yield
     finally:
-        print(json.dumps({"trying": ""}), flush=True)
+        print(json.dumps({"trying": ""}), file=sys.__stdout__, flush=True)
 
 
 def _measured(load_torch: Callable[[], Any], found: Hardware, threads: int) -> Speed:
@@ -262,9 +263,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = parser.parse_args(arguments)
     if options.calibrate:
         os.nice(_NICE)
-    try:
-        shared = platformdirs.user_cache_path("isthmus", appauthor=False) / "calibration"
-        devices = run(
+    shared = platformdirs.user_cache_path("isthmus", appauthor=False) / "calibration"
+    return answer(
+        lambda: run(
             options.cache,
             options.device,
             options.reserve,
@@ -274,11 +275,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             broken=options.broken,
             pytorch=not options.no_pytorch,
         )
-    except MeshError as error:
-        print(json.dumps({"error": error.code, "message": str(error)}))
-        return error.exit_code
-    print(json.dumps([device.to_dict() for device in devices]))
-    return 0
+    )
 
 
 if __name__ == "__main__":

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 from mesh.devices.vendors.hardware import DeviceNotice
@@ -42,7 +42,3 @@ class LocalDevice:
         return replace(
             now, device=replace(self.device, **speeds), notices=tuple(dict.fromkeys(self.notices + now.notices))
         )
-
-    def to_dict(self) -> dict[str, Any]:
-        """Serialise the device as a JSON document."""
-        return asdict(self)

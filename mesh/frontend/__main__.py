@@ -26,7 +26,8 @@ def main() -> int:
     # Ctrl-C in a terminal reaches all processes; the daemon decides when this one ends.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     limit_memory(MEMORY_BYTES)
-    serve(HelperOperations().answer, MAX_REQUEST_BYTES)
+    operations = HelperOperations()
+    serve(lambda message, emit: operations.answer(message), MAX_REQUEST_BYTES)
     return 0
 
 

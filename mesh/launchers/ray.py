@@ -3,28 +3,26 @@
     python -m mesh.launchers.ray
 
 is the Ray driver. It is a separate process because Ray's client has many threads, and a driver's resources end with it.
-It reads an `_Order`, and prints status lines as JSON strings.
 """
 
 from __future__ import annotations
 
-import json
 import logging
-import sys
+import math
 from collections.abc import Mapping
 from importlib.util import find_spec
 from typing import Any, Final
 
-from msgspec import Struct
 from pydantic import BaseModel, ConfigDict
 
-from mesh.common.codec import decode_json
+from mesh.common.codec import convert
 from mesh.errors import ConfigError, MeshError, one_line
 from mesh.launchers import node
 from mesh.launchers.contract import NodeInvitation
 from mesh.launchers.options import read_options
 from mesh.processes.interpreter import pip_install, python_module
-from mesh.processes.line_child import LineChild
+from mesh.processes.pipe_calls import PipeCalls
+from mesh.processes.requests import ChildRequest, Emit, serve
 
 logger = logging.getLogger(__name__)
 
@@ -51,13 +49,13 @@ class RayOptions(BaseModel):
         return {"CPU": self.cpus, **({"GPU": self.gpus} if self.gpus else {}), **self.resources}
 
 
-class _Order(Struct):
-    """What the driver reads at its start."""
+class RunNodes(ChildRequest[str]):
+    """Run a site's nodes until one ends, and say why it did. The events are lines for the log."""
 
     site: str
     options: dict[str, Any]
     nodes: int
-    entry: str
+    entry: NodeInvitation
 
 
 class Ray:
@@ -68,30 +66,22 @@ class Ray:
             raise ConfigError(f"engine=ray needs Ray: {pip_install('ray')}")
         self._options = read_options(RayOptions, options)
         self._site = site
-        self._driver: LineChild | None = None
 
     async def start(self, nodes: int, entry: NodeInvitation) -> None:
-        """Start the Ray driver in a subprocess, which requests `nodes` machines and runs a node on each."""
-        self._driver = await LineChild.spawn(python_module("mesh.launchers.ray"), "driver for Ray", stderr=None)
-        await self._driver.send(_Order(self._site, self._options.model_dump(), nodes, entry.packed()))
+        """Prepare the request for `nodes` machines, which `watch` makes: they last only as long as its driver."""
+        self._request = RunNodes(self._site, self._options.model_dump(), nodes, entry)
 
     async def watch(self) -> str:
-        """Log the driver's status lines until it exits, and return the last."""
-        driver, last_line = self._driver, ""
-        assert driver is not None
-        while (line := await driver.receive(str)) is not None:
-            logger.info("%s", line)
-            last_line = line
-        return last_line or "Ray's driver has ended"
+        """Run the driver until a node ends, and return why. The driver is killed then, or if this is cancelled."""
+        try:
+            async with PipeCalls(python_module("mesh.launchers.ray"), "the driver for Ray").running() as driver:
+                reply = await driver.ask(self._request.message(), math.inf, lambda line: logger.info(line["event"]))
+            return self._request.result(reply["ok"])
+        except MeshError as error:
+            return str(error)
 
     async def stop(self) -> None:
-        """Kill the driver, so that Ray stops its actors and releases their resources.
-
-        Any signal other than SIGKILL would make it print a stack trace.
-        """
-        driver, self._driver = self._driver, None
-        if driver is not None:
-            await driver.aclose()
+        """Do nothing: Ray stops the actors of a driver that has ended, and releases their resources."""
 
 
 class NodeActor:
@@ -106,23 +96,19 @@ class NodeActor:
         return "the peer has ended the connection"
 
 
-def main() -> int:
-    """Run the Ray driver: start one actor per node, and exit as soon as any node ends.
-
-    Ray then stops the other actors and restarts none.
-    """
+def run_nodes(order: RunNodes, emit: Emit) -> str:
+    """Be the Ray driver: start one actor per node, and return as soon as any node ends. Ray restarts none."""
     import ray
     from ray.exceptions import RayError
     from ray.util.placement_group import placement_group
     from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
-    order = decode_json(sys.stdin.readline(), _Order)
-    options, count, entry = RayOptions(**order.options), order.nodes, NodeInvitation.read(order.entry)
+    options, count, entry = RayOptions(**order.options), order.nodes, order.entry
     try:
         ray.init(address=options.address, namespace="isthmus", log_to_driver=False, logging_level=logging.ERROR)
         group = placement_group([options.bundle] * count, strategy="STRICT_SPREAD")
         while not group.wait(WAIT_S):
-            _say(f"waits for {count} machines of Ray's with {options.bundle} each")
+            emit(f"waits for {count} machines of Ray's with {options.bundle} each")
         actors = [
             ray.remote(NodeActor)
             .options(
@@ -137,15 +123,9 @@ def main() -> int:
         ]
         cores = max(1, int(options.cpus))  # Ray accounts for CPUs but does not enforce the limit
         ended, _ = ray.wait([actor.run.remote(entry, rank, cores) for rank, actor in enumerate(actors)])
-        _say(f"a node has ended: {ray.get(ended[0])}")
+        return f"a node has ended: {ray.get(ended[0])}"
     except (RayError, ConnectionError, ValueError, RuntimeError, ImportError) as error:
-        _say(f"Ray: {_explained(error, options.address)}")
-        return 1
-    return 0
-
-
-def _say(status: str) -> None:
-    print(json.dumps(status), flush=True)
+        return f"Ray: {_explained(error, options.address)}"
 
 
 def _explained(error: Exception, address: str) -> str:
@@ -159,4 +139,4 @@ def _explained(error: Exception, address: str) -> str:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    serve(lambda message, emit: {"ok": run_nodes(convert(message["body"], RunNodes), emit)})

@@ -1,64 +1,57 @@
-"""`python -m mesh.models.fetch --outlines DIR OWNER/NAME` fetches a model's outline from the Hugging Face hub.
-
-If the local Hugging Face cache already has the weights, only missing small files are fetched. Without `--outlines` the
-whole model goes into that cache. The process prints JSON lines; an error, if any, is the last:
-
-    {"done": BYTES, "total": BYTES}         progress; a total of 0 means unknown
-    {"waiting": TEXT}                       waiting for a rate limit; empty when the wait is over
-    {"error": CODE, "message": LINE}        with "unavailable": true if the hub cannot be reached
-"""
+"""`python -m mesh.models.fetch` fetches a model's outline (all but its weights) from the Hugging Face hub."""
 
 from __future__ import annotations
 
-import argparse
-import json
 import os
-import sys
 from pathlib import Path
+from typing import Any, NamedTuple
 
-from mesh.errors import MeshError, ModelError
+from mesh.common.codec import Natural, convert
+from mesh.errors import MeshError
 from mesh.models.remote.client import HubUnavailable
 from mesh.models.resolve import pull_model, resolve_outline
 from mesh.processes.limits import limit_memory
+from mesh.processes.requests import ChildRequest, Emit, serve
 
 #: The memory limit of this process, which parses an index and headers that may be hostile.
 MEMORY_BYTES = 3 << 30
 
 
-def main() -> int:
-    """Fetch the outline (metadata without weights) of the hub model named on the command line.
+class FetchOutline(ChildRequest[None]):
+    """Fetch an outline into the folder `outlines`, or with None the whole model into the Hugging Face cache.
 
-    Prints progress and errors as JSON lines.
+    If that cache has the weights, only missing small files are fetched. An error says if the hub is "unavailable".
     """
-    parser = argparse.ArgumentParser(prog="python -m mesh.models.fetch")
-    parser.add_argument("model")
-    parser.add_argument("--outlines", type=Path)
-    options = parser.parse_args()
-    out, sys.stdout = sys.stdout, sys.stderr  # libraries may print
 
-    def say(**document: int | str) -> None:
-        try:
-            out.write(json.dumps(document) + "\n")
-            out.flush()
-        except BrokenPipeError:
-            os._exit(1)  # the peer was killed
+    model: str
+    #: Bytes, because a path need not be UTF-8.
+    outlines: bytes | None
 
-    def on_progress(done: int, total: int) -> None:
-        say(done=done, total=total)
 
+class FetchProgress(NamedTuple):
+    """An event of `FetchOutline`, in bytes. A total of 0 is unknown."""
+
+    done: Natural
+    total: Natural
+    #: The rate limit that the download waits for; empty when the wait is over.
+    waiting: str | None = None
+
+
+def _answer(message: dict[str, Any], emit: Emit) -> dict[str, Any]:
+    request = convert(message["body"], FetchOutline)
+    listeners = (lambda done, total: emit(FetchProgress(done, total)), lambda what: emit(FetchProgress(0, 0, what)))
     try:
-        if options.outlines is None:
-            pull_model(options.model, on_progress, lambda what: say(waiting=what))
+        if request.outlines is None:
+            pull_model(request.model, *listeners)
         else:
-            resolve_outline(options.model, options.outlines, on_progress, lambda what: say(waiting=what))
+            resolve_outline(request.model, Path(os.fsdecode(request.outlines)), *listeners)
     except MeshError as error:
-        say(error=error.code, message=str(error), unavailable=isinstance(error, HubUnavailable))
+        return {"error": str(error), "unavailable": isinstance(error, HubUnavailable)}
     except Exception as error:  # nobody would see a traceback from this process
-        reason = " ".join(f"{type(error).__name__}: {error}".split())
-        say(error=ModelError.code, message=f"{options.model} could not be fetched: {reason}")
-    return 0
+        return {"error": " ".join(f"{request.model} could not be fetched: {type(error).__name__}: {error}".split())}
+    return {"ok": None}
 
 
 if __name__ == "__main__":
     limit_memory(MEMORY_BYTES)
-    sys.exit(main())
+    serve(_answer)

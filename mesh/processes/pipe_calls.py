@@ -9,15 +9,15 @@ from __future__ import annotations
 
 import itertools
 import logging
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 import msgpack
 import trio
 
 from mesh.common.codec import encode
-from mesh.errors import DeadlineExceeded, WorkerError
+from mesh.errors import DeadlineExceeded, MeshError, WorkerError
 from mesh.processes import liveness
 from mesh.processes.child import Child
 from mesh.processes.forking import OpenProcess
@@ -76,6 +76,20 @@ class PipeCalls:
                 await trio.sleep_forever()
         finally:
             self._nursery = None
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[PipeCalls]:
+        """Like `run`, for a child that does one piece of work: the end of the block kills it."""
+        failure = None
+        async with trio.open_nursery() as nursery:
+            await nursery.start(self.run)
+            try:
+                yield self
+            except MeshError as error:
+                failure = error  # an error that crossed the nursery would come out in a group
+            nursery.cancel_scope.cancel()
+        if failure is not None:
+            raise failure
 
     async def ensure_running(self) -> Child:
         """Start the process if it does not run. Raises WorkerError."""
@@ -164,7 +178,8 @@ class PipeCalls:
             try:
                 unpacker.feed(data)
                 for message in unpacker:
-                    self._take(message)
+                    if isinstance(message, dict):  # text that a library prints at its import reads as numbers
+                        self._take(message)
             except msgpack.UnpackException:
                 raise ValueError(
                     f"{self._what} gave an answer of more than {format_bytes(MAX_MESSAGE_BYTES)}"

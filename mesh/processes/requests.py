@@ -1,4 +1,4 @@
-"""Declares the requests to a long-lived child process, each with the type of its result.
+"""Declares the requests to a child process, each with the type of its result.
 
     class CountWords(ChildRequest[int]):
         text: str
@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from functools import partial
 from types import ModuleType
 from typing import Any, Generic, TypeVar, cast, get_args
 
@@ -22,6 +23,8 @@ from mesh.processes.limits import limit_time
 
 _R_co = TypeVar("_R_co", covariant=True)
 _READ_BYTES = 1 << 20
+#: Sends the parent an event of the current request, as {"event": value}. Any thread may call it.
+Emit = Callable[[object], None]
 
 
 class ChildRequest(Struct, Generic[_R_co]):
@@ -46,19 +49,29 @@ def read_request(message: dict[str, Any], declared: ModuleType) -> ChildRequest[
     return request
 
 
-def serve(answer: Callable[[dict[str, Any]], dict[str, Any]], max_request_bytes: int) -> None:
+def serve(answer: Callable[[dict[str, Any], Emit], dict[str, Any]], max_request_bytes: int = _READ_BYTES) -> None:
     """Reply on stdout to the messages on stdin, until that closes. `answer` returns a dict with "ok" or "error".
 
-    A request that takes more than its "limit_s" ends the process, even if its parent is gone.
+    A request that takes more than its "limit_s", if it has one, ends the process, even if its parent is gone.
     """
     out = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # output of libraries must not mix with replies
+
+    def send(message: dict[str, Any]) -> None:
+        try:
+            out.write(encode(message))
+            out.flush()
+        except BrokenPipeError:
+            os._exit(1)  # the parent was killed
+
+    def emit(number: int, event: object) -> None:
+        send({"id": number, "event": event})
+
     messages = msgpack.Unpacker(max_buffer_size=max_request_bytes)
     while data := os.read(0, _READ_BYTES):
         messages.feed(data)
         for message in messages:
-            limit_time(message["limit_s"])
-            reply = answer(message)
+            limit_time(message.get("limit_s", 0.0))
+            reply = answer(message, partial(emit, message["id"]))
             limit_time(0.0)
-            out.write(encode({"id": message["id"], **reply}))
-            out.flush()
+            send({"id": message["id"], **reply})

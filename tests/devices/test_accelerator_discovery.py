@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import platform
 import sys
 import warnings
@@ -13,7 +12,7 @@ import pytest
 from test_discovery import GIB, cpu_found, fake_torch
 
 from mesh.cli import main
-from mesh.common.codec import convert
+from mesh.common.codec import decode_json, encode_json
 from mesh.devices import ggml_process, local
 from mesh.devices.calibration import Speed
 from mesh.devices.cgroup import Cgroup
@@ -84,7 +83,7 @@ def test_a_card_that_only_llama_cpp_sees_is_a_device_without_pytorch():
     found = site_of(merged([], [in_ggml("Vulkan0", "AMD Radeon RX 7900 XTX (RADV NAVI31)")]))["vulkan0"]
     assert (found.device.vendor, found.device.flops, found.device.host) == ("amd", {}, "cpu0")
     assert (found.torch_device, found.ggml_device, found.device.memory_bytes) == ("cpu", "Vulkan0", 23 * GIB)
-    assert convert(json.loads(json.dumps(found.to_dict())), LocalDevice) == found
+    assert decode_json(encode_json(found), LocalDevice) == found
 
 
 def mac(monkeypatch):

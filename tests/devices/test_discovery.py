@@ -1,12 +1,11 @@
 from __future__ import annotations
 
-import json
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from mesh.common.codec import convert
+from mesh.common.codec import decode_json, encode_json
 from mesh.devices.calibration import Speed
 from mesh.devices.device import LocalDevice
 from mesh.devices.discovery import discover
@@ -160,4 +159,4 @@ def test_what_is_not_there_is_refused(texts: list[str], said: str) -> None:
 
 def test_a_device_survives_json() -> None:
     (local,) = _discover("cpu")
-    assert convert(json.loads(json.dumps(local.to_dict())), LocalDevice) == local
+    assert decode_json(encode_json(local), LocalDevice) == local

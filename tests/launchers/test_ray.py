@@ -1,7 +1,5 @@
 """Two machines of a Ray cluster become a site's nodes. Ray starts several on one machine for tests."""
 
-import io
-import json
 import re
 import subprocess
 import sys
@@ -14,7 +12,7 @@ from test_nodes import PIPES, output
 from mesh.errors import ConfigError
 from mesh.launchers.contract import NodeInvitation
 from mesh.launchers.nodes import Nodes
-from mesh.launchers.ray import Ray, main
+from mesh.launchers.ray import Ray, RunNodes, run_nodes
 from mesh.processes.interpreter import python_module
 from transport.place import LOOPBACK
 
@@ -80,13 +78,9 @@ def test_wrong_options_are_named_beside_those_that_there_are():
         Ray({"gpu": 1}, "lab")
 
 
-def test_a_peer_whose_machine_is_no_node_is_told_how_to_join(monkeypatch, capsys):
+def test_a_peer_whose_machine_is_no_node_is_told_how_to_join(monkeypatch):
     def init(**options):
         raise RuntimeError("No node info found matching attributes: '' when trying to resolve node to connect to.")
 
-    asked = {"site": "lab", "options": {"address": "head:6379"}, "nodes": 1, "entry": ""}
     monkeypatch.setattr("ray.init", init)
-    monkeypatch.setattr("mesh.launchers.ray.NodeInvitation.read", str)
-    monkeypatch.setattr("sys.stdin", io.StringIO(json.dumps(asked)))
-    assert main() == 1
-    assert "no node of the cluster at head:6379" in capsys.readouterr().out
+    assert "no node of the cluster at head:6379" in run_nodes(RunNodes("lab", {"address": "head:6379"}, 1, None), print)

@@ -1,6 +1,7 @@
 """A site measures seldom, one link at a time, never while it is busy, and always comes to an end."""
 
 import sys
+from contextlib import suppress
 from unittest import mock
 
 import pytest
@@ -8,10 +9,12 @@ import trio
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from mesh.daemon.network.measuring import WIDE_RTT_S, Figures, LinkMeasurer, best_of, figures
+from mesh.common.codec import Malformed, convert
+from mesh.daemon.network.measuring import WIDE_RTT_S, LinkMeasurer, best_of
 from mesh.errors import MeshError, PeerUnreachable, RequestError
 from mesh.gossip.links import LinkPublisher
 from mesh.gossip.protocol.rtt import Rtt
+from transport.links.requests import Figures, ProbeReport
 from transport.place import LOOPBACK
 
 json = st.recursive(
@@ -19,7 +22,7 @@ json = st.recursive(
     lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=5), inner, max_size=4),
     max_leaves=10,
 )
-entry = st.fixed_dictionaries({"rtt_s": json, "bytes": json, "seconds": json})
+entry = st.fixed_dictionaries({"rtt_s": json, "size_bytes": json, "seconds": json})
 
 
 class FakeGossip:
@@ -55,9 +58,10 @@ def measuring(gossip, answerer=None, **settings):
 @given(st.dictionaries(st.sampled_from(["tcp", "ucx", "x"]), entry | json, max_size=3) | json)
 @settings(max_examples=50)
 def test_figures_of_another_process_are_held_to_bounds(document):
-    for one in figures(document).values():
-        assert 0 < one.rtt_s <= 60
-        assert one.message_s > 0
+    with suppress(Malformed):
+        for one in convert({"figures": document}, ProbeReport).figures.values():
+            assert 0 < one.rtt_s <= 60
+            assert one.size_bytes >= 0 and 0 <= one.seconds <= 60
 
 
 def test_the_best_transport_is_the_one_that_takes_least_for_a_token():
@@ -138,7 +142,7 @@ async def test_where_comparing_fails_it_is_tcp_between_sites_and_the_first_withi
     assert await own.choose("a", ["ucx", "tcp"]) == "ucx"
 
 
-SLOW, FAST = ({"rtt_s": rtt_s, "bytes": 0, "seconds": 0} for rtt_s in (1e-4, 1e-5))
+SLOW, FAST = (Figures(rtt_s, 0, 0) for rtt_s in (1e-4, 1e-5))
 
 
 @pytest.mark.parametrize(("second", "best"), [({"tcp": SLOW, "ucx": FAST}, "ucx"), ({"tcp": SLOW}, "tcp")])
@@ -170,8 +174,9 @@ async def test_nodes_use_the_transport_that_both_offer_first_without_a_probe_on_
 
 
 async def test_a_probe_that_fails_over_ucx_is_logged_once(caplog):
-    said = '{"addresses": {}, "failures": {"ucx": "No such device"}}'
-    own = measuring(FakeGossip(), command=(sys.executable, "-c", f"input(); print({said!r})"))
+    reply = {"ok": {"failures": {"ucx": "No such device"}}}
+    script = f"from mesh.processes.requests import serve; serve(lambda message, emit: {reply})"
+    own = measuring(FakeGossip(), command=(sys.executable, "-c", script))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(own.run)
         await trio.testing.wait_all_tasks_blocked()
@@ -183,7 +188,7 @@ async def test_a_probe_that_fails_over_ucx_is_logged_once(caplog):
 
 async def test_a_home_line_is_measured_on_request_although_its_packet_trains_are_short():
     own = measuring(gossip := FakeGossip(rtt_s=0.03))
-    with mock.patch.object(own, "_figures", return_value={"tcp": {"rtt_s": 0.03, "bytes": 20_000, "seconds": 0.04}}):
+    with mock.patch.object(own, "_figures", return_value={"tcp": Figures(0.03, 20_000, 0.04)}):
         assert [await own.choose("b", ["tcp"]) for _ in range(2)] == ["tcp", "tcp"]
     (sample,), links = gossip.moved, LinkPublisher("a")
     links.transferred(*sample, 0.0)

@@ -1,8 +1,6 @@
 """Whole models come from a hub into its cache: only the needed files, verified, and resumed after any break."""
 
 import json
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -10,11 +8,16 @@ from mock_hub import COMMIT, MockHub, files_of
 from weight_models import write_folder
 
 from mesh.cli.models import pull
+from mesh.daemon.jobs.fetch import HubFetch
 from mesh.errors import ModelError
+from mesh.models.fetch import FetchOutline, FetchProgress
 from mesh.models.gguf_parts import projector_of
 from mesh.models.hub import HubName, snapshot
 from mesh.models.remote import client
+from mesh.models.remote.client import HubUnavailable
 from mesh.models.resolve import resolve
+from mesh.processes.interpreter import python_module
+from mesh.processes.pipe_calls import PipeCalls
 
 ID = "Org/Model"
 FIRST, SECOND = "model-1-of-2.safetensors", "model-2-of-2.safetensors"
@@ -239,12 +242,19 @@ def test_an_offline_site_makes_no_request(hub, monkeypatch):
     assert not hub.requests
 
 
-def test_a_peers_process_tells_how_far_it_is_and_fetches_only_headers(hub, tmp_path):
+async def test_a_peers_process_tells_how_far_it_is_and_fetches_only_headers(hub, tmp_path):
     hub.repositories[ID] = files_of(write_folder(tmp_path / "model", layers=1))
-    command = [sys.executable, "-m", "mesh.models.fetch", "--outlines", str(tmp_path / "outlines"), "--", ID]
-    told = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
+    told = []
+    async with PipeCalls(python_module("mesh.models.fetch"), "the fetcher").running() as fetcher:
+        assert "ok" in await fetcher.ask(FetchOutline(ID, bytes(tmp_path / "outlines")).message(), 60, told.append)
     header = 8 + int.from_bytes(hub.repositories[ID]["model.safetensors"][:8], "little")
-    assert json.loads(told.stdout.splitlines()[-1])["done"] >= header == hub.weights_sent()
+    assert FetchProgress(*told[-1]["event"]).done >= header == hub.weights_sent()
+
+
+async def test_a_peer_learns_from_its_process_that_the_hub_is_unavailable(hub, tmp_path, monkeypatch):
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    with pytest.raises(HubUnavailable, match="HF_HUB_OFFLINE forbids"):
+        await HubFetch(tmp_path / "outlines")(ID, print)
 
 
 def test_pull_checks_a_model_then_downloads_it_whole(hub, monkeypatch, capsys):

@@ -2,19 +2,7 @@
 
     python -m transport.links.measure
 
-reads one JSON line. For the process that answers:
-
-    {"answer": ["tcp", ...], "place": ["127.0.0.1"], "key": HEX, "limit_s": 10}   -> {"addresses": {"tcp": HEX, ...}}
-
-and for the one that measures, which prints the result and ends:
-
-    {"addresses": {"tcp": HEX, ...}, "key": HEX, "limit_s": 10}
-        -> {"tcp": {"rtt_s": 0.0001, "bytes": 262144, "seconds": 0.0002}, ...}
-
-Either line also has `"failures": {"ucx": REASON}` if a backend failed.
-
-The one that measures may also be the one that listens (`"measure": true` beside "answer"), where only the other end can
-connect (`"measure": false` beside "addresses").
+answers a `ListenForProbe`, if it is the end that listens, and then one `RunProbe` (`transport.links.requests`).
 
 These are processes, so that a burst and a daemon do not hold each other up, and so that only they load UCX. Both end by
 themselves after `limit_s`, and when their input ends.
@@ -22,21 +10,21 @@ themselves after `limit_s`, and when their input ends.
 
 from __future__ import annotations
 
-import json
 import os
 import statistics
 import struct
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
-from typing import Annotated, Any, Final
+from contextlib import closing, suppress
+from typing import Final
 
+import msgpack
 import msgspec
 
 from transport import Acceptor, Channel, Fabric, TransportError, available, connect_channel, open_fabric, wait_any
 from transport.links.dispersion import Dispersion
-from transport.place import BindAddress
+from transport.links.requests import Figures, ListenForProbe, ProbeReport, RunProbe
 from transport.tcp.fabric import TcpFabric
 
 #: The max pings of a measurement, and the time after which no more are started: a distant pair needs only one.
@@ -53,84 +41,59 @@ _CONGESTION: Final = "reno"
 #: Bytes that may wait in this process: the kernel's buffers hold more than enough to keep a link busy.
 _QUEUED_BYTES = 1 << 20
 _HELLO = b"measure"
-#: Called with the channel over a backend, and a deadline.
-Use = Callable[[str, Channel, float], None]
 _RATE = struct.Struct("<Qd")
 _BURST = struct.Struct("<d")
 _PING, _END, _ENOUGH = b"ping", b"end", b"enough"
-#: The max `limit_s` that a caller may request.
-MAX_LIMIT_S: Final = 60.0
 
 
-class _ProbeOrder(msgspec.Struct):
-    """The line that the process reads. The key and the addresses are in hex."""
+class _ProbeEnd:
+    """One end of a measurement. A backend that fails is reported, and the others are measured."""
 
-    key: str
-    limit_s: Annotated[float, msgspec.Meta(gt=0, le=MAX_LIMIT_S)]
-    #: The backends to listen with at `place`, which has the fields of a `BindAddress`. None to connect to `addresses`.
-    answer: list[str] | None = None
-    place: tuple[Any, ...] = ()
-    addresses: dict[str, str] = {}
-    #: By default the end that connects measures.
-    measure: bool | None = None
+    def __init__(self) -> None:
+        self.report = ProbeReport()
+        self._fabrics: list[Fabric] = []
+        self._acceptors: dict[str, Acceptor] = {}
 
+    def listen(self, request: ListenForProbe) -> None:
+        for backend in (each for each in request.backends if each in available()):
+            try:
+                self._fabrics.append(fabric := _fabric(backend))
+                self._acceptors[backend] = Acceptor(fabric, fabric.listen(request.place))
+                self.report.addresses[backend] = self._acceptors[backend].address
+            except TransportError as error:
+                self.report.failures[backend] = str(error)
 
-def accept(backends: Sequence[str], place: BindAddress, key: bytes, limit_s: float, use: Use) -> None:
-    """Run the listening end of a link measurement, for at most `limit_s`.
-
-    Listens over each of `backends` that works here, reports the addresses, and runs `use` on one channel of each.
-    """
-    deadline = time.monotonic() + limit_s
-    fabrics: list[Fabric] = []
-    acceptors: dict[str, Acceptor] = {}
-    failures: dict[str, str] = {}
-    for backend in backends:
-        if backend not in available():
-            continue
-        try:
-            fabric = _fabric(backend)
-            fabrics.append(fabric)
-            acceptors[backend] = Acceptor(fabric, fabric.listen(place))
-        except TransportError as error:
-            failures[backend] = str(error)  # installed but unusable: measure the other backends
-            continue
-        acceptors[backend].expect(_HELLO, name="who connects", key=key)
-    addresses = {backend: acceptor.address.hex() for backend, acceptor in acceptors.items()}
-    _say({"addresses": addresses} | ({"failures": failures} if failures else {}))
-    waiting = set(acceptors)
-    while waiting and time.monotonic() < deadline:
-        for backend in sorted(waiting):
-            for _, channel in acceptors[backend].poll():
-                waiting.discard(backend)
-                _used(use, backend, channel, deadline)
-        wait_any(fabrics, 0.05)
-    for fabric in fabrics:
-        fabric.close()
-
-
-def connect(addresses: Mapping[str, bytes], key: bytes, limit_s: float, use: Use) -> dict[str, str]:
-    """Run the connecting end of a link measurement: connect over each backend in turn, and run `use` on the channel.
-
-    Returns the errors by backend.
-    """
-    failures: dict[str, str] = {}
-    for backend, address in addresses.items():
-        if backend not in available():
-            continue
-        try:
-            fabric = _fabric(backend)
-        except TransportError as error:
-            failures[backend] = str(error)
-            continue
-        try:
-            channel = connect_channel(fabric, address, name="the other site", key=key, hello=_HELLO)
-            use(backend, channel, time.monotonic() + limit_s / len(addresses))
-            channel.close()
-        except TransportError as error:
-            failures[backend] = str(error)
-        finally:
+    def accept(self, request: RunProbe) -> None:
+        deadline, waiting = time.monotonic() + request.limit_s, set(self._acceptors)
+        for acceptor in self._acceptors.values():
+            acceptor.expect(_HELLO, name="who connects", key=request.key)
+        while waiting and time.monotonic() < deadline:
+            for backend in sorted(waiting):
+                for _, channel in self._acceptors[backend].poll():
+                    waiting.discard(backend)
+                    with suppress(TransportError):  # the measurement is over or failed; the measuring end knows which
+                        self._use(request, backend, channel, deadline)
+            wait_any(self._fabrics, 0.05)
+        for fabric in self._fabrics:
             fabric.close()
-    return failures
+
+    def connect(self, request: RunProbe) -> None:
+        for backend in (each for each in request.addresses if each in available()):
+            try:
+                with closing(_fabric(backend)) as fabric:
+                    address = request.addresses[backend]
+                    channel = connect_channel(fabric, address, name="the other site", key=request.key, hello=_HELLO)
+                    self._use(request, backend, channel, time.monotonic() + request.limit_s / len(request.addresses))
+            except TransportError as error:
+                if request.measures:  # for the end that answers, a measurement always ends like this
+                    self.report.failures[backend] = str(error)
+
+    def _use(self, request: RunProbe, backend: str, channel: Channel, deadline: float) -> None:
+        if request.measures:
+            self.report.figures[backend] = over(channel, deadline)
+        else:
+            serve(channel, deadline)
+        channel.close()
 
 
 def _fabric(backend: str) -> Fabric:
@@ -138,14 +101,6 @@ def _fabric(backend: str) -> Fabric:
     if isinstance(fabric, TcpFabric):
         fabric.congestion = _CONGESTION
     return fabric
-
-
-def _used(use: Use, backend: str, channel: Channel, deadline: float) -> None:
-    try:
-        use(backend, channel, deadline)
-        channel.close()
-    except TransportError:
-        pass  # the measurement is over or failed; the measuring end knows which
 
 
 def serve(channel: Channel, deadline: float) -> None:
@@ -173,11 +128,8 @@ def serve(channel: Channel, deadline: float) -> None:
             burst = burst or Dispersion(*_BURST.unpack(message.meta))
 
 
-def over(channel: Channel, deadline: float) -> dict[str, float]:
-    """Measure an open channel's latency and bandwidth with pings and one burst of data.
-
-    Returns `rtt_s` (the median round trip), and the `bytes` and `seconds` of the burst.
-    """
+def over(channel: Channel, deadline: float) -> Figures:
+    """Measure an open channel's latency and bandwidth with pings and one burst of data."""
     _round_trip(channel, deadline)  # the first ping includes the connection set-up and the handshake
     rtts: list[float] = []
     begun = time.monotonic()
@@ -194,8 +146,7 @@ def over(channel: Channel, deadline: float) -> dict[str, float]:
     channel.send(_END)
     while len(meta := channel.receive(_left(deadline)).meta) != _RATE.size:
         pass  # skip an "enough" that crossed with the end of the burst
-    size, seconds = _RATE.unpack(meta)
-    return {"rtt_s": statistics.median(rtts), "bytes": size, "seconds": seconds}
+    return Figures(statistics.median(rtts), *_RATE.unpack(meta))
 
 
 def _round_trip(channel: Channel, deadline: float) -> float:
@@ -209,40 +160,22 @@ def _left(deadline: float) -> float:
     return max(0.0, deadline - time.monotonic())
 
 
-def main() -> int:
-    """Read a JSON request from the first line of stdin, and run one end of a link measurement."""
-    try:
-        order = msgspec.json.decode(sys.stdin.readline(), type=_ProbeOrder)
-    except msgspec.DecodeError as error:
-        raise SystemExit(f"the order is malformed: {error}") from None
-    key, limit_s = bytes.fromhex(order.key), order.limit_s
-    threading.Thread(target=_end_with_input, daemon=True).start()
-    # Enforce the deadline even if the link drops every packet or a library hangs.
-    threading.Timer(limit_s + 1.0, lambda: os._exit(1)).start()
-    found: dict[str, dict[str, float]] = {}
-    failures: dict[str, str] = {}
-    measures = order.answer is None if order.measure is None else order.measure
-
-    def use(backend: str, channel: Channel, deadline: float) -> None:
-        if measures:
-            found[backend] = over(channel, deadline)
+def main() -> None:
+    """Answer the requests on stdin, as one end of a link measurement."""
+    out, end = os.dup(1), _ProbeEnd()
+    os.dup2(2, 1)  # UCX logs to stdout
+    for message in msgpack.Unpacker(os.fdopen(0, "rb", buffering=0, closefd=False)):
+        request = msgspec.convert(message["body"], ListenForProbe | RunProbe)
+        if isinstance(request, ListenForProbe):
+            end.listen(request)
         else:
-            serve(channel, deadline)
-
-    if order.answer is not None:
-        accept(order.answer, BindAddress(*order.place), key, limit_s, use)
-    else:
-        if not measures:
-            _say({"addresses": {}})
-        addresses = {backend: bytes.fromhex(at) for backend, at in order.addresses.items()}
-        failures = connect(addresses, key, limit_s, use)
-    if measures:
-        _say(found | ({"failures": failures} if failures else {}))
+            threading.Thread(target=_end_with_input, daemon=True).start()
+            # Enforce the deadline even if the link drops every packet or a library hangs.
+            threading.Timer(request.limit_s + 1.0, lambda: os._exit(1)).start()
+            end.connect(request)
+            end.accept(request)
+        os.write(out, msgspec.msgpack.encode({"id": message["id"], "ok": end.report}))
     os._exit(0)
-
-
-def _say(document: object) -> None:
-    print(json.dumps(document), flush=True)
 
 
 def _end_with_input() -> None:

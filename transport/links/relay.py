@@ -22,7 +22,7 @@ import json
 import socket
 import struct
 import sys
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgpack
 import msgspec
@@ -32,6 +32,7 @@ from transport.deadlines import allowance_s
 from transport.errors import AddressError
 from transport.links.forwarding import LegTuner, dial_unpaced
 from transport.links.leg_pacing import HostPacers
+from transport.links.requests import LinkRequest
 from transport.place import BindAddress, listening
 from transport.tcp.congestion import unpaced
 from transport.tcp.preface import COOKIE_BYTES, MAGIC, PREFACE_BYTES, QUESTION, answered, question
@@ -65,13 +66,7 @@ class ForwardName(NamedTuple):
     address: bytes = b""
 
 
-class _RelayOrder(msgspec.Struct, tag=True):
-    def message(self) -> dict[str, Any]:
-        """The request without its id."""
-        return {"op": type(self).__name__, "body": self}
-
-
-class OpenForward(_RelayOrder):
+class OpenForward(LinkRequest):
     """Return the port of a forward, which is opened or else kept for longer."""
 
     name: ForwardName
@@ -80,7 +75,7 @@ class OpenForward(_RelayOrder):
     cookie: bytes
 
 
-class CloseForwards(_RelayOrder):
+class CloseForwards(LinkRequest):
     """End the forwards for, to and from a site, and their connections."""
 
     site: str

@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
+import math
+import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Protocol
 from weakref import WeakValueDictionary
 
 import trio
-from msgspec import Struct
 
-from mesh.errors import DeadlineExceeded, MeshError, ModelError
+from mesh.common.codec import convert
+from mesh.errors import DeadlineExceeded, MeshError, ModelError, WorkerError
 from mesh.models.remote.client import MAX_RATE_WAIT_S, HubUnavailable
 from mesh.processes.interpreter import python_module
-from mesh.processes.line_child import LineChild
+from mesh.processes.pipe_calls import Message, PipeCalls
 from mesh.protocol.assignment import Assignment
 
-#: The fetch process times out by itself when no data arrives. If it prints nothing for this long, it is stuck.
+#: The fetch process times out by itself when no data arrives. If it reports nothing for this long, it is stuck.
 SILENT_S = 2 * MAX_RATE_WAIT_S
 #: An outline takes a moment. The job is shown as fetching only if it takes longer than this.
 QUIET_S = 15.0
@@ -84,28 +86,23 @@ class HubFetch:
             raise failure
 
     async def _run(self, model: str, listener: FetchListener) -> None:
-        where = () if self._outlines is None else ("--outlines", str(self._outlines))
-        command = python_module("mesh.models.fetch", *where, "--", model)
-        async with await LineChild.spawn(command, "process to fetch a model") as child:
+        from mesh.models.fetch import FetchOutline, FetchProgress  # only here: most starts fetch nothing
+
+        def on_event(message: Message) -> None:
+            scope.deadline = trio.current_time() + SILENT_S
+            done, total, waiting = convert(message["event"], FetchProgress)
+            if waiting is not None or total:
+                listener(done, total, waiting or "")
+
+        request = FetchOutline(model, None if self._outlines is None else os.fsencode(self._outlines))
+        child = PipeCalls(python_module("mesh.models.fetch"), f"the process to fetch {model}", on_line=lambda _: None)
+        try:
             with trio.move_on_after(SILENT_S) as scope:
-                while (event := await child.receive(_Event)) is not None:
-                    scope.deadline = trio.current_time() + SILENT_S
-                    if event.error:
-                        raise (HubUnavailable if event.unavailable else ModelError)(event.message)
-                    if event.waiting is not None or event.total:
-                        listener(event.done, event.total, event.waiting or "")
-                if code := await child.process.wait():
-                    raise ModelError(f"the process that fetched {model} ended with code {code}: submit it again")
+                async with child.running():
+                    reply = await child.ask(request.message(), math.inf, on_event)
+        except WorkerError as error:
+            raise ModelError(f"{error}: submit it again") from None
         if scope.cancelled_caught:
             raise DeadlineExceeded(f"nothing more of {model} came from the hub for {SILENT_S:.0f} s: submit it again")
-
-
-class _Event(Struct):
-    """A line of `mesh.models.fetch`."""
-
-    done: int = 0
-    total: int = 0
-    waiting: str | None = None
-    error: str = ""
-    message: str = ""
-    unavailable: bool = False
+        if "error" in reply:
+            raise (HubUnavailable if reply.get("unavailable") else ModelError)(reply["error"])

@@ -17,19 +17,19 @@ import math
 import random
 import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
-from typing import Annotated, Any, Final, Protocol
+from contextlib import AbstractAsyncContextManager, suppress
+from typing import Final, Protocol
 
 import trio
-from msgspec import Meta, Struct
 
-from mesh.common.codec import Malformed, Natural, convert
+from mesh.common.codec import Malformed, convert
 from mesh.daemon.host.places import Listener, anywhere, inside, refusal
-from mesh.errors import DeadlineExceeded, MeshError, RequestError, WorkerError
-from mesh.gossip.links import MAX_BANDWIDTH, MAX_RTT_S, MIN_TRANSFER_BYTES
+from mesh.errors import MeshError, RequestError, WorkerError
+from mesh.gossip.links import MAX_BANDWIDTH, MIN_TRANSFER_BYTES
 from mesh.gossip.protocol.rtt import Rtt
 from mesh.processes.interpreter import python_module
-from mesh.processes.line_child import LineChild
+from mesh.processes.pipe_calls import PipeCalls
+from transport.links.requests import Figures, LinkRequest, ListenForProbe, ProbeReport, RunProbe
 from transport.place import BindAddress
 
 logger = logging.getLogger(__name__)
@@ -53,35 +53,14 @@ COMMAND: Final = python_module("transport.links.measure")
 Answerer = Callable[[Sequence[str], bytes, Mapping[str, bytes]], Awaitable[Mapping[str, bytes]]]
 
 
-class Figures(Struct, frozen=True, rename={"size_bytes": "bytes"}):
-    """The measurement of one backend over one link: a short message's median round trip, a burst's bytes and
-    seconds.
-    """
-
-    rtt_s: Annotated[float, Meta(gt=0, le=MAX_RTT_S)]
-    size_bytes: Natural
-    seconds: Annotated[float, Meta(ge=0, le=MAX_RTT_S)]
-
-    @property
-    def message_s(self) -> float:
-        """The estimated one-way time in seconds for a message of `TYPICAL_BYTES`."""
-        return self.rtt_s / 2 + (TYPICAL_BYTES * self.seconds / self.size_bytes if self.size_bytes else 0.0)
+def _message_s(link: Figures) -> float:
+    """The estimated one-way time in seconds for a message of `TYPICAL_BYTES`."""
+    return link.rtt_s / 2 + (TYPICAL_BYTES * link.seconds / link.size_bytes if link.size_bytes else 0.0)
 
 
 def best_of(found: Mapping[str, Figures]) -> str:
     """Return the name of the transport backend that is fastest for a typical message; empty if none was measured."""
-    return min(found, key=lambda backend: (found[backend].message_s, backend), default="")
-
-
-def figures(document: object) -> dict[str, Figures]:
-    """Parse the output of a measuring process into figures by backend, dropping impossible ones."""
-    found = {}
-    for backend, entry in document.items() if isinstance(document, Mapping) else ():
-        with suppress(Malformed):
-            one = convert(entry, Figures)
-            if one.size_bytes <= one.seconds * MAX_BANDWIDTH:
-                found[str(backend)] = one
-    return found
+    return min(found, key=lambda backend: (_message_s(found[backend]), backend), default="")
 
 
 class MeasurementGossip(Protocol):
@@ -138,7 +117,7 @@ class LinkMeasurer:
         self._measuring: trio.Event | None = None
         #: The key of the measurement that is being answered; empty if there is none.
         self._answering = b""
-        self._answerers: set[trio.Process] = set()
+        self._answerers: set[trio.CancelScope] = set()
         self._nursery: trio.Nursery | None = None
 
     async def run(self) -> None:
@@ -208,7 +187,7 @@ class LinkMeasurer:
         finally:
             self._measuring = None
             ended.set()
-        found = figures(output)
+        found = {backend: one for backend, one in output.items() if one.size_bytes <= one.seconds * MAX_BANDWIDTH}
         best = best_of(found)
         if not best:
             raise WorkerError(f"no transport works between {self._site} and {site}")
@@ -224,7 +203,7 @@ class LinkMeasurer:
         self._chosen[site] = (trio.current_time(), compared, best)
         return found
 
-    async def _figures(self, site: str, backends: Sequence[str]) -> Any:
+    async def _figures(self, site: str, backends: Sequence[str]) -> dict[str, Figures]:
         """Run a measuring process here and return its output. It dials the other end, or listens if it cannot."""
         key = secrets.token_bytes(32)
         own = site == self._site
@@ -235,16 +214,13 @@ class LinkMeasurer:
             for backend in backends
             if backend in announced
         }
-        common = {"key": key.hex(), "limit_s": LIMIT_S}
-        if own or "tcp" not in addresses or not await refusal(addresses["tcp"]):
-            order = {"addresses": {backend: at.hex() for backend, at in addresses.items()}, **common}
-            child, output = await self._ask(order, START_S + LIMIT_S)
-            await child.aclose()
-            return output
-        child, output = await self._ask({**common, **self._listening(backends), "measure": True}, START_S)
-        async with child:
-            await ask(backends, key, _addresses(output))
-            return await self._reply(child, START_S + LIMIT_S)
+        dials = own or "tcp" not in addresses or not await refusal(addresses["tcp"])
+        async with self._process() as process:
+            if not dials:
+                listening = await self._ask(process, ListenForProbe(list(backends), self._place), START_S)
+                await ask(backends, key, listening.addresses)
+            probe = RunProbe(key, LIMIT_S, measures=True, addresses=addresses if dials else {})
+            return (await self._ask(process, probe, START_S + LIMIT_S)).figures
 
     async def answer(
         self, backends: Sequence[str], key: bytes, addresses: Mapping[str, bytes] | None = None, site: str = ""
@@ -261,84 +237,56 @@ class LinkMeasurer:
         if self._answering not in (b"", key) or self._busy() or self._nursery is None:
             raise RequestError(f"{self._site} is busy: measure it later")
         self._answering = key
-        order: dict[str, Any] = {"key": key.hex(), "limit_s": LIMIT_S}
         try:
-            if addresses:
-                offered = {backend: at for backend, at in addresses.items() if backend in self._backends}
-                found = {backend: await self._listener(site, at) for backend, at in offered.items()}
-                if why := await refusal(found["tcp"]) if "tcp" in found else "":
-                    raise RequestError(f"from {self._site}, {why}")
-                order |= {"addresses": {backend: at.hex() for backend, at in found.items()}, "measure": False}
-            else:
-                order |= self._listening([each for each in self._backends if each in backends])
-            child, output = await self._ask(order, START_S)
+            offered = {backend: at for backend, at in (addresses or {}).items() if backend in self._backends}
+            found = {backend: await self._listener(site, at) for backend, at in offered.items()}
+            if why := await refusal(found["tcp"]) if "tcp" in found else "":
+                raise RequestError(f"from {self._site}, {why}")
+            listening = [] if addresses else [each for each in self._backends if each in backends]
+            # A listener's time includes the start of the process that will connect.
+            probe = RunProbe(key, LIMIT_S if addresses else START_S + LIMIT_S, measures=False, addresses=found)
+            announced: dict[str, bytes] = await self._nursery.start(self._answer, listening, probe)
         except BaseException:
             self._answering = b""
             raise
-        for former in self._answerers:
-            former.kill()
-        self._answerers.add(child.process)
-        self._nursery.start_soon(self._see_out, child)
-        try:
-            return _addresses(output)
-        except WorkerError:
-            child.process.kill()
-            raise
-
-    def _listening(self, backends: Sequence[str]) -> dict[str, Any]:
-        """The order for a process that listens. Its time limit includes the start of the process that will connect."""
-        return {"answer": backends, "place": self._place, "limit_s": START_S + LIMIT_S}
+        return announced
 
     async def drop_revoked(self, site: str) -> None:
         """End the running link measurement, because a site's key was revoked.
 
         If the measurement was another site's, that site repeats it.
         """
-        for process in self._answerers:
-            process.kill()
+        for scope in self._answerers:
+            scope.cancel()
 
-    async def _see_out(self, child: LineChild) -> None:
+    async def _answer(
+        self, backends: list[str], probe: RunProbe, task_status: trio.TaskStatus[dict[str, bytes]]
+    ) -> None:
+        """Run the far end of a measurement, in place of any former one. It has started once it listens."""
+        async with self._process() as process:
+            listening = await self._ask(process, ListenForProbe(backends, self._place), START_S)
+            for former in self._answerers:
+                former.cancel()
+            self._answerers.add(scope := trio.CancelScope())
+            task_status.started(listening.addresses)
+            try:
+                with scope, suppress(MeshError):  # the end that measures reports a failure
+                    await self._ask(process, probe, probe.limit_s)
+            finally:
+                self._answerers.discard(scope)
+                if not self._answerers:
+                    self._answering = b""
+
+    def _process(self) -> AbstractAsyncContextManager[PipeCalls]:
+        return PipeCalls(self._command, "the process to measure links", on_line=logger.debug).running()
+
+    async def _ask(self, process: PipeCalls, request: LinkRequest, deadline_s: float) -> ProbeReport:
         try:
-            with trio.move_on_after(2 * LIMIT_S):
-                await child.process.wait()
-        finally:
-            self._answerers.discard(child.process)
-            if not self._answerers:
-                self._answering = b""
-            await child.aclose()
-
-    async def _ask(self, order: Mapping[str, Any], deadline_s: float) -> tuple[LineChild, Any]:
-        """Start a measuring process, send it `order`, and return it with its first line of JSON. It may keep
-        running.
-        """
-        child = await LineChild.spawn(self._command, "process to measure links")
-        try:
-            return child, await self._reply(child, deadline_s, order)
-        except BaseException:
-            await child.aclose()
-            raise
-
-    async def _reply(self, child: LineChild, deadline_s: float, order: Mapping[str, Any] | None = None) -> Any:
-        """Send a measuring process `order`, if there is one, and return its next line of JSON."""
-        try:
-            with trio.fail_after(deadline_s):
-                if order is not None:
-                    await child.send(order)
-                output = await child.receive(dict[str, Any])
-        except trio.TooSlowError:
-            raise DeadlineExceeded(f"a measurement took more than {deadline_s:g} s") from None
-        if output is None:
-            raise WorkerError("the process that measures links ended without an answer")
-        match output:
-            # Jobs would otherwise fall back to TCP silently.
-            case {"failures": {"ucx": str(reason)}} if reason != self._ucx_failure:
-                self._ucx_failure = reason
-                logger.warning("a probe over UCX failed, so that link uses TCP (see `mesh doctor`): %s", reason)
-        return output
-
-
-def _addresses(output: Any) -> dict[str, bytes]:
-    try:
-        return {str(backend): bytes.fromhex(address) for backend, address in output["addresses"].items()}
-    except (KeyError, TypeError, ValueError, AttributeError):
-        raise WorkerError("the process that measures links sent an unexpected answer") from None
+            report = convert((await process.ask(request.message(), deadline_s))["ok"], ProbeReport)
+        except Malformed as error:  # the far end timed the burst
+            raise WorkerError(f"a measurement gave impossible figures: {error}") from None
+        # Jobs would otherwise fall back to TCP silently.
+        if (reason := report.failures.get("ucx")) and reason != self._ucx_failure:
+            self._ucx_failure = reason
+            logger.warning("a probe over UCX failed, so that link uses TCP (see `mesh doctor`): %s", reason)
+        return report

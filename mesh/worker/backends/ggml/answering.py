@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from mesh.errors import MeshError
 from mesh.processes.limits import limit_memory
-from mesh.processes.requests import serve
+from mesh.processes.requests import Emit, serve
 from mesh.worker.backends.ggml.library import library
 
 MEMORY_BYTES: Final = 2 << 30
@@ -24,7 +24,7 @@ def answer_with(load: Callable[[str], object]) -> int:
         limit_memory(MEMORY_BYTES)
         return load(sys.argv[1])
 
-    def answer(message: dict[str, Any]) -> dict[str, Any]:
+    def answer(message: dict[str, Any], emit: Emit) -> dict[str, Any]:
         try:
             return {"ok": getattr(loaded(), message["op"])(*message["body"])}
         except MeshError as error:
