@@ -22,6 +22,8 @@ from topology.snapshot import Site, Snapshot
 
 #: What a training's stages use in place of `DEFAULT_CODE`, which 0.2 lacks.
 TRAINING_CODE: Final = "int8"
+#: The former names by which a peer of 0.2 asks a node to run a module.
+MODULE_ALIASES: Final = {"mesh.runtime.worker": "mesh.worker.process"}
 
 
 def releases(published: Mapping[str, Any], loads: Mapping[str, Any]) -> dict[str, Release]:

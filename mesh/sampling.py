@@ -170,9 +170,6 @@ class SamplingParams:
     json_schema: str = _grammar()
     regex: str = _grammar()
     grammar: str = _grammar()
-    #: 1: the prompt ends inside the model's reasoning block, and the grammar applies only after that block. Only owners
-    #: before 0.2.0 set this; later ones include the reasoning block in the grammar.
-    reasons: int = _option(0, 0, 1)
     seed: int = _option(0, 0, _UINT64)
     #: One of `POOLINGS`: nothing is sampled, and the result is a vector (`mesh.protocol.pooling`). Else empty.
     pooling: str = field(default="", metadata={"check": _pooling})

@@ -84,7 +84,3 @@ class Launcher(Protocol):
     async def stop(self) -> None:
         """Stop the gang of nodes and delete all its resources in the cluster."""
         ...
-
-
-#: Former module names that peers and nodes still use on the wire, since a node's image may be of another release.
-MODULE_ALIASES = {"mesh.runtime.worker": "mesh.worker.process"}

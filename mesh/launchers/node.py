@@ -22,6 +22,7 @@ import trio
 from mesh.common.address import unresolved
 from mesh.common.codec import encode_json
 from mesh.common.logs import log_to_stderr
+from mesh.compat import MODULE_ALIASES
 from mesh.devices.local import calibrate, discover
 from mesh.errors import ConfigError, MeshError, PeerUnreachable
 from mesh.launchers.contract import (
@@ -31,7 +32,6 @@ from mesh.launchers.contract import (
     INPUT,
     KILL,
     LEAVING,
-    MODULE_ALIASES,
     OPEN,
     OUTPUT,
     SILENCE_S,

@@ -23,7 +23,6 @@ from mesh.launchers.contract import (
     INPUT,
     KILL,
     LEAVING,
-    MODULE_ALIASES,
     OPEN,
     OUTPUT,
     NodeDescription,
@@ -198,9 +197,7 @@ class RemoteNode:
         number = next(self._numbers)
         pipes = [stream == subprocess.PIPE for stream in (stdin, stdout, stderr)]
         process = self._processes[number] = RemoteProcess(self._line, number, pipes)
-        module, *arguments = command[len(_INTERPRETER) :]
-        alias = next((old for old, new in MODULE_ALIASES.items() if new == module), module)
-        self._line.tell(OPEN, number, [alias, *arguments], pipes)
+        self._line.tell(OPEN, number, command[len(_INTERPRETER) :], pipes)
         return process
 
     async def run(self) -> str:

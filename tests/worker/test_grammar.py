@@ -1,7 +1,6 @@
 """Grammars at the last stage: the text keeps to them, whatever the logits, the drafts and the plan."""
 
 import json
-import re
 
 import numpy as np
 import pytest
@@ -64,22 +63,6 @@ def said(params, generated=(), draft_tokens=(), most=64, forced=False):
 
 def spelled(tokens):
     return Tokenizer.from_file(str(REAL / "tokenizer.json")).decode(tokens)
-
-
-@pytest.mark.parametrize(
-    ("answer", "expected"),
-    [
-        ({"json_schema": SCHEMA}, r'\{"town": .*\}'),
-        ({"regex": "[0-9]{3}"}, "[0-9]{3}"),
-        ({"grammar": 'start: "yes"'}, "yes"),
-    ],
-)
-def test_a_model_reasons_as_it_likes_and_then_answers_as_asked(answer, expected):
-    check(params := SamplingParams.parse({**answer, "reasons": 1}))
-    reasoned = Tokenizer.from_file(str(REAL / "tokenizer.json")).encode("{ so } yes, 12\n</think>").ids
-    tokens = said(params, reasoned)
-    assert re.fullmatch(expected, spelled(tokens[len(reasoned) : -1]).strip("\n"))
-    assert said(params, tokens[:-2]) == tokens
 
 
 @pytest.mark.parametrize("options", [{}, {"temperature": 1.0, "seed": 3, "repetition_penalty": 1.3}])

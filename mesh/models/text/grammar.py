@@ -5,7 +5,6 @@ The state depends only on the tokens so far, so a request that moves to another 
 
 from __future__ import annotations
 
-import json
 import tempfile
 from collections.abc import Collection, Sequence
 from contextlib import suppress
@@ -26,8 +25,6 @@ if TYPE_CHECKING:
 
 #: Format JSON like `json.dumps`. With flexible white space, a small model may emit nothing else.
 SPACING: JsonCompileOptions = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
-#: Ends a model's reasoning.
-REASONED = "</think>"
 #: The maximum length of an llguidance error, which may quote the whole grammar.
 _MOST = 300
 
@@ -99,17 +96,6 @@ def _vocabulary(model: str) -> LLTokenizer:
 
 def _source(params: SamplingParams) -> str:
     """Build the llguidance grammar for a request's output constraint. Raises RequestError."""
-    return _after_reasoning(_asked(params)) if params.reasons else _asked(params)
-
-
-def _after_reasoning(source: str) -> str:
-    """Wrap a grammar so that it constrains only the answer, after the reasoning that the prompt opened has ended."""
-    given = json.loads(source)["grammars"] if source.startswith("{") else [{"lark_grammar": source}]
-    begin = {"lark_grammar": f"start: reasoning /\\n*/ @answer\nreasoning[suffix={json.dumps(REASONED)}]: /(?s:.*)/"}
-    return json.dumps({"grammars": [begin, {**given[0], "name": "answer"}, *given[1:]]})
-
-
-def _asked(params: SamplingParams) -> str:
     try:
         if params.json_schema:
             return LLMatcher.grammar_from_json_schema(params.json_schema, overrides=SPACING)
