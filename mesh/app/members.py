@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import logging
-import re
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any
+from typing import Annotated, Any
 
 import trio
+from msgspec import Meta, Struct
 
 from mesh.app.datadir import DataDir
+from mesh.common.codec import convert_valid
 from mesh.config import PeerConfig
 from mesh.daemon.host.weights.local_models import matches
 from mesh.daemon.network.device_entries import device_entries
@@ -63,26 +64,29 @@ def capabilities(config: PeerConfig, devices: list[LocalDevice]) -> dict[str, An
     return {**entry, "ports": config.worker_ports, **between}
 
 
-def listed_by(gossip: Gossip, view: MeshView) -> dict[str, list[Any]]:
+class _SiteSettings(Struct):
+    """What the entry "capabilities" has of a site's configuration."""
+
+    serve: list[str] = []
+    trusted_fabric: list[str] = []
+    ports: Annotated[str, Meta(pattern=r"\A([0-9]{1,5}(-[0-9]{1,5})?)?\Z")] = ""
+
+
+def listed_by(gossip: Gossip, view: MeshView) -> dict[str, list[str]]:
     """The keys of the models that each live site lists in its configuration."""
     entries = gossip.entries("capabilities").items()
-    keys = {site: entry.get("serve") for site, entry in entries if isinstance(entry, Mapping) and view.alive(site)}
-    return {site: each if isinstance(each, list) else [] for site, each in keys.items()}
+    return {site: convert_valid(entry, _SiteSettings).serve for site, entry in entries if view.alive(site)}
 
 
 def trusts_fabric(config: PeerConfig, gossip: Gossip, site: str) -> bool:
     """Whether this site and `site` each list the other in `trusted_fabric`."""
-    published = gossip.entries("capabilities").get(site)
-    theirs = published.get("trusted_fabric") if isinstance(published, Mapping) else None
-    theirs = [each for each in theirs if isinstance(each, str)] if isinstance(theirs, list | tuple) else []
+    theirs = convert_valid(gossip.entries("capabilities").get(site), _SiteSettings).trusted_fabric
     return matches(site, config.trusted_fabric) and matches(config.site, theirs)
 
 
 def ports_of(gossip: Gossip, site: str) -> str:
     """The published port range of a site's workers; empty if it has none."""
-    entry = gossip.entries("capabilities").get(site)
-    ports = entry.get("ports") if isinstance(entry, Mapping) else None
-    return ports if isinstance(ports, str) and re.fullmatch(r"[0-9]{1,5}(-[0-9]{1,5})?", ports) else ""
+    return convert_valid(gossip.entries("capabilities").get(site), _SiteSettings).ports
 
 
 async def watch_members(gossip: Gossip, registry: Registry, view: MeshView) -> None:

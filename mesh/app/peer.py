@@ -15,6 +15,7 @@ from mesh.daemon.host.service import PeerService
 from mesh.daemon.host.weights.weights import SiteWeights
 from mesh.daemon.http.monitoring.metrics import DeviceMemory
 from mesh.daemon.jobs.ids import mark
+from mesh.daemon.jobs.published import PublishedJob
 from mesh.daemon.network.health import Observations, Problem, problems
 from mesh.daemon.network.nat.paths import PATHS, read_paths
 from mesh.daemon.network.view import MeshView
@@ -189,7 +190,7 @@ class Peer:
                 raise
             self.publish_jobs((max_bytes - free_bytes) * 3 // 4)
 
-    def elsewhere(self) -> dict[str, tuple[str, Mapping[str, Any]]]:
+    def elsewhere(self) -> dict[str, tuple[str, PublishedJob]]:
         """The jobs of other peers, by id: the owner and its description of the job.
 
         A job whose owner is lost, or that this peer has handed over, is listed under its former owner until a successor
@@ -206,7 +207,7 @@ class Peer:
         """Whether any site has a job that has not ended."""
         return any(not each.job.ended for each in self._registry) or bool(self.elsewhere())
 
-    def claimed(self) -> dict[str, tuple[str, Mapping[str, Any]]]:
+    def claimed(self) -> dict[str, tuple[str, PublishedJob]]:
         """The jobs that other peers publish as their own, by id: each with its owner and its gossip entry.
 
         Includes jobs that were taken over from this peer. See `claims.owned`.
@@ -395,30 +396,28 @@ def _shortened(model: str) -> str:
 
 def _entry(job: OwnedJob) -> dict[str, Any]:
     """Build a job's record for the gossip entry "jobs"."""
-    proof = {"appointments": job.ownership.appointments} if job.ownership.appointments else {}
+    title = job.ownership
     if job.withdrawn:
-        return {"state": FINISHED if job.state == FINISHED else WITHDRAWN, **proof}
-    return {
-        "model": _shortened(job.model_name),
-        **({"draft": _shortened(job.draft_name)} if job.draft_name else {}),
-        **({"adapters": list(map(_shortened, job.adapter_names))} if job.adapter_names else {}),
-        "state": str(job.state),
-        **job.ownership.published_epoch(job.counter),
-        "priority": job.priority,
-        "user": job.rights.submitter,
-        **({"for": job.rights.published} if job.rights.granted else {}),
-        "held": job.held_bytes,
-        **({"scaled": job.scaled.needed_bytes} if job.scaled.plans else {}),
-        **({"idle": job.scaled.idle} if job.scaled.idle else {}),
-        **({"successors": job.successors.sites} if job.successors.sites else {}),
-        **proof,
-        **({"names": job.names} if job.names else {}),
-        **({"asked": [mark(job.owner, request) for request in job.idempotency_keys]} if job.idempotency_keys else {}),
-        **({"workload": job.workload} if job.workload else {}),
-        **({"listed": job.listed} if job.listed else {}),
-        **(
-            {"waiting": job.waiting[:MAX_WAITING_CHARACTERS]}
-            if job.lacking or (job.ownership.dormant and job.waiting)
-            else {}
-        ),
-    }
+        state = FINISHED if job.state == FINISHED else WITHDRAWN
+        return PublishedJob(state=state, appointments=title.appointments).to_entry()
+    return PublishedJob(
+        model=_shortened(job.model_name),
+        draft=_shortened(job.draft_name),
+        adapters=tuple(map(_shortened, job.adapter_names)),
+        state=str(job.state),
+        epoch=0 if title.is_weak else job.counter,
+        dormant=job.counter if title.is_weak else None,
+        priority=job.priority,
+        user=job.rights.submitter,
+        granted=job.rights.published if job.rights.granted else None,
+        held=job.held_bytes,
+        scaled=job.scaled.needed_bytes,
+        idle=tuple(job.scaled.idle),
+        successors=job.successors.sites,
+        appointments=title.appointments,
+        names=tuple(job.names),
+        asked=tuple(mark(job.owner, request) for request in job.idempotency_keys),
+        workload=job.workload,
+        listed=job.listed,
+        waiting=job.waiting[:MAX_WAITING_CHARACTERS] if job.lacking or title.dormant else "",
+    ).to_entry(always=("model", "epoch", "priority", "user", "held"))

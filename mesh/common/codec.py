@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import json
 import sys
+from contextlib import suppress
 from functools import cache
 from typing import Annotated, Any, Final, TypeVar, cast, overload
 
@@ -23,6 +24,7 @@ import msgspec
 from msgspec import Meta, inspect
 
 _T = TypeVar("_T")
+_S = TypeVar("_S", bound=msgspec.Struct)
 Buffer = bytes | bytearray | memoryview
 #: msgspec would otherwise take base64 text for these.
 _BINARY: Final = (bytes, bytearray)
@@ -135,6 +137,18 @@ def convert(value: object, kind: Any) -> Any:
         raise Malformed(str(error)) from None
     except RecursionError:
         raise Malformed("it is nested too deeply") from None
+
+
+def convert_valid(value: Any, kind: type[_S]) -> _S:
+    """Like `convert`, for a struct whose fields all have defaults: a malformed field takes its default."""
+    with suppress(Malformed):
+        return convert(value, kind)
+    valid = {}
+    for key in kind.__struct_encode_fields__:
+        with suppress(Malformed, KeyError, TypeError):
+            convert({key: value[key]}, kind)
+            valid[key] = value[key]
+    return convert(valid, kind)
 
 
 def _known(value: Any, shape: inspect.Type) -> Any:

@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 
 from mesh.app.peer import Peer
 from mesh.daemon.jobs.ids import id_is_of, new_id
+from mesh.daemon.jobs.published import PublishedJob
 from mesh.daemon.owner.succession.claims import WITHDRAWN
 from mesh.daemon.owner.workload_job import WorkloadJob
 
@@ -39,9 +40,9 @@ def test_a_job_that_lost_its_owner_is_there_until_its_successor_publishes_it():
     job, alone = new_id("ams"), new_id("ams")
     told, lost = {"fra": {}}, {"ams": {job: {"state": "ready", "successors": ["nyc"]}, alone: {"state": "ready"}}}
     peer = peer_that_hears(told, lost)
-    assert peer.elsewhere() == {job: ("ams", {"state": "recovering", "successors": ["nyc"]})}
+    assert peer.elsewhere() == {job: ("ams", PublishedJob(state="recovering", successors=("nyc",)))}
     told["nyc"] = {job: {"state": "loading"}}
-    assert peer.elsewhere() == {job: ("nyc", {"state": "loading"})}
+    assert peer.elsewhere() == {job: ("nyc", PublishedJob(state="loading"))}
     told["nyc"] = {job: {"state": WITHDRAWN}}
     assert not peer.elsewhere()
 

@@ -11,7 +11,9 @@ import pytest
 from job_fakes import SPEC
 
 from mesh.app.peer import _entry
+from mesh.common.codec import convert, convert_valid, encode
 from mesh.daemon.jobs.model import ModelInfo
+from mesh.daemon.jobs.published import PublishedJob
 from mesh.daemon.jobs.rights import Rights, User
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.restart.store import JobFolder
@@ -113,7 +115,8 @@ def test_keys_of_a_later_release_are_skipped_on_the_disk_and_in_a_successors_rec
 def test_a_dormant_job_has_the_weakest_claim_also_for_a_peer_that_reads_only_state_and_epoch():
     dormant, running = stored().job(), replace(job(), state="recovering", counter=1)
     assert own_claim(replace(dormant, counter=6)) < own_claim(dormant) < own_claim(running)
-    assert [claim_of("a", _entry(each)) for each in (dormant, running)] == [own_claim(dormant), own_claim(running)]
+    claims = [claim_of("a", convert(_entry(each), PublishedJob)) for each in (dormant, running)]
+    assert claims == [own_claim(dormant), own_claim(running)]
     assert (_entry(dormant)["state"], _entry(dormant)["epoch"]) == ("recovering", 0)
 
 
@@ -128,3 +131,15 @@ def test_the_quota_outlasts_a_restart_and_a_change_of_owner(quota_bytes):
 def test_a_quota_that_cannot_be_is_refused(value):
     with pytest.raises(ValueError, match=r"quota|float|record"):
         StoredJob.decode(changed(quota_bytes=value))
+
+
+def test_a_job_is_published_with_the_bytes_of_release_0_2():
+    stored = OwnedJob("1", "toy", "auto", {}, "b", names=("chat",), ownership=Ownership((b"x",), dormant=True))
+    fields = {"model": "toy", "state": "planning", "epoch": 0, "dormant": 0, "priority": stored.priority}
+    fields |= {"user": stored.rights.submitter, "held": {}, "appointments": [b"x"], "names": ["chat"]}
+    assert encode(_entry(stored)) == encode(fields)
+
+
+def test_an_odd_field_of_a_published_job_costs_no_other():
+    entry = {"state": "ready", "epoch": -1, "held": 3, "for": [], "later": 1}
+    assert convert_valid(entry, PublishedJob) == PublishedJob(state="ready", granted=[])

@@ -11,6 +11,7 @@ from job_fakes import World, helpers_here, write_tokenizer
 from test_coordinator import expected, running
 
 from mesh.daemon.jobs.appointments import Appointments
+from mesh.daemon.jobs.published import PublishedJob
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.owner.planning import drafting
 from mesh.daemon.owner.registry import Registry
@@ -84,7 +85,7 @@ class Sites(World):
         found = {}
         for site, registry in self.registries.items():
             for job in (each.job for each in registry if not each.job.ended):
-                entry = {"epoch": job.counter, "state": job.state, "successors": list(job.successors.sites)}
+                entry = PublishedJob(epoch=job.counter, state=job.state, successors=job.successors.sites)
                 if site != side.site and side.alive(site) and job.epoch > found.get(job.id, (0, (0, "")))[1]:
                     found[job.id] = ((site, entry), job.epoch)
         return {job: told for job, (told, _) in found.items()}

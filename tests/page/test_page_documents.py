@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from mesh.daemon.jobs.published import PublishedJob
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.page.documents import Documents
 from mesh.daemon.page.failures import publish_failures
@@ -22,7 +23,7 @@ def documents(capabilities, links=()):
 
 
 def test_a_job_that_fails_at_another_peer_is_shown_with_its_reason():
-    published, live = {}, {"1": ("b", {"model": "toy", "state": "ready", "epoch": 1})}
+    published, live = {}, {"1": ("b", PublishedJob(model="toy", state="ready", epoch=1))}
     gossip = SimpleNamespace(
         publish=published.__setitem__,
         entry=lambda site, key: published.get(key),

@@ -9,7 +9,9 @@ import pytest
 import trio
 from serving import Open
 
+from mesh.common.codec import convert, convert_valid
 from mesh.daemon.jobs.ids import mark
+from mesh.daemon.jobs.published import PublishedJob
 from mesh.daemon.jobs.rights import Rights
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.requests.streams import RequestStreams
@@ -96,7 +98,7 @@ async def two_peers(monkeypatch):
     """The first owns the job, and clients talk to the second. A request whose client may come back waits for ever."""
     monkeypatch.setattr("mesh.daemon.owner.requests.streams.RETURN_S", math.inf)
     async with trio.open_nursery() as nursery:
-        owner, entry = Peer("a", nursery), Peer("b", nursery, {"j": ("a", {})}.items())
+        owner, entry = Peer("a", nursery), Peer("b", nursery, {"j": ("a", PublishedJob())}.items())
         servers = []
         for peer in (owner, entry):
             service = (mesh_pb2_grpc.add_MeshServicer_to_server, peer.servicer)
@@ -188,7 +190,7 @@ async def test_the_disk_on_which_a_model_is_looked_for_holds_up_nobody_else(nurs
 
 async def test_who_submits_again_at_another_peer_gets_the_same_job():
     async with trio.open_nursery() as nursery:
-        told = {"state": "loading", "asked": [mark("a", ID)]}
+        told = PublishedJob(state="loading", asked=(mark("a", ID),))
         # A site that has read the mark of another one cannot have the job's prompts sent to itself.
         peer = Peer("b", nursery, {"copied": ("evil", told), "j": ("a", told)}.items())
         found = await peer.any_job.submitted(ID)
@@ -199,7 +201,11 @@ async def test_who_submits_again_at_another_peer_gets_the_same_job():
 @pytest.mark.parametrize("is_open", [False, True])
 async def test_an_account_knows_which_jobs_of_other_peers_it_may_use(nursery, is_open):
     grants = [{}, {"for": []}, {"for": ["local@c"]}, {"for": ["local@a"]}, {"for": ["@members"], "user": "bob"}]
-    peer = Peer("a", nursery, {str(job): ("b", {"user": "local@b", **each}) for job, each in enumerate(grants)})
+    peer = Peer(
+        "a",
+        nursery,
+        {str(job): ("b", convert({"user": "local@b", **each}, PublishedJob)) for job, each in enumerate(grants)},
+    )
     peer.is_open = lambda: is_open
     assert [job.usable for job in peer.any_job.known(LOCAL)] == [is_open, False, False, True, True]
 
@@ -209,12 +215,12 @@ async def test_an_account_knows_which_jobs_of_other_peers_it_may_use(nursery, is
     [({"held": {"b/cpu0": 1, "a/gpu0": 1}, "scaled": {"j-r1": {"c/cpu0": 1}}}, ["a", "b", "c"]), ({"held": 3}, [])],
 )
 def test_another_sites_job_is_listed_with_its_sites(entry, sites):
-    assert status_from_gossip("j", "a", entry).sites == sites
+    assert status_from_gossip("j", "a", convert_valid(entry, PublishedJob)).sites == sites
 
 
 @pytest.mark.parametrize(("kind", "arrived_at"), [("joined", 500), ("restarted", 500), ("dead", 0)])
 async def test_a_job_is_expected_back_for_a_while_after_a_site_starts(nursery, autojump_clock, kind, arrived_at):
-    entries = {"short": ("a", {}), "stored": ("a", {"dormant": 1})}
+    entries = {"short": ("a", PublishedJob()), "stored": ("a", PublishedJob(dormant=1))}
     jobs = AnyJob([], SimpleNamespace(site="b"), lambda: entries, None, has_identity=False, restart_wait_s=120)
     send, events = trio.open_memory_channel(1)
     nursery.start_soon(jobs.run, lambda: nullcontext(events))

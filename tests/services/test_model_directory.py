@@ -5,11 +5,13 @@ from types import SimpleNamespace
 import pytest
 
 from mesh.app.peer import _entry
+from mesh.common.codec import convert
 from mesh.daemon.host.weights.holdings import of_folder
 from mesh.daemon.host.weights.local_models import LocalModels
 from mesh.daemon.host.weights.names import ModelNames
 from mesh.daemon.host.weights.published import PublishedModels
 from mesh.daemon.http.models import find
+from mesh.daemon.jobs.published import PublishedJob
 from mesh.daemon.jobs.rights import Rights, User
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.services.any_job import JobLocation
@@ -183,7 +185,7 @@ async def test_a_model_that_drafts_or_has_a_long_name_is_not_removed_under_a_job
             path.parent.mkdir(parents=True)
             path.write_text(text)
     (used / "snapshots" / "c0ffee" / "m-Q4_0.gguf").rename(used / "snapshots" / "c0ffee" / FILE)
-    gossip = {} if own else {"j": ("lima", _entry(job))}
+    gossip = {} if own else {"j": ("lima", convert(_entry(job), PublishedJob))}
     found = directory(tmp_path, jobs=[job] if own else [], elsewhere=lambda: gossip)
     with pytest.raises(RequestError, match="is in use: end job j first"):
         await found.remove(removed, ADMIN)

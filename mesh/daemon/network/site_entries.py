@@ -1,4 +1,4 @@
-"""Reads what a site publishes in gossip of its devices, its load and its jobs. Pure.
+"""Reads what a site publishes in gossip of its devices and its load. Pure.
 
 The bounds are those of the declared types: a figure beyond them is a mistake or a lie. Every function raises one of
 `MALFORMED` for an invalid entry.
@@ -16,9 +16,8 @@ from mesh import compat
 from mesh.common.codec import Share, convert
 from mesh.daemon.host.slowdown import MAX_SLOWDOWN
 from mesh.daemon.host.weights.holdings import read_held
+from mesh.daemon.jobs.published import Sizes
 from mesh.daemon.network.device_entries import each_device
-from topology.constraints import PRIORITIES
-from topology.explain.eviction import RunningJob
 from topology.network.nodes import MAX_LAYER_S, MAX_TOGETHER
 from topology.snapshot import Decoding, Device, Held, Site
 
@@ -31,7 +30,6 @@ _ALL_HEADS, _ALL_COLUMNS = (0, 1 << 20), (0, 1 << 30)
 _Bytes = Annotated[float, Meta(ge=0, le=1 << 46)]
 _Speed = Annotated[float, Meta(ge=0, le=1e18)]
 _LayerTime = Annotated[float, Meta(ge=0, le=MAX_LAYER_S)]
-_Priority = Annotated[float, Meta(ge=PRIORITIES[0], le=PRIORITIES[1])]
 
 
 class _PublishedDecoding(Struct):
@@ -106,15 +104,9 @@ def _device(entry: Mapping[str, Any], load: Mapping[str, Any], held: tuple[Held,
     return Device(**fields, held=held)
 
 
-def read_job(name: str, entry: Mapping[str, Any]) -> RunningJob:
-    """Build a running job from its part of its owner's entry "jobs"."""
-    held = {} if entry.get("waiting") else entry.get("held", {})  # a job that waits has freed what its plan needs
-    return RunningJob(name, int(convert(entry.get("priority", 0), _Priority)), read_sizes(held))
-
-
 def read_sizes(sizes: Any) -> dict[str, int]:
     """Read bytes of memory by device."""
-    return {device: int(size) for device, size in convert(sizes, dict[str, _Bytes]).items()}
+    return {device: int(size) for device, size in convert(sizes, Sizes).items()}
 
 
 def as_mapping(value: Any) -> Mapping[str, Any]:

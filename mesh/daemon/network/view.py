@@ -22,7 +22,7 @@ from mesh.daemon.network.nat.paths import PATHS, PairPath, SitePaths, Switching,
 from mesh.daemon.network.pairs import links_between, transport_of
 from mesh.daemon.network.path_notes import path_notes
 from mesh.daemon.network.releases import incompatible_sites
-from mesh.daemon.network.site_entries import MALFORMED, as_mapping, read_job, read_site, read_sizes
+from mesh.daemon.network.site_entries import MALFORMED, as_mapping, read_site, read_sizes
 from mesh.daemon.owner.succession.claims import Proves, by_id, owned
 from mesh.errors import MeshError, ModelError, PeerBusy, PeerUnreachable
 from mesh.gossip.distances import COORDINATES, LINKS, read_coordinate
@@ -261,13 +261,11 @@ class MeshView:
         """The jobs that live peers publish, by id: the owner and its description of the job."""
         found = {}
         for name, (site, entry) in owned(self._gossip.entries("jobs"), self._proves, self.alive).items():
-            try:
-                found[name] = (site, read_job(name, entry))
-                for ring, held in entry.get("scaled", {}).items():
-                    if job_of_ring(ring) == name != ring:
-                        found[ring] = (site, read_job(ring, {"held": held, "priority": PRIORITIES[0]}))
-            except MALFORMED as error:
-                self._left_out(site, f"job {name}", error)
+            # A job that waits has freed what its plan needs.
+            found[name] = (site, RunningJob(name, entry.priority, {} if entry.waiting else read_sizes(entry.held)))
+            for ring, held in entry.scaled.items():
+                if job_of_ring(ring) == name != ring:
+                    found[ring] = (site, RunningJob(ring, PRIORITIES[0], read_sizes(held)))
         return found
 
     def busy_devices(self) -> frozenset[str]:
@@ -282,8 +280,7 @@ class MeshView:
     def idle_jobs(self) -> frozenset[str]:
         """The jobs and replicas that their owners publish as idle."""
         entries = owned(self._gossip.entries("jobs"), self._proves, self.alive).items()
-        listed = ((name, entry["idle"]) for name, (_, entry) in entries if isinstance(entry.get("idle"), list))
-        return frozenset(ring for name, rings in listed for ring in map(str, rings) if job_of_ring(ring) == name)
+        return frozenset(ring for name, (_, entry) in entries for ring in entry.idle if job_of_ring(ring) == name)
 
     def _left_out(self, site: str, what: str, error: Exception) -> None:
         """Log that a published entry is ignored. Rate-limited, because entries are read often and may be long."""

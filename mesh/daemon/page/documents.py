@@ -6,12 +6,14 @@ Names, regions and errors come from other sites. They are sent as strings, which
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
 import trio
 
 from mesh.config.values import location
+from mesh.daemon.jobs.published import Elsewhere, PublishedJob
+from mesh.daemon.network.site_entries import as_mapping
 from mesh.daemon.owner import figures
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.page.failures import FAILURES, read_failures
@@ -36,7 +38,7 @@ class Documents:
         gossip: Gossip,
         view: MeshView,
         registry: Registry,
-        elsewhere: Callable[[], Mapping[str, tuple[str, Mapping[str, Any]]]],
+        elsewhere: Elsewhere,
         state: Callable[[], str],
         cluster: str | None,
         tell: Callable[[dict[str, Any]], None],
@@ -83,11 +85,11 @@ class Documents:
 
     def sites(self) -> dict[str, dict[str, Any]]:
         """Region, location and devices of every live site."""
-        locations = self._published("location")
+        entries = self._gossip.entries("capabilities")
         return {
             site.name: {
                 "region": site.region,
-                "location": _location(locations.get(site.name)),
+                "location": _location(as_mapping(entries.get(site.name)).get("location")),
                 "devices": [_device(device) for device in site.devices],
             }
             for site in self._view.recent().sites
@@ -102,11 +104,6 @@ class Documents:
             for link in snapshot.links
             if link.measured or not link.reachable
         ]
-
-    def _published(self, key: str) -> dict[str, Any]:
-        """One field of every site's gossip entry "capabilities", by site, unvalidated."""
-        entries = self._gossip.entries("capabilities")
-        return {site: entry.get(key) for site, entry in entries.items() if isinstance(entry, Mapping)}
 
     def jobs(self) -> list[dict[str, Any]]:
         """This peer's jobs, then the jobs that other peers publish."""
@@ -133,7 +130,7 @@ class Documents:
         """The last jobs that failed at other peers, then their live jobs. A failure never hides a live job."""
         live, own = self._elsewhere(), {coordinator.job.id for coordinator in self._registry}
         failed = [
-            {**_remote_job(job, site, entry), "state": str(JobState.FAILED), "error": str(entry.get("error", ""))}
+            {**_remote_job(job, site, entry), "state": str(JobState.FAILED), "error": entry.error}
             for job, (site, entry) in read_failures(self._gossip).items()
             if job not in live and job not in own and site != self._view.site
         ]
@@ -176,22 +173,18 @@ def _name(names: Iterable[str], model: str) -> str:
     return next(iter(names), "") or model
 
 
-def _remote_job(job: str, owner: str, entry: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert the untrusted gossip entry of another peer's job to a document with checked types."""
-    names, held, epoch = entry.get("names"), entry.get("held"), entry.get("epoch")
+def _remote_job(job: str, owner: str, entry: PublishedJob) -> dict[str, Any]:
     return {
         "job": job,
-        "model": str(entry.get("model", "")),
-        "names": [str(name) for name in names] if isinstance(names, list) else [],
-        "state": str(entry.get("state", "")),
+        "model": entry.model,
+        "names": list(entry.names),
+        "state": entry.state,
         "owner": owner,
-        "epoch": epoch if isinstance(epoch, int) else 0,
-        "user": str(entry.get("user", "")),
-        "held": {str(at): size for at, size in held.items() if isinstance(size, int)}
-        if isinstance(held, Mapping)
-        else {},
+        "epoch": entry.epoch,
+        "user": entry.user,
+        "held": {at: int(size) for at, size in entry.held.items()},
         "error": "",
-        "workload": str(entry.get("workload", "")),
+        "workload": entry.workload,
     }
 
 

@@ -11,8 +11,10 @@ import re
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
+from mesh.common.codec import convert_valid
+from mesh.daemon.jobs.published import PublishedJob
 from mesh.protocol.job_states import JobState
 
 if TYPE_CHECKING:
@@ -52,12 +54,11 @@ def _reason(job: OwnedJob, site: str) -> str:
     return _FOLDERS.sub("", text[: 4 * ERROR_CHARACTERS])[:ERROR_CHARACTERS]
 
 
-def read_failures(gossip: Gossip) -> dict[str, tuple[str, Mapping[str, Any]]]:
-    """The failed jobs that live sites publish, by id: the site, and its entry, whose values are not validated."""
+def read_failures(gossip: Gossip) -> dict[str, tuple[str, PublishedJob]]:
+    """The failed jobs that live sites publish, by id: the site, and its entry."""
     return {
-        str(job): (site, entry)
+        job: (site, convert_valid(entry, PublishedJob))
         for site, jobs in gossip.entries(FAILURES).items()
-        if isinstance(jobs, Mapping)
         for job, entry in islice(jobs.items(), MAX_FAILURES)
         if isinstance(entry, Mapping)
     }

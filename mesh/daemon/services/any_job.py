@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, aclosing, suppress
 from dataclasses import replace
 from typing import Any, NamedTuple, TypeVar
@@ -16,6 +16,7 @@ import grpc
 import trio
 
 from mesh.daemon.jobs.ids import mark
+from mesh.daemon.jobs.published import Elsewhere, PublishedJob
 from mesh.daemon.jobs.rights import Rights, User
 from mesh.daemon.network.view import MeshView
 from mesh.daemon.owner.direct.rings import DirectRings
@@ -23,7 +24,7 @@ from mesh.daemon.owner.figures import described
 from mesh.daemon.owner.job import MAX_NAMES
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.requests.streams import Events, JobMoved
-from mesh.daemon.owner.succession.claims import claim_of, published_successors
+from mesh.daemon.owner.succession.claims import claim_of
 from mesh.daemon.owner.verification import verify
 from mesh.daemon.services.search import LOST, NotForwarded, OwnerSearch
 from mesh.daemon.trust.guard import Caller, user_of
@@ -41,9 +42,6 @@ from topology.model import MAX_ADAPTERS
 REFRESH_S = 0.05
 #: The timeout for notifying a job's owner that a client has gone. Without that, the request waits for it in vain.
 ABANDON_S = 2.0
-
-#: Returns other peers' jobs from gossip: owner and entry by job id.
-Elsewhere = Callable[[], Mapping[str, tuple[str, Mapping[str, Any]]]]
 
 T = TypeVar("T")
 
@@ -173,38 +171,33 @@ class AnyJob:
                 self._expected_by(is_dormant=job.ownership.dormant),
             )
         for job_id, (_, entry) in self._elsewhere().items():
-            if entry.get("workload"):
+            if entry.workload:
                 continue
-            listed = entry.get("names")
-            names = (*(listed if isinstance(listed, list) else ())[:MAX_NAMES], entry.get("model", ""))
-            mine = entry.get("user") == user.name
+            mine = entry.user == user.name
             is_account = caller.kind == "local" and self._has_identity
             usable = self._account_may_use(user.name, entry) if is_account else mine or user.administrator
-            state = str(entry.get("state", ""))
-            lacking = str(entry.get("waiting", "")) if state == JobState.RECOVERING else ""
             yield JobLocation(
                 job_id,
-                tuple(map(str, names)),
+                (*entry.names[:MAX_NAMES], entry.model),
                 "",
-                state,
+                entry.state,
                 False,
                 mine,
                 usable,
-                lacking=lacking,
-                gives_way=entry.get("priority") == PRIORITIES[0],
-                adapters=_adapters_of(entry),
-                expected_by=self._expected_by(is_dormant="dormant" in entry),
+                lacking=entry.waiting if entry.state == JobState.RECOVERING else "",
+                gives_way=entry.priority == PRIORITIES[0],
+                adapters=entry.adapters[:MAX_ADAPTERS],
+                expected_by=self._expected_by(is_dormant=entry.dormant is not None),
             )
 
     def _expected_by(self, *, is_dormant: bool) -> float:
         """See `JobLocation.expected_by`. A dormant job first waits for all its former sites."""
         return self._arrived_at + RETURN_S + (self._restart_wait_s if is_dormant else 0.0)
 
-    def _account_may_use(self, account: str, entry: Mapping[str, Any]) -> bool:
+    def _account_may_use(self, account: str, entry: PublishedJob) -> bool:
         """Whether an account may use another peer's job, going by its gossip entry. The owner decides."""
-        granted = entry.get("for")  # empty if the job is only for users with tokens
-        rights = Rights(str(entry.get("user")), set(map(str, granted)) if isinstance(granted, list) else set())
-        return rights.may_use(User(account), is_open=granted != [] and self._registry.is_open())
+        rights = Rights(entry.user, set(entry.granted or ()))
+        return rights.may_use(User(account), is_open=entry.granted != [] and self._registry.is_open())
 
     async def submitted(self, request: str) -> mesh_pb2.JobStatus | None:
         """The status of the job that was submitted earlier with the idempotency key `request`; None if there is none.
@@ -223,8 +216,7 @@ class AnyJob:
             if request in coordinator.job.idempotency_keys:
                 return coordinator.job.status()
         for job, (owner, entry) in self._elsewhere().items():
-            requested = entry.get("asked")
-            if isinstance(requested, list) and mark(owner, request) in requested:
+            if mark(owner, request) in entry.asked:
                 return status_from_gossip(job, owner, entry)
         return None
 
@@ -412,9 +404,9 @@ class AnyJob:
         await self.ask(request.job, caller, credential, call)
 
     def _search(self, job: str) -> OwnerSearch:
-        site, entry = self._elsewhere().get(job, ("", {}))
+        site, entry = self._elsewhere().get(job, ("", PublishedJob()))
         return OwnerSearch(
-            job in self._registry or bool(published_successors(entry)),
+            job in self._registry or bool(entry.successors),
             is_there=lambda: self._view.alive(site),
             changed=lambda: self._owners_changed,
         )
@@ -452,33 +444,20 @@ class AnyJob:
             owner.close()
 
 
-def status_from_gossip(job: str, owner: str, entry: Mapping[str, Any]) -> mesh_pb2.JobStatus:
+def status_from_gossip(job: str, owner: str, entry: PublishedJob) -> mesh_pb2.JobStatus:
     """Build the `JobStatus` of another peer's job from its gossip entry."""
     _, (counter, _) = claim_of(owner, entry)
-    names = entry.get("names")
     return mesh_pb2.JobStatus(
         job=job,
         owner=owner,
-        model=str(entry.get("model", "")),
-        state=str(entry.get("state", "")),
+        model=entry.model,
+        state=entry.state,
         epoch=counter,
-        submitter=str(entry.get("user", "")),
-        names=[str(name) for name in names[:MAX_NAMES]] if isinstance(names, list) else [],
-        successors=published_successors(entry),
-        waiting_for=str(entry.get("waiting", "")),
-        workload=str(entry.get("workload", "")),
-        sites=_sites_of(entry),
-        adapters=_adapters_of(entry),
+        submitter=entry.user,
+        names=entry.names[:MAX_NAMES],
+        successors=entry.successors,
+        waiting_for=entry.waiting,
+        workload=entry.workload,
+        sites=sorted({device.partition("/")[0] for held in (entry.held, *entry.scaled.values()) for device in held}),
+        adapters=entry.adapters[:MAX_ADAPTERS],
     )
-
-
-def _adapters_of(entry: Mapping[str, Any]) -> tuple[str, ...]:
-    adapters = entry.get("adapters")
-    return tuple(map(str, adapters[:MAX_ADAPTERS])) if isinstance(adapters, list) else ()
-
-
-def _sites_of(entry: Mapping[str, Any]) -> list[str]:
-    """The sites where a job holds memory, by its gossip entry."""
-    scaled = entry.get("scaled")
-    rings = (entry.get("held"), *(scaled.values() if isinstance(scaled, Mapping) else ()))
-    return sorted({str(device).partition("/")[0] for held in rings if isinstance(held, Mapping) for device in held})

@@ -14,11 +14,12 @@ import trio
 
 from mesh.common.logs import set_level
 from mesh.daemon.host.weights.published import PublishedModels
+from mesh.daemon.jobs.published import Elsewhere
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.network.view import MeshView
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.workload import ReadWork
-from mesh.daemon.services.any_job import AnyJob, Elsewhere, status_from_gossip
+from mesh.daemon.services.any_job import AnyJob, status_from_gossip
 from mesh.daemon.services.model_directory import ModelDirectory
 from mesh.daemon.services.server import CallContext
 from mesh.daemon.trust.guard import Caller, user_of

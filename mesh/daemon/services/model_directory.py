@@ -18,10 +18,10 @@ from mesh.daemon.host.prefixes import SitePrefixes
 from mesh.daemon.host.weights.contents import on_disk
 from mesh.daemon.host.weights.holdings import ROOT_BYTES, models_below
 from mesh.daemon.host.weights.weights import SiteWeights
+from mesh.daemon.jobs.published import Elsewhere
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.network.view import MeshView
 from mesh.daemon.owner.registry import Registry
-from mesh.daemon.services.any_job import Elsewhere
 from mesh.errors import JobNotFound, MeshError, ModelError, RequestError
 from mesh.models.gguf_names import GGUF_GLOB, is_gguf, without_gguf
 from mesh.models.hub import cache_folder, gguf_paths, offline, repository_folders
@@ -268,9 +268,8 @@ class ModelDirectory:
             each.job.id: (each.job.model_name, each.job.draft_name) for each in self._registry if not each.job.ended
         }
         for job, (_, entry) in self._elsewhere().items():
-            workers = entry.get("held")
-            if isinstance(workers, Mapping) and any(str(key).startswith(f"{self._weights.site}/") for key in workers):
-                models[job] = (str(entry.get("model")), str(entry.get("draft", "")))
+            if any(device.startswith(f"{self._weights.site}/") for device in entry.held):
+                models[job] = (entry.model, entry.draft)
 
         def uses(model: str) -> bool:
             return any(_covers(name, each) or _same_files(name, each) for each in _unshortened(model, name))

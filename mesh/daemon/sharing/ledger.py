@@ -7,8 +7,11 @@ A site's record of a day is {name: counts}. A user has [requests, prompt tokens,
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import date, timedelta
-from typing import Any, Final
+from typing import Annotated, Any, Final
+
+from msgspec import Meta
 
 from mesh.common import codec
 
@@ -20,6 +23,8 @@ KEPT_DAYS: Final = 400
 MAX_ENTRY_BYTES, MAX_ENTRY_DAYS = 7000, 31
 
 DayRecord = dict[str, list[int]]
+_Counts = Annotated[list[Annotated[int, Meta(ge=0, lt=2**53)]], Meta(min_length=3)]
+_Row = tuple[Annotated[str, Meta(max_length=MAX_NAME_CHARACTERS)], _Counts]
 
 
 class UsageLedger:
@@ -39,8 +44,9 @@ class UsageLedger:
 
     def merge(self, day: date, site: str, record: object) -> None:
         """Take a copy of a site's record, from gossip or a file. Invalid rows are left out."""
-        for name, counts in record.items() if isinstance(record, dict) else ():
-            if _is_row(name, counts):
+        for given in record.items() if isinstance(record, dict) else ():
+            with suppress(codec.Malformed):
+                name, counts = codec.convert(given, _Row)
                 row = self._row(day, site, name)
                 if (merged := [max(pair) for pair in zip(row, counts, strict=False)]) != row:
                     row[:] = merged
@@ -77,13 +83,3 @@ class UsageLedger:
         record = self.days.setdefault(day, {}).setdefault(site, {})
         has_room = name in record or name == DEVICES or len(record) < MAX_NAMES
         return record.setdefault(name if has_room else OTHERS, [0, 0, 0])
-
-
-def _is_row(name: object, counts: object) -> bool:
-    return (
-        isinstance(name, str)
-        and len(name) <= MAX_NAME_CHARACTERS
-        and isinstance(counts, list)
-        and len(counts) >= 3
-        and all(type(count) is int and 0 <= count < 2**53 for count in counts)
-    )

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from typing import Any, Final
@@ -23,6 +23,7 @@ import trio
 from mesh.common.backoff import Backoff
 from mesh.daemon.jobs.model import Inspector, ModelInfo
 from mesh.daemon.jobs.peers import ClusterView
+from mesh.daemon.jobs.published import Elsewhere
 from mesh.daemon.owner.coordinator import Coordinator
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.registry import Registry
@@ -86,7 +87,7 @@ class JobKeeper:
         inspect: Inspector,
         adopt: Adopt,
         resolve: Resolve,
-        claimed: Callable[[], Mapping[str, tuple[str, Mapping[str, Any]]]],
+        claimed: Elsewhere,
         withdrawn: Callable[[], Collection[str]],
         on_change: Callable[[], None],
         wall: Callable[[], float],
@@ -220,7 +221,8 @@ class JobKeeper:
     def _answer_claims(self) -> None:
         unanswered = self._tombstones.keys() - self._contested
         claims = self._claimed().items() if unanswered else ()
-        if found := {job for job, (_, entry) in claims if job not in self._idled or "dormant" in entry} & unanswered:
+        claimed = {job for job, (_, entry) in claims if job not in self._idled or entry.dormant is not None}
+        if found := claimed & unanswered:
             self._contested |= found
             self._on_change()
 
@@ -312,7 +314,7 @@ class JobKeeper:
     def _is_only(self, job: OwnedJob) -> bool:
         """Whether this job is the only one in the mesh that serves a model of its name."""
         names = {each.job.id: each.job.model_name for each in self._registry if not each.job.ended}
-        names |= {other: str(entry.get("model")) for other, (_, entry) in self._claimed().items()}
+        names |= {other: entry.model for other, (_, entry) in self._claimed().items()}
         ending = job.model_name[-_NAME_END:]
         return not any(other != job.id and name[-_NAME_END:] == ending for other, name in names.items())
 

@@ -10,17 +10,18 @@ import json
 import logging
 from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from hashlib import sha256
-from typing import Any, Final
+from typing import Final
 
 import trio
 
 from mesh.config.served_model import ServedModel
 from mesh.daemon.jobs.ids import new_id
+from mesh.daemon.jobs.published import Elsewhere
 from mesh.daemon.jobs.rights import LOCAL
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.restart.keeper import JobKeeper
 from mesh.daemon.owner.restart.stored import StoredJob
-from mesh.daemon.owner.succession.claims import Claim, claim_of, own_claim
+from mesh.daemon.owner.succession.claims import claim_of, own_claim
 from mesh.weights.locate import shown
 
 logger = logging.getLogger(__name__)
@@ -51,7 +52,7 @@ class ListedModels:
         registry: Registry,
         keeper: JobKeeper,
         *,
-        elsewhere: Callable[[], Mapping[str, tuple[str, Mapping[str, Any]]]],
+        elsewhere: Elsewhere,
         withdrawn: Callable[[], Container[str]],
         lists: Callable[[], Mapping[str, Container[str]]],
         token_hex: Callable[[int], str],
@@ -120,11 +121,9 @@ class ListedModels:
     def _jobs(self) -> dict[str, str]:
         """Map each configured model's key to the id of its job. Of several jobs, the strongest ownership claim wins."""
         own = (each.job for each in self._registry if not (each.job.ended or each.cancelled))
-        claims: list[tuple[Claim, str, Any]] = [(own_claim(job), job.id, job.listed) for job in own]
-        claims += [
-            (claim_of(site, entry), job, entry.get("listed")) for job, (site, entry) in self._elsewhere().items()
-        ]
-        return {key: job for _, job, key in sorted(each for each in claims if isinstance(each[2], str) and each[2])}
+        claims = [(own_claim(job), job.id, job.listed) for job in own]
+        claims += [(claim_of(site, entry), job, entry.listed) for job, (site, entry) in self._elsewhere().items()]
+        return {key: job for _, job, key in sorted(claims) if key}
 
     def _is_unlisted(self, key: str, site: str) -> bool:
         """Whether no live site lists the model any more, although the `site` that listed it is alive."""

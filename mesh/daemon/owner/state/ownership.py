@@ -22,7 +22,3 @@ class Ownership:
     def is_weak(self) -> bool:
         """Whether this site yields the job to any other that went on with it."""
         return self.dormant or self.provisional
-
-    def published_epoch(self, counter: int) -> dict[str, int]:
-        """The keys of the job's gossip entry from which `claims.claim_of` reads the claim."""
-        return {"epoch": 0, "dormant": counter} if self.is_weak else {"epoch": counter}

@@ -24,11 +24,12 @@ import trio
 from mesh.daemon.jobs.appointments import shortened
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.peers import ClusterView
+from mesh.daemon.jobs.published import Elsewhere
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.owner.helpers import Helpers
 from mesh.daemon.owner.job import wire_epoch
 from mesh.daemon.owner.registry import Registry
-from mesh.daemon.owner.succession.claims import FINISHED, Claim, claim_of, own_claim, published_successors
+from mesh.daemon.owner.succession.claims import FINISHED, Claim, claim_of, own_claim
 from mesh.daemon.owner.succession.record import JobRecord, RecordedJob
 from mesh.daemon.owner.succession.verdict import SuccessionVerdict, judge
 from mesh.errors import JobFailed, JobNotFound, MeshError, ModelMissing, NotAllowed, PeerUnreachable, RequestError
@@ -86,7 +87,7 @@ class Successor:
         view: ClusterView,
         helpers: Helpers,
         *,
-        jobs: Callable[[], Mapping[str, tuple[str, Mapping[str, Any]]]],
+        jobs: Elsewhere,
         withdrawn: Callable[[], Mapping[str, str]],
         follow: Follow,
         adopt: Adopt,
@@ -202,7 +203,7 @@ class Successor:
                 elif own.ended or own_claim(own) < claim_of(owner, entry):
                     logger.warning("job %s: %s has taken it over", job, owner)
                     self._registry.give_up(job, owner)
-            elif self._site in published_successors(entry) and (job, owner) not in self._scopes:
+            elif self._site in entry.successors and (job, owner) not in self._scopes:
                 scope = self._scopes[job, owner] = trio.CancelScope()
                 nursery.start_soon(self._follow_job, _FollowedJob(job, owner), scope)
 

@@ -1,0 +1,56 @@
+"""A job as its owner describes it in the gossip entry "jobs". Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Annotated, Any, Final
+
+from msgspec import Meta, Struct
+from msgspec.structs import astuple
+
+from mesh.common.codec import Natural
+from topology.constraints import PRIORITIES
+
+#: Bytes of memory by `site/device`. A float also takes an integer.
+Sizes = Mapping[str, Annotated[float, Meta(ge=0, le=1 << 46)]]
+
+
+class PublishedJob(Struct, rename={"granted": "for"}):
+    """Read it with `convert_valid`, so that one odd field does not hide a job's owner."""
+
+    model: str = ""
+    draft: str = ""
+    adapters: tuple[str, ...] = ()
+    state: str = ""
+    epoch: Natural = 0
+    #: In place of `epoch`, if the claim is weak: see `claims.claim_of`.
+    dormant: Natural | None = None
+    priority: Annotated[int, Meta(ge=PRIORITIES[0], le=PRIORITIES[1])] = 0
+    user: str = ""
+    #: The accounts that may use it. Empty if it is only for users with tokens; None if it has no grants.
+    granted: list[str] | None = None
+    held: Sizes = {}
+    #: What each replica that follows load holds, by its id.
+    scaled: Mapping[str, Sizes] = {}
+    idle: tuple[str, ...] = ()
+    #: In the order in which they take over.
+    successors: tuple[str, ...] = ()
+    appointments: tuple[bytes, ...] = ()
+    names: tuple[str, ...] = ()
+    #: The marks of its idempotency keys.
+    asked: tuple[str, ...] = ()
+    workload: str = ""
+    listed: str = ""
+    waiting: str = ""
+    #: Only in the entry "failures".
+    error: str = ""
+
+    def to_entry(self, always: tuple[str, ...] = ()) -> dict[str, Any]:
+        """The fields that differ from their defaults, and those named in `always`."""
+        fields = zip(self.__struct_encode_fields__, astuple(self), _DEFAULTS, strict=True)
+        return {key: value for key, value, default in fields if value != default or key in always}
+
+
+_DEFAULTS: Final = astuple(PublishedJob())
+#: Returns other peers' jobs by id, each with its owner.
+Elsewhere = Callable[[], Mapping[str, tuple[str, PublishedJob]]]
