@@ -25,7 +25,7 @@ from mesh.devices.notices import hidden_from_ggml, hidden_from_torch, slow_on_cp
 from mesh.devices.spec import parse_specs
 from mesh.devices.survey import accelerators, suits_a_driver
 from mesh.devices.vendors import VENDORS, cpu, rocm
-from mesh.devices.vendors.driver_files import Card, cards
+from mesh.devices.vendors.driver_files import Card, cards, with_driver
 from mesh.devices.vendors.hardware import Hardware
 from mesh.errors import ConfigError, WorkerError
 from mesh.worker.backends.ggml import inventory
@@ -238,6 +238,13 @@ def test_a_gpu_that_the_driver_or_the_build_of_torch_hides_is_named(tmp_path):
 def test_pytorch_is_imported_only_for_a_driver_that_its_build_suits(monkeypatch, build, drivers, is_asked):
     monkeypatch.setattr("mesh.devices.survey.with_driver", lambda: [VENDORS[kind] for kind in drivers])
     assert suits_a_driver(build, {}) is is_asked
+
+
+@pytest.mark.parametrize("build", ["cuda", "hip", "xpu"])
+def test_under_wsl_pytorch_is_asked_for_any_makers_gpu(monkeypatch, tmp_path, build):
+    (machine(tmp_path) / "dev/dxg").touch()
+    monkeypatch.setattr("mesh.devices.survey.with_driver", lambda: with_driver(tmp_path))
+    assert suits_a_driver({build: "1.0"}, {})
 
 
 def library(*backends, devices=(), features=()):

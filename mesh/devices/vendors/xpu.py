@@ -46,7 +46,7 @@ VENDOR: Final = Vendor(
     ggml_backends=("SYCL",),
     brands=("intel",),
     pci_vendor="0x8086",
-    driver_files=("dri/renderD*",),
+    driver_files=("dri/renderD*", "dxg"),  # WSL has the last one for all makers
     task_files=("dri",),
     visible_variable="ZE_AFFINITY_MASK",
 )
