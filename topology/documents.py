@@ -40,15 +40,17 @@ def _with_plain_numbers(value: Any, shape: object) -> Any:
             return round(value)
         case inspect.FloatType(), Real():
             return float(value)
+        case inspect.BoolType(), _ if value in (0, 1):
+            return bool(value)
         case inspect.UnionType(types=options), _:
             return reduce(_with_plain_numbers, options, value)
         case inspect.TupleType(item_types=types), [*items] if len(items) == len(types):
             return list(map(_with_plain_numbers, items, types))
         case inspect.CollectionType(item_type=each), [*items]:
             return [_with_plain_numbers(item, each) for item in items]
-        case inspect.DictType(value_type=each), dict():
+        case inspect.DictType(value_type=each), Mapping():
             return {key: _with_plain_numbers(item, each) for key, item in value.items()}
-        case inspect.DataclassType(fields=known), dict():
+        case inspect.DataclassType(fields=known), Mapping():
             return {f.name: _with_plain_numbers(value[f.name], f.type) for f in known if f.name in value}
     return value
 

@@ -292,8 +292,11 @@ class Snapshot:
         Raises KeyError or TypeError for a malformed document, and NewerDocument for one in a later format.
         """
         check_version(document, "snapshot")
-        sites = [{**site, "devices": list(map(device_from, site["devices"]))} for site in extended_sites(document)]
-        return read_document({**document, "sites": sites}, cls)
+        sites = [
+            {**site, "region": site["region"] or "", "devices": list(map(device_from, site["devices"]))}
+            for site in extended_sites(document)
+        ]
+        return read_document({**document, "sites": sites, "links": list(document["links"])}, cls)
 
 
 def device_from(document: dict[str, Any]) -> Device:

@@ -1,5 +1,7 @@
 """Documents that programs build are read, whatever kind of number those programs computed."""
 
+from types import MappingProxyType
+
 import numpy as np
 import pytest
 from meshes import mesh, site
@@ -23,3 +25,16 @@ def test_any_number_counts_bytes_and_speeds(number):
 def test_text_is_no_number():
     with pytest.raises(TypeError, match="free_bytes"):
         device_with(free_bytes="plenty")
+
+
+def test_numpys_comparisons_and_any_mapping_are_read():
+    device = device_with(preliminary=np.float64(1) > 0, flops=MappingProxyType({"float32": np.float32(2**30)}))
+    assert device.preliminary is True and device.flops == {"float32": 2**30}
+
+
+def test_a_region_may_be_null_and_links_a_generator():
+    snapshot = mesh([site("a"), site("b")], {"a-b": 30.0})
+    document = snapshot.to_dict()
+    document["sites"][0]["region"], document["links"] = None, iter(document["links"])
+    read = Snapshot.from_dict(document)
+    assert (read.sites[0].region, read.links) == ("", snapshot.links)
