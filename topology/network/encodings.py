@@ -8,6 +8,7 @@ weights cause. This one adds about what computing the same text in other batches
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable, Set
 from typing import Final
 
 from topology.constraints import CODES, DEFAULT_CODE, LOSSLESS, Constraints
@@ -40,6 +41,17 @@ def bears_encoding(model: ModelSpec, held: str) -> bool:
     return model.packing is not None or model.weight_bytes < 2 or any(map(_QUANTISED.match, formats))
 
 
+def _may_encode(model: ModelSpec, code: str, hop: tuple[str, str], lossless_sites: Set[str]) -> bool:
+    """Whether a `hop` leads to another site, both ends know the encoding `code`, and that saves bytes."""
+    is_known = code != DEFAULT_CODE or lossless_sites.isdisjoint(hop)
+    return hop[0] != hop[1] and is_known and coded_bytes(model, code) < model.activation_bytes
+
+
+def encodes_if_slow(model: ModelSpec, hop: tuple[str, str], lossless_sites: Set[str], held: Iterable[str]) -> bool:
+    """Whether a slow `hop` gets `DEFAULT_CODE` unasked. `held` are the formats of the weights that may send on it."""
+    return _may_encode(model, DEFAULT_CODE, hop, lossless_sites) and all(bears_encoding(model, each) for each in held)
+
+
 def link_code(
     network: NetworkModel, model: ModelSpec, requested: Constraints, hop: tuple[str, str], tokens: int
 ) -> str:
@@ -47,16 +59,14 @@ def link_code(
 
     Codes that the user allows apply wherever sending a prompt of `tokens` takes longer than the link's latency.
     """
-    source, target = hop
-    if source == target or LOSSLESS in requested.codes:
+    if LOSSLESS in requested.codes:
         return ""
-    path, plain = network.path(source, target), model.activation_bytes
-    known = [code for code in CODES if code != DEFAULT_CODE or network.lossless_sites.isdisjoint(hop)]
-    if requested.codes:
-        allowed = requested.codes if tokens * plain / path.bandwidth > path.one_way_s else ()
-    else:
-        held = (node.format.held if node.format else node.dtype for node in network.nodes[source])
+    path, unable = network.path(*hop), network.lossless_sites
+    if not requested.codes:
+        held = (node.format.held if node.format else node.dtype for node in network.nodes[hop[0]])
         pays = path.measured and is_slow(model, path.bandwidth, path.rtt_s)
-        allowed = (DEFAULT_CODE,) if pays and all(bears_encoding(model, each) for each in held) else ()
-    smaller = (code for code in known if code in allowed and coded_bytes(model, code) < plain)
-    return min(smaller, key=CODES.__getitem__, default="")
+        return DEFAULT_CODE if pays and encodes_if_slow(model, hop, unable, held) else ""
+    if tokens * model.activation_bytes / path.bandwidth <= path.one_way_s:
+        return ""
+    usable = (code for code in CODES if code in requested.codes and _may_encode(model, code, hop, unable))
+    return min(usable, key=CODES.__getitem__, default="")

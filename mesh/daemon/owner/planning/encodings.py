@@ -14,7 +14,7 @@ from mesh.daemon.owner.deployment.routes import carries
 from mesh.errors import MeshError
 from topology import Plan
 from topology.explain.comparisons import ENCODED
-from topology.network.encodings import LINE_RTT_S, bears_encoding, is_slow
+from topology.network.encodings import LINE_RTT_S, bears_encoding, encodes_if_slow, is_slow
 from topology.snapshot import Snapshot
 
 #: How long a first plan waits for its links to be measured, and for gossip to bring each figure.
@@ -24,11 +24,11 @@ _TCP: Final = ("tcp",)
 
 def _open_hops(plan: Plan, snapshot: Snapshot) -> list[tuple[str, str]]:
     """The lossless hops of a ring that would be encoded if they were slow."""
-    able = {site.name for site in snapshot.sites if not site.lossless}
+    unable = {site.name for site in snapshot.sites if site.lossless}
     return [
         hop
         for stage, hop in zip(plan.stages, pairwise(plan.ring), strict=False)
-        if not stage.code and able.issuperset(hop) and bears_encoding(plan.model, stage.rank0.held)
+        if not stage.code and encodes_if_slow(plan.model, hop, unable, [stage.rank0.held])
     ]
 
 
