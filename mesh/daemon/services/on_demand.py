@@ -9,6 +9,7 @@ from typing import Final
 import trio
 
 from mesh.daemon.jobs.rights import User
+from mesh.daemon.owner.deployment.eviction import POLL_S
 from mesh.daemon.owner.job import MAX_KEEP_ALIVE_S, OwnedJob
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.services.any_job import AnyJob
@@ -21,8 +22,6 @@ from mesh.protocol.job_states import ENDED
 from mesh.rpc.channel import PLAN_S
 from mesh.wire.v1 import mesh_pb2
 
-#: How often a request that waits for room looks whether the models in its way have become idle.
-POLL_S: Final = 0.5
 #: After this long a model that is still loading may be evicted like an idle one.
 LOAD_S: Final = 3600.0
 #: The least idle time that a request may ask for. The job has to last until that request has reached it.
@@ -93,6 +92,9 @@ class OnDemand:
 
     async def start(self, name: str, caller: Caller, credential: str) -> str:
         """Start a job for one of `names`, and return its id. Waits for busy models whose memory it needs.
+
+        The wait comes before the submission, because a request must not cut off others' answers. A job would: after
+        `eviction.FINISH_S`, or at once if their owner runs 0.2.
 
         Raises NotAllowed for a caller who may not submit, DeadlineExceeded, and any error of the submission.
         """
