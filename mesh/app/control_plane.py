@@ -14,15 +14,7 @@ from functools import partial
 import trio
 
 from mesh.app.datadir import DataDir
-from mesh.app.members import (
-    InThread,
-    capabilities,
-    listed_by,
-    ports_of,
-    remember_members,
-    trusts_fabric,
-    watch_members,
-)
+from mesh.app.members import InThread, capabilities, listed_by, ports_of, remember_members, trusts_fabric, watch_members
 from mesh.app.peer import Peer
 from mesh.app.reaching import PeerDialer
 from mesh.config import PeerConfig

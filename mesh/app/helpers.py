@@ -16,12 +16,7 @@ import trio
 
 from mesh.common.fair_limiter import FairLimiter
 from mesh.errors import DeadlineExceeded, MeshError, PeerBusy, WorkerError
-from mesh.frontend.calls import (
-    DecodeBatch,
-    DecodeTokens,
-    HelperRequest,
-    OpenTokenizer,
-)
+from mesh.frontend.calls import DecodeBatch, DecodeTokens, HelperRequest, OpenTokenizer
 from mesh.processes.forking import OpenProcess
 from mesh.processes.interpreter import python_module
 from mesh.processes.pipe_calls import PipeCalls

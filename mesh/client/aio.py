@@ -29,14 +29,7 @@ from mesh.client.spec import job_spec
 from mesh.errors import DeadlineExceeded, IdentityError, MeshError, NotAllowed, PeerBusy, PeerUnreachable
 from mesh.protocol.options import Options, Prompt, generate_request
 from mesh.protocol.pooling import EmbedOptions, Inputs, in_order, pooling_request, vector_of
-from mesh.protocol.values import (
-    Chunk,
-    Generation,
-    JobStatus,
-    document_from,
-    plan_from,
-    snapshot_from,
-)
+from mesh.protocol.values import Chunk, Generation, JobStatus, document_from, plan_from, snapshot_from
 from mesh.rpc.channel import ASK_S, CANCEL_S, IDLE_S, PLAN_S, VERIFY_S, WAIT_S
 from mesh.rpc.client_bridge import ReplyStream, explained, meet, unary
 from mesh.rpc.credentials import has_token

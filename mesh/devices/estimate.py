@@ -121,7 +121,7 @@ def _of_cpu(found: Hardware, threads: int) -> Speed:
     speed, read = _flops(threads), 4 * rows * _COLUMNS * _per_s(threads, (rows, _COLUMNS), (_COLUMNS,))
     if not found.dtypes:
         if not os.environ.get(VARIABLE):
-            library()  # raises why it does not load: there is no other backend
+            library()  # raises why it does not load
         costs = {name: _layer_costs(name, read, speed) for name in other_formats(found)}
         layers = {name: replace(each, flops=each.flops or speed) for name, each in costs.items()}
         return Speed({}, read, steady=False, decoding=layers)

@@ -13,11 +13,7 @@ from mesh.common.codec import encode
 from mesh.errors import IdentityError
 from mesh.identity.certificate import Anchor, SiteCertificate
 from mesh.identity.errors import Damaged, KeyRevoked, NameTaken
-from mesh.identity.layouts import (
-    CertificateDer,
-    sized,
-    unpack,
-)
+from mesh.identity.layouts import CertificateDer, sized, unpack
 
 #: More than the largest mesh; one takes about 2 KiB.
 MAX_CERTIFICATES = 8192

@@ -16,15 +16,7 @@ from mesh.common.codec import encode
 from mesh.identity.certificate import Anchor
 from mesh.identity.errors import Damaged
 from mesh.identity.keys import PrivateKey, sign, verified
-from mesh.identity.layouts import (
-    Fingerprint,
-    Moment,
-    Name,
-    NameOrEmpty,
-    Signed,
-    sized,
-    unpack,
-)
+from mesh.identity.layouts import Fingerprint, Moment, Name, NameOrEmpty, Signed, sized, unpack
 
 #: Key of the gossip entry, and the only one that "@cluster" may have.
 DOCUMENT = "document"

@@ -17,14 +17,7 @@ from mesh.gossip.config import valid_address
 from mesh.identity.certificate import MAX_REQUEST_BYTES, Anchor
 from mesh.identity.document import MAX_DOCUMENT_BYTES
 from mesh.identity.errors import Damaged
-from mesh.identity.layouts import (
-    CertificateDer,
-    Moment,
-    Name,
-    NameOrEmpty,
-    sized,
-    unpack,
-)
+from mesh.identity.layouts import CertificateDer, Moment, Name, NameOrEmpty, sized, unpack
 from mesh.identity.packing import from_text, to_text
 
 PREFIX = "isthmus1."

@@ -13,11 +13,7 @@ from mesh.common.codec import encode
 from mesh.identity.certificate import Anchor
 from mesh.identity.errors import Damaged
 from mesh.identity.keys import PrivateKey, sign, verified
-from mesh.identity.layouts import (
-    Moment,
-    Signed,
-    unpack,
-)
+from mesh.identity.layouts import Moment, Signed, unpack
 
 #: The name of its file in `identity`, and the key of its gossip entry.
 POLICY: Final = "policy"

@@ -41,10 +41,7 @@ from mesh.identity.keys import (
     versioned_folder,
     write_private,
 )
-from mesh.identity.layouts import (
-    sized,
-    unpack,
-)
+from mesh.identity.layouts import sized, unpack
 from mesh.identity.policy import POLICY, Policy
 from mesh.identity.sealing import gossip_keys
 from mesh.identity.sealing.gossip_keys import MAX_KEYRING_BYTES, Keyring

@@ -10,12 +10,7 @@ import trio
 
 from mesh.errors import ModelError, ModelMissing
 from mesh.models.blocks.manifest import Manifest
-from mesh.weights.calls import (
-    Admission,
-    BlockSource,
-    Emit,
-    FetchReady,
-)
+from mesh.weights.calls import Admission, BlockSource, Emit, FetchReady
 from mesh.weights.transfer.fetching import Fetch
 from mesh.weights.transfer.files import FetchedFile, FileLayout, SentFile
 

@@ -15,12 +15,7 @@ from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.owner.restart.store import StoredJobs
 from mesh.daemon.owner.restart.stored import StoredJob
 from mesh.errors import ConfigError
-from mesh.frontend.calls import (
-    DecodeTokens,
-    HelperRequest,
-    OpenTokenizer,
-    PreparePrompt,
-)
+from mesh.frontend.calls import DecodeTokens, HelperRequest, OpenTokenizer, PreparePrompt
 from mesh.frontend.operations import HelperOperations
 from mesh.frontend.planning import FindMirrors, MakePlan, SpreadLayers
 from mesh.gossip.membership.absent import KnownSite

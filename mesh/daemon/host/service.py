@@ -32,13 +32,7 @@ from mesh.daemon.host.workers import WorkerPool
 from mesh.daemon.jobs.drafts import FILES
 from mesh.daemon.jobs.peers import LoadedShard, ProgressListener, unheard
 from mesh.devices.local import LocalDevice
-from mesh.errors import (
-    MeshError,
-    PeerUnreachable,
-    PlanError,
-    WorkerError,
-    is_device_fault,
-)
+from mesh.errors import MeshError, PeerUnreachable, PlanError, WorkerError, is_device_fault
 from mesh.protocol.samples import RECOMPUTE
 from mesh.protocol.worker import BACKGROUND_ROLES
 from mesh.wire.v1 import peer_pb2

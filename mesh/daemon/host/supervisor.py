@@ -12,11 +12,7 @@ from mesh.daemon.host.hosted import HostedJob
 from mesh.daemon.host.site_load import SiteLoad
 from mesh.daemon.host.workers import WorkerPool
 from mesh.daemon.host.workloads import HostedWorkload, WorkerSlots
-from mesh.errors import (
-    MeshError,
-    ModelMissing,
-    RequestError,
-)
+from mesh.errors import MeshError, ModelMissing, RequestError
 from topology.plan import device_of
 
 

@@ -8,11 +8,7 @@ import trio
 
 from mesh.daemon.host.hosted import HostedJobs
 from mesh.daemon.jobs.appointments import Appointment
-from mesh.errors import (
-    JobNotFound,
-    NotAllowed,
-    RequestError,
-)
+from mesh.errors import JobNotFound, NotAllowed, RequestError
 from mesh.wire.v1 import peer_pb2
 
 

@@ -385,9 +385,8 @@ class Coordinator(Workload):
                     self.job.counter + 1, outcome.reason, tuple(sorted(outcome.sites)), live.detection()
                 )
                 self.job.recovery_log.begin(plan, recovery, trio.current_time())
-            final_plan = self.job.standbys.with_mirrors(
-                self.job.plan or plan, ready=True
-            )  # while they still count as ready
+            # The mirrors count as ready only until the cancellation below.
+            final_plan = self.job.standbys.with_mirrors(self.job.plan or plan, ready=True)
             self._live = None
             nursery.cancel_scope.cancel()
         if isinstance(outcome, PlannedEnd):
@@ -641,14 +640,10 @@ class Coordinator(Workload):
         if former is None:
             return
         lost = self._losses.sites(trio.current_time())
-        if mirrors := self.job.standbys.mirrors:
-            former, following = (
-                self.job.standbys.with_mirrors(former),
-                following and self.job.standbys.with_mirrors(following),
-            )
-            self.job.set_standbys(
-                self.job.standbys.mirrored(each for each in mirrors if following and each.standby_in(following))
-            )
+        if (standbys := self.job.standbys).mirrors:
+            former, following = standbys.with_mirrors(former), following and standbys.with_mirrors(following)
+            kept = (each for each in standbys.mirrors if following and each.standby_in(following))
+            self.job.set_standbys(standbys.mirrored(kept))
         if self.handed_over:  # workers elsewhere go on
             others = {shard.site for shard in former.shards} | {standby.site for standby in former.standbys}
             lost |= others - {self.job.owner}

@@ -31,9 +31,7 @@ from mesh.names.forms import is_path, listed_name, repository_of
 from mesh.names.listing import idle_bytes
 from mesh.names.resolver import MAX_NAME_CHARACTERS, KnownModel, NameResolver, UnknownModel
 from mesh.protocol.job_states import JobState
-from mesh.weights.calls import (
-    RemoveModels,
-)
+from mesh.weights.calls import RemoveModels
 from mesh.weights.locate import places, root_of, shown, there
 from mesh.wire.v1 import peer_pb2
 
@@ -300,9 +298,8 @@ class ModelDirectory:
         await self._scan()
         local = self._weights.local
         jobs = [each.job for each in self._registry if not (each.job.ended or each.job.workload)]
-        jobs = [
-            job for job in jobs if not (job.ownership.dormant and job.state == JobState.PLANNING)
-        ]  # their names are as typed
+        # A restored job that has had no plan still has its model's name as it was typed.
+        jobs = [job for job in jobs if not (job.ownership.dormant and job.state == JobState.PLANNING)]
         served = [
             KnownModel(job.model_name, job.model, tuple(job.names))
             for job in jobs

@@ -31,10 +31,7 @@ from mesh.identity.document import MAX_REVOKED
 from mesh.identity.errors import Damaged
 from mesh.identity.folders import AUTHORITY, IDENTITY, has_authority, has_site
 from mesh.identity.keys import Entropy, new_key, private_folder, read_file, versioned_folder, write_private
-from mesh.identity.layouts import (
-    sized,
-    unpack,
-)
+from mesh.identity.layouts import sized, unpack
 from mesh.identity.sealing import gossip_keys
 from mesh.identity.sealing.gossip_keys import Keyring
 from mesh.identity.site import SiteIdentity, read_handover

@@ -15,11 +15,7 @@ from typing import Annotated, NamedTuple
 from mesh.common.codec import Natural, encode
 from mesh.identity.document import MAX_KEYRING_KEYS, ClusterDocument, Version
 from mesh.identity.errors import Damaged
-from mesh.identity.layouts import (
-    Moment,
-    sized,
-    unpack,
-)
+from mesh.identity.layouts import Moment, sized, unpack
 
 KEY_BYTES = 32
 ID_BYTES = 4

@@ -33,12 +33,7 @@ from mesh.gossip.protocol.sealing import Forged, Malformed, Plaintext, Replayed,
 from mesh.identity.certificate import SiteCertificate
 from mesh.identity.errors import Damaged, Expired, KeyRevoked, NotYetValid
 from mesh.identity.keys import Entropy, agree, derive, sign, verified
-from mesh.identity.layouts import (
-    CertificateDer,
-    Moment,
-    Signature,
-    unpack,
-)
+from mesh.identity.layouts import CertificateDer, Moment, Signature, unpack
 from mesh.identity.limit import Limit
 from mesh.identity.sealing.holder import KeyHolder
 from mesh.identity.sealing.replay import Once, ReplayGuard

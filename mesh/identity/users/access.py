@@ -15,11 +15,7 @@ from mesh.common.codec import encode
 from mesh.identity.certificate import Anchor
 from mesh.identity.errors import Damaged
 from mesh.identity.keys import SECRET_BYTES, Entropy, PrivateKey, from_secret, secret_of
-from mesh.identity.layouts import (
-    CertificateDer,
-    sized,
-    unpack,
-)
+from mesh.identity.layouts import CertificateDer, sized, unpack
 from mesh.identity.packing import from_text, to_text
 from mesh.identity.users.proofs import MAX_PROOF_BYTES, CredentialHolder
 from mesh.identity.users.tokens import KEY_PROOF, MAX_TOKEN_BYTES, USER_PROOF

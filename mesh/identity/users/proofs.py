@@ -16,13 +16,7 @@ from mesh.common.codec import encode
 from mesh.identity.certificate import Anchor
 from mesh.identity.errors import Damaged, Expired, NotYetValid
 from mesh.identity.keys import Entropy, PrivateKey, PublicKey, fingerprint, sign, verified
-from mesh.identity.layouts import (
-    Fingerprint,
-    Moment,
-    Signature,
-    sized,
-    unpack,
-)
+from mesh.identity.layouts import Fingerprint, Moment, Signature, sized, unpack
 
 #: Kerberos' bound on the difference of two clocks (RFC 4120, 7.5.8).
 SKEW_S = 300

@@ -34,13 +34,7 @@ from mesh.identity.keys import (
     sign,
     verified,
 )
-from mesh.identity.layouts import (
-    Moment,
-    Name,
-    Signed,
-    sized,
-    unpack,
-)
+from mesh.identity.layouts import Moment, Name, Signed, sized, unpack
 from mesh.identity.users.proofs import PROOF_S, Checker, CredentialHolder
 from mesh.identity.users.quota import MOST, UNBOUNDED, Quota
 

@@ -22,10 +22,7 @@ from mesh.errors import ModelError
 from mesh.protocol.worker import FetchEvent
 from mesh.training.daemon.policy import folder_of
 from mesh.training.joining import MANIFEST, STATE
-from mesh.weights.calls import (
-    AdmitToFile,
-    FetchHashedFile,
-)
+from mesh.weights.calls import AdmitToFile, FetchHashedFile
 from mesh.wire.v1 import peer_pb2
 
 logger = logging.getLogger(__name__)

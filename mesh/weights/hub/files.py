@@ -19,13 +19,7 @@ from mesh.models.remote.listing import PARALLEL, Listing, cached_file
 from mesh.models.remote.outline import Outline
 from mesh.protocol.assignment import Assignment
 from mesh.weights.cache import CachedModel, WeightsCache, disk_full
-from mesh.weights.calls import (
-    BytesDone,
-    Emit,
-    HubSurvey,
-    HubWait,
-    ReadHubFiles,
-)
+from mesh.weights.calls import BytesDone, Emit, HubSurvey, HubWait, ReadHubFiles
 from mesh.weights.hub.hashing import FileHasher, HashBook
 from mesh.weights.hub.origin import HubBlocks, RelayedModel, describes
 from mesh.weights.hub.staging import adopt, no_hashes, provisional_manifest

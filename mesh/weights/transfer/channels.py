@@ -8,12 +8,7 @@ from typing import Final, NamedTuple
 import trio
 
 from mesh.errors import MeshError, ModelError
-from mesh.weights.calls import (
-    Admission,
-    BlockSource,
-    BytesSent,
-    Emit,
-)
+from mesh.weights.calls import Admission, BlockSource, BytesSent, Emit
 from mesh.weights.hub.origin import RelayedModel
 from mesh.weights.transfer.fetching import HELLO_S
 from mesh.weights.transfer.serving import BlockHolder, serve

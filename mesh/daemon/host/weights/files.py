@@ -8,10 +8,7 @@ from pathlib import Path
 from mesh.daemon.host.weights.fetches import SCAN_S
 from mesh.daemon.host.weights.store_process import StoreProcess
 from mesh.daemon.host.weights.tickets import TicketFields, Tickets
-from mesh.weights.calls import (
-    AdmitToFile,
-    FetchFile,
-)
+from mesh.weights.calls import AdmitToFile, FetchFile
 from mesh.wire.v1 import peer_pb2
 
 

@@ -11,9 +11,7 @@ from mesh.daemon.host.weights.fetches import SCAN_S
 from mesh.daemon.host.weights.local_models import LocalModels
 from mesh.daemon.host.weights.store_process import StoreProcess
 from mesh.errors import MeshError
-from mesh.weights.calls import (
-    ScanFolder,
-)
+from mesh.weights.calls import ScanFolder
 
 logger = logging.getLogger(__name__)
 

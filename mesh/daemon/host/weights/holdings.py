@@ -18,9 +18,7 @@ from typing import Annotated, Any, TypedDict
 from msgspec import Meta
 
 from mesh.common.codec import Malformed, convert
-from mesh.weights.calls import (
-    StoredModel,
-)
+from mesh.weights.calls import StoredModel
 
 #: The key of gossip's entry.
 HELD = "held"

@@ -24,9 +24,7 @@ from mesh.daemon.host.weights.withheld import effective, fits, unmatched
 from mesh.models.gguf_names import is_gguf, without_gguf
 from mesh.names.drafts import source_of
 from mesh.names.folders import FoundModel
-from mesh.weights.calls import (
-    StoredModel,
-)
+from mesh.weights.calls import StoredModel
 
 logger = logging.getLogger(__name__)
 

@@ -17,9 +17,7 @@ from mesh.daemon.jobs.model import Inspector
 from mesh.models.hub import offline
 from mesh.models.remote.outline import prune_outlines
 from mesh.processes.interpreter import python_module
-from mesh.weights.calls import (
-    StoredModel,
-)
+from mesh.weights.calls import StoredModel
 from mesh.weights.locate import there
 from mesh.weights.same_machine import SameMachine, default_folder
 from mesh.weights.texts import prune

@@ -9,14 +9,7 @@ from mesh.common.codec import convert
 from mesh.errors import DeadlineExceeded, ModelError, ModelMissing, WorkerError
 from mesh.processes.pipe_calls import Message, PipeCalls
 from mesh.processes.requests import ChildRequest
-from mesh.weights.calls import (
-    BytesSent,
-    ReleaseFetch,
-    StoreContents,
-    StoredModel,
-    StoreEvent,
-    StoreNews,
-)
+from mesh.weights.calls import BytesSent, ReleaseFetch, StoreContents, StoredModel, StoreEvent, StoreNews
 
 _R = TypeVar("_R")
 

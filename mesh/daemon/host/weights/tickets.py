@@ -15,11 +15,7 @@ from mesh.daemon.host.places import Listener, anywhere, refusal
 from mesh.daemon.host.weights.store_process import StoreProcess
 from mesh.errors import MeshError, PeerUnreachable, RequestError, WorkerError
 from mesh.processes.requests import ChildRequest
-from mesh.weights.calls import (
-    Admission,
-    BlockSource,
-    GetAddress,
-)
+from mesh.weights.calls import Admission, BlockSource, GetAddress
 from mesh.wire.v1 import peer_pb2
 
 logger = logging.getLogger(__name__)

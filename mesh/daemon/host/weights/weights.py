@@ -47,14 +47,7 @@ from mesh.models.remote.listing import Listing, listing_of_cached
 from mesh.models.remote.outline import Outline, find_outline, remove_outline
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.disk_tier import QUICK_HASH_BYTES
-from mesh.weights.calls import (
-    AdmitToModel,
-    BytesDone,
-    DropRevoked,
-    NoteTokens,
-    ScanFolder,
-    StoreEvent,
-)
+from mesh.weights.calls import AdmitToModel, BytesDone, DropRevoked, NoteTokens, ScanFolder, StoreEvent
 from mesh.weights.locate import candidates, places, root_of
 from mesh.weights.same_machine import SameMachine
 from mesh.weights.scan import parts

@@ -17,17 +17,12 @@ from typing import Any, NamedTuple, Protocol
 import trio
 
 from mesh.common.codec import encode
-from mesh.daemon.jobs.deadlines import (
-    CONNECT_DEADLINE_S,
-    PREPARE_DEADLINE_S,
-)
+from mesh.daemon.jobs.deadlines import CONNECT_DEADLINE_S, PREPARE_DEADLINE_S
 from mesh.daemon.jobs.peers import ClusterView, LoadedShard, load_shard, ring_protocol
 from mesh.daemon.jobs.progress import LoadProgress, LoadStep, weight_sizes
 from mesh.daemon.owner.deployment.detours import Move
 from mesh.daemon.owner.deployment.live_epoch import LiveEpoch
-from mesh.daemon.owner.deployment.outcomes import (
-    ShardFailed,
-)
+from mesh.daemon.owner.deployment.outcomes import ShardFailed
 from mesh.daemon.owner.deployment.resumption import resume
 from mesh.daemon.owner.deployment.routes import Route, Routes, carries
 from mesh.daemon.owner.job import wire_epoch

@@ -21,11 +21,7 @@ from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.owner.deployment.deadlines import TICK_S, AnswerTimeout, TokenDeadline
 from mesh.daemon.owner.deployment.failure_detector import CHECK_S, REPORT_TIMEOUT_S, STALL_S, FailureDetector
 from mesh.daemon.owner.deployment.holdings import Holdings
-from mesh.daemon.owner.deployment.outcomes import (
-    PlannedEnd,
-    RingLoss,
-    ShardFailed,
-)
+from mesh.daemon.owner.deployment.outcomes import PlannedEnd, RingLoss, ShardFailed
 from mesh.daemon.owner.job import OwnedJob, wire_epoch
 from mesh.daemon.owner.recovery import Detection
 from mesh.daemon.owner.requests.manager import RequestManager
