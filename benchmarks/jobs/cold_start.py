@@ -57,17 +57,23 @@ def isthmus(model: Path, folder: Path, runs: int) -> Iterator[tuple[str, str]]:
     own = {"MESH_DATA_DIR": str(folder), "MESH_LISTEN": f"127.0.0.1:{listen}", "MESH_HTTP": f"127.0.0.1:{http}"}
     mesh = partial(_seconds, *MESH, env={**os.environ, **own, "XDG_CACHE_HOME": str(folder / "cache")})
     ask = partial(mesh, "run", model, QUESTION, "--max-tokens", TOKENS, "--keep-alive", 0)
-    try:
-        yield "`mesh run`, the first time", f"{ask():.2f} s"
-        time.sleep(SETTLE_S)
-        yield "`mesh run`, no peer running", _median(runs, ask, partial(mesh, "down"))
-        yield "`mesh run`, a peer but no model loaded", _median(runs, ask)
+
+    def idle_memory() -> str:
         mesh("down")
         mesh("up", "-d")
         time.sleep(SETTLE_S / 4)
         peer = psutil.Process(lock_holder(folder))
         idle_bytes = sum(each.memory_info().rss for each in (peer, *peer.children(recursive=True)))
-        yield "an idle peer's processes (resident)", f"{idle_bytes / 2**20:.0f} MiB"
+        return f"{idle_bytes / 2**20:.0f} MiB"
+
+    try:
+        yield "`mesh run`, the first time", f"{ask():.2f} s"
+        time.sleep(SETTLE_S)
+        yield "`mesh run`, no peer running", _median(runs, ask, partial(mesh, "down"))
+        yield "`mesh run`, a peer but no model loaded", _median(runs, ask)
+        yield "an idle peer's processes (resident)", idle_memory()
+        (folder / "weights").mkdir(exist_ok=True)  # as after a download or a transfer: the store process then runs
+        yield "the same with its store of weights", idle_memory()
     finally:
         mesh("down")
 
