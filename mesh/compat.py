@@ -79,3 +79,8 @@ def former_manifest(manifest: Manifest) -> Manifest | None:
     files = tuple(file for file in manifest.files if file.name not in later and not is_projector(file.name))
     tensors = tuple(tensor for tensor in manifest.tensors if tensor.name != PROJECTOR)
     return replace(manifest, files=files, tensors=tensors) if 0 < len(files) < len(manifest.files) else None
+
+
+def has_rejected(timings: Mapping[str, Any], counted: Mapping[str, int]) -> bool:
+    """Whether a pass reports a rejected draft. A last stage of 0.2 does not say, so any unused draft counts."""
+    return bool(timings.get("rejected", counted.get("accepted", 0) < counted.get("drafted", 0)))

@@ -353,6 +353,7 @@ class TokenEvent:
     #: Several stages prefill chunks at once, so the sum may exceed the elapsed time.
     #: `cached`, with a first token: how many prompt tokens came from the prefix cache.
     #: `drafted`, `accepted`: the numbers of proposed and accepted draft tokens.
+    #: `rejected`: 1 if the token before this pass had drafts, and all were wrong.
     #: `code_rms`, `code_worst`: the error of quantised hidden states (`activation_quantisation.QuantisationError`).
     timings: dict[str, Any]
     #: If requested, token ids with their log probabilities: the sampled token, then the most probable ones.

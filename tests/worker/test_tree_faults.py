@@ -1,6 +1,7 @@
 """Draft trees keep a request's text when a branch fails, and stay within the KV cache and the ring's protocol."""
 
 import zlib
+from collections import Counter
 from types import SimpleNamespace
 
 import numpy as np
@@ -58,6 +59,23 @@ def test_a_request_whose_branch_fails_goes_on_with_chains_and_the_same_text(stag
         assert answer.tokens == text[len(PROMPT) :]
         assert failed[-1] < failed[0] + 0.3 < answer.times_s[-1], "only the branches in flight fail"
         assert [len(each._texts) for each in ring.backends] == [1, 1, 1], "the cached prefix alone is left"
+
+
+@pytest.mark.parametrize("error", [0, 2])
+def test_a_token_counts_as_rejected_once_and_only_if_no_branch_guessed_it(error):
+    counts = Counter()
+
+    class CountingRing(OwnedRing):
+        def _take(self, *events):
+            for timings in (event.timings for event in events if isinstance(event, TokenEvent)):
+                counts.update({key: timings.get(key, 0) for key in ("drafted", "accepted", "rejected")})
+            super()._take(*events)
+
+    draft = emulated.EmulatedDraft(model(error), linear(0.002, 0.0001))
+    with CountingRing(model(0), [linear(0.008, 0.0002)] * 3, emulated.EmulatedLink(0.04), draft=draft) as ring:
+        ring.generate([PROMPT], 100)
+    assert counts["accepted"] + counts["rejected"] < 100 < counts["drafted"]
+    assert bool(counts["rejected"]) == bool(error)
 
 
 def test_the_rejected_drafts_of_a_trunk_stay_allocated_until_its_next_step():

@@ -71,6 +71,8 @@ class _Generation:
     last_seq_id: int = -1
     #: Number of draft tokens that arrived behind a rejected one.
     useless: int = 0
+    #: Whether the last sampled token differs from the draft in its own part. Another branch may still have it.
+    differs: bool = False
 
     def __post_init__(self) -> None:
         self.ordinal = self.sampling.ordinal
@@ -120,13 +122,13 @@ class _Generation:
             return "length"
         return ""
 
-    def end_pass(self, now: float, sampling_s: float, drafted: int, accepted: int) -> dict[str, Any]:
+    def end_pass(self, now: float, sampling_s: float, drafted: int, accepted: int, rejected: int) -> dict[str, Any]:
         """Return the timings of the pass that ends now, and start the next pass."""
         timings = self.times.end(now, sampling_s)
         if self.code_rms:
             timings |= {"code_rms": self.code_rms, "code_worst": self.code_worst}
-        if drafted + self.useless:
-            timings |= {"drafted": drafted + self.useless, "accepted": accepted}
+        if drafted or self.useless or rejected:
+            timings |= {"drafted": drafted + self.useless, "accepted": accepted, "rejected": rejected}
         if self.cached:
             timings["cached"] = self.cached
         self.useless = self.cached = 0
@@ -250,7 +252,7 @@ class Sampler:
         if part.position + part.num_tokens < part.prompt_len:
             return []
         self.drop(part.seq_id)
-        timings = generation.end_pass(self._clock(), 0.0, 0, 0)
+        timings = generation.end_pass(self._clock(), 0.0, 0, 0, 0)
         return [SampledToken(generation.sampling.request, 0, 0, "stop", timings, output=pooler.result())]
 
     def _tokens(
@@ -278,8 +280,11 @@ class Sampler:
             if reason or index >= len(said) or said[index] != token:
                 break
         generation.last = (found[-1].token, position + len(found) - 1)
+        # Only now is it certain that no window or branch guessed the token with which the pass before ended.
+        rejected = not known and (generation.differs or generation.useless > 0)
+        generation.differs = len(found) <= len(said)
         now = self._clock()
-        timings = generation.end_pass(now, now - began, len(drafts), len(found) - 1 + known)
+        timings = generation.end_pass(now, now - began, len(drafts), len(found) - 1 + known, int(rejected))
         scored, generation.scored = generation.scored, []
         prompt = encode(scored) if scored else b""
         return [found[0]._replace(timings=timings, prompt_logprobs=prompt), *found[1:]]

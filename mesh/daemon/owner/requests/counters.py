@@ -29,7 +29,7 @@ class Times:
 
 @dataclass
 class DraftCounts:
-    """Accepted and rejected draft tokens. Only the first mismatch of a step counts as `rejected`."""
+    """Accepted and rejected draft tokens. Drafts behind or beside a wrong one do not count as `rejected`."""
 
     accepted: int = 0
     rejected: int = 0

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import trio
 
+from mesh import compat
 from mesh.common.codec import decode
 
 #: The upper bound for a duration that another site reports: longer than any pass through a ring.
@@ -40,7 +41,7 @@ class Timeline:
     code_worst: float = 0.0
     #: Tokens `drafted`, those of them `accepted`, and tokens of the prompt that were `cached`.
     counted: Counter[str] = field(default_factory=Counter)
-    #: The passes that verified draft tokens, and those in which one was rejected.
+    #: The passes that verified draft tokens, and the tokens for which every draft was wrong.
     drafts: int = 0
     missed: int = 0
     #: By rank 0 of the stage: the seconds spent waiting, in the model, and in collectives.
@@ -91,7 +92,7 @@ class Timeline:
         self.code_rms, self.code_worst = max(self.code_rms, rms), max(self.code_worst, worst)
         self.counted.update(counted)
         self.drafts += counted.get("drafted", 0) > 0
-        self.missed += counted.get("accepted", 0) < counted.get("drafted", 0)
+        self.missed += compat.has_rejected(measured, counted)
         return {**_named(stages, links), **counted}
 
     def summary(self, tokens: int) -> dict[str, Any]:
