@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 from drills import CONVERGE_TIMEOUT_S, SPEED
-from huggingface_hub import snapshot_download
+from huggingface_hub import constants, snapshot_download
 from pipelines import WAIT_S, PipelineProof
 
 import mesh
@@ -37,7 +37,8 @@ def with_peft(proof, folder, job):
 
 
 @pytest.mark.long
-def test_three_sites_follow_peft_step_by_step_though_one_is_killed_and_serve_the_result(tmp_path):
+def test_three_sites_follow_peft_step_by_step_though_one_is_killed_and_serve_the_result(tmp_path, monkeypatch):
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)  # the Makefile sets it, and the peers keep it
     folder = tmp_path / "a" / "smol"
     shutil.copytree(snapshot_download(MODEL, allow_patterns=["*.json", "model.safetensors", "merges.txt"]), folder)
     (tmp_path / "empty").mkdir()
