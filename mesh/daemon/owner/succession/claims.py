@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 from msgspec.structs import replace
@@ -33,9 +33,10 @@ def owned(
     A site's entry for a job that it cannot prove to own is ignored, because it could otherwise attract that job's
     prompts. If two sites own a job, as after a partition, the better claim wins.
     """
-    ended = withdrawn(published, proves, alive)
+    claims = list(_claims(published, alive))
+    ended = _ended(claims, proves)
     found: dict[str, tuple[str, PublishedJob]] = {}
-    for site, job, entry in _claims(published, alive):
+    for site, job, entry in claims:
         is_valid = job not in ended and proves(job, site, entry.appointments)
         if is_valid and (job not in found or claim_of(site, entry) > claim_of(*found[job])):
             found[job] = (site, entry)
@@ -47,9 +48,13 @@ def withdrawn(published: Mapping[str, Any], proves: Proves, alive: Callable[[str
 
     This overrides every claim, because the job may have ended on one side of a partition while the other side went on.
     """
+    return _ended(_claims(published, alive), proves)
+
+
+def _ended(claims: Iterable[tuple[str, str, PublishedJob]], proves: Proves) -> dict[str, str]:
     return {
         job: entry.state
-        for site, job, entry in _claims(published, alive)
+        for site, job, entry in claims
         if entry.state in (WITHDRAWN, FINISHED) and proves(job, site, entry.appointments)
     }
 
