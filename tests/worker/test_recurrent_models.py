@@ -144,8 +144,9 @@ def test_pytorch_gives_the_logits_of_transformers(tmp_path, monkeypatch, family)
     @torch.no_grad()
     def decoded(prompt, answer):
         keyword, cache, found = cache_keyword(model), None, []
-        for tokens in (prompt, *([token] for token in answer)):
-            output = model(torch.tensor([tokens]), use_cache=True, **{keyword: cache})
+        for end, tokens in enumerate((prompt, *([token] for token in answer)), len(prompt)):
+            positions = torch.arange(end - len(tokens), end)[None]  # Bamba would begin at 0 again, despite its cache
+            output = model(torch.tensor([tokens]), position_ids=positions, use_cache=True, **{keyword: cache})
             cache = output[keyword]
             found.append(output.logits[0, -1].numpy())
         return np.array(found)
