@@ -1,4 +1,4 @@
-"""What holds for every test: default signals, a deadline, a tier, and hypothesis's settings.
+"""What holds for every test: default signals, a deadline, a tier, an empty hub cache, and hypothesis's settings.
 
 The longest files run first, so that no core is idle at the end.
 """
@@ -6,6 +6,7 @@ The longest files run first, so that no core is idle at the end.
 import gc
 import os
 import signal
+import tempfile
 import time
 from pathlib import Path
 
@@ -45,6 +46,10 @@ class FailurePrinter:
 
 
 def pytest_configure(config):
+    # A peer lists the models in the hub's cache, so those of the developer would show up in tests.
+    cache = tempfile.TemporaryDirectory(prefix="isthmus-hub-")
+    config.add_cleanup(cache.cleanup)
+    os.environ["HF_HUB_CACHE"] = cache.name
     if not hasattr(config, "workerinput"):  # xdist's workers send their reports to this process
         config.pluginmanager.register(Stopwatch())
         config.pluginmanager.register(FailurePrinter(config))
