@@ -10,6 +10,7 @@ from job_fakes import FakePeer, World
 
 from mesh.common.backoff import SOUND_S
 from mesh.daemon.jobs.peers import LoadedShard
+from mesh.daemon.network.view import RELAYS_S
 from mesh.daemon.owner.workload_job import WorkloadJob
 from mesh.errors import EMPTY_DATA, JobFailed, NotAllowed, PlanError, RequestError
 from mesh.protocol.job_states import TRAINING, JobState
@@ -248,6 +249,15 @@ async def test_memory_that_another_job_has_just_left_is_waited_for(make, autojum
     mesh.world.recent = lambda: found() if trio.current_time() > free_at else found().without({"a"})
     await mesh.ready()
     assert mesh.job.report["sites"] == ["a"]
+
+
+async def test_a_named_site_that_has_just_come_up_takes_part_in_the_first_round(make, autojump_clock):
+    mesh = make(data={"b": "x", "c": "y"})
+    mesh.speeds(a=1e9, c=1e9)
+    await trio.sleep(RELAYS_S)
+    mesh.speeds(a=1e9, b=1e9, c=1e9)
+    await mesh.ready()
+    assert mesh["c"].together == [(1, ["b/cpu0"])]
 
 
 async def test_when_the_program_has_failed_everywhere_nothing_is_left_to_wait_for(make, autojump_clock):

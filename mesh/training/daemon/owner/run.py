@@ -318,6 +318,8 @@ class TrainingRun(Workload):
     async def _reconnect(self) -> None:
         """Start a new epoch if the set of members has changed, or if a member has reported a broken channel."""
         now = trio.current_time()
+        if not self._began and self._unfit and now < self._since + FREED_S:
+            return  # a named site may have just come up or freed its memory, and a short training would miss its data
         if not self._connected and len(self._members) < len(self._invited):
             self._gather_by = min(self._gather_by, now + (REGATHER_S if self._began else GATHER_S))
             if now < self._gather_by:
