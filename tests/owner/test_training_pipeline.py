@@ -9,6 +9,7 @@ from job_fakes import FakePeer, World
 
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.peers import LoadedShard
+from mesh.daemon.network.view import RELAYS_S
 from mesh.daemon.owner.workload_job import WorkloadJob
 from mesh.errors import EMPTY_DATA, JobFailed, NotAllowed, PlanError, RequestError
 from mesh.protocol.job_states import TRAINING, JobState
@@ -117,6 +118,13 @@ class Training:
 @pytest.fixture
 def make(nursery, tmp_path):
     return lambda data="abc", **more: Training(nursery, tmp_path, data, **more)
+
+
+async def test_the_first_named_site_gives_the_data_although_it_has_just_come_up(make, autojump_clock):
+    training = make("cab")
+    found, seen_at = training.world.snapshot(), trio.current_time() + RELAYS_S
+    training.world.recent = lambda: found if trio.current_time() > seen_at else found.without({"c"})
+    assert (await training.ready()).sites[0] == "c"
 
 
 async def test_a_model_that_no_site_holds_is_split_among_the_sites_with_data_and_the_plan_says_why(

@@ -154,6 +154,8 @@ class PipelineSupervisor:
         patience_s = (self._constraints.recovery_timeout or RECOVERY_S) if self._began else FREED_S
         until, why = trio.current_time() + patience_s, ""
         tried: object = None
+        if not self._began and self._left_out().keys() - self._avoided.keys():
+            await trio.sleep(FREED_S)  # a named site may have just come up
         while True:
             left_out = self._left_out()
             snapshot = self._placer.usable(self._view.snapshot().with_freed(self._job.workers), left_out)
