@@ -40,7 +40,8 @@ def with_peft(proof, folder, job):
 def test_three_sites_follow_peft_step_by_step_though_one_is_killed_and_serve_the_result(tmp_path, monkeypatch):
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)  # the Makefile sets it, and the peers keep it
     folder = tmp_path / "a" / "smol"
-    shutil.copytree(snapshot_download(MODEL, allow_patterns=["*.json", "model.safetensors", "merges.txt"]), folder)
+    files = ["*.json", "model.safetensors", "merges.txt"]
+    shutil.copytree(snapshot_download(MODEL, allow_patterns=files, cache_dir=tmp_path / "hub"), folder)
     (tmp_path / "empty").mkdir()
     sites = [
         SiteSpec(name, DEVICE, settings={"training": "on", "models": str(tmp_path / ("a" if name == "a" else "empty"))})
@@ -59,7 +60,9 @@ def test_three_sites_follow_peft_step_by_step_though_one_is_killed_and_serve_the
         (spare,) = (each for each in progress.stages if each["site"] not in ("a", "c"))
         assert {progress.stages[at]["site"] for at in (0, -1)} <= {"a", "c"} and {spare["site"], lost} == {"b", "d"}
         assert set(range(spare["start"], spare["end"])) <= set(fetched := fetched_layers(fleet, spare["site"]))
-        assert len(fetched) <= spare["end"] - spare["start"] + 2, "only its layers, and what shares a block with them"
+        stages = [each for each in (*proof.before.stages, spare) if each["site"] == spare["site"]]
+        allowed = {layer for each in stages for layer in range(each["start"] - 1, each["end"] + 1)}
+        assert set(fetched) <= allowed, "only its layers in either plan, and what shares a block with them"
 
         losses, (expected, tokens) = proof.losses(job), reference.result()
         print(*(f"{one:.5f} {other:.5f}" for one, other in zip(losses, expected, strict=True)), sep="\n", flush=True)

@@ -69,10 +69,11 @@ def test_a_program_that_cannot_be_sharded_trains_on_one_device_and_says_why(flee
 @pytest.mark.long
 @pytest.mark.parametrize("lora", [2, 0])
 def test_a_model_that_only_both_devices_hold_is_tuned_and_published(fleet, tiny, lora):
-    options = {"rounds": 2, "steps": 3, "batch": 2, "context": 16, "held_out": 0.05, "learning_rate": 0.01}
+    # Each job draws its own adapters and batches. What six steps gain is within that noise.
+    options = {"rounds": 2, "steps": 20, "batch": 2, "context": 16, "held_out": 0.05, "learning_rate": 0.01}
     job = mesh.train(model=tiny, data=PROGRAM, lora=lora, memory="700MiB", peer=fleet.address("a"), **options)
     progress = job.wait(LOAD_S).progress()
-    assert progress.site_devices == {"a": ["cpu0", "cpu1"]} and progress.tokens == 2 * 3 * 2 * 2 * 16
+    assert progress.site_devices == {"a": ["cpu0", "cpu1"]} and progress.tokens == 2 * 20 * 2 * 2 * 16
     assert progress.held_out_loss < progress.held_out_history[0][1]
     assert any("lora_B" in name for name in checkpoint(fleet, "a", job)) == bool(lora)
     assert job.publish(f"both-{lora}").startswith("root:")
