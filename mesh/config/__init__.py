@@ -378,6 +378,12 @@ def load(
     return config
 
 
+def keys_in_file(env: Mapping[str, str], toml_path: Path | None) -> frozenset[str]:
+    """The keys that the configuration file sets, if there is one. The arguments are `load`'s. Raises ConfigError."""
+    path = toml_path or env.get("MESH_CONFIG")
+    return frozenset(_read_toml(Path(path), "--config" if toml_path else "MESH_CONFIG") if path else ())
+
+
 def _renamed(config: PeerConfig, origins: Mapping[str, str], has_identity: Callable[[Path], bool]) -> str:
     """Return a hint to pass `--site` if a sibling data directory holds an identity, otherwise "".
 

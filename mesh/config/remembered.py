@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -19,7 +19,7 @@ from mesh.common.atomic_file import write_atomically
 from mesh.common.codec import Malformed, convert, decode_json
 from mesh.common.environment import PREFIX
 from mesh.common.stored_formats import newer_format
-from mesh.config import load
+from mesh.config import keys_in_file, load
 from mesh.errors import ConfigError
 from mesh.identity.folders import has_site
 
@@ -27,6 +27,8 @@ logger = logging.getLogger(__name__)
 
 FILE, VERSION = "options.json", 1
 KEYS: Final = ("site", "listen", "advertise", "join", "worker_ports", "http", "region", "location", "device")
+#: A file with one of these keys describes a whole site. Any other file adds settings to the remembered one.
+_WHOLE_SITE: Final = frozenset({"site", "data_dir", "listen"})
 
 
 class _Versioned(Struct):
@@ -35,8 +37,8 @@ class _Versioned(Struct):
     version: int
 
 
-def remember(data_dir: Path, options: Mapping[str, Any], env: Mapping[str, str], *, has_file: bool) -> None:
-    """Save an enrolled site's options. If it `has_file` for its configuration, only the addresses to join through.
+def remember(data_dir: Path, options: Mapping[str, Any], env: Mapping[str, str], in_file: Collection[str] = ()) -> None:
+    """Save an enrolled site's options. If the keys `in_file` describe a whole site, only where it joins.
 
     Saved options that the file or `env` only overrides for this start stay.
     """
@@ -44,14 +46,15 @@ def remember(data_dir: Path, options: Mapping[str, Any], env: Mapping[str, str],
         former: dict[str, Any] = {}
         with suppress(ConfigError):  # a site that has just enrolled replaces such a file
             former = _read(data_dir)
+        is_whole = not _WHOLE_SITE.isdisjoint(in_file)
         variables = {name.upper() for name, value in env.items() if value}
-        overridden = {key for key in KEYS if has_file or PREFIX + key.upper() in variables}
+        overridden = {key for key in KEYS if is_whole or key in in_file or PREFIX + key.upper() in variables}
         if "listen" in overridden:
             overridden.add("advertise")  # it stays with the address that it belongs to
-        if not has_file and "listen" in options and options["listen"] != former.get("listen"):
+        if not is_whole and "listen" in options and options["listen"] != former.get("listen"):
             overridden.discard("advertise")
         kept = {key: value for key, value in former.items() if key in overridden}
-        kept |= {key: options[key] for key in (("join",) if has_file else KEYS) if options.get(key)}
+        kept |= {key: options[key] for key in (("join",) if is_whole else KEYS) if options.get(key)}
         try:
             write_atomically(data_dir / FILE, json.dumps({"version": VERSION, **kept}, indent=2).encode())
         except OSError as error:
@@ -61,12 +64,12 @@ def remember(data_dir: Path, options: Mapping[str, Any], env: Mapping[str, str],
 def recalled(cli: Mapping[str, Any], env: Mapping[str, str], file: Path | None) -> dict[str, Any]:
     """The remembered options that no other source sets. The arguments are those of `load`. Raises ConfigError.
 
-    If nothing names a site, they are those of this account's only enrolled one. A file, or a command line with
-    `listen`, is a whole configuration: it gets only `join`.
+    If nothing names a site, they are those of this account's only enrolled one. A file that describes a whole site,
+    or a command line with `listen`, gets only `join`.
     """
     config = load(cli, env, file, has_identity=lambda data_dir: True)
     given, options = set(config.model_fields_set), _read(config.data_dir)
-    if file is not None or env.get("MESH_CONFIG") or "listen" in cli:
+    if _WHOLE_SITE & keys_in_file(env, file) or "listen" in cli:
         given.update(set(KEYS) - {"join"})
     elif not given & {"site", "data_dir"} and not has_site(config.data_dir):
         others = [each for at in config.data_dir.parent.glob("*") if (each := _read(at)).get("site") == at.name]

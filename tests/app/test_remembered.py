@@ -23,10 +23,10 @@ OPTIONS = {"site": "home", "listen": "0.0.0.0:7700", "advertise": "home.test:770
 def _enrol(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
 
-    def enrol(site, *, has_file=False):
+    def enrol(site, *, in_file=()):
         (folder := load({"site": site}, {}).data_dir).mkdir(parents=True)
         Authority.create_cluster(folder, "lab", site, 1.8e9)
-        remember(folder, {**OPTIONS, "site": site, "tasks": "on"}, {}, has_file=has_file)
+        remember(folder, {**OPTIONS, "site": site, "tasks": "on"}, {}, in_file)
         return folder
 
     return enrol
@@ -46,7 +46,7 @@ def test_every_other_source_comes_first(enrol):
 
 
 def test_a_command_with_listen_recalls_only_where_its_site_joined(enrol):
-    remember(enrol("home"), {**OPTIONS, "http": "0.0.0.0:7780"}, {}, has_file=False)
+    remember(enrol("home"), {**OPTIONS, "http": "0.0.0.0:7780"}, {})
     assert recalled({"listen": "127.0.0.1:1"}, {}, None) == {}
     assert recalled({"listen": "127.0.0.1:1", "site": "home"}, {}, None) == {"join": OPTIONS["join"]}
 
@@ -65,13 +65,31 @@ def test_a_start_says_what_it_recalls_and_erases_nothing_that_it_overrides(enrol
     assert recalled({}, {}, None) == OPTIONS
 
 
+def test_a_file_of_settings_starts_the_enrolled_site_and_erases_nothing(enrol, monkeypatch, tmp_path):
+    remember(enrol("home"), saved := {**OPTIONS, "region": "eu"}, {})
+    started = []
+    monkeypatch.setattr("mesh.app.main.run", lambda config, on_ready, tell: (started.append(config), on_ready()))
+    monkeypatch.setattr("mesh.cli.interrupt.INTERRUPT.hand_over", lambda: None)
+    (file := tmp_path / "peer.toml").write_text('region = "us"')
+    for flags in ({}, {"site": "home"}, OPTIONS):  # the last is what `-d` passes on
+        up(config=file, **flags)
+        assert recalled({}, {}, None) == saved
+    assert {(each.site, each.listen, each.region) for each in started} == {("home", OPTIONS["listen"], "us")}
+
+
+@pytest.mark.parametrize("line", ['site = "other"', 'site = "home"', 'data_dir = "{}"', 'listen = "127.0.0.1:1"'])
+def test_a_file_that_describes_a_site_means_what_it_says(enrol, tmp_path, line):
+    (file := tmp_path / "peer.toml").write_text(line.format(enrol("home")))
+    assert {*recalled({}, {}, file), *recalled({}, {"MESH_CONFIG": str(file)}, None)} <= {"join"}
+
+
 def test_commands_on_the_files_of_the_authority_recall_the_site(enrol, monkeypatch):
     monkeypatch.delenv("MESH_PEER", raising=False)
     assert enrol("home") == cluster._data_dir(None, None) == tokens._own_authority()
 
 
 def test_a_site_with_a_file_remembers_only_where_it_joined(enrol):
-    enrol("home", has_file=True)
+    enrol("home", in_file={"site"})
     assert recalled({}, {}, None) == {}
     assert recalled({"site": "home"}, {}, None) == {"join": OPTIONS["join"]}
 

@@ -69,7 +69,7 @@ def test_no_service_is_made_that_would_lack_its_proxys_login(tmp_path, monkeypat
 def test_a_system_unit_may_listen_on_443_and_keeps_the_remembered_options(tmp_path):
     Authority.create_cluster(tmp_path / "isthmus/hub", "friends", "hub", time.time())
     options = {"site": "hub", "listen": "127.0.0.1:7700", "device": ["none"]}
-    remember(tmp_path / "isthmus/hub", options, {}, has_file=False)
+    remember(tmp_path / "isthmus/hub", options, {})
     assert main(["autostart", "--system", "--listen", "127.0.0.1:443"]) == 0
     text = (tmp_path / "system/isthmus-hub.service").read_text()
     assert "\nAmbientCapabilities=CAP_NET_BIND_SERVICE\n" in text and "\nUser=" in text

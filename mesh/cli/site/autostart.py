@@ -103,8 +103,9 @@ def _service(peer: RunningPeer | None, site: str, listen: str | None) -> tuple[S
     if listen is not None:
         listen = loaded({"site": config.site, "data_dir": config.data_dir, "listen": listen}, None).listen
         # With --listen, `mesh up` recalls nothing by itself.
-        named = {word.partition("=")[0] for word in arguments}
-        former = [] if named & {"--listen", "--config"} else as_flags(recalled(given, variables, None))
+        named = [part for word in arguments for part in word.split("=", 1)]
+        file = folder / Path(named[named.index("--config") + 1]).expanduser() if "--config" in named else None
+        former = [] if "--listen" in named else as_flags(recalled(given, variables, file))
         arguments += [flag for flag in former if flag.partition("=")[0] not in named]
         arguments = [*_without(arguments, "--listen"), f"--listen={listen}"]
     port = split_address(listen or (peer or config).listen)[1]

@@ -136,7 +136,7 @@ def _start(
 ) -> None:
     """Enrol the site if it has an `invitation`, and run its peer. Raises MeshError."""
     from mesh.cli.site.background import as_flags, how_to_stop, note_recalled, start
-    from mesh.config import load
+    from mesh.config import keys_in_file, load
     from mesh.config.remembered import recalled, remember
     from mesh.daemon.trust.announce import announced
     from mesh.identity.folders import has_identity
@@ -151,7 +151,7 @@ def _start(
     options = former | options
     loaded = load(options, dict(os.environ), config, has_identity=lambda folder: will_have or has_identity(folder))
     note_recalled(former)
-    keep = partial(remember, loaded.data_dir, env=os.environ, has_file=bool(config or os.environ.get("MESH_CONFIG")))
+    keep = partial(remember, loaded.data_dir, env=os.environ, in_file=keys_in_file(os.environ, config))
     options["site"] = loaded.site
     if invitation is not None or detach:
         import trio
