@@ -184,7 +184,8 @@ def _no_token(address: str, found: Diagnosis) -> MeshError:
         return Unanswered(f"what answers at {address} is not a peer: it uses TLS under a certificate of its own")
     return IdentityError(
         f"the peer at {address} needs a token: it is {names.site} of cluster {names.cluster}; set MESH_TOKEN to what "
-        f"`mesh token create` prints at the authority's site, or ask on that peer's machine, under its account"
+        "`mesh token create NAME` prints at the authority's site (with `--role administer` to manage the peer), "
+        "or ask on that peer's machine, under its account"
     )
 
 

@@ -13,6 +13,7 @@ from friends import WAIT_S, Friends, until
 
 import mesh
 from mesh.cli import main
+from mesh.rpc import credentials
 from simulations.processes import SiteSpec, free_ports
 
 GUEST = """
@@ -24,7 +25,9 @@ print(client.chat.completions.create(model=model, messages=messages, max_tokens=
 
 
 @pytest.mark.timeout(600)
-def test_a_guest_is_served_and_counted_and_a_home_keeps_its_hours_through_a_restart(tiny_gguf, tmp_path, capsys):
+def test_a_guest_is_served_and_counted_and_a_home_keeps_its_hours_through_a_restart(
+    tiny_gguf, tmp_path, capsys, monkeypatch
+):
     def run(site, *words, code=0):
         assert main([*words, "--peer", fleet.address(site)]) == code
         return capsys.readouterr().out
@@ -85,5 +88,18 @@ def test_a_guest_is_served_and_counted_and_a_home_keeps_its_hours_through_a_rest
         until(lambda: "ready" in run("hub", "ps"))
         second = json.loads(run("hub", "guest", "add", "eve", "--json"))
         assert second["models"] == [] and second["certificate"].strip() in pasted
+        with monkeypatch.context() as elsewhere:  # a site's account has no other site's files
+            left = credentials._left
+            elsewhere.setattr(credentials, "_left", lambda at: left(at) if at == fleet.address(here) else None)
+            here = "kim"
+            assert main(["drain", "hub", "--peer", fleet.address(here)]) == mesh.IdentityError.exit_code
+            assert "run this command at hub, or set MESH_TOKEN" in capsys.readouterr().err
+            here = "hub"
+            job = json.loads(run(here, "ps", "--json"))["jobs"][0]["id"]
+            assert "eve" in run(here, "grant", job, "eve", "--json")
+            assert "cancelled" in run(here, "stop", job, "--json")
+            run(here, "drain", "kim")
+            elsewhere.setenv("MESH_TOKEN", run(here, "token", "create", "ada"))
+            run(here, "undrain", "kim", code=mesh.NotAllowed.exit_code)
         run("hub", "guest", "close")
         assert not (fleet.data_dir("hub") / "guests/port.json").exists()

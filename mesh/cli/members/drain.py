@@ -36,10 +36,11 @@ def undrain(site: SiteArgument, *, peer: Peer = None, json: Json = False, debug:
 
 
 def _set(site: str, peer: str | None, *, drained: bool, json: bool) -> None:
+    from mesh.cli.members.administrator import Administrator
     from mesh.client.blocking import Mesh
 
-    with Mesh(peer) as mesh, Mesh(_address(mesh, site)) as other:
-        other.drain(drained)
+    with Mesh(peer) as mesh:
+        Administrator(mesh, "drain").at(_address(mesh, site), lambda other: other.drain(drained))
     if json:
         print_json({"site": site, "drained": drained})
     else:

@@ -25,6 +25,7 @@ def forget(
 
     Example: mesh forget virginia
     """
+    from mesh.cli.members.administrator import Administrator
     from mesh.client.blocking import Mesh
 
     forgotten: list[str] = []
@@ -37,15 +38,15 @@ def forget(
         mesh.forget(site)
         here = str(mesh.status()["site"])
         forgotten.append(here)
-    # Each peer keeps its own list.
-    for name, member in members.items():
-        if member["state"] == "alive" and name != here:
-            try:
-                with Mesh(peer_address(member)) as other:
-                    other.forget(site)
-                forgotten.append(name)
-            except MeshError as error:
-                note(f"{name} may go on listing {site} for an hour: {error}")
+        # Each peer keeps its own list.
+        administrator = Administrator(mesh, "forget")
+        for name, member in members.items():
+            if member["state"] == "alive" and name != here:
+                try:
+                    administrator.at(peer_address(member), lambda other: other.forget(site))
+                    forgotten.append(name)
+                except MeshError as error:
+                    note(f"{name} may go on listing {site} for an hour: {error}")
     if json:
         print_json({"site": site, "forgotten_by": forgotten})
     else:

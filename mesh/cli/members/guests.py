@@ -3,23 +3,16 @@
 from __future__ import annotations
 
 import shlex
-from contextlib import suppress
-from functools import cache
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from mesh.cli.frame import Debug, Json, Peer, note, print_json
 from mesh.cli.members.ttl import seconds
-from mesh.common.address import peer_address
-from mesh.errors import MeshError, NotAllowed
+from mesh.errors import MeshError
 
 if TYPE_CHECKING:
-    from mesh.client.admin import Admin
     from mesh.client.blocking import Mesh
-
-#: How long the administrator's token is valid with which other sites' models are granted.
-GRANTING_S: Final = 300.0
 
 
 def add(
@@ -51,7 +44,7 @@ def add(
         # The token comes first: no port opens at a site that cannot create one.
         key = api_key(admin.create_token(name, "submit", ttl_s, Quota(memory_bytes=GUEST_BYTES)), mesh.address)
         port = admin.open_guest_port(address)
-        models = _grant_shared(admin, mesh, name)
+        models = _grant_shared(mesh, name)
     if json:
         print_json({**port, "key": key, "models": models})
         return
@@ -77,26 +70,20 @@ def close(*, peer: Peer = None, debug: Debug = False) -> None:
     note("the guest port is closed")
 
 
-def _grant_shared(admin: Admin, mesh: Mesh, guest: str) -> list[str]:
+def _grant_shared(mesh: Mesh, guest: str) -> list[str]:
     """Grant a guest the jobs that are open to all members, and return their names. Failures are noted."""
-    from mesh.client.blocking import Mesh
+    from mesh.cli.members.administrator import Administrator
     from mesh.daemon.jobs.rights import Rights
 
     status = mesh.status()
-    addresses = {member["site"]: peer_address(member) for member in status["members"]}
-    token = cache(lambda: admin.create_token("guest-grants", "administer", GRANTING_S))
+    administrator = Administrator(mesh, "guest")
 
     def grant(job_id: str) -> bool:
         job = mesh.job(job_id)
         rights = Rights(job.last.submitter, set(job.last.granted))
         if job.last.failure is not None or not rights.is_for_members(is_open=status["identity"]["open"]):
             return False
-        with suppress(NotAllowed):
-            job.grant(guest)
-            return True
-        # An administrator's rights are not forwarded.
-        with Mesh(addresses.get(job.last.owner, mesh.address), token=token()) as owner:
-            owner.job(job_id).grant(guest)
+        administrator.change(job, lambda job: job.grant(guest))
         return True
 
     names = []

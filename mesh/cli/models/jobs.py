@@ -210,16 +210,16 @@ def cancel(job: JobArgument, *, peer: Peer = None, json: Json = False, debug: De
 
     Example: mesh cancel SmolLM2-135M-Instruct
     """
+    from mesh.cli.members.administrator import Administrator
     from mesh.cli.named import job_named
     from mesh.client.blocking import Mesh
 
     with Mesh(peer) as mesh:
-        handle = job_named(mesh, job)
-        handle.cancel()
+        status = Administrator(mesh, "cancel").change(job_named(mesh, job), lambda job: job.cancel())
         if json:
-            print_json(handle.last.to_dict())
+            print_json(status.to_dict())
             return
-        note(f"job {handle.id} is {handle.last.state}")
+        note(f"job {status.id} is {status.state}")
 
 
 def grant(
@@ -234,16 +234,16 @@ def grant(
 
     Example: mesh grant SmolLM2-135M-Instruct alice bob
     """
+    from mesh.cli.members.administrator import Administrator
     from mesh.cli.named import job_named
     from mesh.client.blocking import Mesh
 
     with Mesh(peer) as mesh:
-        handle = job_named(mesh, job)
-        handle.grant(*users)
+        status = Administrator(mesh, "grant").change(job_named(mesh, job), lambda job: job.grant(*users))
         if json:
-            print_json(handle.last.to_dict())
+            print_json(status.to_dict())
             return
-        note(f"job {handle.id} may be used by {', '.join(handle.last.granted)}")
+        note(f"job {status.id} may be used by {', '.join(status.granted)}")
 
 
 def prompt_from(text: str) -> str:

@@ -29,6 +29,7 @@ def kill(
     typed: the site's name again, as confirmation; None prompts for it. tell: a callback for each line of the report.
     Raises ConfigError if the confirmation does not match, or if the client's own peer would be killed.
     """
+    from mesh.cli.members.administrator import Administrator
     from mesh.client.admin import Admin
 
     here = mesh.status()
@@ -41,9 +42,12 @@ def kill(
     _confirm(site, typed, "the peer and all workers" if whole else "the workers")
     jobs = [mesh.job(each.id) for each in mesh.jobs() if each.state not in ENDED and job in ("", each.id)]
     using = [(found, status.epoch) for found in jobs if _needs(status := found.refresh(), site, whole=whole)]
-    with Admin(peer_address(members[site])) as victim:
-        began_s = time.monotonic()
-        killed = victim.kill(site, job=job, peer=whole)
+
+    def strike(token: str | None) -> tuple[float, list[str]]:
+        with Admin(peer_address(members[site]), token=token) as victim:
+            return time.monotonic(), victim.kill(site, job=job, peer=whole)
+
+    began_s, killed = Administrator(mesh, "drill").call(strike)
     tell(f"    0.00 s  killed {site if whole else ', '.join(killed) or f'nothing: no worker runs at {site}'}")
     recoveries = [_recovery(found, epoch, began_s, tell) for found, epoch in using if whole or killed]
     return {"site": site, "killed": killed, "jobs": recoveries}
