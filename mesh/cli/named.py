@@ -6,8 +6,9 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from mesh.errors import JobCancelled, JobNotFound, MeshError, ModelError, RequestError
-from mesh.names.forms import listed_name, name_key
+from mesh.client.job_names import jobs_called, listed_model, name_keys, one_of
+from mesh.errors import JobCancelled, JobNotFound, MeshError, ModelError
+from mesh.names.forms import name_key
 from mesh.protocol.job_states import ENDED, JobState
 
 if TYPE_CHECKING:
@@ -52,7 +53,7 @@ def job_with_adapter(mesh: Mesh, name: str, jobs: Iterable[JobStatus]) -> tuple[
     from mesh.client.blocking import Job
 
     for status in jobs:
-        if status.state not in ENDED and name_key(name) in set(map(name_key, status.adapters)) - _names(status):
+        if status.state not in ENDED and name_key(name) in set(map(name_key, status.adapters)) - name_keys(status):
             with suppress(MeshError):
                 (job := Job(mesh, status)).tokenize("?")
                 return job, {"lora": name}
@@ -63,11 +64,7 @@ def jobs_named(mesh: Mesh, name: str, jobs: list[JobStatus]) -> list[JobStatus]:
     """The job whose id is `name`, or else all jobs of that name or model. An empty `name` means the live jobs."""
     if not name:
         return [job for job in jobs if job.state not in ENDED]
-
-    def called(name: str) -> list[JobStatus]:
-        return [job for job in jobs if name_key(name) in _names(job)]
-
-    return jobs and ([job for job in jobs if job.id == name] or called(name) or called(listed_as(mesh, name, jobs)))
+    return jobs and (jobs_called(name, jobs) or jobs_called(listed_as(mesh, name, jobs), jobs))
 
 
 def held_as(typed: str, held: Collection[str], aliases: Mapping[str, str]) -> str | None:
@@ -85,35 +82,4 @@ def held_as(typed: str, held: Collection[str], aliases: Mapping[str, str]) -> st
 
 def listed_as(mesh: Mesh, typed: str, jobs: Iterable[JobStatus]) -> str:
     """Resolve `typed` (a short name, a URL or a path) to the model name under which its jobs are listed."""
-    from mesh.names.resolver import KnownModel, NameResolver
-    from mesh.weights.locate import shown
-
-    served = [KnownModel(job.model, job.model, job.names) for job in jobs if job.state not in ENDED]
-    try:
-        return listed_name(shown(NameResolver(mesh.models().get("aliases") or {}, served).resolve(typed)))
-    except ModelError:
-        return typed
-
-
-def one_of(name: str, called: Sequence[JobStatus]) -> JobStatus:
-    """Select among the jobs that are `called` by `name`. Ended jobs match only if no live job does."""
-    meant = [job for job in called if job.state not in ENDED]
-    if not meant and called:
-        # A model ends a job each time that it is unloaded, whereas each training has a result of its own.
-        # The peer lists its own jobs first, the oldest first.
-        latest = [job for job in called if job.owner == called[0].owner][-1]
-        meant = list(called) if any(job.workload for job in called) else [latest]
-    if len(meant) > 1:
-        several = ", ".join(f"{job.id} ({job.model}, {job.state})" for job in meant[:10])
-        raise RequestError(
-            f"several jobs {f'are called {name!r:.80}' if name else 'run'}: name one by its id, {several}"
-        )
-    if meant:
-        return meant[0]
-    if not name:
-        raise JobNotFound("no model is served yet: start one with `mesh run MODEL`")
-    raise JobNotFound(f"no job {name!r:.80} is known here: `mesh ps` lists all jobs, and `mesh run` loads a model")
-
-
-def _names(job: JobStatus) -> set[str]:
-    return {name_key(each) for each in (*job.names, job.model, job.model.rstrip("/").rpartition("/")[2])}
+    return listed_model(typed, jobs, mesh.models())

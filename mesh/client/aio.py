@@ -125,7 +125,12 @@ class Mesh(ClientBase):
         return [JobStatus.from_wire(job) for job in (await self._ask("Jobs", pb.JobsRequest(), "jobs")).jobs]
 
     async def job(self, job: str) -> Job:
-        """Return a handle to the job with this id. Raises JobNotFound."""
+        """Return a handle to the job with this id, name or model. Raises JobNotFound, or RequestError for several."""
+        from mesh.client.job_names import is_name, jobs_called, listed_model, one_of
+
+        if is_name(job) and (jobs := await self.jobs()):
+            called = jobs_called(job, jobs) or jobs_called(listed_model(job, jobs, await self._models()), jobs)
+            job = one_of(job, called).id if called else job
         return Job(self, await self._look(job))
 
     async def __aenter__(self) -> Self:
@@ -178,6 +183,9 @@ class Mesh(ClientBase):
         address, pause_s = places.following()
         await trio.sleep(pause_s)
         self._turn_to(address)
+
+    async def _models(self) -> dict[str, Any]:
+        return document_from((await self._ask("Models", pb.ModelsRequest(), "models", PLAN_S)).json)
 
     async def _look(self, job: str) -> JobStatus:
         async with aclosing(self._watch(job, ASK_S)) as states:

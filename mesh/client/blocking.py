@@ -142,7 +142,12 @@ class Mesh(ClientBase):
         return document_from(self._ask("Remove", pb.ModelRef(prefix_cache=True), "rm", PLAN_S, anywhere=False).json)
 
     def job(self, job: str) -> Job:
-        """Return a handle to the job with this id. Raises JobNotFound."""
+        """Return a handle to the job with this id, name or model. Raises JobNotFound, or RequestError for several."""
+        from mesh.client.job_names import is_name, jobs_called, listed_model, one_of
+
+        if is_name(job) and (jobs := self.jobs()):
+            called = jobs_called(job, jobs) or jobs_called(listed_model(job, jobs, self.models()), jobs)
+            job = one_of(job, called).id if called else job
         return Job(self, self._look(job))
 
     def describe(self, job: str) -> dict[str, Any]:

@@ -192,3 +192,14 @@ async def test_many_streams_at_once_do_not_block_each_other(peer):
             for _ in range(20):
                 nursery.start_soon(one)
     assert texts == ["The sea is wide and old."] * 20
+
+
+@pytest.mark.parametrize("name", ["job-1", "Pet", "SmolLM2-135M-Instruct", "smollm2:135m"])
+async def test_both_clients_find_a_job_by_the_names_that_commands_take(peer, name):
+    async with await aio.connect(peer.address) as client:
+        await client.submit(model="HuggingFaceTB/SmolLM2-135M-Instruct")
+        peer.jobs["job-1"].names.append("pet")
+        assert (await client.job(name)).id == "job-1"
+        peer.jobs["job-1"].names[:] = ["pet"]  # the fake forgets it when it is watched
+        with mesh.connect(peer.address) as blocking:
+            assert blocking.job(name).id == "job-1"

@@ -22,8 +22,9 @@ def hold_named(mesh: Mesh, name: str, timeout_s: float | None = None) -> tuple[C
     The options choose an adapter of that name. Raises as `served_job` if the peer does not load such a model on
     request, and any error of the submission.
     """
-    from mesh.cli.named import held_as, job_with_adapter, jobs_named, one_of, served_job
+    from mesh.cli.named import held_as, job_with_adapter, jobs_named, served_job
     from mesh.client.blocking import Job
+    from mesh.client.job_names import one_of
 
     submitted: dict[str, float] = {}
 
