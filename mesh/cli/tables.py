@@ -175,7 +175,8 @@ def show_links(links: Iterable[Link], snapshot: Snapshot) -> None:
 def show_layout(plan: Plan) -> None:
     """Print a plan's stages and shards, its ring, and its predictions."""
     model = plan.model
-    say(f"{model.name}: {model.file_layer(model.layers)} layers in {model.dtype}, context {plan.context}")
+    held = dict.fromkeys(shard.held or model.dtype for stage in plan.stages for shard in stage.shards)
+    say(f"{model.name}: {model.file_layer(model.layers)} layers in {' and '.join(held)}, context {plan.context}")
     ring = plan.ring[0] if len(plan.ring) == 1 else " -> ".join((*plan.ring, plan.ring[0]))
     say(f"{plan.strategy}: {ring}")
     table(

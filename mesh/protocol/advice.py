@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 #: What to do about a failed job, by the code of its error.
 _REMEDIES: Final = {
-    ModelError.code: "check the model's name and files: `mesh models` shows what the sites have",
+    ModelError.code: "check the model's name and files: `mesh list` shows what the sites have",
     PlanError.code: "ask for less, or add a site: `mesh plan MODEL` says what would fit",
     QuotaExceeded.code: "end another of your jobs, or wait",
     WorkerError.code: "see `mesh logs` at the site that it names, then submit the model again",
@@ -57,7 +57,7 @@ def next_step(status: JobStatus) -> str:
     if status.workload and status.state in (JobState.READY, JobState.FINISHED):
         return f"`mesh publish {status.id} NAME` makes a model of what it has learnt"
     if status.state == JobState.READY:
-        return f"`mesh chat {status.id}`"
+        return f"`mesh run {status.id}`"
     if status.state == JobState.FAILED:
         return _REMEDIES.get(status.error_code, "submit the model again")
     if status.state == JobState.CANCELLED and status.workload:

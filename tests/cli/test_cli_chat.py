@@ -3,9 +3,12 @@
 import io
 import os
 import pty
+import select
 import signal
 import subprocess
 import sys
+import termios
+import time
 
 import pytest
 
@@ -65,7 +68,7 @@ def test_a_terminal_offers_the_quantised_file_that_an_error_names(peer, capsys, 
 def test_run_takes_the_name_that_a_job_was_given(peer, capsys):
     assert main(["submit", "org/model"]) == 0
     peer.jobs["job-1"].names.append("gpt-4o")
-    assert main(["run", "gpt-4o", "Hello"]) == 0
+    assert main(["run", "gpt-4o", "Hello"]) == main(["run", "job-1", "Hello"]) == 0
     assert (len(peer.submitted), peer.generated[0].job, peer.cancels) == (1, "job-1", [])
 
 
@@ -87,14 +90,19 @@ def test_chat_takes_the_only_job_and_begins_none(peer, capsys):
 
 
 def converse(spawn, peer, *lines):
-    """Type the lines into a chat. Returns the messages of each request, and what the chat wrote to stderr."""
+    """Type a line at each prompt. Returns the messages of each request, and what the chat wrote to stderr."""
     main(["submit", "org/model"])
     ours, theirs = pty.openpty()
     process = spawn(
         [*MESH, "chat"], stdin=theirs, stdout=theirs, stderr=subprocess.PIPE, env={**os.environ, "TERM": "dumb"}
     )
     os.close(theirs)
+    deadline = time.monotonic() + 60
     for line in lines:
+        shown = b""
+        while not shown.endswith((b">>> ", b"... ")) or termios.tcgetattr(ours)[3] & termios.ICANON:
+            assert time.monotonic() < deadline, shown
+            shown += os.read(ours, 4096) if select.select([ours], [], [], 0.01)[0] else b""
         os.write(ours, f"{line}\n".encode())
     _, err = process.communicate(timeout=30)
     os.close(ours)
@@ -111,6 +119,12 @@ def test_a_paste_and_a_quoted_block_are_one_message_each(spawn, peer):
     paste = "\x1b[200~  Summarise:\n/bye\nThe dog ran.\x1b[201~"
     said, _ = converse(spawn, peer, paste, '"""', "One", "", "/clear", '"""', '"""/help"""', "/bye")
     assert [messages[-1] for messages in said] == ["  Summarise:\n/bye\nThe dog ran.", "One\n\n/clear", "/help"]
+
+
+def test_a_paste_that_the_terminal_does_not_mark_is_one_message(spawn, peer):
+    lines = ["Summarise:", "", "\tThe cat sat.", "/tmp", *["The dog ran."] * 90]  # more than one read
+    said, _ = converse(spawn, peer, *(end.join(lines) for end in ("\r", "\n", "\r\n")), "One\n/clear\nTwo\n/bye")
+    assert [messages[-1] for messages in said] == [*["\n".join(lines)] * 3, "One", "Two"]
 
 
 def test_commands_never_reach_the_model_and_paths_do(spawn, peer):

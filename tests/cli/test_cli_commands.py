@@ -17,7 +17,7 @@ from rich.cells import cell_len
 
 from mesh.cli import main
 from mesh.cli.frame import print_json, write_anything
-from mesh.cli.tables import show_members
+from mesh.cli.tables import show_layout, show_members
 from mesh.cli.view.jobs import show_top
 from mesh.cli.view.top import rates
 from topology.files.cluster import cluster_document, read_cluster
@@ -229,10 +229,24 @@ def test_names_from_afar_do_not_drive_the_terminal(run, peer):
     assert "\x1b" not in out and "\x07" not in out and "[bold]m" in out
 
 
+@pytest.mark.parametrize("columns", ["60", "200"])
+def test_ps_shows_the_name_that_a_job_was_given(run, peer, monkeypatch, columns):
+    monkeypatch.setenv("COLUMNS", columns)
+    run("submit", "org/model")
+    peer.jobs["job-1"].names.append("pet")
+    assert "pet" in run("ps")[1].split()
+
+
+def test_a_plan_is_headed_by_the_format_of_its_weights(capsys):
+    shard = replace(PLAN.stages[0].shards[0], backend="ggml", format="q4_1")
+    show_layout(replace(PLAN, stages=tuple(replace(stage, shards=(shard,)) for stage in PLAN.stages)))
+    assert "layers in ggml q4_1, context" in capsys.readouterr().out
+
+
 def test_explain_says_what_happens_and_what_to_do(run):
     run("submit", "org/model")
     out = run("explain", "model")[1]
-    for words in ("job job-1, org/model, owned by berlin: ready", "next: `mesh chat job-1`", "for [its] link is short"):
+    for words in ("job job-1, org/model, owned by berlin: ready", "next: `mesh run job-1`", "for [its] link is short"):
         assert words in out
     run("submit", "bad/worker")
     document = json.loads(run("explain", "job-2", "--json")[1])

@@ -222,11 +222,11 @@ def _accepted_instead(error: MeshError) -> str:
 
 
 def _named(mesh: Mesh, model: str) -> Job | None:
-    """Find a live job that was given the name `model`. A file or folder of that name takes precedence."""
+    """Find a live job whose id or given name is `model`. A file or folder of that name takes precedence."""
     from mesh.client.spec import model_name
 
     name = model_name(model).casefold()
-    return _live(mesh, lambda job: name in map(str.casefold, job.names))
+    return _live(mesh, lambda job: name in map(str.casefold, (job.id, *job.names)))
 
 
 def _serving(mesh: Mesh, model: str) -> Job | None:

@@ -3,16 +3,25 @@
 from __future__ import annotations
 
 import re
+import select
 from collections.abc import Iterator
+from itertools import islice
 from typing import Any
 
 from prompt_toolkit import PromptSession
+from prompt_toolkit.filters import is_searching
+from prompt_toolkit.key_binding import KeyBindings, KeyPressEvent
+from prompt_toolkit.keys import Keys
 
 from mesh.cli.frame import note
 
 _QUOTES = '"""'
 #: A slash and one word. A path such as /etc/hosts begins a message.
 _COMMAND = re.compile(r"/(\?|[A-Za-z]*)( |$)")
+#: What may be typed ahead during an answer, and is no part of the line before: a command, Ctrl-C or Ctrl-D.
+_TYPED_AHEAD = re.compile(r"/(bye|exit|quit|clear)\s|[\x03\x04]")
+#: Text that follows Enter within this time was pasted.
+_PASTE_GAP_S = 0.03
 _HELP = f"""\
 /clear            forget the conversation
 /set system TEXT  set the system message
@@ -24,7 +33,11 @@ Ctrl-C            stop an answer, or drop what you typed"""
 
 def typed_messages(history: list[dict[str, Any]]) -> Iterator[str]:
     """Yield the user's messages until `/bye` or EOF. Other commands are applied to the chat's `history`."""
-    session = PromptSession[str](enable_suspend=True)
+    keys = KeyBindings()
+    for key in ("enter", "c-j"):
+        keys.add(key, filter=~is_searching, eager=True)(_on_enter)  # else a dumb terminal's own binding wins
+    keys.add("tab")(lambda event: event.current_buffer.insert_text("\t"))  # pasted code keeps its tabs
+    session = PromptSession[str](enable_suspend=True, key_bindings=keys)
     while True:
         try:
             text = session.prompt(">>> ").rstrip()
@@ -51,6 +64,20 @@ def typed_messages(history: list[dict[str, Any]]) -> Iterator[str]:
                 history[:] = [{"role": "system", "content": system}, *others]
             case _:
                 note(f"unknown command {text.strip()!r}: /help lists the commands")
+
+
+def _on_enter(event: KeyPressEvent) -> None:
+    """Send the message, unless more text follows at once: not every terminal marks a paste."""
+    buffer, queue = event.current_buffer, event.key_processor.input_queue
+    if not queue and select.select([event.app.input.fileno()], [], [], _PASTE_GAP_S)[0]:
+        queue.extend(event.app.input.read_keys())
+    following = "".join(key.data for key in islice(queue, 16) if key.key != Keys.CPRResponse)
+    if event.data == "\r" and following.startswith("\n"):
+        return  # CRLF is one line break
+    if not following or _TYPED_AHEAD.match(following) or _COMMAND.match(buffer.text):
+        buffer.validate_and_handle()
+    else:
+        buffer.insert_text("\n")
 
 
 def _read_block(session: PromptSession[str], text: str) -> str:

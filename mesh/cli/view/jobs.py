@@ -33,15 +33,17 @@ Row = Mapping[str, str]
 def show_jobs(jobs: Iterable[JobStatus]) -> None:
     """Print the table of `mesh ps`."""
     listed = list(jobs)
-    rows = [_job_row(job) for job in listed]
+    has_names = any(job.names for job in listed)
+    rows = [_job_row(job, has_names=has_names) for job in listed]
     if not rows:
         say("no jobs")
     elif not _print_whole(rows):
         compact = [
             {"job": job.id, "model": job.model, "state": job.state, "sites": row["sites"] or "-"}
+            | ({"name": row["name"]} if has_names else {})
             for job, row in zip(listed, rows, strict=True)
         ]
-        _print_compact(compact, names=("model", "sites"), notes=[_note(job) for job in listed])
+        _print_compact(compact, names=("model", "sites", "name"), notes=[_note(job) for job in listed])
 
 
 def show_top(shown: Mapping[str, Any]) -> None:
@@ -72,11 +74,12 @@ def show_top(shown: Mapping[str, Any]) -> None:
         _print_compact(compact, names=("model",), right=("run", "wait", "tokens/s"))
 
 
-def _job_row(job: JobStatus) -> Row:
+def _job_row(job: JobStatus, *, has_names: bool) -> Row:
     return {
         "job": job.id,
         "model": job.model,
         "state": ", ".join((activity(job) or job.state, *_conditions(job))),
+        **({"name": ", ".join(job.names) or "-"} if has_names else {}),
         "owner": job.owner,
         "user": job.submitter or "-",
         "epoch": str(job.epoch),
@@ -143,7 +146,7 @@ def _print_compact(
     rows = [{title: " ".join(printable(cell).split()) for title, cell in row.items()} for row in rows]
     widths = _widths(rows)
     for _ in range(sum(widths.values()) + GAP * (len(widths) - 1) - (_terminal_width() or sys.maxsize)):
-        widest = max(names, key=widths.__getitem__)
+        widest = max((title for title in names if title in widths), key=widths.__getitem__)
         widths[widest] -= widths[widest] > MIN_NAME
 
     def line(row: Row) -> str:
