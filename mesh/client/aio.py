@@ -26,7 +26,7 @@ from mesh.client.base import ClientBase, StreamBase
 from mesh.client.failover import PeerCandidates
 from mesh.client.handle import AGAIN_S, Handle, checked_end, found, warn_of, watch_ended
 from mesh.client.spec import job_spec
-from mesh.errors import DeadlineExceeded, IdentityError, MeshError, NotAllowed, PeerBusy, PeerUnreachable
+from mesh.errors import DeadlineExceeded, IdentityError, JobNotFound, MeshError, NotAllowed, PeerBusy, PeerUnreachable
 from mesh.protocol.options import Options, Prompt, generate_request
 from mesh.protocol.pooling import EmbedOptions, Inputs, in_order, pooling_request, vector_of
 from mesh.protocol.values import Chunk, Generation, JobStatus, document_from, plan_from, snapshot_from
@@ -179,6 +179,8 @@ class Mesh(ClientBase):
         `first` is the connection on which the call began.
         """
         if not places.may_go_on(error, trio.current_time()):
+            if isinstance(places.why(error), JobNotFound):
+                self._turn_back(first)
             raise await explained(first, places.why(error)) from None
         address, pause_s = places.following()
         await trio.sleep(pause_s)

@@ -70,6 +70,12 @@ class ClientBase:
         self._former.append(self._connection)
         self._connection = self._dial(address)
 
+    def _turn_back(self, first: Connection) -> None:
+        """Return to `first` after a failover that found nothing, so that `pause` and `drain` still mean its site."""
+        if first is not self._connection:
+            self._former = [each for each in (*self._former, self._connection) if each is not first]
+            self._connection = first
+
     def _arrived(self, event: pb.GenerateEvent, places: PeerCandidates, connection: Connection) -> None:
         """Update the failover state after a token stream received `event` over `connection`.
 

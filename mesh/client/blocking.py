@@ -16,7 +16,16 @@ from mesh.client.failover import PeerCandidates
 from mesh.client.handle import AGAIN_S, Handle, checked_end, found, warn_of, watch_ended
 from mesh.client.spec import job_spec
 from mesh.client.watchdog import Watchdog
-from mesh.errors import DeadlineExceeded, IdentityError, MeshError, NotAllowed, PeerBusy, PeerUnreachable, RequestError
+from mesh.errors import (
+    DeadlineExceeded,
+    IdentityError,
+    JobNotFound,
+    MeshError,
+    NotAllowed,
+    PeerBusy,
+    PeerUnreachable,
+    RequestError,
+)
 from mesh.protocol.options import Options, Prompt, generate_request
 from mesh.protocol.pooling import EmbedOptions, Inputs, in_order, pooling_request, vector_of
 from mesh.protocol.values import Chunk, Generation, JobStatus, document_from, plan_from, snapshot_from
@@ -236,6 +245,8 @@ class Mesh(ClientBase):
         `first` is the connection on which the call began.
         """
         if not places.may_go_on(error, time.monotonic()):
+            if isinstance(places.why(error), JobNotFound):
+                self._turn_back(first)
             raise first.explained(places.why(error)) from None
         address, pause_s = places.following()
         time.sleep(pause_s)

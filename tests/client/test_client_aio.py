@@ -203,3 +203,15 @@ async def test_both_clients_find_a_job_by_the_names_that_commands_take(peer, nam
         peer.jobs["job-1"].names[:] = ["pet"]  # the fake forgets it when it is watched
         with mesh.connect(peer.address) as blocking:
             assert blocking.job(name).id == "job-1"
+
+
+async def test_an_unknown_job_leaves_both_clients_at_their_peer(peer, request):
+    request.addfinalizer((other := FakePeer()).stop)
+    with mesh.connect(peer.address) as blocking:
+        async with await aio.connect(peer.address) as client:
+            client._peers = blocking._peers = (peer.address, other.address)
+            with pytest.raises(mesh.JobNotFound):
+                blocking.job("typo")
+            with pytest.raises(mesh.JobNotFound):
+                await client.job("typo")
+            assert client.address == blocking.address == peer.address
