@@ -96,6 +96,7 @@ def test_a_guest_is_served_and_counted_and_a_home_keeps_its_hours_through_a_rest
             assert "run this command at hub, or set MESH_TOKEN" in capsys.readouterr().err
             here = "hub"
             job = json.loads(run(here, "ps", "--json"))["jobs"][0]["id"]
+            run(here, "stop", tiny_gguf.name, code=mesh.NotAllowed.exit_code)  # kim's job, not named by its id
             assert "eve" in run(here, "grant", job, "eve", "--json")
             assert "cancelled" in run(here, "stop", job, "--json")
             run(here, "drain", "kim")

@@ -54,11 +54,19 @@ class Administrator:
 
         return self.call(connected)
 
-    def change(self, job: Job, act: Callable[[Job], None]) -> JobStatus:
-        """As `call`, with a handle to `job`. Returns the job's new status."""
+    def change(self, job: Job, typed: str, act: Callable[[Job], None]) -> JobStatus:
+        """As `call`, with a handle to `job`. Returns the job's new status.
+
+        The user must have `typed` the id of somebody else's job: a model's name may match it by accident.
+        """
 
         def changed(mesh: Mesh) -> JobStatus:
             act(handle := Job(mesh, job.last))
             return handle.last
 
-        return self.at(self._mesh.address, changed)
+        if typed == job.id:
+            return self.at(self._mesh.address, changed)
+        try:
+            return changed(self._mesh)
+        except NotAllowed as refusal:
+            raise NotAllowed(f"{refusal}; to act as an administrator, name the job by its id") from None

@@ -83,7 +83,7 @@ def _grant_shared(mesh: Mesh, guest: str) -> list[str]:
         rights = Rights(job.last.submitter, set(job.last.granted))
         if job.last.failure is not None or not rights.is_for_members(is_open=status["identity"]["open"]):
             return False
-        administrator.change(job, lambda job: job.grant(guest))
+        administrator.change(job, job.id, lambda job: job.grant(guest))
         return True
 
     names = []

@@ -215,7 +215,7 @@ def cancel(job: JobArgument, *, peer: Peer = None, json: Json = False, debug: De
     from mesh.client.blocking import Mesh
 
     with Mesh(peer) as mesh:
-        status = Administrator(mesh, "cancel").change(job_named(mesh, job), lambda job: job.cancel())
+        status = Administrator(mesh, "cancel").change(job_named(mesh, job), job, lambda found: found.cancel())
         if json:
             print_json(status.to_dict())
             return
@@ -239,7 +239,7 @@ def grant(
     from mesh.client.blocking import Mesh
 
     with Mesh(peer) as mesh:
-        status = Administrator(mesh, "grant").change(job_named(mesh, job), lambda job: job.grant(*users))
+        status = Administrator(mesh, "grant").change(job_named(mesh, job), job, lambda found: found.grant(*users))
         if json:
             print_json(status.to_dict())
             return
