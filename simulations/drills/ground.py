@@ -11,9 +11,11 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import mesh
+from mesh.cli.models.inspection import inspected
 from mesh.errors import ConfigError, MeshError
 from mesh.models.resolve import resolve
 from mesh.names.local import resolve_here
+from mesh.processes.libraries import has_pytorch
 from simulations.drills.drill import OF_LINKS, Act
 from simulations.drills.surroundings import BALLAST, EmulatedLinks, fill, small_disk, wide_links
 from simulations.latency import Matrix, load_rtt
@@ -23,6 +25,8 @@ from topology import Device, Link, ModelSpec, Site, Snapshot, partition
 from topology.snapshot import Decoding
 
 PUBLISHER, MODEL = "HuggingFaceTB", "SmolLM2-135M-Instruct"
+_SET_UP: Final = Path(__file__).parents[2] / ".models"
+_GGUF_FILE, _GGUF_NAME = _SET_UP / f"{MODEL}.Q4_1.gguf", "smollm2:135m-q4_K_M"
 #: Configured, not measured: a plan then depends on the drill alone, and no site spends seconds on calibration.
 FLOPS: Final = 50e9
 BANDWIDTH: Final = 10e9
@@ -39,16 +43,25 @@ T = TypeVar("T")
 
 
 def model_folder(given: str | None) -> Path:
-    """The folder of the model that a drill runs: `given`, or else the default, from `make setup` or the hub."""
-    if given is not None:
-        return resolve(resolve_here(given))
-    here = Path(__file__).parents[2] / ".models" / MODEL
-    return here if here.is_dir() else resolve(f"{PUBLISHER}/{MODEL}")
+    """The folder or GGUF file that a drill runs: `given`, or else the default, from `make setup` or the hub.
+
+    Raises ModelError, before any weights are downloaded, for a model that needs PyTorch where that is missing.
+    """
+    here, at_hub = (_SET_UP / MODEL, f"{PUBLISHER}/{MODEL}") if has_pytorch() else (_GGUF_FILE, _GGUF_NAME)
+    name = resolve_here(given or (str(here) if here.exists() else at_hub))
+    if not has_pytorch():
+        inspected(name)
+    return resolve(name)
+
+
+def dtype_for(model: Path) -> str | None:
+    """The constraint `dtype`: float32, whose rounding changes no token, but a GGUF file stays as it is."""
+    return None if model.is_file() else "float32"
 
 
 def gguf_file(given: str | None) -> Path:
     """The GGUF file that a drill runs: `given`, or else that of `make setup`. Raises ConfigError."""
-    path = Path(given) if given else Path(__file__).parents[2] / ".models" / f"{MODEL}.Q4_1.gguf"
+    path = Path(given) if given else _GGUF_FILE
     if not path.is_file():
         raise ConfigError(f"no file at {path}: give --model a GGUF file of {MODEL} in four bits")
     return path
@@ -59,15 +72,16 @@ def sites_apart(count: int, rtt: Path | None) -> Matrix:
     return matrix(REGIONS[:count]).sites(count, seed=0) if rtt is None else load_rtt(rtt).sites(count, seed=0)
 
 
-def memory_for(model: ModelSpec, sites: int, lost: int, context: int, backend: Any = None) -> tuple[int, float]:
+def memory_for(
+    model: ModelSpec, sites: int, lost: int, context: int, backend: Any = None, *, dtype: Any = "float32"
+) -> tuple[int, float]:
     """Size the devices so that the job needs all sites at first, and survives the loss of `lost` of them.
 
     Returns each device's memory in bytes, and the reserve. With the reserve, one site fewer could not hold the model.
-    Without it, `sites - lost` sites can. `backend` is the job's constraint: backends differ in the memory that they
-    use.
+    Without it, `sites - lost` sites can. `backend` and `dtype` are the job's constraints.
     """
     roomy = _snapshot(model, sites)
-    constraints = {"stages": sites, "dtype": "float32", "context": context, "backend": backend}
+    constraints = {"stages": sites, "dtype": dtype, "context": context, "backend": backend}
     plan = partition(roomy, model, constraints, strategy="pipeline")
     total = sum(plan.memory_bytes.values())
     maximum = max(plan.memory_bytes.values())

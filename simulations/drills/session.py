@@ -15,10 +15,19 @@ from simulations.drills import two_homes, upgrade
 from simulations.drills.catalogue import DRILLS, ROLLING_UPGRADE, TWO_HOMES
 from simulations.drills.drill import OF_LINKS, OF_ROUTERS, Act, Drill
 from simulations.drills.earlier import earlier_command
-from simulations.drills.ground import DrillSites, device_for, gguf_file, ground, memory_for, model_folder, sites_apart
+from simulations.drills.ground import (
+    DrillSites,
+    device_for,
+    dtype_for,
+    gguf_file,
+    ground,
+    memory_for,
+    model_folder,
+    sites_apart,
+)
 from simulations.drills.page import page
 from simulations.drills.play import IDLE_S, Question, perform
-from simulations.drills.prompts import prompt_of
+from simulations.drills.prompts import COUNTING, prompt_of
 from simulations.drills.record import DrillRecord
 from simulations.drills.recording import recording
 from simulations.drills.report import show_run, show_summary, summary
@@ -65,9 +74,9 @@ def run(
     except ConstraintError as error:
         raise ConfigError(f"--constraint: {error}") from None
     show: Callable[[DrillRecord, str], None] = (lambda *_: None) if quiet else show_run
-    prompt, context = prompt_of(text) if text else PROMPT, max(CONTEXT, BESIDE + (text or 0))
+    context = max(CONTEXT, BESIDE + (text or 0))
     # The sites have no spare memory for a draft model.
-    wanted = {"dtype": "float32", "context": context, "draft": "off", "recovery_timeout": IDLE_S, **constraints}
+    wanted = {"context": context, "draft": "off", "recovery_timeout": IDLE_S, **constraints}
     if context > CONTEXT:  # the loss would shrink the default concurrency, and drop the caches being measured
         wanted.setdefault("concurrency", 1)
     if TWO_HOMES in drills:
@@ -80,7 +89,7 @@ def run(
     if ROLLING_UPGRADE in drills:
         if len(drills) > 1 or record is not None:
             raise ConfigError(f"{ROLLING_UPGRADE.name} starts sites of its own: run it alone, and without --record")
-        upgrades = _upgrades(earlier, sites, rtt, model, wanted, prompt=prompt, transport=transport, repeats=repeats)
+        upgrades = _upgrades(earlier, sites, rtt, model, wanted, text=text, transport=transport, repeats=repeats)
         return _report([_summed_up(upgrades, show)], "loopback", html, quiet=quiet)
     if earlier is not None:
         raise ConfigError(f"--earlier is for the drill {ROLLING_UPGRADE.name}")
@@ -100,8 +109,14 @@ def run(
             "--loopback, --record and --rtt"
         )
     folder = str(model_folder(model))
+    dtype = wanted.setdefault("dtype", dtype_for(Path(folder)))
     memory_bytes, reserve = memory_for(
-        model_from(folder), sites - standbys, min(lost, sites - standbys - 1), context, constraints.get("backend")
+        model_from(folder),
+        sites - standbys,
+        min(lost, sites - standbys - 1),
+        context,
+        wanted.get("backend"),
+        dtype=dtype,
     )
     apart, device = sites_apart(sites, rtt), device_for(memory_bytes)
     if record is not None and not OF_LINKS.isdisjoint(acts):
@@ -124,10 +139,16 @@ def run(
         found.rest()
 
         def performed(drill: Drill, known: Sequence[int]) -> Awaitable[DrillRecord]:
-            return perform(drill, found, folder, wanted, Question(prompt, drill.tokens, known), timed=True)
+            return perform(
+                drill, found, folder, wanted, Question(_prompt(text, wanted), drill.tokens, known), timed=True
+            )
 
         runs = trio.run(_all, found, drills, repeats, performed, show)
     return _report([summary(drill, *runs[drill.name]) for drill in drills], found.network, html, quiet=quiet)
+
+
+def _prompt(tokens: int | None, wanted: Mapping[str, Any]) -> str:
+    return prompt_of(tokens) if tokens else PROMPT if wanted["dtype"] else COUNTING
 
 
 def _report(drills: list[dict[str, Any]], network: str, html: Path | None, *, quiet: bool) -> dict[str, Any]:
@@ -146,7 +167,7 @@ def _upgrades(
     model: str | None,
     wanted: Mapping[str, Any],
     *,
-    prompt: str,
+    text: int | None,
     transport: str,
     repeats: int,
 ) -> Iterator[DrillRecord]:
@@ -156,12 +177,13 @@ def _upgrades(
         raise ConfigError(f"--sites {sites}: {ROLLING_UPGRADE.name} takes at least {upgrade.MIN_SITES}")
     with ending_on_signals(), earlier_command(earlier) as command:
         folder, apart = str(model_folder(model)), sites_apart(sites, rtt)
+        wanted = {"dtype": dtype_for(Path(folder)), **wanted}
         whole_bytes, _ = memory_for(model_from(folder), sites - 1, sites - 2, wanted["context"], wanted.get("backend"))
         for _ in range(repeats):
             # Room for any stage of two jobs, and for their next ones while they move.
             with upgrade.earlier_sites(apart, command, 4 * whole_bytes, preload=True, transport=transport) as fleet:
                 run = upgrade.RollingUpgrade(fleet, folder, wanted).run
-                record = trio.run(run, ROLLING_UPGRADE, Question(prompt, ROLLING_UPGRADE.tokens))
+                record = trio.run(run, ROLLING_UPGRADE, Question(_prompt(text, wanted), ROLLING_UPGRADE.tokens))
             yield record
 
 

@@ -18,6 +18,7 @@ import mesh
 from mesh.daemon.owner.planning.capacity import RECOVERY_TIMEOUT_S
 from mesh.protocol.values import JobStatus
 from simulations.drills.catalogue import TWO_HOMES
+from simulations.drills.prompts import COUNTING
 from simulations.drills.record import DrillEvent, DrillRecord, ObservedRequest
 from simulations.nat.homes import ADA, HUB, KIM, Homes
 from simulations.nat.internet import Internet
@@ -26,8 +27,6 @@ from simulations.processes import POLL_S, DrillError, ending_on_signals
 #: SmolLM2-135M in four bits needs two such devices under these constraints.
 DEVICE, CONSTRAINTS = "cpu,threads=1,memory=600MiB", ("-c", "context=8192", "-c", "concurrency=3")
 NAME: Final = "shared"
-#: Each character of its continuation is one token, and none is a close call.
-PROMPT: Final = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12,"
 #: The tokens of an answer that a fault interrupts, and of one that only shows that the model answers.
 LONG, SHORT = 160, 8
 #: How long a router is off, and how soon after a fault every site has to get an answer.
@@ -115,7 +114,7 @@ class TwoHomes:
         self._homes.router(home).namespace.ip("link set lan down")
         time.sleep(seconds)
         for site in self._homes.machines.keys() - {home}:
-            with self._homes.post(site, "/v1/completions", {"model": NAME, "prompt": PROMPT}) as response:
+            with self._homes.post(site, "/v1/completions", {"model": NAME, "prompt": COUNTING}) as response:
                 is_told = response.status == HTTPStatus.SERVICE_UNAVAILABLE and "Retry-After" in response.headers
                 _expect(is_told, f"{site} got {response.status} while the model waits: {response.read().decode()}")
         self._homes.router(home).restart()
@@ -140,7 +139,7 @@ class TwoHomes:
     def _serve_guest(self) -> None:
         """A friend without a device asks from another home, with only what one command prints."""
         given = json.loads(self._homes.type(HUB, "guest", "add", "sam", "--json"))
-        body = json.dumps({"model": NAME, "prompt": PROMPT, "max_tokens": SHORT, "temperature": 0}).encode()
+        body = json.dumps({"model": NAME, "prompt": COUNTING, "max_tokens": SHORT, "temperature": 0}).encode()
         headers = {"Authorization": f"Bearer {given['key']}", "Content-Type": "application/json"}
 
         def ask() -> str:
@@ -188,7 +187,7 @@ class TwoHomes:
             self._note(site, "has an answer")
 
     def _ask(self, site: str, answer: ObservedRequest, tokens: int) -> ObservedRequest:
-        body = {"model": NAME, "prompt": PROMPT, "max_tokens": tokens, "temperature": 0, "stream": True}
+        body = {"model": NAME, "prompt": COUNTING, "max_tokens": tokens, "temperature": 0, "stream": True}
         try:
             with self._homes.post(site, "/v1/completions", body) as response:
                 if response.status != HTTPStatus.OK:
