@@ -1,15 +1,29 @@
 """The slim distribution is the full one without PyTorch, and a site works without it."""
 
 import json
+import re
 import shlex
 import subprocess
 import sys
 import tomllib
 from pathlib import Path
+from unittest.mock import Mock
 
+import pytest
+
+from mesh.cli import main
+from mesh.cli.site import doctor
 from mesh.common.codec import convert
+from mesh.config import PeerConfig
 from mesh.devices.device import LocalDevice
-from mesh.processes.libraries import EXIT_NEEDS_PYTORCH, NO_PYTORCH
+from mesh.errors import ModelError
+from mesh.models.hub import HubName
+from mesh.names.listing import listing
+from mesh.names.quantised import with_site
+from mesh.names.resolver import NameResolver
+from mesh.processes.libraries import EXIT_NEEDS_PYTORCH, NO_PYTORCH, install_pytorch, needs_pytorch
+from simulations.drills import ground
+from topology import Device, Site, Snapshot
 
 ROOT = Path(__file__).resolve().parent.parent
 MODEL = ROOT / ".models" / "SmolLM2-135M-Instruct"
@@ -68,3 +82,45 @@ def test_safetensors_are_refused_with_the_command_that_installs_pytorch(tmp_path
 def test_an_inspector_that_may_not_import_pytorch_asks_for_one_that_may(tmp_path):
     done = run("mesh.worker.inspect", NO_PYTORCH, "--cache", tmp_path, MODEL, hidden=())
     assert done.returncode == EXIT_NEEDS_PYTORCH
+
+
+def test_the_help_and_the_list_suggest_only_gguf_models():
+    sources = "".join(path.read_text() for path in (ROOT / "mesh" / "cli").rglob("*.py"))
+    examples = re.findall(r"(?:Try|Example): mesh \w+ (smol[\w:.-]+)", sources, re.IGNORECASE)
+    offered = [each["fits_as"] for each in listing((), {"pytorch": False}, 1 << 50)["catalog"] if each["fits_as"]]
+    assert examples and offered
+    assert [name for name in examples + offered if not HubName.parse(NameResolver().resolve(name)).is_gguf] == []
+
+
+def test_the_doctor_says_how_to_add_pytorch(tmp_path, monkeypatch):
+    monkeypatch.setattr(doctor, "has_pytorch", lambda: False)
+    monkeypatch.setattr(doctor, "ports", lambda *_: ())
+    found = next(each for each in doctor.examine(PeerConfig(data_dir=tmp_path)) if each.what == "PyTorch")
+    assert (found.state, found.advice) == ("notice", install_pytorch())
+
+
+def test_a_refusal_names_the_sites_that_have_pytorch():
+    full, slim = (
+        Site(name, "", (Device("cpu0", "cpu", "", 1, 1, flops, 1e9),))
+        for name, flops in (("hub", {"float32": 1e9}), ("kim", {}))
+    )
+    error, other = ModelError(needs_pytorch("it")), ModelError("it is damaged")
+    assert "`mesh submit` it at hub, and" in str(with_site(error, Snapshot((full, slim), ())))
+    assert with_site(error, Snapshot((slim,), ())) is error
+    assert with_site(other, Snapshot((full, slim), ())) is other
+
+
+def test_drills_default_to_a_gguf_file_that_stays_quantised(monkeypatch):
+    monkeypatch.setattr(ground, "has_pytorch", lambda: False)
+    monkeypatch.setattr(ground, "inspected", Mock())
+    model = ground.model_folder(None)
+    assert (model.suffix, ground.dtype_for(model), ground.dtype_for(MODEL)) == (".gguf", None, "float32")
+
+
+@pytest.mark.parametrize("command", ["demo", "drill run kill-stage"])
+def test_drills_refuse_safetensors_before_a_download(command, monkeypatch, capsys):
+    monkeypatch.setattr(ground, "has_pytorch", lambda: False)
+    monkeypatch.setattr(ground, "inspected", Mock(side_effect=ModelError(needs_pytorch("it"))))
+    monkeypatch.delattr(ground, "resolve")
+    assert main([*command.split(), "--model", "smollm2:135m"])
+    assert capsys.readouterr() == ("", f"error: {needs_pytorch('it')}\n")

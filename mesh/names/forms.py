@@ -29,7 +29,7 @@ _SNAPSHOT: Final = re.compile(r"(?<![^\s'\"(])/[^\s'\"]*?/models--([^\s/]+?)--([
 
 #: Ollama's clients add this tag to a name that has none.
 LATEST: Final = ":latest"
-EXAMPLE: Final = "such as HuggingFaceTB/SmolLM2-135M-Instruct"
+EXAMPLE: Final = "such as bartowski/SmolLM2-135M-Instruct-GGUF:Q4_K_M"
 
 
 def without_url(text: str, endpoint: str = "") -> str:

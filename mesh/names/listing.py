@@ -67,22 +67,30 @@ def listing(jobs: Iterable[JobStatus], known: Mapping[str, Any], free_bytes: int
             )
     for found in models.values():
         found["fits"] = bool(found["jobs"]) or (found["bytes"] * OVERHEAD <= room_bytes if found["bytes"] else None)
+        found["needs_pytorch"] = not found["jobs"] and found["name"] in known.get("needs_pytorch", ())
     return {
         "free_bytes": free_bytes,
         "room_bytes": room_bytes,
         "models": sorted(models.values(), key=lambda found: (not found["jobs"], found["name"].casefold())),
         "aliases": dict(known.get("aliases") or {}),
         "hub": known.get("hub", True),
-        "catalog": [_offered(entry, room_bytes) for entry in catalog()],
+        "catalog": [_offered(entry, room_bytes, has_pytorch=known.get("pytorch", True)) for entry in catalog()],
     }
 
 
-def _offered(entry: CatalogEntry, free_bytes: int) -> dict[str, Any]:
-    """Describe a catalog entry. `fits_as` names its largest variant that fits, of `fits_bytes`, or is empty."""
+def _offered(entry: CatalogEntry, free_bytes: int, *, has_pytorch: bool) -> dict[str, Any]:
+    """Describe a catalog entry. `fits_as` names its largest variant that runs, of `fits_bytes`, or is empty."""
     name, full_bytes, quantised_bytes = entry.names[0], entry.size_bytes(), entry.size_bytes(Q4_BYTES)
     fits_as, fits_bytes = "", 0
-    if full_bytes * OVERHEAD <= free_bytes:
+    if has_pytorch and full_bytes * OVERHEAD <= free_bytes:
         fits_as, fits_bytes = name, full_bytes
     elif entry.gguf and quantised_bytes * OVERHEAD <= free_bytes:
         fits_as, fits_bytes = f"{name}-{QUANTISATION}", quantised_bytes
-    return {"name": name, "model": entry.model, "bytes": full_bytes, "fits_as": fits_as, "fits_bytes": fits_bytes}
+    return {
+        "name": name,
+        "model": entry.model,
+        "bytes": full_bytes,
+        "fits_as": fits_as,
+        "fits_bytes": fits_bytes,
+        "needs_pytorch": not (has_pytorch or entry.gguf),
+    }

@@ -36,6 +36,11 @@ def has_pytorch() -> bool:
     return all(find_spec(name) is not None for name in ("torch", "transformers"))
 
 
+def install_pytorch() -> str:
+    """The command that adds PyTorch to this installation."""
+    return pip_install("torch", "transformers<6")
+
+
 def needs_pytorch(what: str) -> str:
     """The error message for `what` in an installation without PyTorch."""
-    return f"{what} needs PyTorch, which is not installed: run `{pip_install('torch', 'transformers<6')}`"
+    return f"{what} needs PyTorch, which is not installed: run `{install_pytorch()}`"

@@ -512,6 +512,8 @@ async def test_an_unknown_model_may_be_started():
         async def names(self, caller):
             return ["new", "tiny"]
 
+        listed = names
+
         async def start(self, name, caller, credential):
             jobs.jobs.append(JobLocation("4444", (name,), "/models/new", "planning", True, True, True))
             return "4444"

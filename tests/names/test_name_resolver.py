@@ -65,7 +65,7 @@ def test_a_name_resolves_at_the_peer_with_or_without_the_client(typed, meant):
         ("smollm2", "name one of smollm2:135m, smollm2:360m, smollm2:1.7b"),
         ("deepseek-r1", "deepseek-r1:7b, .*deepseek-r1:671b"),
         ("lama3:70b", "did you mean llama3:70b"),
-        ("xyzzy", f"no model is called 'xyzzy': give .* such as {SMOL}"),
+        ("xyzzy", "no model is called 'xyzzy': give .* such as bartowski/SmolLM2-135M-Instruct-GGUF:Q4_K_M"),
         (":::", "no model is called"),
         ("distilgpt2-q4_0", "OWNER/distilgpt2-GGUF:Q4_0"),
         (f"{HUB}/datasets/a/b", "not the page of a model"),

@@ -222,3 +222,19 @@ def test_a_folder_and_a_file_of_one_name_keep_the_ids_of_release_0_2():
     ids = [_entry(job)["model"] for job in jobs]
     known = [JobLocation("1", (each,), "", "ready", False, True, True) for each in ids]
     assert [find(each, known).names[-1] for each in ids] == ids == ["gull", "gull.gguf"]
+
+
+async def test_a_site_without_pytorch_knows_which_models_of_another_site_need_it(tmp_path, monkeypatch):
+    held = {}
+    lima = LocalModels("lima", withhold=(), publish=lambda entry: held.update(lima=entry), held=dict)
+    for name, file in ("parrot", "model.safetensors"), ("gull", "model.gguf"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / file).touch()
+        lima.note_opened(str(tmp_path / name), name)
+    lima.hub_changed({"own/tern": 1, "own/tern-GGUF:Q4_0": 1})
+    found = directory(tmp_path)
+    found._weights.local._held = lambda: held
+    assert not found.lacking_pytorch()
+    monkeypatch.setattr("mesh.daemon.services.model_directory.has_pytorch", lambda: False)
+    rows = listing((), await found.describe(), 0)["models"]
+    assert {row["name"] for row in rows if row["needs_pytorch"]} == found.lacking_pytorch() == {"parrot", "own/tern"}

@@ -86,3 +86,10 @@ async def test_only_who_may_end_a_job_sets_its_idle_time(nursery, caller, asked_
 def test_ollamas_durations_are_read(kind):
     wanted = {90: 90, "1h30m": 5400, "500ms": 0.5, "1.5m": 90, -1: math.inf, "-1m": math.inf, "soon": None, None: None}
     assert {each: read(kind, json.dumps({"keep_alive": each}).encode())["keep_alive_s"] for each in wanted} == wanted
+
+
+async def test_a_model_that_needs_the_missing_pytorch_is_not_listed(nursery):
+    starter, _ = on_demand(nursery, busy_s=0)
+    assert await starter.listed(LOCAL) == ["gull"]
+    starter._directory.lacking_pytorch = lambda: {"gull"}
+    assert (await starter.listed(LOCAL), await starter.names(LOCAL)) == ([], ["gull"])

@@ -21,7 +21,7 @@ def explain(
 ) -> None:
     """Show where a job runs and why, what it waits for, and what to do next.
 
-    Example: mesh explain SmolLM2-135M-Instruct
+    Example: mesh explain smollm2:135m-q4_K_M
     """
     from mesh.cli.named import job_named
     from mesh.protocol.advice import happening, next_step

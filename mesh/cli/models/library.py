@@ -56,7 +56,7 @@ def remove(
     The site is that of the peer. Its Hugging Face cache counts too, which other programs may share. Folders of your own
     are never deleted. The model's prefix cache at the site goes too.
 
-    Example: mesh rm smollm2:360m
+    Example: mesh rm smollm2:360m-q4_K_M
     """
     from mesh.cli.tables import size_of
     from mesh.client.blocking import Mesh
@@ -75,7 +75,7 @@ def remove(
 def stop(model: ModelName, *, peer: Peer = None, json: Json = False, debug: Debug = False) -> None:
     """Unload a model that is served: the same as cancel. Its files stay.
 
-    Example: mesh stop smollm2:135m
+    Example: mesh stop smollm2:135m-q4_K_M
     """
     cancel(model, peer=peer, json=json, debug=debug)
 
@@ -90,7 +90,7 @@ def _show(found: Mapping[str, Any], *, everything: bool) -> None:
             ", ".join(" as ".join((f"{job['state']} ({job['id']})", *job["names"][:1])) for job in model["jobs"])
             or "-",
             ", ".join((*model["sites"], *(f"{site} (part)" for site in model["partly"]))) or "-",
-            {True: "yes", False: "no", None: "?"}[model["fits"]],
+            "needs PyTorch" if model["needs_pytorch"] else {True: "yes", False: "no", None: "?"}[model["fits"]],
         ]
         for model in found["models"]
     ]
@@ -114,4 +114,6 @@ def _show(found: Mapping[str, Any], *, everything: bool) -> None:
 
 
 def _fit(entry: Mapping[str, Any]) -> str:
+    if entry["needs_pytorch"]:
+        return "needs PyTorch"
     return "yes" if entry["fits_as"] == entry["name"] else f"as {entry['fits_as']}" if entry["fits_as"] else "no"

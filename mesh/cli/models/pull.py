@@ -29,7 +29,7 @@ def pull(
     It needs no peer, and resumes where an earlier attempt stopped. A model need not be pulled to run: each site
     downloads the layers that it computes. Pull one to work offline, or to give it to sites without access to the hub.
 
-    Example: mesh pull smollm2:135m
+    Example: mesh pull smollm2:135m-q4_K_M
     """
     from mesh.cli.tables import size_of
     from mesh.models.gguf_parts import model_files

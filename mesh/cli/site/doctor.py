@@ -21,7 +21,7 @@ from mesh.cli.site.doctor_network import path_findings
 from mesh.cli.site.findings import FAULT, NOTICE, OK, Finding
 from mesh.errors import ConfigError, MeshError
 from mesh.processes.interpreter import pip_install
-from mesh.processes.libraries import has_pytorch
+from mesh.processes.libraries import has_pytorch, install_pytorch
 
 if TYPE_CHECKING:
     from mesh.config import PeerConfig
@@ -54,7 +54,8 @@ def doctor(
 
     It examines the peer that runs here, or else what `mesh up` would find. The exit code is 1 if there is a fault.
 
-    `--self-test` compares each device with the CPU instead, and prints a table to paste into a report.
+    `--self-test` compares each device with the CPU instead, and prints a table to paste into a report. It
+    needs PyTorch.
 
     Example: mesh doctor
     """
@@ -111,6 +112,9 @@ def examine(config: PeerConfig) -> Iterator[Finding]:
         yield from (Finding(*found) for found in path_findings(config.data_dir))
     yield identity(config, status)
     yield libraries()
+    if not has_pytorch():
+        missing = "not installed: GGUF models run, but no safetensors, training or --self-test"
+        yield Finding("PyTorch", NOTICE, missing, install_pytorch())
     yield clock(status)
     yield files(resource.getrlimit(resource.RLIMIT_NOFILE)[1])
     yield shared_memory()

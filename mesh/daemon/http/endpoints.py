@@ -64,6 +64,7 @@ class Startable(Protocol):
     keep_alive_s: float
 
     async def names(self, caller: Caller) -> list[str]: ...
+    async def listed(self, caller: Caller) -> list[str]: ...
     def may_stand_in(self, name: str) -> bool: ...
     def keep(self, job_id: str, caller: Caller, seconds: float) -> None: ...
     def share(self, name: str, caller: Caller) -> str: ...
@@ -138,7 +139,7 @@ class ApiHandlers:
 
     async def _models(self, caller: Caller) -> dict[str, JobLocation | None]:
         """Map each model name to the job that serves it, or to None if the model would be started on demand."""
-        startable = [] if self._startable is None else await self._startable.names(caller)
+        startable = [] if self._startable is None else await self._startable.listed(caller)
         jobs = list(self._jobs.known(caller))
         found = {name: models.find(name, jobs) for name in models.names(models.live(jobs))}
         idle = [name for name in startable if not any(models.is_called(job, name) for job in found.values())]

@@ -26,7 +26,7 @@ from mesh.daemon.trust.guard import Caller, user_of
 from mesh.errors import MeshError, ModelError, NotAllowed, PlanError, RequestError
 from mesh.models.adapters import PUBLISHED_SUFFIX
 from mesh.names.listing import idle_bytes, usable_bytes
-from mesh.names.quantised import with_suggestion
+from mesh.names.quantised import with_site, with_suggestion
 from mesh.protocol.job_states import TRAINING
 from mesh.rpc.channel import CANCEL_S, Connection
 from mesh.rpc.client_bridge import unary
@@ -315,12 +315,13 @@ class MeshServicer:
 
     @contextmanager
     def _suggesting(self, model: str) -> Iterator[None]:
-        """Name a quantised file in the error of a checkpoint that cannot run."""
+        """Name another site and a quantised file in the error of a checkpoint that cannot run."""
         try:
             yield
         except (ModelError, PlanError) as error:
-            room_bytes = usable_bytes(self._view.snapshot()) + idle_bytes(self._view.running())
-            raise with_suggestion(error, model, room_bytes) from None
+            snapshot = self._view.snapshot()
+            room_bytes = usable_bytes(snapshot) + idle_bytes(self._view.running())
+            raise with_suggestion(with_site(error, snapshot), model, room_bytes) from None
 
     async def _resolve_names(self, request: mesh_pb2.JobSpec, user: User) -> None:
         """Resolve the names of a submission's model, draft model and adapters, in place. Raises ModelError."""

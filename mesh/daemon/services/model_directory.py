@@ -30,6 +30,7 @@ from mesh.names.folders import FoundModel
 from mesh.names.forms import is_path, listed_name, repository_of
 from mesh.names.listing import idle_bytes
 from mesh.names.resolver import MAX_NAME_CHARACTERS, KnownModel, NameResolver, UnknownModel
+from mesh.processes.libraries import has_pytorch
 from mesh.protocol.job_states import JobState
 from mesh.weights.calls import RemoveModels
 from mesh.weights.locate import places, root_of, shown, there
@@ -110,6 +111,10 @@ class ModelDirectory:
         """The names of the models that a request of the user loads at this peer."""
         return sorted(await self.held(user)) if self.keep_alive_s and user.quota.allows_jobs else []
 
+    def lacking_pytorch(self) -> set[str]:
+        """The held models that cannot be submitted here, because it takes PyTorch to inspect them."""
+        return set() if has_pytorch() else self._weights.local.safetensors()
+
     def may_stand_in(self, name: str) -> bool:
         """Whether a held model may answer for a Hugging Face id that ends with its name.
 
@@ -184,10 +189,13 @@ class ModelDirectory:
         """The document of `Mesh.Models`: what each site holds, this one first, and the operator's aliases."""
         await self._scan()
         aliases = {alias: shown(target) for alias, target in self._aliases.items()}
+        local = self._weights.local
         return {
-            "sites": self._weights.local.holdings(),
+            "sites": local.holdings(),
             "aliases": aliases,
             "hub": self._models is None,
+            "pytorch": has_pytorch(),
+            "needs_pytorch": sorted(self.lacking_pytorch() - local.files() - local.files_elsewhere()),
             "keep_alive_s": self.keep_alive_s,
             "idle_bytes": idle_bytes(self._view.running()),
         }

@@ -62,6 +62,10 @@ class OnDemand:
         """List the names of the models that the caller's requests may start at this peer."""
         return await self._directory.on_request(user_of(caller, self._site))
 
+    async def listed(self, caller: Caller) -> list[str]:
+        """Those `names` that this peer can inspect. A request for another is told where to submit it."""
+        return sorted(set(await self.names(caller)) - self._directory.lacking_pytorch())
+
     def may_stand_in(self, name: str) -> bool:
         """See `ModelDirectory.may_stand_in`."""
         return self._directory.may_stand_in(name)

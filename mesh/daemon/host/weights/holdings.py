@@ -1,10 +1,11 @@
 """Builds and parses the gossip entry "held", in which a site lists the models that it holds.
 
     {"models": [{"root", "name", "layers": [[start, end]...], "whole", "bytes", "total", "cached", "stat"}...],
-     "cache": {"used", "limit"}, "hub": [[name, bytes]...], "files": [index...]}
+     "cache": {"used", "limit"}, "hub": [[name, bytes]...], "files": [index...], "safetensors": [index...]}
 
 `root` is empty for files that have not been hashed yet. `total` is 0 if unknown. `hub` lists the models in the site's
-Hugging Face cache, if there are any. `files` has the indices of the models that are a file NAME.gguf.
+Hugging Face cache, if there are any. `files` has the indices of the models that are a file NAME.gguf, and
+`safetensors` those of the models in that format.
 `stat` is the size and the time of a file that the site offers; its `total` also counts the tokenizer made from it.
 """
 
@@ -106,10 +107,10 @@ def read_hub(entry: Any) -> dict[str, int]:
     return found
 
 
-def read_files(entry: Any) -> set[str]:
-    """The names of a site's models that are a file NAME.gguf, from its gossip entry. Empty if that is invalid."""
+def read_files(entry: Any, key: str = "files") -> set[str]:
+    """The names of the models whose indices a site's gossip entry has under `key`. Empty if that is invalid."""
     try:
-        return {str(entry["models"][index]["name"]) for index in entry["files"][:MAX_HELD]}
+        return {str(entry["models"][index]["name"]) for index in entry[key][:MAX_HELD]}
     except (LookupError, TypeError):
         return set()
 

@@ -18,10 +18,12 @@ from mesh.daemon.host.weights.holdings import (
     of_hub,
     of_store,
     read_files,
+    read_hub,
     size_of,
 )
 from mesh.daemon.host.weights.withheld import effective, fits, unmatched
 from mesh.models.gguf_names import is_gguf, without_gguf
+from mesh.models.hub import HubName
 from mesh.names.drafts import source_of
 from mesh.names.folders import FoundModel
 from mesh.weights.calls import StoredModel
@@ -96,6 +98,17 @@ class LocalModels:
         """The `files` of the other sites."""
         return {name for site, entry in self._held().items() if site != self.site for name in read_files(entry)}
 
+    def safetensors(self) -> set[str]:
+        """The names of all sites' models that are known to be safetensors."""
+        others = [entry for site, entry in self._held().items() if site != self.site]
+        at_hub = (*self.hub, *(name for entry in others for name in read_hub(entry)))
+        names = {name for name in at_hub if (parsed := HubName.parse(name)) and not parsed.is_gguf}
+        return names.union(self._own_safetensors(), *(read_files(entry, "safetensors") for entry in others))
+
+    def _own_safetensors(self) -> set[str]:
+        folders = (*self.opened.items(), *((row["path"], row["name"]) for row in self.rows))
+        return {name for path, name in folders if _has_safetensors(path)}
+
     def store_changed(self, rows: list[StoredModel], cache: dict[str, int]) -> None:
         """Record the store's latest list of models and its cache usage, and publish them."""
         self.rows, self._cache = rows, cache
@@ -167,8 +180,9 @@ class LocalModels:
             if not row["cached"] and (file := self.found.get(row["name"])):
                 row["stat"] = [file.size_bytes, file.modified_s]
         hub = [[name, size] for name, size in self.hub.items() if not self.withheld(name, name)]
-        files = self.files()
-        more = {"hub": of_hub(hub), "files": [index for index, row in enumerate(announced) if row["name"] in files]}
+        more: dict[str, list[Any]] = {"hub": of_hub(hub)}
+        for key, names in ("files", self.files()), ("safetensors", self._own_safetensors()):
+            more[key] = [index for index, row in enumerate(announced) if row["name"] in names]
         return {"models": announced, "cache": self._cache, **{key: value for key, value in more.items() if value}}
 
 
@@ -177,6 +191,14 @@ def _paths_of(path: str) -> tuple[str, ...]:
     """A model's path, and for a GGUF model the paths and the name of its file, which jobs open through links."""
     file = source_of(Path(path)) if path else Path()
     return (path, str(file), os.path.realpath(file), file.name) if is_gguf(file.name) else (path,)
+
+
+@lru_cache(maxsize=4096)
+def _has_safetensors(path: str) -> bool:
+    try:
+        return any(Path(path).glob("*.safetensors"))
+    except OSError:
+        return False
 
 
 def matches(name: str, patterns: Sequence[str]) -> bool:

@@ -60,7 +60,7 @@ export function Library({ listing, sites }) {
   const heldMatching = held.filter((each) => matches(each.name));
   const catalog = (listing.catalog ?? []).filter((each) => matches(each.name, each.model) && !held.some((other) => other.name === each.model && other.sites.length > 0));
   const fitting = catalog.filter((each) => each.fits_as).sort((a, b) => b.bytes - a.bytes);
-  const larger = catalog.filter((each) => !each.fits_as).sort((a, b) => a.bytes - b.bytes);
+  const larger = catalog.filter((each) => !each.fits_as && !each.needs_pytorch).sort((a, b) => a.bytes - b.bytes);
   const title = (each) => html`<b>${each.fits_as || each.name}</b> <small>${each.model}</small>`;
 
   return html`<section id="start" aria-labelledby="start-title">
@@ -89,7 +89,7 @@ export function Library({ listing, sites }) {
           each.bytes ? bytes(each.bytes) : none,
           [...each.sites, ...each.partly.map((site) => `${site} (part)`)].join(", "),
           each.fits == null ? none : each.fits ? "yes" : "no",
-          each.jobs.length ? html`<${State} of=${each.jobs[0].state} />` : starter(each.name),
+          each.jobs.length ? html`<${State} of=${each.jobs[0].state} />` : each.needs_pytorch ? "needs PyTorch" : starter(each.name),
         ] }))} />`}
     </section>
     <section id="catalog" aria-labelledby="catalog-title">
