@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from mesh.client.admin import Admin
 from mesh.errors import ConfigError, MeshError
+from mesh.processes.libraries import has_pytorch, needs_pytorch
 from simulations.processes import MESH, POLL_S, DrillError, Fleet, SiteSpec
 
 #: The commit of the release before this one.
@@ -36,6 +37,8 @@ def earlier_command(given: Path | None) -> Iterator[tuple[str, ...]]:
     `given` is a Python interpreter that has the release installed, or a folder with its source, which then runs on the
     libraries of this interpreter. Without it the source of `PREVIOUS_RELEASE` comes from the checkout's history.
     """
+    if not (has_pytorch() or (given and given.is_file())):
+        raise ConfigError(needs_pytorch("the earlier release"))
     if given is None:
         with tempfile.TemporaryDirectory(prefix="isthmus-earlier-") as folder:
             _export(Path(folder))
