@@ -114,7 +114,7 @@ def test_drills_default_to_a_gguf_file_that_stays_quantised(monkeypatch):
     monkeypatch.setattr(ground, "has_pytorch", lambda: False)
     monkeypatch.setattr(ground, "inspected", Mock())
     model = ground.model_folder(None)
-    assert (model.suffix, ground.dtype_for(model), ground.dtype_for(MODEL)) == (".gguf", None, "float32")
+    assert (model.suffix, ground.default_dtype()) == (".gguf", None)
 
 
 @pytest.mark.parametrize("command", ["demo", "drill run kill-stage"])

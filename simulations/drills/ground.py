@@ -54,9 +54,9 @@ def model_folder(given: str | None) -> Path:
     return resolve(name)
 
 
-def dtype_for(model: Path) -> str | None:
-    """The constraint `dtype`: float32, whose rounding changes no token, but a GGUF file stays as it is."""
-    return None if model.is_file() else "float32"
+def default_dtype() -> str | None:
+    """The constraint `dtype`: float32, whose rounding changes no token. Without PyTorch the weights stay quantised."""
+    return "float32" if has_pytorch() else None
 
 
 def gguf_file(given: str | None) -> Path:

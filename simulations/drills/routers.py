@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import shutil
+import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import mesh
 from mesh.errors import MeshError
+from mesh.models.gguf_parts import part_files
 from simulations.drills.drill import Act
 from simulations.drills.ground import rest
 from simulations.nat.fleet import NatFleet
@@ -102,3 +105,19 @@ def routed_sites(names: Sequence[str], device: str, model: Path, **settings: Any
             fleet.add(name, machine, device=[device], models=str(model.absolute().parent))
         enter(fleet.machines[names[0]].namespace.path)
         yield RoutedSites(fleet, names[0])
+
+
+@contextlib.contextmanager
+def without_links(model: Path) -> Iterator[Path]:
+    """Yield `model`, or a copy if its files are symlinks, as in the hub's cache: sites follow none out of `models`."""
+    files = list(model.iterdir() if model.is_dir() else part_files(model))
+    if not any(file.is_symlink() for file in files):
+        yield model
+        return
+    with tempfile.TemporaryDirectory(prefix="isthmus-model-") as folder:
+        if model.is_dir():
+            shutil.copytree(model, Path(folder, model.name))
+        else:
+            for file in files:
+                shutil.copy(file, folder)
+        yield Path(folder, model.name)

@@ -17,8 +17,8 @@ from simulations.drills.drill import OF_LINKS, OF_ROUTERS, Act, Drill
 from simulations.drills.earlier import earlier_command
 from simulations.drills.ground import (
     DrillSites,
+    default_dtype,
     device_for,
-    dtype_for,
     gguf_file,
     ground,
     memory_for,
@@ -31,7 +31,8 @@ from simulations.drills.prompts import COUNTING, prompt_of
 from simulations.drills.record import DrillRecord
 from simulations.drills.recording import recording
 from simulations.drills.report import show_run, show_summary, summary
-from simulations.drills.routers import RoutedSites, routed_sites
+from simulations.drills.routers import RoutedSites, routed_sites, without_links
+from simulations.drills.surroundings import join_trio_threads
 from simulations.processes import ending_on_signals
 from topology import ConstraintError, Constraints
 from transport import available
@@ -76,7 +77,8 @@ def run(
     show: Callable[[DrillRecord, str], None] = (lambda *_: None) if quiet else show_run
     context = max(CONTEXT, BESIDE + (text or 0))
     # The sites have no spare memory for a draft model.
-    wanted = {"context": context, "draft": "off", "recovery_timeout": IDLE_S, **constraints}
+    wanted = {"dtype": default_dtype(), "context": context, "draft": "off", "recovery_timeout": IDLE_S, **constraints}
+    prompt = prompt_of(text) if text else PROMPT if wanted["dtype"] else COUNTING
     if context > CONTEXT:  # the loss would shrink the default concurrency, and drop the caches being measured
         wanted.setdefault("concurrency", 1)
     if TWO_HOMES in drills:
@@ -89,7 +91,7 @@ def run(
     if ROLLING_UPGRADE in drills:
         if len(drills) > 1 or record is not None:
             raise ConfigError(f"{ROLLING_UPGRADE.name} starts sites of its own: run it alone, and without --record")
-        upgrades = _upgrades(earlier, sites, rtt, model, wanted, text=text, transport=transport, repeats=repeats)
+        upgrades = _upgrades(earlier, sites, rtt, model, wanted, prompt=prompt, transport=transport, repeats=repeats)
         return _report([_summed_up(upgrades, show)], "loopback", html, quiet=quiet)
     if earlier is not None:
         raise ConfigError(f"--earlier is for the drill {ROLLING_UPGRADE.name}")
@@ -109,14 +111,13 @@ def run(
             "--loopback, --record and --rtt"
         )
     folder = str(model_folder(model))
-    dtype = wanted.setdefault("dtype", dtype_for(Path(folder)))
     memory_bytes, reserve = memory_for(
         model_from(folder),
         sites - standbys,
         min(lost, sites - standbys - 1),
         context,
         wanted.get("backend"),
-        dtype=dtype,
+        dtype=default_dtype(),
     )
     apart, device = sites_apart(sites, rtt), device_for(memory_bytes)
     if record is not None and not OF_LINKS.isdisjoint(acts):
@@ -130,6 +131,7 @@ def run(
         http = record is not None
         found: DrillSites | RoutedSites
         if has_routers:
+            folder = str(stack.enter_context(without_links(Path(folder))))
             found = stack.enter_context(routed_sites(apart.names, device, Path(folder), **settings))
         else:
             namespaces = not (loopback or http)
@@ -137,18 +139,14 @@ def run(
         if record is not None:
             stack.enter_context(recording([found.fleet.http_address(site) for site in found.fleet.sites], record))
         found.rest()
+        if found.network != "loopback":
+            join_trio_threads()  # inspecting a GGUF file leaves one
 
         def performed(drill: Drill, known: Sequence[int]) -> Awaitable[DrillRecord]:
-            return perform(
-                drill, found, folder, wanted, Question(_prompt(text, wanted), drill.tokens, known), timed=True
-            )
+            return perform(drill, found, folder, wanted, Question(prompt, drill.tokens, known), timed=True)
 
         runs = trio.run(_all, found, drills, repeats, performed, show)
     return _report([summary(drill, *runs[drill.name]) for drill in drills], found.network, html, quiet=quiet)
-
-
-def _prompt(tokens: int | None, wanted: Mapping[str, Any]) -> str:
-    return prompt_of(tokens) if tokens else PROMPT if wanted["dtype"] else COUNTING
 
 
 def _report(drills: list[dict[str, Any]], network: str, html: Path | None, *, quiet: bool) -> dict[str, Any]:
@@ -167,7 +165,7 @@ def _upgrades(
     model: str | None,
     wanted: Mapping[str, Any],
     *,
-    text: int | None,
+    prompt: str,
     transport: str,
     repeats: int,
 ) -> Iterator[DrillRecord]:
@@ -177,13 +175,12 @@ def _upgrades(
         raise ConfigError(f"--sites {sites}: {ROLLING_UPGRADE.name} takes at least {upgrade.MIN_SITES}")
     with ending_on_signals(), earlier_command(earlier) as command:
         folder, apart = str(model_folder(model)), sites_apart(sites, rtt)
-        wanted = {"dtype": dtype_for(Path(folder)), **wanted}
         whole_bytes, _ = memory_for(model_from(folder), sites - 1, sites - 2, wanted["context"], wanted.get("backend"))
         for _ in range(repeats):
             # Room for any stage of two jobs, and for their next ones while they move.
             with upgrade.earlier_sites(apart, command, 4 * whole_bytes, preload=True, transport=transport) as fleet:
                 run = upgrade.RollingUpgrade(fleet, folder, wanted).run
-                record = trio.run(run, ROLLING_UPGRADE, Question(_prompt(text, wanted), ROLLING_UPGRADE.tokens))
+                record = trio.run(run, ROLLING_UPGRADE, Question(prompt, ROLLING_UPGRADE.tokens))
             yield record
 
 

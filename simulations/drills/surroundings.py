@@ -6,6 +6,7 @@ import contextlib
 import ctypes
 import os
 import tempfile
+import threading
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -22,6 +23,8 @@ _CLONE_NEWNS, _MS_REC, _MS_PRIVATE = 0x20000, 0x4000, 1 << 18
 DISK_BYTES = 64 << 20
 #: The file that fills the disk.
 BALLAST = "ballast"
+#: trio ends an idle thread after 10 s.
+_IDLE_THREAD_S = 30.0
 
 
 class EmulatedLinks:
@@ -86,3 +89,16 @@ def fill(folder: Path) -> None:
     with (folder / BALLAST).open("ab", buffering=0) as file, contextlib.suppress(OSError):
         while True:
             file.write(bytes(1 << 16))
+
+
+def join_trio_threads() -> None:
+    """Wait until the idle threads of an earlier `trio.run` have ended. Raises DrillError.
+
+    A thread stays in the namespaces in which it began. If trio reused one from before the sites were made, it would
+    dial their addresses on the machine's real network.
+    """
+    for thread in threading.enumerate():
+        if thread.name.startswith("Trio thread"):
+            thread.join(_IDLE_THREAD_S)
+            if thread.is_alive():
+                raise DrillError("a thread is still outside the sites' network: run the drill in a process of its own")

@@ -1,5 +1,7 @@
 """What a drill declares, and how its record is judged. The drills themselves run in tests/e2e/test_recovery.py."""
 
+import subprocess
+import sys
 from itertools import combinations
 
 import pytest
@@ -12,6 +14,7 @@ from simulations.drills.ground import device_for, memory_for, sites_apart
 from simulations.drills.page import page
 from simulations.drills.record import DrillEvent, DrillRecord, ObservedRequest, left, noticed, stayed
 from simulations.drills.report import summary
+from simulations.drills.routers import without_links
 from simulations.processes import DrillError
 from topology import Device, Link, ModelSpec, Site, Snapshot, partition
 
@@ -182,3 +185,26 @@ def test_sites_are_regions_unless_a_file_says_otherwise(tmp_path):
     matrix.write_text("from,x,y\nx,,30\ny,30,\n")
     assert sites_apart(2, matrix).names == ("x", "y")
     assert device_for(1 << 20).startswith("cpu,threads=1,memory=1048576B,")
+
+
+def test_a_drill_reuses_no_thread_from_outside_its_network():
+    program = """
+import threading, trio
+from simulations.drills.surroundings import join_trio_threads
+trio._core._thread_cache.IDLE_TIMEOUT = 0.5
+before = trio.run(trio.to_thread.run_sync, threading.current_thread)
+join_trio_threads()
+assert trio.run(trio.to_thread.run_sync, threading.current_thread) is not before
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+
+
+def test_sites_behind_routers_may_open_a_model_in_the_cache_of_the_hub(tmp_path):
+    snapshot, blob = tmp_path / "snapshot", tmp_path / "blob"
+    snapshot.mkdir()
+    blob.write_text("weights")
+    (snapshot / "m.gguf").symlink_to(blob)
+    with without_links(snapshot) as folder, without_links(snapshot / "m.gguf") as file, without_links(file) as again:
+        assert again == file
+        for copy in folder / "m.gguf", file:
+            assert (copy.resolve().name, copy.read_text()) == ("m.gguf", "weights")
