@@ -51,6 +51,26 @@ async def test_a_job_goes_on_by_itself_when_a_lost_site_is_back(tmp_path, autoju
         assert world.coordinator.job.status().waiting_for == ""
 
 
+async def test_a_site_that_is_back_frees_the_memory_that_the_next_plan_needs(tmp_path, autojump_clock):
+    async with running(tmp_path) as world:
+        await world.coordinator.job.wait_ready()
+        planning, back = world.coordinator.planning, world.peers["b"]
+        following = planning.following
+
+        async def once_freed(model):
+            if not any(kept == () for _, kept in back.released):
+                raise TopologyError("no feasible plan")
+            return await following(model)
+
+        planning.following = once_freed
+        back.kill()
+        await trio.sleep(10)
+        assert world.coordinator.job.waiting
+        back.dead = False
+        with trio.fail_after(60):
+            await world.coordinator.job.wait_ready()
+
+
 async def test_whoever_waits_for_a_job_without_room_hears_often_that_it_still_waits(tmp_path, autojump_clock):
     async with running(tmp_path) as world:
         heard = []

@@ -458,8 +458,8 @@ class Coordinator(Workload):
                 if former is None:
                     raise
                 if self._may_wait:
-                    if not self.job.waiting:
-                        await self._release_workers(former)  # others may need the memory more
+                    # Others may need the memory more. Each time, because a site that is back still has its workers.
+                    await self._release_workers(former)
                     await self._wait_for_capacity(error)
                 elif self.planning.outraced and not self.job.waiting:
                     await self._back_out_of_race(former)
