@@ -15,8 +15,8 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
-VERSION = "0.3.0"
-#: The newest protocol of this release, and the oldest that it still speaks: that of the release before.
+VERSION = "0.4.0"
+#: The newest protocol of this release, and the oldest that it still speaks: at most that of the release before.
 PROTOCOL: Final = 3
 OLDEST_PROTOCOL: Final = 2
 #: The key of the gossip entry in which a peer publishes its `Release`.

@@ -29,6 +29,7 @@ def pin(commit: str, parts: list[str]) -> None:
         archive = subprocess.run(["git", "archive", commit], cwd=ROOT, check=True, stdout=subprocess.PIPE).stdout
         subprocess.run(["tar", "-x", "-C", tree], input=archive, check=True)
         env = {key: value for key, value in os.environ.items() if not key.startswith("MESH_")} | {"PYTHONPATH": tree}
+        env["HF_HUB_CACHE"] = str(Path(tree, "hub"))  # this machine's downloads would add keys to the documents
         folder.mkdir(exist_ok=True)
         for part in parts:
             command = [sys.executable, str(PINS / f"{part}.py")]

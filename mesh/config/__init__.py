@@ -157,10 +157,12 @@ class PeerConfig(BaseSettings):
     cut: Targets = ()
     #: For drills: round-trip times in milliseconds that are added on the way to other peers, by their address.
     emulate: Delays = {}
-    #: The backend of channels. "auto" is TCP, or the faster one where near ends both have accelerators or RDMA.
+    #: The backend of channels. "auto" is TCP, or UCX where near ends both have accelerators or RDMA and it is fast.
     transport: Literal["auto", "tcp", "ucx"] = "auto"
     #: Whether short bursts may measure the bandwidth of this site's links.
     probes: bool = True
+    #: Patterns of network interfaces, such as `wwan*`, on which this site looks for no members or better links.
+    exclude_interfaces: Words = ()
     #: What to import ahead for workers. "auto" is what GGUF models need, at the start and until half an hour after
     #: the mesh's last job. True also keeps torch and transformers: 400 MB, for 7 s off their first job.
     preload: bool | Literal["auto"] = "auto"
@@ -360,6 +362,8 @@ def load(
         config = PeerConfig(**values)
     except ValidationError as error:
         raise ConfigError(_explained(error, values, origins)) from None
+    if values.get("data_dir") == "":
+        _warn_of_empty_folder(origins["data_dir"], config.data_dir)
     if (config.http_certificate is None) != (config.http_key is None):
         raise ConfigError("http_certificate and http_key: give both files, or neither")
     if unknown := config.resource_files.keys() - config.resources.keys():
@@ -433,6 +437,11 @@ def _read_toml(path: Path, origin: str) -> dict[str, Any]:
 @cache  # one command loads its configuration several times
 def _warn_of_alias(name: str, path: Path) -> None:
     logger.warning("%s in %s: below [aliases] it is an alias; for the setting, move it above that line", name, path)
+
+
+@cache
+def _warn_of_empty_folder(origin: str, folder: Path) -> None:
+    logger.warning("data_dir %s is empty, so this site keeps its state in the working directory, %s", origin, folder)
 
 
 def _nearest(key: str) -> str:

@@ -224,14 +224,8 @@ def _variable(match: re.Match[str]) -> str:
 
 
 def _blank_as_none(value: object) -> object:
-    """Map a blank string to None. `Path("")` would be the working directory, which is never what is meant."""
+    """Map a blank string to None. `Path("")` would be the working directory, and offer it to others."""
     return None if isinstance(value, str) and not value.strip() else value
-
-
-def _not_blank(value: object) -> object:
-    if _blank_as_none(value) is None:
-        raise ValueError("write a folder, or leave it out for the default")
-    return value
 
 
 def _expanded_or_none(value: Path | None) -> Path | None:
@@ -284,5 +278,5 @@ Size = Annotated[str, AfterValidator(_size)]
 SizeOrOff = Annotated[str, BeforeValidator(_size_or_off)]
 #: Bytes a second, such as "50MB/s", or empty.
 Rate = Annotated[str, AfterValidator(_rate)]
-Place = Annotated[Path, BeforeValidator(_not_blank), AfterValidator(_expanded)]
+Place = Annotated[Path, AfterValidator(_expanded)]
 MaybePlace = Annotated[Path | None, BeforeValidator(_blank_as_none), AfterValidator(_expanded_or_none)]

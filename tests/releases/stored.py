@@ -6,13 +6,16 @@ All keys are made for this document and protect nothing. It is read at the time 
 
 import base64
 import json
+import math
 import tempfile
 import zlib
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
-from unittest.mock import MagicMock
+from unittest.mock import AsyncMock, MagicMock
 
 import numpy as np
+import trio
 from safetensors.numpy import save_file
 from surface import first_module, first_name
 
@@ -171,6 +174,41 @@ def outline(root):
     return {"listing": listing}
 
 
+def settings(root):
+    """A site's remembered options, its terms of lending, and a day's usage."""
+    if (usage := first_module("mesh.daemon.sharing.usage")) is None:
+        return {}
+    options = {"listen": "127.0.0.1:7705", "join": ["127.0.0.1:7701"], "region": "eu", "device": ["cpu,threads=1"]}
+    first_module("mesh.config.remembered").remember(root / "ams", options, {})
+    terms = {"hours": "22:00-07:00", "give_way": "battery"}
+    lender = first_module("mesh.daemon.sharing.lender").Lender(root / "ams", MagicMock(), AsyncMock(), MagicMock())
+    lender.apply = AsyncMock()
+    trio.run(partial(lender.change, **terms))
+    keeper = usage.UsageKeeper("ams", root / "ams", MagicMock(), MagicMock(), lambda: NOW)
+    keeper.count("ada", 300, 20)
+    trio.run(keeper._save)
+    return {"options": options, "terms": terms, "usage": keeper.report(MagicMock(role="administer"), 1)}
+
+
+def prefix_entry(root):
+    """The disk tier of ams, and the segment and entry of the second block of one of ada's prompts."""
+    keys = first_module("mesh.worker.ring.disk.keys", "mesh.protocol.disk_keys")
+    folder = first_module("mesh.common.prefix_folder").PrefixFolder(str(root / "ams" / "prefixes"), 1 << 20, math.inf)
+    salt = first_module("mesh.daemon.host.prefixes").SitePrefixes(folder, is_on=True).salt("ada")
+    segment = keys.KeyChain(bytes(8) + salt, list(range(300))).segment(256)
+    store = first_module("mesh.worker.ring.disk.store").EntryStore(folder)
+    return store, segment, segment.entry(keys.KV, keys.name_of("layout"), 0, 2)
+
+
+def prefixes(root):
+    if first_module("mesh.daemon.host.prefixes") is None:
+        return {}
+    store, segment, entry = prefix_entry(root)
+    records = ["first layer", "second layer"]
+    store.write(segment, entry, [each.encode() for each in records])
+    return {"prefix": records}
+
+
 def recording(root):
     if (recordings := first_module("simulations.peers.records.recording")) is None:
         return {}
@@ -186,6 +224,6 @@ def recording(root):
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as folder:
         held = {}
-        for write in (cluster, peer, weights, training, plans, served, outline, recording):
+        for write in (cluster, peer, weights, training, plans, served, outline, settings, prefixes, recording):
             held |= write(Path(folder))
         print(json.dumps({"held": held, "files": pack(Path(folder))}, indent=1))

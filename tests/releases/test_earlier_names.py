@@ -1,13 +1,14 @@
 """Earlier names and parameters do what they did."""
 
 import pickle
-from dataclasses import replace
+from dataclasses import astuple, replace
 
 import pytest
 from fake_peer import PLAN
 
 import mesh
 import transport
+from mesh.training.options import Options, TrainingOptions
 from topology import Constraints, Device, Plan
 from transport.channels import channel
 
@@ -20,6 +21,11 @@ def test_pace_is_the_slowdown_of_a_device():
 def test_lead_and_wish_are_rank_0_and_the_objective():
     assert PLAN.stages[0].lead == PLAN.stages[0].shards[0]
     assert Constraints(min_latency="low").wish == "latency"
+
+
+def test_the_options_of_a_training_have_their_earlier_name_and_positions():
+    given = (3, "diloco", 10, 0.5, 0.8, 8, 2, 1, 2.0, 0.0, 9.0, 30.0, 4, 16, 128, 0.01)
+    assert Options is TrainingOptions and astuple(Options(*given))[: len(given)] == given
 
 
 def test_errors_have_their_earlier_names():

@@ -1,4 +1,4 @@
-"""The messages of the release before this one are read whole, and are written with the same bytes."""
+"""The messages of the releases that mix with this one are read whole, and are written with the same bytes."""
 
 import json
 from pathlib import Path
@@ -8,14 +8,14 @@ from messages import samples
 
 from simulations.drills.earlier import PREVIOUS_RELEASE
 
-PINNED = json.loads((Path(__file__).parent / PREVIOUS_RELEASE / "messages.json").read_text())
+#: By release, the messages with fields that it skips.
+GROWN = {"2d406f38": {"pipe 2", "peers 4", "succession 0"}, PREVIOUS_RELEASE: set()}
+PINNED = {release: json.loads((Path(__file__).parent / release / "messages.json").read_text()) for release in GROWN}
 SAMPLES = samples()
-#: These have fields that the earlier release skips.
-GROWN = {"pipe 2", "peers 4", "succession 0"}
 
 
-@pytest.mark.parametrize("name", PINNED)
-def test_a_message_is_read_whole_and_written_as_it_was(name):
+@pytest.mark.parametrize(("release", "name"), [(release, name) for release in PINNED for name in PINNED[release]])
+def test_a_message_is_read_whole_and_written_as_it_was(release, name):
     message, written, read = SAMPLES[name]
-    assert read(bytes.fromhex(PINNED[name])) == read(written) == message
-    assert written.hex() == PINNED[name] or name in GROWN
+    assert read(bytes.fromhex(PINNED[release][name])) == read(written) == message
+    assert written.hex() == PINNED[release][name] or name in GROWN[release]

@@ -22,8 +22,11 @@ from mesh.app.datadir import DataDir
 from mesh.cli import main
 from mesh.common import logs
 from mesh.common.stored_formats import FORMAT_FILE
+from mesh.config.remembered import recalled
 from mesh.daemon.host.weights.published import PublishedModels
 from mesh.daemon.owner.restart.store import JobFolder
+from mesh.daemon.sharing.lender import Lender
+from mesh.daemon.sharing.usage import UsageKeeper
 from mesh.devices.cache import SpeedCache
 from mesh.errors import ConfigError, IdentityError, NotAllowed, PeerUnreachable
 from mesh.identity.authority import takeover
@@ -217,6 +220,21 @@ def test_a_served_job_opens_and_is_written_as_it_was(old):
 def test_the_outline_of_a_model_of_the_hub_opens(old):
     outline = Outline.load(old.ams / "models" / "hub" / "toy")
     assert (outline.name, json.loads(json.dumps(outline.listing))) == ("lab/toy", old.listing)
+
+
+@releases_with("options")
+def test_a_site_keeps_its_options_terms_of_lending_and_usage(old):
+    assert recalled({"data_dir": str(old.ams)}, {}, None) == old.options
+    terms = Lender(old.ams, Mock(), Mock(), Mock()).terms
+    assert {key: getattr(terms, key) for key in old.terms} == old.terms
+    report = UsageKeeper("ams", old.ams, Mock(), Mock(), lambda: NOW).report(Mock(role="administer"), 1)
+    assert within(old.usage, report) and "ada" in str(old.usage)
+
+
+@releases_with("prefix")
+def test_the_same_prompt_of_the_same_user_opens_its_prefix_on_disk(old):
+    store, segment, entry = stored.prefix_entry(old.root)
+    assert [each.decode() for each in store.read(segment, entry)] == old.prefix
 
 
 # -- a later format
