@@ -116,10 +116,18 @@ class JobFailed(MeshError):
 
 
 class JobCancelled(MeshError):
-    """The job or the request was cancelled."""
+    """The job or the request was cancelled. `reason` is `UNLOADED`, or empty."""
 
     code = "job-cancelled"
     exit_code = 9
+
+    def __init__(self, *message: object, reason: str = "") -> None:
+        super().__init__(*message)
+        self.reason = reason
+
+
+#: The `reason` of a JobCancelled for a model that nobody held, and that was idle or evicted. No user has stopped it.
+UNLOADED = "unloaded"
 
 
 class AddressInUse(MeshError):

@@ -71,6 +71,8 @@ class JobStatus:
     sites: tuple[str, ...] = ()
     #: The names of the LoRA adapters that its requests may choose, once it has a plan.
     adapters: tuple[str, ...] = ()
+    #: What the job does without because its workers crashed repeatedly: each `suspect`, with the `cause`.
+    fallbacks: tuple[dict[str, Any], ...] = ()
 
     @property
     def plan(self) -> Plan | None:
@@ -117,6 +119,7 @@ class JobStatus:
             granted=tuple(message.granted),
             names=tuple(message.names),
             recoveries=_list_from(message.recoveries_json),
+            fallbacks=_list_from(message.fallbacks_json),
             waiting_for=message.waiting_for,
             successors=tuple(message.successors),
             keep_alive_s=message.keep_alive_s,

@@ -16,11 +16,11 @@ from recurrent_fakes import threaded
 from ring_fakes import expected
 
 from mesh.common.prefix_folder import PrefixFolder
+from mesh.protocol.disk_keys import KeyChain
 from mesh.protocol.images import PromptImage
 from mesh.protocol.worker import ProtocolError, StopGeneration
 from mesh.worker.backends.contract import check_records
 from mesh.worker.ring.disk import messages
-from mesh.worker.ring.disk.keys import KeyChain
 
 PROMPT = text(700)
 ANSWER = expected(PROMPT, 8)

@@ -320,6 +320,7 @@ class JobSpec(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     REQUEST_FIELD_NUMBER: _builtins.int
     FOREGROUND_FIELD_NUMBER: _builtins.int
+    FAILED_OVER_FIELD_NUMBER: _builtins.int
     model: _builtins.str
     """a short name, Hugging Face id or URL, folder, or .gguf file, as seen by the peers"""
     strategy: _builtins.str
@@ -336,6 +337,8 @@ class JobSpec(_message.Message):
     """an id that the client draws: who asks again with it, at any peer, gets the same job"""
     foreground: _builtins.bool
     """the submission lasts only while its client runs: a restart does not bring it back"""
+    failed_over: _builtins.bool
+    """its user named another peer: refuse it if its constraints keep prompts from this site"""
     @_builtins.property
     def users(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """who may use it beside the submitter, as by Grant"""
@@ -352,10 +355,11 @@ class JobSpec(_message.Message):
         index: _builtins.str = ...,
         request: _builtins.str = ...,
         foreground: _builtins.bool = ...,
+        failed_over: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alone", b"alone", "constraints_json", b"constraints_json", "foreground", b"foreground", "index", b"index", "model", b"model", "name", b"name", "request", b"request", "strategy", b"strategy", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alone", b"alone", "constraints_json", b"constraints_json", "failed_over", b"failed_over", "foreground", b"foreground", "index", b"index", "model", b"model", "name", b"name", "request", b"request", "strategy", b"strategy", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -452,6 +456,8 @@ class JobStatus(_message.Message):
     RECOVERING_FROM_FIELD_NUMBER: _builtins.int
     SITES_FIELD_NUMBER: _builtins.int
     ADAPTERS_FIELD_NUMBER: _builtins.int
+    PROMPT_PEERS_FIELD_NUMBER: _builtins.int
+    FALLBACKS_JSON_FIELD_NUMBER: _builtins.int
     job: _builtins.str
     model: _builtins.str
     state: _builtins.str
@@ -485,6 +491,8 @@ class JobStatus(_message.Message):
     """an object with how far it is, if it runs something else than a model"""
     recovering_from: _builtins.str
     """while it recovers: what was lost"""
+    fallbacks_json: _builtins.str
+    """a list of what it does without after repeated crashes; empty without any"""
     @_builtins.property
     def granted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """who else may use it"""
@@ -517,6 +525,10 @@ class JobStatus(_message.Message):
     def adapters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """the names of its LoRA adapters, once it has a plan"""
 
+    @_builtins.property
+    def prompt_peers(self) -> Global___PromptPeers:
+        """absent unless its constraints keep prompts from some sites"""
+
     def __init__(
         self,
         *,
@@ -547,14 +559,38 @@ class JobStatus(_message.Message):
         recovering_from: _builtins.str = ...,
         sites: _abc.Iterable[_builtins.str] | None = ...,
         adapters: _abc.Iterable[_builtins.str] | None = ...,
+        prompt_peers: Global___PromptPeers | None = ...,
+        fallbacks_json: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["prompt_peers", b"prompt_peers"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adapters", b"adapters", "epoch", b"epoch", "error", b"error", "error_code", b"error_code", "granted", b"granted", "job", b"job", "keep_alive_s", b"keep_alive_s", "loaded_bytes", b"loaded_bytes", "model", b"model", "names", b"names", "owner", b"owner", "peers", b"peers", "plan_json", b"plan_json", "progress", b"progress", "recoveries_json", b"recoveries_json", "recovering_from", b"recovering_from", "report_json", b"report_json", "shared", b"shared", "sites", b"sites", "standing_by", b"standing_by", "state", b"state", "submitter", b"submitter", "successors", b"successors", "total_bytes", b"total_bytes", "verifying", b"verifying", "waiting_for", b"waiting_for", "workload", b"workload"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adapters", b"adapters", "epoch", b"epoch", "error", b"error", "error_code", b"error_code", "fallbacks_json", b"fallbacks_json", "granted", b"granted", "job", b"job", "keep_alive_s", b"keep_alive_s", "loaded_bytes", b"loaded_bytes", "model", b"model", "names", b"names", "owner", b"owner", "peers", b"peers", "plan_json", b"plan_json", "progress", b"progress", "prompt_peers", b"prompt_peers", "recoveries_json", b"recoveries_json", "recovering_from", b"recovering_from", "report_json", b"report_json", "shared", b"shared", "sites", b"sites", "standing_by", b"standing_by", "state", b"state", "submitter", b"submitter", "successors", b"successors", "total_bytes", b"total_bytes", "verifying", b"verifying", "waiting_for", b"waiting_for", "workload", b"workload"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___JobStatus: _TypeAlias = JobStatus  # noqa: Y015
+
+@_typing.final
+class PromptPeers(_message.Message):
+    """The only peers to which a client may take a job's prompts, beside the one that its user named."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ADDRESSES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        addresses: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PromptPeers: _TypeAlias = PromptPeers  # noqa: Y015
 
 @_typing.final
 class SiteProgress(_message.Message):
@@ -707,6 +743,7 @@ class GenerateRequest(_message.Message):
     RECEIVED_FIELD_NUMBER: _builtins.int
     FORWARDED_FIELD_NUMBER: _builtins.int
     CACHE_SALT_FIELD_NUMBER: _builtins.int
+    CONTEXT_FIELD_NUMBER: _builtins.int
     TEXT_OPTIONS_FIELD_NUMBER: _builtins.int
     job: _builtins.str
     text: _builtins.str
@@ -728,6 +765,8 @@ class GenerateRequest(_message.Message):
     """a peer asks for its client, who may come back through another if that peer is lost"""
     cache_salt: _builtins.bytes
     """a secret in the keys of the prefix cache on disk; the first peer fills it in"""
+    context: _builtins.int
+    """a job that was given no context grows to so many tokens, if there is room"""
     @_builtins.property
     def chat(self) -> Global___GenerateRequest.Chat: ...
     @_builtins.property
@@ -766,11 +805,12 @@ class GenerateRequest(_message.Message):
         received: _abc.Iterable[_builtins.int] | None = ...,
         forwarded: _builtins.bool = ...,
         cache_salt: _builtins.bytes = ...,
+        context: _builtins.int = ...,
         text_options: Global___TextOptions | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["chat", b"chat", "inputs", b"inputs", "prompt", b"prompt", "text", b"text", "text_options", b"text_options", "tokens", b"tokens"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_salt", b"cache_salt", "chat", b"chat", "forwarded", b"forwarded", "ignore_eos", b"ignore_eos", "inputs", b"inputs", "job", b"job", "max_tokens", b"max_tokens", "priority", b"priority", "prompt", b"prompt", "received", b"received", "request", b"request", "sampling", b"sampling", "stop", b"stop", "text", b"text", "text_options", b"text_options", "timings", b"timings", "tokens", b"tokens", "undrafted", b"undrafted", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_salt", b"cache_salt", "chat", b"chat", "context", b"context", "forwarded", b"forwarded", "ignore_eos", b"ignore_eos", "inputs", b"inputs", "job", b"job", "max_tokens", b"max_tokens", "priority", b"priority", "prompt", b"prompt", "received", b"received", "request", b"request", "sampling", b"sampling", "stop", b"stop", "text", b"text", "text_options", b"text_options", "timings", b"timings", "tokens", b"tokens", "undrafted", b"undrafted", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_prompt: _TypeAlias = _typing.Literal["text", "chat", "tokens", "inputs"]  # noqa: Y015
     _WhichOneofArgType_prompt: _TypeAlias = _typing.Literal["prompt", b"prompt"]  # noqa: Y015

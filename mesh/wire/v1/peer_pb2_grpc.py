@@ -80,6 +80,21 @@ class PeerStub:
                 request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.DisplaceRequest.SerializeToString,
                 response_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.Done.FromString,
                 _registered_method=True)
+        self.ListPrefixes = channel.unary_unary(
+                '/mesh.wire.v1.Peer/ListPrefixes',
+                request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.PrefixFolders.SerializeToString,
+                response_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.PrefixFiles.FromString,
+                _registered_method=True)
+        self.CopyPrefixes = channel.unary_unary(
+                '/mesh.wire.v1.Peer/CopyPrefixes',
+                request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.PrefixCopy.SerializeToString,
+                response_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.Done.FromString,
+                _registered_method=True)
+        self.ReadPrefix = channel.unary_unary(
+                '/mesh.wire.v1.Peer/ReadPrefix',
+                request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.PrefixPiece.SerializeToString,
+                response_deserializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.FromString,
+                _registered_method=True)
         self.Delegate = channel.unary_unary(
                 '/mesh.wire.v1.Peer/Delegate',
                 request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.DelegateRequest.SerializeToString,
@@ -209,6 +224,27 @@ class PeerServicer:
 
     def Displace(self, request, context):
         """end a job owned there that has to give way; returns when it has
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListPrefixes(self, request, context):
+        """the entries in some folders of that site's disk tier
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CopyPrefixes(self, request, context):
+        """that site copies entries from the disk tier of another
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReadPrefix(self, request, context):
+        """a piece of an entry's file, encrypted as it is stored
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -352,6 +388,21 @@ def add_PeerServicer_to_server(servicer, server):
                     servicer.Displace,
                     request_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.DisplaceRequest.FromString,
                     response_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.Done.SerializeToString,
+            ),
+            'ListPrefixes': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListPrefixes,
+                    request_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.PrefixFolders.FromString,
+                    response_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.PrefixFiles.SerializeToString,
+            ),
+            'CopyPrefixes': grpc.unary_unary_rpc_method_handler(
+                    servicer.CopyPrefixes,
+                    request_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.PrefixCopy.FromString,
+                    response_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.Done.SerializeToString,
+            ),
+            'ReadPrefix': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadPrefix,
+                    request_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.PrefixPiece.FromString,
+                    response_serializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.SerializeToString,
             ),
             'Delegate': grpc.unary_unary_rpc_method_handler(
                     servicer.Delegate,
@@ -662,6 +713,87 @@ class Peer:
             '/mesh.wire.v1.Peer/Displace',
             mesh_dot_wire_dot_v1_dot_peer__pb2.DisplaceRequest.SerializeToString,
             mesh_dot_wire_dot_v1_dot_peer__pb2.Done.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListPrefixes(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mesh.wire.v1.Peer/ListPrefixes',
+            mesh_dot_wire_dot_v1_dot_peer__pb2.PrefixFolders.SerializeToString,
+            mesh_dot_wire_dot_v1_dot_peer__pb2.PrefixFiles.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CopyPrefixes(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mesh.wire.v1.Peer/CopyPrefixes',
+            mesh_dot_wire_dot_v1_dot_peer__pb2.PrefixCopy.SerializeToString,
+            mesh_dot_wire_dot_v1_dot_peer__pb2.Done.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadPrefix(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mesh.wire.v1.Peer/ReadPrefix',
+            mesh_dot_wire_dot_v1_dot_peer__pb2.PrefixPiece.SerializeToString,
+            mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.FromString,
             options,
             channel_credentials,
             insecure,

@@ -52,6 +52,12 @@ class PeerStub:
     """end the job's workers on this peer, but for those to keep"""
     Displace: _grpc.UnaryUnaryMultiCallable[_peer_pb2.DisplaceRequest, _peer_pb2.Done]
     """end a job owned there that has to give way; returns when it has"""
+    ListPrefixes: _grpc.UnaryUnaryMultiCallable[_peer_pb2.PrefixFolders, _peer_pb2.PrefixFiles]
+    """the entries in some folders of that site's disk tier"""
+    CopyPrefixes: _grpc.UnaryUnaryMultiCallable[_peer_pb2.PrefixCopy, _peer_pb2.Done]
+    """that site copies entries from the disk tier of another"""
+    ReadPrefix: _grpc.UnaryUnaryMultiCallable[_peer_pb2.PrefixPiece, _identity_pb2.Packet]
+    """a piece of an entry's file, encrypted as it is stored"""
     Delegate: _grpc.UnaryUnaryMultiCallable[_peer_pb2.DelegateRequest, _peer_pb2.Done]
     """that site may start its own callers' requests on its ring of a job"""
     Events: _grpc.UnaryStreamMultiCallable[_peer_pb2.EventsRequest, _peer_pb2.WorkerEvent]
@@ -102,6 +108,12 @@ class PeerAsyncStub(PeerStub):
     """end the job's workers on this peer, but for those to keep"""
     Displace: _aio.UnaryUnaryMultiCallable[_peer_pb2.DisplaceRequest, _peer_pb2.Done]  # type: ignore[assignment]
     """end a job owned there that has to give way; returns when it has"""
+    ListPrefixes: _aio.UnaryUnaryMultiCallable[_peer_pb2.PrefixFolders, _peer_pb2.PrefixFiles]  # type: ignore[assignment]
+    """the entries in some folders of that site's disk tier"""
+    CopyPrefixes: _aio.UnaryUnaryMultiCallable[_peer_pb2.PrefixCopy, _peer_pb2.Done]  # type: ignore[assignment]
+    """that site copies entries from the disk tier of another"""
+    ReadPrefix: _aio.UnaryUnaryMultiCallable[_peer_pb2.PrefixPiece, _identity_pb2.Packet]  # type: ignore[assignment]
+    """a piece of an entry's file, encrypted as it is stored"""
     Delegate: _aio.UnaryUnaryMultiCallable[_peer_pb2.DelegateRequest, _peer_pb2.Done]  # type: ignore[assignment]
     """that site may start its own callers' requests on its ring of a job"""
     Events: _aio.UnaryStreamMultiCallable[_peer_pb2.EventsRequest, _peer_pb2.WorkerEvent]  # type: ignore[assignment]
@@ -203,6 +215,30 @@ class PeerServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_peer_pb2.Done, _abc.Awaitable[_peer_pb2.Done]]:
         """end a job owned there that has to give way; returns when it has"""
+
+    @_abc_1.abstractmethod
+    def ListPrefixes(
+        self,
+        request: _peer_pb2.PrefixFolders,
+        context: _ServicerContext,
+    ) -> _typing.Union[_peer_pb2.PrefixFiles, _abc.Awaitable[_peer_pb2.PrefixFiles]]:
+        """the entries in some folders of that site's disk tier"""
+
+    @_abc_1.abstractmethod
+    def CopyPrefixes(
+        self,
+        request: _peer_pb2.PrefixCopy,
+        context: _ServicerContext,
+    ) -> _typing.Union[_peer_pb2.Done, _abc.Awaitable[_peer_pb2.Done]]:
+        """that site copies entries from the disk tier of another"""
+
+    @_abc_1.abstractmethod
+    def ReadPrefix(
+        self,
+        request: _peer_pb2.PrefixPiece,
+        context: _ServicerContext,
+    ) -> _typing.Union[_identity_pb2.Packet, _abc.Awaitable[_identity_pb2.Packet]]:
+        """a piece of an entry's file, encrypted as it is stored"""
 
     @_abc_1.abstractmethod
     def Delegate(

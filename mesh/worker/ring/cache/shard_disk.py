@@ -8,10 +8,10 @@ from typing import Final, cast
 from mesh.common.prefix_folder import PrefixFolder
 from mesh.errors import RequestError
 from mesh.protocol.assignment import Assignment
+from mesh.protocol.disk_keys import KV, ROWS, STATE, Entry, Segment, name_of
 from mesh.worker.backends.contract import Backend, BatchSlice, StoringBackend, cache_layout
 from mesh.worker.blame import fault_of_request
 from mesh.worker.ring.cache.caches import SequenceTable
-from mesh.worker.ring.disk.keys import KV, ROWS, STATE, Entry, Segment, name_of
 from mesh.worker.ring.disk.messages import DONE, DiskMessage, Fetch, Inventory, Lookup, Save
 from mesh.worker.ring.disk.store import EntryStore
 

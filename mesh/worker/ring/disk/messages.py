@@ -8,8 +8,8 @@ from typing import Annotated, Final, NamedTuple, get_args
 from msgspec import Meta
 
 from mesh.common import codec
+from mesh.protocol.disk_keys import ROWS, Entry, Folder, Segment
 from mesh.protocol.worker import ProtocolError
-from mesh.worker.ring.disk.keys import ROWS, Entry, Folder, Segment
 
 #: In place of a `Fetch`'s source or target, once that stage has done its part.
 DONE: Final = -1

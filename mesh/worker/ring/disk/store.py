@@ -21,8 +21,8 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from mesh.common.codec import decode, encode
 from mesh.common.prefix_folder import PrefixFolder
+from mesh.protocol.disk_keys import Entry, Segment
 from mesh.worker.log import tell
-from mesh.worker.ring.disk.keys import Entry, Segment
 
 _NONCE_BYTES: Final = 12
 #: With more than this waiting for a slow disk, further segments are left to the next request with that prefix.

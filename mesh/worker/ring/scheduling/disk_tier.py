@@ -6,9 +6,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
+from mesh.protocol.disk_keys import BLOCK, KeyChain
 from mesh.protocol.disk_tier import KEY_BYTES, MIN_DISK_TOKENS, MODEL_BYTES
 from mesh.worker.ring.cache.prefix_cache import RestorePoint
-from mesh.worker.ring.disk.keys import BLOCK, KeyChain
 from mesh.worker.ring.disk.messages import DiskMessage, Fetch, Lookup, Save
 from mesh.worker.ring.scheduling.loads import LoadPlanner, needs_prefix
 from mesh.worker.ring.scheduling.sequence import SequenceState

@@ -10,8 +10,8 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import groupby
 
+from mesh.protocol.disk_keys import BLOCK, ROWS, STATE, Entry, KeyChain, Segment, name_of
 from mesh.protocol.disk_tier import MIN_DISK_TOKENS
-from mesh.worker.ring.disk.keys import BLOCK, ROWS, STATE, Entry, KeyChain, Segment, name_of
 from mesh.worker.ring.disk.messages import Fetch, Inventory, Load
 from mesh.worker.ring.scheduling.sequence import SequenceState
 

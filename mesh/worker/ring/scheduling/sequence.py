@@ -7,9 +7,9 @@ from collections.abc import Collection
 
 from mesh.errors import RequestError
 from mesh.protocol.admission import expected_positions
+from mesh.protocol.disk_keys import block_start
 from mesh.protocol.worker import WorkerRequest
 from mesh.sampling import SamplingParams
-from mesh.worker.ring.disk.keys import block_start
 from mesh.worker.ring.disk.messages import Load
 from mesh.worker.ring.frames import Fork
 from mesh.worker.speculative.drafter import Drafter

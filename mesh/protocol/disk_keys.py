@@ -22,7 +22,8 @@ BLOCK: Final = 128
 KV, STATE, ROWS = "kv", "state", "rows"
 NAME_BYTES: Final = 16
 _ENTRY: Final = re.compile(r"(\d{1,9})-([0-9a-f]{32})-(kv|state|rows)-([0-9a-f]{32})-(\d{1,6})-(\d{1,6})", re.ASCII)
-Folder = Annotated[str, Meta(pattern=rf"\A[0-9a-f]{{{2 * MODEL_BYTES}}}/[0-9a-f]{{{2 * NAME_BYTES}}}\Z")]
+FOLDER: Final = re.compile(rf"\A[0-9a-f]{{{2 * MODEL_BYTES}}}/[0-9a-f]{{{2 * NAME_BYTES}}}\Z")
+Folder = Annotated[str, Meta(pattern=FOLDER.pattern)]
 
 
 def name_of(*values: object) -> str:
