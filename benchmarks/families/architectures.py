@@ -6,7 +6,7 @@ import ctypes
 import functools
 import itertools
 from collections.abc import Iterator, Sequence
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -56,7 +56,7 @@ def row(architecture: str, folder: Path, prompt: list[int], count: int) -> Itera
     """Yield each layout with its result: "equal", refused with the reason, or wrong.
 
     With "stages" the model is cut wherever it can be, into at most six stages, so each kind of layer runs alone.
-    With "shards" one of two shards has two thirds of each MLP.
+    With "shards" each of those stages has two shards, one with two thirds of each MLP.
     """
     why = refusal({"general.architecture": architecture})
     path = folder / "tiny.gguf"
@@ -78,8 +78,9 @@ def row(architecture: str, folder: Path, prompt: list[int], count: int) -> Itera
             if layout == "shards":
                 sharding = _sharding(path)
                 note = f": attention is replicated, as {sharding.why_replicated}" if sharding.why_replicated else ""
-                with closing(load_shards(path, (0, cuts[-1]), (1, 2))[0]) as shards:
-                    found, after = _tokens_of([shards], prompt, count)
+                with ExitStack() as stack:
+                    stages = [stack.enter_context(closing(each)) for each in load_shards(path, cuts, (1, 2))]
+                    found, after = _tokens_of(stages, prompt, count)
             else:
                 found, after = _tokens_of(load(path, cuts if layout == "stages" else (0, cuts[-1])), prompt, count)
         except Unsplittable as error:

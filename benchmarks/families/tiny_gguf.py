@@ -62,7 +62,8 @@ def write(
     for name, (gives, move) in _FUNCTIONS.items():
         function = getattr(lib.call, name)
         function.restype, function.argtypes = gives, move
-    settings = settings_of(architecture) | prefixed(architecture, changes or {})
+    changed = settings_of(architecture) | prefixed(architecture, changes or {})
+    settings = {key: value for key, value in changed.items() if value is not None}
     # llama.cpp makes float32 tensors, unless the header names another type.
     routes = (f"blk.{layer}.ffn_gate_tid2eid.weight" for layer in range(LAYERS))
     save(path, settings, dict.fromkeys(routes, np.zeros(1, np.int32)))

@@ -16,7 +16,7 @@ from gguf import GGUFWriter
 
 from benchmarks.families import tiny_heads
 from benchmarks.families.architectures import cuts_of
-from benchmarks.families.gguf_settings import LAYERS, VOCAB
+from benchmarks.families.gguf_settings import LAYERS, VOCAB, prefixed
 from benchmarks.families.tiny_gguf import random_values, save, write
 from benchmarks.families.tiny_heads import report
 from mesh.models.gguf_header import read_header
@@ -43,7 +43,7 @@ CASES: Final = (
     ("minimax-m2", "eagle3", (1, 2, 4)),
     ("deepseek4", "dspark", (2, 4, LAYERS)),
 )
-_HIDDEN, _HEADS, _HEAD_DIM, _COLUMNS, _RANK = 64, 4, 16, 96, 8
+_HEAD_DIM, _COLUMNS, _RANK = 16, 96, 8
 _MASK, _BLOCK = 2, 9
 #: A low base gives each position in a short text an angle of its own.
 _ROPE_BASE: Final = 10.0
@@ -66,7 +66,14 @@ def write_model(
 
 
 def write_head(
-    kind: str, path: Path, taps: tuple[int, ...], *, vocab: int = VOCAB, counts: bool = False, **changes: Any
+    kind: str,
+    path: Path,
+    taps: tuple[int, ...],
+    *,
+    vocab: int = VOCAB,
+    hidden: int = 64,
+    counts: bool = False,
+    **changes: Any,
 ) -> Path:
     """Write a head of one of `KINDS` as llama.cpp's converter lays it out. `changes` are those of its settings.
 
@@ -76,30 +83,30 @@ def write_head(
     settings: dict[str, Any] = {
         "block_count": 1 if family == "eagle3" or counts else 2,
         "context_length": 128,
-        "embedding_length": _HIDDEN,
+        "embedding_length": hidden,
         "feed_forward_length": _COLUMNS,
-        "attention.head_count": _HEADS,
-        "attention.head_count_kv": _HEADS,
+        "attention.head_count": hidden // _HEAD_DIM,
+        "attention.head_count_kv": hidden // _HEAD_DIM,
         "attention.layer_norm_rms_epsilon": 1e-5,
         "rope.freq_base": _ROPE_BASE,
         "target_layers": list(taps),
-        **({"target_hidden_size": _HIDDEN} if family == "eagle3" else {"block_size": _BLOCK}),
+        **({"target_hidden_size": hidden} if family == "eagle3" else {"block_size": _BLOCK}),
     }
     if kind == "dflash2":
         settings |= {"conv_kernel_size": 2, "conv_group_size": 16, "selector_rank": _RANK, "selector_top_k": 4}
-    shapes = _shapes(kind, len(taps), settings["block_count"], vocab)
+    shapes = _shapes(kind, len(taps), settings["block_count"], vocab, hidden)
     tensors = {name: random_values(f"head.{name}", shape) for name, shape in shapes.items()}
     # Sharper attention would turn the rounding of taps into other drafts.
     tensors |= {name: each / 5 for name, each in tensors.items() if name.endswith(("attn_q.weight", "attn_k.weight"))}
     if kind == "eagle3-reduced":
         tensors["d2t"] = np.arange(0, 2 * (vocab // 2), 2, dtype=np.int64)
     if counts:
-        tensors |= _attending(family, tensors, vocab)
+        tensors |= _attending(family, tensors, vocab, hidden)
     writer = GGUFWriter(path, family)
     adders = {bool: writer.add_bool, int: writer.add_uint32, float: writer.add_float32, str: writer.add_string}
-    tokenizer = {key[1:]: value for key, value in tiny_heads.tokenizer_settings(vocab).items() if key[0] == "/"}
-    own = {f"{family}.{key}": value for key, value in (settings | changes).items() if value is not None}
-    for key, value in {**own, **tokenizer, "tokenizer.ggml.mask_token_id": _MASK}.items():
+    tokenizer = {key: value for key, value in tiny_heads.tokenizer_settings(vocab).items() if key[0] == "/"}
+    own = {key: value for key, value in prefixed(family, settings | tokenizer | changes).items() if value is not None}
+    for key, value in {**own, "tokenizer.ggml.mask_token_id": _MASK}.items():
         adders.get(type(value), writer.add_array)(key, value)
     for name, values in tensors.items():
         writer.add_tensor(name, values)
@@ -110,31 +117,31 @@ def write_head(
     return path
 
 
-def _shapes(kind: str, taps: int, layers: int, vocab: int) -> dict[str, tuple[int, ...]]:
-    is_eagle, vector = KINDS[kind][0] == "eagle3", (_HIDDEN,)
-    outer: dict[str, tuple[int, ...]] = {"fc.weight": (_HIDDEN, taps * _HIDDEN), "output_norm.weight": vector}
-    layer: dict[str, tuple[int, ...]] = {f"attn_{part}.weight": (_HIDDEN, (1 + is_eagle) * _HIDDEN) for part in "qkv"}
-    layer |= {"attn_norm.weight": vector, "ffn_norm.weight": vector, "attn_output.weight": (_HIDDEN, _HIDDEN)}
-    layer |= {f"ffn_{part}.weight": (_COLUMNS, _HIDDEN) for part in ("gate", "up")}
-    layer["ffn_down.weight"] = (_HIDDEN, _COLUMNS)
+def _shapes(kind: str, taps: int, layers: int, vocab: int, hidden: int) -> dict[str, tuple[int, ...]]:
+    is_eagle, vector = KINDS[kind][0] == "eagle3", (hidden,)
+    outer: dict[str, tuple[int, ...]] = {"fc.weight": (hidden, taps * hidden), "output_norm.weight": vector}
+    layer: dict[str, tuple[int, ...]] = {f"attn_{part}.weight": (hidden, (1 + is_eagle) * hidden) for part in "qkv"}
+    layer |= {"attn_norm.weight": vector, "ffn_norm.weight": vector, "attn_output.weight": (hidden, hidden)}
+    layer |= {f"ffn_{part}.weight": (_COLUMNS, hidden) for part in ("gate", "up")}
+    layer["ffn_down.weight"] = (hidden, _COLUMNS)
     if is_eagle:
         layer["attn_norm_2.weight"] = vector
     else:
         outer["enc.output_norm.weight"] = vector
         layer |= {f"attn_{part}_norm.weight": (_HEAD_DIM,) for part in "qk"}
     if kind == "eagle3-reduced":
-        outer |= {"token_embd.weight": (vocab, _HIDDEN), "output.weight": (vocab // 2, _HIDDEN)}
+        outer |= {"token_embd.weight": (vocab, hidden), "output.weight": (vocab // 2, hidden)}
     if kind == "dspark":
         outer |= {f"markov_w{side}.weight": (vocab, _RANK) for side in "12"}
     if kind == "dflash2":
         outer |= {f"selector_{side}.weight": (vocab, _RANK) for side in ("predecessor", "successor")}
-        outer["selector_hidden.weight"] = (_RANK, _HIDDEN)
+        outer["selector_hidden.weight"] = (_RANK, hidden)
         for part in ("attn", "ffn"):
-            layer |= {f"{part}_conv_base": (2, 2, _HIDDEN), f"{part}_conv_proj.weight": (16, _HIDDEN)}
+            layer |= {f"{part}_conv_base": (2, 2, hidden), f"{part}_conv_proj.weight": (hidden // 4, hidden)}
     return outer | {f"blk.{index}.{name}": shape for index in range(layers) for name, shape in layer.items()}
 
 
-def _attending(family: str, tensors: dict[str, np.ndarray], vocab: int) -> dict[str, np.ndarray]:
+def _attending(family: str, tensors: dict[str, np.ndarray], vocab: int, hidden: int) -> dict[str, np.ndarray]:
     """Weights with which each row attends to one position, and counts on from what it finds there.
 
     EAGLE-3 reads its own token. DFlash reads the taps of a whole block before, so it is right only if they all are.
@@ -142,14 +149,14 @@ def _attending(family: str, tensors: dict[str, np.ndarray], vocab: int) -> dict[
     back, half = 0 if family == "eagle3" else _BLOCK, _HEAD_DIM // 2
     found = {name: np.ones_like(each) if "norm" in name else 0 * each for name, each in tensors.items()}
     angles = back * _ROPE_BASE ** (-np.arange(half) / half)
-    found["blk.0.attn_q.weight"][:, 0] = 3 * np.tile([*np.cos(angles), *-np.sin(angles)], _HEADS)
-    found["blk.0.attn_k.weight"][:, 0] = 3 * np.tile([1] * half + [0] * half, _HEADS)
-    found["blk.0.attn_v.weight"][:, :_HIDDEN] = np.eye(_HIDDEN)
-    found["blk.0.attn_output.weight"][:] = 100 * np.eye(_HIDDEN)
+    found["blk.0.attn_q.weight"][:, 0] = 3 * np.tile([*np.cos(angles), *-np.sin(angles)], hidden // _HEAD_DIM)
+    found["blk.0.attn_k.weight"][:, 0] = 3 * np.tile([1] * half + [0] * half, hidden // _HEAD_DIM)
+    found["blk.0.attn_v.weight"][:, :hidden] = np.eye(hidden)
+    found["blk.0.attn_output.weight"][:] = 100 * np.eye(hidden)
     if family == "dflash":
         found["blk.0.attn_q_norm.weight"] *= 20
-        found["fc.weight"][:] = np.tile(np.eye(_HIDDEN), found["fc.weight"].shape[1] // _HIDDEN)
-        found["output.weight"] = np.roll(random_values("token_embd.weight", (vocab, _HIDDEN)), back, axis=0)
+        found["fc.weight"][:] = np.tile(np.eye(hidden), found["fc.weight"].shape[1] // hidden)
+        found["output.weight"] = np.roll(random_values("token_embd.weight", (vocab, hidden)), back, axis=0)
         found["output.weight"][:, 0] = 0
     return found
 

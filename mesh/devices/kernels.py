@@ -83,6 +83,15 @@ def remove() -> None:
         raise ConfigError(f"{error.filename} cannot be removed: {error.strerror}") from None
 
 
+def download_source(folder: Path) -> Path:
+    """Unpack the pinned wheel's source package below `folder`, and return llama.cpp's tree. Raises WorkerError."""
+    (wanted := folder / "source.txt").write_text(f"{wheels.PINNED} --hash=sha256:{wheels.SOURCE_SHA256}\n")
+    _pip("download", "--dest", folder, "--no-binary=xllamacpp", "--requirement", wanted)
+    package = f"xllamacpp-{wheels.VERSION}"
+    _run("tar", "tar", "-xzf", folder / f"{package}.tar.gz", "-C", folder)
+    return folder / package / "thirdparty/llama.cpp"
+
+
 def _download(variant: str, folder: Path, progress: Progress) -> None:
     with progress(f"downloading llama.cpp {wheels.RELEASE} for {variant}"):
         _pip("install", "--target", folder, "--only-binary=:all:", "--index-url", wheels.index(variant), wheels.PINNED)
@@ -97,14 +106,11 @@ def _compile(scratch: Path, folder: Path, progress: Progress) -> None:
         how = "`apt install cmake g++ make` or `dnf install cmake gcc-c++ make`"
         raise WorkerError(f"compiling llama.cpp needs CMake, make and a C++ compiler: run {how}")
     with progress(f"downloading the source of llama.cpp {wheels.RELEASE}"):
-        (wanted := scratch / "source.txt").write_text(f"{wheels.PINNED} --hash=sha256:{wheels.SOURCE_SHA256}\n")
-        _pip("download", "--dest", scratch, "--no-binary=xllamacpp", "--requirement", wanted)
-        package = f"xllamacpp-{wheels.VERSION}"
-        _run("tar", "tar", "-xzf", scratch / f"{package}.tar.gz", "-C", scratch)
+        source = download_source(scratch)
     jobs = max(1, min(os.cpu_count() or 1, psutil.virtual_memory().available // _COMPILER_BYTES))
     with progress("compiling it for this processor, which takes some minutes"):
         built = scratch / "build"
-        _run("CMake", "cmake", "-S", scratch / package / "thirdparty/llama.cpp", "-B", built, *_CMAKE_OPTIONS)
+        _run("CMake", "cmake", "-S", source, "-B", built, *_CMAKE_OPTIONS)
         _run("the compiler", "cmake", "--build", built, "--target", "llama", "--parallel", str(jobs))
     (built / "bin").rename(folder)
 

@@ -28,7 +28,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, NoReturn, Protocol
 
 from mesh.processes.libraries import set_up_libraries
-from mesh.processes.orphans import signal_when_orphaned
+from mesh.processes.orphans import adopt_orphans, end_descendants, signal_when_orphaned
 from mesh.protocol.serialization import Decoder, encode
 from mesh.protocol.worker import AliveEvent, CommandReply, Emit, Event, ProtocolError, WorkerPing
 from mesh.worker.inbox import CommandQueue
@@ -215,11 +215,13 @@ def _watch_parent() -> int:
     signal.set_wakeup_fd(bell, warn_on_full_buffer=False)
     with contextlib.suppress(OSError):
         signal_when_orphaned(signal.SIGUSR1)
+        adopt_orphans()  # the fork server would kill them when any other worker ends
     return alarm
 
 
 def _end(code: int) -> NoReturn:
     with contextlib.suppress(Exception):
+        end_descendants()
         sys.stderr.flush()
     os._exit(code)
 

@@ -107,15 +107,16 @@ def test_the_idle_team_makes_libgomp_count_more_threads_than_processors_until_it
         assert "libgomp" not in Path("/proc/self/maps").read_text()
         return
     assert isinstance(team, IdleTeam)
-    before = len(list(PROC.iterdir()))
+    before = set(PROC.iterdir())  # threads of earlier tests may end meanwhile
     team.open()
     processors = team._gomp.omp_get_num_procs()
-    assert len(list(PROC.iterdir())) - before == processors + 1
+    threads = set(PROC.iterdir()) - before
+    assert len(threads) == processors + 1
     team.close()
     end = time.monotonic() + 10
-    while len(list(PROC.iterdir())) > before and time.monotonic() < end:
+    while threads & set(PROC.iterdir()) and time.monotonic() < end:
         time.sleep(0.001)
-    assert len(list(PROC.iterdir())) == before
+    assert not threads & set(PROC.iterdir())
 
 
 def test_a_watch_of_a_block_ends_with_it():

@@ -14,6 +14,7 @@ BORDERS = (0, 5, 12, 18)
 PROMPT = [2, 818, 5279, 529, 7001, 563]
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not GEMMA.is_file(), reason="run scripts/fetch_small_model.py --gemma first")
 def test_three_stages_give_the_tokens_of_llama_cpp():
     bare = Bare(GEMMA, threads=1, batch=1)

@@ -122,6 +122,19 @@ def test_any_number_of_shards_stands_anywhere_in_a_pipeline(model_of, loaded, co
     assert apart(conversation(shards), conversation(loaded(path))) < SHARDS_CLOSE
 
 
+@pytest.mark.parametrize("kind", [None, GGMLQuantizationType.Q4_0])
+def test_shards_of_a_first_stage_hold_an_embedding_that_is_the_lm_head_of_another(loaded, tmp_path, kind):
+    path, end = vulkan.write_model(tmp_path / "tied.gguf", kind=kind, tied=True, kv_heads=2), vulkan.LAYERS
+    shards, whole = loaded(path, (1, 1), (0, 2, end)), loaded(path, cuts=(0, end))
+    assert apart(conversation(shards), conversation(whole)) < SHARDS_CLOSE
+
+
+def test_a_term_that_only_the_next_stage_reads_is_summed_before_it_is_sent(model_of, loaded):
+    """Kimi K3 begins a new residual stream in some layers, whose result is then a sum of products alone."""
+    path = model_of("kimi-k3")
+    assert apart(conversation(loaded(path, (1, 2), (0, 1, 3, LAYERS))), conversation(loaded(path))) < SHARDS_CLOSE
+
+
 def test_all_experts_of_a_layer_take_one_all_reduce(model_of, loaded, monkeypatch):
     [stage], sums = loaded(model_of("glm4moe"), (1, 1)), ([], [])
     for group, own in zip(stage.groups, sums, strict=True):

@@ -21,16 +21,16 @@ _SPECIAL = [
     "<|endoftext|>", "<|im_start|>", "<|im_end|>", "<|vision_start|>", "<|vision_end|>", "<start_of_image>",
     "<end_of_image>", "<fake_token_around_image>", "<global-img>",
 ]  # fmt: skip
-_TOKENS = [*_SPECIAL, *(spelled(bytes([byte])) for byte in range(128)), spelled(b"\n\n"), "ab"]
+TOKENS = [*_SPECIAL, *(spelled(bytes([byte])) for byte in range(128)), spelled(b"\n\n"), "ab"]
 _TEMPLATE = (
     "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n{% endfor %}"
     "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
 )
-_TOKENIZER = {
+TOKENIZER = {
     "tokenizer.ggml.model": "gpt2",
     "tokenizer.ggml.pre": "qwen2",
-    "tokenizer.ggml.tokens": _TOKENS,
-    "tokenizer.ggml.token_type": [3 if each in _SPECIAL else 1 for each in _TOKENS],
+    "tokenizer.ggml.tokens": TOKENS,
+    "tokenizer.ggml.token_type": [3 if each in _SPECIAL else 1 for each in TOKENS],
     "tokenizer.ggml.merges": ["a b"],
     "tokenizer.ggml.bos_token_id": 0,
     "tokenizer.ggml.eos_token_id": 2,
@@ -48,14 +48,14 @@ def tensors_of(path):
 
 def decoder(path, architecture="llama", changes=(), *, settings=(), tensors=()):
     """A decoder with a chat template. `changes` are to the architecture's settings, and `settings` are added."""
-    sizes = {"vocab_size": len(_TOKENS), "context_length": 1024, **_DENSE, **dict(changes)}
+    sizes = {"vocab_size": len(TOKENS), "context_length": 1024, **_DENSE, **dict(changes)}
     write(architecture, path, [1], 1, sizes)
     unusual = _UNUSUAL if architecture in ("llama", "gemma3") else re.compile(r"^cls\.")
     found = {name: each for name, each in tensors_of(path).items() if not unusual.search(name)}
     found |= {name: 1 + np.abs(each) for name, each in found.items() if name.startswith("rope_")}
     fields = read_header(path).fields
     fields = {key: fields[key] for key in fields if unusual is not _UNUSUAL or not unusual.search(key)}
-    save(path, fields | _TOKENIZER | dict(settings), found | dict(tensors))
+    save(path, fields | TOKENIZER | dict(settings), found | dict(tensors))
     return path
 
 
@@ -147,14 +147,14 @@ def chat(*pieces):
 _PEFT_MODULES = {"attn_q": "self_attn.q_proj", "attn_k": "self_attn.k_proj", "ffn_down": "mlp.down_proj"}
 
 
-def adapter(path, model, seed, *, layers=range(5), peft=None):
+def adapter(path, model, seed, *, layers=range(5), peft=None, spread=0.1):
     """A LoRA adapter of rank 4 for the file `model`; with `peft` also in that folder, as peft saves it."""
     fields, random = read_header(model).fields, np.random.default_rng(seed)
     family, weights, tensors, stored = fields["general.architecture"], tensors_of(model), {}, {}
     for layer, (name, module) in itertools.product(layers, _PEFT_MODULES.items()):
         if (weight := weights.get(f"blk.{layer}.{name}.weight")) is None:
             continue
-        a, b = (random.normal(0, 0.1, each).astype(np.float32) for each in ((4, weight.shape[1]), (len(weight), 4)))
+        a, b = (random.normal(0, spread, each).astype(np.float32) for each in ((4, weight.shape[1]), (len(weight), 4)))
         stored |= {
             f"base_model.model.model.layers.{layer}.{module}.lora_{k}.weight": v for k, v in (("A", a), ("B", b))
         }

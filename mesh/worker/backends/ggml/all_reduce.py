@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import ctypes
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 import numpy as np
@@ -59,16 +59,17 @@ class GraphSums:
             self._weights = partial_weights(stored, self._axes)
             self._tables = [address for address, name in stored.items() if is_lookup_table(name)]
 
-    def insert(self, graph: ComputeGraph) -> None:
-        """Add the all-reduces to the stage's graph."""
+    def insert(self, graph: ComputeGraph, results: Collection[int]) -> dict[int, int]:
+        """Add the all-reduces to the stage's graph. Returns the sum of each of its `results` that is only a term."""
         self._views.clear()
-        readers, biases = sum_points(graph, products(graph, self._weights))
+        readers, biases = sum_points(graph, products(graph, self._weights), results)
         lookups = [node for node in graph.applying(self._tables) if graph.operation(node) == "GET_ROWS"]
         for node in () if self._a.rank0 else biases:
             graph.bypass(node)
         readers |= {node: np.flatnonzero((graph.sources == node).any(axis=1)).tolist() for node in lookups}
-        added = zip(graph.interpose(self._operator, readers), readers, strict=True)
-        self._nodes = {node: term in lookups for node, term in added if _is_computed(node)}
+        sums = dict(zip(readers, graph.interpose(self._operator, readers), strict=True))
+        self._nodes = {node: term in lookups for term, node in sums.items() if _is_computed(node)}
+        return {term: node for term, node in sums.items() if term in results}
 
     def own_tokens(self, tokens: np.ndarray) -> np.ndarray:
         """Translate the next batch's token ids to rows of this shard's embedding. Other shards' tokens add nothing."""

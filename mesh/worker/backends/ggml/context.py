@@ -23,6 +23,7 @@ from mesh.worker.backends.ggml.draft_head import GgmlHead, MtpHead, nextn_functi
 from mesh.worker.backends.ggml.files.draft_head import HeadSlice
 from mesh.worker.backends.ggml.files.slices import GgufSlice
 from mesh.worker.backends.ggml.graph_cut import BatchRules, GraphCut, host_buffer_type
+from mesh.worker.backends.ggml.inventory import is_software
 from mesh.worker.backends.ggml.library import Library
 from mesh.worker.backends.ggml.narrowing import narrow_heads
 from mesh.worker.backends.ggml.placeholders import untouched_outputs
@@ -43,6 +44,8 @@ _FLASH_ATTENTION_AUTO, _FLASH_ATTENTION_ON = -1, 1
 #: The values of `llama_rope_type` that have positions in several dimensions.
 _MROPE_TYPES = (8, 40)
 _POOLING_NONE, _POOLING_RANK = 0, 4
+#: On lavapipe 26.2, llama.cpp b9222 gives NaN for a batch of 100 rows, and so does its own server.
+_SOFTWARE_ROWS = 64
 
 
 class Context:
@@ -77,6 +80,9 @@ class Context:
         #: Whether batches are small, because the scratch memory for `ROWS` rows did not fit here or at another shard.
         self.small_batches = False
         self._few_rows = max(MAX_SEQUENCES, min(ROWS, SCRATCH_BYTES // (6 * self.cells)))
+        # The shards of a stage must split their rows alike, whatever their devices.
+        is_limited = a.size == 1 and placement.gpu is not None and is_software(lib, placement.gpu)
+        self._text_rows = _SOFTWARE_ROWS if is_limited else ROWS
         self._rows = BatchArrays(ROWS, MAX_SEQUENCES)
         self._a, self._hidden = a, held.hidden
         self._context: int | None = None
@@ -159,7 +165,7 @@ class Context:
         written = 0
         width = self.head.width if self.head is not None and self._reads_final_states else self._taps.width
         self.head_states = np.empty((len(given), width), np.float32)
-        for span in self._spans(sequences, outputs):
+        for span in self._spans(sequences, outputs, self._text_rows if embeddings is None else ROWS):
             ids = self.sums.own_tokens(tokens[span]) if self.sums is not None and self._a.first else tokens[span]
             self._rows.fill(ids, positions[span], sequences[span], outputs[span])
             if self._cut is not None and not self._a.first:
@@ -255,9 +261,9 @@ class Context:
             self.call.llama_model_free(self._head_model)
         self._context = self._cut = self._head_model = None
 
-    def _spans(self, sequences: np.ndarray, outputs: np.ndarray) -> Iterator[slice]:
+    def _spans(self, sequences: np.ndarray, outputs: np.ndarray, max_rows: int) -> Iterator[slice]:
         """Split a step's rows into batches. Each must run as one graph if the graph is cut."""
-        for span in self._rows.spans(outputs, self._few_rows if self.small_batches else ROWS):
+        for span in self._rows.spans(outputs, min(max_rows, self._few_rows) if self.small_batches else max_rows):
             ends = [] if self._cut is None else self.batching.breaks(sequences[span], outputs[span])
             yield from (slice(span.start + a, span.start + b) for a, b in pairwise([0, *ends, span.stop - span.start]))
 

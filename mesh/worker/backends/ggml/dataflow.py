@@ -91,10 +91,11 @@ def products(graph: ComputeGraph, weights: Collection[int]) -> list[int]:
     return [node for node in graph.applying(weights) if graph.operation(node) in _PRODUCTS]
 
 
-def sum_points(graph: ComputeGraph, terms: Collection[int]) -> SumPoints:
+def sum_points(graph: ComputeGraph, terms: Collection[int], results: Collection[int] = ()) -> SumPoints:
     """Find where the partial tensors `terms` must be summed. Raises Unsplittable.
 
-    A sum is put off past linear operations, so all routed and shared experts of a layer take one all-reduce.
+    A sum is put off past linear operations, so all routed and shared experts of a layer take one all-reduce. It is not
+    put off past the stage's end: the `results` that leave the graph count as read by a node behind the last.
     """
     order = np.argsort(graph.sources, axis=None, kind="stable")
     operands, users = graph.sources.ravel()[order], order // graph.sources.shape[1]
@@ -122,6 +123,8 @@ def sum_points(graph: ComputeGraph, terms: Collection[int]) -> SumPoints:
             if not graph.is_dense_float32(source):
                 raise Unsplittable("its graph leaves a sum in a tensor that is not dense float32")
             found.readers.setdefault(source, []).append(last)
+    for result in sorted(partial.intersection(results)):
+        found.readers.setdefault(result, []).append(len(graph.nodes))
     return found
 
 

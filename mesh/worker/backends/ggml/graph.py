@@ -124,7 +124,8 @@ class ComputeGraph:
     def interpose(self, operator: Any, readers: Mapping[int, Sequence[int]]) -> list[int]:
         """Put a custom operator between each tensor and its `readers`, which are ascending indices of nodes.
 
-        Returns the new nodes, in the order of `readers`. Raises MemoryError if the graph is full.
+        The index behind the last node means the graph's caller. Returns the new nodes, in the order of `readers`.
+        Raises MemoryError if the graph is full.
         """
         call, added = self._lib.call, []
         room = (self._end - self._base - call.ggml_used_mem(self._arena)) // abi.TENSOR_OVERHEAD
@@ -134,7 +135,7 @@ class ComputeGraph:
         for tensor, indices in readers.items():
             added.append(result := call.ggml_map_custom1(self._arena, tensor, operator, 1, None))
             GgmlTensor.from_address(result).flags |= GgmlTensor.from_address(tensor).flags & abi.FLAG_COMPUTE
-            for index in indices:
+            for index in (index for index in indices if index < len(self.nodes)):
                 reader = GgmlTensor.from_address(int(self.nodes[index]))
                 reader.sources[:] = [result if source == tensor else source for source in reader.sources[:]]
             for view in self.nodes[indices[0] :][owners[indices[0] :] == tensor].tolist():

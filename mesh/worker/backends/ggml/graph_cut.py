@@ -166,7 +166,7 @@ class GraphCut:
             self._sums.inspect(graph)
         if self._context is None:
             return
-        self._taps.mark(graph)
+        self._taps.find(graph)
         fed, results = _storage(incoming), _storage(outgoing)
         views = [tensor for tensor in incoming if tensor not in fed]
         copies = {
@@ -175,13 +175,15 @@ class GraphCut:
         for tensor in views:
             graph.reduce_to_view(tensor)
         self._results = [copies.get(tensor, tensor) for tensor in results]
-        for tensor in self._results:
-            GgmlTensor.from_address(tensor).flags |= FLAG_OUTPUT  # so that no later node overwrites it
         if self._positions is not None:
             graph.feed_positions(AXES * self._rows, self._buffer, self._positions.ctypes.data)
         graph.keep([*copies.values(), *views], after, until)
         if self._sums is not None:
-            self._sums.insert(graph)
+            sums = self._sums.insert(graph, {*self._results, *self._taps.tensors})
+            for tensors in (self._results, self._taps.tensors):
+                tensors[:] = [sums.get(tensor, tensor) for tensor in tensors]
+        for tensor in filter(None, (*self._results, *self._taps.tensors)):
+            GgmlTensor.from_address(tensor).flags |= FLAG_OUTPUT  # so that no later node overwrites it
 
     def _crossing(self, graph: ComputeGraph, layer: int, states: Sequence[CrossingState]) -> tuple[int, list[int]]:
         """Find the cut before `layer` and the tensors that cross it. Raises WorkerError unless they are `states`."""

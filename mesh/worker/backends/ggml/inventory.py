@@ -91,6 +91,11 @@ def inventory() -> Inventory:
     return Inventory(build, tuple(_describe(lib, handle) for handle in usable))
 
 
+def is_software(lib: Library, handle: int) -> bool:
+    """Whether the CPU emulates this GPU."""
+    return _describe(lib, handle).software
+
+
 def describe_device(name: str) -> str:
     """Open a device, and return its description and PCI address; empty if llama.cpp has no device of that name."""
     lib = library()

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import ctypes
 import itertools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Set
 from contextlib import ExitStack, contextmanager
 from typing import Final
 
@@ -25,7 +25,7 @@ from mesh.worker.backends.ggml.placeholders import leaving_out
 _SETTINGS_WORDS: Final = 2048
 
 
-def narrow(tensor: GgmlTensor, part: Tensor) -> None:
+def _narrow(tensor: GgmlTensor, part: Tensor) -> None:
     """Give a ggml tensor that has no memory yet the shape of a shard's `part`."""
     tensor.lengths[: len(part.shape)] = part.shape[::-1]
     tensor.strides[1] = row_bytes(part.kind, part.shape[-1])
@@ -34,17 +34,21 @@ def narrow(tensor: GgmlTensor, part: Tensor) -> None:
 
 
 @contextmanager
-def narrowed_weights(lib: Library, held: GgufSlice, gpu: int | None) -> Iterator[None]:
-    """Within the block, llama.cpp allocates and reads only the shard's part of each split weight."""
-    parts = {tensor.name.encode(): tensor for tensor in held.stream.tensors if tensor.declared}
+def narrowed_weights(lib: Library, held: GgufSlice, gpu: int | None, overrides: Set[int]) -> Iterator[None]:
+    """Within the block, llama.cpp allocates and reads only the shard's part of each split weight.
+
+    `overrides` are the buffer types that the caller names for single tensors. Any weight may end up in one of them,
+    because llama.cpp takes two types with one name for the same.
+    """
+    parts = {each.name.encode(): each for each in (*held.stream.tensors, *held.stream.placeholders) if each.declared}
 
     def on_allocation(tensor: GgmlTensor) -> bool:
         if tensor.name in parts:
-            narrow(tensor, parts[tensor.name])
+            _narrow(tensor, parts[tensor.name])
         return True
 
     with ExitStack() as stack:
-        for buffer_type in _buffer_types(lib, gpu) if parts else ():
+        for buffer_type in _buffer_types(lib, gpu) | overrides if parts else ():
             stack.enter_context(leaving_out(lib, buffer_type, lib.call.ggml_backend_cpu_buffer_type(), on_allocation))
         yield
 

@@ -16,7 +16,7 @@ from mesh.errors import WorkerError
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.worker import ProtocolError
 from mesh.worker.activation_quantisation import from_bfloat16, to_bfloat16
-from mesh.worker.backends.ggml.abi import FLAG_OUTPUT, GgmlTensor
+from mesh.worker.backends.ggml.abi import GgmlTensor
 from mesh.worker.backends.ggml.graph import ComputeGraph, storage_of
 from mesh.worker.backends.ggml.library import Library
 
@@ -28,16 +28,14 @@ class GraphTaps:
         self._lib, self._layers, self._hidden, self._depth = lib, layers, hidden, depth
         #: Their elements for each token.
         self.width = len(layers) * hidden
-        # Of the graph that was built last, which is the one that llama.cpp computes.
-        self._tensors: list[int] = []
+        #: Of the graph that was built last, which is the one that llama.cpp computes.
+        self.tensors: list[int] = []
 
-    def mark(self, graph: ComputeGraph) -> None:
-        """Find the taps in a new graph, and keep later nodes from overwriting them."""
+    def find(self, graph: ComputeGraph) -> None:
+        """Find the taps in a new graph. The caller keeps later nodes from overwriting them."""
         final = graph.named(b"h_nextn")  # to which some architectures rename the last layer's result
         found = (graph.cut_before(layer) or final * (layer == self._depth) for layer in self._layers)
-        self._tensors = [tensor and storage_of(tensor) for tensor in found]
-        for tensor in filter(None, self._tensors):
-            GgmlTensor.from_address(tensor).flags |= FLAG_OUTPUT
+        self.tensors = [tensor and storage_of(tensor) for tensor in found]
 
     def read(self, out: np.ndarray) -> None:
         """Copy the taps of the last batch, which has ended, to float32 [rows, width]. Raises WorkerError.
@@ -45,7 +43,7 @@ class GraphTaps:
         Of several residual streams, as DeepSeek-V4 has them, heads read the mean.
         """
         rows, hidden = len(out), self._hidden
-        for index, (layer, tensor) in enumerate(zip(self._layers, self._tensors, strict=True)):
+        for index, (layer, tensor) in enumerate(zip(self._layers, self.tensors, strict=True)):
             shape = list(GgmlTensor.from_address(tensor).lengths) if tensor else [0] * 4
             streams = shape[1] if shape[2] == rows else 1
             is_float32 = tensor and self._lib.call.ggml_nbytes(tensor) == 4 * rows * streams * hidden

@@ -17,7 +17,7 @@ from mesh.worker.backends.ggml.files.tensors import Tensor
 from mesh.worker.backends.ggml.files.virtual_file import opened
 from mesh.worker.backends.ggml.huge_pages import use_huge_pages
 from mesh.worker.backends.ggml.library import PLACEHOLDERS, Library
-from mesh.worker.backends.ggml.narrowing import narrow, narrowed_weights
+from mesh.worker.backends.ggml.narrowing import narrowed_weights
 from mesh.worker.backends.ggml.placeholders import host_memory, leaving_out
 
 _ALL_LAYERS: Final = 1 << 16
@@ -89,11 +89,8 @@ def load_weights(
     device = call.ggml_backend_cpu_buffer_type() if gpu is None else call.ggml_backend_dev_buffer_type(gpu)
     with leaving_out(lib, host_memory(lib, PLACEHOLDERS), device, hide):
         model = _load(lib, held, where, placement, progress)
-    parts = {each.name.encode(): each for each in held.stream.placeholders if each.declared}
     for tensor, name in names:
         tensor.name = name
-        if name in parts:
-            narrow(tensor, parts[name])
     return model
 
 
@@ -158,8 +155,8 @@ def _load(
         held.stream.read(offset, into)
         progress(min((offset + len(into)) * total // held.stream.tensors_end, total), total)
 
-    total = held.weight_bytes
-    with opened(held.stream.size, read) as file, narrowed_weights(lib, held, placement.gpu):
+    total, named = held.weight_bytes, {entry.buft for entry in entries}
+    with opened(held.stream.size, read) as file, narrowed_weights(lib, held, placement.gpu, named):
         model: int | None = lib.call.llama_model_load_from_file_ptr(file, params)
     if not model:
         errors = lib.last_errors()
