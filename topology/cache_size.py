@@ -26,6 +26,8 @@ CONCURRENCIES: Final = (8, 4, 2)
 #: the cache is. So their defaults are capped: the context, the total positions (context * concurrency), and the spare
 #: memory (at these bytes or at what the shard needs anyway, whichever is more).
 PREALLOCATED_CONTEXT, PREALLOCATED_POSITIONS, PREALLOCATED_BYTES = 32_768, 8192, 256 << 20
+#: llama.cpp pads a cache to a multiple of this.
+_PAGE_TOKENS: Final = 256
 #: The prefix of the sentence in `Plan.why` that describes the defaults.
 _REASON: Final = "by default "
 
@@ -107,6 +109,12 @@ def _contexts(above: int, longest: int) -> list[int]:
     return sorted((each for each in steps | {longest} if above < each <= longest), reverse=True)
 
 
+def longer_contexts(context: int, longest: int) -> list[int]:
+    """The contexts to try for `context` tokens: the next step, so that a growing chat seldom resizes, and the least."""
+    step = _contexts(context - 1, longest)[-1]
+    return sorted({step, min(step, -(-context // _PAGE_TOKENS) * _PAGE_TOKENS)}, reverse=True)
+
+
 def _first_fitting(plan: Plan, sizes: Iterable[CacheSize], free_bytes: Mapping[str, int]) -> CacheSize | None:
     for size in sizes:
         larger = resized(plan, size)
@@ -158,6 +166,12 @@ def free_beside(plan: Plan, snapshot: Snapshot, *, reserve: bool = True) -> dict
 def smallest(plan: Plan) -> Plan:
     """The plan with minimum KV caches and no spare memory, as `partition` returned it."""
     return plan if plan.elastic is None else replace(resized(plan, CacheSize.least(plan)), elastic=None)
+
+
+def without_spare(plan: Plan) -> Plan:
+    """The plan with its present context as its minimum, which other jobs cannot reclaim."""
+    elastic = plan.elastic and replace(plan.elastic, context=plan.context)
+    return resized(replace(plan, elastic=elastic), CacheSize.of(plan))
 
 
 def resized(plan: Plan, size: CacheSize) -> Plan:

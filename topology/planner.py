@@ -13,7 +13,9 @@ takes whatever is best, and the plan says so.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final
 
 from topology.checks import nearest
@@ -23,7 +25,7 @@ from topology.errors import ConstraintError, NoFeasiblePlan, Shortfall, Topology
 from topology.explain.eviction import RunningJob, displace, with_all_evicted
 from topology.explain.plan_reasons import why
 from topology.explain.relax import relaxations
-from topology.explain.shortfall import shortfalls
+from topology.explain.shortfall import obstacles, shortfalls, unshardable
 from topology.explain.weights import widened
 from topology.model import DEFAULT_CONTEXT, DTYPE_BYTES, GGML, QUANTISED_CACHE, ModelSpec
 from topology.network.eligible import check_names, unmatched
@@ -32,7 +34,7 @@ from topology.plan import Plan, Replica
 from topology.recovery.spread import spread
 from topology.search.drafted import expected, quickest
 from topology.search.dtypes import allowed, nodes_of
-from topology.search.formats import check_backend, formats, roomiest, with_kv_cache
+from topology.search.formats import backend_choices, check_backend, formats, roomiest, with_kv_cache
 from topology.search.packing import variants
 from topology.search.rings.pareto import alternatives, pareto
 from topology.search.vision import encoder_reason, with_and_without_encoder
@@ -70,8 +72,12 @@ def partition(
     requested = _computed(model, Constraints.parse(constraints))
 
     def plan_of(each: ModelSpec) -> Plan:
-        allowed = for_taps(each, _computed(each, requested))
-        return _partition(snapshot, each, allowed, strategy=strategy, previous=previous, origin=origin, running=running)
+        plan = partial(_partition, snapshot, each, strategy=strategy, previous=previous, origin=origin, running=running)
+        *preferred, last = backend_choices(snapshot, each, for_taps(each, _computed(each, requested)), previous)
+        for choice in preferred:
+            with suppress(NoFeasiblePlan):
+                return plan(choice)
+        return plan(last)
 
     refusals = []
     kinds = with_and_without_encoder(model, requested, previous)
@@ -128,7 +134,7 @@ def _partition(
     whole = tuple(each.held for each in formats(snapshot, model, requested))
     model = with_kv_cache(replace(model, dtype=dtypes[0]), requested, previous)
     context = context_of(model, requested)
-    _possible(model, requested, context)
+    _possible(model, requested, context, whole)
     # The bytes of weights that are quantised do not depend on a dtype.
     several = dtypes if model.bytes_per_parameter is None else dtypes[:1]
     several = whole if requested.backends and PYTORCH not in requested.backends else several + whole
@@ -151,6 +157,7 @@ def _partition(
     )
     network = build_network_model(snapshot, model, requested, reserve=False, origin=origin, dtypes=held)
     notes = (*widened(nodes_of(network).values(), model, requested), *network.notes)
+    notes += obstacles(snapshot, model, held, requested)
     raise NoFeasiblePlan(model.name, missing, notes, relaxations(request))
 
 
@@ -215,8 +222,8 @@ def _checked(model: ModelSpec) -> ModelSpec:
     return model
 
 
-def _possible(model: ModelSpec, requested: Constraints, context: int) -> None:
-    """Raises NoFeasiblePlan if the model cannot fulfil the request on any mesh."""
+def _possible(model: ModelSpec, requested: Constraints, context: int, held: Sequence[str]) -> None:
+    """Raises NoFeasiblePlan if the model cannot fulfil the request on any mesh. `held` are its weight formats."""
     limits = [
         ("context", context, model.context, "tokens"),
         ("stages", requested.stages or 1, model.layers, "layers"),
@@ -231,4 +238,4 @@ def _possible(model: ModelSpec, requested: Constraints, context: int) -> None:
     ]
     missing = tuple(Shortfall(name, want, have, want - have, unit) for name, want, have, unit in limits if want > have)
     if missing:
-        raise NoFeasiblePlan(model.name, missing)
+        raise NoFeasiblePlan(model.name, missing, unshardable(model, held, requested))

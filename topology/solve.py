@@ -108,6 +108,11 @@ class Solution:
         return self.chosen.rate if self.fleet is None else self.fleet.rate
 
     @property
+    def stages(self) -> list[Stage]:
+        """The stages of all replica rings."""
+        return [stage for ring in (self.fleet.rings if self.fleet else (self.chosen,)) for stage in ring.stages]
+
+    @property
     def sites(self) -> frozenset[str]:
         """The sites that any replica ring uses. Standbys do not count."""
         return self.chosen.sites if self.fleet is None else self.fleet.sites
@@ -124,11 +129,12 @@ def solve(
     or if there is no solution, the variants of `_off_cpu` are tried as well.
     """
     best, outcome = _solve(request, thorough, max_work, spent)
-    sites = [site for site in request.snapshot.sites if best is None or site.name in best.sites]
+    is_forced = _fixes_shape(request.constraints)
+    sites = [site for site in request.snapshot.sites if best is None or is_forced or site.name in best.sites]
     if all(device.kind == "cpu" for site in sites for device in site.devices):
         return best, outcome
     for other in _off_cpu(request, found=best is not None):
-        if best is not None and (request.constraints.forced or not _uses_cpu(best.chosen.stages)):
+        if best is not None and not _uses_cpu(best.stages):
             break
         solution, ended = _solve(other, thorough, max_work, spent)
         if solution is not None and best is None:
@@ -173,11 +179,30 @@ def _layers(stages: Sequence[Stage]) -> list[tuple[int, list[str]]]:
     return [(stage.end, [shard.key for shard in stage.shards]) for stage in stages]
 
 
+def _fixes_shape(requested: Constraints) -> bool:
+    """Whether the user has fixed the number of stages, shards or rings."""
+    return requested.forced or (isinstance(requested.replicas, int) and requested.replicas > 1)
+
+
+def _spares_cpus(new: Solution, old: Solution) -> bool:
+    """Whether `new` is on accelerators alone, without a quantised KV cache or further collectives between sites.
+
+    A forced shape takes such a placement whatever it gains: who asks for two stages beside two GPUs means those.
+    """
+    spans = [max(len({shard.site for shard in stage.shards}) for stage in each.stages) for each in (new, old)]
+    is_as_fast = spans[0] <= spans[1] or new.chosen.token_s <= old.chosen.token_s
+    return is_as_fast and not _uses_cpu(new.stages) and new.search.model.kv_cache == old.search.model.kv_cache
+
+
 def _is_worth(new: Solution, old: Solution, request: PlanRequest) -> bool:
     """Whether the placement `new`, found by keeping work off CPUs, gains enough to replace `old`, which uses a CPU."""
     previous, objective = request.previous, request.constraints.effective_objective
     if len(new.standbys) < len(old.standbys):
         return False
+    if old.search.constraints.forced and not new.search.constraints.forced:
+        return False  # a running job gives its shape up only where nothing else fits
+    if _fixes_shape(request.constraints) and _spares_cpus(new, old) and not (previous and _uses_cpu(previous.stages)):
+        return True
     costs = len(new.sites) > len(old.sites) or new.search.model.kv_cache != old.search.model.kv_cache
     minimum = OFF_CPU_GAIN_AT_A_COST if costs else OFF_CPU_GAIN if old.reserve else 1.0
     if previous is not None:  # a running job stays as it is, unless the other solution is clearly better
@@ -384,7 +409,10 @@ def _single(request: PlanRequest, search: SiteSearch, best: Candidate) -> Soluti
     extra: tuple[str, ...] = ()
     chosen = best
     if previous is not None:
-        chosen, extra = steadiest(search, best, kept(search, previous, best), previous)
+        alike = kept(search, previous, best)
+        if request.strategy == "pipeline":  # the previous plan may be of another strategy
+            alike = [each for each in alike if all(len(stage.shards) == 1 for stage in each.stages)]
+        chosen, extra = steadiest(search, best, alike, previous)
     else:
         chosen, extra = already_there(request.snapshot, search, best)
         # Another arrangement gives every site other layers, which counts where sites have cached only their own.

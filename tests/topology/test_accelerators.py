@@ -12,7 +12,7 @@ from meshes import mesh, site
 from topology import ConstraintError, Device, ModelSpec, NoFeasiblePlan, Plan, partition
 from topology.cache_size import with_defaults
 from topology.files.cluster import cluster_document, read_cluster
-from topology.model import CALIBRATED, Format, active_share, uncut_extras
+from topology.model import CALIBRATED, Format, Sharding, active_share, uncut_extras
 from topology.snapshot import Decoding
 
 GIB = 2**30
@@ -121,6 +121,65 @@ def test_cards_at_several_sites_go_before_the_cpu_of_one(model, names):
     assert says(plan, "with more work on CPUs")
     again = partition(snapshot, model, previous=partition(snapshot, model))
     assert again.index == plan.index
+
+
+def shardable(model):
+    (form,) = model.formats
+    attention = form.layer_bytes // 6
+    sharding = Sharding(8, 1, model.intermediate, 256, attention, form.layer_bytes - attention - 8 * model.hidden)
+    return replace(model, formats=(replace(form, sharding=sharding),))
+
+
+TWO_CARDS = joined(replace(desktop("a", card(), card("cuda1")), ggml_shards=True))
+
+
+@pytest.mark.parametrize(
+    ("snapshot", "model", "asked"),
+    [
+        *((TWO_CARDS, shardable(LLAMA_70B), each) for each in ({"shards": 2}, {"stages": 2}, {"shards": [1, 1]})),
+        (TWO_CARDS, QWEN_32B, {"replicas": 2}),
+        (TWO_CARDS, QWEN_32B, {"stages": 1}),
+        (joined(desktop("a"), desktop("b")), QWEN_8B, {"stages": 2}),
+    ],
+)
+def test_a_forced_shape_puts_no_layer_on_a_cpu_that_free_cards_could_hold(snapshot, model, asked):
+    plan = planned(snapshot, model, asked)
+    rings = (plan, *plan.replicas, partition(snapshot, model, asked, previous=plan))
+    assert {shard.kind for ring in rings for stage in ring.stages for shard in stage.shards} == {"cuda"}
+
+
+def test_a_shape_with_more_stages_than_cards_gives_the_cpu_one_layer_and_keeps_it():
+    plan = planned(TWO_CARDS, LLAMA_70B, {"stages": 3})
+    for each in (plan, partition(TWO_CARDS, LLAMA_70B, {"stages": 3}, previous=plan)):
+        assert [stage.end - stage.start for stage in each.stages if stage.rank0.kind == "cpu"] == [1]
+
+
+SLIM = site("slim", *(device(name, "cpu", 40, 60e9, 1e12, pytorch=False) for name in ("cpu0", "cpu1")))
+
+
+def test_a_float32_gguf_file_goes_to_llama_cpp_where_pytorch_is_missing_and_stays_there():
+    model = replace(QWEN_8B, formats=(replace(QWEN_8B.formats[0], name="f32", layer_bytes=QWEN_8B.layer_bytes),))
+    mixed, plan = joined(SLIM, desktop("full")), planned(joined(SLIM), model)
+    private = partition(mixed, model, {"private": True}, origin="slim")
+    for each in (plan, private, partition(mixed, model, previous=plan)):
+        assert {shard.held for shard in each.shards} == {"ggml f32"}
+    assert not any(shard.backend for shard in partition(mixed, model).shards)
+
+
+@pytest.mark.parametrize(
+    ("at", "model", "asked", "reason"),
+    [
+        (SLIM, IN_BFLOAT16, {"sites": "slim"}, "backend: .* lacks PyTorch, which Qwen3-8B needs"),
+        (SLIM, QWEN_8B, {"dtype": "bfloat16"}, "lacks PyTorch, which the constraint dtype needs"),
+        (SLIM, QWEN_8B, {"backend": "pytorch"}, "lacks PyTorch, which the constraint backend needs"),
+        (SLIM, QWEN_8B, {"shards": 2}, "shards: needs 2 devices, 0"),
+        (replace(SLIM, drained=True), QWEN_8B, {}, "slim left out: it is drained or paused"),
+        (replace(SLIM, devices=()), QWEN_8B, {}, "no site offers a device"),
+    ],
+)
+def test_a_refusal_says_why_the_sites_that_are_there_cannot_help(at, model, asked, reason):
+    with pytest.raises(NoFeasiblePlan, match=reason):
+        partition(joined(at), model, asked)
 
 
 def test_a_limit_of_sites_still_holds_beside_idle_cards():

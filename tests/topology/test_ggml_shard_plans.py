@@ -224,6 +224,23 @@ def test_running_shards_move_when_a_device_or_their_link_slows_down(now: Snapsho
     assert planned(TWO, previous=planned(TWO)).predicted.gain == pytest.approx(0)
 
 
+@pytest.mark.parametrize("speed", [0.9, 1.001, 1.1])
+@pytest.mark.parametrize("third", ["c", "spare"])
+def test_healthy_shards_keep_their_ranks_and_shares_when_speeds_have_drifted(speed: float, third: str) -> None:
+    """The job is planned again because `c` has lost its worker, or is lost itself."""
+    before = planned(near(peer("a"), peer("b"), peer("c", 0.5)), shards=[2, 1])
+    after = planned(near(peer("a"), peer("b", speed), peer(third, 0.5)), previous=before, shards=[2, 1])
+    assert after.stages[0] == before.stages[0]
+
+
+@pytest.mark.parametrize("model", [MODEL, UNCUT])
+def test_shards_that_an_adapter_rules_out_are_refused_for_that_and_with_no_false_remedy(model: ModelSpec) -> None:
+    with pytest.raises(NoFeasiblePlan, match="LoRA adapters need") as refusal:
+        planned(TWO, model.with_adapters([]), shards=2)
+    assert [each.constraint for each in refusal.value.shortfalls] == ["shards"]
+    assert "dtype" not in str(refusal.value)
+
+
 def test_a_far_standby_holds_the_whole_stage_and_covers_either_shard() -> None:
     plan = planned(mesh(list(map(peer, "abc")), {"a-b": 0.1, "a-c": 40, "b-c": 40}, bandwidth=10 * GBIT), standbys=1)
     assert widths(plan) == [2]

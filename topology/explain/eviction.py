@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from topology.constraints import PRIORITIES
 from topology.solve import PlanRequest, Solution, solve
 
 #: The most sets of jobs to try. After that, `_let_back` starts with all jobs evicted and spares them one by one,
@@ -27,12 +28,17 @@ class RunningJob:
 
 
 def displace(request: PlanRequest, running: Sequence[RunningJob]) -> tuple[Solution, tuple[str, ...]] | None:
-    """Find a plan that fits if jobs of lower priority are evicted. Returns it and those jobs' ids, or None."""
+    """Find a plan that fits if jobs of lower priority are evicted. Returns it and those jobs' ids, or None.
+
+    Among jobs of one priority, those that come first in `running` go first.
+    """
     priority = request.constraints.priority
-    lower = sorted((job for job in running if job.priority < priority), key=lambda job: (job.priority, job.id))
+    lower = sorted((job for job in running if job.priority < priority), key=lambda job: job.priority)
     if not lower or _without(request, lower) is None:
         return None
-    victims = _fewest(request, lower)
+    lowest = [job for job in lower if job.priority <= PRIORITIES[0]]  # they load again, so their number does not count
+    are_enough = lowest == lower or (lowest and _without(request, lowest) is not None)
+    victims = _let_back(request, lowest) if are_enough else _fewest(request, lower)
     solution, _ = solve(_freed(request, victims))
     return None if solution is None else (solution, tuple(sorted(job.id for job in victims)))
 
@@ -49,7 +55,7 @@ def _fewest(request: PlanRequest, lower: Sequence[RunningJob]) -> tuple[RunningJ
     for size in range(1, len(lower)):
         sets = sorted(
             itertools.islice(itertools.combinations(lower, size), 4096),
-            key=lambda jobs: (sorted((job.priority for job in jobs), reverse=True), [job.id for job in jobs]),
+            key=lambda jobs: sorted((job.priority for job in jobs), reverse=True),
         )
         for jobs in sets:
             if tries >= MAX_TRIES:
@@ -64,7 +70,7 @@ def _let_back(request: PlanRequest, lower: Sequence[RunningJob]) -> tuple[Runnin
     gone = list(lower)
     for job in reversed(lower):
         fewer = [each for each in gone if each is not job]
-        if _without(request, fewer) is not None:
+        if fewer and _without(request, fewer) is not None:
             gone = fewer
     return tuple(gone)
 
@@ -73,8 +79,10 @@ def _without(request: PlanRequest, jobs: Sequence[RunningJob]) -> Solution | Non
     return solve(_freed(request, jobs), thorough=False, max_work=TRY_WORK)[0]
 
 
+def held_by(jobs: Iterable[RunningJob]) -> Counter[str]:
+    """The bytes that these jobs hold together, by `site/device`."""
+    return sum((Counter(job.held_bytes) for job in jobs), Counter())
+
+
 def _freed(request: PlanRequest, jobs: Sequence[RunningJob]) -> PlanRequest:
-    held: Counter[str] = Counter()
-    for job in jobs:
-        held.update(job.held_bytes)
-    return replace(request, snapshot=request.snapshot.with_freed(held))
+    return replace(request, snapshot=request.snapshot.with_freed(held_by(jobs)))

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
-from topology.constraints import Constraints
+from topology.constraints import PYTORCH, Constraints
 from topology.errors import Relaxation
 from topology.model import DTYPE_BYTES
 from topology.network.eligible import matches
@@ -95,7 +95,8 @@ def _active(request: PlanRequest) -> list[str]:
     names += ["trusted_layers"] if requested.trusted_layers else []
     names += ["context"] if request.context > MIN_CONTEXT else []
     names += ["stages and shards"] if requested.forced else []
-    if DTYPE_BYTES[model.dtype] > 2 and model.bytes_per_parameter is None:
+    by_pytorch = not requested.backends or PYTORCH in requested.backends  # with which `_Tries` tries another dtype
+    if by_pytorch and DTYPE_BYTES[model.dtype] > 2 and model.bytes_per_parameter is None:
         names.append("dtype")
     return names
 

@@ -7,7 +7,7 @@ the model needs.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
@@ -16,9 +16,10 @@ from topology.constraints import Constraints
 from topology.cost.memory import needed_bytes
 from topology.cost.weights import states_bytes
 from topology.errors import Shortfall
-from topology.model import ModelSpec
+from topology.model import JAX, ModelSpec
+from topology.network.eligible import allowed_sites
 from topology.network.network_model import NetworkModel, Node, build_network_model
-from topology.search.formats import smallest
+from topology.search.formats import smallest, unable
 from topology.search.rings.candidate import Candidate
 from topology.search.site_search import SearchOutcome, SiteSearch
 from topology.snapshot import Device, Site, Snapshot
@@ -73,6 +74,8 @@ def shortfalls(
         if missed:
             return missed
     if not network.sites:
+        if held and 0 < len(unable(snapshot, model, held, constraints)) == len(_allowed(snapshot, constraints)):
+            return (Shortfall("backend", 1, 0, 1, "devices"),)
         minimum = smallest(model, set((held or {}).values()))
         return (_nowhere(snapshot, constraints, needed_bytes(minimum, context, 1, constraints.requests)),)
     if constraints.forced:
@@ -113,6 +116,37 @@ def shortfalls(
     if not found or (joined is None and not constraints.forced):
         found.insert(0, _memory(network, model, context, constraints, fits))
     return tuple(found)
+
+
+def obstacles(snapshot: Snapshot, model: ModelSpec, held: Mapping[str, str], asked: Constraints) -> tuple[str, ...]:
+    """Notes for a refusal about devices that are there but cannot help: by their site's state, or their backends."""
+    reasons = {site.name: "it is drained or paused" for site in snapshot.sites if site.drained}
+    reasons |= unable(snapshot, model, held, asked)
+    notes = []
+    for why in sorted(set(reasons.values())):
+        first, *more = sorted(name for name, each in reasons.items() if each == why)
+        notes.append(f"{first}{f' and {len(more)} more' if more else ''} left out: {why}")
+    if snapshot.sites and not any(site.devices for site in snapshot.sites):
+        notes.append("no site offers a device")
+    return (*notes, *unshardable(model, set(held.values()), asked))
+
+
+def unshardable(model: ModelSpec, held: Collection[str], asked: Constraints) -> tuple[str, ...]:
+    """Notes for a refusal of `shards`: why the weight formats `held` have none."""
+    forms = [form for each in sorted(held) if _widest(asked) > 1 and (form := model.format(each))]
+    notes = [f"llama.cpp cannot shard {form.name}: {form.no_sharding}" for form in forms if form.no_sharding]
+    if any(form.backend == JAX for form in forms):
+        notes.append("JAX computes each stage on one device")
+    return tuple(notes)
+
+
+def _allowed(snapshot: Snapshot, constraints: Constraints) -> list[Device]:
+    sites = allowed_sites(snapshot, constraints)
+    return [device for site in snapshot.sites if site.name in sites for device in site.devices]
+
+
+def _widest(constraints: Constraints) -> int:
+    return max(constraints.shards) if isinstance(constraints.shards, tuple) else constraints.shards or 1
 
 
 def _limits(
@@ -236,27 +270,27 @@ def _enlarged(snapshot: Snapshot, key: str, more_bytes: int) -> Snapshot:
 
 def _nowhere(snapshot: Snapshot, constraints: Constraints, need: int) -> Shortfall:
     """The shortfall when no site is eligible: because of a constraint, full memory, or no usable device."""
+    devices = _allowed(snapshot, constraints)
+    if devices and all(device.free_bytes == 0 < device.memory_bytes for device in devices):
+        return Shortfall("memory", need, 0, need, "bytes")
     for name in ("regions", "exclude_regions", "exclude_sites", "sites", "trusted_only", "vendors", "needs"):
         if getattr(constraints, name) and snapshot.sites:
             return Shortfall(name, 1, 0, 1, "sites")
-    devices = [device for site in snapshot.sites for device in site.devices]
-    if devices and all(device.free_bytes == 0 < device.memory_bytes for device in devices):
-        return Shortfall("memory", need, 0, need, "bytes")
     return Shortfall("sites", 1, 0, 1, "sites")
 
 
 def _shape(constraints: Constraints, network: NetworkModel, model: ModelSpec) -> list[Shortfall]:
     """The shortfall if the `stages` and `shards` constraints need more devices than the mesh has; else empty."""
     devices = sum(len(nodes) for nodes in network.nodes.values())
-    stages = constraints.stages or 1
-    if isinstance(constraints.shards, tuple):
-        wanted, widest = sum(constraints.shards), max(constraints.shards)
-    else:
-        widest = constraints.shards or 1
-        wanted = widest * stages
+    stages, widest = constraints.stages or 1, _widest(constraints)
+    wanted = sum(constraints.shards) if isinstance(constraints.shards, tuple) else widest * stages
     found = []
     if stages > devices:
         found.append(Shortfall("stages", stages, devices, stages - devices, "devices"))
     elif wanted > devices:
         found.append(Shortfall("shards", wanted, devices, wanted - devices, "devices"))
+    elif widest > 1:
+        able = sum(not node.format or bool(node.sharding) for nodes in network.nodes.values() for node in nodes)
+        if able < widest:
+            found.append(Shortfall("shards", widest, able, widest - able, "devices"))
     return found

@@ -10,7 +10,7 @@ from topology.checks import nearest
 from topology.constraints import Constraints
 from topology.errors import ConstraintError
 from topology.model import GGML, JAX
-from topology.snapshot import Device, Snapshot
+from topology.snapshot import Device, Site, Snapshot
 
 _WILD = frozenset("*?[")
 #: The characters of a valid region pattern. A pattern with a space or a quote can never match.
@@ -49,6 +49,13 @@ def check_names(snapshot: Snapshot, constraints: Constraints, origin: str | None
         raise ConstraintError("private needs the submitting site: give origin, the name of a site")
     if constraints.private and origin not in sites:
         raise ConstraintError(f"origin is {origin!r}, which is unknown: {nearest(str(origin), sites, 'known')}")
+
+
+def with_members(snapshot: Snapshot, constraints: Constraints, members: Iterable[str]) -> Snapshot:
+    """Add the `members` that the constraints name but that are down or have no device, as sites without any."""
+    named = {*constraints.sites, *constraints.exclude_sites, *constraints.trusted_sites}.intersection(members)
+    absent = [Site(name, "", ()) for name in named.difference(site.name for site in snapshot.sites)]
+    return Snapshot((*snapshot.sites, *absent), snapshot.links) if absent else snapshot
 
 
 def unmatched(snapshot: Snapshot, constraints: Constraints) -> tuple[str, ...]:

@@ -10,6 +10,16 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from topology.constraints import Constraints
+from topology.network.eligible import allowed_sites
+from topology.snapshot import Snapshot
+
+
+def prompt_sites(snapshot: Snapshot, asked: Constraints) -> frozenset[str]:
+    """The sites that may see a job's prompts and answers, beside the one where it was submitted."""
+    if asked.private:
+        return frozenset()
+    allowed = allowed_sites(snapshot, asked)
+    return allowed.intersection(asked.trusted_sites or allowed)
 
 
 @dataclass(frozen=True, slots=True)

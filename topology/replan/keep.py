@@ -10,10 +10,10 @@ import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from topology.cost.stage import POLICIES, fit
+from topology.cost.stage import POLICIES, Fit, fit
 from topology.model import GGML, ModelSpec
 from topology.network.network_model import Group, Node
-from topology.plan import SLOT, Plan, Shard, Standby, device_of
+from topology.plan import SLOT, Plan, Shard, Stage, Standby, device_of
 from topology.replan.loaded import LoadedWeights
 from topology.search.fold import halves
 from topology.search.rings.candidate import Candidate
@@ -62,6 +62,7 @@ def kept(search: SiteSearch, previous: Plan, best: Candidate) -> list[Candidate]
             found += _all(search, survivors, counts)
         filled = itertools.islice(_filled(search, groups, best), maximum)
         found += [c for choice in filled for c in _all(search, choice, spans)]
+    found += [_with_running_shards(search, previous, nodes, each) for each in (best, *found) if each]
     limit = search.constraints.max_sites
     good = [c for c in found if c is not None and search.meets(c) and (limit is None or len(c.sites) <= limit)]
     return sorted(good, key=lambda candidate: sort_key(candidate, search.constraints.effective_objective))
@@ -85,23 +86,53 @@ def unchanged(search: SiteSearch, previous: Plan) -> list[Candidate]:
 def _with_held_shares(search: SiteSearch, previous: Plan, nodes: Mapping[str, Node]) -> list[Candidate]:
     """Price a running plan as it is, also where the assembler would now object to its shards."""
     counts = tuple(stage.end - stage.start for stage in previous.stages)
-    fits = [
-        fit(
-            search.network,
-            search.model,
-            search.assembler.context,
-            tuple(nodes[shard.key] for shard in stage.shards),
-            "speed",
-            first=not stage.start,
-            last=stage is previous.stages[-1],
-            requests=search.constraints.requests,
-            layers=count,
-            running=[(each.kv_heads, each.columns, each.vocabulary) for each in stage.shards],
-        )
-        for stage, count in zip(previous.stages, counts, strict=True)
-    ]
+    fits = [_held_fit(search, stage, nodes) for stage in previous.stages]
     priced = search.assembler.priced(tuple(filter(None, fits)), counts) if all(fits) else None
     return [] if priced is None else [priced]
+
+
+def _held_fit(search: SiteSearch, stage: Stage, nodes: Mapping[str, Node]) -> Fit | None:
+    """Price a running stage with its ranks, and for llama.cpp with its shares."""
+    return fit(
+        search.network,
+        search.model,
+        search.assembler.context,
+        tuple(nodes[shard.key] for shard in stage.shards),
+        "speed",
+        first=not stage.start,
+        last=stage.end == search.model.layers,
+        requests=search.constraints.requests,
+        layers=stage.end - stage.start,
+        running=[(each.kv_heads, each.columns, each.vocabulary) for each in stage.shards],
+    )
+
+
+def _with_running_shards(
+    search: SiteSearch, previous: Plan, nodes: Mapping[str, Node], candidate: Candidate
+) -> Candidate | None:
+    """Give the sharded stages that a candidate leaves in place their running ranks and shares; None if it leaves none.
+
+    Ranks and shares follow measured speeds, whose least drift would reload healthy workers and lose their caches.
+    """
+    sharded = (stage for stage in previous.stages if len(stage.shards) > 1)
+    running = {(each.start, each.end, frozenset(shard.key for shard in each.shards)): each for each in sharded}
+    fits = []
+    for own, count, end in zip(candidate.fits, candidate.counts, itertools.accumulate(candidate.counts), strict=True):
+        stage = running.get((end - count, end, frozenset(node.key for node in own.nodes)))
+        is_alike = stage and all(nodes[each.key].dtype == each.held for each in stage.shards)
+        held = _held_fit(search, stage, nodes) if stage and is_alike else None
+        fits.append(held if held and held.capacity >= count else own)
+    return None if tuple(fits) == candidate.fits else search.assembler.priced(tuple(fits), candidate.counts)
+
+
+def _workers(stages: Sequence[Stage]) -> set[tuple[object, ...]]:
+    """What identifies each worker of the sharded stages: with any other value it would have to load again."""
+    shards = (
+        (stage, rank, each) for stage in stages if len(stage.shards) > 1 for rank, each in enumerate(stage.shards)
+    )
+    return {
+        (at.start, at.end, rank, each.key, each.kv_heads, each.columns, each.vocabulary) for at, rank, each in shards
+    }
 
 
 def steadiest(
@@ -128,7 +159,8 @@ def steadiest(
         return value(candidate, objective) <= value(best, objective) * (1 + tolerance)
 
     close = [best, *filter(near, candidates)]
-    chosen = max(close, key=lambda c: (round(loaded.kept_bytes(c)), -close.index(c)))
+    running = _workers(previous.stages)
+    chosen = max(close, key=lambda c: (round(loaded.kept_bytes(c)), len(running & _workers(c.stages)), -close.index(c)))
     line = f"{loaded.kept_bytes(chosen) / loaded.whole_bytes:.0%} of the layer weights stay where they are"
     if chosen is not best:
         worse = max(value(chosen, objective) / value(best, objective) - 1, 0.0)

@@ -1,9 +1,10 @@
 """Selects the llama.cpp and JAX weight formats that devices may use, from the constraints and the model's files.
 
 For a float32 model PyTorch computes in float32 throughout, and every plan gives the same tokens as transformers.
-llama.cpp keeps its KV cache in float16 whatever the weights, so it runs a float32 model only on request. A quantised
-file goes to llama.cpp. PyTorch would need up to eight times the memory, so it runs such layers only on devices without
-llama.cpp, if `dtype` requires it, or if `shards` asks for a split that llama.cpp cannot make.
+llama.cpp keeps its KV cache in float16 whatever the weights, so it runs a float32 model only on request, or where
+PyTorch is missing. A quantised file goes to llama.cpp. PyTorch would need up to eight times the memory, so it runs such
+layers only on devices without llama.cpp, if `dtype` requires it, or if `shards` asks for a split that llama.cpp cannot
+make.
 
 JAX computes in the model's dtype throughout, as PyTorch does. CPUs use it only on request.
 """
@@ -17,7 +18,7 @@ from typing import Final
 from topology.constraints import LOSSLESS, PYTORCH, Constraints
 from topology.errors import ConstraintError
 from topology.model import GGML, JAX, QUANTISED_CACHE, Format, ModelSpec
-from topology.network.eligible import computes
+from topology.network.eligible import allowed_sites, computes
 from topology.plan import Plan, device_of
 from topology.search.dtypes import allowed
 from topology.search.rings.candidate import Candidate
@@ -30,6 +31,7 @@ _MISSING: Final = {
     GGML: "llama.cpp: `mesh doctor` at a site names the library to install for its devices",
     JAX: "JAX: pip install jax there",
 }
+_FLOAT32: Final = ("float32", "f32")
 #: What a GGUF file calls the dtypes.
 _GGUF_NAMES = {"float32": "f32", "float16": "f16", "bfloat16": "bf16"}
 
@@ -63,7 +65,38 @@ def _of_ggml(model: ModelSpec, requested: Constraints) -> tuple[Format, ...]:
         raise ConstraintError(f"llama.cpp cannot hold {model.name} in {named or model.dtype}: known are {names}")
     if must or requested.backends:
         return found
-    return tuple(each for each in found if each.name not in ("float32", "f32"))
+    return tuple(each for each in found if each.name not in _FLOAT32)
+
+
+def backend_choices(
+    snapshot: Snapshot, model: ModelSpec, asked: Constraints, previous: Plan | None
+) -> list[Constraints]:
+    """The constraints to plan with, in turn: a float32 GGUF file goes to llama.cpp where PyTorch is missing."""
+    is_float32 = any(each.backend == GGML and each.own and each.name in _FLOAT32 for each in model.formats)
+    if not is_float32 or asked.backends or asked.formats or asked.dtype not in (None, "auto", "float32"):
+        return [asked]
+    sites, by_ggml = allowed_sites(snapshot, asked), replace(asked, backend=GGML)
+    devices = [device for site in snapshot.sites if site.name in sites for device in site.devices]
+    has_ggml = [device for device in devices if has(GGML, device)]
+    if has_ggml and not any(device.flops for device in devices):
+        return [by_ggml]
+    if has_ggml and previous is not None and all(shard.backend == GGML for shard in previous.shards):
+        return [by_ggml, asked]  # its tokens stay the same
+    return [asked] if all(device.flops for device in has_ggml) else [asked, by_ggml]
+
+
+def unable(snapshot: Snapshot, model: ModelSpec, held: Mapping[str, str], asked: Constraints) -> dict[str, str]:
+    """Why each allowed device, by `site/device`, has no backend for the model. `held` is from `roomiest`."""
+    sites, found = allowed_sites(snapshot, asked), {}
+    for site in (site for site in snapshot.sites if site.name in sites):
+        for device in site.devices:
+            key = f"{site.name}/{device.name}"
+            if held[key] == LEFT_OUT:
+                found[key] = f"it lacks {' and '.join(_MISSING.get(each, each) for each in asked.backends)}"
+            elif not computes(device, held[key], asked):
+                given = next((name for name in ("backend", "dtype") if getattr(asked, name)), "")
+                found[key] = f"it lacks PyTorch, which {f'the constraint {given}' if given else model.name} needs"
+    return found
 
 
 def _of_jax(snapshot: Snapshot, model: ModelSpec, requested: Constraints) -> tuple[Format, ...]:
