@@ -356,7 +356,12 @@ class GossipCore:
 
     def transferred(self, site: str, size_bytes: int, seconds: float, now: float) -> None:
         """Record that sending `size_bytes` to `site` took `seconds`, as a sample of the link's bandwidth."""
-        self._distances.links.transferred(site, size_bytes, seconds, now)
+        self._distances.transferred(site, size_bytes, seconds, now)
+        self._links_due_s = now
+
+    def changed_link(self, site: str, rtt_s: float | None, bandwidth: float | None, now: float) -> None:
+        """Publish the figures of another link to `site`. See `Distances.changed_link`."""
+        self._distances.changed_link(site, rtt_s, bandwidth, now)
         self._links_due_s = now
 
     # ---------------------------------------------------------------- anti-entropy

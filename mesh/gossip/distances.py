@@ -7,7 +7,7 @@ published occasionally, so that every peer can estimate the RTT of every pair.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from mesh.gossip.config import Randomness
 from mesh.gossip.links import LinkPublisher, LinkReport, PublishLimit, read
@@ -24,6 +24,16 @@ BUDGET_BYTES_S, COORDINATE_BYTES = 600.0, 400
 #: A coordinate is published after this many probes (or as many as there are other sites). It is published again when it
 #: has moved by this share of the median round trip, and at least by the minimum.
 FIRST_PROBES, MOVED_SHARE, MOVED_S = 16, 0.1, 3e-3
+#: A transfer that began up to this long after a change of link may have been connected before it.
+CHANGE_S: Final = 5.0
+
+
+class _DataLink(NamedTuple):
+    """The link that tensors and weights to a site have taken since `since_s`. See `Distances.changed_link`."""
+
+    rtt_s: float | None
+    bandwidth: float | None
+    since_s: float
 
 
 class Distances:
@@ -35,6 +45,7 @@ class Distances:
         self.links = LinkPublisher(site)
         self.coordinates = Coordinates(rng)
         self._published: Coordinate | None = None
+        self._data_links: dict[str, _DataLink] = {}
         self._packed = (-1, b"")
         self._limit = PublishLimit(BUDGET_BYTES_S, site)
 
@@ -67,6 +78,22 @@ class Distances:
         """Drop the measurements of a removed site."""
         self.links.forget(site)
         self.coordinates.forget(site)
+        self._data_links.pop(site, None)
+
+    def changed_link(self, site: str, rtt_s: float | None, bandwidth: float | None, now: float) -> None:
+        """Report another link to `site` from now on. `rtt_s` is None if it is the one that probes take.
+
+        `bandwidth`, in bytes/s, stands until a transfer has been timed.
+        """
+        self.links.forget(site)
+        self._data_links[site] = _DataLink(rtt_s, bandwidth, now)
+
+    def transferred(self, site: str, size_bytes: int, seconds: float, now: float) -> None:
+        """Record a sample of the bandwidth to `site`, unless it may be that of a former link."""
+        if site in self._data_links and now - seconds < self._data_links[site].since_s + CHANGE_S:
+            self.links.probe_failed(site, now, refused=True)
+        else:
+            self.links.transferred(site, size_bytes, seconds, now)
 
     def reports(self, live: list[MemberState], now: float) -> dict[str, LinkReport]:
         """Return the measurements of the link to each live site."""
@@ -76,7 +103,12 @@ class Distances:
         links, reach = self.links, peer.reach
         age_s = max(0.0, now - reach.answered_s) if reach.answered_s > float("-inf") else None
         bandwidth, transport = links.bandwidth(peer.site), links.transport(peer.site)
-        rtt = links.refined(peer.site, peer.rtt.summary())
+        rtt = peer.rtt.summary()
+        if (data := self._data_links.get(peer.site)) is not None:
+            bandwidth = bandwidth or data.bandwidth
+            if rtt is not None and data.rtt_s is not None:
+                rtt = rtt._replace(min_s=data.rtt_s, median_s=data.rtt_s, jitter_s=0.0, loss=0.0)
+        rtt = links.refined(peer.site, rtt)
         return LinkReport.of(rtt, reach.out, reach.into, bandwidth, age_s=age_s, transport=transport)
 
     def look_gap_s(self, others: int, min_s: float) -> float:

@@ -12,12 +12,13 @@ from collections import Counter
 from mesh.gossip.distances import Distances
 from mesh.gossip.membership.swim import Swim
 from mesh.gossip.post import MessageQueue
-from mesh.gossip.protocol.members import Claim
+from mesh.gossip.protocol.members import ALIVE, Claim
 from mesh.gossip.protocol.messages import (
     Ack,
     Buckets,
     Digest,
     EntryPage,
+    Flood,
     Message,
     Nack,
     NameConflict,
@@ -100,6 +101,8 @@ class DatagramDispatcher:
                 self._swim.ping_request(sender, source, message, now)
             case Rumour():
                 self._on_rumour(source, message, now)
+            case Flood():
+                self._on_flood(sender, message, now)
             case Buckets():
                 self._entries.on_buckets(source, message, now)
             case Summary():
@@ -114,6 +117,13 @@ class DatagramDispatcher:
                 if not self._post.site(address):
                     self._post.place(address, self._swim.site)  # so that a ping is sealed for a clone, with our key
                 self._swim.names.taken(sender, message, now)
+
+    def _on_flood(self, sender: Sender, flood: Flood, now: float) -> None:
+        if (member := self._swim.member(flood.site)) is None or member.address != flood.address:
+            return
+        claim = Claim(flood.site, member.address, ALIVE, flood.incarnation, proof=flood.proof)
+        if self._proofs.holds(claim):
+            self._swim.verdicts.flooded(flood, claim, sender.site, now)
 
     def _on_rumour(self, source: str, message: Rumour, now: float) -> None:
         claim = message.claim

@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from statistics import median
-from typing import Annotated, Any, Final, Literal, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
 
 from msgspec import Meta
 
@@ -56,6 +56,8 @@ BANDWIDTH_AGE_S, PROBE_GAP_S, FIRST_GAP_S = 6 * 3600.0, 600.0, 2.0
 MAX_BACKOFF_S = 6 * 3600.0
 #: Bounds of plausible figures.
 MAX_RTT_S, MAX_BANDWIDTH, MAX_LINKS, MAX_AGE_S = 60.0, 1e13, 1024, 1e9
+#: The transports that a report can name (see `transport.available`), the one that needs least first.
+TRANSPORTS: Final = ("tcp", "ucx")
 _Microseconds = Annotated[float, Meta(ge=0, le=1e6 * MAX_RTT_S)]
 
 
@@ -70,8 +72,8 @@ class _Row(NamedTuple):
     into: bool | None
     bandwidth: Annotated[float, Meta(ge=0, le=MAX_BANDWIDTH)] | None
     age_s: Annotated[float, Meta(ge=0, le=MAX_AGE_S)] | None
-    #: See `transport.available`.
-    transport: Literal["tcp", "ucx"] | None
+    #: One of `TRANSPORTS`, or one that a later release has.
+    transport: str | None
 
 
 class LinkReport(NamedTuple):
@@ -89,7 +91,7 @@ class LinkReport(NamedTuple):
     bandwidth: float | None = None
     #: The age of the last RTT sample when the report was made.
     age_s: float | None = None
-    #: The fastest transport, if several were compared.
+    #: The chosen transport, if this end made the pair's latest comparison.
     transport: str | None = None
 
     @classmethod
@@ -163,9 +165,17 @@ def read(document: object) -> dict[str, LinkReport]:
             row.into,
             row.bandwidth or None,
             row.age_s,
-            row.transport,
+            row.transport if row.transport in TRANSPORTS else None,
         )
     return reports
+
+
+def agreed_transport(*reported: str | None) -> str:
+    """The transport of both directions of a link, from what its ends report; empty if neither has compared any.
+
+    The ends differ only if they compared at the same time, or if one runs release 0.3.
+    """
+    return next((name for name in TRANSPORTS if name in reported), "")
 
 
 def shared_draw(one: str, other: str) -> bytes:
@@ -259,9 +269,9 @@ class LinkPublisher:
         return self._transfers.setdefault(site, _Transfers())
 
     def chose(self, site: str, transport: str | None, rtt_s: float | None = None) -> None:
-        """Store which transport was fastest to `site`, if several were measured, and its median round trip."""
+        """Store the transport chosen for `site` (None withdraws it), and its median round trip if one was measured."""
         transfers = self._of(site)
-        transfers.transport, transfers.rtt_s = transport, rtt_s
+        transfers.transport, transfers.rtt_s = transport, rtt_s or transfers.rtt_s
 
     def refined(self, site: str, rtt: Rtt | None) -> Rtt | None:
         """Gossip's round trip to a near site, with the minimum lowered to what the workers' transport measured.
@@ -289,7 +299,7 @@ class LinkPublisher:
         return median(transfers.rates) if transfers is not None and transfers.rates else None
 
     def transport(self, site: str) -> str | None:
-        """The transport that was fastest to a site; None if none were compared."""
+        """The transport that this site has chosen for a link; None if it has not."""
         transfers = self._transfers.get(site)
         return None if transfers is None else transfers.transport
 

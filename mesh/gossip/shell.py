@@ -101,6 +101,10 @@ class Gossip:
         """Record that sending `size_bytes` to `site` took `seconds`, as a sample of the link's bandwidth."""
         self._core.transferred(site, size_bytes, seconds, self._clock())
 
+    def changed_link(self, site: str, rtt_s: float | None, bandwidth: float | None) -> None:
+        """Publish the figures of another link to `site`. See `Distances.changed_link`."""
+        self._core.changed_link(site, rtt_s, bandwidth, self._clock())
+
     def bandwidth_probe(self) -> str | None:
         """Return a site whose bandwidth is due to be measured, or (usually) None.
 

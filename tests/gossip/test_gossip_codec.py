@@ -21,6 +21,7 @@ from mesh.gossip.protocol.messages import (
     Buckets,
     Digest,
     EntryPage,
+    Flood,
     Nack,
     NameConflict,
     Ping,
@@ -73,6 +74,7 @@ messages = st.one_of(
         st.integers(0, 16),
     ),
     st.builds(NameConflict, addresses),
+    st.builds(Flood, names, counters, st.booleans(), counters, addresses, proofs),
 )
 senders = st.builds(Sender, names, addresses, counters, st.booleans(), st.binary(min_size=8, max_size=8), proofs)
 junk = st.recursive(

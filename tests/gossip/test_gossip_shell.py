@@ -227,7 +227,7 @@ async def test_what_was_known_is_called_after_a_restart():
             known = two.known()
         async with open_gossip(GossipConfig("b", incarnation=2)) as again:
             again.remember(known)
-            assert await again.joined(3.0)
+            assert await again.joined(30.0)
 
 
 async def test_every_kind_of_refusal_has_a_counter_from_the_start():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from itertools import permutations
 
 import pytest
 
@@ -82,6 +83,31 @@ def test_three_sites_with_a_ring_of_one_way_paths_live_and_a_crash_is_still_noti
     assert not deaths(net)
     net.crash("s02")  # what is left is a path that works one way
     net.run_until(lambda: net.nodes["s00"].states()["s02"] == net.nodes["s01"].states()["s02"] == "dead", 30.0)
+
+
+def one_way_mesh(steps: tuple[int, ...], latency: float) -> VirtualNetwork:
+    """Five sites in a circle, of which each can send only to those that are `steps` further on."""
+    net = mesh(5, latency=latency)
+    for source, target in permutations(range(5), 2):
+        if (target - source) % 5 not in steps:
+            net.cut_one_way(f"s{source:02}", f"s{target:02}")
+    return net
+
+
+@pytest.mark.parametrize(("steps", "latency"), [((1,), 0.005), ((1,), 0.1), ((1, 2), 0.02)])
+def test_five_sites_whose_paths_all_work_one_way_live(steps, latency):
+    net = one_way_mesh(steps, latency)
+    net.run_for(100.0)
+    assert not deaths(net)
+
+
+def test_among_one_way_paths_a_crash_is_noticed_and_kills_no_other():
+    net = one_way_mesh((1, 2), 0.02)
+    net.run_for(20.0)
+    net.crash("s04")
+    net.run_until(lambda: len(deaths(net)) == 4, 120.0)
+    net.run_for(30.0)
+    assert not deaths(net, but=("s04",))
 
 
 def test_the_helper_that_reached_a_target_is_asked_again():

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from mesh.gossip import config
+from mesh.gossip.membership.flooding import Flooder
 from mesh.gossip.membership.own import Own
 from mesh.gossip.membership.probing import Prober
 from mesh.gossip.protocol.members import SUSPECT, MemberState
@@ -33,10 +34,13 @@ MAX_FLOOR_S = 60.0
 class Suspects:
     """Tracks the members suspected of having failed, and the timeouts after which they are declared dead."""
 
-    def __init__(self, own: Own, prober: Prober, *, declare_dead: Callable[[MemberState, float], None]) -> None:
+    def __init__(
+        self, own: Own, prober: Prober, flooder: Flooder, *, declare_dead: Callable[[MemberState, float], None]
+    ) -> None:
         """Take the callback `declare_dead(peer, now)`, for a suspicion that has timed out and is confirmed."""
         self._own = own
         self._prober = prober
+        self._flooder = flooder
         self._declare_dead = declare_dead
 
     def suspect(self, peer: MemberState, accuser: str, now: float, *, said: bool) -> None:
@@ -79,6 +83,7 @@ class Suspects:
         if peer.state == SUSPECT and suspicion is not None and not own.quiet:
             self._prober.ping(peer.address, peer.site, now, "plain")
             own.send(peer.address, Rumour(peer.claim(own.site)))
+            self._flooder.start(peer.claim(), now)
             # The longer the wait, the rarer the pings.
             gap_s = max(own.t.buddy_s, (now - suspicion.started_s) / 8)
             peer.chore = own.timers.at(now + gap_s, lambda then: self._buddy(peer, then))

@@ -19,11 +19,12 @@ from collections.abc import Callable
 
 from mesh.gossip import config
 from mesh.gossip.membership.absent import Absentees
+from mesh.gossip.membership.flooding import Flooder
 from mesh.gossip.membership.own import Own
 from mesh.gossip.membership.probing import Prober
 from mesh.gossip.membership.suspects import CLOUDED_VERDICTS, Suspects
 from mesh.gossip.protocol.members import ALIVE, DEAD, LEFT, SUSPECT, Claim, MemberState
-from mesh.gossip.protocol.messages import Rumour
+from mesh.gossip.protocol.messages import Flood, Rumour
 
 #: A raised incarnation is announced at most this often, so that false accusations cannot make a site flood the mesh
 #: (foca issue 25). Each accuser's own probe clears a living site anyway.
@@ -66,7 +67,9 @@ class Verdicts:
         self._contest = contest
         self._buried = buried
         self._gone = gone
-        self._suspects = Suspects(own, prober, declare_dead=self.declare_dead)
+        self._flooder = Flooder(own)
+        self._owes_flood = False
+        self._suspects = Suspects(own, prober, self._flooder, declare_dead=self.declare_dead)
         self._refuted_s = float("-inf")
         self._refuting = False
         self._claimed = 0
@@ -97,6 +100,20 @@ class Verdicts:
             if claim.state != ALIVE:
                 return  # about another process with that name, which can replace the member only while alive
         self._change(peer, claim, now)
+
+    def flooded(self, flood: Flood, alive: Claim, source: str, now: float) -> None:
+        """Answer a flood from the site `source`, or pass it on. `alive` is the verified claim that it carries."""
+        own, peer = self._own, self._own.roster.get(flood.site)
+        if peer is not None:
+            self._flooder.pass_on(flood, now, source)
+            if alive.incarnation > peer.incarnation:
+                self.alive(peer, now)
+                self.consider(alive, now)
+        elif flood.is_suspected and alive.incarnation < own.incarnation:
+            self._flooder.start(own.claim(), now)
+        elif flood.is_suspected:
+            self._owes_flood = True
+            self._about_us(alive._replace(state=SUSPECT), now)
 
     def declare_dead(self, peer: MemberState, now: float) -> None:
         """Mark a member dead. After a suspicion, gossip that only if another member also failed to reach it."""
@@ -132,6 +149,9 @@ class Verdicts:
             own.incarnation = max(own.incarnation, self._claimed) + 1
             own.touched(own.site)
             own.tell(own.claim())
+            if self._owes_flood:
+                self._owes_flood = False
+                self._flooder.start(own.claim(), now)
 
     # ---------------------------------------------------------------- claims about other sites
 

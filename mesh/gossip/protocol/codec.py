@@ -30,6 +30,7 @@ from mesh.gossip.protocol.messages import (
     Counter,
     Digest,
     EntryPage,
+    Flood,
     Message,
     Nack,
     NameConflict,
@@ -73,7 +74,7 @@ REMEMBERED = 2 * config.MAX_MEMBERS
 #: The kinds of messages by their numbers on the wire, each with how many of its fields must be there.
 _KINDS: Final[tuple[tuple[Any, int], ...]] = (
     (Ping, 2), (Ack, 2), (Nack, 1), (PingRequest, 4), (Rumour, 7), (Buckets, 2), (Summary, 3), (Want, 1), (Digest, 5),
-    (EntryPage, 9), (NameConflict, 1),
+    (EntryPage, 9), (NameConflict, 1), (Flood, 6),
 )  # fmt: skip
 _NUMBERS: Final = {kind: number for number, (kind, _) in enumerate(_KINDS)}
 
@@ -252,7 +253,7 @@ def _read(fields: Any, kind: type[_T], required: int) -> _T:
 def _is_sound(message: object) -> bool:
     """Whether a message keeps the rules that its types cannot state. Raises ValueError for a malformed coordinate."""
     match message:
-        case Sender(site, address) | PingRequest(_, site, address):
+        case Sender(site, address) | PingRequest(_, site, address) | Flood(site, address=address):
             return _is_name(site) and _is_address(address)
         case Ping(_, target, "", 0):
             return not target or _is_name(target)

@@ -137,4 +137,19 @@ class NameConflict(NamedTuple):
     address: str
 
 
-Message = Ping | Ack | Nack | PingRequest | Rumour | Buckets | Summary | Want | Digest | EntryPage | NameConflict
+class Flood(NamedTuple):
+    """A notice for `site` that it is suspected, or its answer, which every receiver passes on. See `flooding`."""
+
+    site: str
+    incarnation: Counter
+    is_suspected: bool
+    #: Counts the floods of one claim, because a flood may be lost.
+    attempt: Counter
+    address: str
+    #: The site's signature that it was alive at this incarnation and address.
+    proof: Proof
+
+
+Message = (
+    Ping | Ack | Nack | PingRequest | Rumour | Buckets | Summary | Want | Digest | EntryPage | NameConflict | Flood
+)
