@@ -1,11 +1,15 @@
 """Boots two QEMU guests with soft-RoCE, and runs the transport's tests and a tensor-parallel job over it.
 
-    scripts/install_rdma && python scripts/try_rdma.py [PYTEST ARGUMENTS]
+    scripts/install_rdma && python scripts/try_rdma.py [--no-guests | PYTEST ARGUMENTS]
 
 Both guests see this machine's files, read-only. Their only network is a socket to each other. The first runs pytest,
 and starts processes in the second through a shell that listens there (`tests/transport/other_host.py`).
+
+With --no-guests it writes the models and a guest's file system, collects the tests, and opens the UCX that has verbs.
 """
 
+import json
+import os
 import shlex
 import shutil
 import subprocess
@@ -20,13 +24,13 @@ INSTALLED = ROOT / ".venv" / "rdma"
 HOSTS = ("10.77.0.1", "10.77.0.2")
 MODULES = ("virtio_pci", "virtio_net", "9pnet_virtio", "9p", "overlay", "crc32_generic", "ib_uverbs", "rdma_rxe")
 #: An emulated processor is some twenty times slower than a real one. The guests' clocks run this many times slower
-#: than real time, so that the product's own deadlines hold unchanged.
-DILATION = 8
+#: than real time, so that the product's own deadlines hold unchanged, also where a guest gets only a part of a core.
+DILATION = 16
 TESTS = (
     "tests/transport/test_transport_rdma.py",
     *(f"tests/transport/test_transport_{name}.py" for name in ("pipes", "channels", "processes")),
     "tests/transport/test_transport_collectives.py::test_all_reduce_works_across_processes_and_a_killed_rank_breaks_it",
-    *("-k", "ucx", "-vv", "-rP", "--maxfail=3", "--tb=short", "--assert=plain"),
+    *("-k", "ucx", "-vv", "-rP", "--durations=5", "--tb=short", "--assert=plain"),
 )
 #: The oldest processor on which the wheel of llama.cpp loads.
 CPU = "Haswell-noTSX,check=off"
@@ -104,6 +108,23 @@ def boot(folder: Path, number: int, command: str) -> subprocess.Popen[str]:
     )
 
 
+def install_slim() -> None:
+    """Make an environment with the slim distribution and its extra `ucx`, from which one test starts its peers."""
+    subprocess.run([sys.executable, "-m", "venv", INSTALLED / "slim"], check=True)
+    pip = [INSTALLED / "slim/bin/python", "-m", "pip", "install", "--quiet", "--constraint", "constraints.txt"]
+    subprocess.run([*pip, "--editable", "./slim[ucx]"], cwd=ROOT, check=True)
+
+
+def check_setup(folder: Path) -> None:
+    """Try what needs no guest. Ends the script at a failure."""
+    write_initramfs(folder, HOSTS[0], "true")
+    subprocess.run([sys.executable, "-m", "pytest", *TESTS, "--collect-only", "-qqq"], cwd=ROOT, check=True)
+    env = {**os.environ, "MESH_UCX_DIR": str(INSTALLED / "ucx")}
+    report = json.loads(subprocess.check_output([sys.executable, "-m", "transport.ucx.report"], env=env))
+    if not report.get("library"):
+        raise SystemExit(f"the UCX with verbs does not open: {report}")
+
+
 def main() -> int:
     """Returns the exit code of pytest in the first guest, or 1 if that did not end."""
     tests = shlex.join([sys.executable, "-m", "pytest", "-p", "no:cacheprovider", *(sys.argv[1:] or TESTS)])
@@ -111,6 +132,10 @@ def main() -> int:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         # The reference's tokens are computed here, where that takes seconds.
         subprocess.run([sys.executable, ROOT / "tests/transport/rdma_job.py", folder / "job"], check=True)
+        if sys.argv[1:] == ["--no-guests"]:
+            check_setup(folder)
+            return 0
+        install_slim()
         second = stack.enter_context(boot(folder, 1, "busybox nc -ll -p 514 -e sh"))
         stack.callback(second.kill)
         while not (folder / "cable").exists() and second.poll() is None:

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from mesh.cli import main
-from mesh.cli.site import doctor
+from mesh.cli.site import doctor, doctor_ucx
 from mesh.common.codec import convert
 from mesh.config import PeerConfig
 from mesh.devices.device import LocalDevice
@@ -40,7 +40,14 @@ def test_the_slim_distribution_differs_only_by_pytorch():
     full, slim = (tomllib.loads((folder / "pyproject.toml").read_text()) for folder in (ROOT, ROOT / "slim"))
     project = {key: value for key, value in full["project"].items() if key not in ("readme", "optional-dependencies")}
     needed = [each for each in project["dependencies"] if not each.startswith(("torch>", "transformers>"))]
-    assert slim["project"] == {**project, "name": "isthmus-slim", "dependencies": needed}
+    extras = {"ucx": full["project"]["optional-dependencies"]["ucx"]}
+    assert slim["project"] == {
+        **project,
+        "name": "isthmus-slim",
+        "dependencies": needed,
+        "optional-dependencies": extras,
+    }
+    assert [each.partition(";")[0] for each in extras["ucx"]] == [doctor_ucx.UCXX]
     assert (slim["build-system"], slim["tool"]["setuptools"]) == (full["build-system"], full["tool"]["setuptools"])
 
 

@@ -25,6 +25,7 @@ LINES = (
     Line(200e6, 0.080),
     Line(1e9, 0.010),
     Line(1e9, 0.100),
+    Line(1e9, 0.100, 0.01),
 )
 _LIMIT_S = 20
 WHAT = tuple(f"probe {line}" for line in LINES)
@@ -37,12 +38,12 @@ def rows(options: Options) -> Iterator[Row]:
     """
     for line in LINES[:2] if options.quick else LINES:
         if options.wants(f"probe {line}"):
-            found = [_first_burst(line, seed) for seed in range(1, options.rounds + 1)]
+            found = [first_burst(line, seed) for seed in range(1, options.rounds + 1)]
             rate = median([each.size_bytes / each.seconds for each in found if each.seconds] or [0.0])
             yield Row("probe", 0, str(line), rate / 1e9, None, rate * 8 / line.rate)
 
 
-def _first_burst(line: Line, seed: int) -> Figures:
+def first_burst(line: Line, seed: int) -> Figures:
     """The result of `transport.links.measure` on a fresh link."""
     try:
         with WideArea(line, seed=seed) as area:

@@ -28,5 +28,6 @@ def write(folder):
 
 
 if __name__ == "__main__":
-    sys.path.append(str(Path(__file__).parents[1]))
+    # The packages before the folders of tests that have their names.
+    sys.path += [str(Path(__file__).parents[2]), str(Path(__file__).parents[1])]
     write(Path(sys.argv[1]))

@@ -242,7 +242,7 @@ def test_being_busy_oneself_is_not_the_neighbours_silence(fabrics):
 
 def test_a_hello_that_is_not_expected_yet_waits_and_one_that_never_is_gets_dropped(fabrics):
     near, far = fabrics
-    acceptor = Acceptor(far, far.listen(), stall_timeout_s=0.2)
+    acceptor = Acceptor(far, far.listen(), stall_timeout_s=0.2, clock=(clock := ManualClock()))
     early = connect_channel(near, acceptor.address, name="early", key=KEY, hello=b"early")
     never = connect_channel(near, acceptor.address, name="never", key=KEY, hello=b"never")
     early.send(b"right behind the hello", bytes(100_000))
@@ -254,7 +254,7 @@ def test_a_hello_that_is_not_expected_yet_waits_and_one_that_never_is_gets_dropp
     until(lambda: early.poll() or early.established, near, far)
     assert poll(accepted, early).meta == b"right behind the hello"
     with pytest.raises(ChannelBroken, match="never answered the hello"):
-        until(lambda: acceptor.poll() or never.poll(), near, far)
+        until(lambda: clock.move(0.2) or acceptor.poll() or never.poll(), near, far)
     acceptor.close()
 
 

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from transport.links.dispersion import Dispersion
+from transport.links.dispersion import Dispersion, sustained
 
 PACKET = 1448
 FIRST_WINDOW = 10 * PACKET
@@ -56,6 +56,14 @@ def test_a_window_that_the_kernel_keeps_small_tells_the_rate_all_the_same():
     found, sent = measured(burst(125e6, 0.1, window_most=2 << 20), 0.1)
     assert found == pytest.approx(125e6, rel=0.1)
     assert sent <= 12 << 20
+
+
+def test_paced_streams_tell_the_rate_that_they_have_reached():
+    ramp = [(tick / 100, int(12.5e6 * max(tick / 1000, tick / 100 - 1))) for tick in range(200)]
+    size, seconds = sustained(ramp, 0.1)
+    assert size / seconds == pytest.approx(12.5e6, rel=0.01)
+    assert sustained(ramp[:2], 0.1) == (12500, 0.01)
+    assert sustained([], 0.1) == (0, 0.0)
 
 
 @given(rate=st.floats(1e6, 1.25e8), rtt_s=st.floats(0.001, 0.15), at=st.floats(0.1, 0.9), pause_s=st.floats(0.0, 0.03))

@@ -7,8 +7,12 @@ import sys
 from contextlib import ExitStack
 
 import msgpack
+import pytest
 
+from benchmarks.transport.probe import first_burst
+from benchmarks.transport.rows import LeftOut
 from mesh.common.codec import convert, encode
+from simulations.wide_area import Line
 from transport.links.measure import BURST_BYTES
 from transport.links.requests import ListenForProbe, ProbeReport, RunProbe
 from transport.place import LOOPBACK
@@ -50,6 +54,16 @@ def test_two_processes_measure_what_lies_between_them():
         assert 0 < found.size_bytes <= 1.01 * BURST_BYTES  # frames have headers
         assert found.seconds > 0
         assert select.select([answers.stdout], [], [], 30)[0] and not report(answers).failures
+
+
+@pytest.mark.long
+def test_a_link_that_loses_packets_is_measured_at_its_rate():
+    line = Line(100e6, 0.1, 0.01)
+    try:
+        found = first_burst(line, seed=1)
+    except LeftOut as reason:
+        pytest.skip(str(reason))
+    assert 8 * found.size_bytes / found.seconds == pytest.approx(line.rate, rel=0.5)
 
 
 def test_a_backend_that_does_not_open_leaves_the_others_to_be_measured(monkeypatch):

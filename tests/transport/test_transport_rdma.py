@@ -15,12 +15,16 @@ from other_host import HOSTS, RemoteProcess, packets, run_there
 from transport_harness import Neighbour
 
 import mesh
-from mesh.cli.site.doctor_ucx import judge, ucx
+from mesh.cli.site import doctor
+from mesh.cli.site.doctor_ucx import UCXX, judge, ucx
 from mesh.cli.site.findings import FAULT, NOTICE, OK
+from mesh.processes.interpreter import pip_install
+from mesh.rpc.diagnosis import Responder, look
 from simulations.processes import MESH
 from transport.ucx import rdma
 
 in_guests = pytest.mark.skipif(not HOSTS, reason="runs in the guests of `make rdma`")
+SLIM_PYTHON = Path(__file__).parents[2] / ".venv/rdma/slim/bin/python"
 ALL_REDUCES = 2 * 2 * rdma_job.TOKENS  # two in each of two layers
 WHEEL = {"version": "1.21.0", "library": "", "transports": ["posix/memory"]}
 VERBS = {"version": "1.22.0", "library": "/opt/ucx/lib", "transports": ["posix/memory", "rc_verbs/mlx5_1:1"]}
@@ -62,7 +66,7 @@ def test_rendezvous_stays_off_only_where_the_operator_allows_tcp(value, allowed)
         (None, [], None, OK, "no RDMA device"),
         (None, ["mlx5_1"], None, FAULT, "ucxx"),
         (WHEEL, [], 65536, OK, "posix/memory"),
-        (WHEEL, ["mlx5_1"], None, FAULT, rdma.INSTALL),
+        (WHEEL, ["mlx5_1"], None, FAULT, rdma.install_command()),
         (VERBS, ["mlx5_1"], None, OK, "rc_verbs/mlx5_1:1"),
         (VERBS, ["mlx5_1"], 65536, FAULT, "ulimit -l"),
         (VERBS, ["mlx5_10"], None, FAULT, "cannot use mlx5_10"),
@@ -73,6 +77,15 @@ def test_rendezvous_stays_off_only_where_the_operator_allows_tcp(value, allowed)
 def test_the_doctor_faults_a_device_that_cannot_be_used(report, devices, locked_bytes, state, words):
     finding = judge(report, devices, nvidia=False, locked_bytes=locked_bytes)
     assert finding.state == state and words in f"{finding.found} {finding.advice}"
+
+
+@pytest.mark.parametrize("verbs", [None, Path("/opt/ucx/lib")])
+def test_the_doctor_names_one_command_for_all_that_is_missing(verbs, monkeypatch, capsys):
+    monkeypatch.setattr(rdma, "library", lambda: verbs)
+    monkeypatch.setattr("shutil.which", lambda name: name == "conda")
+    doctor._show([judge(None, ["mlx5_1"], nvidia=False, locked_bytes=None)])
+    command = capsys.readouterr().out.splitlines()[-1]
+    assert command.startswith(pip_install(UCXX)) and (" && conda create " in command) == (verbs is None)
 
 
 @in_guests
@@ -91,16 +104,12 @@ def test_a_long_ucx_message_passes_both_adapters():
         assert all(after - was >= len(data) // 4096 for was, after in zip(before, packets(), strict=True))
 
 
-def up(site, host, *options, **settings):
+def up(site, host, *options, python=sys.executable, **settings):
     """The command that starts a peer. Its device has given figures, because an emulated one calibrates for minutes."""
     settings = {"preload": "false", "tasks": "off", **settings}
     environment = [f"MESH_{key.upper()}={value}" for key, value in settings.items()]
     device = "cpu,threads=1,memory=1GiB,flops=1e9,bandwidth=1e9"
-    # UCX is tried on links of less than a millisecond. Emulated guests take about that long to answer, and more than
-    # the usual deadlines to measure their link. The measuring process allows a minute for both together.
-    near = "from mesh.daemon.network import measuring; measuring.WIDE_RTT_S = 0.05; measuring.START_S = 40; "
-    near += "measuring.LIMIT_S = 20; "
-    command = [*MESH[:-1], near + MESH[-1], "up", "--site", site, "--listen", f"{host}:7700", "--device", device]
+    command = [python, *MESH[1:], "up", "--site", site, "--listen", f"{host}:7700", "--device", device]
     return ["env", *environment, *command, *options]
 
 
@@ -142,10 +151,11 @@ def two_sites(monkeypatch, name, **settings):
     monkeypatch.setenv(*data.split("="))
     subprocess.run([*MESH, "cluster", "create", "--site", "a"], check=True)
     with ExitStack() as stack:
-        stack.callback(stack.enter_context(subprocess.Popen(up("a", HOSTS[0], trusted_fabric="b", **settings))).kill)
+        stack.callback(stack.enter_context(subprocess.Popen(up("a", HOSTS[0], **settings))).kill)
+        poll(lambda: look(f"{HOSTS[0]}:7700").answer is Responder.TLS)  # far cheaper than a command that fails
         invitation = poll(lambda: output_of("invite", "--site", "b"))
         run_there(sys.executable, "-c", f"open('/run/invitation', 'w').write({invitation!r})")
-        second = up("b", HOSTS[1], "--invite", "/run/invitation", trusted_fabric="a", **settings)
+        second = up("b", HOSTS[1], "--invite", "/run/invitation", **settings)
         stack.callback(stack.enter_context(RemoteProcess(["env", data, *second])).kill)
         client = stack.enter_context(mesh.connect())
         poll(lambda: any(link.measured for link in client.topology().links))
@@ -153,20 +163,20 @@ def two_sites(monkeypatch, name, **settings):
 
 
 @in_guests
-def test_shards_of_a_gguf_file_sum_over_ucx_and_give_the_whole_models_tokens(monkeypatch):
-    with two_sites(monkeypatch, "gguf", transport="ucx") as client:
+def test_slim_sites_choose_ucx_by_themselves_and_shards_of_a_gguf_file_give_its_tokens(monkeypatch, slow_tcp):
+    with two_sites(monkeypatch, "chosen", python=SLIM_PYTHON) as client:
         shards, received = run_job_of_two_shards(client, "model.gguf")
+        print(output_of("topology"))
         assert {(shard.site, shard.backend) for shard in shards} == {("a", "ggml"), ("b", "ggml")}
         assert min(received) >= ALL_REDUCES
+        poll(lambda: [link.transport for link in client.topology().links] == ["ucx", "ucx"])
 
 
 @in_guests
-def test_sites_choose_ucx_by_themselves_and_a_tensor_parallel_job_gives_transformers_tokens(monkeypatch, slow_tcp):
-    with two_sites(monkeypatch, "chosen") as client:
+def test_shards_on_a_trusted_fabric_sum_over_ucx_and_give_transformers_tokens(monkeypatch):
+    with two_sites(monkeypatch, "forced", transport="ucx", trusted_fabric="a,b") as client:
         shards, received = run_job_of_two_shards(client)
-        print(topology := output_of("topology"))
-        assert {shard.site for shard in shards} == {"a", "b"}
-        assert min(received) >= ALL_REDUCES and " ucx " in topology
+        assert {shard.site for shard in shards} == {"a", "b"} and min(received) >= ALL_REDUCES
 
 
 @in_guests
@@ -182,14 +192,14 @@ def test_nodes_of_a_site_choose_ucx_by_themselves(tmp_path):
         command = up("lab", "127.0.0.1", "--config", settings, "--data-dir", tmp_path / "data")
         stack.callback(stack.enter_context(subprocess.Popen(command)).terminate)
         poll(lambda: "n1-cpu0" in (status := output_of("status")) and "n0-cpu0" in status)
-        shards, received = run_job_of_two_shards(stack.enter_context(mesh.connect()))
+        shards, received = run_job_of_two_shards(stack.enter_context(mesh.connect()), "model.gguf")
         assert {shard.device for shard in shards} == {"n0-cpu0", "n1-cpu0"} and received[0] >= rdma_job.TOKENS
 
 
-def poll(look):
-    """The first true value of `look()`. It pauses for a second, because an emulated processor has none to spare."""
+def poll(find):
+    """The first true value of `find()`. It pauses for a second, because an emulated processor has none to spare."""
     deadline = time.monotonic() + 180
-    while not (found := look()):
+    while not (found := find()):
         assert time.monotonic() < deadline
         time.sleep(1)
     return found

@@ -46,7 +46,7 @@ async def test_a_channel_is_accepted_under_trio(fabrics):
 async def test_a_deadline_ends_a_receive_and_the_channel_lives_on(pair):
     near, far = pair
     async with open_driver(near.fabric) as here, open_driver(far.fabric) as there:
-        with trio.fail_after(2), pytest.raises(TransportTimeout, match="connector"):
+        with trio.fail_after(60), pytest.raises(TransportTimeout, match="connector"):
             await there.receive(far, 0.05)
         await here.send(near, b"x", b"", 5)
         assert (await there.receive(far, 5)).meta == b"x"

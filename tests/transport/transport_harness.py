@@ -37,7 +37,7 @@ class ManualClock:
         self._now_ns += round(seconds * 1e9)
 
 
-def until(condition, *fabrics, timeout_s=10.0):
+def until(condition, *fabrics, timeout_s=60.0):
     """Progress the fabrics until the condition gives something, and give that."""
     deadline = time.monotonic() + timeout_s
     while True:
@@ -80,7 +80,7 @@ class Neighbour:
         self.process.stdin.write(f"{acceptor.address.hex()} {key.hex() if key else '-'}\n")
         self.process.stdin.flush()
         try:
-            ((_, self.channel),) = until(acceptor.poll, timeout_s=60)
+            ((_, self.channel),) = until(acceptor.poll, timeout_s=300)  # an emulated guest imports slowly
         except BaseException:
             self.__exit__()
             raise

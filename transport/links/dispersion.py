@@ -9,6 +9,8 @@ and too high after a pause that released many packets together. So three round t
 
 from __future__ import annotations
 
+from bisect import bisect_left
+from collections.abc import Sequence
 from statistics import median
 from typing import Final
 
@@ -64,6 +66,19 @@ class Dispersion:
             return self._last[1] - self._first[1], self._last[0] - self._first[0]
         seconds = sum(seconds for _, seconds in found)
         return round(median([size / seconds for size, seconds in found]) * seconds), seconds
+
+
+def sustained(samples: Sequence[tuple[float, int]], rtt_s: float) -> tuple[int, float]:
+    """The best rate that (time, total bytes) kept up over two rounds, as (bytes, seconds).
+
+    For paced streams, which send no trains. Of fewer rounds it is the average, and (0, 0.0) without samples.
+    """
+    span_s, runs = 2 * max(MIN_ROUND_S, rtt_s), []
+    for begun_s, before in samples:
+        if (end := bisect_left(samples, (begun_s + span_s, 0))) < len(samples):
+            runs.append((samples[end][1] - before, samples[end][0] - begun_s))
+    whole = (samples[-1][1] - samples[0][1], samples[-1][0] - samples[0][0]) if samples else (0, 0.0)
+    return max(runs, key=lambda run: run[0] / run[1], default=whole)
 
 
 def _of_round(samples: list[tuple[float, int]], silence_s: float) -> tuple[int, float]:

@@ -23,9 +23,11 @@ import msgpack
 import msgspec
 
 from transport import Acceptor, Channel, Fabric, TransportError, available, connect_channel, open_fabric, wait_any
-from transport.links.dispersion import Dispersion
+from transport.links.dispersion import MIN_ROUND_S, MIN_RUN_S, Dispersion, sustained
 from transport.links.requests import Figures, ListenForProbe, ProbeReport, RunProbe
+from transport.tcp.bulk_streams import WIDE_RTT_S
 from transport.tcp.fabric import TcpFabric
+from transport.tcp.pipe import TcpPipe
 
 #: The max pings of a measurement, and the time after which no more are started: a distant pair needs only one.
 PINGS, PINGS_S = 20, 0.05
@@ -40,6 +42,10 @@ SAMPLE_S: Final = 1e-3
 _CONGESTION: Final = "reno"
 #: Bytes that may wait in this process: the kernel's buffers hold more than enough to keep a link busy.
 _QUEUED_BYTES = 1 << 20
+#: A round trip of this many times the least shows a queue: the link is full, and that explains its losses.
+_QUEUEING: Final = 1.5
+#: How many round trips bulk streams get to connect, to grow in number and to reach their rate.
+_BULK_ROUNDS: Final = 30
 _HELLO = b"measure"
 _RATE = struct.Struct("<Qd")
 _BURST = struct.Struct("<d")
@@ -52,6 +58,7 @@ class _ProbeEnd:
     def __init__(self) -> None:
         self.report = ProbeReport()
         self._fabrics: list[Fabric] = []
+        self._diallers: dict[str, Fabric] = {}
         self._acceptors: dict[str, Acceptor] = {}
 
     def listen(self, request: ListenForProbe) -> None:
@@ -60,6 +67,14 @@ class _ProbeEnd:
                 self._fabrics.append(fabric := _fabric(backend))
                 self._acceptors[backend] = Acceptor(fabric, fabric.listen(request.place))
                 self.report.addresses[backend] = self._acceptors[backend].address
+            except TransportError as error:
+                self.report.failures[backend] = str(error)
+
+    def load(self, request: RunProbe) -> None:
+        """Open the backends that `connect` dials. Loading UCX can take longer than measuring it."""
+        for backend in (each for each in request.addresses if each in available()):
+            try:
+                self._diallers[backend] = _fabric(backend)
             except TransportError as error:
                 self.report.failures[backend] = str(error)
 
@@ -78,9 +93,9 @@ class _ProbeEnd:
             fabric.close()
 
     def connect(self, request: RunProbe) -> None:
-        for backend in (each for each in request.addresses if each in available()):
+        for backend, fabric in self._diallers.items():
             try:
-                with closing(_fabric(backend)) as fabric:
+                with closing(fabric):
                     address = request.addresses[backend]
                     channel = connect_channel(fabric, address, name="the other site", key=request.key, hello=_HELLO)
                     self._use(request, backend, channel, time.monotonic() + request.limit_s / len(request.addresses))
@@ -138,6 +153,8 @@ def over(channel: Channel, deadline: float) -> Figures:
     mark, chunk, sent = _BURST.pack(min(rtts)), bytes(CHUNK_BYTES), 0
     begun = time.monotonic()
     while sent < BURST_BYTES and time.monotonic() - begun < BURST_S and channel.poll() is None:
+        if sent < BURST_BYTES // 2 and (pipe := _held_back_by_loss(channel)) is not None:
+            return Figures(statistics.median(rtts), *_as_bulk(channel, pipe, min(rtts), BURST_BYTES - sent, deadline))
         if channel.pending_bytes > min(_QUEUED_BYTES, sent // 8):  # a slow line would take seconds for the rest
             channel.fabric.wait(0.001)
             continue
@@ -147,6 +164,38 @@ def over(channel: Channel, deadline: float) -> Figures:
     while len(meta := channel.receive(_left(deadline)).meta) != _RATE.size:
         pass  # skip an "enough" that crossed with the end of the burst
     return Figures(statistics.median(rtts), *_RATE.unpack(meta))
+
+
+def _held_back_by_loss(channel: Channel) -> TcpPipe | None:
+    """The pipe of a wide-area channel that loses packets without filling its link; None for any other."""
+    pipes = channel.fabric.pipes if isinstance(channel.fabric, TcpFabric) else ()
+    for pipe in pipes:  # only the probe's own has sent anything
+        info = pipe.info()
+        if info is not None and info.retransmitted and info.min_rtt_s >= WIDE_RTT_S:
+            return pipe if info.rtt_s < _QUEUEING * info.min_rtt_s + MIN_RUN_S else None
+    return None
+
+
+def _as_bulk(channel: Channel, pipe: TcpPipe, rtt_s: float, size_bytes: int, deadline: float) -> tuple[int, float]:
+    """Send the rest of a burst as weights are sent, over several streams, and return its rate as (bytes, seconds).
+
+    At 1 % loss one stream's window stays near a dozen packets, which is too short a train to time. The sender counts,
+    because its kernel also knows what has arrived behind a lost packet.
+    """
+    pipe.bundle.adapting.yields = False
+    mark, piece = _BURST.pack(rtt_s), bytes(_QUEUED_BYTES)
+    for _ in range(size_bytes // len(piece)):
+        channel.send(mark, piece, bulk=True)
+    samples: list[tuple[float, int]] = []
+    end, total = min(deadline, time.monotonic() + min(_BULK_ROUNDS * max(rtt_s, MIN_ROUND_S), 2 * BURST_S)), 0
+    while total < BURST_BYTES and (now := time.monotonic()) < end:
+        infos = (pipe.info(), *(stream.info() for stream in pipe.bundle.streams))
+        total = sum(max(info.delivered_bytes, info.acked_bytes) for info in infos if info is not None)
+        if time.monotonic() - now < MIN_RUN_S:  # else this process was held up, and the count belongs to no time
+            samples.append((now, total))
+        channel.poll()
+        channel.fabric.wait(SAMPLE_S)
+    return sustained(samples, rtt_s)
 
 
 def _round_trip(channel: Channel, deadline: float) -> float:
@@ -170,6 +219,7 @@ def main() -> None:
             end.listen(request)
         else:
             threading.Thread(target=_end_with_input, daemon=True).start()
+            end.load(request)
             # Enforce the deadline even if the link drops every packet or a library hangs.
             threading.Timer(request.limit_s + 1.0, lambda: os._exit(1)).start()
             end.connect(request)

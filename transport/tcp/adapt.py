@@ -86,6 +86,8 @@ class BulkController:
     def __init__(self, bundle: AdaptedStreams) -> None:
         self._bundle = bundle
         self.pace = BulkPacer()
+        #: Whether bulk slows down for small messages and for queues. A probe of the link's rate must not.
+        self.yields = True
         #: The combined delivery rate of all streams, in bytes a second.
         self.bytes_per_s = 0.0
         #: The limit of all the pipe's connections together; None unless the pipe is to spare its line.
@@ -196,7 +198,7 @@ class BulkController:
         return now - self._urgent_at < _URGENT_S
 
     def _apply(self) -> None:
-        bundle, rate = self._bundle, self.pace.rate
+        bundle, rate = self._bundle, self.pace.rate if self.yields else None
         first = each = UNPACED
         if self.line is not None and self.line.rate is not None:
             first = each = int(self.line.rate / self._backlogged)

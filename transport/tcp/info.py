@@ -10,7 +10,7 @@ from typing import NamedTuple, Protocol
 #: Offsets of the fields that are read; the structure only ever grows at its end.
 _BACKOFF, _UNACKED, _LAST_DATA_RECV, _LAST_ACK_RECV = 4, 24, 52, 56
 _RTT, _RETRANSMITTED, _ACKED, _RECEIVED, _MIN_RTT, _SEGMENTS, _DELIVERY = 68, 100, 120, 128, 148, 156, 160
-_UNSENT, _REORDERED = 144, 224
+_MSS, _UNSENT, _DELIVERED, _REORDERED = 16, 144, 192, 224
 _SIZE = 232
 _U32, _U64 = struct.Struct("=I"), struct.Struct("=Q")
 _OPTION = getattr(socket, "TCP_INFO", None)
@@ -44,6 +44,8 @@ class TcpInfo(NamedTuple):
     #: Bytes that the kernel has accepted and not yet sent.
     unsent_bytes: int = 0
     unacked_segments: int = 0
+    #: Unlike `acked_bytes`, this includes what has arrived behind a lost segment. Every segment counts as a full one.
+    delivered_bytes: int = 0
 
 
 def silence_s(infos: Iterable[TcpInfo | None]) -> float:
@@ -86,6 +88,7 @@ def tcp_info(sock: InspectableSocket) -> TcpInfo | None:
     (retransmitted,) = _U32.unpack_from(data, _RETRANSMITTED)
     (rate,) = _U64.unpack_from(data, _DELIVERY)
     (unacked,) = _U32.unpack_from(data, _UNACKED)
+    delivered = _U32.unpack_from(data, _DELIVERED)[0] if len(data) >= _DELIVERED + 4 else 0
     silent_ms = min(_U32.unpack_from(data, _LAST_DATA_RECV)[0], _U32.unpack_from(data, _LAST_ACK_RECV)[0])
     return TcpInfo(
         rtt_us * 1e-6,
@@ -100,4 +103,5 @@ def tcp_info(sock: InspectableSocket) -> TcpInfo | None:
         unacked > 0,
         _U32.unpack_from(data, _UNSENT)[0],
         unacked,
+        delivered * _U32.unpack_from(data, _MSS)[0],
     )

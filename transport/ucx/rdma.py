@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import importlib.util
 import os
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping
@@ -18,13 +19,13 @@ from typing import Final
 VARIABLE: Final = "MESH_UCX_DIR"
 #: UCXX refuses older releases.
 MIN_VERSION: Final = (1, 19)
-#: Where `INSTALL` puts UCX, relative to the home directory.
+#: Where `install_command` puts UCX, relative to the home directory.
 HOME_PREFIX: Final = ".local/share/isthmus-ucx"
-INSTALL: Final = f"micromamba create -y -p ~/{HOME_PREFIX} -c conda-forge ucx"
+_INSTALLERS: Final = ("micromamba", "mamba", "conda")
 
 _DEVICES: Final = Path("/sys/class/infiniband")
 #: NVIDIA's HPC-X, the modules of many clusters, and conda set these to an installation's prefix.
-_PREFIX_VARIABLES: Final = ("HPCX_UCX_DIR", "UCX_HOME", "UCX_DIR", "EBROOTUCX", "CONDA_PREFIX")
+PREFIX_VARIABLES: Final = ("HPCX_UCX_DIR", "UCX_HOME", "UCX_DIR", "EBROOTUCX", "CONDA_PREFIX")
 _SYSTEM_PREFIXES: Final = ("/opt/hpcx/ucx", "/usr/local", "/usr")
 _PRINT_VERSION: Final = (
     "import ctypes, sys; call = ctypes.CDLL(sys.argv[1]).ucp_get_version_string; "
@@ -61,6 +62,16 @@ def usable_devices() -> list[str]:
     return found if found and importlib.util.find_spec("ucxx") is not None and library() is not None else []
 
 
+def installer() -> str:
+    """The name of a program on the PATH that installs conda-forge's packages; empty without one."""
+    return next(filter(shutil.which, _INSTALLERS), "")
+
+
+def install_command() -> str:
+    """The shell command that puts a UCX with verbs where `library` finds it."""
+    return f"{installer() or _INSTALLERS[0]} create -y -p ~/{HOME_PREFIX} --override-channels -c conda-forge ucx"
+
+
 def allows_tcp(transports: str) -> bool:
     """Whether a value of `UCX_TLS` lets UCX use TCP. A leading `^` turns the list into one of exclusions."""
     listed = not {"tcp", "all"}.isdisjoint(transports.removeprefix("^").split(","))
@@ -72,7 +83,7 @@ def _library_folders(env: Mapping[str, str]) -> Iterator[Path]:
         prefixes = [Path(named).expanduser()]
     else:
         yield from (Path(folder) for folder in env.get("LD_LIBRARY_PATH", "").split(":") if folder.startswith("/"))
-        prefixes = [Path(env[name]) for name in _PREFIX_VARIABLES if env.get(name)]
+        prefixes = [Path(env[name]) for name in PREFIX_VARIABLES if env.get(name)]
         prefixes += [Path(env["HOME"]) / HOME_PREFIX] if env.get("HOME") else []
         prefixes += map(Path, (sys.prefix, *_SYSTEM_PREFIXES))
     for prefix in prefixes:

@@ -132,7 +132,10 @@ def _without(arguments: list[str], *flags: str) -> list[str]:
 
 
 def _inherited(variables: Mapping[str, str]) -> dict[str, str]:
-    wanted = {name: value for name, value in sorted(variables.items()) if _INHERITED.fullmatch(name)}
+    from transport.ucx.rdma import PREFIX_VARIABLES
+
+    names = sorted(name for name in variables if _INHERITED.fullmatch(name) or name in PREFIX_VARIABLES)
+    wanted = {name: variables[name] for name in names}
     if secrets := [name for name, value in wanted.items() if _SECRET.match(f"{name}={value}")]:
         if "MESH_PROXY" in secrets:  # the service would reach nobody
             raise ConfigError(

@@ -18,7 +18,7 @@ import typer
 from mesh.cli.answer import Watch, present
 from mesh.cli.frame import Debug, Json, Peer, note
 from mesh.cli.site.doctor_network import path_findings
-from mesh.cli.site.findings import FAULT, NOTICE, OK, Finding
+from mesh.cli.site.findings import FAULT, NOTICE, OK, RUN, Finding
 from mesh.errors import ConfigError, MeshError
 from mesh.processes.interpreter import pip_install
 from mesh.processes.libraries import has_pytorch, install_pytorch
@@ -97,7 +97,14 @@ def examined_config(given: Mapping[str, Any], file: Path | None, address: str | 
 def _show(findings: Sequence[Finding]) -> None:
     from mesh.cli.tables import table
 
-    table(["", "what", "found", "what to do"], [[f.state, f.what, f.found, f.advice] for f in findings])
+    rows, commands = [], []
+    for each in findings:
+        advice, _, command = each.advice.partition(RUN)
+        rows.append([each.state, each.what, each.found, f"{advice}run the command below" if command else advice])
+        commands += [command] if command else []
+    table(["", "what", "found", "what to do"], rows)
+    for command in commands:
+        print(command)
 
 
 def _document(findings: Sequence[Finding]) -> dict[str, Any]:

@@ -7,7 +7,7 @@ import resource
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from mesh.cli.site.findings import FAULT, NOTICE, OK, Finding
+from mesh.cli.site.findings import FAULT, NOTICE, OK, RUN, Finding
 from mesh.errors import MeshError
 from mesh.processes.interpreter import pip_install, python_module
 from mesh.processes.replies import call
@@ -17,8 +17,9 @@ from transport.ucx import rdma
 #: RDMA pins its buffers. This is an estimate of what a few channels need, not a measurement.
 MIN_LOCKED_BYTES: Final = 256 << 20
 _TIMEOUT_S: Final = 60.0
-_EXTRA: Final = f"{pip_install('ucxx-cu13')}, or ucxx-cu12 for CUDA 12"
-_VERBS: Final = f"install a UCX with verbs: {rdma.INSTALL}; or set {rdma.VARIABLE} to one of release 1.19 or later"
+#: What the extra `ucx` holds.
+UCXX: Final = "ucxx-cu13>=0.50"
+_EXTRA: Final = f"{pip_install(UCXX)}, or ucxx-cu12 for CUDA 12"
 
 
 def ucx(*, nvidia: bool) -> Finding:
@@ -39,7 +40,8 @@ def judge(
     """
     if report is None:
         if devices:
-            return Finding("UCX", FAULT, f"not installed, so RDMA over {', '.join(devices)} is not used", _EXTRA)
+            advice = _installation(binding=True, verbs=rdma.library() is None)
+            return Finding("UCX", FAULT, f"not installed, so RDMA over {', '.join(devices)} is not used", advice)
         if nvidia:
             return Finding("UCX", NOTICE, "not installed: hidden states pass through the host's memory", _EXTRA)
         return Finding("UCX", OK, "not installed, and this machine has no RDMA device")
@@ -49,7 +51,8 @@ def judge(
     found = f"{report['version']} from {report['library'] or 'the wheel'}: {', '.join(transports)}"
     unused = [device for device in devices if not any(f"/{device}:" in each for each in transports)]
     if unused and not report["library"]:
-        return Finding("UCX", FAULT, f"{found}; it has no verbs, so it cannot use {', '.join(unused)}", _VERBS)
+        advice = _installation(binding=False, verbs=True)
+        return Finding("UCX", FAULT, f"{found}; it has no verbs, so it cannot use {', '.join(unused)}", advice)
     if unused:
         remedy = "see that `rdma link` shows the port as ACTIVE, and that this account may open /dev/infiniband"
         state = FAULT if len(unused) == len(devices) else NOTICE
@@ -58,8 +61,19 @@ def judge(
         remedy = "ulimit -l unlimited, or LimitMEMLOCK=infinity in the unit"
         return Finding("UCX", FAULT, f"{found}; the limit of locked memory is too low for RDMA", remedy)
     if os.environ.get(rdma.VARIABLE) and not report["library"]:
-        return Finding("UCX", NOTICE, f"{found}; {rdma.VARIABLE} names no usable UCX with verbs", _VERBS)
+        advice = _installation(binding=False, verbs=True)
+        return Finding("UCX", NOTICE, f"{found}; {rdma.VARIABLE} names no usable UCX with verbs", advice)
     return Finding("UCX", OK, found if devices else f"{found}; no RDMA device, so other machines are reached by TCP")
+
+
+def _installation(*, binding: bool, verbs: bool) -> str:
+    """Advice that ends with one command line for all that is missing: UCX's Python binding, a UCX with verbs."""
+    commands, steps = [pip_install(UCXX)] if binding else [], []
+    if verbs:
+        commands.append(rdma.install_command())
+        steps += [f"unset {rdma.VARIABLE}"] if os.environ.get(rdma.VARIABLE) else []
+        steps += [] if rdma.installer() else ["install micromamba"]
+    return f"before you restart the peer, {' and '.join([*steps, RUN])}{' && '.join(commands)}"
 
 
 def _report() -> Mapping[str, Any]:

@@ -3,6 +3,8 @@
 from typing import NamedTuple
 
 OK, NOTICE, FAULT = "ok", "notice", "fault"
+#: In advice, what follows these words is a command line. It is printed below the table, which would wrap it.
+RUN = "run this: "
 
 
 class Finding(NamedTuple):
