@@ -186,6 +186,8 @@ def _switch(config: PeerConfig, cluster: Cluster, gossip: GossipConfig) -> Switc
         proxy=config.proxy,
         relay_bytes_per_s=config.relay_mbps * 1e6 / 8,
         on_nodes=config.engine != "local",
+        probes=config.probes,
+        excluded_interfaces=config.exclude_interfaces,
         seeds=config.join,
     )
     return Switch(settings, open_udp(gossip), cluster.credentials, config.inbound)

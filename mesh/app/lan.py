@@ -43,7 +43,13 @@ async def start_lan_services(config: PeerConfig, base: Bootstrap) -> None:
     if config.mdns:
         cluster_id, members = cluster.identity.anchor.cluster_id, base.gossip.members
         discovery = LanDiscovery(
-            cluster_id, config.site, base.address, members=members, site_at=proven.site_at, join=join
+            cluster_id,
+            config.site,
+            base.address,
+            members=members,
+            site_at=proven.site_at,
+            join=join,
+            excluded=config.exclude_interfaces,
         )
         base.nursery.start_soon(discovery.run)
     if config.port_mapping:

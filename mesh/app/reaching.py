@@ -78,7 +78,7 @@ class PeerDialer:
 
     async def listener(self, site: str, address: bytes) -> bytes:
         """The address to dial for a worker's listener at `site`, after the site's key was verified at its host."""
-        if (switch := self._view.switch_to(site)) is not None:
+        if (switch := await self._view.switch_for_data(site)) is not None:
             return switch.listener_address(site, address)
         if self.proven is not None:
             await self.proven.check(site, self._view.own_address(site))

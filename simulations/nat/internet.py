@@ -89,6 +89,16 @@ class NamespaceHost:
         """This machine's IP address as seen from the emulated internet."""
         return self.host if self.router is None else self.router.public_host
 
+    def plug(self, other: NamespaceHost, interface: str, own: str, theirs: str) -> None:
+        """Lay a cable to another machine. Both ends are called `interface`, and have these addresses with prefixes."""
+        self.namespace.ip(f"link add {interface} type veth peer name {interface} netns {other.namespace.path}")
+        for machine, address in ((self, own), (other, theirs)):
+            machine.namespace.ip(
+                f"link set {interface} addrgenmode none",
+                f"address add {address} dev {interface}{' nodad' if ':' in address else ''}",
+                f"link set {interface} up",
+            )
+
     def change_address(self) -> None:
         """Take another address of the same network, as after a new DHCP lease."""
         self.host = _next_host(self.host) if self.router is None else self.router.lease()

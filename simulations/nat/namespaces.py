@@ -22,7 +22,7 @@ from simulations.wide_area import enter
 _CLONE_NEWNET: Final = 0x40000000
 _COMMAND_S: Final = 60.0
 #: The programs that are needed, with Debian's packages.
-_PROGRAMS: Final = {"ip": "iproute2", "nft": "nftables", "nsenter": "util-linux"}
+_PROGRAMS: Final = {"ip": "iproute2", "tc": "iproute2", "nft": "nftables", "nsenter": "util-linux"}
 
 T = TypeVar("T")
 
@@ -67,6 +67,10 @@ class NetworkNamespace:
     def ip(self, *commands: str) -> None:
         """Run commands of `ip`, such as "link set lo up"."""
         self._run("ip", "-batch", "\n".join(commands))
+
+    def limit(self, interface: str, mbps: float) -> None:
+        """Let an interface send at most this many Mbit/s."""
+        self._run("tc", "-batch", f"qdisc replace dev {interface} root tbf rate {mbps}mbit burst 16k latency 20ms")
 
     def nft(self, rules: str) -> None:
         """Run a script of nftables."""

@@ -58,6 +58,10 @@ class SimulatedSwitch:
         """Whether this site's connections to `site` are made by the switch (NAT traversal) and not dialled directly."""
         return site in self._others
 
+    async def has_link(self, site: str) -> bool:
+        """Always False: a simulated site has one interface."""
+        return False
+
     def control_address(self, site: str) -> str:
         """The `host:port` at which this daemon calls the peer of `site`."""
         return self._network.address(site)

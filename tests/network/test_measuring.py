@@ -1,7 +1,8 @@
 """A site measures seldom, one link at a time, never while it is busy, and always comes to an end."""
 
 import sys
-from contextlib import suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
+from functools import partial
 from unittest import mock
 
 import pytest
@@ -10,11 +11,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from mesh.common.codec import Malformed, convert
-from mesh.daemon.network.measuring import WIDE_RTT_S, LinkMeasurer, best_of
+from mesh.daemon.network.measuring import CHOICE_AGE_S, LinkMeasurer, best_of
+from mesh.daemon.network.pairs import links_between
 from mesh.errors import MeshError, PeerUnreachable, RequestError
-from mesh.gossip.links import LinkPublisher
+from mesh.gossip.links import NEAR_S, LinkPublisher, LinkReport, read
 from mesh.gossip.protocol.rtt import Rtt
-from transport.links.requests import Figures, ProbeReport
+from transport.links.requests import Figures, ListenForProbe, ProbeReport
 from transport.place import LOOPBACK
 
 json = st.recursive(
@@ -30,6 +32,11 @@ class FakeGossip:
         self.due = list(due)
         self.failed, self.moved, self.best = [], [], {}
         self._rtt_s = rtt_s
+        self.others = {}
+
+    def entry(self, site, key):
+        chosen = self.others[site].best if site in self.others else {}
+        return {target: LinkReport(transport=name).row() for target, name in chosen.items()}
 
     def bandwidth_probe(self):
         return self.due.pop(0) if self.due else None
@@ -44,15 +51,15 @@ class FakeGossip:
         self.best[site], self.measured_rtt_s = transport, rtt_s
 
     def rtts(self):
-        return {"b": Rtt(self._rtt_s, self._rtt_s, 0.0, 9)}
+        return dict.fromkeys("ab", Rtt(self._rtt_s, self._rtt_s, 0.0, 9))
 
 
-def measuring(gossip, answerer=None, **settings):
+def measuring(gossip, answerer=None, site="a", **settings):
     async def nobody(backends, key, addresses):
         raise PeerUnreachable("nobody")
 
     values = {"place": LOOPBACK, "backends": ("tcp",), "busy": lambda: False, "rng": lambda: -1.0}
-    return LinkMeasurer("a", gossip, answerer or (lambda site: nobody), **{**values, **settings})
+    return LinkMeasurer(site, gossip, answerer or (lambda site: nobody), **{**values, **settings})
 
 
 @given(st.dictionaries(st.sampled_from(["tcp", "ucx", "x"]), entry | json, max_size=3) | json)
@@ -64,7 +71,8 @@ def test_figures_of_another_process_are_held_to_bounds(document):
             assert one.size_bytes >= 0 and 0 <= one.seconds <= 60
 
 
-def test_the_best_transport_is_the_one_that_takes_least_for_a_token():
+def test_ucx_is_best_unless_it_takes_clearly_longer_for_a_token():
+    assert best_of({"tcp": Figures(299e-6, 0, 0), "ucx": Figures(400e-6, 0, 0)}) == "ucx"
     near, thick = Figures(20e-6, 1 << 20, 1e-3), Figures(100e-6, 1 << 20, 1e-4)
     assert best_of({"tcp": near, "ucx": thick}) == "tcp"
     assert best_of({"tcp": Figures(20e-6, 1 << 20, 1.0), "ucx": thick}) == "ucx"
@@ -128,7 +136,7 @@ async def test_a_process_that_says_nothing_of_use_costs_a_deadline_and_no_more(s
 
 
 async def test_across_a_distance_there_is_nothing_to_compare():
-    own = measuring(FakeGossip(rtt_s=2 * WIDE_RTT_S), backends=("ucx", "tcp"))
+    own = measuring(FakeGossip(rtt_s=NEAR_S), backends=("ucx", "tcp"))
     assert await own.choose("b", ["ucx", "tcp"]) == "tcp"
     assert await own.choose("b", ["ucx"]) == "ucx"
     assert await own.choose("unknown", ["ucx", "tcp"]) == "tcp"
@@ -193,3 +201,61 @@ async def test_a_home_line_is_measured_on_request_although_its_packet_trains_are
     (sample,), links = gossip.moved, LinkPublisher("a")
     links.transferred(*sample, 0.0)
     assert links.bandwidth("b") == pytest.approx(500e3)
+
+
+WON, LOST = {"tcp": SLOW, "ucx": FAST}, {"tcp": FAST, "ucx": SLOW}
+BOTH = ("ucx", "tcp")
+
+
+@asynccontextmanager
+async def pair(results, **settings):
+    """The measurers of a and b, which gossip finds 1.5 ms apart. Each probe takes a second and the next result."""
+
+    async def ask(process, request, deadline_s):
+        if isinstance(request, ListenForProbe):
+            return ProbeReport()
+        await trio.sleep(1)
+        return ProbeReport(figures=results.pop(0) if request.measures else {})
+
+    gossips, ends = {site: FakeGossip(rtt_s=1.5e-3) for site in "ab"}, {}
+    async with trio.open_nursery() as nursery:
+        for site, gossip in gossips.items():
+            gossip.others = gossips
+            end = ends[site] = measuring(
+                gossip, lambda to, site=site: partial(ends[to].answer, site=site), site, backends=BOTH, **settings
+            )
+            end._process, end._ask = nullcontext, ask
+            nursery.start_soon(end.run)
+        await trio.testing.wait_all_tasks_blocked()
+        yield ends.values()
+        nursery.cancel_scope.cancel()
+    assert not results
+
+
+async def test_the_latest_comparison_of_a_pair_holds_for_both_directions(autojump_clock):
+    async with pair([LOST, LOST, WON]) as (a, b):
+        assert [await a.choose("b", BOTH), await b.choose("a", BOTH)] == ["tcp", "tcp"]
+        await trio.sleep(2 * CHOICE_AGE_S)
+        assert [await b.choose("a", BOTH), await a.choose("b", BOTH)] == ["ucx", "ucx"]
+        await trio.sleep(10)
+        assert await b.choose("a", BOTH) == "ucx"
+
+
+async def test_a_single_loss_of_ucx_is_checked_without_a_job(autojump_clock):
+    async with pair([LOST, WON]) as (a, b):
+        assert await a.choose("b", BOTH) == "tcp"
+        await trio.sleep(10)
+        assert await b.choose("a", BOTH) == "ucx"
+
+
+async def test_a_site_that_serves_and_answers_a_third_still_compares(autojump_clock):
+    async with pair([WON], busy=lambda: True) as (a, b):
+        await b.answer(BOTH, bytes(32), site="c")
+        assert await a.choose("b", BOTH) == "ucx"
+
+
+@pytest.mark.parametrize(("theirs", "agreed"), [(None, "ucx"), ("ucx", "ucx"), ("tcp", "tcp"), ("quic", "ucx")])
+def test_both_directions_show_one_transport_and_an_unknown_one_costs_no_link(theirs, agreed):
+    ours, theirs = (LinkReport(1e-3, transport=name).row() for name in ("ucx", theirs))
+    links = links_between("ab", "c", {"a": read({"b": ours}), "b": read({"a": theirs})}, {})
+    assert [(link.measured, link.transport) for link in links] == [(True, agreed)] * 2

@@ -92,7 +92,7 @@ async def test_a_member_has_few_announced_addresses_dialled_and_a_fault_is_a_fai
 
 async def test_a_member_has_few_local_ports_challenged(monkeypatch, mock_clock):
     monkeypatch.setattr(streams, "deliver", lambda descriptor, cookie: False)
-    router = streams.StreamRouter(settings(), None, None, None)
+    router = streams.StreamRouter(settings(), None, None, None, None)
     router._dial_listener = AsyncMock(side_effect=ConnectionRefusedError)
     for port in (*range(1, 300), 1):
         with pytest.raises(ConnectionRefusedError):

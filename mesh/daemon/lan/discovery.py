@@ -33,7 +33,7 @@ class LanDiscovery:
     """Runs mDNS for the peer of `site`, which listens at the numeric `address`. On loopback it opens no socket.
 
     `site_at(address)` returns the member whose key answers there, or raises MeshError. `join` is called only with
-    addresses that passed this check.
+    addresses that passed this check. `excluded` are patterns of interfaces to stay off.
     """
 
     def __init__(
@@ -45,7 +45,9 @@ class LanDiscovery:
         members: Callable[[], Iterable[Member]],
         site_at: Callable[[str], Awaitable[str]],
         join: Callable[[list[str]], None],
+        excluded: tuple[str, ...] = (),
     ) -> None:
+        self._excluded = excluded
         self._cluster_id, self._site = cluster_id, site
         self._host, self._port = split_address(address)
         self._members, self._site_at, self._join = members, site_at, join
@@ -56,11 +58,12 @@ class LanDiscovery:
         change.
         """
         while True:
-            interfaces = lan_interfaces(self._host)
+            interfaces = lan_interfaces(self._host, self._excluded)
             async with trio.open_nursery() as nursery:
                 if interfaces:
                     nursery.start_soon(self._serve, lambda: MulticastDns(self._cluster_id, interfaces))  # noqa: B023
-                while lan_interfaces(self._host) == interfaces:  # noqa: ASYNC110  (systems have no common event for it)
+                # Systems have no common event for it.
+                while lan_interfaces(self._host, self._excluded) == interfaces:  # noqa: ASYNC110
                     await trio.sleep(CHECK_S)
                 nursery.cancel_scope.cancel()
 

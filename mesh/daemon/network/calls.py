@@ -13,8 +13,10 @@ import trio
 from mesh.common.backoff import Backoff
 from mesh.daemon.jobs.deadlines import (
     CONNECT_DEADLINE_S,
+    COPY_PREFIXES_DEADLINE_S,
     DISPLACE_DEADLINE_S,
     DOWNLOAD_DEADLINE_S,
+    LIST_PREFIXES_DEADLINE_S,
     MEASURE_DEADLINE_S,
     PREPARE_DEADLINE_S,
     RELAY_DEADLINE_S,
@@ -194,6 +196,20 @@ class RemotePeer(Connection):
     async def sample(self, request: peer_pb2.SampleRequest) -> bytes:
         """Collect the rows that the peer's worker has computed for the request of `mesh verify`."""
         return bytes((await self._ask(self._peer.Sample, request, "sample", SAMPLE_DEADLINE_S)).data)
+
+    async def list_prefixes(self, request: peer_pb2.PrefixFolders) -> Mapping[str, int]:
+        """The size in bytes of each entry in some folders of the site's disk tier, by its path."""
+        return dict(
+            (await self._ask(self._peer.ListPrefixes, request, "list prefixes", LIST_PREFIXES_DEADLINE_S)).sizes
+        )
+
+    async def copy_prefixes(self, request: peer_pb2.PrefixCopy) -> None:
+        """Copy entries from another site's disk tier to that of this peer's site."""
+        await self._ask(self._peer.CopyPrefixes, request, "copy prefixes", COPY_PREFIXES_DEADLINE_S)
+
+    async def read_prefix(self, request: peer_pb2.PrefixPiece) -> bytes:
+        """A piece of an entry of the site's disk tier: see `SitePrefixes.read`."""
+        return bytes((await self._ask(self._peer.ReadPrefix, request, "read a prefix", CALL_DEADLINE_S)).data)
 
     async def release(self, request: peer_pb2.ReleaseRequest) -> None:
         """Have the peer stop its workers of a job."""

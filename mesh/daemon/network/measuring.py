@@ -1,4 +1,4 @@
-"""Measures the bandwidth of unused links by rare short bursts, and which transport is fastest on a short link.
+"""Measures the bandwidth of unused links by rare short bursts, and chooses the transport of a short link.
 
 A burst ends when the rate is known (`transport.links.dispersion`), after 32 MiB or 2 s at most. It runs between two
 short-lived processes (`transport.links.measure`), which get their keys over gRPC. Gossip says when a link is due: see
@@ -7,7 +7,9 @@ or if the configuration forbids them (`probes = false`, for metered lines). Fail
 often.
 
 Transports are compared only if both ends have more than one and are near each other. UCX is for shared memory and RDMA,
-so wide-area links use our own TCP.
+so wide-area links use our own TCP. UCX is chosen unless it fails or is clearly slower. A job keeps its transport, so
+busy sites take part in a comparison too. The latest one holds for both directions: the end that measures publishes its
+choice, and the end that answers then withdraws its own.
 """
 
 from __future__ import annotations
@@ -18,14 +20,15 @@ import random
 import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 import trio
 
 from mesh.common.codec import Malformed, convert
 from mesh.daemon.host.places import Listener, anywhere, inside, refusal
 from mesh.errors import MeshError, RequestError, WorkerError
-from mesh.gossip.links import MAX_BANDWIDTH, MIN_TRANSFER_BYTES
+from mesh.gossip.distances import LINKS
+from mesh.gossip.links import MAX_BANDWIDTH, MIN_TRANSFER_BYTES, NEAR_S, LinkReport, agreed_transport, read
 from mesh.gossip.protocol.rtt import Rtt
 from mesh.processes.interpreter import python_module
 from mesh.processes.pipe_calls import PipeCalls
@@ -40,8 +43,9 @@ LOOK_S: Final = 2.0
 FIRST_LOOK_S: Final = 4.0
 #: The timeout: a process starts and loads cryptography, perhaps UCX, on a busy machine, and then measures.
 START_S, LIMIT_S = 10.0, 10.0
-#: On a longer link UCX does not pay: 1 ms is 100 km of fibre.
-WIDE_RTT_S: Final = 1e-3
+#: TCP is chosen if UCX takes more than this many times as long. A short probe is noisy, and does not see what RDMA
+#: saves a job: the kernel's work, and copies out of a GPU.
+CLEARLY_SLOWER: Final = 1.5
 #: How long the choice of a link's transport is cached.
 CHOICE_AGE_S: Final = 6 * 3600.0
 #: Transports are compared for this size: the hidden state of a token of a large model, which is 8,192 numbers of two
@@ -59,8 +63,8 @@ def _message_s(link: Figures) -> float:
 
 
 def best_of(found: Mapping[str, Figures]) -> str:
-    """Return the name of the transport backend that is fastest for a typical message; empty if none was measured."""
-    return min(found, key=lambda backend: (_message_s(found[backend]), backend), default="")
+    """Return the backend to use: UCX, unless it is clearly slower for a typical message; empty if none was measured."""
+    return min(found, key=lambda name: _message_s(found[name]) / (CLEARLY_SLOWER if name == "ucx" else 1), default="")
 
 
 class MeasurementGossip(Protocol):
@@ -69,7 +73,8 @@ class MeasurementGossip(Protocol):
     def bandwidth_probe(self) -> str | None: ...
     def probe_failed(self, site: str, *, refused: bool) -> None: ...
     def transferred(self, site: str, size_bytes: int, seconds: float) -> None: ...
-    def chose(self, site: str, transport: str | None, rtt_s: float) -> None: ...
+    def chose(self, site: str, transport: str | None, rtt_s: float | None) -> None: ...
+    def entry(self, site: str, key: str) -> Mapping[str, Any] | None: ...
     def rtts(self) -> Mapping[str, Rtt]: ...
 
 
@@ -108,15 +113,22 @@ class LinkMeasurer:
         self._delay_s = delay_s
         self._command = tuple(command)
         self._rng = rng
-        self._chosen: dict[str, tuple[float, frozenset[str], str]] = {}
-        #: The sites to which a transport has failed in a comparison.
-        self._failed_once: set[str] = set()
+        #: The choices that this site publishes, and the sites that have begun a later comparison.
+        self._chosen: dict[str, str | None] = {}
+        self._superseded: set[str] = set()
+        #: When either end last compared a link's transports, and when this site last measured its own direction.
+        self._compared_s: dict[str, float] = {}
+        self._measured_s: dict[str, float] = {}
+        #: The sites to which UCX lost this site's last comparison, and those of them that are to be compared again.
+        self._lost: set[str] = set()
+        self._doubted: set[str] = set()
         self._on_nodes = on_nodes
         self._ucx_failure = ""
         #: The end of this site's own measurement; None while it makes none.
         self._measuring: trio.Event | None = None
         #: The key of the measurement that is being answered; empty if there is none.
         self._answering = b""
+        self._answered = trio.Event()
         self._answerers: set[trio.CancelScope] = set()
         self._nursery: trio.Nursery | None = None
 
@@ -125,8 +137,10 @@ class LinkMeasurer:
         async with trio.open_nursery() as self._nursery:
             await trio.sleep(FIRST_LOOK_S * (1 + self._rng()))
             while True:
+                for other in filter(self._their_choice, sorted(self._superseded)):
+                    self._withdraw(other)
                 if self._enabled and self._measuring is None and not (self._busy() or self._answering):
-                    site = self._gossip.bandwidth_probe()
+                    site = min(self._doubted - {self._site}, default=None) or self._gossip.bandwidth_probe()
                     if site is not None:
                         await self._probe(site)
                 await trio.sleep(LOOK_S)
@@ -141,8 +155,8 @@ class LinkMeasurer:
     # -- choosing
 
     async def choose(self, site: str, backends: Sequence[str]) -> str:
-        """Choose the fastest of `backends`, which both ends have, for channels to `site`. Uses a recent measurement or
-        makes one.
+        """Choose one of `backends`, which both ends have, for channels to `site`. Uses a recent measurement by either
+        end, or makes one.
 
         Without a measurement the choice is TCP between sites, because UCX needs RDMA there, and the first backend
         within a site. Asking about TCP alone has a wide link's bandwidth measured. Raises RequestError if `backends` is
@@ -151,34 +165,52 @@ class LinkMeasurer:
         if not backends:
             raise RequestError(f"{self._site} and {site} share no transport")
         candidates = self._comparable(site, backends)
-        rtt = self._gossip.rtts().get(site)
-        measures = len(candidates) > 1 or (tuple(backends) == ("tcp",) and rtt is not None and rtt.min_s >= WIDE_RTT_S)
-        if measures and site not in self._chosen and self._measuring is not None:
-            with trio.move_on_after(START_S + LIMIT_S):  # a probe under way may be of this link, and bars another
-                await self._measuring.wait()
-        known = self._chosen.get(site)
-        if known is not None and known[1] >= set(candidates) and trio.current_time() - known[0] < CHOICE_AGE_S:
-            return known[2] if known[2] in candidates else candidates[0]
-        unmeasured = "tcp" if site != self._site and "tcp" in candidates else candidates[0]
+        measures = len(candidates) > 1 or (tuple(backends) == ("tcp",) and site in self._gossip.rtts())
         if measures and self._enabled and not (self._on_nodes and site == self._site):
-            try:
-                return best_of(await self._measure(site, candidates)) or unmeasured
-            except MeshError as error:
-                logger.warning("the transports to %s were not compared, %s is used: %s", site, unmeasured, error)
-        return unmeasured
+            with trio.move_on_after(START_S + LIMIT_S):  # a probe under way may be of this link, and bars another
+                while self._measuring is not None and self._is_due(site, candidates):
+                    await self._measuring.wait()
+            if self._is_due(site, candidates):
+                try:
+                    # A measurement of TCP alone would withdraw the pair's choice.
+                    best = await self._measure(site, self._comparable(site, self._backends))
+                    return best if best in candidates else candidates[0]
+                except MeshError as error:
+                    logger.warning("the transports to %s were not compared: %s", site, error)
+        if (agreed := self._agreed(site)) in candidates:
+            return agreed
+        return "tcp" if site != self._site and "tcp" in candidates else candidates[0]
+
+    def _their_choice(self, site: str) -> str | None:
+        return read(self._gossip.entry(site, LINKS)).get(self._site, LinkReport()).transport
+
+    def _agreed(self, site: str) -> str:
+        theirs = self._their_choice(site)
+        return theirs if theirs and site in self._superseded else agreed_transport(self._chosen.get(site), theirs)
+
+    def _withdraw(self, site: str) -> None:
+        self._superseded.discard(site)
+        if self._chosen.pop(site, None):
+            self._gossip.chose(site, None, None)
+
+    def _is_due(self, site: str, candidates: Sequence[str]) -> bool:
+        oldest_s = trio.current_time() - CHOICE_AGE_S
+        if len(candidates) == 1:
+            return self._measured_s.get(site, -math.inf) < oldest_s
+        return self._compared_s.get(site, -math.inf) < oldest_s or site in self._doubted or not self._agreed(site)
 
     def _comparable(self, site: str, backends: Sequence[str]) -> tuple[str, ...]:
         """Select the transport backends worth measuring on the link to a site: only TCP if the site is far away."""
         if site != self._site and "tcp" in backends:
             rtt = self._gossip.rtts().get(site)
-            if rtt is None or rtt.min_s >= WIDE_RTT_S:
+            if rtt is None or rtt.min_s >= NEAR_S:
                 return ("tcp",)
         return tuple(backends)
 
     # -- measuring
 
-    async def _measure(self, site: str, backends: Sequence[str]) -> dict[str, Figures]:
-        """One measurement of the link to `site`. Raises MeshError where it fails."""
+    async def _measure(self, site: str, backends: Sequence[str]) -> str:
+        """Measure the link to `site` once, and return the best backend. Raises MeshError where it fails."""
         if self._measuring is not None:
             raise RequestError(f"{self._site} is measuring another link")
         self._measuring = ended = trio.Event()
@@ -186,22 +218,27 @@ class LinkMeasurer:
             output = await self._figures(site, backends)
         finally:
             self._measuring = None
+            self._doubted.discard(site)
             ended.set()
         found = {backend: one for backend, one in output.items() if one.size_bytes <= one.seconds * MAX_BANDWIDTH}
         best = best_of(found)
         if not best:
             raise WorkerError(f"no transport works between {self._site} and {site}")
+        choice = best if len(backends) > 1 else None
         if site != self._site:
             # Gossip ignores short transfers, but on a slow line a few timed packet trains are all that a burst needs.
             times = math.ceil(MIN_TRANSFER_BYTES / max(found[best].size_bytes, 1))
             self._gossip.transferred(site, times * found[best].size_bytes, times * found[best].seconds)
-            self._gossip.chose(site, best if len(found) > 1 else None, found[best].rtt_s + 2 * self._delay_s(site))
-        # One failure may be that of a busy moment, so the next job compares again. A second one stands.
-        compared = frozenset(backends if site in self._failed_once else found)
-        if len(found) < len(backends):
-            self._failed_once.add(site)
-        self._chosen[site] = (trio.current_time(), compared, best)
-        return found
+            self._gossip.chose(site, choice, found[best].rtt_s + 2 * self._delay_s(site))
+        if choice != "tcp":
+            self._lost.discard(site)
+        elif site not in self._lost:  # one loss may be that of a busy moment; a second one stands
+            self._lost.add(site)
+            self._doubted.add(site)
+        self._measured_s[site] = self._compared_s[site] = trio.current_time()
+        self._chosen[site] = choice
+        self._superseded.discard(site)
+        return best
 
     async def _figures(self, site: str, backends: Sequence[str]) -> dict[str, Figures]:
         """Run a measuring process here and return its output. It dials the other end, or listens if it cannot."""
@@ -228,13 +265,18 @@ class LinkMeasurer:
         """Start the far end of a measurement, over the `backends` that this site has. Returns its addresses by backend.
 
         If the measuring `site` cannot connect here, it calls again with the same key and its own `addresses`, and this
-        end dials them. Raises RequestError if this site is busy, answers another measurement, or has probes turned off.
+        end dials them. Raises RequestError if this site has probes turned off, or no time for this one.
         """
         if not self._enabled:
             raise RequestError(f"{self._site} takes part in no measurements (probes = false)")
         if len(key) != 32:
             raise RequestError("a measurement has a key of 32 bytes")
-        if self._answering not in (b"", key) or self._busy() or self._nursery is None:
+        compares = len(set(backends) & set(self._backends)) > 1
+        if compares:
+            with trio.move_on_after(LIMIT_S):
+                while self._answering not in (b"", key):
+                    await self._answered.wait()
+        if self._answering not in (b"", key) or (self._busy() and not compares) or self._nursery is None:
             raise RequestError(f"{self._site} is busy: measure it later")
         self._answering = key
         try:
@@ -247,9 +289,19 @@ class LinkMeasurer:
             probe = RunProbe(key, LIMIT_S if addresses else START_S + LIMIT_S, measures=False, addresses=found)
             announced: dict[str, bytes] = await self._nursery.start(self._answer, listening, probe)
         except BaseException:
-            self._answering = b""
+            self._end_answer()
             raise
+        if site and compares:
+            self._compared_s[site] = trio.current_time()
+            self._superseded.add(site)
+        elif site:
+            self._withdraw(site)
         return announced
+
+    def _end_answer(self) -> None:
+        self._answering = b""
+        self._answered.set()
+        self._answered = trio.Event()
 
     async def drop_revoked(self, site: str) -> None:
         """End the running link measurement, because a site's key was revoked.
@@ -271,11 +323,11 @@ class LinkMeasurer:
             task_status.started(listening.addresses)
             try:
                 with scope, suppress(MeshError):  # the end that measures reports a failure
-                    await self._ask(process, probe, probe.limit_s)
+                    await self._ask(process, probe, START_S + LIMIT_S)
             finally:
                 self._answerers.discard(scope)
                 if not self._answerers:
-                    self._answering = b""
+                    self._end_answer()
 
     def _process(self) -> AbstractAsyncContextManager[PipeCalls]:
         return PipeCalls(self._command, "the process to measure links", on_line=logger.debug).running()

@@ -19,7 +19,7 @@ from typing import Final
 
 import numpy as np
 
-from mesh.gossip.links import LinkReport
+from mesh.gossip.links import LinkReport, agreed_transport
 from mesh.gossip.protocol.coordinates import Coordinate, estimate_s
 from topology.network.encodings import LINE_RTT_S
 from topology.network.paths import MAX_LOSS, UNMEASURED_BANDWIDTH, UNMEASURED_RTT_S
@@ -130,7 +130,7 @@ def _within_uplinks(links: list[Link]) -> tuple[Link, ...]:
 
 
 def transport_of(link: Link, only_ucx: set[str]) -> str:
-    """The transport that a job would use on a link: TCP, unless UCX was measured faster or an end has only UCX."""
+    """The transport that a job would use on a link: TCP, unless the pair has chosen UCX or an end has only UCX."""
     if link.via:
         return "tcp"
     if not link.reachable:
@@ -192,8 +192,7 @@ def _pair(
                 reachable=not cut,
                 age_s=age_s,
                 bandwidth_measured=measured and rate is not None,
-                # Each end compares transports itself. The source connects, so its choice comes first.
-                transport=next((each.transport for each in (out, back) if each and each.transport), ""),
+                transport=agreed_transport(*(report.transport for report in reports)),
             )
         )
     return links

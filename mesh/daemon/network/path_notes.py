@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from itertools import combinations, islice
 from typing import Final
 
-from mesh.daemon.network.nat.paths import OutboundCause, PairPath, PathKind, SitePaths, pair_path
+from mesh.daemon.network.nat.paths import OutboundCause, PairPath, PathKind, SitePaths, chosen_links, pair_path
 from topology.network.pair_report import DIRECT, PUNCHED, RELAYED
 from topology.snapshot import PathNote
 
@@ -15,7 +15,7 @@ MAX_NOTES: Final = 2016
 
 
 def path_notes(own: str, published: Mapping[str, SitePaths]) -> tuple[PathNote, ...]:
-    """Explain for users the path of each pair of sites that needs NAT traversal.
+    """Explain for users the path of each pair of sites that needs NAT traversal, or has chosen among links.
 
     `published` are the sites' gossip entries `paths`.
     """
@@ -25,7 +25,11 @@ def path_notes(own: str, published: Mapping[str, SitePaths]) -> tuple[PathNote, 
 def _notes(own: str, published: Mapping[str, SitePaths]) -> Iterator[PathNote]:
     for ends in combinations(sorted(published, key=lambda site: (site != own, site)), 2):
         one, other = sorted(ends)
-        if (path := pair_path(one, other, published)) is not None:
+        path, chosen = pair_path(one, other, published), chosen_links(one, other, published)
+        if chosen and (path is None or path.kind is not PathKind.RELAYED):
+            ends_taken = " and ".join(f"{site}'s {link}" for site, link in chosen.items())
+            yield PathNote((one, other), DIRECT, f"their best link: {ends_taken}")
+        elif path is not None:
             yield PathNote((one, other), *_described(path, {site: published[site] for site in (one, other)}))
 
 

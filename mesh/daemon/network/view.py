@@ -16,9 +16,19 @@ from mesh import compat
 from mesh.common.address import outbound_site
 from mesh.daemon.host.weights.holdings import HELD
 from mesh.daemon.jobs.ids import job_of_ring
+from mesh.daemon.jobs.memory import LOWEST, Claim
 from mesh.daemon.jobs.peers import PeerCalls, ProgressListener
 from mesh.daemon.network.calls import RemotePeer
-from mesh.daemon.network.nat.paths import PATHS, PairPath, SitePaths, Switching, pair_path, read_paths, relayed_pairs
+from mesh.daemon.network.nat.paths import (
+    PATHS,
+    PairPath,
+    SitePaths,
+    Switching,
+    chosen_links,
+    pair_path,
+    read_paths,
+    relayed_pairs,
+)
 from mesh.daemon.network.pairs import links_between, transport_of
 from mesh.daemon.network.path_notes import path_notes
 from mesh.daemon.network.releases import incompatible_sites
@@ -29,7 +39,6 @@ from mesh.gossip.distances import COORDINATES, LINKS, read_coordinate
 from mesh.gossip.links import LinkReport, read
 from mesh.gossip.protocol.rtt import Rtt
 from mesh.version import RELEASE_KEY, THIS_RELEASE, Release
-from topology.constraints import PRIORITIES
 from topology.explain.eviction import RunningJob
 from topology.network.relays import relays
 from topology.snapshot import Link, Site, Snapshot
@@ -167,8 +176,15 @@ class MeshView:
 
     def path(self, one: str, other: str) -> PairPath | None:
         """The network path between two sites that need NAT traversal; None if they connect without it."""
-        published = {site: paths for site in (one, other) if (paths := self.site_paths(site)) is not None}
-        return pair_path(one, other, published)
+        return pair_path(one, other, self._paths_of(one, other))
+
+    def _paths_of(self, *sites: str) -> dict[str, SitePaths]:
+        return {site: paths for site in sites if (paths := self.site_paths(site)) is not None}
+
+    def interfaces(self, one: str, other: str) -> frozenset[str]:
+        """See `ClusterView.interfaces`."""
+        chosen = chosen_links(one, other, self._paths_of(one, other))
+        return frozenset(f"{site}/{link.interface}" for site, link in chosen.items())
 
     def switched(self, one: str, other: str) -> bool:
         """Whether the workers of two sites connect through the sites' NAT switches instead of directly."""
@@ -177,6 +193,10 @@ class MeshView:
     def switch_to(self, site: str) -> Switching | None:
         """This site's switch if connections to `site` go through it; otherwise None."""
         return self._switch if self._switch is not None and self._switch.carries(site) else None
+
+    async def switch_for_data(self, site: str) -> Switching | None:
+        """As `switch_to`, for tensors and weights: they also go through the switch if that has a better link."""
+        return self._switch if self._switch is not None and await self._switch.has_link(site) else self.switch_to(site)
 
     async def bridge(self, site: str) -> str:
         """Route connections to a directly reachable site through the NAT switch from now on. Returns why that failed,
@@ -265,7 +285,7 @@ class MeshView:
             found[name] = (site, RunningJob(name, entry.priority, {} if entry.waiting else read_sizes(entry.held)))
             for ring, held in entry.scaled.items():
                 if job_of_ring(ring) == name != ring:
-                    found[ring] = (site, RunningJob(ring, PRIORITIES[0], read_sizes(held)))
+                    found[ring] = (site, RunningJob(ring, LOWEST, read_sizes(held)))
         return found
 
     def busy_devices(self) -> frozenset[str]:
@@ -277,10 +297,14 @@ class MeshView:
             found.update(f"{site.name}/{name}" for name in names)
         return frozenset(found)
 
-    def idle_jobs(self) -> frozenset[str]:
-        """The jobs and replicas that their owners publish as idle."""
-        entries = owned(self._gossip.entries("jobs"), self._proves, self.alive).items()
-        return frozenset(ring for name, (_, entry) in entries for ring in entry.idle if job_of_ring(ring) == name)
+    def claims(self) -> list[Claim]:
+        """The claim of each job and replica in `running`."""
+        claims = []
+        for name, (site, entry) in owned(self._gossip.entries("jobs"), self._proves, self.alive).items():
+            claims.append(Claim(name, site, entry.priority, False, name in entry.idle, entry.pinned, entry.used))
+            rings = (ring for ring in entry.scaled if job_of_ring(ring) == name != ring)
+            claims += (Claim(ring, site, LOWEST, True, ring in entry.idle) for ring in rings)
+        return claims
 
     def _left_out(self, site: str, what: str, error: Exception) -> None:
         """Log that a published entry is ignored. Rate-limited, because entries are read often and may be long."""
@@ -356,8 +380,12 @@ class MeshView:
 
     def others(self) -> list[str]:
         """The addresses of other peers to which a client can fail over, the nearest first."""
+        return self.addresses_of(lambda site: site != self.site)
+
+    def addresses_of(self, is_wanted: Callable[[str], bool]) -> list[str]:
+        """The addresses of the nearest wanted sites that a client can dial."""
         rtts = self._gossip.rtts()
-        present = [each for each in self._gossip.members() if each.state in PRESENT and each.site != self.site]
+        present = [each for each in self._gossip.members() if each.state in PRESENT and is_wanted(each.site)]
         present = [each for each in present if not outbound_site(each.address)]
         present.sort(key=lambda each: rtts[each.site].min_s if each.site in rtts else math.inf)
         return [str(each.address) for each in present[:MAX_OTHERS]]

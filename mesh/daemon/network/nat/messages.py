@@ -52,6 +52,14 @@ class PathEcho(SwitchMessage, tag="echo"):
     data: bytes
 
 
+class CheckLink(SwitchMessage, tag="check"):
+    """Pings follow, and perhaps a `SendBurst`. Only sites that offer addresses know it."""
+
+
+class SendBurst(SwitchMessage, tag="burst"):
+    """Send zeros, which the other end times."""
+
+
 class OpenStream(SwitchMessage, tag="open"):
     """Connect to the listener with that cookie, or with port 0 to the control port."""
 

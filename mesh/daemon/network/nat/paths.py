@@ -3,10 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import StrEnum
 from itertools import combinations
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Annotated, Any, Final, NamedTuple, Protocol
+
+from msgspec import Meta
+
+from mesh.common.codec import Malformed, convert
+from mesh.gossip.links import MAX_BANDWIDTH
 
 #: The key of the entry. Only sites whose switch runs publish it.
 PATHS: Final = "paths"
@@ -51,6 +57,18 @@ _OUTBOUND_REASONS: Final = {
 }
 
 
+class ChosenLink(NamedTuple):
+    """A link that a site prefers to its usual path to another, with the bytes/s of both; 0 if not measured."""
+
+    interface: Annotated[str, Meta(max_length=32)]
+    bytes_per_s: Annotated[float, Meta(ge=0, le=MAX_BANDWIDTH)]
+    usual_bytes_per_s: Annotated[float, Meta(ge=0, le=MAX_BANDWIDTH)]
+
+    def __str__(self) -> str:
+        usual = f", against {self.usual_bytes_per_s / 125e3:,.0f}" if self.usual_bytes_per_s else ""
+        return f"{self.interface} ({self.bytes_per_s / 125e3:,.0f} Mbit/s{usual})"
+
+
 @dataclass(frozen=True, slots=True)
 class SitePaths:
     """A site's gossip entry `paths`: its NAT situation and its tunnels."""
@@ -69,6 +87,8 @@ class SitePaths:
     bridged: tuple[str, ...] = ()
     #: The sites to which its path drops large packets.
     black_holes: tuple[str, ...] = ()
+    #: The sites to which its tensors and weights take another link than the usual path.
+    links: Mapping[str, ChosenLink] = field(default_factory=dict)
 
     def to_entry(self) -> dict[str, Any]:
         """Serialise this site's NAT situation and tunnels as the value of its gossip entry `paths`."""
@@ -80,6 +100,7 @@ class SitePaths:
             "failed": list(self.failed),
             "bridged": list(self.bridged),
             **({"black_holes": list(self.black_holes)} if self.black_holes else {}),
+            **({"links": {site: list(link) for site, link in sorted(self.links.items())}} if self.links else {}),
         }
 
 
@@ -98,7 +119,22 @@ def read_paths(entry: object) -> SitePaths | None:
         failed=strings(entry.get("failed")),
         bridged=strings(entry.get("bridged")),
         black_holes=strings(entry.get("black_holes")),
+        links=_read_links(entry.get("links")),
     )
+
+
+def _read_links(rows: object) -> dict[str, ChosenLink]:
+    found = {}
+    for site, row in list(rows.items())[:MAX_LISTED] if isinstance(rows, Mapping) else ():
+        with suppress(Malformed):
+            found[str(site)] = convert(row, ChosenLink)
+    return {site: link for site, link in found.items() if link.interface.isprintable()}
+
+
+def chosen_links(one: str, other: str, published: Mapping[str, SitePaths]) -> dict[str, ChosenLink]:
+    """The link that each of two sites has chosen to the other, if any, in the order of their names."""
+    ends = sorted(((one, other), (other, one)))
+    return {site: published[site].links[to] for site, to in ends if site in published and to in published[site].links}
 
 
 def strings(value: object) -> tuple[str, ...]:
@@ -110,7 +146,8 @@ class PairPath(NamedTuple):
     """The kind of network path between two sites, such as direct or relayed, and the reason for it."""
 
     kind: PathKind
-    #: For programs: an `OutboundCause`, or "worker_ports", "black_hole", "router", "symmetric", "failed" or "trying".
+    #: For programs: an `OutboundCause`, or "worker_ports", "black_hole", "router", "link", "symmetric", "failed" or
+    #: "trying".
     code: str
     #: The same as a phrase for people.
     reason: str
@@ -129,6 +166,8 @@ def pair_path(one: str, other: str, published: Mapping[str, SitePaths]) -> PairP
     if not causes and other not in ours.bridged and one not in theirs.bridged:
         return None
     if other not in ours.tunnels or one not in theirs.tunnels:
+        if other in ours.links and one in theirs.links:
+            return PairPath(PathKind.DIRECT, "link", "they have a link of their own")
         return PairPath(PathKind.RELAYED, *_why_relayed(ends, other in ours.failed or one in theirs.failed))
     if not causes and (other in ours.black_holes or one in theirs.black_holes):
         return PairPath(PathKind.DIRECT, "black_hole", "their path drops large packets")
@@ -165,6 +204,13 @@ class Switching(Protocol):
 
     def carries(self, site: str) -> bool:
         """Whether this site's connections to `site` go through the NAT switch instead of being dialled directly."""
+        ...
+
+    async def has_link(self, site: str) -> bool:
+        """Whether tensors and weights to `site` go through the switch, because it has a link better than the usual.
+
+        Waits some seconds if the two have just met, and their links are being compared.
+        """
         ...
 
     def control_address(self, site: str) -> str:

@@ -20,6 +20,7 @@ import trio
 
 from mesh.common.address import join_address, split_address
 from mesh.config import is_loopback
+from mesh.daemon.network.nat.candidates import covers
 from mesh.daemon.network.nat.messages import CandidateAddress, DialledBack, PunchAnswer, PunchOffer, SwitchMessage
 from mesh.daemon.network.nat.paths import PathKind
 from mesh.daemon.network.nat.secure import SecureConnection, handshake
@@ -210,7 +211,7 @@ class Rendezvous:
         found = [CandidateAddress(settings.mapped, True, False)] if settings.mapped else []
         if settings.outbound is None:
             found.append(CandidateAddress(settings.advertise, True, False))
-        if observer is not None and not is_loopback(settings.host):
+        if observer is not None and not is_loopback(settings.host) and covers(settings.host, host_of(observer.local)):
             # A full cone, or a port that the router forwards, leads to the port of `listen`.
             found.append(CandidateAddress(join_address(host_of(observer.seen), settings.port), True, False))
             found.append(CandidateAddress(join_address(host_of(observer.local), settings.port), True, True))

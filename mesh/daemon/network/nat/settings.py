@@ -32,6 +32,9 @@ class SwitchSettings:
     relay_bytes_per_s: float = 0.0
     #: Whether the site's workers run on a cluster's nodes, which the switch does not reach.
     on_nodes: bool = False
+    #: Whether links may be measured, and patterns of the interfaces on which none is looked for.
+    probes: bool = True
+    excluded_interfaces: tuple[str, ...] = ()
     #: Addresses of peers to join through.
     seeds: tuple[str, ...] = ()
     #: `HOST:PORT` that a router forwards to the TCP port of `listen`; empty for none.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ipaddress
 import logging
 import socket
+import sys
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -13,6 +14,7 @@ from typing import Final
 import trio
 
 from mesh.common.address import join_address, split_address
+from mesh.daemon.lan.interfaces import is_metadata
 from mesh.rpc.proxy import HEAD_END, MAX_HEAD_BYTES, check_answer, connect_request, limit_segments, proxy_address
 from transport.links.forwarding import dial_unpaced
 from transport.tcp.congestion import unpaced
@@ -24,6 +26,8 @@ Socket = trio.socket.SocketType
 _BACKLOG: Final = 1024
 #: The pause after an `accept` that failed, as when descriptors have run out.
 _ACCEPT_PAUSE_S: Final = 0.1
+#: macOS's options for what Linux calls SO_BINDTODEVICE.
+_IP_BOUND_IF, _IPV6_BOUND_IF = 25, 125
 
 
 @contextmanager
@@ -52,6 +56,8 @@ async def dial(address: str, proxy: str = "", segment_bytes: int = 0) -> Socket:
     request = connect_request(address, proxy) if proxy else b""
     limit = partial(limit_segments, segment_bytes=segment_bytes)
     try:
+        if not proxy and is_metadata(host_of(address)):
+            raise ValueError("that is a cloud's metadata service")
         sock = (await dial_unpaced(*split_address(proxy_address(proxy) if proxy else address), limit)).socket
     except ValueError as error:  # other sites choose the host, which may be an invalid name such as "a..b"
         raise OSError(f"{address}: {error}") from None
@@ -71,6 +77,28 @@ async def dial_from(source: str, address: str, segment_bytes: int = 0) -> Socket
         except ValueError as error:
             raise OSError(f"{address}: {error}") from None
     return sock
+
+
+async def dial_over(interface: str, source_host: str, host: str, port: int) -> Socket:
+    """A connection between two numeric hosts that leaves by `interface`, whatever the routes say. Raises OSError."""
+    scope = (0, socket.if_nametoindex(interface) if ipaddress.ip_address(host).is_link_local else 0)
+    family, more = (socket.AF_INET6, scope) if ":" in host else (socket.AF_INET, ())
+    with closed_on_error(trio.socket.socket(family, socket.SOCK_STREAM)) as sock:
+        unpaced(sock)
+        bind_to_interface(sock, interface)
+        await sock.bind((source_host, 0, *more))
+        await sock.connect((host, port, *more))
+    return sock
+
+
+def bind_to_interface(sock: Socket | socket.socket, interface: str) -> None:
+    """Make a socket send and receive on one interface only. Raises OSError, as for a user of Linux before 5.7."""
+    if sys.platform == "linux":
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
+    elif sock.family == socket.AF_INET:
+        sock.setsockopt(socket.IPPROTO_IP, _IP_BOUND_IF, socket.if_nametoindex(interface))
+    else:
+        sock.setsockopt(socket.IPPROTO_IPV6, _IPV6_BOUND_IF, socket.if_nametoindex(interface))
 
 
 def bound(address: str, *, shared: bool = False) -> Socket:
@@ -144,11 +172,12 @@ def is_numeric(host: str) -> bool:
 def is_dialable(address: str, *, loopback: bool = False) -> bool:
     """Whether an address that another site named is safe to dial.
 
-    Its host must be numeric, unicast, not link-local and without a scope. Loopback is allowed only with `loopback`.
+    Its host must be numeric, unicast, without a scope, and neither link-local nor a metadata service. Loopback is
+    allowed only with `loopback`.
     """
     with suppress(ValueError):
         host, port = split_address(address)
-        if "%" in host:
+        if "%" in host or is_metadata(host):
             return False
         ip = ipaddress.ip_address(host)
         ip = getattr(ip, "ipv4_mapped", None) or ip

@@ -8,16 +8,19 @@ from __future__ import annotations
 
 import hmac
 import logging
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from typing import Final, NamedTuple
 
 import trio
 
 from mesh.common.address import join_address
 from mesh.daemon.host.places import own_loopback
+from mesh.daemon.network.nat.chooser import LinkChooser
 from mesh.daemon.network.nat.messages import (
     BecomeTunnel,
+    CheckLink,
     DialledBack,
     OpenStream,
     PathEcho,
@@ -59,16 +62,29 @@ class Destination(NamedTuple):
     via: str = ""
 
 
+class _Way(NamedTuple):
+    """A call that connects to the destination's switch or to a relay's, and the tags of connections made with it."""
+
+    connect: Callable[[], Awaitable[SecureConnection]]
+    tags: tuple[str, ...] = ()
+
+
 class StreamRouter:
     """Opens connections to other sites' services, and serves their requests."""
 
     def __init__(
-        self, settings: SwitchSettings, tunnels: TunnelTable, rendezvous: Rendezvous, splicer: Splicer
+        self,
+        settings: SwitchSettings,
+        tunnels: TunnelTable,
+        rendezvous: Rendezvous,
+        splicer: Splicer,
+        chooser: LinkChooser,
     ) -> None:
         self._settings = settings
         self._tunnels = tunnels
         self._rendezvous = rendezvous
         self._splicer = splicer
+        self._chooser = chooser
         self._new_ports = NewTargetLimit(*NEW_PORTS)
         #: `HOST:PORT` at which this peer's gRPC server listens behind the switch.
         self.control = ""
@@ -80,23 +96,37 @@ class StreamRouter:
         OSError.
         """
         failure: OSError = ConnectionRefusedError("no tunnel leads there, directly or through a relay")
-        for tunnel in self._paths(destination)[:MAX_PATHS]:
+        for way in self._ways(destination):
             try:
-                return await self._open_over(tunnel, destination), [destination.site, tunnel.tag]
+                return await self._open_over(way, destination), [destination.site, *way.tags]
             except OSError as error:
-                logger.debug("no connection to %s over the tunnel to %s: %s", destination.site, tunnel.site, error)
+                logger.debug("a way to %s has failed: %s", destination.site, error)
                 failure = error
         raise ConnectionRefusedError(f"{destination.site} cannot be reached: {failure}")
+
+    def _ways(self, destination: Destination) -> list[_Way]:
+        ways = [self._beside(tunnel) for tunnel in self._paths(destination)[:MAX_PATHS]]
+        if not destination.port:
+            return ways
+        if self._tunnels.get(destination.site) is None:
+            # Two open sites have no tunnel, and a process may ask with an address from before their link was lost.
+            ways += [_Way(usual)] if (usual := self._chooser.usual(destination.site)) else []
+        if (best := self._chooser.best(destination.site)) is not None:
+            ways.insert(1 if destination.via else 0, _Way(best))
+        return ways
+
+    def _beside(self, tunnel: Tunnel) -> _Way:
+        return _Way(partial(self._rendezvous.connect, tunnel.site), (tunnel.tag,))
 
     def _paths(self, destination: Destination) -> list[Tunnel]:
         direct, relays = self._tunnels.get(destination.site), self._tunnels.relays_to(destination.site)
         found = relays if direct is None else [direct, *relays]
         return sorted(found, key=lambda tunnel: tunnel.site != destination.via)
 
-    async def _open_over(self, tunnel: Tunnel, destination: Destination) -> Socket:
+    async def _open_over(self, way: _Way, destination: Destination) -> Socket:
         site, port, cookie, _ = destination
-        request = OpenStream(port, cookie) if tunnel.site == site else RelayStream(site, port, cookie)
-        connection = await self._rendezvous.connect(tunnel.site)
+        connection = await way.connect()
+        request = OpenStream(port, cookie) if connection.site == site else RelayStream(site, port, cookie)
         with closed_on_error(connection.sock):
             with trio.move_on_after(self._rendezvous.deadline_s(site) + 1):
                 await connection.send(request)
@@ -105,7 +135,7 @@ class StreamRouter:
                         return connection.sock
                     case StreamRefused(reason):
                         raise ConnectionRefusedError(one_line(reason)[:REASON_CHARACTERS])
-            raise TimeoutError(f"{tunnel.site} did not answer")
+            raise TimeoutError(f"{connection.site} did not answer")
 
     async def forward(self, sock: Socket, destination: Destination, greeting: bytes = b"", payer: str = "") -> None:
         """Connect to a service, send `greeting` to `sock`, and splice the two. Raises OSError, leaving `sock` open."""
@@ -121,10 +151,12 @@ class StreamRouter:
         request = None
         with trio.move_on_after(REQUEST_S), suppress(OSError), closed_on_error(connection.sock):
             request = await connection.receive()
-            if not isinstance(request, BecomeTunnel):
+            if not isinstance(request, BecomeTunnel | CheckLink):
                 await self._answer(connection, request)
         if isinstance(request, BecomeTunnel):
             await self._tunnels.run(connection)
+        elif isinstance(request, CheckLink):
+            await self._chooser.answer(connection)
 
     async def _answer(self, connection: SecureConnection, request: SwitchMessage | None) -> None:
         try:
@@ -173,7 +205,7 @@ class StreamRouter:
             raise ConnectionRefusedError(f"{self._settings.site} does not relay (relay_mbps = 0)")
         if (tunnel := self._tunnels.get(destination.site)) is None:
             raise ConnectionRefusedError(f"{self._settings.site} has no tunnel to it")
-        with closed_on_error(await self._open_over(tunnel, destination)) as far:
+        with closed_on_error(await self._open_over(self._beside(tunnel), destination)) as far:
             await connection.send(StreamOpened())
         tags = [*self._tags(connection.site), tunnel.site, tunnel.tag]
         self._splicer.join(connection.sock, far, tags, payer=connection.site)

@@ -1,8 +1,9 @@
-"""The switch of a site: makes every connection of which one end accepts none. It is idle until a mesh has such a site.
+"""The switch of a site: makes every connection that a process cannot simply dial. It is idle until there is one.
 
 reachability   whether this site is open             keeper, tunnels   the lasting connections between daemons
 rendezvous     a direct connection to a site         streams           a connection to a service, perhaps relayed
 front, broker  where others and own workers ask      datagrams         gossip through the tunnels
+chooser        the best of several links to a site
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from mesh.config import is_loopback
 from mesh.daemon.host.places import own_loopback
 from mesh.daemon.network.nat.black_holes import BlackHoleDetector
 from mesh.daemon.network.nat.broker import SocketBroker
+from mesh.daemon.network.nat.chooser import LinkChooser
 from mesh.daemon.network.nat.datagrams import SwitchedDatagrams
 from mesh.daemon.network.nat.front import FrontPort, FrontTickets
 from mesh.daemon.network.nat.keeper import LOOK_S, TunnelKeeper
@@ -91,7 +93,13 @@ class Switch:
             settings, self._tunnels, self._rendezvous, on_change=self._publish, bridge=self.bridge
         )
         self._rendezvous.on_use = self._black_holes.check
-        self._router = StreamRouter(settings, self._tunnels, self._rendezvous, self._splicer)
+        self._is_decided, self._is_needed, self._is_active = trio.Event(), trio.Event(), trio.Event()
+        self._chooser = LinkChooser(
+            settings, self._tunnels, self._rendezvous, on_need=self._is_needed.set, on_change=self._publish
+        )
+        self.has_link = self._chooser.has_link
+        self._router = StreamRouter(settings, self._tunnels, self._rendezvous, self._splicer, self._chooser)
+        self._front = FrontPort(settings, self._router, self._splicer, self._tickets)
         self._keeper = TunnelKeeper(
             settings,
             self._tunnels,
@@ -99,7 +107,6 @@ class Switch:
             start_switch=lambda address, site: self._check.ask(address, site=site),
             on_failure=self._publish,
         )
-        self._is_decided, self._is_needed, self._is_active = trio.Event(), trio.Event(), trio.Event()
         self._tunnels_changed = trio.Event()
         #: The open member at each address, for sending datagrams to that address through a tunnel.
         self._members_at: dict[str, str] = {}
@@ -127,6 +134,7 @@ class Switch:
             self._nursery.start_soon(self._decide)
             self._nursery.start_soon(self._watch_members)
             self._nursery.start_soon(self._black_holes.run, gossip)
+            self._nursery.start_soon(self._chooser.run, gossip, self._serve_if_active)
             task_status.started()
             await self._is_needed.wait()
             if self._settings.on_nodes:
@@ -136,8 +144,7 @@ class Switch:
                 )
             await self._nursery.start(self._splicer.run)
             self._router.control = await vacate_port()
-            front = FrontPort(self._settings, self._router, self._splicer, self._tickets)
-            self._nursery.start_soon(accept_forever, await self._take_port(), self._nursery, front.serve)
+            self._nursery.start_soon(accept_forever, await self._take_port(), self._nursery, self._front.serve)
             self._is_active.set()
             self._publish()
             await self._keeper.run(gossip)
@@ -211,6 +218,7 @@ class Switch:
             logger.info("a tunnel to %s has ended", tunnel.site)
             # Connections over the same path are broken too, and would notice only much later.
             self._splicer.close(tunnel.tag)
+        self._chooser.compare_again(tunnel.site)
         self._tunnels_changed.set()
         self._tunnels_changed = trio.Event()
         self._keeper.wake()
@@ -228,11 +236,18 @@ class Switch:
             failed=tuple(sorted(self._keeper.failed)),
             bridged=tuple(sorted(self._keeper.bridged)),
             black_holes=tuple(sorted(self._settings.black_holes)),
+            links=self._chooser.chosen,
         )
         try:
             self._gossip.publish(PATHS, paths.to_entry())
         except ValueError as error:
             logger.warning("the paths of this site were not published: %s", error)
+
+    async def _serve_if_active(self, sock: Socket) -> None:
+        if self._is_active.is_set():
+            await self._front.serve(sock)
+        else:
+            sock.close()
 
     def _serve(self, connection: SecureConnection) -> None:
         async def serve() -> None:
@@ -372,7 +387,7 @@ class Switch:
         """Return a loopback `HOST:PORT` that leads to the listener `address` at `site`. See `Switching.forward`."""
         if self._settings.outbound is not None:
             raise RequestError(f"{self._settings.site} {self._settings.outbound.reason}, so it opens no port to relay")
-        if not self.carries(site):
+        if not self.carries(site) and not (address and site in self._chooser.chosen):
             return ""
         try:
             _, port, cookie = endpoint(address) if address else ("", 0, b"")
