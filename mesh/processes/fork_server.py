@@ -1,4 +1,4 @@
-"""The fork server, which preloads slow imports and forks children: `python -m mesh.processes.fork_server [strict]`.
+"""The fork server, which preloads slow imports and forks children: `python -m mesh.processes.fork_server`.
 
 Importing torch takes 2 s, and transformers' models 5 s more. A fork takes 20 ms and shares their memory. A daemon
 starts a fork server when it first needs a child (`mesh.processes.forking`), and requests all children from it.
@@ -9,8 +9,8 @@ Its standard input is a socket that carries one msgpack message per packet: a `F
 An import would block the server, so a fork of it does the import. That fork then takes over the daemon's socket and the
 requests that waited for the import. The old server answers until then, and stays alive as the parent of its children.
 
-All servers exit when the daemon does, which orphans their children. With `strict`, a child's leftover subprocesses are
-killed when the child exits.
+A child's leftover subprocesses are killed when the child exits. All servers exit when the daemon does, and kill all
+processes below them.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ import select
 import signal
 import socket
 import sys
+import tempfile
 import traceback
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -33,6 +34,7 @@ from msgspec import Struct
 from setproctitle import setproctitle
 
 from mesh.common.codec import decode, encode
+from mesh.common.temporary import temporary_folder
 from mesh.processes.heap import frozen_imports
 from mesh.processes.interpreter import python_module
 from mesh.processes.libraries import set_up_libraries
@@ -88,7 +90,7 @@ def main() -> NoReturn:
     # So that looking for a GPU does not open the driver, which no fork survives.
     os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
     set_up_libraries()
-    ForkServerLoop(daemon, strict="strict" in sys.argv[1:]).serve()
+    ForkServerLoop(daemon).serve()
 
 
 class ForkRequest(NamedTuple):
@@ -106,10 +108,11 @@ class ForkRequest(NamedTuple):
 class ForkServerLoop:
     """The request loop of one fork server process. `imported` are the modules already imported, or that failed to."""
 
-    def __init__(self, daemon: socket.socket, imported: frozenset[str] = frozenset(), *, strict: bool = False) -> None:
+    def __init__(self, daemon: socket.socket, imported: frozenset[str] = frozenset()) -> None:
         self._daemon = daemon
         self._imported = imported
-        self._strict = strict
+        #: Whether a new child may exist that is not recorded yet, and would pass for a leftover.
+        self._is_forking = False
         self._children: set[int] = set()
         #: The pid of the fork that imports more modules, the socket to it, those modules, and the requests waiting for
         #: them.
@@ -120,7 +123,8 @@ class ForkServerLoop:
         #: Requests that are answered next, after they waited.
         self._next: list[ForkRequest] = []
         signal.signal(signal.SIGCHLD, lambda *_: self._reap())
-        if strict:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGCHLD})
+        with suppress(OSError):  # an emulator may lack it
             adopt_orphans()
 
     def serve(self, requests: Iterable[ForkRequest] = ()) -> NoReturn:
@@ -133,7 +137,7 @@ class ForkServerLoop:
                 continue
             request = _receive(self._daemon)
             if not request.packet:
-                os._exit(0)
+                _exit(0)
             self._answer(request)
 
     def _answer_all(self, requests: Iterable[ForkRequest]) -> None:
@@ -148,20 +152,20 @@ class ForkServerLoop:
 
     def _answer(self, request: ForkRequest) -> None:
         number, module, arguments, imports = decode(request.packet, ForkOrder)
+        self._is_forking = True
         if not self._imported.issuperset(imports):
             self._waiting.append(request)
             if self._way is None:
                 self._import(imports)
         elif request.descriptors:
             self._fork(request, number, module, arguments)
+        self._is_forking = False
+        self._reap()  # only now, so that the daemon also receives "started" before "ended"
 
     def _fork(self, request: ForkRequest, number: int, module: str, arguments: Sequence[str]) -> None:
-        # Block SIGCHLD, so that the daemon receives "started" before "ended".
-        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGCHLD})
         try:
             pid = os.fork()
         except OSError:
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGCHLD})
             self._refuse(request)
             return
         if pid == 0:
@@ -175,14 +179,12 @@ class ForkServerLoop:
         except OSError:
             os.kill(pid, signal.SIGKILL)
             os.waitpid(pid, 0)
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGCHLD})
             self._refuse(request)
             return
         self._children.add(pid)
         request.close()
         _send(self._daemon, encode(ForkStarted(number, pid)), handle)
         os.close(handle)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGCHLD})
 
     def _refuse(self, request: ForkRequest) -> None:
         """Refuse a request, so that the daemon starts the process itself. Exiting instead would end all children."""
@@ -213,7 +215,7 @@ class ForkServerLoop:
         _send(back, b"ready")
         requests = list(iter(lambda: _receive(back), ForkRequest(b"", [])))
         back.close()
-        ForkServerLoop(self._daemon, self._imported | self._importing, strict=self._strict).serve(requests)
+        ForkServerLoop(self._daemon, self._imported | self._importing).serve(requests)
 
     def _hand_over(self, way: socket.socket) -> None:
         """Pass the waiting requests to the next server. If it crashed while importing, serve them without the
@@ -235,25 +237,33 @@ class ForkServerLoop:
         gone = select.poll()
         gone.register(self._daemon, 0)  # with no events requested, only a hang-up is reported
         gone.poll()
-        os._exit(0)
+        _exit(0)
 
     def _reap(self) -> None:
         """Handle SIGCHLD: reap and report the children that have exited, but not subprocesses started by an import.
 
         Must be reentrant, because another child may exit meanwhile.
         """
+        if self._is_forking:
+            return
         for child in tuple(self._children):
             try:
                 pid, status = os.waitpid(child, os.WNOHANG)
             except ChildProcessError:
                 continue  # a nested call has reported it
             if pid and pid == self._successor:
-                os._exit(1)  # nobody answers the daemon any more: it starts another server
+                _exit(1)  # nobody answers the daemon any more: it starts another server
             if pid:
                 self._children.remove(pid)
-                if self._strict:
-                    end_adopted({*self._children, self._successor})
+                end_adopted({*self._children, self._successor})
                 _send(self._daemon, encode(ForkEnded(pid, os.waitstatus_to_exitcode(status))))
+
+
+def _exit(code: int) -> NoReturn:
+    """End this server, and all processes below it."""
+    signal.signal(signal.SIGCHLD, lambda *_: None)
+    end_adopted(())
+    os._exit(code)
 
 
 def _receive(way: socket.socket) -> ForkRequest:
@@ -268,7 +278,7 @@ def _send(way: socket.socket, packet: bytes, *descriptors: int) -> None:
     try:
         way.sendmsg([packet], rights)
     except OSError:
-        os._exit(0)
+        _exit(0)
 
 
 def _import(modules: Sequence[str]) -> None:
@@ -285,11 +295,13 @@ def _import(modules: Sequence[str]) -> None:
 def _become(module: str, arguments: Sequence[str], descriptors: Sequence[int]) -> NoReturn:
     """Run the module as `python -m` does, in this child. Never returns."""
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGCHLD})
     signal.signal(signal.SIGINT, signal.default_int_handler)
     for target, descriptor in enumerate(descriptors):
         os.dup2(descriptor, target)
         os.close(descriptor)
+    with suppress(OSError):
+        if tempfile.tempdir:  # chosen by an import, perhaps months ago
+            temporary_folder()
     code = 1
     try:
         command = python_module(module, *arguments)

@@ -56,6 +56,8 @@ _WITH_PYTORCH = ("mesh.worker.", "mesh.training.")
 FORK_S = 60.0
 #: How long a killed process may take to give its memory back.
 END_S = 10.0
+#: How long the fork server may take to kill its children's subprocesses and exit.
+_EXIT_S = 2.0
 #: macOS's own libraries do not survive a fork, and elsewhere there is no pidfd.
 FORKS = sys.platform == "linux" and hasattr(os, "pidfd_open")
 #: What a command must begin with to be forked; the module's name and its arguments follow.
@@ -193,8 +195,7 @@ class ForkServer:
     async def open(cls, environment: Mapping[str, str] | None = None) -> AsyncIterator[ForkServer]:
         """Provide a fork server for the duration of the block. Children that remain at the end are killed.
 
-        Pass `environment` for untrusted code. Children then get these variables instead of this process's, and their
-        subprocesses are killed when they exit.
+        Pass `environment` for untrusted code. Children then get these variables instead of this process's.
         """
         async with trio.open_nursery() as nursery:
             try:
@@ -252,6 +253,8 @@ class ForkServer:
                 process = await answer.receive()
         except BaseException as error:
             _close(ours)
+            with suppress(trio.WouldBlock, trio.EndOfChannel):
+                answer.receive_nowait().kill()  # its start was reported just as this call was cancelled
             if isinstance(error, trio.EndOfChannel):
                 raise trio.BrokenResourceError("the fork server has ended, or may not fork") from None
             raise
@@ -269,8 +272,7 @@ class ForkServer:
             if self._socket is None:
                 ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
                 with theirs:
-                    options = () if self._environment is None else ("strict",)
-                    command = list(python_module("mesh.processes.fork_server", *options))
+                    command = list(python_module("mesh.processes.fork_server"))
                     try:
                         process = await trio.lowlevel.open_process(
                             command, stdin=theirs.fileno(), env=self._environment, process_group=0
@@ -294,12 +296,16 @@ class ForkServer:
             pass
         finally:
             self._socket = None
-            process.kill()
+            with suppress(OSError):
+                connection.shutdown(socket.SHUT_WR)  # the server then kills all below it, which a killed one could not
             children, self._children = self._children, {}
             pending, self._pending = self._pending, {}
             for channel in pending.values():
                 channel.close()
             with trio.CancelScope(shield=True):
+                with trio.move_on_after(_EXIT_S if children else 0):
+                    await process.wait()
+                process.kill()
                 await process.wait()
                 await _silent(connection)
                 for child in children.values():

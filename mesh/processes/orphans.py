@@ -41,11 +41,14 @@ def adopt_orphans() -> None:
 
 
 def end_adopted(known: Container[int]) -> None:
-    """Kill the children of this process, which must have one thread, except those that are `known`."""
+    """Kill the children of this process, which must have one thread, except those that are `known`.
+
+    It imports nothing, not even a codec: a signal handler calls it, and may interrupt itself in the import.
+    """
     children = Path(f"/proc/self/task/{os.getpid()}/children")
     for _ in range(_LOOKS):
         try:
-            left = [child for child in map(int, children.read_text("ascii").split()) if child not in known]
+            left = [child for child in map(int, children.read_bytes().split()) if child not in known]
         except OSError:
             return  # this system does not list children
         if not left:
@@ -56,6 +59,26 @@ def end_adopted(known: Container[int]) -> None:
             with suppress(ChildProcessError):
                 os.waitpid(child, os.WNOHANG)
         time.sleep(0.001)
+
+
+def has_children() -> bool:
+    """Whether a child of this process still runs. Reaps those that have ended."""
+    try:
+        while os.waitpid(-1, os.WNOHANG)[0]:
+            pass
+    except ChildProcessError:
+        return False
+    return True
+
+
+def end_descendants() -> None:
+    """Kill all processes below this one, on any system. For a process that exits with no fork server above it."""
+    if has_children():
+        import psutil
+
+        for process in psutil.Process().children(recursive=True):
+            with suppress(psutil.Error):
+                process.kill()
 
 
 def end_session(leader: int) -> None:

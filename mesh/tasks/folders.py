@@ -15,6 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from mesh.common.temporary import make_traversable
 from mesh.errors import ConfigError
 
 #: The fraction of the disk's free space at start-up that all objects together, or any one file of a task, may take.
@@ -37,6 +38,7 @@ def open_folder(folder: Path) -> None:
     """
     remove(folder)
     try:
+        make_traversable(folder.parent)
         folder.mkdir(mode=0o711)
         folder.chmod(0o711)
     except OSError as error:

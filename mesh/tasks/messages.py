@@ -57,6 +57,8 @@ MIN_MEMORY_BYTES: Final = 64 << 20
 #: bytes, a str or a list: msgspec takes no union of the first two, so `_is_input` checks it.
 Input = Any
 Digest = Annotated[bytes, Meta(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES)]
+#: A task process sends this before the outcome of a task that has left subprocesses, and runs no further task.
+SPENT: Final = True
 
 
 class Needs(NamedTuple):

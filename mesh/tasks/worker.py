@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final
 from mesh.common.codec import convert, decode
 from mesh.processes import accounts, sandbox
 from mesh.processes.limits import give_way, limit_memory
-from mesh.processes.orphans import adopt_orphans, signal_when_orphaned
+from mesh.processes.orphans import adopt_orphans, has_children, signal_when_orphaned
 from mesh.rpc import in_task as within
 from mesh.tasks.accelerators import HIDDEN, AcceleratorShare, drivers, groups, variables
 from mesh.tasks.leftovers import TEMPORARY, CapturedOutput, GlobalStateSnapshot
@@ -34,6 +34,7 @@ from mesh.tasks.limits import explain, limit_behind
 from mesh.tasks.messages import (
     DROPPED,
     MAX_FUNCTIONS,
+    SPENT,
     Input,
     Settings,
     TaskEnd,
@@ -164,9 +165,15 @@ def main() -> int:
     state = GlobalStateSnapshot(settings.folder)
     while (orders := pipe.next()) is not None:
         for fields in orders:
+            outcome = runner.run(convert(fields, TaskOrder))._replace(output=output.take())
+            if has_children():
+                # They end together with this process, in which a library may count on them.
+                pipe.send(SPENT)
+                pipe.send([outcome])
+                return 0
             # Send each outcome at once: the next task may be slow or crash this process, and the daemon must know which
             # task did.
-            pipe.send([runner.run(convert(fields, TaskOrder))._replace(output=output.take())])
+            pipe.send([outcome])
             state.restore()
     return 0
 
@@ -199,8 +206,7 @@ def _enter(settings: Settings, pipe: TaskPipe) -> CapturedOutput:
             kept = str(error)
     pipe.send(kept)
     signal_when_orphaned(signal.SIGKILL)  # set only now, because changing the account would reset it
-    if os.getuid() == peers:  # otherwise the daemon finds orphans by their account
-        adopt_orphans()
+    adopt_orphans()
     output = CapturedOutput(settings.folder)
     (folder / TEMPORARY).mkdir()
     if settings.confined:

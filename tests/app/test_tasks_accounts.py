@@ -12,6 +12,7 @@ from pathlib import Path
 import cloudpickle
 import psutil
 import pytest
+import trio
 from task_site import GIB, USERS, WAIT_S, kept, site, value
 
 UNCONFINED = "this kernel has no Landlock"
@@ -46,15 +47,16 @@ def refused(private, other, peer):
 
 
 def leave(seconds):
-    """Start a process that leaves the task's session."""
-    return subprocess.Popen(["sleep", str(seconds)], start_new_session=True).pid
+    """Start a process that leaves the task's session and loses its parent. Returns its pid and its account."""
+    script = f"sleep {seconds} >/dev/null & echo $!; id -u"
+    return list(map(int, subprocess.check_output(["sh", "-c", script], start_new_session=True).split()))
 
 
-def has_ended(process):
-    """Whether it has, or only its parent has to be told."""
-    with suppress(psutil.NoSuchProcess):
-        return process.status() == psutil.STATUS_ZOMBIE
-    return True
+async def end_of(pid):
+    """Wait until a process has ended, or only its parent has to be told."""
+    with trio.fail_after(WAIT_S), suppress(psutil.NoSuchProcess):
+        while psutil.Process(pid).status() != psutil.STATUS_ZOMBIE:
+            await trio.sleep(0.01)
 
 
 @as_root
@@ -73,9 +75,10 @@ async def test_each_process_has_an_account_that_may_do_nothing_and_leaves_nothin
         where = value(await run("alice", lambda data: (len(data), os.getuid()), result, memory_bytes=2 * GIB))
         assert where[0] == 100_000 and where[1] != numbers[0]  # other needs take another process
 
-        left = psutil.Process(value(await run("alice", leave, 600)))
-        assert left.uids().real == numbers[0]
-    assert has_ended(left)
+        left, uid = value(await run("alice", leave, 600))
+        assert uid == numbers[0]
+        assert value(await run("alice", abs, -1)) == 1
+        await end_of(left)
     assert not Path(folder).exists()  # noqa: ASYNC240 - nothing else runs
 
 
@@ -87,8 +90,7 @@ async def test_where_other_accounts_cannot_read_what_tasks_need_the_peers_own_ru
     async with site(tmp_path / "peer", lacking=UNCONFINED, task_data=data) as run:
         for user in USERS:
             assert value(await run(user, lambda: (os.getuid(), (data / "scans.txt").read_text()))) == (0, "one")
-        left = psutil.Process(value(await run("alice", leave, 600)))
-    assert has_ended(left)
+        await end_of(value(await run("alice", leave, 600))[0])
     (line,) = [record.getMessage() for record in caplog.records if "keep" in record.getMessage()]
     assert line == f"tasks keep this peer's account: others cannot read {data}, which `chmod -R o+rX` would change"
 

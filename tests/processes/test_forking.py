@@ -33,7 +33,13 @@ match sys.argv[1:]:
     case ["wait"]:
         print(os.getpid(), flush=True)
         sys.stdin.read()
-    case ["sleep"]:
+    case ["leave"]:
+        import subprocess
+        print(subprocess.Popen(["sleep", "600"], start_new_session=True).pid, flush=True)
+        sys.stdin.read()
+    case ["sleep", *paths]:
+        for path in paths:
+            os.write(os.open(path, os.O_WRONLY), b"%d" % os.getpid())
         time.sleep(60)
 """
 PIPES = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
@@ -94,11 +100,15 @@ async def test_a_signal_is_a_negative_return_code(server):
     process.kill()  # of no effect on whoever has the number now
 
 
-async def test_a_cancelled_run_leaves_no_process(server):
-    with trio.move_on_after(1.0) as scope:
-        await server.run_process(child("sleep"))
-    assert scope.cancelled_caught
-    assert not any("sleep" in " ".join(each.cmdline()) for each in psutil.Process().children(recursive=True))
+async def test_a_cancelled_run_leaves_no_process(server, tmp_path):
+    (told := tmp_path / "pid").touch()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(server.run_process, child("sleep", str(told)))
+        while not (pid := told.read_text()):
+            await trio.sleep(0.01)
+        process = psutil.Process(int(pid))
+        nursery.cancel_scope.cancel()
+    await trio.to_thread.run_sync(wait_until_ended, [process])  # its start may not have been reported yet
 
 
 async def test_the_next_child_after_the_fork_server_died_has_another_one():
@@ -141,6 +151,16 @@ async def test_a_child_that_was_just_killed_does_not_keep_a_released_fork_server
             await process.stdin.aclose()
 
 
+async def test_a_subprocess_ends_with_the_child_that_started_it_or_with_the_server():
+    async with ForkServer.open() as server:
+        processes = [await server.open_process(child("leave"), **PIPES) for _ in range(2)]
+        first, second = [psutil.Process(int(await each.stdout.receive_some(100))) for each in processes]
+        processes[0].kill()
+        await trio.to_thread.run_sync(wait_until_ended, [first])
+        assert second.status() != psutil.STATUS_ZOMBIE
+    wait_until_ended([second])
+
+
 def test_nothing_outlives_a_killed_daemon():
     daemon = """
 import subprocess, trio
@@ -148,14 +168,14 @@ from mesh.processes.interpreter import python_module
 from mesh.processes.forking import ForkServer
 async def main():
     async with ForkServer.open() as server:
-        process = await server.open_process(python_module("isthmus_child", "wait"), stdin=-1, stdout=-1, stderr=None)
+        process = await server.open_process(python_module("isthmus_child", "leave"), stdin=-1, stdout=-1, stderr=None)
         print((await process.stdout.receive_some(100)).decode(), flush=True)
         await trio.sleep_forever()
 trio.run(main)
 """
     with subprocess.Popen([sys.executable, "-c", daemon], stdout=subprocess.PIPE, text=True) as process:
-        forked = psutil.Process(int(process.stdout.readline()))
-        family = [forked, forked.parent()]
+        left = psutil.Process(int(process.stdout.readline()))
+        family = [left, *left.parents()[:2]]
         process.kill()
     wait_until_ended(family)
 
@@ -301,7 +321,7 @@ async def test_a_fork_server_that_could_not_be_started_is_started_for_the_next_c
 def test_children_that_end_at_once_are_each_told_once(monkeypatch):
     """The signal for the second one may come while the first one is looked at."""
     server, told, ended = fork_server.ForkServerLoop.__new__(fork_server.ForkServerLoop), [], {7: 0, 8: 9}
-    server._daemon, server._successor, server._children, server._strict = None, 0, {7, 8}, False
+    server._daemon, server._successor, server._children, server._is_forking = None, 0, {7, 8}, False
 
     def waitpid(child, options):
         if child not in ended:
@@ -311,6 +331,13 @@ def test_children_that_end_at_once_are_each_told_once(monkeypatch):
         return child, status
 
     monkeypatch.setattr(os, "waitpid", waitpid)
+    monkeypatch.setattr(fork_server, "end_adopted", lambda known: None)
     monkeypatch.setattr(fork_server, "_send", lambda way, packet: told.append(msgpack.unpackb(packet)))
     server._reap()
     assert sorted(told) == [["ended", 7, 0], ["ended", 8, -9]] and not server._children
+
+
+def test_the_handler_that_ends_orphans_needs_no_import():
+    """The end of a second worker would find the module half imported, and crash the server."""
+    code = "import sys; from mesh.processes.orphans import end_adopted; sys.meta_path.clear(); end_adopted(())"
+    assert subprocess.run([sys.executable, "-c", code], check=False, timeout=60).returncode == 0

@@ -173,16 +173,20 @@ class Dispatcher:
 
     def gone(self, process: ProcessState) -> QueuedTask | None:
         """Release a process that has ended and requeue the tasks it had not started. Returns the one it was running."""
-        if self._processes.pop(process.number, None) is None:
-            return None
-        process.room.give_back(process)
         running = process.tasks.popleft() if process.tasks else None
+        self.retire(process)
+        return running
+
+    def retire(self, process: ProcessState) -> None:
+        """Release a process that is between two tasks, and requeue those that it was given."""
+        if self._processes.pop(process.number, None) is None:
+            return
+        process.room.give_back(process)
         for queued in reversed(process.tasks):
             queued.process = None
             if queued.wanted:
                 self._queue(queued).appendleft(queued)
         process.tasks.clear()
-        return running
 
     def withdraw(self, queued: QueuedTask) -> ProcessState | None:
         """Cancel a task. If it is running, returns its process, which the caller has to kill."""

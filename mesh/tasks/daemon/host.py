@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+import math
+import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -106,6 +108,7 @@ class TaskHost:
     def run(self, name: str, user: User, batch: TaskBatch, fetch: Fetch, proof: str) -> None:
         """Accept a batch of tasks for an open session. `proof` is the user's credential. Raises RequestError."""
         session = self._session(name, user.name)
+        self._keep_folder()
         session.proof = proof
         session.learn(batch.functions)
         self.objects.free(user.name, batch.free)
@@ -217,18 +220,28 @@ class TaskHost:
                 self.objects.sweep()
             await trio.sleep(LOOK_S)
 
-    def _free_bytes(self) -> int:
-        """The free space for tasks. Makes their folder again if a cleaner of temporary files has removed it.
+    def _free_bytes(self) -> float:
+        """The free space for tasks; infinite while they have no folder."""
+        self._keep_folder()
+        try:
+            return free_bytes(self.objects.folder)
+        except OSError:
+            return math.inf
 
-        Raises ConfigError if another account has taken its name meanwhile.
-        """
+    def _keep_folder(self) -> None:
+        """Make the tasks' folder again if a cleaner of temporary files has removed it. Until that works, tasks fail."""
         folder = self.objects.folder
-        with suppress(FileNotFoundError):
+        with suppress(OSError):
             if folder.lstat().st_uid == self._folder_uid:
-                return free_bytes(folder)
-        open_folder(folder)
+                return
         self._processes.end_all()  # they work in folders that are gone
-        return free_bytes(folder)
+        try:
+            open_folder(folder)
+        except ConfigError as error:
+            if not folder.suffix:
+                logger.warning("%s", error)
+            # Another account may have taken the name, or take it before the next try.
+            self.objects.folder = folder.with_suffix(f".{secrets.token_hex(8)}")
 
     def _gossip_entry(self) -> dict[str, Any]:
         """Build the gossip entry that advertises task capacity: the machine count and the min resources per machine.
@@ -323,15 +336,15 @@ async def open_host(folder: Path, data: Path | None, publish: Callable[..., None
     """
     _check_data(data)
     open_folder(folder)
+    objects = Objects(folder, limit_of(folder), trio.current_time)
     try:
         async with ForkServer.open(environment=sandbox.environment()) as forks, trio.open_nursery() as nursery:
-            objects = Objects(folder, limit_of(folder), trio.current_time)
             host = TaskHost(objects, data, nursery, forks.open_process, publish)
             nursery.start_soon(host.look)
             yield host
             nursery.cancel_scope.cancel()
     finally:
-        remove(folder)
+        remove(objects.folder)
 
 
 def _check_data(data: Path | None) -> None:

@@ -39,6 +39,7 @@ from mesh.tasks.messages import (
     MAX_FUNCTIONS,
     OUTPUT_BYTES,
     OUTPUT_FILE,
+    SPENT,
     Settings,
     TaskEnd,
     TaskFailure,
@@ -91,6 +92,8 @@ class TaskProcess:
     functions: set[bytes] = field(default_factory=set)
     answered: bool = False
     ending: bool = False
+    #: Whether its current task has left subprocesses, so that the process ends with them after that task.
+    is_spent: bool = False
     #: The end to report for the running task, if the daemon kills the process on purpose.
     why: TaskEnd | None = None
     data: bytes = b""
@@ -169,6 +172,8 @@ class Processes:
     def end_all(self) -> None:
         """Kill every task process. Clients run the interrupted tasks again."""
         for running in self._running.values():
+            if not running.process.tasks:
+                self._dispatcher.retire(running.process)  # at once, or it would get the next task
             running.end(TaskEnd.DIED)
 
     async def cleared(self, device: str) -> None:
@@ -266,6 +271,8 @@ class Processes:
             for message in messages.read(data):
                 if isinstance(message, dict) and running.calls is not None:
                     self._call(running, message)
+                elif message is SPENT:
+                    running.is_spent = True
                 elif isinstance(message, str) and not running.answered:
                     self._note(running.machine.name, message)
                 else:
@@ -306,6 +313,9 @@ class Processes:
                 ended = ended._replace(
                     end=TaskEnd.DIED, data=f"its result could not be kept: {error.strerror}".encode()
                 )
+        if running.is_spent:
+            self._dispatcher.retire(running.process)
+            running.end()
         self._on_end(queued, ended)
 
     def _settings(self, running: TaskProcess) -> Settings:

@@ -10,7 +10,7 @@ import trio
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.errors import RequestError
 from topology import ConstraintError, Constraints
-from topology.network.eligible import WARNING, check_names, unmatched
+from topology.network.eligible import WARNING, check_names, unmatched, with_members
 
 #: The constraints that apply to a training. All others are about serving.
 KEPT: Final = (
@@ -45,7 +45,7 @@ async def check(constraints: Constraints, view: ClusterView, *, pipeline: bool =
 
 def _unknown(constraints: Constraints, view: ClusterView) -> str:
     try:
-        check_names(view.snapshot(), constraints)
+        check_names(with_members(view.snapshot(), constraints, view.members()), constraints)
     except ConstraintError as error:
         return str(error)
     return ""
