@@ -120,6 +120,11 @@ class CertificateDirectory:
             except IdentityError:
                 continue
 
+    def read(self, data: bytes) -> list[SiteCertificate]:
+        """Verify the certificates that `to_bytes` saved, whatever their dates, and add none. Raises IdentityError."""
+        (certificates,) = unpack(data, _SavedDirectory, "directory", MAX_DIRECTORY_BYTES)
+        return [self.anchor.check(der, None) for der in certificates]
+
     def _drop(self, certificate: SiteCertificate) -> None:
         self._by_site.pop(certificate.site, None)
         self._by_key_id.pop(certificate.key_id, None)

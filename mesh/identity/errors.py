@@ -43,3 +43,8 @@ class InvitationUnknown(IdentityError):
 
 class TokenRevoked(IdentityError):
     """The user's token was revoked."""
+
+
+def says_revoked(error: Exception, site: str) -> bool:
+    """Whether a peer has refused `site` because its key was revoked. Of the class, only the text crosses gRPC."""
+    return isinstance(error, IdentityError) and f" {site} was revoked" in f" {error}"

@@ -20,7 +20,7 @@ from typing import Annotated, Any, NamedTuple
 
 from mesh.common.codec import encode
 from mesh.common.stored_formats import check_folder
-from mesh.errors import ConfigError
+from mesh.errors import ConfigError, IdentityError
 from mesh.identity.certificate import Anchor, SiteCertificate, check_site, from_pem, make_csr
 from mesh.identity.directory import CertificateDirectory
 from mesh.identity.document import MAX_DOCUMENT_BYTES, ClusterDocument
@@ -145,6 +145,13 @@ class SiteIdentity:
                 self.directory.load(read_file(path), now)
             except (ConfigError, Damaged) as error:
                 logger.warning("%s is filled again by the other sites: %s", path, error)
+
+    def saved_certificates(self) -> list[SiteCertificate]:
+        """The saved certificates of other sites, also expired ones; none if their file is missing or damaged."""
+        try:
+            return self.directory.read(read_file(self.folder / "directory"))
+        except (ConfigError, IdentityError):
+            return []
 
     def save(self) -> None:
         """Write the private key, certificates, gossip keys and cluster document to disk. Raises ConfigError."""

@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 LOOK_S = 4.0
 #: The name of a protocol that no server knows, and the most that a hello is padded with it.
 _PADDING, _JUMBO_BYTES = "x" * 250, 9000
+#: How `ssl` reports the end of a connection, depending on the version of OpenSSL.
+_ENDS = ssl.SSLEOFError, ssl.SSLZeroReturnError, ssl.SSLSyscallError
 
 
 class Responder(Enum):
@@ -35,6 +37,9 @@ class Responder(Enum):
     REFUSED = "nobody listens"
     SILENT = "no answer"
     NO_ROUTE = "no way there"
+    #: These two say nothing of who is there: a peer that is frozen or being killed looks the same.
+    STALLED = "somebody who accepts and says nothing"
+    CLOSED = "somebody who accepts and closes"
     PLAIN = "somebody without TLS"
     TLS = "somebody with TLS"
 
@@ -120,7 +125,11 @@ def _shown(sock: socket.socket, *protocols: str) -> Diagnosis:
     try:
         with context.wrap_socket(sock) as tls:
             certificate = tls.getpeercert(binary_form=True)
-    except OSError as error:  # also no TLS at all, and silence
+    except TimeoutError:
+        return Diagnosis(Responder.STALLED)
+    except OSError as error:
+        if not isinstance(error, ssl.SSLError) or isinstance(error, _ENDS):
+            return Diagnosis(Responder.CLOSED, detail=str(error))
         return Diagnosis(Responder.PLAIN, detail=str(error))
     return Diagnosis(Responder.TLS, certificate or b"")
 
@@ -158,12 +167,12 @@ def _untold(address: str, found: Diagnosis) -> MeshError:
 
 
 def broke_off(address: str) -> Unanswered:
-    """Build the error for a peer that is reachable and valid, yet dropped the call."""
+    """Build the error for a peer that is reachable, yet dropped the call."""
     return Unanswered(f"the peer at {address} broke off the connection: is it overloaded, or about to stop?")
 
 
 def not_there(address: str, found: Diagnosis) -> PeerUnreachable | None:
-    """Build the error for a probe that could not connect. Returns None if it did connect."""
+    """Build the error for a probe that got no answer. Returns None if it got one."""
     host, port = split_address(address)
     if found.answer is Responder.UNRESOLVED:
         return PeerUnreachable(unresolved(host, found.detail))
@@ -173,7 +182,9 @@ def not_there(address: str, found: Diagnosis) -> PeerUnreachable | None:
         return PeerUnreachable(f"no answer from {address}: is that machine up, and is TCP port {port} open to here?")
     if found.answer is Responder.NO_ROUTE:
         return PeerUnreachable(f"{address} cannot be reached: {found.detail}")
-    return None
+    if found.answer is Responder.STALLED:
+        return Unanswered(f"nobody answers at {address}, which accepts connections: it is frozen, or is not a peer")
+    return broke_off(address) if found.answer is Responder.CLOSED else None
 
 
 def _no_token(address: str, found: Diagnosis) -> MeshError:

@@ -184,3 +184,18 @@ def test_a_site_that_had_expired_before_the_upgrade_stays_out(tmp_path, upgraded
     open_cluster(tmp_path / "ams", "ams", wall=lambda: NOW - upgraded_days_ago * 86400)
     with pytest.raises(IdentityError, match="ask for an invitation") if stays_out else ExitStack():
         open_cluster(tmp_path / "ams", "ams").authority.readmit(SiteIdentity.load(tmp_path / "fra", None).csr(), NOW)
+
+
+def test_a_member_takes_over_after_a_year_off_and_readmits_sites_that_the_backup_lacks(tmp_path):
+    authority, then = made_days_ago(tmp_path, 370), NOW - 369 * 86400
+    backup, joined = read_backup(authority.folder), {}
+    for site in ("nyc", "osl"):
+        joiner = Joiner(tmp_path / site, Invitation.parse(authority.invite(then, ["127.0.0.1:1"])), site)
+        joined[site] = joiner.finish(authority.redeem(joiner.request, then), then)
+    joined["nyc"].directory.learn(joined["osl"].certificate.der, then)
+    joined["nyc"].save_directory()
+    restore(tmp_path / "nyc", backup, site="nyc", now=NOW, alone=True)
+    with serve_as(open_cluster(tmp_path / "nyc", "nyc")) as address:
+        for site in ("fra", "osl"):
+            open_cluster(tmp_path / site, site, reissue=lambda own: reissued(own, [], [address]))
+            assert not load(tmp_path / site).certificate.wants_renewal(NOW)

@@ -7,7 +7,7 @@ import trio
 import trio.testing
 
 from mesh.daemon.trust.cluster import Cluster
-from mesh.daemon.trust.proven import FIRST_S, LONGEST_S, STRANGER_S, VerifiedAddresses
+from mesh.daemon.trust.proven import FIRST_S, LONGEST_S, STALLED_S, STRANGER_S, VerifiedAddresses
 from mesh.daemon.trust.rejoin import rejoin
 from mesh.errors import PeerUnreachable
 from mesh.gossip.membership.absent import KnownSite
@@ -97,6 +97,21 @@ def test_a_stranger_that_a_member_advertised_is_looked_at_once_an_hour(world, an
 
     world.run(main)
     assert world.looks == [ELSEWHERE]
+
+
+@pytest.mark.parametrize(("answer", "pause_s"), [(Responder.CLOSED, FIRST_S), (Responder.STALLED, STALLED_S)])
+def test_a_site_that_died_or_froze_during_the_handshake_is_no_stranger(world, answer, pause_s):
+    world.there[AT] = Diagnosis(answer)
+
+    async def main():
+        with pytest.raises(PeerUnreachable):
+            await world.proven.check("fra", AT)
+        world.there[AT] = shown(world.member("fra"))
+        world.clock.jump(pause_s)
+        await world.proven.check("fra", AT)
+
+    world.run(main)
+    assert world.looks == [AT, AT]
 
 
 def test_an_address_of_another_member_is_not_the_sites(world):

@@ -95,6 +95,8 @@ class Cluster:
         self._without_accounts: set[str] = set()
         #: A non-member's address from which datagrams under unknown gossip keys came, for `rejoin`; or empty.
         self.behind = ""
+        #: Whether no member gossips with this site, and one says that it was revoked. The document cannot arrive then.
+        self.is_shut_out = False
 
     # ---------------------------------------------------------------- authentication, from gRPC's threads
 

@@ -64,7 +64,8 @@ def _renew_expired(identity: SiteIdentity, reissue: Reissue, wall: Callable[[], 
     except MeshError as error:
         raise Expired(
             f"certificate of {identity.site}: expired by the clock here, and not renewed ({error}). Start again when "
-            f"{identity.document.issuer} is up; or `mesh revoke {identity.site}` there, move {identity.folder} away, "
+            f"{identity.document.issuer} is up, or with --join and the address of a site that took its authority over; "
+            f"or `mesh revoke {identity.site}` there, move {identity.folder} away, "
             f"and join with a new invitation from `mesh invite --site {identity.site}`"
         ) from None
 

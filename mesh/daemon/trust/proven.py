@@ -25,6 +25,8 @@ from mesh.rpc.diagnosis import Diagnosis, Responder, look, not_there
 FIRST_S, LONGEST_S = 0.5, 600.0
 #: The time before an address where another service answered is checked again.
 STRANGER_S: Final = 3600.0
+#: The least time after a handshake that stalled: a peer was frozen, or another service waits for its own protocol.
+STALLED_S: Final = 30.0
 #: The rate limit of checks per site, as (per second, burst): a site that moves often could make us scan ports.
 PER_SITE: Final = (1 / 60, 12.0)
 OVERALL: Final = (10.0, 1000.0)
@@ -99,6 +101,8 @@ class VerifiedAddresses:
         stranger = absent is None
         if absent is not None:
             place.why = str(absent)
+            if found.answer is Responder.STALLED:
+                place.pause_s = max(place.pause_s, STALLED_S)
         elif found.answer is not Responder.TLS:
             place.why = f"what answers at {address} is not a peer of this cluster"
         else:

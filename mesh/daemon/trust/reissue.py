@@ -17,6 +17,7 @@ from mesh.identity.certificate import tls_name
 from mesh.identity.site import SiteIdentity
 from mesh.rpc.channel import Connection
 from mesh.rpc.credentials import Credentials
+from mesh.rpc.diagnosis import meet
 from mesh.rpc.forwarder import forwarded
 from mesh.wire.v1 import identity_pb2, identity_pb2_grpc
 
@@ -25,18 +26,27 @@ REISSUE_S: Final = 10.0
 
 
 def reissued(identity: SiteIdentity, known: Iterable[KnownSite], seeds: Iterable[str], proxy: str = "") -> bytes:
-    """Ask the authority for a certificate, at its last known address and at the `seeds`. Blocks. Raises MeshError."""
+    """Ask the authority for a certificate, at its last known address and at the `seeds`. Blocks. Raises MeshError.
+
+    A seed may be any member, since another site may have taken the authority over meanwhile.
+    """
     issuer = identity.document.issuer
     addresses = [each.address for each in known if each.site == issuer and not outbound_site(each.address)]
-    credentials = Credentials(identity.anchor.pem, lambda: "", tls_name(issuer), issuer, proxy=proxy)
     failures: list[MeshError] = []
     for address in dict.fromkeys((*seeds, *addresses)):
-        connection = Connection(address, replace(credentials, at=forwarded(address, proxy)))
         try:
-            method = identity_pb2_grpc.IdentityStub(connection.transport).Reissue
-            return bytes(connection.call(method, identity_pb2.Packet(data=identity.csr()), "renewal", REISSUE_S).data)
+            return _ask(identity, address, proxy)
         except MeshError as error:
             failures.append(error)
-        finally:
-            connection.close()
     raise failures[-1] if failures else PeerUnreachable(f"no address of {issuer} is known: give it with --join")
+
+
+def _ask(identity: SiteIdentity, address: str, proxy: str) -> bytes:
+    site = meet(address, identity.anchor, REISSUE_S, proxy)[0].site
+    credentials = Credentials(identity.anchor.pem, lambda: "", tls_name(site), site, proxy=proxy)
+    connection = Connection(address, replace(credentials, at=forwarded(address, proxy)))
+    try:
+        method = identity_pb2_grpc.IdentityStub(connection.transport).Reissue
+        return bytes(connection.call(method, identity_pb2.Packet(data=identity.csr()), "renewal", REISSUE_S).data)
+    finally:
+        connection.close()

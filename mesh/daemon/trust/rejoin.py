@@ -17,6 +17,7 @@ from mesh.common.backoff import Backoff
 from mesh.daemon.trust.cluster import ASK_S, Cluster, ClusterGossip, Keeper
 from mesh.daemon.trust.proven import VerifiedAddresses
 from mesh.errors import MeshError
+from mesh.identity.errors import says_revoked
 
 logger = logging.getLogger(__name__)
 
@@ -50,6 +51,7 @@ async def rejoin(
         await trio.sleep(backoff.next_s())
         behind, cluster.behind = cluster.behind, ""
         alone = all(member.site == own or member.state not in ("alive", "suspect") for member in gossip.members())
+        cluster.is_shut_out &= alone
         if not alone and not behind:
             backoff.reset()
             continue
@@ -70,6 +72,7 @@ async def rejoin(
                     backoff.reset()
                 break
             except (MeshError, trio.TooSlowError) as error:
+                cluster.is_shut_out |= alone and says_revoked(error, own)
                 if logged.get(address) != str(error):
                     logged[address] = str(error)
                     logger.info("no gossip keys from %s: %s", address, error)

@@ -28,7 +28,7 @@ from mesh.identity.authority.authority import Authority
 from mesh.identity.authority.files import SiteRecord, row
 from mesh.identity.certificate import BACKDATED_S, Anchor, check_site, from_pem, make_site_certificate
 from mesh.identity.document import MAX_REVOKED
-from mesh.identity.errors import Damaged
+from mesh.identity.errors import Damaged, Expired, NotYetValid
 from mesh.identity.folders import AUTHORITY, IDENTITY, has_authority, has_site
 from mesh.identity.keys import Entropy, new_key, private_folder, read_file, versioned_folder, write_private
 from mesh.identity.layouts import sized, unpack
@@ -109,7 +109,7 @@ def restore(
     folder = data_dir / AUTHORITY
     if files is None and not has_authority(data_dir):
         raise ConfigError(f"{data_dir}: holds no authority; name a backup")
-    member = SiteIdentity.load(data_dir, now) if has_site(data_dir) else None
+    member = SiteIdentity.load(data_dir, None) if has_site(data_dir) else None
     if files is not None and has_authority(data_dir):
         begun = member is None and files["key.pem"] == read_file(folder / "key.pem")  # an earlier try reached no member
         if not begun:
@@ -122,6 +122,8 @@ def restore(
     anchor = Anchor(from_pem(read_file(folder / "authority.pem") if files is None else files["authority.pem"]))
     if member is not None:
         _check_member(data_dir, member, anchor, site)
+        if now < member.document.issued_s:  # a clock that is surely wrong renews nothing
+            member.certificate.check_time(now)
     if files is not None:
         versioned_folder(folder)
         for name in FILES:
@@ -131,6 +133,9 @@ def restore(
     for path in (folder / "invitations").glob("*.open"):
         path.unlink()
     authority = Authority(folder, entropy)
+    if member is not None:
+        member.load_directory(now)
+        _renew_if_invalid(member, authority, now)
     name = member.site if member is not None else check_site(site or authority.issuer)
     return _take_authority(authority, data_dir, name, member, ask, alone=alone, now=now)
 
@@ -144,6 +149,15 @@ def _check_member(data_dir: Path, member: SiteIdentity, anchor: Anchor, site: st
         raise ConfigError(f"site {site!r}: {data_dir} holds the identity of {member.site!r}; leave --site out")
     if member.revoked:
         raise ConfigError(f"{data_dir}: {member.site} was revoked; move {data_dir / IDENTITY} away")
+
+
+def _renew_if_invalid(member: SiteIdentity, authority: Authority, now: float) -> None:
+    """Renew a certificate that is not valid by the clock, as the authority's own start does."""
+    try:
+        member.certificate.check_time(now)
+    except (Expired, NotYetValid):
+        authority.record([member.certificate])  # the site may have joined after the backup
+        member.renewed(authority.reissue(member.csr(), now), now)
 
 
 def _take_authority(
@@ -187,7 +201,7 @@ def _take_authority(
         issuer_since_s = max(int(now), document.issuer_since_s + 1)
         document = replace(document, revoked=revoked, issuer_since_s=issuer_since_s, issuer=site)
         authority.publish(document, now, turn=member is None and former is not None)
-    authority.record(identity.directory)
+    authority.record(identity.saved_certificates())
     authority.files.settle()
     identity.save()
     identity.take_document(authority.document_bytes)
