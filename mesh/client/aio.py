@@ -145,16 +145,16 @@ class Mesh(ClientBase):
         self, method: str, request: Any, what: str, deadline_s: float = ASK_S, *, anywhere: bool = True
     ) -> Any:
         """Make a unary gRPC call and return the reply. With `anywhere`, fail over if the peer is lost."""
-        first, places = self._connection, PeerCandidates(self.address, self._peers if anywhere else (), follows=False)
+        first, places = self._connection_for(request), self._candidates(request, anywhere=anywhere, follows=False)
         while True:
             try:
-                connection = self._connection
+                connection = self._connection_for(request)
                 await meet(connection)
                 reply = await unary(connection, getattr(connection.stub, method), request, what, deadline_s)
             except MeshError as error:
                 await self._turn(places, error, first)
             else:
-                self._learn(reply)
+                self._learn(reply, request)
                 return reply
 
     async def _ask_owner(
@@ -225,6 +225,7 @@ class Mesh(ClientBase):
             messages = ReplyStream[pb.JobStatus](call)
             while (message := await messages.receive()) is not None:
                 begun = True
+                self._learn(message)
                 yield JobStatus.from_wire(message)
         except grpc.RpcError as error:
             raise connection.error(error, f"the state of job {job}", deadline_s, begun=begun) from None

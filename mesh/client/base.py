@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
 from mesh.client.failover import PeerCandidates
+from mesh.client.spec import confines_prompts
 from mesh.common.address import peer_address
 from mesh.protocol.values import Collected, Generation
 from mesh.rpc.address import resolve
@@ -30,6 +31,10 @@ class ClientBase:
         self._former: list[Connection] = []
         self._peers: tuple[str, ...] = ()
         self._connection = self._dial(resolve(address))
+        #: The peer that the user named, and so trusts with every prompt.
+        self._home = self.address
+        #: By job that keeps its prompts from some sites: the other peers that may see them.
+        self._prompt_peers: dict[str, tuple[str, ...]] = {}
 
     @property
     def address(self) -> str:
@@ -49,8 +54,34 @@ class ClientBase:
         request.request = request.request or secrets.token_hex(12)
         return request
 
-    def _learn(self, reply: Any) -> None:
-        """Remember the other peers that a reply lists, as candidates for failover."""
+    def _allowed(self, request: object) -> tuple[str, ...]:
+        """The only peers that a request may go to; empty if it may go to any."""
+        if isinstance(request, pb.GenerateRequest) and request.job in self._prompt_peers:
+            return (self._home, *self._prompt_peers[request.job])
+        return ()
+
+    def _connection_for(self, request: object) -> Connection:
+        """The current connection, or one to the user's own peer if a failover has led where `request` must not go."""
+        connection, allowed = self._connection, self._allowed(request)
+        if allowed and connection.address not in allowed:
+            self._former.append(connection)
+            connection = self._connection = self._dial(self._home)
+        if isinstance(request, pb.JobSpec):
+            request.failed_over = connection.address != self._home
+        return connection
+
+    def _candidates(self, request: object, *, anywhere: bool = True, follows: bool = True) -> PeerCandidates:
+        """The peers that a call with this request may try."""
+        address = self._connection_for(request).address
+        return PeerCandidates(address, self._peers if anywhere else (), follows=follows, only=self._allowed(request))
+
+    def _learn(self, reply: Any, request: object = None) -> None:
+        """Remember the other peers that a reply lists, as candidates for failover, and which may see prompts."""
+        for status in reply.jobs if isinstance(reply, pb.JobsReply) else [reply]:
+            if isinstance(status, pb.JobStatus) and status.HasField("prompt_peers"):
+                self._prompt_peers[status.job] = tuple(status.prompt_peers.addresses)
+            elif isinstance(status, pb.JobStatus) and isinstance(request, pb.JobSpec) and confines_prompts(request):
+                self._prompt_peers[status.job] = ()  # an owner before 0.4.0 names none
         if named := getattr(reply, "peers", ()):
             self._peers = PeerCandidates(self.address, self._peers).learn(self.address, named)
 
@@ -82,7 +113,8 @@ class ClientBase:
         `places` are the peers that this stream may fail over to.
         """
         if event.peers:
-            self._peers = places.learn(connection.address, event.peers)
+            places.learn(connection.address, event.peers)
+            self._peers = PeerCandidates(connection.address, self._peers).learn(connection.address, event.peers)
             return
         places.arrived()
         if connection is not self._connection:  # the stream has failed over: adopt its connection
@@ -95,9 +127,9 @@ class StreamBase:
 
     def __init__(self, mesh: ClientBase, request: pb.GenerateRequest, idle_timeout_s: float) -> None:
         self._mesh = mesh
-        self._connection = mesh._connection
+        self._connection = mesh._connection_for(request)
         self._request = mesh._identified(request)
-        self._places = PeerCandidates(mesh.address, mesh._peers)
+        self._places = mesh._candidates(request)
         self._idle_s = idle_timeout_s
         self._collected = Collected(SamplingParams.unpack(request.sampling).seed)
         self._open = True

@@ -213,15 +213,15 @@ class Mesh(ClientBase):
 
         Pass `anywhere=False` for a call that must not run twice, or that concerns this particular peer.
         """
-        first, places = self._connection, PeerCandidates(self.address, self._peers if anywhere else (), follows=False)
+        first, places = self._connection_for(request), self._candidates(request, anywhere=anywhere, follows=False)
         while True:
             try:
-                connection = self._connection
+                connection = self._connection_for(request)
                 reply = connection.ask(getattr(connection.stub, method), request, what, deadline_s)
             except MeshError as error:
                 self._turn(places, error, first)
             else:
-                self._learn(reply)
+                self._learn(reply, request)
                 return reply
 
     def _ask_owner(
@@ -285,6 +285,7 @@ class Mesh(ClientBase):
             call = connection.begin(connection.stub.Watch, pb.JobRef(job=job), timeout=left_s)
             for message in call:
                 begun = True
+                self._learn(message)
                 yield JobStatus.from_wire(message)
         except grpc.RpcError as error:
             raise connection.error(error, f"the state of job {job}", deadline_s, begun=begun) from None
@@ -442,12 +443,17 @@ class Stream(StreamBase, Iterator[Chunk]):
 
     def __init__(self, mesh: Mesh, request: pb.GenerateRequest, idle_timeout_s: float) -> None:
         super().__init__(mesh, request, idle_timeout_s)
-        self._calls = calls = [self._connection.begin(self._connection.stub.Generate, request)]
+        calls: list[Any] = []
+        self._calls = calls
 
         def cancel() -> None:  # does not capture `self`, which the watchdog's thread must not keep alive
             calls[-1].cancel()
 
         self._watchdog = Watchdog(cancel, idle_timeout_s)
+        try:
+            calls.append(self._connection.begin(self._connection.stub.Generate, request))
+        except MeshError as error:
+            self._go_on(error)
 
     def result(self) -> Generation:
         """Read to the end and return the whole text."""
@@ -459,7 +465,8 @@ class Stream(StreamBase, Iterator[Chunk]):
         """Cancel the request if it still runs. May be called twice, and from another thread."""
         self._open = False
         self._watchdog.stop()
-        self._calls[-1].cancel()
+        for call in self._calls[-1:]:
+            call.cancel()
 
     def __next__(self) -> Chunk:
         # One timeout for each chunk. Empty events in between only show that the peer is alive. An event that reports

@@ -26,13 +26,17 @@ _NOT_YET: Final = (*_NOT_THERE, JobNotFound, NotAllowed)
 class PeerCandidates:
     """The failover state of one call: the peers to try, the current one first. `now` is in seconds of any clock."""
 
-    def __init__(self, address: str, others: Iterable[str] = (), *, follows: bool = True) -> None:
+    def __init__(
+        self, address: str, others: Iterable[str] = (), *, follows: bool = True, only: tuple[str, ...] = ()
+    ) -> None:
         """Start at the peer at `address`, with `others` as fallbacks.
 
-        `follows` means that the call concerns a job, which may have moved to another peer.
+        `follows` means that the call concerns a job, which may have moved to another peer. If `only` names peers,
+        they are the fallbacks, whichever others become known.
         """
+        self._only = only
         self._not_there = _NOT_YET if follows else _NOT_THERE
-        self._known = tuple(dict.fromkeys((address, *others)))
+        self._known = tuple(dict.fromkeys((address, *(only or others))))
         self._next = 0
         self._until: float | None = None
         self._first: MeshError | None = None
@@ -43,7 +47,7 @@ class PeerCandidates:
 
         Previously known peers are kept at the end: a peer that is down now may be back when the current one is lost.
         """
-        self._known = tuple(dict.fromkeys((address, *others, *self._known)))[:MAX_KNOWN]
+        self._known = tuple(dict.fromkeys((address, *(self._only or others), *self._known)))[:MAX_KNOWN]
         return self._known
 
     def arrived(self) -> None:

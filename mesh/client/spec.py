@@ -51,6 +51,15 @@ def job_spec(
     )
 
 
+def confines_prompts(spec: pb.JobSpec) -> bool:
+    """Whether the constraints of a submission from `job_spec` keep its prompts from some sites."""
+    if not (given := json.loads(spec.constraints_json or "{}")):
+        return False
+    from topology.constraints import Constraints
+
+    return Constraints.parse(given).confines_prompts
+
+
 def model_name(model: str | Path) -> str:
     """The model's name for the peer: an absolute path for something on this machine, anything else unchanged.
 

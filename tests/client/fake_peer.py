@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import threading
 import time
-from collections import defaultdict
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -65,8 +65,8 @@ class FakePeer(mesh_pb2_grpc.MeshServicer):
         self.cancels: list[pb.JobRef] = []
         self.cancelled = threading.Event()
         self.watched = threading.Event()
+        self._changing = threading.Lock()
         self.jobs: dict[str, pb.JobStatus] = {}
-        self.granted: defaultdict[str, list[str]] = defaultdict(list)
         # As at a real peer, clients may ping it often.
         self._server = grpc.server(ThreadPoolExecutor(8), options=[("grpc.http2.max_ping_strikes", 0)])
         mesh_pb2_grpc.add_MeshServicer_to_server(self, self._server)
@@ -112,7 +112,8 @@ class FakePeer(mesh_pb2_grpc.MeshServicer):
             status.shared = True
             return status
         job = f"job-{len(self.jobs) + 1}"
-        self.jobs[job] = self._status(job, request.model, "planning")
+        state, loaded = ("loading", 1) if request.model == "slow/load" else ("planning", 0)
+        self.jobs[job] = self._status(job, request.model, state, loaded=loaded)
         return self.jobs[job]
 
     def Train(self, request: pb.TrainSpec, context: Any) -> pb.JobStatus:
@@ -133,27 +134,31 @@ class FakePeer(mesh_pb2_grpc.MeshServicer):
 
     def Watch(self, request: pb.JobRef, context: grpc.ServicerContext) -> Iterator[pb.JobStatus]:
         status = self._known(request.job, context)
+        if status.model == "slow/load":
+            self._note_drop(context)
         self.watched.set()
         if status.model == "busy/watch":
-            self.jobs[status.job] = self._status(status.job, status.model, "ready", loaded=3)
+            self._advance(status.job, "ready", loaded=3)
             _abort(context, PeerBusy("as many watchers as it can"))
         yield status
         if status.state != "planning":
-            if status.model == "slow/watch":
+            if status.model in ("slow/watch", "slow/load"):
                 self._until_dropped(context)
             return
         yield self._status(status.job, status.model, "loading", loaded=1)
-        if status.model == "slow/load":
-            context.add_callback(self.cancelled.set)
-            self._until_dropped(context)
-        elif status.model == "bad/worker":
-            self.jobs[status.job] = self._status(
-                status.job, status.model, "failed", "worker", "cpu:0 ran out of memory"
-            )
-            yield self.jobs[status.job]
+        if status.model == "bad/worker":
+            yield self._advance(status.job, "failed", "worker", "cpu:0 ran out of memory")
         elif status.model != "cut/watch":
-            self.jobs[status.job] = self._status(status.job, status.model, "ready", loaded=3)
-            yield self.jobs[status.job]
+            yield self._advance(status.job, "ready", loaded=3)
+
+    def _advance(self, job: str, state: str, code: str = "", error: str = "", *, loaded: int = 0) -> pb.JobStatus:
+        """End a job's planning. A watcher's thread may get here long after its client has left, so what a test or
+        `Cancel` has changed meanwhile stays.
+        """
+        with self._changing:
+            if self.jobs[job].state == "planning":
+                self.jobs[job].MergeFrom(self._status(job, "", state, code, error, loaded=loaded))
+            return self.jobs[job]
 
     def Describe(self, request: pb.JobRef, context: grpc.ServicerContext) -> pb.Document:
         self._known(request.job, context)
@@ -166,16 +171,14 @@ class FakePeer(mesh_pb2_grpc.MeshServicer):
     def Cancel(self, request: pb.JobRef, context: Any) -> pb.JobStatus:
         self.cancels.append(request)
         status = self._known(request.job, context)
-        self.jobs[request.job] = self._status(status.job, status.model, "cancelled")
+        with self._changing:
+            self.jobs[request.job] = self._status(status.job, status.model, "cancelled")
         return self.jobs[request.job]
 
     def Grant(self, request: pb.GrantRequest, context: Any) -> pb.JobStatus:
-        status = pb.JobStatus()
-        status.CopyFrom(self._known(request.job, context))
-        # Kept apart, since a watcher that is still in `Watch` replaces the job's status.
-        self.granted[request.job].extend(request.users)
-        status.granted.extend(self.granted[request.job])
-        return status
+        self._known(request.job, context)
+        self.jobs[request.job].granted.extend(request.users)
+        return self.jobs[request.job]
 
     def Forget(self, request: pb.SiteRef, context: Any) -> pb.Document:
         self.forgotten.append(request.site)
@@ -198,9 +201,9 @@ class FakePeer(mesh_pb2_grpc.MeshServicer):
     def Generate(self, request: pb.GenerateRequest, context: grpc.ServicerContext) -> Iterator[pb.GenerateEvent]:
         self.generated.append(request)
         model = self._known(request.job, context).model
-        yield pb.GenerateEvent(peers=self.others)
         if model == "mute/after3":
-            context.add_callback(self.cancelled.set)
+            self._note_drop(context)
+        yield pb.GenerateEvent(peers=self.others)
         yield pb.GenerateEvent(prompt_tokens=5)
         if model == "silent/model":
             yield pb.GenerateEvent(token_ids=[2], finish_reason="stop")
@@ -221,15 +224,19 @@ class FakePeer(mesh_pb2_grpc.MeshServicer):
             yield pb.GenerateEvent(text=word, token_ids=[index])
         yield pb.GenerateEvent(finish_reason="length", timings_json='{"decode_tokens_per_s": 50.0}')
 
+    def _note_drop(self, context: grpc.ServicerContext) -> None:
+        if not context.add_callback(self.cancelled.set):  # it was dropped already
+            self.cancelled.set()
+
     def _until_dropped(self, context: grpc.ServicerContext) -> None:
         dropped = threading.Event()
         if context.add_callback(dropped.set):
-            dropped.wait(10)
+            dropped.wait(120)
 
     def _known(self, job: str, context: grpc.ServicerContext) -> pb.JobStatus:
         if job not in self.jobs:
             _abort(context, JobNotFound(f"no job {job!r} here: `mesh ps` lists what there is"))
-        return self.jobs[job]
+        return copy.deepcopy(self.jobs[job])
 
     def _status(
         self, job: str, model: str, state: str, code: str = "", error: str = "", *, loaded: int = 0

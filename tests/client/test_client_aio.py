@@ -64,9 +64,9 @@ async def test_leaving_the_block_cancels_the_request(peer):
 async def test_cancelling_the_reader_cancels_the_request(peer):
     job = await aio.submit("mute/after3", peer=peer.address)
     stream = job.stream("x")
-    with trio.move_on_after(0.3) as scope:
+    with trio.CancelScope() as scope:
         async for _ in stream:
-            pass
+            scope.deadline = trio.current_time() + 0.1  # from when the request has arrived
     assert scope.cancelled_caught and await dropped(peer)
 
 
@@ -85,8 +85,10 @@ async def test_a_forgotten_stream_cancels_the_request(peer):
 
 async def test_cancelling_a_wait_reaches_the_peer(peer):
     job = await aio.submit("slow/load", peer=peer.address)
-    with trio.move_on_after(0.2):
-        await job.wait()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(job.wait)
+        assert await trio.to_thread.run_sync(peer.watched.wait, 60)
+        nursery.cancel_scope.cancel()
     assert await dropped(peer)
 
 
@@ -167,7 +169,7 @@ async def test_closing_the_client_ends_its_calls(peer):
     job = await client.submit("slow/load")
     async with trio.open_nursery() as nursery:
         nursery.start_soon(wait_for_the_end, job)
-        await trio.sleep(0.1)
+        assert await trio.to_thread.run_sync(peer.watched.wait, 60)
         client.close()
     with pytest.raises(mesh.MeshError, match="is closed"):
         await client.status()
@@ -200,7 +202,6 @@ async def test_both_clients_find_a_job_by_the_names_that_commands_take(peer, nam
         await client.submit(model="HuggingFaceTB/SmolLM2-135M-Instruct")
         peer.jobs["job-1"].names.append("pet")
         assert (await client.job(name)).id == "job-1"
-        peer.jobs["job-1"].names[:] = ["pet"]  # the fake forgets it when it is watched
         with mesh.connect(peer.address) as blocking:
             assert blocking.job(name).id == "job-1"
 

@@ -118,7 +118,7 @@ def test_single_calls_go_to_another_peer_where_theirs_is_gone(peer):
 
 
 def test_a_submission_whose_answer_is_lost_is_made_again_under_the_same_id(peer, monkeypatch):
-    monkeypatch.setattr(places, "LOOK_S", 0.2)
+    monkeypatch.setattr(places, "LOOK_S", 2.0)
     other = FakePeer()
     peer.others = [other.address]
     with mesh.connect(peer.address) as client:
@@ -158,9 +158,11 @@ def test_a_forgotten_stream_cancels_the_request(peer, client):
 
 def test_closing_from_another_thread_ends_the_stream(client):
     stream = client.submit("mute/after3").stream("x")
+    for _ in range(3):
+        next(stream)
     timer = threading.Timer(0.1, stream.close)
     timer.start()
-    assert len(list(stream)) == 3
+    assert list(stream) == []
     timer.join()
 
 
@@ -172,8 +174,8 @@ def test_a_peer_without_room_for_another_watcher_is_asked_instead(client):
 
 
 def test_silence_in_a_stream_has_a_deadline(peer, client):
-    with pytest.raises(mesh.DeadlineExceeded, match=r"did not answer the next token within 0.2 s"):
-        client.submit("mute/after3").generate("x", idle_timeout_s=0.2)
+    with pytest.raises(mesh.DeadlineExceeded, match=r"did not answer the next token within 2 s"):
+        client.submit("mute/after3").generate("x", idle_timeout_s=2)
     assert peer.cancelled.wait(5)
 
 
@@ -217,8 +219,8 @@ def test_wait_for_a_cancelled_job_says_so(client):
 
 
 def test_wait_has_a_deadline_and_says_how_far_it_came(peer, client):
-    with pytest.raises(mesh.DeadlineExceeded, match=r"job-1 was still loading after 0.3 s, 1048576 of 3145728 bytes"):
-        client.submit("slow/load").wait(timeout_s=0.3)
+    with pytest.raises(mesh.DeadlineExceeded, match=r"job-1 was still loading after 2 s, 1048576 of 3145728 bytes"):
+        client.submit("slow/load").wait(timeout_s=2)
     assert peer.cancelled.wait(5)
 
 

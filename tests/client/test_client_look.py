@@ -1,6 +1,7 @@
 """Why a peer does not answer: each reason has words of its own."""
 
 import socket
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -36,12 +37,29 @@ def test_where_nobody_listens_a_peer_is_to_be_started(free):
         ask(free)
 
 
-def test_who_accepts_and_says_nothing_has_no_identity_to_show_a_token_to():
+def test_who_accepts_and_says_nothing_may_be_a_frozen_peer():
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = f"127.0.0.1:{server.getsockname()[1]}"
-        assert look(address, timeout_s=0.2).answer is Responder.PLAIN
+        assert look(address, timeout_s=0.2).answer is Responder.STALLED
         error = explain(address, b"any", timeout_s=0.2)
-    assert isinstance(error, IdentityError) and "has no identity" in str(error)
+    assert isinstance(error, PeerUnreachable) and "frozen" in str(error)
+
+
+@pytest.mark.parametrize(
+    ("read", "reply", "kind", "words"),
+    [
+        (1, b"", PeerUnreachable, "broke off"),  # unread bytes make the close a reset
+        (9999, b"", PeerUnreachable, "broke off"),
+        (9999, b"HTTP/1.1 400 Bad Request", IdentityError, "has no identity"),
+    ],
+)
+def test_only_a_reply_shows_that_a_server_has_no_identity(read, reply, kind, words):
+    with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor() as threads:
+        error = threads.submit(explain, f"127.0.0.1:{server.getsockname()[1]}", b"any", timeout_s=60)
+        with server.accept()[0] as connection:
+            connection.recv(read)
+            connection.sendall(reply)
+    assert isinstance(error.result(), kind) and words in str(error.result())
 
 
 def test_who_does_not_even_accept_is_told_from_who_refuses():
