@@ -258,7 +258,7 @@ def _generation(body: _Body, size_bytes: int, response_id: str, *, is_ollama: bo
     options = {**(OLLAMA_SAMPLING if is_ollama else {"temperature": 1.0}), "max_tokens": longest, **given, **constraint}
     if prompt_only := type(options["max_tokens"]) is int and options["max_tokens"] == 0:
         options["max_tokens"] = 1
-    common, ignored = mesh_pb2.GenerateRequest(), set(extra)
+    common, ignored = mesh_pb2.GenerateRequest(context=body_options.context(extra)), set(extra)
     tools: list[dict[str, Any]] = []
     if isinstance(body, _Chat):
         if text.continue_final_message and (body.messages[-1].role != "assistant" or body.messages[-1].tool_calls):

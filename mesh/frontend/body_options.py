@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from hashlib import sha256
 from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, Field, StrictBool, StrictInt
@@ -127,6 +128,12 @@ def normalise(extra: dict[str, Any], answers: int) -> None:
         extra.setdefault("structured_outputs", {"choice": choice})
 
 
+def context(extra: dict[str, Any]) -> int:
+    """Pop Ollama's `num_ctx` from `extra`. Returns 0 for anything but a positive number."""
+    tokens = extra.pop("num_ctx", 0)
+    return int(min(tokens, UNBOUNDED)) if isinstance(tokens, int | float) and tokens > 0 else 0
+
+
 def sampling(extra: dict[str, Any]) -> dict[str, Any]:
     """Pop the options of `mesh.protocol.options` from `extra`, and translate other servers' values for "off", such as
     -1.
@@ -145,4 +152,6 @@ def sampling(extra: dict[str, Any]) -> dict[str, Any]:
         given["stop"] = [each for each in ([stop] if isinstance(stop, str) else stop) if each != ""]
     if type(given.get("priority")) is int:  # in vLLM the lowest goes first
         given["priority"] = -given["priority"]
+    if salt := extra.pop("cache_salt", None):  # vLLM's and SGLang's way to keep a gateway's users apart
+        given["user"] = sha256(ascii((given.get("user"), salt)).encode()).hexdigest()
     return given

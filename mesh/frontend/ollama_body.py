@@ -12,7 +12,7 @@ from mesh.frontend.forms import Document, Form, TranslatedBody, content_of, imag
 
 #: Options about how Ollama loads a model. Here the job's plan decides that.
 _LOADING = frozenset(
-    "num_ctx num_batch num_gpu num_thread num_keep main_gpu numa low_vram f16_kv use_mmap use_mlock".split()  # noqa: SIM905
+    "num_batch num_gpu num_thread num_keep main_gpu numa low_vram f16_kv use_mmap use_mlock".split()  # noqa: SIM905
 )
 #: Ollama's documented defaults. Its penalty is left out: it counts the last 64 tokens, and ours the whole text.
 OLLAMA_SAMPLING = {"temperature": 0.8, "top_k": 40, "top_p": 0.9}

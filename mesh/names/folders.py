@@ -22,6 +22,7 @@ MAX_ENTRIES: Final = 10_000
 _DEPTH: Final = 4
 _MAX_MANIFEST_BYTES: Final = 1 << 16
 _LAYER: Final = "application/vnd.ollama.image."
+_OLLAMA_HOST: Final = "registry.ollama.ai"
 _PROJECTOR: Final = ".mmproj"
 _DIGEST: Final = re.compile(r"sha256:([0-9a-f]{64})")
 
@@ -35,31 +36,36 @@ class FoundModel(NamedTuple):
     is_blob: bool = False
     #: When it last changed, in seconds since 1970.
     modified_s: int = 0
+    #: Its other exact names: its path below the folder, or ollama's name with the owner.
+    spellings: tuple[str, ...] = ()
 
 
 def find_models(models: Path | None, stores: Iterable[str], links: Path) -> dict[str, FoundModel]:
-    """List the complete GGUF models below `models` and in `stores`, by name. Of two with one name the first counts.
+    """List the complete GGUF models below `models` and in `stores`, by name.
 
+    Of several with one name the first gets that name, and the others get their folders before it.
     A store is "ollama", "lmstudio" or a folder. ollama names its files by their hashes, so each gets a symlink with its
     model's name in the folder `links`. What cannot be read is left out.
     """
-    files = [] if models is None else list(_files_below(models))
+    files = {} if models is None else {file: str(file.relative_to(models)) for file in _files_below(models)}
     blobs: dict[str, Path] = {}
     for folder in (folder for store in stores for folder in folders_of(store)):
         if os.path.isdir(folder / "manifests"):  # noqa: PTH112 - that of Path raises without permission
             blobs = dict(_ollama_blobs(folder)) | blobs
         else:
-            files += _files_below(folder)
+            files |= {file: str(file.relative_to(folder)) for file in _files_below(folder)}
     found: dict[str, FoundModel] = {}
-    for file in (*files, *_linked(blobs, links)):
+    for file, spelling in (files | _linked(blobs, links)).items():
         name = without_gguf(file.name)
         with suppress(OSError):
             is_taken = models is not None and file != models / name and _is_taken(name, file, models)
+            if name in found and not file.samefile(found[name].path):
+                name = without_gguf(spelling).replace("/", "-")
             if name.isprintable() and not is_path(name) and not is_taken:
                 parts = [file / PEFT_WEIGHTS] if file.is_dir() else part_files(file)
                 size_bytes = sum(part.stat().st_size for part in parts)
-                is_blob = file.parent == links or file.is_dir()
-                found.setdefault(name, FoundModel(str(file), size_bytes, is_blob, int(file.stat().st_mtime)))
+                is_blob, spellings = file.parent == links or file.is_dir(), (spelling,) if "/" in spelling else ()
+                found.setdefault(name, FoundModel(str(file), size_bytes, is_blob, int(file.stat().st_mtime), spellings))
     return found
 
 
@@ -108,23 +114,25 @@ def _is_model(name: str) -> bool:
 def _ollama_blobs(store: Path) -> Iterator[tuple[str, Path]]:
     """Yield the name and the file of each model and projector that has a manifest, which is at HOST/OWNER/MODEL/TAG."""
     for manifest in sorted(islice(store.glob("manifests/*/*/*/*"), MAX_ENTRIES)):
-        owner, model, tag = manifest.parts[-3:]
+        host, owner, model, tag = manifest.parts[-4:]
         with suppress(OSError, ValueError, LookupError, TypeError, RecursionError):
             with manifest.open("rb") as file:
                 layers = json.loads(file.read(_MAX_MANIFEST_BYTES))["layers"]
             # With an adapter there are two, and the weights alone would be another model.
             (weights,) = (each for each in layers if each["mediaType"] in (f"{_LAYER}model", f"{_LAYER}adapter"))
             if digest := _DIGEST.fullmatch(weights["digest"]):
-                name = f"{owner}-{model}:{tag}".removeprefix("library-").removesuffix(LATEST)
+                name = f"{owner}/{model}:{tag}".removeprefix("library/").removesuffix(LATEST)
+                name = name if host == _OLLAMA_HOST or "/" not in name else f"{host}/{name}"
                 yield name, store / "blobs" / f"sha256-{digest[1]}"
                 for layer in layers:
                     if layer["mediaType"] == f"{_LAYER}projector" and (digest := _DIGEST.fullmatch(layer["digest"])):
                         yield f"{name}{_PROJECTOR}", store / "blobs" / f"sha256-{digest[1]}"
 
 
-def _linked(blobs: dict[str, Path], links: Path) -> list[Path]:
-    """Make `links` hold a symlink NAME.gguf to each blob and no other, and return those of models."""
-    wanted = {links / f"{name}.gguf": blob for name, blob in blobs.items()}
+def _linked(blobs: dict[str, Path], links: Path) -> dict[Path, str]:
+    """Make `links` hold a symlink OWNER-MODEL.gguf to each blob and no other. Returns the models' names by link."""
+    names = {links / f"{'-'.join(name.split('/')[-2:])}.gguf": name for name in blobs}
+    wanted = {link: blobs[name] for link, name in names.items()}
     for link in links.glob("*.gguf"):
         with suppress(OSError):
             if link.readlink() != wanted.get(link):
@@ -133,4 +141,4 @@ def _linked(blobs: dict[str, Path], links: Path) -> list[Path]:
         with suppress(OSError):  # mostly because it is there
             links.mkdir(mode=0o700, exist_ok=True)
             link.symlink_to(blob)
-    return [link for link in wanted if not link.stem.endswith(_PROJECTOR)]
+    return {link: name for link, name in names.items() if not name.endswith(_PROJECTOR)}

@@ -83,7 +83,11 @@ class NameResolver:
                 return name
         if "/" in name:
             return self._hub_name(name.rstrip("/").removesuffix(":latest"))
-        found = _find(name, self.served) or _find(name, self.held) or self._trusted(name)
+        served, held = _spelt_so(name, self.served), _spelt_so(name, self.held)
+        is_listed = served or held or any(name_key(each.name) == name_key(name) for each in self.trusted)
+        if not is_listed:  # `coder++` stands for `coder` only where no model is called so
+            served, held = self.served, self.held
+        found = _find(name, served) or _find(name, held) or self._trusted(name)
         found = found or self._listed(name) or _find(name, self.remote)
         if found is None:
             raise self._unknown(name)
@@ -159,10 +163,15 @@ def _untuned(name: str) -> tuple[str, ...]:
     return tuple(word for word in words(name) if word not in _TUNED and word != "meta")
 
 
+def _spelt_so(name: str, models: Sequence[KnownModel]) -> Sequence[KnownModel]:
+    """The models that are called `name` with the same separators."""
+    return [each for each in models if name_key(name) in map(name_key, each.spellings)]
+
+
 def _find(name: str, models: Sequence[KnownModel]) -> str | None:
     """Return the target of the model called `name`, matching exactly or else by `words`. None if there is no match."""
     wanted = words(name)
-    exact = [each for each in models if name in each.spellings]
+    exact = [each for each in models if name in (*each.spellings, each.target)]
     return _only(name, exact or [each for each in models if wanted and wanted in map(words, each.spellings)])
 
 

@@ -7,6 +7,7 @@ import re
 from collections import Counter
 from contextlib import asynccontextmanager
 from functools import partial
+from unittest.mock import AsyncMock
 
 import httpx
 import openai
@@ -507,6 +508,7 @@ async def test_an_unknown_model_may_be_started():
     jobs = Jobs()
 
     class Startable:
+        local_file = AsyncMock(return_value=None)
         keep_alive_s = 300
 
         async def names(self, caller):
@@ -514,7 +516,7 @@ async def test_an_unknown_model_may_be_started():
 
         listed = names
 
-        async def start(self, name, caller, credential):
+        async def start(self, name, caller):
             jobs.jobs.append(JobLocation("4444", (name,), "/models/new", "planning", True, True, True))
             return "4444"
 
@@ -537,10 +539,12 @@ async def test_a_request_that_meets_the_unloading_of_its_model_loads_it_again():
                 yield event
 
     class Startable:
+        local_file = AsyncMock(return_value=None)
+
         async def names(self, caller):
             return ["new"]
 
-        async def start(self, name, caller, credential):
+        async def start(self, name, caller):
             jobs.jobs = [JobLocation("4444", (name,), "", "planning", True, True, True)]
             return "4444"
 

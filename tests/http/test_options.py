@@ -1,5 +1,7 @@
 """What changes an answer is honoured or refused, and the chats of agents fit templates that expect less."""
 
+import json
+
 import pytest
 from scripted import CHATML, CONTEXT, ScriptedJob, write_tokenizer
 
@@ -350,3 +352,12 @@ def test_each_api_has_its_own_defaults_below_those_of_the_request_and_the_model(
     params = SamplingParams.unpack(request.sampling)
     assert (params.temperature, params.top_k, params.top_p) == wanted
     assert {"temperature", "top_k"} <= set(request.text_options.model_defaults)
+
+
+def test_each_cache_salt_has_its_own_prefix_cache():
+    def user(**fields):
+        [request] = read("completion", json.dumps({"prompt": "hi", **fields}).encode())["requests"]
+        return mesh_pb2.GenerateRequest.FromString(request).user
+
+    users = [user(), user(user="a"), user(cache_salt="a"), user(cache_salt="b"), user(user="a", cache_salt="a")]
+    assert len(set(users)) == 5 and user(cache_salt="a") == users[2]

@@ -139,3 +139,10 @@ def test_a_members_model_does_not_take_the_name_of_a_model_that_the_group_has(wh
 def test_a_user_is_told_when_a_name_of_the_catalog_means_a_sites_own_model(capsys):
     note_resolved("smollm2:135m", SimpleNamespace(model="smollm2:135m"))
     assert SMOL in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("place", ["held", "trusted"])
+@pytest.mark.parametrize("typed", ["coder++", "coder++.gguf"])
+def test_a_listed_name_precedes_a_served_model_of_the_same_words(place, typed):
+    served, listed = KnownModel("coder.gguf", "coder.gguf"), KnownModel("coder++", "coder++.gguf")
+    assert NameResolver(served=[served], **{place: [listed]}).resolve(typed) == "coder++.gguf"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import shlex
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing, contextmanager
@@ -25,9 +26,10 @@ from mesh.daemon.http.slow_answers import SlowAnswer
 from mesh.daemon.http.tool_calls import ToolCalls
 from mesh.daemon.services.any_job import JobLocation
 from mesh.daemon.trust.guard import Caller
-from mesh.errors import JobCancelled, JobNotFound, MeshError, NotAllowed, PlanError, RequestError
+from mesh.errors import UNLOADED, JobCancelled, JobNotFound, MeshError, NotAllowed, PlanError, RequestError
 from mesh.models.text.reasoning import ReasoningParser
-from mesh.names.forms import LATEST, meant, repository_of
+from mesh.names.fingerprint import LocalFile
+from mesh.names.forms import LATEST, last_part, meant, repository_of
 from mesh.protocol.pooling import in_order
 from mesh.sampling import SamplingParams
 from mesh.wire.v1 import mesh_pb2
@@ -65,10 +67,11 @@ class Startable(Protocol):
 
     async def names(self, caller: Caller) -> list[str]: ...
     async def listed(self, caller: Caller) -> list[str]: ...
+    async def local_file(self, name: str, caller: Caller) -> LocalFile | None: ...
     def may_stand_in(self, name: str) -> bool: ...
     def keep(self, job_id: str, caller: Caller, seconds: float) -> None: ...
     def share(self, name: str, caller: Caller) -> str: ...
-    async def start(self, name: str, caller: Caller, credential: str) -> str: ...
+    async def start(self, name: str, caller: Caller) -> str: ...
 
 
 class Jobs(Protocol):
@@ -187,8 +190,12 @@ class ApiHandlers:
             return not name or any(models.is_called(job, name) for job in models.live(self._jobs.known(caller)))
 
         name = model
+        if found := await self._by_content(name, caller):
+            return found
         if not is_served(name) and self._listed_as is not None:
             name = await self._listed_as(model.removesuffix(LATEST) or model, caller)
+            if found := await self._by_content(name, caller):
+                return found
         if not is_served(name) and self._startable is not None:
             listed = meant(name, await self._startable.names(caller))
             if listed and repository_of(name) and not (repository_of(listed) or self._startable.may_stand_in(listed)):
@@ -203,12 +210,26 @@ class ApiHandlers:
                 raise
             raise models.not_startable(model, name, error, is_on=self._startable.keep_alive_s > 0) from None
 
+    async def _by_content(self, model: str, caller: Caller) -> JobLocation | str:
+        """As `_look_up`, for the name of a GGUF file at this site. Empty where the names alone have to decide."""
+        if self._startable is None or (file := await self._startable.local_file(model, caller)) is None:
+            return ""
+        if jobs := models.with_content(model, file, self._jobs.known(caller)):
+            return models.find(model, jobs)
+        if file.listed in await self._startable.names(caller):
+            return file.listed
+        # A successor or an owner of 0.3 has no fingerprint, and its job may have been submitted by this path.
+        namesakes = [job for job in models.live(self._jobs.known(caller)) if models.is_called(job, last_part(model))]
+        if file.is_exact and all(job.fingerprint.sampled for job in namesakes):
+            raise JobNotFound(f"no job serves this file: start one with `mesh submit {shlex.quote(model[:200])}`")
+        return ""
+
     async def _find(self, model: str, call: AuthenticatedRequest) -> JobLocation:
         """Return the job that serves `model`. If there is none, start one on demand where that is allowed."""
         found, startable, caller = await self._look_up(model, call.caller), self._startable, call.caller
         if isinstance(found, str):
             assert startable is not None
-            return models.find(await startable.start(found, caller, call.credential), self._jobs.known(caller))
+            return models.find(await startable.start(found, caller), self._jobs.known(caller))
         if found.usable or startable is None or not (found.own or found.gives_way) or model == found.job:
             return found
         # Somebody else's request must not lock the caller out of a model that the caller could have started.
@@ -220,7 +241,7 @@ class ApiHandlers:
             try:
                 await self._probe(found, call)  # only its owner knows all grants
             except NotAllowed:
-                job = await startable.start(name, caller, call.credential)
+                job = await startable.start(name, caller)
         return models.find(job, self._jobs.known(caller)) if job else found
 
     async def _probe(self, job: JobLocation, call: AuthenticatedRequest) -> mesh_pb2.Tokenized:
@@ -366,24 +387,25 @@ class ApiHandlers:
     async def _loading_again(
         self, routed: RoutedRequest, request: mesh_pb2.GenerateRequest, call: AuthenticatedRequest
     ) -> Events:
-        """Yield a request's events. If its model was unloaded for being idle just as it arrived, load that again."""
-        has_begun = False
-        try:
-            async with aclosing(self._jobs.generate(request, call.caller, call.credential)) as events:
-                async for event in events:
-                    has_begun |= bool(event.prompt_tokens)
-                    yield event
-            return
-        except JobCancelled:
-            if has_begun or not routed.job.gives_way or self._startable is None or routed.model == request.job:
-                raise
-        with trio.move_on_after(UNLISTED_S):
-            while request.job in (job.job for job in models.live(self._jobs.known(call.caller))):  # noqa: ASYNC110
-                await trio.sleep(POLL_S)
-        request.job = (await self._find(routed.model, call)).job
-        async with aclosing(self._jobs.generate(request, call.caller, call.credential)) as events:
-            async for event in events:
-                yield event
+        """Yield a request's events. Whenever its model is unloaded before the answer begins, load the model again."""
+        has_begun, may_be_unloaded = False, routed.job.gives_way  # an owner of 0.3 gives no reason
+        while True:
+            try:
+                async with aclosing(self._jobs.generate(request, call.caller, call.credential)) as events:
+                    async for event in events:
+                        has_begun |= bool(event.prompt_tokens)
+                        yield event
+                return
+            except JobCancelled as error:
+                is_unloaded, may_be_unloaded = may_be_unloaded or error.reason == UNLOADED, False
+                if has_begun or not is_unloaded or self._startable is None or routed.model == request.job:
+                    raise
+            with trio.move_on_after(UNLISTED_S):
+                while request.job in (job.job for job in models.live(self._jobs.known(call.caller))):  # noqa: ASYNC110
+                    await trio.sleep(POLL_S)
+            request.job = (await self._find(routed.model, call)).job
+            if (keep_alive_s := routed.body.get("keep_alive_s")) is not None:
+                self._startable.keep(request.job, call.caller, keep_alive_s)
 
     async def _echoes(self, call: AuthenticatedRequest, requests: Sequence[mesh_pb2.GenerateRequest]) -> list[str]:
         """The text of each request's prompt, for `echo`. Prompts of token ids are detokenised."""

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Any
 
 from mesh.daemon.services.any_job import JobLocation
 from mesh.errors import JobNotFound, RequestError
 from mesh.models.gguf_names import is_gguf
 from mesh.names.catalog import catalog
+from mesh.names.fingerprint import LocalFile
 from mesh.names.forms import LATEST, name_key
 from mesh.protocol.job_states import ENDED, JobState
 from mesh.protocol.options import nearest
@@ -43,6 +45,37 @@ def find(model: str, jobs: Iterable[JobLocation]) -> JobLocation:
             "or see in `mesh status` if sites are missing"
         )
     raise JobNotFound(f"no job of this mesh serves {model!r:.200}{nearest(model, names(there))}")
+
+
+def with_content(model: str, file: LocalFile, jobs: Iterable[JobLocation]) -> list[JobLocation]:
+    """The jobs that may answer for `model`, which is also the name of `file`. They are all called `model` then.
+
+    The first of these that has a job decides:
+
+    1. This peer's jobs that have another file of this name, unless `model` is exact.
+    2. Jobs of this name whose content is the file's or unknown, and jobs with an alias or an adapter of this name.
+    3. This peer's job that somebody holds, with the file's former content: a new job would lack its constraints.
+    4. This peer's jobs that nobody holds, with the same file under another name.
+    """
+
+    def rank(job: JobLocation) -> int:
+        is_named = _is_own_name(job, model) or (job.own and job.path == file.listed)
+        is_of_file = name_key(job.path) in (name_key(file.path), name_key(file.listed))
+        is_copy = job.fingerprint.sampled == file.fingerprint.sampled and is_called(job, Path(file.path).name)
+        is_same = job.fingerprint == file.fingerprint if job.own else is_copy
+        is_alias = name_key(model) in map(name_key, (*job.names[:-1], *job.adapters))
+        is_namesake = is_named and not (is_of_file or is_same) and _has_same_suffix(job, file.listed)
+        rules = (
+            is_namesake and job.own and job.usable and not file.is_exact,
+            is_alias or (is_named and not job.fingerprint.sampled) or (is_same and (is_named or file.is_exact)),
+            is_named and job.own and not job.gives_way,
+            is_same and job.own and job.gives_way and job.usable and not job.adapters,
+        )
+        return len(rules) - rules.index(True) if any(rules) else 0
+
+    there = live(jobs)
+    best = max(map(rank, there), default=0)
+    return [job if is_called(job, model) else job._replace(path=model) for job in there if 0 < rank(job) == best]
 
 
 def _has_same_suffix(job: JobLocation, model: str) -> bool:

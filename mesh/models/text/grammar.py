@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from llguidance import LLMatcher, LLTokenizer, grammar_from
 
+from mesh.common.temporary import temporary_folder
 from mesh.errors import MeshError, RequestError, one_line
 from mesh.models.resolve import resolve
 from mesh.models.text.tokenizer_class import write_as_loaded
@@ -85,7 +86,7 @@ def _vocabulary(model: str) -> LLTokenizer:
     """Build and cache llguidance's tokenizer for a model. Takes 0.4 s for 49,000 tokens."""
     try:
         folder = resolve(model)
-        with tempfile.TemporaryDirectory() as scratch:
+        with tempfile.TemporaryDirectory(dir=temporary_folder()) as scratch:
             if not (folder / "tokenizer.json").is_file():
                 write_as_loaded(folder, Path(scratch))
                 folder = Path(scratch)

@@ -12,6 +12,7 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
+from mesh.common.temporary import temporary_folder
 from mesh.errors import ModelError, one_line
 from mesh.models.text.tiktoken_file import is_kimi, kimi_tokenizer
 from mesh.models.text.tokenizer_files import (
@@ -28,7 +29,14 @@ from mesh.models.text.tokenizer_files import (
 VOCABULARIES = ("tokenizer.model", "spiece.model", "vocab.json", "vocab.txt", "tekken.json", "tiktoken.model")
 #: The class that takes tokenizer.json as it is.
 _PLAIN = "PreTrainedTokenizerFast"
-_KEPT = ("clean_up_tokenization_spaces", "split_special_tokens")
+#: The settings that `Text.load` reads, beside special tokens and templates. A class may have its own defaults.
+_KEPT = (
+    "clean_up_tokenization_spaces",
+    "clean_up_tokenization_spaces_for_bpe_even_though_it_will_corrupt_output",
+    "model_max_length",
+    "split_special_tokens",
+    "truncation_side",
+)
 
 
 def check_there(path: Path) -> None:
@@ -45,8 +53,14 @@ def write_as_loaded(path: Path, folder: Path) -> bool:
     settings, whole = settings_of(path), (path / "tokenizer.json").is_file()
     own = tokenizer_of(path, settings) if whole else None
     check_there(path)
+    kept = {key: settings[key] for key in _KEPT if key in settings}
     if is_kimi(path, settings):
-        _write(folder, kimi_tokenizer(path, settings).to_str(), special_tokens(settings), templates_of(path, settings))
+        _write(
+            folder,
+            kimi_tokenizer(path, settings).to_str(),
+            kept | special_tokens(settings),
+            templates_of(path, settings),
+        )
         return True
     try:
         loaded = _load(path)
@@ -58,7 +72,7 @@ def write_as_loaded(path: Path, folder: Path) -> bool:
     text = loaded.backend_tokenizer.to_str()
     if own is not None and named == special_tokens(settings) and text == own.to_str():
         return False
-    kept = {key: getattr(loaded, key) for key in _KEPT if getattr(loaded, key, False)}
+    kept |= {key: getattr(loaded, key) for key in _KEPT if hasattr(loaded, key)}
     _write(folder, text, {**kept, **named}, loaded.chat_template)
     return True
 
@@ -92,7 +106,7 @@ def _without_paths(path: Path, scratch: Path) -> Path:
 def _load(path: Path) -> Any:
     from transformers import AutoTokenizer
 
-    with tempfile.TemporaryDirectory() as scratch:
+    with tempfile.TemporaryDirectory(dir=temporary_folder()) as scratch:
         loaded = AutoTokenizer.from_pretrained(
             _without_paths(path, Path(scratch)), local_files_only=True, trust_remote_code=False
         )
