@@ -87,14 +87,14 @@ def test_a_comma_that_may_separate_thousands_is_refused(tmp_path):
 def test_an_empty_path_is_not_the_working_directory(tmp_path):
     config = configured(tmp_path, 'task_data = ""\nmodels = " "')
     assert (config.task_data, config.models) == (None, None)
-    with pytest.raises(ConfigError, match=r"data_dir='' .*: write a folder"):
-        configured(tmp_path, 'data_dir = ""')
 
 
-def test_no_cluster_is_created_in_the_working_directory_for_an_empty_path(tmp_path, monkeypatch, capsys):
+def test_an_empty_data_dir_is_the_working_directory_with_a_warning(tmp_path, monkeypatch, caplog):
     monkeypatch.chdir(tmp_path)
-    assert main(["cluster", "create", "--data-dir", ""]) == 2
-    assert "write a folder" in capsys.readouterr().err and not list(tmp_path.iterdir())
+    assert configured(tmp_path, 'data_dir = ""').data_dir == tmp_path
+    assert f"in the working directory, {tmp_path}" in caplog.text
+    assert main(["cluster", "create", "--data-dir", ""]) == 0
+    assert (tmp_path / "identity").is_dir()
 
 
 def test_variables_in_a_path_are_replaced_unless_the_folder_has_that_name(tmp_path, monkeypatch):

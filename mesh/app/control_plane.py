@@ -157,8 +157,10 @@ class ControlPlane:
             links=links,
             takeovers=Takeovers(site, self.load.jobs, s.appointments.appoints, self._responds),
             displace=self._displace,
+            prefixes=s.prefixes if prefix_folder else None,
+            read_prefix=lambda other, piece: self.view.remote(other).read_prefix(piece),
         )
-        self.view = MeshView(
+        self.view: MeshView = MeshView(
             site,
             gossip,
             self.service,
@@ -219,6 +221,7 @@ class ControlPlane:
             token_hex=s.token_hex,
         )
         self.peer = Peer(
+            wall=s.wall,
             config=config,
             gossip=gossip,
             registry=self.registry,

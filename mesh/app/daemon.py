@@ -126,7 +126,9 @@ def _control_plane(config: PeerConfig, base: Bootstrap, guard: Guard, data: Data
     appointments = Appointments(config.site)
     if cluster is not None:
         identity = cluster.identity
-        appointments = Appointments(config.site, identity.cluster, cluster.prover, lambda: identity.certificate.der)
+        appointments = Appointments(
+            config.site, identity.cluster, cluster.prover, lambda: identity.certificate.der, lambda: cluster.is_shut_out
+        )
     trainings = Trainings(config.site, config.training, config.data_dir / "training")
     states = StateExchange(trainings.folder, config.site, weights.tickets, weights.fetches)
     states.tidy()  # a peer that was killed may have left some

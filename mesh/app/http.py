@@ -57,7 +57,7 @@ async def open_http(
     )
     jobs, directory = control.any_job, control.directory
     assert directory is not None, "only a simulated peer has no files, and it has no HTTP port"
-    on_demand = OnDemand(config.site, service, control.registry, jobs, directory, nursery=base.nursery)
+    on_demand = OnDemand(config.site, service, control.registry, directory, nursery=base.nursery)
     library = Library(
         service,
         jobs,

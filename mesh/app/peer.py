@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict, replace
 from typing import Any
@@ -19,7 +20,7 @@ from mesh.daemon.jobs.published import PublishedJob
 from mesh.daemon.network.health import Observations, Problem, problems
 from mesh.daemon.network.nat.paths import PATHS, read_paths
 from mesh.daemon.network.view import MeshView
-from mesh.daemon.owner.job import OwnedJob
+from mesh.daemon.owner.job import MAX_KEEP_ALIVE_S, OwnedJob
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.requests.counters import RequestTotals
 from mesh.daemon.owner.succession.claims import FINISHED, WITHDRAWN, Proves, between_owners, by_id, owned, withdrawn
@@ -60,9 +61,11 @@ class Peer:
         guard: Guard | None = None,
         weights: SiteWeights | None = None,
         proves: Proves = by_id,
+        wall: Callable[[], float] = time.time,
     ) -> None:
         """Create the peer. The callback `proves` checks that a site really owns a job that it publishes in gossip."""
         self._proves = proves
+        self._wall = wall
         self._weights = weights
         self._cluster = cluster
         self._guard = guard
@@ -178,7 +181,7 @@ class Peer:
         own = (coordinator.job for coordinator in reversed(list(self._registry)))
         jobs = [*self._registry.handed_over, *self.tombstones(), *own]
         for job in sorted((job for job in jobs if job.withdrawn or not job.ended), key=lambda job: job.withdrawn):
-            entry = _entry(job)
+            entry = _entry(job, None if job.held else round(self._wall() - trio.current_time() + job.used_at_s, 2))
             size = len(codec.encode({job.id: entry}))
             if size <= free_bytes:  # a later, smaller entry may still fit
                 free_bytes -= size
@@ -394,14 +397,15 @@ def _shortened(model: str) -> str:
     return model if len(model) <= MAX_MODEL_CHARACTERS else "..." + model[3 - MAX_MODEL_CHARACTERS :]
 
 
-def _entry(job: OwnedJob) -> dict[str, Any]:
-    """Build a job's record for the gossip entry "jobs"."""
+def _entry(job: OwnedJob, used_s: float | None = None) -> dict[str, Any]:
+    """Build a job's record for the gossip entry "jobs". `used_s` is the Unix time of its last request."""
     title = job.ownership
     if job.withdrawn:
         state = FINISHED if job.state == FINISHED else WITHDRAWN
         return PublishedJob(state=state, appointments=title.appointments).to_entry()
     return PublishedJob(
         model=_shortened(job.model_name),
+        fingerprint=job.fingerprint.sampled,
         draft=_shortened(job.draft_name),
         adapters=tuple(map(_shortened, job.adapter_names)),
         state=str(job.state),
@@ -413,11 +417,14 @@ def _entry(job: OwnedJob) -> dict[str, Any]:
         held=job.held_bytes,
         scaled=job.scaled.needed_bytes,
         idle=tuple(job.scaled.idle),
+        used=used_s,
+        pinned=not job.held and job.keep_alive_s >= MAX_KEEP_ALIVE_S,
         successors=job.successors.sites,
         appointments=title.appointments,
         names=tuple(job.names),
         asked=tuple(mark(job.owner, request) for request in job.idempotency_keys),
         workload=job.workload,
         listed=job.listed,
+        confined=job.confines_prompts,
         waiting=job.waiting[:MAX_WAITING_CHARACTERS] if job.lacking or title.dormant else "",
     ).to_entry(always=("model", "epoch", "priority", "user", "held"))

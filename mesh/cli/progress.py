@@ -142,6 +142,18 @@ def planning_line(model: str) -> str:
     return line if is_gguf else f"{line}; for safetensors the peer first loads PyTorch"
 
 
+@contextmanager
+def submitting(model: str, *, kept: bool) -> Iterator[None]:
+    """Show that `model` is being planned. A `kept` job may start although the command is interrupted: say so."""
+    try:
+        with waiting(planning_line(model)):
+            yield
+    except (KeyboardInterrupt, SystemExit):
+        if kept:
+            note("the peer may have started the job already; `mesh ps` lists it, and `mesh cancel JOB` ends it")
+        raise
+
+
 def _goes_on(job: Job) -> str:
     """The message for a job that keeps running after the command exits."""
     return f"job {job.id} goes on without this command; `mesh cancel {job.id}` ends it"

@@ -162,3 +162,10 @@ def test_a_programs_wait_lasts_while_the_job_advances_and_no_longer():
 def test_a_submission_says_that_it_waits_for_pytorch_unless_it_names_a_gguf_file():
     names = ("smollm2:135m", "smollm2:135m-q4_K_M", "model.gguf", "Org/Model-GGUF")
     assert ["PyTorch" in progress.planning_line(name) for name in names] == [True, False, False, False]
+
+
+@pytest.mark.parametrize("kept", [False, True])
+def test_ctrl_c_before_the_peers_reply_says_where_to_find_a_job_that_is_kept(capsys, kept):
+    with pytest.raises(KeyboardInterrupt), progress.submitting("model.gguf", kept=kept):
+        raise KeyboardInterrupt
+    assert ("`mesh ps` lists it" in capsys.readouterr().err) == kept

@@ -218,6 +218,7 @@ async def test_an_older_epoch_is_refused_without_disturbing_the_worker():
 
 async def test_a_released_worker_is_gone_and_nobody_is_alarmed(monkeypatch):
     monkeypatch.setattr(worker_process, "EXIT_S", 0.3)
+    monkeypatch.setattr(liveness, "SILENCE_S", 3600.0)  # or the pool would send heartbeats for a slow start
     async with open_pool() as pool:
         for job in ("job", "stubborn"):
             await pool.prepare(assignment(job))

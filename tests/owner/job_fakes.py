@@ -14,6 +14,7 @@ from tokenizers.models import WordLevel
 from tokenizers.pre_tokenizers import WhitespaceSplit
 
 from mesh.common.codec import decode, encode
+from mesh.daemon.jobs.memory import Claim
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.peers import LoadedShard
 from mesh.daemon.owner.coordinator import Coordinator
@@ -257,6 +258,7 @@ class World:
         #: Which site cannot connect to the workers of which, and the pairs that were found apart by that.
         self.closed: set[tuple[str, str]] = set()
         self.bridgeable: set[frozenset] = set()
+        self.cables = {}
         self.switched_pairs: set[frozenset] = set()
         self.split: set[frozenset] = set()
         #: The ring breaks when a request with one of these prompts is about to get the token of that index.
@@ -301,8 +303,11 @@ class World:
             slowdown=self.slowdowns.get(site, 1.0),
         )
 
-    def idle_jobs(self):
-        return frozenset()
+    def members(self):
+        return list(self.peers)
+
+    def claims(self):
+        return [Claim(name, owner, job.priority) for name, (owner, job) in self.held.items()]
 
     def running(self):
         return self.held
@@ -321,6 +326,9 @@ class World:
 
     def switched(self, one, other):
         return frozenset((one, other)) in self.switched_pairs
+
+    def interfaces(self, one, other):
+        return self.cables.get(frozenset((one, other)), frozenset())
 
     def apart(self, one, other):
         self.split.add(frozenset((one, other)))

@@ -7,6 +7,7 @@ import trio
 from test_coordinator import ALL_NEEDED, request, running, tokens_of
 
 from mesh.daemon.host.weights.contents import WeightsOffer
+from mesh.daemon.jobs.rights import User
 from mesh.daemon.owner.deployment import deploy
 from mesh.daemon.owner.planning.former import former_if_alike
 from mesh.daemon.owner.requests import cache_keys
@@ -29,7 +30,7 @@ async def keys_of(tmp_path, *, roots=(b"r",), salt=b"salt", user="", caller="loc
         for _ in roots:
             message = request(2)
             message.cache_salt, message.user = salt, user
-            await world.coordinator.requests.serve(message, lambda event: None, caller=caller)
+            await world.coordinator.requests.serve(message, lambda event: None, user=User(caller))
     return [each.cache_key for peer in world.peers.values() for each in peer.started]
 
 

@@ -9,6 +9,7 @@ import pytest
 import trio
 from job_fakes import STEP_S, World, coordinator, generate, token_at, write_tokenizer
 
+from mesh.daemon.jobs.rights import User
 from mesh.daemon.owner.deployment.failure_detector import STALL_S
 from mesh.daemon.owner.job import OwnedJob
 from mesh.errors import JobCancelled, JobFailed, ModelError, PeerBusy, PlanError, RequestError, WorkerError
@@ -391,7 +392,7 @@ async def test_who_has_least_under_way_is_next_unless_priority_says_otherwise(
         async def one(user, count, priority=0):
             message = request(count)
             message.priority = priority
-            async for event in generate(world, message, caller=user):
+            async for event in generate(world, message, user=User(user)):
                 if event.prompt_tokens:
                     begun.append(user)  # noqa: PERF401 - as it begins, and not at its end
 

@@ -146,6 +146,18 @@ async def test_an_idle_job_turns_direct_and_keeps_its_plan(tmp_path, autojump_cl
         assert (await tokens_of(world, request(5)))[0] == expected(5)
 
 
+async def test_a_job_moves_to_a_new_link_when_idle_and_leaves_a_lost_one_at_once(tmp_path, autojump_clock, two):
+    async with running(tmp_path, constraints=two) as world:
+        job = world.coordinator.job
+        await job.wait_ready()
+        world.cables[APART] = frozenset({"a/cable", "b/cable"})
+        await trio.sleep(SURE_S)
+        assert job.counter == 2
+        world.step_s = 1.0
+        tokens, _, _ = await tokens_of(world, request(6), lambda _: world.cables.clear())
+        assert (tokens, job.counter, job.recovery_log.losses) == (expected(6), 3, 0)
+
+
 async def test_a_busy_job_waits_for_a_moment_without_requests(tmp_path, autojump_clock, two):
     async with running(tmp_path, constraints=two) as world:
         await through_c(world)

@@ -51,15 +51,18 @@ async def test_a_job_that_was_taken_back_ends_once_it_was_idle(tmp_path, autojum
 async def test_a_job_that_may_stay_for_next_to_nothing_does_not_keep_the_loop_busy(autojump_clock):
     looks = 0
 
-    async def idle():
-        nonlocal looks
-        looks += 1
-        assert looks < 100
+    class Requests:
+        @property
+        def is_busy(self):
+            nonlocal looks
+            looks += 1
+            assert looks < 100
+            return False
 
     job = OwnedJob("j", "toy", "auto", {}, "a", state=JobState.LOADING, keep_alive_s=1e-9)
     coordinator = SimpleNamespace(
         job=job,
-        requests=SimpleNamespace(idle=idle, answered_s=0.0, running=0, reports=[]),
+        requests=Requests(),
         cancel=lambda: job.transition(JobState.CANCELLED),
     )
     with trio.move_on_after(10):

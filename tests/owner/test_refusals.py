@@ -177,6 +177,16 @@ async def test_a_new_job_does_not_ask_again_for_memory_that_another_took_first(t
         assert not job.status().waiting_for
 
 
+async def test_a_requested_model_that_loses_the_race_waits_for_its_turn(tmp_path, autojump_clock):
+    async with running(tmp_path, memory_bytes=ALL_NEEDED) as world:
+        job, refused = world.coordinator.job, outrace(world, "b")
+        job.is_requested = True
+        await trio.sleep(60)
+        world.held.clear()
+        await job.wait_ready()
+        assert refused == [1]
+
+
 async def test_two_new_jobs_that_each_took_a_part_do_not_both_fail(tmp_path, autojump_clock):
     async with running(tmp_path, memory_bytes=ALL_NEEDED) as world:
         job, refused = world.coordinator.job, outrace(world, "b")

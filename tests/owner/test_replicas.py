@@ -83,7 +83,7 @@ def test_requests_go_where_the_fewest_are_for_the_share():
     replicas, _ = rings(0.25)
     own = ready(1, 2)
     (ring,) = replicas
-    router = RequestRouter(replicas._job, own, replicas)
+    router = RequestRouter(replicas._job, own, replicas, grow=None)
     assert router.choose() is own  # three over 0.75 and one over 0.25 are alike: the own ring first
     ring.serving.live = (1,)
     assert router.choose() is own
@@ -94,7 +94,7 @@ def test_requests_go_where_the_fewest_are_for_the_share():
 def test_a_replica_that_is_not_ready_gets_no_request():
     replicas, _ = rings(0.9, ready=False)
     own = ready(*range(50))
-    assert RequestRouter(replicas._job, own, replicas).choose() is own
+    assert RequestRouter(replicas._job, own, replicas, grow=None).choose() is own
 
 
 async def test_replicas_are_evicted_one_by_one_until_none_is_left():

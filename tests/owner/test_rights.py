@@ -170,7 +170,7 @@ def test_a_closed_cluster_names_the_command_that_opens_it_and_a_grant_locks_no_m
     rights, account = Rights("local@a"), User("local@b", through="b")
     with pytest.raises(NotAllowed, match="`mesh cluster open`"):
         rights.check_use("job", account)
-    rights.grant(["bob"], is_open=True)
+    rights.grant(["bob"], is_later=True)
     rights.check_use("job", account, is_open=True)
     assert rights.may_use(BOB) and not rights.may_use(account)  # once it is closed again
     assert Rights("local@a", set(rights.published)).may_use(account, is_open=True)

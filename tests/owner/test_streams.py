@@ -25,7 +25,7 @@ class Asked:
         self.begun, self.ended = [], []
         self.offset, self.error = 0, None
 
-    async def serve(self, message, emit, *, spend, caller, through):
+    async def serve(self, message, emit, *, spend, user):
         self.begun.append((message.request, list(message.received)))
         offset = self.offset
         try:

@@ -85,7 +85,7 @@ class Peer(Registry):
     def usable(self, user, job):
         return SimpleNamespace(job=SimpleNamespace(rights=Rights(user.name), state="ready"), serve=self._serve)
 
-    async def _serve(self, message, emit, *, spend, caller, through):
+    async def _serve(self, message, emit, *, spend, user):
         try:
             emit(mesh_pb2.GenerateEvent(token_ids=[7]))
             await trio.sleep_forever()

@@ -193,7 +193,7 @@ async def test_a_source_waits_for_a_caller_that_does_not_read():
         async def source(send):
             nonlocal sent
             while True:
-                with trio.move_on_after(0.5) as waited:
+                with trio.move_on_after(0.5 if sent >= STREAM_BUFFER else 60) as waited:
                     await send(item)
                 if waited.cancelled_caught:
                     return full.set()

@@ -242,6 +242,7 @@ def test_a_request_that_does_not_arrive_ends_its_call_and_frees_its_slot(monkeyp
         for _ in range(2):
             with pytest.raises(DeadlineExceeded, match=r"did not arrive within 0\.2 s"):
                 never_sent(client)
+        monkeypatch.undo()
         assert ask(client).json == "{}"
         client.close()
 

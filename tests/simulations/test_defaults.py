@@ -110,8 +110,8 @@ def test_a_later_job_gets_the_memory_and_the_first_one_gets_it_back(owner):
         smaller = await plan_of(first)
         assert 2048 < smaller.context < LONGEST
         assert smaller.memory_bytes["a/gpu0"] + second.plan.memory_bytes["a/gpu0"] <= 0.8 * 21 * GIB
-        with pytest.raises(RequestError, match=rf"holds {smaller.context}; the model allows 131072: .*-c context=N"):
-            await answers(first, smaller.context, 1)
+        with pytest.raises(RequestError, match=rf"holds {smaller.context}; the model allows 131072, but .* no room"):
+            await answers(first, 120_000, 1)
         await second.cancel()
         await trio.sleep(STEADY_S + 20)
         assert (await plan_of(first)).context == LONGEST
@@ -248,3 +248,58 @@ def test_a_training_gets_the_memory():
         assert (await plan_of(job)).context < LONGEST
 
     play({"a": 21}, script)
+
+
+@pytest.mark.parametrize(("other_gib", "sites"), [(0.1, 1), (8.3, 2)])
+def test_a_context_grows_for_a_prompt_beside_a_running_answer_and_stays(other_gib, sites):
+    async def script(simulation, clients):
+        simulation.after(0, simulation.sites["b"].drain, True)
+        await trio.sleep(3)
+        job, tokens = await ready(clients["a"]), 5000 if sites == 1 else 20_000
+        simulation.after(0, simulation.sites["b"].drain, False)
+        await trio.sleep(3)
+        assert (job.plan.context, len(job.plan.sites)) == (2048, 1)
+        await during_an_answer(job, 30, 300, lambda: answers(job, tokens, 5))
+        await trio.sleep(3 * STEADY_S)
+        status = await job.refresh()
+        assert status.plan.context > tokens and len(status.plan.sites) == sites and not status.recoveries
+
+    play({"a": 8.3, "b": other_gib}, script)
+
+
+def test_a_prompt_evicts_a_model_only_while_that_has_no_request():
+    async def script(simulation, clients):
+        other = await ready(clients["b"], **SHORT)
+        await other.cancel(unless_shared=True, keep_alive_s=1000)
+        await trio.sleep(3)
+        job = await ready(clients["a"])
+        with pytest.RaisesGroup(pytest.RaisesExc(RequestError, match="no room")):
+            await during_an_answer(other, 30, 1000, lambda: answers(job, 20_000, 5))
+        await trio.sleep(3)
+        await answers(job, 20_000, 5)
+        assert (await other.refresh()).state == "cancelled"
+
+    play({"a": 15, "b": 0.1}, script)
+
+
+def test_two_jobs_that_want_the_same_memory_both_answer_their_long_prompts():
+    async def script(simulation, clients):
+        jobs = [await ready(client) for client in clients.values()]
+        for job in 2 * jobs:
+            await answers(job, 9000, 5)
+        async with trio.open_nursery() as nursery:
+            for job in jobs:
+                nursery.start_soon(answers, job, 11_000, 5)
+
+    play({"a": 15, "b": 0.1}, script)
+
+
+def test_a_submission_with_a_longer_context_grows_the_job_and_then_limits_it():
+    async def script(simulation, clients):
+        first = await ready(clients["a"])
+        second = await ready(clients["a"], context=5000)
+        assert (second.id, second.plan.context, sum(second.plan.spare_bytes.values())) == (first.id, 5000, 0)
+        with pytest.raises(RequestError, match=r"holds 5000; the model allows 131072: .*-c context=N"):
+            await answers(first, 5000, 1)
+
+    play({"a": 8.3}, script)

@@ -155,7 +155,7 @@ def test_a_keep_alive_goes_on_over_a_restart(down_s, comes_back):
 
 
 def test_embeddings_renew_a_keep_alive_though_they_generate_no_tokens():
-    async def embed_at_the_rings_site(client):
+    def embed_at_the_rings_site():
         for coordinator in mesh.sites["a"].registry:
             coordinator.serving.note_direct(peer_pb2.DirectEvent(prompt_tokens=9))
 
@@ -164,7 +164,7 @@ def test_embeddings_renew_a_keep_alive_though_they_generate_no_tokens():
         mesh.stop("a")
         mesh.start("a", 3)
         mesh.wait(40)
-        mesh.ask("a", embed_at_the_rings_site)
+        mesh.sites["a"].process.call(embed_at_the_rings_site)
         mesh.wait(40)
         assert [job.state for job in mesh.jobs()] == ["ready"]
         mesh.wait(35)

@@ -11,6 +11,7 @@ from mesh.daemon.owner import verification
 from mesh.daemon.owner.deployment import eviction
 from mesh.daemon.owner.planning import demand
 from mesh.errors import JobCancelled, NotAllowed
+from mesh.identity.users.quota import Quota
 from simulations.peers.tokens import tokens_of
 
 
@@ -220,3 +221,13 @@ def test_idle_models_make_room_for_a_loaded_model_that_loses_its_site():
         mesh.simulation.after(1.0, mesh.sites["c"].kill)
         mesh.ask("a", generate(job, prompt_of(1), count=200))
         assert (job.plan.sites, idle.state) == (("b",), "cancelled")
+
+
+@pytest.mark.parametrize(("is_guest", "state"), [(False, "cancelled"), (True, "ready")])
+def test_a_replica_evicts_an_idle_model_unless_the_load_is_a_guests(monkeypatch, is_guest, state):
+    with running(gib=12.0) as mesh:
+        idle, job = load(mesh, "idle", {"sites": ["b"]}), load(mesh, constraints={"sites": ["b", "c"]})
+        mesh.until(lambda: idle.scaled.idle)
+        monkeypatch.setattr(Quota, "allows_jobs", not is_guest)
+        crowd(mesh, "a", job)
+        assert idle.state == state

@@ -19,7 +19,7 @@ from mesh.cli.models.on_request import hold_named
 from mesh.cli.models.plan import ConstraintsOption, Model, Strategy
 from mesh.cli.models.timings import Timings, show_timings
 from mesh.cli.pauses import reporting_pauses
-from mesh.cli.progress import KEEP_ALIVE_S, drop, load_or_drop, load_or_leave, planning_line, ring_of, waiting
+from mesh.cli.progress import KEEP_ALIVE_S, drop, load_or_drop, load_or_leave, ring_of, submitting
 from mesh.errors import NO_CHAT_TEMPLATE, DeadlineExceeded, MeshError, ModelError, PlanError, RequestError
 from mesh.names.forms import is_path, last_part, listed_name, repository_of
 from mesh.protocol.job_states import ENDED, JobState
@@ -92,7 +92,7 @@ def run(
             return
         note_idle_gpus(mesh)
         try:
-            with waiting(planning_line(model)):
+            with submitting(model, kept=keep):
                 job = mesh.submit(model, strategy, constraints, foreground=not keep)
         except (PlanError, ModelError) as error:
             # A mistyped path must not fall back to a job whose model has the same base name.
@@ -107,7 +107,7 @@ def run(
                 return
             if not (model := _accepted_instead(error)):
                 raise
-            with waiting(planning_line(model)):
+            with submitting(model, kept=keep):
                 job = mesh.submit(model, strategy, constraints, foreground=not keep)
         note_resolved(model, job)
         if keep:
@@ -183,7 +183,7 @@ def serve(
     with Mesh(ensure_peer(peer)) as mesh:
         INTERRUPT.handle_termination()
         note_idle_gpus(mesh)
-        with waiting(planning_line(model)):
+        with submitting(model, kept=False):
             job = mesh.submit(model, strategy, parse(constraint or []), name=name, foreground=True)
         note_resolved(model, job)
         load_or_drop(job, timeout_s)

@@ -40,6 +40,8 @@ def explain(
         if status.plan is not None and status.plan.standbys:
             say(_standbys(status.plan.standbys, status.standing_by))
         say(f"next: {next_step(status)}")
+        for fallback in status.fallbacks:
+            say(f"it does without {fallback['suspect']}, after two crashes at {fallback['cause']}")
         for recovery in status.recoveries:
             say(recovery_line(recovery))
         if status.plan is not None:

@@ -16,7 +16,7 @@ from mesh.cli.models.on_request import hold_named
 from mesh.cli.models.plan import ConstraintsOption, Model, Strategy
 from mesh.cli.models.timings import Timings, show_timings
 from mesh.cli.pauses import reporting_pauses
-from mesh.cli.progress import drop, load_or_drop, load_or_leave, planning_line, ring_of, waiting
+from mesh.cli.progress import drop, load_or_drop, load_or_leave, ring_of, submitting
 from mesh.errors import ConfigError, MeshError, RequestError
 from mesh.protocol.job_states import ENDED, JobState
 
@@ -66,7 +66,7 @@ def submit(
     from mesh.client.blocking import Mesh
 
     with Mesh(peer) as mesh:
-        with waiting(planning_line(model)):
+        with submitting(model, kept=True):
             job = mesh.submit(
                 model, strategy, parse(constraint or []), share=share, users=users or [], name=name, index=check_index
             )
@@ -143,7 +143,7 @@ def generate(
                 hold.release()
             return
         INTERRUPT.handle_termination()
-        with waiting(planning_line(model)):
+        with submitting(model, kept=keep):
             own = mesh.submit(model, strategy, parse(constraint or []), foreground=not keep)
         if keep:
             load_or_leave(own, timeout_s)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from mesh.cli.interrupt import INTERRUPT
 from mesh.cli.models.chat_hold import ChatHold
-from mesh.cli.progress import drop, load_or_drop, planning_line, waiting
+from mesh.cli.progress import drop, load_or_drop, submitting
 from mesh.errors import MeshError, NotAllowed
 from mesh.protocol.job_states import ENDED
 
@@ -36,7 +36,7 @@ def hold_named(mesh: Mesh, name: str, timeout_s: float | None = None) -> tuple[C
         if usable := [job for job in live if _may_use(Job(mesh, job))]:
             return Job(mesh, one_of(name, usable))
         INTERRUPT.handle_termination()
-        with waiting(planning_line(name)):
+        with submitting(name, kept=False):
             job = mesh.submit(name, foreground=True)
         load_or_drop(job, timeout_s, known["keep_alive_s"])
         submitted[job.id] = known["keep_alive_s"]

@@ -16,6 +16,7 @@ from google.protobuf.message import Message
 
 from mesh import compat
 from mesh.common.codec import convert, decode
+from mesh.daemon.host.prefixes import MAX_ENTRY_BYTES, MAX_PATHS
 from mesh.daemon.jobs.appointments import MAX_APPOINTMENT_BYTES
 from mesh.errors import NotAllowed, RequestError
 from mesh.gossip.config import MAX_COUNTER, MAX_STREAM_BYTES
@@ -75,6 +76,8 @@ FIELDS: Mapping[str, FieldBounds] = MappingProxyType(
         "backend": FieldBounds(1, 16),
         "backends": FieldBounds(1, 16, max_items=8),
         "name": FieldBounds(1, 1024, free=True),  # `site/device`, or a model's
+        "path": FieldBounds(1, 256, free=True),
+        "paths": FieldBounds(1, 256, max_items=MAX_PATHS, free=True),
         # bytes
         "address": FieldBounds(0, 1024),
         "addresses": FieldBounds(0, 1024, max_items=8),
@@ -100,6 +103,7 @@ FIELDS: Mapping[str, FieldBounds] = MappingProxyType(
         # numbers
         "counter": FieldBounds(0, MAX_COUNTER),
         "version": FieldBounds(0, MAX_COUNTER),
+        "offset": FieldBounds(0, MAX_ENTRY_BYTES),
         "rank": FieldBounds(0, 1023),
         "delay_s": FieldBounds(0, MAX_DELAY_S),
         "priority": FieldBounds(*PRIORITIES),

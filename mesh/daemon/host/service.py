@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import product
@@ -23,6 +23,7 @@ import trio
 from mesh.daemon.host.hosted import HostedJob, OfJob
 from mesh.daemon.host.links import WorkerLinks
 from mesh.daemon.host.loading import Loader
+from mesh.daemon.host.prefixes import SitePrefixes
 from mesh.daemon.host.requests import read_assignment
 from mesh.daemon.host.site_devices import placed
 from mesh.daemon.host.site_load import SiteLoad
@@ -59,7 +60,11 @@ class PeerService:
         links: WorkerLinks,
         takeovers: Takeovers,
         displace: Callable[[peer_pb2.DisplaceRequest], Awaitable[None]],
+        prefixes: SitePrefixes | None = None,
+        read_prefix: Callable[[str, peer_pb2.PrefixPiece], Awaitable[bytes]] | None = None,
     ) -> None:
+        """`read_prefix(site, piece)` makes that call at another site."""
+        self._prefixes, self._read_prefix = prefixes, read_prefix
         self.site, self.load = load.site, load
         self._pool = pool
         self._supervisor = supervisor
@@ -216,6 +221,19 @@ class PeerService:
         """Have a job's local worker end a generation request early."""
         job = self._admit(request)
         await self._pool.stop_request(job.name, job.epoch, request.device, request.request)
+
+    async def list_prefixes(self, request: peer_pb2.PrefixFolders) -> Mapping[str, int]:
+        """The size in bytes of each entry in some folders of the site's disk tier, by its path."""
+        return {} if self._prefixes is None else await self._prefixes.entries(request.paths)
+
+    async def copy_prefixes(self, request: peer_pb2.PrefixCopy) -> None:
+        """Copy entries from another site's disk tier to that of this peer's site."""
+        if self._prefixes is not None and self._read_prefix is not None:
+            await self._prefixes.copy(request.paths, partial(self._read_prefix, request.site))
+
+    async def read_prefix(self, request: peer_pb2.PrefixPiece) -> bytes:
+        """A piece of an entry of the site's disk tier: see `SitePrefixes.read`."""
+        return b"" if self._prefixes is None else await self._prefixes.read(request.path, request.offset)
 
     async def release(self, request: peer_pb2.ReleaseRequest) -> None:
         """Stop the job's local workers, except those on the devices in `request.keep`."""

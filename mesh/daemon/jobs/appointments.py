@@ -66,6 +66,8 @@ class Appointments:
     cluster: str = ""
     prover: AppointmentSigner | None = None
     certificate: Callable[[], bytes] = bytes
+    #: See `Cluster.is_shut_out`.
+    is_shut_out: Callable[[], bool] = bool
 
     def make(self, job: str, successors: Sequence[str]) -> bytes:
         """Sign and pack an appointment of `successors` for a job that this site owns."""
@@ -102,8 +104,10 @@ class Appointments:
         return site in owners
 
     def revoked_signer(self, job: str, chain: Sequence[bytes]) -> str:
-        """The revoked site on whose appointment this site's ownership of the job rests; empty if there is none."""
+        """The revoked site, maybe this one, on which this site's ownership of another's job rests; else empty."""
         if self.prover is not None and not id_is_of(job, self.site):
+            if self.is_shut_out() or self.prover.is_revoked(self.certificate()):
+                return self.site
             with suppress(ValueError):
                 for found in map(Appointment.read, chain):
                     if self.prover.is_revoked(found.certificate):

@@ -7,9 +7,12 @@ PREPARE_DEADLINE_S = 6 * 3600.0
 DOWNLOAD_DEADLINE_S = 7 * 86400.0
 #: Opening channels takes a few round trips.
 CONNECT_DEADLINE_S = 30.0
-#: Comparing the transports of a link: two processes start, and measure for a fraction of a second.
-MEASURE_DEADLINE_S = 25.0
+#: Comparing the transports of a link takes a second or two. This is the sum of its steps' own deadlines: each end waits
+#: for a measurement under way and starts a process (`mesh.daemon.network.measuring`).
+MEASURE_DEADLINE_S = 60.0
 #: A relay starts a process for its first channel.
 RELAY_DEADLINE_S = 20.0
 #: An evicted job ends its workers before the call returns.
 DISPLACE_DEADLINE_S = 15.0
+#: A request waits while a near site lists its prefixes on disk, and while they are copied. It stalls after a minute.
+LIST_PREFIXES_DEADLINE_S, COPY_PREFIXES_DEADLINE_S = 2.0, 30.0

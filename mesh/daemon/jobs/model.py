@@ -13,6 +13,7 @@ from msgspec import Struct
 
 from mesh.common.fair_limiter import FairLimiter
 from mesh.errors import DeadlineExceeded, MeshError, ModelError, PeerBusy
+from mesh.names.fingerprint import UNKNOWN, Fingerprint
 from mesh.names.forms import without_snapshots
 from mesh.processes.forking import RunProcess, run_process
 from mesh.processes.interpreter import python_module
@@ -50,6 +51,10 @@ class ModelInfo:
     #: The folder of the model's outline (`mesh.models.remote.outline`) if its weights are still at the hub. Then no
     #: worker opens `path`.
     outline: str = ""
+    #: Of a GGUF file at this site: see `mesh.names.fingerprint`.
+    fingerprint: Fingerprint = UNKNOWN
+    #: Whether this site's `withhold` keeps the weights from other sites.
+    is_withheld: bool = False
 
 
 class JobModel(Protocol):

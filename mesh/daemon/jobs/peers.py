@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple, Protocol
 
+from mesh.daemon.jobs.memory import Claim
 from mesh.daemon.jobs.progress import LoadStep
 from mesh.errors import ModelMissing
 from mesh.protocol.assignment import Assignment
@@ -68,6 +69,14 @@ class PeerCalls(Protocol):
 
     async def sample(self, request: peer_pb2.SampleRequest) -> bytes:
         """Collect the rows that the peer's worker has computed for the request of `mesh verify`."""
+        ...
+
+    async def list_prefixes(self, request: peer_pb2.PrefixFolders) -> Mapping[str, int]:
+        """The size in bytes of each entry in some folders of the site's disk tier, by its path."""
+        ...
+
+    async def copy_prefixes(self, request: peer_pb2.PrefixCopy) -> None:
+        """Copy entries from another site's disk tier to that of this peer's site."""
         ...
 
     async def release(self, request: peer_pb2.ReleaseRequest) -> None:
@@ -139,8 +148,12 @@ class ClusterView(Protocol):
         """The devices (`site/device`) that compute most of the time, and those of sites that do not publish that."""
         ...
 
-    def idle_jobs(self) -> frozenset[str]:
-        """The ids among `running` that nobody holds, and that have had no request for a while."""
+    def claims(self) -> list[Claim]:
+        """The claim of each job and replica in `running`."""
+        ...
+
+    def members(self) -> list[str]:
+        """The names of all sites, also of those that are lost."""
         ...
 
     def alive(self, site: str) -> bool:
@@ -177,6 +190,10 @@ class ClusterView(Protocol):
         """Whether workers of two sites connect through their peers' NAT switches, as one site accepts no
         connections.
         """
+        ...
+
+    def interfaces(self, one: str, other: str) -> frozenset[str]:
+        """The `site/interface` of each end that has chosen another link between two sites than their usual path."""
         ...
 
     def apart(self, one: str, other: str) -> None:

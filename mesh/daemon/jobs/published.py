@@ -19,6 +19,7 @@ class PublishedJob(Struct, rename={"granted": "for"}):
     """Read it with `convert_valid`, so that one odd field does not hide a job's owner."""
 
     model: str = ""
+    fingerprint: str = ""
     draft: str = ""
     adapters: tuple[str, ...] = ()
     state: str = ""
@@ -33,6 +34,9 @@ class PublishedJob(Struct, rename={"granted": "for"}):
     #: What each replica that follows load holds, by its id.
     scaled: Mapping[str, Sizes] = {}
     idle: tuple[str, ...] = ()
+    #: Only if nobody holds it: see `mesh.daemon.jobs.memory.Claim`.
+    used: Annotated[float, Meta(ge=0, le=1 << 40)] | None = None
+    pinned: bool = False
     #: In the order in which they take over.
     successors: tuple[str, ...] = ()
     appointments: tuple[bytes, ...] = ()
@@ -44,6 +48,8 @@ class PublishedJob(Struct, rename={"granted": "for"}):
     waiting: str = ""
     #: Only in the entry "failures".
     error: str = ""
+    #: See `Constraints.confines_prompts`.
+    confined: bool = False
 
     def to_entry(self, always: tuple[str, ...] = ()) -> dict[str, Any]:
         """The fields that differ from their defaults, and those named in `always`."""

@@ -10,7 +10,7 @@ accounts may use a job of one of them, unless it was submitted for named users.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
 from mesh.errors import NotAllowed, RequestError
@@ -97,10 +97,28 @@ class Rights:
                 f"job {job} is {self.submitter}'s: ask {self.submitter} or an administrator to {what} it{_direct(user)}"
             )
 
-    def grant(self, users: Iterable[str], *, is_open: bool = False) -> None:
-        """Let other users send requests to the job too. Raises RequestError for an invalid user name."""
+    def may_join(self, user: User, others: Collection[str], *, adds_name: bool) -> bool:
+        """Whether the user's submission for `others` may share this job, because both are meant for the same users.
+
+        The cluster's policy has no say, since it may change while the job runs.
+        """
+        if not (self.owned_by(user) if others or adds_name else self.may_use(user)):
+            return False
+        is_for_members = self.is_for_members(is_open=True)
+        if not others:
+            return is_for_members or not user.name.startswith(LOCAL)
+        wanted, present = {user.name, *others}, {self.submitter, *self.granted}
+        if is_for_members:
+            return MEMBERS in others and all(name.startswith((MEMBERS, LOCAL)) for name in present - wanted)
+        return present == wanted if self.granted else present <= wanted
+
+    def grant(self, users: Iterable[str], *, is_later: bool = False) -> None:
+        """Let other users send requests to the job too. Raises RequestError for an invalid user name.
+
+        The users that a submission names replace the cluster's policy. A grant that `is_later` adds to it.
+        """
         named = set(users)
-        if named and is_open and self._follows_policy:
+        if named and is_later and self._follows_policy:
             named.add(MEMBERS_IF_OPEN)  # a grant takes nobody's access away
         for name in named:
             if name not in (MEMBERS, MEMBERS_IF_OPEN) and not NAME.fullmatch(name.removeprefix(LOCAL)):
@@ -115,6 +133,10 @@ class Rights:
     def submitted(self, user: User) -> None:
         """Count one more submission of this job by the user."""
         self.submissions[user.name] += 1
+
+    def decides_keep_alive(self, user: User) -> bool:
+        """Whether the user, in withdrawing, may change how long the job stays. One who has only joined it may not."""
+        return user.name == self.submitter or (user.administrator and not self.submissions[user.name])
 
     def take_back(self, job: str, user: User) -> bool:
         """Withdraw one submission of the user. Returns True if the job has no submissions left.

@@ -23,15 +23,18 @@ import trio
 from mesh.daemon.jobs.deadlines import DISPLACE_DEADLINE_S
 from mesh.daemon.jobs.drafts import Drafters
 from mesh.daemon.jobs.fetch import Download, Fetch, nothing_to_fetch
+from mesh.daemon.jobs.memory import Purpose
 from mesh.daemon.jobs.model import Inspector, ModelInfo
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.jobs.progress import JobProgress, LoadProgress
+from mesh.daemon.owner.crashes import Crash
 from mesh.daemon.owner.deployment.auto_mirrors import AutoMirrors
 from mesh.daemon.owner.deployment.deploy import EpochSpec, deploy, release
 from mesh.daemon.owner.deployment.detours import Detours
 from mesh.daemon.owner.deployment.download import download_for
-from mesh.daemon.owner.deployment.eviction import Eviction, evict_for, evict_when_idle
+from mesh.daemon.owner.deployment.eviction import FINISH_S, Eviction, evict_for, evict_when_idle
 from mesh.daemon.owner.deployment.live_epoch import PING_DEADLINE_S, LiveEpoch
+from mesh.daemon.owner.deployment.nearby_prefixes import NearbyPrefixes
 from mesh.daemon.owner.deployment.outcomes import (
     DeployFailure,
     EpochOutcome,
@@ -51,6 +54,7 @@ from mesh.daemon.owner.next_action import (
     FailJob,
     NextAction,
     Recover,
+    Restart,
     RetryLater,
     StartEpoch,
     WaitForMemory,
@@ -60,6 +64,7 @@ from mesh.daemon.owner.planning.adapters import open_with_adapters, with_roots
 from mesh.daemon.owner.planning.autoscaler import Autoscaler
 from mesh.daemon.owner.planning.capacity import AGAIN_S, Shortage, missing, turn_s
 from mesh.daemon.owner.planning.drafting import assigned, with_draft, with_drafts_of
+from mesh.daemon.owner.planning.growth import ContextGrowth
 from mesh.daemon.owner.planning.holders import held_up
 from mesh.daemon.owner.planning.losses import LossVerdict, RingLosses
 from mesh.daemon.owner.planning.moves import Moves
@@ -71,7 +76,7 @@ from mesh.daemon.owner.requests.manager import RequestManager
 from mesh.daemon.owner.requests.replicas import Admit, Replicas
 from mesh.daemon.owner.requests.router import RequestRouter
 from mesh.daemon.owner.workload import FREED_S, Workload
-from mesh.errors import JobFailed, MeshError, ModelError, PlanError, QuotaExceeded, is_device_fault
+from mesh.errors import JobFailed, MeshError, ModelError, PlanError, QuotaExceeded, WorkerError, is_device_fault
 from mesh.protocol.job_states import JobState
 from topology import Constraints, Plan, TopologyError
 from topology.plan import device_of
@@ -149,11 +154,8 @@ class Coordinator(Workload):
         #: The plan inherited from a former owner.
         self.inherited_plan = job.plan
         self.serving = RequestManager(job, view, helpers, served, cache_keys)
+        self.serving.gather_prefixes = NearbyPrefixes(job, view).gather if waits else None
         self.replicas = Replicas(job, ring, spawn)
-        self.requests = RequestRouter(job, self.serving, self.replicas)
-        self._autoscaler = Autoscaler(
-            job, view, self.requests, self.replicas, quota_left=quota_left, on_change=self._changed
-        )
         self._spawn = spawn
         self._helpers = helpers
         #: How the first epoch at this owner begins.
@@ -182,6 +184,11 @@ class Coordinator(Workload):
             drafters=drafters,
             quota_left=quota_left,
             cached_plan=cached_plan,
+        )
+        self.growth = ContextGrowth(job, view, self.planning, self._serving_epoch)
+        self.requests = RequestRouter(job, self.serving, self.replicas, self.growth.for_request)
+        self._autoscaler = Autoscaler(
+            job, view, self.requests, self.replicas, quota_left=quota_left, on_change=self._changed
         )
         moves = Moves(job, view, self.planning, self._losses)
         mirrors = AutoMirrors(helpers, quota_left, self._changed)
@@ -288,6 +295,8 @@ class Coordinator(Workload):
             logger.warning("job %s goes on without its draft model: %s", self.job.id, error)
             self._info = info
         self.job.content = self._info.content
+        if info.spec.default_adapter is None:
+            self.job.fingerprint = info.fingerprint
         await self.serving.open(self._info)
         return self._info
 
@@ -322,6 +331,7 @@ class Coordinator(Workload):
         """
         assert self.job.plan is not None, "a job without a plan has nothing to go on with"
         self._has_served = self.serving.inherited = True
+        self.job.crashes.note_answer(self.job.id, self.job.plan)
         loss = RingLoss(f"{owner}, which owned it, was lost", frozenset({owner}))
         self._losses.note(loss, trio.current_time(), excused=True)
         detection = Detection("its record stopped", self.job.owner, quiet_s)
@@ -363,6 +373,9 @@ class Coordinator(Workload):
         assert self._info is not None, "epochs and replicas come after `open_model`"
         return self._info
 
+    def _serving_epoch(self) -> tuple[LiveEpoch, ModelInfo] | None:
+        return (self._live, self._model) if self._live is not None and self.job.is_ready else None
+
     @property
     def _may_wait(self) -> bool:
         """Whether the job waits for capacity, instead of failing, when no plan fits the mesh."""
@@ -380,7 +393,8 @@ class Coordinator(Workload):
         live = self._live = LiveEpoch(self.job, plan, self._view, self.serving, self._delays_s)
         async with trio.open_nursery() as nursery:
             outcome = await self._deploy_and_serve(live, spec, downloaded, nursery)
-            if isinstance(outcome, Loss):
+            crash = await self._crash_of(live, outcome)
+            if isinstance(outcome, Loss) and crash is None:
                 recovery = Recovery(
                     self.job.counter + 1, outcome.reason, tuple(sorted(outcome.sites)), live.detection()
                 )
@@ -391,7 +405,11 @@ class Coordinator(Workload):
             nursery.cancel_scope.cancel()
         if isinstance(outcome, PlannedEnd):
             self._losses.note_planned_end(live.served_s)
-        verdict = self._count_loss(outcome, spec) if isinstance(outcome, Loss) else LossVerdict()
+        verdict, fallback = LossVerdict(), None
+        if isinstance(outcome, Loss) and crash is not None:
+            verdict, fallback = await self._count_crash(crash, outcome, live, spec)
+        elif isinstance(outcome, Loss):
+            verdict = self._count_loss(outcome, spec)
         ended = EndedEpoch(
             job=self.job.id,
             counter=self.job.counter,
@@ -405,6 +423,8 @@ class Coordinator(Workload):
             is_desired=self.job.is_desired,
             lost_sites=self._losses.sites(trio.current_time()),
             verdict=verdict,
+            crashed=crash is not None,
+            fallback=fallback,
         )
         return next_action(outcome, ended)
 
@@ -425,6 +445,9 @@ class Coordinator(Workload):
                 self._changed()
                 await trio.sleep(pause_s)
                 return replace(spec, plan=spec.plan and self.job.standbys.without_mirrors(spec.plan))
+            case Restart(plan, pause_s):
+                await trio.sleep(pause_s)
+                return EpochSpec(plan)
             case WaitForMemory(error):
                 self._losses.note_no_memory()
                 self._transition(JobState.RECOVERING)
@@ -444,6 +467,8 @@ class Coordinator(Workload):
 
         Also returns `spec`, without its plan and holdings if that plan could not be used.
         """
+        # Two requests may load models at once. The winner can be evicted when it has answered.
+        patient_until = trio.current_time() + (FINISH_S if self.job.is_requested else 0.0)
         while True:
             former = self.job.plan
             try:
@@ -457,11 +482,13 @@ class Coordinator(Workload):
             except (PlanError, TopologyError) as error:
                 if former is None:
                     raise
-                if self._may_wait:
+                if self._may_wait and self.job.crashes.pardon(self.job.id):
+                    logger.info("job %s tries the suspects of its crashes again: %s", self.job.id, error)
+                elif self._may_wait:
                     # Others may need the memory more. Each time, because a site that is back still has its workers.
                     await self._release_workers(former)
                     await self._wait_for_capacity(error)
-                elif self.planning.outraced and not self.job.waiting:
+                elif self.planning.outraced and (not self.job.waiting or trio.current_time() < patient_until):
                     await self._back_out_of_race(former)
                 elif self._may_retry_first_plan():
                     await trio.sleep(self._losses.note_no_plan())
@@ -471,7 +498,7 @@ class Coordinator(Workload):
             spec = replace(spec, plan=None, holdings=None)
 
     async def _back_out_of_race(self, former: Plan) -> None:
-        """After losing a race for memory, release the workers and let gossip catch up before one last attempt to plan.
+        """After losing a race for memory, release the workers and let gossip catch up before planning again.
 
         For jobs that may not wait. Two jobs may each hold part of what the other needs; backing off lets one get it
         all.
@@ -530,8 +557,8 @@ class Coordinator(Workload):
         """Evict the jobs that `plan` displaces, publish the new epoch, and end the workers that it does not use."""
         job, former = self.job, self.job.plan
         job.recovery_log.planned(plan, trio.current_time())
-        is_patient = not self._has_served and job.priority <= 0  # a recovery has answers of its own that wait
-        answering = await evict_for(self._view, job, plan.displaces, is_patient=is_patient)
+        claimant = job.claimant(Purpose.RECOVERY if self._has_served else Purpose.START)
+        answering = await evict_for(self._view, claimant, plan.displaces)
         job.begin_epoch(plan)
         self._changed()
         if downloaded is not None:
@@ -540,7 +567,7 @@ class Coordinator(Workload):
             self._transition(JobState.LOADING)
         await self._release_workers(former, plan, restart=spec.restart_worker)
         job.recovery_log.step("released", trio.current_time())
-        if answering:
+        if answering and claimant.purpose is Purpose.START:
             await evict_when_idle(self._view, job, answering, self._changed)
         if former is None:
             self.replicas.start_all(plan)
@@ -595,6 +622,43 @@ class Coordinator(Workload):
             self._info = replace(self._model, draft=None)
             return PlanChange(plain)
         return DeployFailure(failure, unreachable, suspects_requests=live.broke_under_requests and not unreachable)
+
+    async def _crash_of(self, live: LiveEpoch, outcome: EpochOutcome) -> Crash | None:
+        """The crash that ended an epoch, if one did: see `mesh.daemon.owner.crashes`."""
+        crashes = self.job.crashes
+        if live.has_answered:
+            crashes.note_answer(self.job.id, live.plan)
+        is_early = live.is_loading or (self.serving.live and not crashes.is_proven(live.plan))
+        if not (is_early and isinstance(outcome, Loss)) or outcome.sites:
+            return None
+        death = await live.first_death()
+        return death if death and crashes.counts(death, live.plan, is_loading=live.is_loading) else None
+
+    async def _count_crash(
+        self, crash: Crash, loss: Loss, live: LiveEpoch, spec: EpochSpec
+    ) -> tuple[LossVerdict, Plan | None]:
+        """Count a crash. If it repeats, also returns a plan without its suspect, where there is one."""
+        job, crashes = self.job, self.job.crashes
+        self._transition(JobState.RECOVERING if self._has_served else job.state)
+        if not crashes.repeats(job.id, crash):
+            return self._count_loss(loss, spec), None
+        if plan := await self.planning.without_suspect(self._model, live.plan, crash, has_served=self._has_served):
+            self.serving.acquit()
+            self.serving.lost(loss.reason, blameless=True)
+            self._losses.note_fallback()
+            await self._release_workers(job.plan)  # the survivors were loaded with the suspect
+            return LossVerdict(), plan
+        if crash.is_external:  # the memory may come free
+            return self._count_loss(loss, spec), None
+        line = crashes.dead_end(crash, live.plan, Constraints.parse(job.constraints))
+        if live.is_loading:
+            crashes.pardon(job.id)
+            return LossVerdict(fatal=ShardFailed("", WorkerError(line))), None
+        # One request may be the cause after all, so the requests get the error, and the job stays.
+        verdict = self._count_loss(RingLoss(line), spec)
+        if all(request.finished for request in self.serving.live):
+            crashes.pardon(job.id)
+        return verdict, None
 
     def _count_loss(self, loss: Loss, spec: EpochSpec) -> LossVerdict:
         """Count a ring's failure against the sites, requests or network paths that may have caused it."""

@@ -9,19 +9,22 @@ from dataclasses import dataclass, field, replace
 
 import trio
 
+from mesh.daemon.jobs.memory import LOWEST, Claimant, Purpose
 from mesh.daemon.jobs.progress import JobProgress
 from mesh.daemon.jobs.rights import Rights
+from mesh.daemon.owner.crashes import CrashRecord
 from mesh.daemon.owner.recovery import RecoveryLog
 from mesh.daemon.owner.state.feedback import DeviceFeedback
 from mesh.daemon.owner.state.ownership import Ownership
 from mesh.daemon.owner.state.scaled import ScaledReplicas
 from mesh.daemon.owner.state.standbys import StandbyState
 from mesh.daemon.owner.state.successors import Successors
-from mesh.errors import JobCancelled, JobFailed, MeshError, RequestError
+from mesh.errors import UNLOADED, JobCancelled, JobFailed, MeshError, RequestError
+from mesh.names.fingerprint import UNKNOWN, Fingerprint
 from mesh.protocol.job_states import ENDED, JobState, next_state
 from mesh.weights.locate import root_of, shown
 from mesh.wire.v1 import mesh_pb2, peer_pb2
-from topology.constraints import PRIORITIES
+from topology.constraints import Constraints
 from topology.plan import Plan
 from topology.recovery.mirror_offer import PlacedMirror
 
@@ -52,6 +55,8 @@ class OwnedJob:
     owner: str
     #: Identifies the model's files, once they were inspected: see `ModelInfo.content`.
     content: str = ""
+    #: See `ModelInfo.fingerprint`. Also unknown for a job that is named after an adapter.
+    fingerprint: Fingerprint = UNKNOWN
     #: Identifies the model of a job that began at another site: see `SiteWeights.offer`.
     offer: bytes = field(default=b"", repr=False)
     #: Whether the job answers one submission only, and is not shared with equal ones.
@@ -68,8 +73,10 @@ class OwnedJob:
     listed_by: str = ""
     #: What the job does if it serves no model, such as `TRAINING`: see `WorkloadJob`.
     workload: str = ""
-    #: Whether this is one of another job's `scaled` replicas.
-    is_scaled: bool = False
+    #: For one of another job's `scaled` replicas: whether only guests' requests have started it.
+    scaled_for: Purpose | None = None
+    #: Whether an HTTP request started it. Such a job fails rather than cut off another model's answers.
+    is_requested: bool = False
 
     # Its status.
 
@@ -85,8 +92,9 @@ class OwnedJob:
     waiting: str = ""
     #: The error for requests while the job has been waiting for capacity for longer than a request may.
     overdue: MeshError | None = None
-    #: When the job was last seen held or in use, on trio's clock (`mesh.daemon.owner.idle`).
+    #: When the job was last used, and last held or not ready, on trio's clock (`mesh.daemon.owner.idle`).
     used_at_s: float = 0.0
+    kept_at_s: float = 0.0
     #: Why the job has failed.
     error: MeshError | None = None
     #: Whether a user has ended the job, or it has done its work. That also ends it at every other site that owns it.
@@ -100,6 +108,7 @@ class OwnedJob:
 
     progress: JobProgress = field(default_factory=JobProgress)
     feedback: DeviceFeedback = field(default_factory=DeviceFeedback, repr=False)
+    crashes: CrashRecord = field(default_factory=CrashRecord, repr=False, compare=False)
     scaled: ScaledReplicas = field(default_factory=ScaledReplicas)
     standbys: StandbyState = field(default_factory=StandbyState)
     recovery_log: RecoveryLog = field(default_factory=RecoveryLog, repr=False)
@@ -137,6 +146,16 @@ class OwnedJob:
         return "" if draft in ("auto", "off") else shown(draft)
 
     @property
+    def confines_prompts(self) -> bool:
+        """See `Constraints.confines_prompts`."""
+        return bool(self.constraints) and Constraints.parse(self.constraints).confines_prompts
+
+    @property
+    def context_may_grow(self) -> bool:
+        """Whether the job's context follows its requests: see `mesh.daemon.owner.planning.growth`."""
+        return self.plan is not None and self.plan.elastic is not None and self.constraints.get("context") is None
+
+    @property
     def held(self) -> bool:
         """Whether the job keeps running when idle: a user's submission is still active, or no keep-alive timeout is
         set.
@@ -160,19 +179,19 @@ class OwnedJob:
         running.
         """
         if not self.held:
-            return PRIORITIES[0]
+            return LOWEST
         wanted = self.constraints.get("priority", 0)
         return wanted if isinstance(wanted, int) else 0
 
-    @property
-    def evicts_only_idle(self) -> bool:
-        """Whether only idle models that nobody holds make room for it, because nobody holds it either."""
-        return self.is_scaled or not self.held
+    def claimant(self, purpose: Purpose) -> Claimant:
+        """The job as it asks for the memory of a ring. `purpose` counts only if somebody holds the job."""
+        purpose = self.scaled_for or (purpose if self.held else Purpose.OPTIONAL)
+        return Claimant(self.id, self.owner, purpose, self.priority)
 
     @property
-    def evicting_priority(self) -> int:
-        """The priority by which the job evicts others."""
-        return PRIORITIES[0] + 1 if self.evicts_only_idle else self.priority
+    def is_scaled(self) -> bool:
+        """Whether this is one of another job's `scaled` replicas."""
+        return self.scaled_for is not None
 
     @property
     def held_bytes(self) -> dict[str, int]:
@@ -251,7 +270,7 @@ class OwnedJob:
 
     def set_keep_alive(self, seconds: float) -> None:
         """Set how long the job keeps running without requests once all its submissions are withdrawn."""
-        self.keep_alive_s = seconds
+        self.keep_alive_s, self.used_at_s = seconds, trio.current_time()
         self.notify()
 
     def add_name(self, name: str) -> None:
@@ -321,7 +340,7 @@ class OwnedJob:
     def raise_if_ended(self) -> None:
         """If the job has ended, raise its error as a new exception of the same class."""
         if self.state == JobState.CANCELLED:
-            raise JobCancelled(f"job {self.id} was cancelled")
+            raise JobCancelled(f"job {self.id} was cancelled", reason="" if self.withdrawn or self.held else UNLOADED)
         if self.state == JobState.FAILED:
             error = self.error or JobFailed(f"job {self.id} failed")
             raise type(error)(str(error))
@@ -360,6 +379,7 @@ class OwnedJob:
             names=self.names,
             adapters=self.adapter_names,
             recoveries_json=self.recovery_log.to_json(),
+            fallbacks_json=self.crashes.fallbacks.to_json(),
             waiting_for="" if self.ended else self.waiting,
             successors=self.successors.in_sync(self.counter),
             keep_alive_s=0.0 if self.held else self.keep_alive_s,

@@ -7,6 +7,7 @@
 | `StaleHoldings` | `StartEpoch` | the same; this time the workers are asked what they hold |
 | `RingLoss` | `Recover` | the same with standbys promoted, where they replace all that is lost; else a new one |
 | `DeployFailure` | `Recover` | the same if only a new path has failed; else a new one |
+| either, by a crash | `Restart` | the same, or the fallback that `mesh.daemon.owner.crashes` has chosen |
 | one loss too many | `RetryLater` if the job may wait and the cause may pass, else `FailJob` | a new one |
 | one lost race for memory too many | `WaitForMemory` if the job may wait, else `FailJob` | a new one |
 
@@ -60,6 +61,9 @@ class EndedEpoch:
     lost_sites: frozenset[str] = frozenset()
     #: For a loss: whether it is fatal, and how long to back off.
     verdict: LossVerdict = field(default_factory=LossVerdict)
+    #: Whether the loss was a crash, and the plan without its suspect if it has repeated.
+    crashed: bool = False
+    fallback: Plan | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +81,14 @@ class Recover:
 
     spec: EpochSpec
     reason: str
+    pause_s: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Restart:
+    """The action after a crash: deploy a plan after a pause, without counting a recovery."""
+
+    plan: Plan
     pause_s: float = 0.0
 
 
@@ -101,13 +113,15 @@ class FailJob:
     error: MeshError
 
 
-NextAction = StartEpoch | Recover | WaitForMemory | RetryLater | FailJob
+NextAction = StartEpoch | Recover | Restart | WaitForMemory | RetryLater | FailJob
 
 
 def next_action(outcome: EpochOutcome, epoch: EndedEpoch) -> NextAction:
     """Decide what a job does after an epoch with this outcome: start the next, recover, wait for memory, or fail."""
     if (fatal := epoch.verdict.fatal) is not None:
         return _after_too_many(fatal, epoch)
+    if epoch.crashed:
+        return Restart(epoch.fallback or epoch.plan, epoch.verdict.pause_s)
     match outcome:
         case PlanChange(plan) if epoch.was_ready:
             return StartEpoch(EpochSpec(plan, reuse_channels=True))

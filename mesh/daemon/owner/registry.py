@@ -18,9 +18,10 @@ from mesh.common.fair_limiter import FairLimiter
 from mesh.daemon.jobs.drafts import Drafters
 from mesh.daemon.jobs.fetch import Download, Fetch, nothing_to_fetch
 from mesh.daemon.jobs.ids import job_of_ring, new_id
+from mesh.daemon.jobs.memory import Claim, outranks, takes_turns
 from mesh.daemon.jobs.model import Inspector, ModelInfo
 from mesh.daemon.jobs.peers import ClusterView
-from mesh.daemon.jobs.rights import LOCAL, MEMBERS, Rights, User
+from mesh.daemon.jobs.rights import LOCAL, Rights, User
 from mesh.daemon.owner.coordinator import Coordinator
 from mesh.daemon.owner.deployment.auto_mirrors import MIRRORS_END_S
 from mesh.daemon.owner.helpers import Helpers
@@ -30,7 +31,6 @@ from mesh.daemon.owner.metrics import JobMetrics
 from mesh.daemon.owner.planning.adapters import open_with_adapters
 from mesh.daemon.owner.planning.drafting import with_draft
 from mesh.daemon.owner.planning.holders import held_up
-from mesh.daemon.owner.priority import effective_priority
 from mesh.daemon.owner.quotas import check_jobs, to_unload
 from mesh.daemon.owner.requests.counters import RequestTotals
 from mesh.daemon.owner.requests.streams import RequestStreams
@@ -127,29 +127,30 @@ class Registry:
     ) -> tuple[OwnedJob, bool]:
         """Join a running job with the same model, strategy and constraints, or else submit a new one.
 
-        Returns the job and whether it already existed. Raises as `submit`. A job is shared only if the user may use it
-        and it was not submitted with `alone`. To grant it to `others` or add a `name`, the user must own it. With an
-        `index`, the job must run on the plan of that index. A submission with `mirror` = false turns off the automatic
-        mirrors of the job that it joins, and returns once they have ended. One for named `others` joins no job that
-        all members may use.
+        Returns the job and whether it already existed. Raises as `submit`. A job is shared only if
+        `Rights.may_join` allows it, and it was not submitted with `alone`. With an `index`, the job must run on the
+        plan of that index. A submission with `mirror` = false turns off the automatic mirrors of the job that it joins,
+        and returns once they have ended. A longer `context` grows a job that was given none.
         """
         async with self._submitting:  # if two are submitted at once, the second shares the first one's job
             self._job(user, model, strategy, constraints, others)  # refuse malformed constraints in any case
             requested = Constraints.parse(constraints)
             wanted = [replace(requested, auto_mirror=each) for each in (True, False)]  # nobody asks for these mirrors
-            is_private = bool(others) and MEMBERS not in others
-            for coordinator in self:
+            may_join = partial(Rights.may_join, user=user, others=others, adds_name=bool(name))
+            for coordinator in (each for each in self if each.may_be_shared):
                 job = coordinator.job
+                present = Constraints.parse(job.constraints)
+                longer = 0 if index else _longer_context(job, requested, user)
                 if (
-                    coordinator.may_be_shared
-                    and (not index or (job.plan is not None and job.plan.index == index))
-                    and (job.rights.owned_by(user) if others or name else job.rights.may_use(user))
+                    (not index or (job.plan is not None and job.plan.index == index))
+                    and may_join(job.rights)
                     and job.strategy == strategy
-                    and Constraints.parse(job.constraints) in wanted
+                    and (replace(present, context=longer) if longer else present) in wanted
                 ):
                     serves = await self._has_files(coordinator, model, requested.adapters)
-                    is_too_open = is_private and job.rights.is_for_members(is_open=self.is_open())
-                    if serves and not is_too_open and coordinator.may_be_shared and not self._closing:
+                    if serves and longer and isinstance(coordinator, Coordinator):
+                        serves = await coordinator.growth.for_submission(longer, user)
+                    if serves and may_join(job.rights) and coordinator.may_be_shared and not self._closing:
                         job.add_name(name)
                         job.rights.grant(others)
                         job.rights.submitted(user)  # last: whoever is refused does not hold the job
@@ -292,7 +293,7 @@ class Registry:
         """Let other users use a job of the user. Raises JobNotFound, NotAllowed and RequestError."""
         found = self.get(job).job
         found.rights.check_own(job, user, "grant")
-        found.rights.grant(others, is_open=self.is_open())
+        found.rights.grant(others, is_later=True)
         found.notify()
         self._on_change()
         return found
@@ -326,16 +327,25 @@ class Registry:
         if not unless_shared:
             rights.check_own(job, user, "end")
             self.withdraw(job)
-        elif rights.take_back(job, user):
-            if keep_alive_s and not coordinator.job.ended and isinstance(coordinator, Coordinator):
-                self._keep_alive(coordinator, keep_alive_s)
-            else:
-                self.withdraw(job)
         else:
-            coordinator.job.notify()  # its successors need to know how many submissions are left
-            self._on_change()
+            self._take_back(coordinator, user, keep_alive_s)
         self.remember_call(request, coordinator.job)
         return coordinator
+
+    def _take_back(self, coordinator: Workload, user: User, keep_alive_s: float) -> None:
+        """Withdraw one submission. The keep-alive that its submitter gave a job outlasts those of other users."""
+        job, rights = coordinator.job, coordinator.job.rights
+        if not rights.decides_keep_alive(user):
+            keep_alive_s = job.keep_alive_s or keep_alive_s
+        is_last = rights.take_back(job.id, user)
+        has_let_go = user.name == rights.submitter and not rights.submissions[user.name]
+        if keep_alive_s and (is_last or has_let_go) and not job.ended and isinstance(coordinator, Coordinator):
+            self._keep_alive(coordinator, keep_alive_s)
+        elif is_last:
+            self.withdraw(job.id)
+        else:
+            job.notify()  # its successors need to know how many submissions are left
+            self._on_change()
 
     def withdraw(self, job: str, *, finished: bool = False) -> None:
         """End a job for good, because a user cancelled it here or at another site that also owned it.
@@ -364,7 +374,7 @@ class Registry:
     def _idle_jobs_of(self, user: User) -> list[OwnedJob]:
         """The user's jobs that nobody holds or asks."""
         unheld = (self.get(job.id) for job in self._jobs_of(user) if not job.held)
-        return [each.job for each in unheld if not (each.requests.running or each.requests.waiting)]
+        return [each.job for each in unheld if not each.requests.is_busy]
 
     def _admit(self, user: User, job: OwnedJob, index: str, plan: Plan) -> None:
         """Check that a job's first plan is the one that the user requested, if any, and fits the user's memory quota.
@@ -403,12 +413,14 @@ class Registry:
         coordinator = self.get(job_of_ring(request.job))
         if request.job != coordinator.job.id and isinstance(coordinator, Coordinator):
             return await coordinator.replicas.evict(request.job)
-        if coordinator.job.priority >= effective_priority(request.priority, request.owner, self._site):
+        if not outranks(request.priority, request.owner, Claim(request.job, self._site, coordinator.job.priority)):
             raise RequestError(
                 f"job {request.job} of {self._site} has priority {coordinator.job.priority}: "
                 f"job {request.by} of {request.owner}, of priority {request.priority}, cannot evict it"
             )
-        if request.only_idle and (coordinator.requests.running or coordinator.requests.waiting):
+        if request.only_idle and isinstance(coordinator, Coordinator) and coordinator.requests.is_busy:
+            if takes_turns(request.priority):
+                coordinator.requests.hold_back()
             raise RequestError(f"job {request.job} of {self._site} has requests", field="only_idle")
         return await coordinator.evict(f"displaced by job {request.by} of priority {request.priority}")
 
@@ -563,6 +575,14 @@ class Registry:
 
     def _forget(self, name: str) -> None:
         self.metrics.keep(self._coordinators.pop(name))
+
+
+def _longer_context(job: OwnedJob, requested: Constraints, user: User) -> int:
+    """The context that a submission may grow `job` to, or 0. Only a new job's memory is checked against a quota."""
+    if job.plan is None or not job.context_may_grow or not job.rights.owned_by(user) or user.quota.memory_bytes:
+        return 0
+    context = requested.context or 0
+    return context if job.plan.context < context <= job.plan.model.context else 0
 
 
 def _check_constraints(constraints: dict[str, Any]) -> None:

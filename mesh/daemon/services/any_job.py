@@ -29,6 +29,7 @@ from mesh.daemon.owner.verification import verify
 from mesh.daemon.services.search import LOST, NotForwarded, OwnerSearch
 from mesh.daemon.trust.guard import Caller, user_of
 from mesh.errors import MeshError, PeerBusy
+from mesh.names.fingerprint import UNKNOWN, Fingerprint
 from mesh.protocol.job_states import JobState
 from mesh.rpc.channel import CANCEL_S, PLAN_S, PUBLISH_S, VERIFY_S, Connection
 from mesh.rpc.client_bridge import ReplyStream, unary
@@ -37,6 +38,7 @@ from mesh.rpc.errors import ConnectionLost
 from mesh.wire.v1 import mesh_pb2
 from topology.constraints import PRIORITIES, Constraints
 from topology.model import MAX_ADAPTERS
+from topology.network.trust import prompt_sites
 
 #: The pause after a refresh of the jobs' owners: in a large mesh gossip always has an update for some job.
 REFRESH_S = 0.05
@@ -75,6 +77,8 @@ class JobLocation(NamedTuple):
     adapters: tuple[str, ...] = ()
     #: Until this time on trio's clock, a site that has just started may bring what the job is `lacking`.
     expected_by: float = -math.inf
+    #: See `OwnedJob.fingerprint`.
+    fingerprint: Fingerprint = UNKNOWN
 
 
 class AnyJob:
@@ -169,6 +173,7 @@ class AnyJob:
                 not job.held,
                 job.adapter_names,
                 self._expected_by(is_dormant=job.ownership.dormant),
+                job.fingerprint,
             )
         for job_id, (_, entry) in self._elsewhere().items():
             if entry.workload:
@@ -188,6 +193,7 @@ class AnyJob:
                 gives_way=entry.priority == PRIORITIES[0],
                 adapters=entry.adapters[:MAX_ADAPTERS],
                 expected_by=self._expected_by(is_dormant=entry.dormant is not None),
+                fingerprint=Fingerprint(sampled=entry.fingerprint),
             )
 
     def _expected_by(self, *, is_dormant: bool) -> float:
@@ -214,11 +220,24 @@ class AnyJob:
     def _answer_to(self, request: str) -> mesh_pb2.JobStatus | None:
         for coordinator in self._registry:
             if request in coordinator.job.idempotency_keys:
-                return coordinator.job.status()
+                return self.for_client(coordinator.job.status())
         for job, (owner, entry) in self._elsewhere().items():
             if mark(owner, request) in entry.asked:
-                return status_from_gossip(job, owner, entry)
+                return self.for_client(status_from_gossip(job, owner, entry), entry)
         return None
+
+    def for_client(self, status: mesh_pb2.JobStatus, entry: PublishedJob | None = None) -> mesh_pb2.JobStatus:
+        """A job's status with its `prompt_peers`. Another peer's job needs its gossip `entry`."""
+        if entry is not None and entry.confined:
+            sites = frozenset(entry.successors)
+        elif status.job in self._registry and (job := self._registry.get(status.job).job).confines_prompts:
+            sites = prompt_sites(self._view.recent(), Constraints.parse(job.constraints))
+        else:
+            return status
+        addresses = self._view.addresses_of(lambda site: site == status.owner or site in sites)
+        complete = mesh_pb2.JobStatus(prompt_peers=mesh_pb2.PromptPeers(addresses=addresses))
+        complete.MergeFrom(status)
+        return complete
 
     def site_of(self, job: str) -> str | None:
         """Return the name of the job's owner if that is another site and is known."""
@@ -282,7 +301,7 @@ class AnyJob:
             async for status in statuses:
                 if owner is None and request.job not in self._registry:
                     raise JobMoved(f"job {request.job} has another owner now")
-                yield status
+                yield self.for_client(status) if owner is None else status
 
     async def describe(self, request: mesh_pb2.JobRef, caller: Caller, credential: str) -> mesh_pb2.Document:
         """Fetch a job's plan and serving statistics from its owner. See `mesh.daemon.owner.figures`."""

@@ -23,7 +23,7 @@ from mesh.daemon.services.any_job import AnyJob, status_from_gossip
 from mesh.daemon.services.model_directory import ModelDirectory
 from mesh.daemon.services.server import CallContext
 from mesh.daemon.trust.guard import Caller, user_of
-from mesh.errors import MeshError, ModelError, NotAllowed, PlanError, RequestError
+from mesh.errors import MeshError, ModelError, NotAllowed, PeerUnreachable, PlanError, RequestError
 from mesh.models.adapters import PUBLISHED_SUFFIX
 from mesh.names.listing import idle_bytes, usable_bytes
 from mesh.names.quantised import with_site, with_suggestion
@@ -35,6 +35,7 @@ from mesh.wire.v1 import mesh_pb2
 from topology.constraints import Constraints
 from topology.errors import ConstraintError
 from topology.model import MAX_ADAPTERS
+from topology.network.trust import prompt_sites
 
 #: The size limit of a job's constraints as JSON. They name a few sites, each with up to 63 characters.
 MAX_CONSTRAINTS_CHARACTERS = 1 << 18
@@ -149,6 +150,8 @@ class MeshServicer:
         """`Submit` for a caller who was admitted to it, over gRPC or HTTP."""
         if (known := await self._jobs.submitted(request.request)) is not None:
             return known
+        if request.failed_over:
+            self._check_may_own(request)
         user = user_of(caller, self._view.site)
         await self._resolve_names(request, user)
         await self._check_names(_models(request), user)
@@ -163,10 +166,19 @@ class MeshServicer:
         self._registry.remember_call(request.request, job)
         with self._suggesting(request.model):
             await self._registry.wait_planned(user, job)
-        status = job.status()
+        status = self._jobs.for_client(job.status())
         status.shared = shared
         status.peers[:] = self._view.others()
         return status
+
+    def _check_may_own(self, request: mesh_pb2.JobSpec) -> None:
+        """Raise PeerUnreachable, so that the client tries the next peer, if this site must not see the prompts."""
+        with suppress(ConstraintError):  # the registry refuses those
+            asked, site = Constraints.parse(_constraints(request)), self._view.site
+            if asked.confines_prompts and site not in prompt_sites(self._view.recent(), asked):
+                raise PeerUnreachable(
+                    f"your peer was lost, and the constraints keep prompts from {site}: connect again"
+                )
 
     async def Train(self, request: mesh_pb2.TrainSpec, context: CallContext) -> mesh_pb2.JobStatus:
         """Submit a training job, of which this peer becomes the owner."""
@@ -225,8 +237,10 @@ class MeshServicer:
 
     def statuses(self) -> list[mesh_pb2.JobStatus]:
         """The statuses that `Jobs` lists."""
-        own = [coordinator.job.status() for coordinator in self._registry]
-        return own + [status_from_gossip(job, owner, entry) for job, (owner, entry) in self._elsewhere().items()]
+        for_client = self._jobs.for_client
+        own = [for_client(coordinator.job.status()) for coordinator in self._registry]
+        others = self._elsewhere().items()
+        return own + [for_client(status_from_gossip(job, owner, entry), entry) for job, (owner, entry) in others]
 
     async def Cancel(self, request: mesh_pb2.JobRef, context: CallContext) -> mesh_pb2.JobStatus:
         """End a job; returns when it has ended."""

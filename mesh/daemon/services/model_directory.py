@@ -26,8 +26,9 @@ from mesh.errors import JobNotFound, MeshError, ModelError, RequestError
 from mesh.models.gguf_names import GGUF_GLOB, is_gguf, without_gguf
 from mesh.models.hub import cache_folder, gguf_paths, offline, repository_folders
 from mesh.names import hub_cache
+from mesh.names.fingerprint import LocalFile, fingerprint
 from mesh.names.folders import FoundModel
-from mesh.names.forms import is_path, listed_name, repository_of
+from mesh.names.forms import LATEST, is_path, listed_name, name_key, repository_of
 from mesh.names.listing import idle_bytes
 from mesh.names.resolver import MAX_NAME_CHARACTERS, KnownModel, NameResolver, UnknownModel
 from mesh.processes.libraries import has_pytorch
@@ -137,7 +138,37 @@ class ModelDirectory:
             return typed
         if await on_disk(typed, partial(self._is_file_here, typed, user)):
             return typed
-        return await on_disk(typed, partial(self._resolve, await self._resolver(user), typed, user))
+        resolver = await self._resolver(user)
+        if "/" in typed and (name := self._offered_as(typed)) is not None:
+            return self._spelt_once(name)
+        return await on_disk(typed, partial(self._resolve, resolver, typed, user))
+
+    async def local_file(self, typed: str, user: User) -> LocalFile | None:
+        """The GGUF model at this site that has this listed name or path, by the last scan. None if there is none."""
+        found, name = self._weights.local.found, self._offered_as(typed)
+        if name is not None:
+            listed, path = name if found[name].is_blob else f"{name}.gguf", found[name].path
+        elif typed.startswith("/") and user.administrator:
+            listed, path = "", typed
+        else:
+            return None
+        mark = await on_disk(path, partial(fingerprint, Path(path)))
+        return LocalFile(listed, path, mark, "/" in typed) if mark.local else None
+
+    def _offered_as(self, typed: str) -> str | None:
+        """The name of the offered file that `typed` is a spelling of, unless an alias or a published model precedes."""
+        typed, key = typed.removesuffix(LATEST), name_key(typed)
+        if typed in self._aliases or typed in self._weights.published:
+            return None
+        found = self._weights.local.found
+        if "/" in typed:
+            return next((name for name, each in found.items() if typed in (each.path, *each.spellings)), None)
+        names = (
+            [without_gguf(typed)]
+            if without_gguf(typed) in found
+            else [name for name in found if name.casefold() == key]
+        )
+        return names[0] if len(names) == 1 else None
 
     async def find_root(self, model: str) -> None:
         """If a resolved model exists only at another site, which has not hashed it yet, ask that site to hash it.
@@ -229,6 +260,8 @@ class ModelDirectory:
             path = await on_disk(name, partial(self._own_path, name, user))
             if path is not None:
                 note = "; its prefix cache is deleted" if await self._remove_prefixes(name) else ""
+                if Path(path).name.startswith("sha256-"):  # other models may have the same blob
+                    raise ModelError(f"{listed} is in ollama's store: remove it with ollama's own server{note}")
                 raise ModelError(f"{listed} was not downloaded and may be the only copy: delete {path} yourself{note}")
             raise ModelError(f"{site} has no copy of {listed}: `mesh list` shows which sites do")
         return {"model": name, "freed_bytes": sum(each or 0 for each in freed) + await self._remove_prefixes(name)}

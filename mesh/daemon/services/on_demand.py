@@ -3,22 +3,22 @@
 from __future__ import annotations
 
 import json
+from collections import defaultdict
 from contextlib import suppress
 from typing import Final
 
 import trio
 
 from mesh.daemon.jobs.rights import User
-from mesh.daemon.owner.deployment.eviction import POLL_S
 from mesh.daemon.owner.job import MAX_KEEP_ALIVE_S, OwnedJob
 from mesh.daemon.owner.registry import Registry
-from mesh.daemon.services.any_job import AnyJob
 from mesh.daemon.services.mesh_service import MeshServicer
 from mesh.daemon.services.model_directory import ModelDirectory
 from mesh.daemon.trust.guard import Caller, check, user_of
 from mesh.errors import DeadlineExceeded, MeshError, PlanError
+from mesh.names.fingerprint import LocalFile
 from mesh.names.forms import is_path
-from mesh.protocol.job_states import ENDED
+from mesh.protocol.job_states import JobState
 from mesh.rpc.channel import PLAN_S
 from mesh.wire.v1 import mesh_pb2
 
@@ -39,7 +39,6 @@ class OnDemand:
         site: str,
         service: MeshServicer,
         registry: Registry,
-        jobs: AnyJob,
         directory: ModelDirectory,
         *,
         nursery: trio.Nursery,
@@ -48,11 +47,14 @@ class OnDemand:
         self._site = site
         self._service = service
         self._registry = registry
-        self._jobs = jobs
         self._directory = directory
         self._nursery = nursery
         #: One model is placed at a time, or two would count on the same memory.
         self._placing = trio.Lock()
+        #: Models that need others' memory take turns in the order of their first requests, which the others wait for.
+        self._turns = trio.StrictFIFOLock()
+        self._starting: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
+        self._loaded = trio.Event()
         #: The last job that a request has started, by the model's name.
         self._started: dict[str, OwnedJob] = {}
         #: The idle time that each of them will get, by id, while it is not ready yet.
@@ -65,6 +67,10 @@ class OnDemand:
     async def listed(self, caller: Caller) -> list[str]:
         """Those `names` that this peer can inspect. A request for another is told where to submit it."""
         return sorted(set(await self.names(caller)) - self._directory.lacking_pytorch())
+
+    async def local_file(self, name: str, caller: Caller) -> LocalFile | None:
+        """See `ModelDirectory.local_file`."""
+        return await self._directory.local_file(name, user_of(caller, self._site))
 
     def may_stand_in(self, name: str) -> bool:
         """See `ModelDirectory.may_stand_in`."""
@@ -94,62 +100,61 @@ class OnDemand:
         elif not job.held and seconds != job.keep_alive_s:
             self._registry.cancel(user, job_id, unless_shared=True, keep_alive_s=seconds)
 
-    async def start(self, name: str, caller: Caller, credential: str) -> str:
+    async def start(self, name: str, caller: Caller) -> str:
         """Start a job for one of `names`, and return its id. Waits for busy models whose memory it needs.
-
-        The wait comes before the submission, because a request must not cut off others' answers. A job would: after
-        `eviction.FINISH_S`, or at once if their owner runs 0.2.
 
         Raises NotAllowed for a caller who may not submit, DeadlineExceeded, and any error of the submission.
         """
         check("/mesh.wire.v1.Mesh/Submit", caller)
         model = (await self._directory.held(user_of(caller, self._site))).get(name, name)
+        file, former = await self.local_file(name, caller), self._started.get(name)
+        if file is not None and former is not None and former.fingerprint.local not in ("", file.fingerprint.local):
+            del self._started[name]
         with trio.move_on_after(PLAN_S):
-            while True:
-                async with self._placing:
-                    if job := self.share(name, caller):
-                        return job
-                    in_the_way = await self._in_the_way(model, caller)
-                    if not await self._any_busy(in_the_way, caller, credential):
-                        return await self._submit(name, model, caller)
-                while await self._any_busy(in_the_way, caller, credential):  # noqa: ASYNC110 - it may be another site's
-                    await trio.sleep(POLL_S)
+            async with self._starting[name]:
+                job = await self._place(name, model, caller, has_turn=False)
+                if job is None:
+                    async with self._turns:
+                        while (job := await self._place(name, model, caller, has_turn=True)) is None:
+                            if self.loading:
+                                await self._loaded.wait()
+            while job.waiting and job.state == JobState.LOADING:  # here, so that a timeout gets its HTTP status
+                await job.changed()
+            return job.id
         raise DeadlineExceeded(f"{name} has no plan after {PLAN_S:.0f} s: see in `mesh ps` what is busy, and try again")
 
-    async def _in_the_way(self, model: str, caller: Caller) -> list[str]:
-        """The jobs that `model` would evict. If it does not fit, those that it may evict once they are ready."""
-        loading = list(self.loading)
-        if not loading and not any(job.gives_way and job.state not in ENDED for job in self._jobs.known(caller)):
-            return []
+    async def _place(self, name: str, model: str, caller: Caller, *, has_turn: bool) -> OwnedJob | None:
+        """Submit a model. Returns None if it needs others' memory, and models that came first have yet to load."""
+        async with self._placing:
+            if job := self.share(name, caller):
+                return self._registry.get(job).job
+            is_first = not self.loading and (has_turn or not self._turns.locked())
+            return await self._submit(name, model, caller) if is_first or await self._fits(model, caller) else None
+
+    async def _fits(self, model: str, caller: Caller) -> bool:
         try:
             plan = await self._service.plan(mesh_pb2.JobSpec(model=model, strategy="auto"), caller)
         except PlanError:
-            return loading
-        return list(json.loads(plan.json).get("displaces", ()))
+            return False
+        return not json.loads(plan.json).get("displaces")
 
-    async def _any_busy(self, jobs: list[str], caller: Caller, credential: str) -> bool:
-        for job in jobs:
-            with suppress(MeshError):
-                found = await self._jobs.describe(mesh_pb2.JobRef(job=job), caller, credential)
-                serving = json.loads(found.json)["serving"]
-                if job in self.loading or serving["running"] or serving["waiting"]:
-                    return True
-        return False
-
-    async def _submit(self, name: str, model: str, caller: Caller) -> str:
+    async def _submit(self, name: str, model: str, caller: Caller) -> OwnedJob:
         status = await self._service.submit(mesh_pb2.JobSpec(model=model, strategy="auto", foreground=True), caller)
         job = self._registry.get(status.job).job
         if not status.shared:
+            job.is_requested, self.loading[job.id] = True, self.keep_alive_s
+        if job.is_requested:  # perhaps under another name of the same files
             self._started[name] = job
-            self.loading[job.id] = self.keep_alive_s
         self._nursery.start_soon(self._hold_until_ready, job, user_of(caller, self._site))
-        return job.id
+        return job
 
     async def _hold_until_ready(self, job: OwnedJob, user: User) -> None:
         """A job that nobody holds may be evicted, so the submission is taken back only when it has its memory."""
         with trio.move_on_after(LOAD_S), suppress(MeshError):
             await job.wait_ready()
-        keep_alive_s = self.loading.pop(job.id, self.keep_alive_s)
+        keep_alive_s = self.loading.pop(job.id, job.keep_alive_s or self.keep_alive_s)
+        self._loaded.set()
+        self._loaded = trio.Event()
         if not job.ended:
             with suppress(MeshError):
                 self._registry.cancel(user, job.id, unless_shared=True, keep_alive_s=keep_alive_s)

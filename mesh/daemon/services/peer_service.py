@@ -159,6 +159,19 @@ class PeerServicer:
         """Return the rows that a job's worker at this site has computed for `mesh verify`."""
         return identity_pb2.Packet(data=await self._service.sample(request))
 
+    async def ListPrefixes(self, request: peer_pb2.PrefixFolders, context: CallContext) -> peer_pb2.PrefixFiles:
+        """List some folders of this site's disk tier. Only who knows a prompt and its key can name its folders."""
+        return peer_pb2.PrefixFiles(sizes=await self._service.list_prefixes(request))
+
+    async def CopyPrefixes(self, request: peer_pb2.PrefixCopy, context: CallContext) -> peer_pb2.Done:
+        """Copy entries from another site's disk tier."""
+        await self._service.copy_prefixes(request)
+        return peer_pb2.Done()
+
+    async def ReadPrefix(self, request: peer_pb2.PrefixPiece, context: CallContext) -> identity_pb2.Packet:
+        """Return a piece of an encrypted entry of this site's disk tier."""
+        return identity_pb2.Packet(data=await self._service.read_prefix(request))
+
     async def Release(self, request: peer_pb2.ReleaseRequest, context: CallContext) -> peer_pb2.Done:
         """End the job's workers here."""
         await self._service.release(request)

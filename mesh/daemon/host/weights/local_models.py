@@ -86,7 +86,12 @@ class LocalModels:
             for site, entry in sorted(self._held().items())
             if site != self.site and self.alive(site)
         ]
-        return [described(self.site, self._announcement()), *others]
+        own = described(self.site, self._announcement())
+        for name in sorted(self.found.keys() - {row["name"] for row in own["models"]}):  # too many, or withheld
+            file = self.found[name]
+            row = of_folder(name, file.size_bytes) | {"stat": [file.size_bytes, file.modified_s]}
+            own["models"] += described(self.site, {"models": [row]})["models"]
+        return [own, *others]
 
     def files(self) -> set[str]:
         """The names of this site's models that are a file NAME.gguf."""

@@ -45,6 +45,8 @@ from mesh.models.hub import HubName, revision_of
 from mesh.models.remote.client import HubUnavailable
 from mesh.models.remote.listing import Listing, listing_of_cached
 from mesh.models.remote.outline import Outline, find_outline, remove_outline
+from mesh.names.drafts import source_of
+from mesh.names.fingerprint import fingerprint
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.disk_tier import QUICK_HASH_BYTES
 from mesh.weights.calls import AdmitToModel, BytesDone, DropRevoked, NoteTokens, ScanFolder, StoreEvent
@@ -306,6 +308,8 @@ class SiteWeights:
             else:
                 content = ModelContent(await files_of(info.path), info.path, info.spec.name)
                 self.local.note_opened(info.path, info.spec.name)
+                mark = await on_disk(model, lambda: fingerprint(source_of(Path(content.path))))
+                info = replace(info, fingerprint=mark, is_withheld=self.local.withheld(content.name, content.path))
         tokenizer = await trio.to_thread.run_sync(keep, info.tokenizer, self._texts, info.spec.name)
         if content.path and not await self._is(content.path, content.word):
             raise ModelError(

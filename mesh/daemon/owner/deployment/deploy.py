@@ -8,6 +8,7 @@ peer, or one if the workers have already reported their state (`mesh.daemon.owne
 from __future__ import annotations
 
 import secrets
+import zlib
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -37,6 +38,8 @@ from topology.plan import Plan, Shard, Standby
 
 #: The name prefix of relayed channels.
 _RELAYED = b"~"
+#: In a channel's name, this precedes a checksum of the interfaces that its sites had chosen.
+_LINKED = b"%"
 #: The timeout for opening channels over another path. The existing ones worked, so requests should not wait long for
 #: one that does not. Twenty round trips of 0.25 s.
 MOVE_DEADLINE_S = 5.0
@@ -66,7 +69,7 @@ class EpochSpec:
 class OpenChannels:
     """The channels between stages that are still open from earlier epochs, as reported by the workers at both ends.
 
-    Relayed channels are never reused, because the relay may be what was lost.
+    Relayed channels are never reused, because the relay may be what was lost. Nor are those over a former link.
     """
 
     def __init__(self, reported: Mapping[str, Iterable[bytes]] = MappingProxyType({})) -> None:
@@ -75,12 +78,13 @@ class OpenChannels:
             key: {name for name in names if not name.startswith(_RELAYED)} for key, names in reported.items()
         }
 
-    def take(self, channel: ShardChannel) -> bytes:
+    def take(self, channel: ShardChannel, mark: bytes = b"") -> bytes:
         """Claim an open channel between the two workers of `channel`, and return its name; empty if there is none."""
         one, other = (self._names.get(end.key, set()) for end in (channel.connector, channel.acceptor))
-        if channel.connector_role == "shard" or not one & other:
+        names = {name for name in one & other if b"".join(name.partition(_LINKED)[1:]) == mark}
+        if channel.connector_role == "shard" or not names:
             return b""
-        name = min(one & other)
+        name = min(names)
         one.remove(name)
         other.remove(name)
         return name
@@ -333,11 +337,15 @@ async def neighbours_of(
             )
         except MeshError as error:
             raise ShardFailed(channel.acceptor.site, error) from error
-        name = b"" if route.via else still_open.take(channel)
+        name = b"" if route.via else still_open.take(channel, _link_mark(route))
         connector, acceptor = both_ends(channel, route, f"{job}/{epoch[0]}/{index}", name)
         ends[channel.connector.key].append(connector)
         ends[channel.acceptor.key].append(acceptor)
     return ends
+
+
+def _link_mark(route: Route) -> bytes:
+    return _LINKED + b"%x" % zlib.crc32(" ".join(sorted(route.interfaces)).encode()) if route.interfaces else b""
 
 
 def both_ends(
@@ -352,7 +360,7 @@ def both_ends(
     common: dict[str, Any] = {
         "backend": route.backend,
         "key": secrets.token_bytes(32),
-        "hello": still_open or (_RELAYED if route.via else b"") + name.encode(),
+        "hello": still_open or (_RELAYED if route.via else b"") + name.encode() + _link_mark(route),
         "seal": True,
         "via": route.via,
         "switched": route.switched,

@@ -1,9 +1,9 @@
-"""Decides when a running job reroutes its channels: from a direct path to a relay, or back.
+"""Decides when a running job reroutes its channels: from a direct path to a relay or back, or to another link.
 
 A ring keeps the paths with which it was opened. If the network model (`topology.network.relays`) prefers another path
 for a while, the ring is reopened over it, as a new epoch of the same plan. That costs nothing without live requests,
 and otherwise pauses them. So a busy job waits a limited time for an idle moment, unless the change saves most of the
-round trip.
+round trip. A link that a site has given up is left at once.
 
 `Detours` is pure: times and snapshots in, a decision out. `next_move` runs it.
 """
@@ -11,7 +11,7 @@ round trip.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final, Protocol
 
@@ -39,6 +39,10 @@ REST_S: Final = 120.0
 BARRED_S: Final = 600.0
 
 
+#: See `ClusterView.interfaces`.
+Interfaces = Callable[[str, str], frozenset[str]]
+
+
 @dataclass(frozen=True, slots=True)
 class Better:
     """A better network path between two sites: through the relay `via`, or direct if that is empty.
@@ -48,6 +52,8 @@ class Better:
 
     via: str
     large: bool = False
+    #: Whether a site no longer uses the link that the ring is on, which has most likely failed.
+    is_lost: bool = False
 
 
 @dataclass(frozen=True)
@@ -93,12 +99,19 @@ class Detours:
         if busy:
             self._rest_s = now + REST_S
 
-    def look(self, snapshot: Snapshot, now: float) -> Move | None:
+    def look(self, snapshot: Snapshot, now: float, interfaces: Interfaces = lambda *_: frozenset()) -> Move | None:
         """Propose rerouting the ring over network paths that have been better for `STEADY_S`; None if there are
         none.
         """
         kept = self.kept(now)
-        better = {pair: to for pair, to in _better(snapshot, self.paths).items() if pair not in kept}
+        relinked = {
+            path.pair: Better("", is_lost=not path.interfaces <= chosen)
+            for path in self.paths
+            if not path.via and (chosen := interfaces(*path.pair)) != path.interfaces
+        }
+        if lost := {pair: to for pair, to in relinked.items() if to.is_lost}:
+            return Move(lost, may_wait=False)
+        better = {pair: to for pair, to in (relinked | _better(snapshot, self.paths)).items() if pair not in kept}
         self._since = {
             pair: former if (former := self._since.get(pair)) and former[0] == to.via else (to.via, now)
             for pair, to in better.items()
@@ -153,7 +166,7 @@ async def next_move(view: ClusterView, detours: Detours, requests: Requests) -> 
                 await requests.idle()
             else:
                 await trio.sleep_forever()
-        move = detours.look(view.recent(), trio.current_time())
+        move = detours.look(view.recent(), trio.current_time(), view.interfaces)
         waiting = False
         if move is None:
             continue
@@ -180,5 +193,5 @@ async def _exists(view: ClusterView, paths: Iterable[ChannelPath], move: Move) -
                 route = await routes.find(path.connector, path.acceptor, path.wanted, path.offered)
             except MeshError:
                 return False
-            other = other or route.via != path.via
+            other = other or (route.via, route.interfaces) != (path.via, path.interfaces)
     return other

@@ -9,11 +9,11 @@ from typing import Final
 import trio
 
 from mesh.daemon.jobs.deadlines import DISPLACE_DEADLINE_S
+from mesh.daemon.jobs.memory import Claim, Claimant, Purpose
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.owner.job import OwnedJob
-from mesh.errors import MeshError, RequestError
+from mesh.errors import DeadlineExceeded, MeshError, RequestError
 from mesh.wire.v1 import peer_pb2
-from topology.constraints import PRIORITIES
 
 logger = logging.getLogger(__name__)
 
@@ -37,43 +37,48 @@ class Eviction:
         await self.done.wait()
 
 
-async def evict_for(view: ClusterView, by: OwnedJob, jobs: Sequence[str], *, is_patient: bool) -> list[str]:
+async def evict_for(view: ClusterView, by: Claimant, jobs: Sequence[str]) -> list[str]:
     """Evict the `jobs` whose memory a plan needs, each through its owner. A job that has already ended is no error.
 
-    If `by` is patient, the jobs of the lowest priority stay while they answer requests. Returns their ids.
+    Returns the ids of the jobs that stay because they have requests.
     """
-    running = view.running() if jobs else {}
     answering = []
 
-    async def one(job: str) -> None:
-        owner, victim = running[job]
-        only_idle = by.evicts_only_idle or (is_patient and victim.priority == PRIORITIES[0])
+    async def one(victim: Claim) -> None:
+        only_idle = by.spares_answers(victim.priority)
         request = peer_pb2.DisplaceRequest(
-            job=job, by=by.id, priority=by.evicting_priority, owner=by.owner, only_idle=only_idle
+            job=victim.id, by=by.id, priority=by.evicting_priority, owner=by.owner, only_idle=only_idle
         )
         try:
-            await view.peer(owner).displace(request)
+            await view.peer(victim.owner).displace(request)
         except MeshError as error:
-            if isinstance(error, RequestError) and error.field == "only_idle" and not by.evicts_only_idle:
-                answering.append(job)
+            if isinstance(error, RequestError) and error.field == "only_idle":
+                answering.append(victim.id)
             else:
-                logger.warning("job %s could not evict %s: %s", by.id, job, error)
+                logger.warning("job %s could not evict %s: %s", by.id, victim.id, error)
 
     with trio.move_on_after(DISPLACE_DEADLINE_S):
         async with trio.open_nursery() as nursery:
-            for job in jobs:
-                if job in running:
-                    nursery.start_soon(one, job)
+            for claim in view.claims() if jobs else ():
+                if claim.id in jobs:
+                    nursery.start_soon(one, claim)
     return sorted(answering)
 
 
 async def evict_when_idle(view: ClusterView, by: OwnedJob, jobs: Sequence[str], on_change: Callable[[], None]) -> None:
-    """Evict each of the `jobs` once it has no request, and after `FINISH_S` in any case."""
-    deadline = trio.current_time() + FINISH_S
+    """Evict each of the `jobs` once it has no request, and after `FINISH_S` in any case.
+
+    A job that `is_requested` raises DeadlineExceeded then.
+    """
+    deadline, claimant = trio.current_time() + FINISH_S, by.claimant(Purpose.START)
     by.set_waiting(f"job {jobs[0]} to finish its answers")
     on_change()
     while jobs:
         await trio.sleep(POLL_S)
-        jobs = await evict_for(view, by, jobs, is_patient=trio.current_time() < deadline)
+        if trio.current_time() >= deadline:
+            if by.is_requested:
+                raise DeadlineExceeded(f"{by.model_name} has waited {FINISH_S:.0f} s for {by.waiting}: try again")
+            claimant = claimant._replace(purpose=Purpose.RECOVERY)
+        jobs = await evict_for(view, claimant, jobs)
     by.set_waiting("")
     on_change()

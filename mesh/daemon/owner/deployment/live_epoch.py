@@ -18,6 +18,7 @@ from typing import TypeVar
 import trio
 
 from mesh.daemon.jobs.peers import ClusterView
+from mesh.daemon.owner.crashes import Crash
 from mesh.daemon.owner.deployment.deadlines import TICK_S, AnswerTimeout, TokenDeadline
 from mesh.daemon.owner.deployment.failure_detector import CHECK_S, REPORT_TIMEOUT_S, STALL_S, FailureDetector
 from mesh.daemon.owner.deployment.holdings import Holdings
@@ -25,7 +26,7 @@ from mesh.daemon.owner.deployment.outcomes import PlannedEnd, RingLoss, ShardFai
 from mesh.daemon.owner.job import OwnedJob, wire_epoch
 from mesh.daemon.owner.recovery import Detection
 from mesh.daemon.owner.requests.manager import RequestManager
-from mesh.errors import DeadlineExceeded, MeshError, PeerBusy, PeerUnreachable
+from mesh.errors import DeadlineExceeded, MeshError, PeerBusy, PeerUnreachable, WorkerError
 from mesh.wire.v1 import peer_pb2
 from topology import Plan
 
@@ -36,6 +37,8 @@ logger = logging.getLogger(__name__)
 PING_DEADLINE_S = 2.0
 #: A refused or broken connection is retried once after this delay.
 PING_RETRY_S = 0.25
+#: How long after a worker's neighbour has missed it the report of its death may still arrive.
+DEATH_REPORT_S = 1.0
 
 
 _T = TypeVar("_T")
@@ -96,6 +99,9 @@ class LiveEpoch:
         self._send, self._endings = trio.open_memory_channel[FailureSuspicion | PlannedEnd](math.inf)
         self._last = FailureSuspicion("")
         self._has_requests = False
+        self._tokens_before = serving.tokens_total
+        self._death: Crash | None = None
+        self._died = trio.Event()
         self._lost: set[str] = set()
         #: Sites whose reports have ended, and those of them whose connection broke.
         self._streams_ended: set[str] = set()
@@ -186,7 +192,12 @@ class LiveEpoch:
                 result = await deploying()
             except ShardFailed as error:
                 interruption = error
+                if isinstance(error.error, WorkerError):
+                    self._death = self._death or Crash.read(error.worker, str(error))
             nursery.cancel_scope.cancel()
+        if isinstance(interruption, ShardFailed) and (death := self._death) is not None:
+            site = death.worker.partition("/")[0]
+            return ShardFailed(site, WorkerError(f"{death.worker}: {death.cause}"), death.worker)
         return result if interruption is None else interruption
 
     def begin_requests(self) -> list[peer_pb2.StartRequest]:
@@ -199,6 +210,23 @@ class LiveEpoch:
     def broke_under_requests(self) -> bool:
         """Whether a worker or a channel ended the deployment after requests had been sent to the ring."""
         return self._has_requests and self._last.how in (Symptom.WORKER, Symptom.CHANNEL)
+
+    @property
+    def is_loading(self) -> bool:
+        """Whether no request can have reached the ring yet."""
+        return not (self.was_ready or self._has_requests)
+
+    @property
+    def has_answered(self) -> bool:
+        """Whether the ring got beyond its first step: a request has finished, or has had a second token."""
+        return self.serving.tokens_total - self._tokens_before > len(self.serving.live)
+
+    async def first_death(self) -> Crash | None:
+        """The first death of a worker in this epoch. If only a neighbour has complained, waits for the report."""
+        if self._death is None and self._last.how == Symptom.CHANNEL:
+            with trio.move_on_after(DEATH_REPORT_S):
+                await self._died.wait()
+        return self._death
 
     def mark_ready(self) -> None:
         """Record that the ring now serves, and start monitoring the individual workers too."""
@@ -333,6 +361,9 @@ class LiveEpoch:
                 self.serving.fail(event.failure.request, f"{worker}: {event.failure.reason}")
             case "failure" if not self._is_standby(worker):
                 reason, accused = f"{worker}: {event.failure.reason}", event.failure.neighbour or worker
+                if event.failure.fatal:
+                    self._death = self._death or Crash.read(worker, event.failure.reason)
+                    self._died.set()
                 how = Symptom.CHANNEL if event.failure.neighbour else Symptom.WORKER
                 self._send.send_nowait(
                     FailureSuspicion(reason, accused.split("/")[0], how=how, by=worker, accused=accused)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 import trio
@@ -52,6 +52,8 @@ class Route:
     reversed: bool = False
     #: Whether the connector's switch makes the connection, through `via` if there is one.
     switched: bool = False
+    #: See `ClusterView.interfaces`. The site that dials applies its own choice, whatever is noted here.
+    interfaces: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +65,7 @@ class ChannelPath:
     wanted: Offers
     offered: Offers
     via: str
+    interfaces: frozenset[str] = frozenset()
 
     @property
     def pair(self) -> Pair:
@@ -119,7 +122,8 @@ class Routes:
             )
         route = await self._between(connector, acceptor, wanted, offered, common)
         if connector != acceptor and "tcp" in common:
-            self.paths.append(ChannelPath(connector, acceptor, wanted, offered, route.via))
+            route = replace(route, interfaces=self._view.interfaces(connector, acceptor))
+            self.paths.append(ChannelPath(connector, acceptor, wanted, offered, route.via, route.interfaces))
         return route
 
     async def look_ahead(self, ends: Iterable[tuple[str, str, Offers, Offers]]) -> None:
@@ -149,6 +153,9 @@ class Routes:
     async def _dialler(self, connector: str, acceptor: str, wanted: Offers, offered: Offers) -> str:
         """Choose which of two sites opens the connection: `connector` if it can. Raises NoWay if neither can."""
         pair = pair_of(connector, acceptor)
+        # Not remembered: once that link is lost, the other end may be the only one that can dial.
+        if linked := {each.partition("/")[0] for each in self._view.interfaces(connector, acceptor)}:
+            return connector if connector in linked else acceptor
         if pair in self._dials:
             return self._dials[pair]
         refusals: dict[str, str] = {}

@@ -59,12 +59,12 @@ class _DirectRing:
         self.job, self.serving = job, serving
         self.prefixes = PrefixIndex()
 
-    async def serve(
-        self, message: mesh_pb2.GenerateRequest, emit: EventSink, *, spend: Spend, caller: str, through: str
-    ) -> None:
+    async def serve(self, message: mesh_pb2.GenerateRequest, emit: EventSink, *, spend: Spend, user: User) -> None:
         """Serve a message, as `RequestRouter.serve`. Raises JobMoved if another ring may answer sooner."""
         check_options(message)
-        requests = await self.serving.prepare(message, caller)
+        if message.context > self.serving.context:
+            raise JobMoved("only the job's main ring grows")
+        requests = await self.serving.prepare(message, user.name)
         here, elsewhere = (
             sum(self.prefixes.cached(cache, each.user, each.prefixes) for each in requests)
             for cache in (HERE, ELSEWHERE)

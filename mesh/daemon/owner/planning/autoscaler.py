@@ -1,7 +1,7 @@
 """Adds a replica to a job while its requests queue and devices are idle, and removes one when the load has gone.
 
 Such a *scaled* replica takes only idle devices, first those of the site where most requests enter. It may evict idle
-models that nobody holds, and any other job may evict it (`victims`).
+models that nobody holds, and any other job may evict it (`mesh.daemon.jobs.memory`).
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from typing import Final
 import trio
 
 from mesh.common.backoff import Backoff
+from mesh.daemon.jobs.memory import MIN_IDLE_S, Purpose, is_idle
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.demand import Demand
@@ -31,8 +32,6 @@ SAMPLE_S: Final = 0.25
 DEFAULT_MAX_REPLICAS: Final = 8
 #: A replica may take this many times as long for a token as the job's own ring. Waiting would be faster otherwise.
 MAX_SLOWDOWN: Final = 3.0
-#: A model is idle once it has had no request for this many times as long as it took to load, and at least so long.
-IDLE_LOADS, MIN_IDLE_S = 2.0, 5.0
 #: The first and the longest pause after a replica has found no place, or has failed.
 AGAIN_FIRST_S, AGAIN_LONGEST_S = 1.0, 15.0
 
@@ -56,7 +55,8 @@ class Autoscaler:
         self._replicas = replicas
         self._quota_left = quota_left
         self._on_change = on_change
-        self._idle_s = MIN_IDLE_S
+        self._loaded_in_s = 0.0
+        self._published_use_s = -math.inf
         self._backoff = Backoff(AGAIN_FIRST_S, AGAIN_LONGEST_S)
         self._again_at = -math.inf
         #: The last replica that was added, until it is ready.
@@ -74,7 +74,7 @@ class Autoscaler:
 
     async def run(self, loaded_in_s: float) -> None:
         """Follow the load while the job's own ring serves, which took `loaded_in_s` to start. Runs until cancelled."""
-        self._idle_s = max(self._idle_s, IDLE_LOADS * loaded_in_s)
+        self._loaded_in_s = max(self._loaded_in_s, loaded_in_s)
         while self._max_rings == 1 and not self._job.keep_alive_s:
             await self._job.changed()
         try:
@@ -114,12 +114,15 @@ class Autoscaler:
         return bool(replica.recovery_log.losses) or is_drained or self._quota_left() < 0
 
     def _publish_idle(self, served_s: float) -> None:
-        """Publish which of the job and its scaled replicas other jobs' replicas may evict."""
-        quiet_s = {ring.job.id: ring.serving.quiet_s for ring in self._replicas.scaled() if ring.job.is_ready}
-        idle = [name for name, seconds in quiet_s.items() if seconds >= MIN_IDLE_S]
-        idle += [self._job.id] * (min(served_s, self._requests.quiet_s) >= self._idle_s and not self._job.held)
-        if idle != self._job.scaled.idle:
-            self._job.scaled.idle = idle
+        """Publish which of the job and its scaled replicas are idle, and when the job was used."""
+        job, rings = self._job, self._replicas.scaled()
+        idle = [ring.job.id for ring in rings if ring.job.is_ready and is_idle(ring.serving.quiet_s)]
+        if not job.held and is_idle(min(served_s, self._requests.quiet_s), self._loaded_in_s):
+            idle.append(job.id)
+        if self._requests.is_busy:
+            job.used_at_s = trio.current_time()
+        if idle != job.scaled.idle or (not job.held and job.used_at_s >= self._published_use_s + MIN_IDLE_S):
+            job.scaled.idle, self._published_use_s = idle, job.used_at_s
             self._on_change()
 
     def _taken(self) -> frozenset[str]:
@@ -142,8 +145,9 @@ class Autoscaler:
         # On more sites than the job's own ring, it would rather take leftovers of memory than evict an idle model.
         places: list[dict[str, object]] = [{"sites": [site]} for site in callers[:1]]
         places.append({"max_sites": len(self._own.sites)})
+        purpose = Purpose.GUEST if self._requests.is_load_of_guests else Purpose.OPTIONAL
         for where in places:
-            job = self._starting = self._replicas.add(where, taken, lambda plan: self._admit(plan, taken)).job
+            job = self._starting = self._replicas.add(where, taken, lambda plan: self._admit(plan, taken), purpose).job
             while job.plan is None and not job.ended:
                 await job.changed()
             if job.plan is not None and not job.ended:

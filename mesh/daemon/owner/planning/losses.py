@@ -75,6 +75,11 @@ class RingLosses:
         self._failures = 0
         self._setbacks.forget()
 
+    def note_fallback(self) -> None:
+        """Reset the failure counts, because the next plan is without their likely cause."""
+        self.note_served()
+        self._setbacks.forget()
+
     def note_no_plan(self) -> float:
         """Count a failure to plan, and return the back-off in seconds before the former plan is retried."""
         return self._setbacks.note(served_s=0.0)

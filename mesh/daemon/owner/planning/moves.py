@@ -118,14 +118,15 @@ class Moves:
         """Whether migrating from `plan` to `following` is worthwhile.
 
         It is if the new plan restores lost standbys or unmet constraints, or else is clearly better. Always False if it
-        would evict another job.
+        would evict another job, or give up a context that requests use.
         """
 
         def lacks(each: Plan) -> tuple[int, int]:
             working = self._job.standbys.without_failed(each)
             return len(dropped(requested, working, rings=1)), -len(working.standbys)
 
-        if following.displaces or lacks(following) > lacks(plan):
+        is_too_short = following.context < plan.context and self._planning.sizing.keeps_context
+        if following.displaces or is_too_short or lacks(following) > lacks(plan):
             return False
         return lacks(following) < lacks(plan) or following.predicted.gain > STAY
 

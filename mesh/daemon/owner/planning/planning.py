@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from itertools import product
 from types import MappingProxyType
 
 import trio
 
 from mesh.daemon.jobs.drafts import Drafters
+from mesh.daemon.jobs.memory import Claimant, Purpose, victims
 from mesh.daemon.jobs.model import Inspector, ModelInfo
 from mesh.daemon.jobs.peers import ClusterView, left_out
+from mesh.daemon.owner.crashes import DEVICE, Crash, Fallbacks
 from mesh.daemon.owner.deployment.migration import by_device, in_place
 from mesh.daemon.owner.deployment.outcomes import ShardFailed
 from mesh.daemon.owner.helpers import Helpers
@@ -27,7 +31,6 @@ from mesh.daemon.owner.planning.head_choice import with_head_beside
 from mesh.daemon.owner.planning.learning import Learning
 from mesh.daemon.owner.planning.losses import RingLosses
 from mesh.daemon.owner.planning.sizing import RECLAIMED_S, CacheSizer
-from mesh.daemon.owner.planning.victims import victims
 from mesh.daemon.owner.requests.manager import RequestManager
 from mesh.daemon.owner.requests.replicas import Replicas
 from mesh.daemon.owner.workload import FREED_S
@@ -35,9 +38,10 @@ from mesh.errors import MeshError, ModelError, NotAllowed, PeerBusy, PlanError, 
 from mesh.protocol.assignment import assignments
 from mesh.weights.locate import shown
 from topology import Constraints, Plan, TopologyError
-from topology.cache_size import CacheSize, fits, free_beside, resized, smallest
+from topology.cache_size import CacheSize, enlarged, fits, free_beside, longer_contexts, resized, smallest
 from topology.cost.computing import PREFILL_TOKENS
-from topology.network.eligible import WARNING
+from topology.explain.eviction import RunningJob, held_by
+from topology.network.eligible import WARNING, with_members
 from topology.plan import device_of
 from topology.snapshot import Snapshot
 
@@ -78,6 +82,9 @@ class RingPlanner:
         self._doubts_memory = False
         #: Why the model's draft head is left out of all further plans; else empty.
         self._no_head = ""
+        #: The fallbacks that `without_suspect` is trying.
+        self._trial: Fallbacks | None = None
+        self._quota_left = quota_left
         self._slow_in: int | None = None
         self.sizing = CacheSizer(job, view, serving, replicas)
         self.learning = Learning(job, serving)
@@ -160,10 +167,8 @@ class RingPlanner:
         previous = present and by_device(present)
         holds = not (job.waiting or self._doubts_memory)
         held = self._held_bytes(present) if present and holds else {}
-        avoid |= self._losses.sites(trio.current_time())
-        taken = taken.union(job.feedback.faulty)
         self._preliminary = self._view.recent().preliminary
-        snapshot = self._view.snapshot().without(avoid).without_devices(taken).with_freed(held).with_freed(freed)
+        snapshot = self._usable(avoid, taken).with_freed(held).with_freed(freed)
         try:
             found = await self._partition(info, snapshot, constraints, previous)
             found, context = await self._holding_requests(found, info, snapshot, previous)
@@ -184,6 +189,37 @@ class RingPlanner:
         found = in_place(found, job.plan)
         found = await self._spread(found, job.plan, snapshot) if holds and not self._serving.ready else found
         return with_former_codes(found, job.plan, snapshot) if self._serving.live and not constraints.codes else found
+
+    def _usable(self, avoid: frozenset[str], taken: frozenset[str]) -> Snapshot:
+        """The mesh without these sites and devices, and without those that are lost or faulty."""
+        snapshot = self._view.snapshot().without(avoid | self._losses.sites(trio.current_time()))
+        return snapshot.without_devices(taken.union(self._job.feedback.faulty, self._fallbacks.of(DEVICE)))
+
+    async def longer(self, info: ModelInfo, context: int, evictable: Sequence[RunningJob], *, exactly: bool) -> Plan:
+        """A plan for the serving ring with at least `context` tokens, on its own devices if evictions allow that.
+
+        Raises TopologyError and MeshError.
+        """
+        job, requested = self._job, Constraints.parse(self._job.constraints)
+        assert job.plan is not None, "a ring that serves has a plan"
+        own = replace(job.standbys.without_failed(job.plan), replicas=())
+        others = self._replicas.taken(job).difference(own.needed_bytes)
+        snapshot = self._usable(frozenset(), others).with_freed(own.needed_bytes)
+        contexts = [context] if exactly else longer_contexts(context, own.model.context)
+        neighbours = [each for each in evictable if each.held_bytes.keys() & own.needed_bytes.keys()]
+        for count, each in product(range(len(neighbours) + 1), contexts):
+            plan, evicted = enlarged(own, requested, {}, at_least=each), neighbours[:count]
+            if fits(plan, free_beside(own, snapshot.with_freed(held_by(evicted)), reserve=False)):
+                return replace(plan, displaces=tuple(other.id for other in evicted))
+        previous, wanted = by_device(smallest(own)), replace(requested, context=contexts[0], replicas=1)
+        try:
+            plan = await self._partition(info, snapshot, wanted, previous, evictable)
+        except TopologyError:
+            plan = await self._partition(info, snapshot, replace(wanted, context=contexts[-1]), previous, evictable)
+        if len(lines := dropped(wanted, plan, rings=1)) > len(dropped(wanted, own, rings=1)):
+            raise PlanError("; ".join(lines))
+        plan = self.sizing.sized(plan, snapshot, at_least=plan.context, draft_token_bytes=token_bytes(info), holds=True)
+        return in_place(plan, own)
 
     def _left_out(self) -> list[str]:
         """A line about each site and device that no plan of this job may use."""
@@ -210,9 +246,9 @@ class RingPlanner:
     async def _spread(self, plain: Plan, former: Plan, snapshot: Snapshot) -> Plan:
         """The plan after a loss that recomputes long texts soonest: `plain`, or one that spreads the lost layers."""
         job, positions = self._job, self._serving.positions
-        if positions < PREFILL_TOKENS:
+        if positions < PREFILL_TOKENS or self._trial is not None:
             return plain
-        requested, origin = Constraints.parse(job.constraints), job.owner
+        requested, origin = self._fallbacks.constraints(Constraints.parse(job.constraints)), job.owner
         try:
             found = await self._helpers.spread(snapshot, former, plain, requested, positions=positions, origin=origin)
         except MeshError as error:
@@ -224,23 +260,37 @@ class RingPlanner:
         return self.sizing.kept(found, snapshot) or plain
 
     async def _partition(
-        self, info: ModelInfo, snapshot: Snapshot, constraints: Constraints, previous: Plan | None
+        self,
+        info: ModelInfo,
+        snapshot: Snapshot,
+        constraints: Constraints,
+        previous: Plan | None,
+        evictable: Sequence[RunningJob] | None = None,
     ) -> Plan:
         job = self._job
+        if info.is_withheld:  # other sites come last: they may have a copy that they withhold too
+            holders = {job.owner, *(previous.sites if previous else ()), *_holders(snapshot, info.spec.name)}
+            with contextlib.suppress(TopologyError):
+                there, info = snapshot.computing_at(holders), replace(info, is_withheld=False)
+                return await self._partition(info, there, constraints, previous, evictable)
         if self._no_head:
             info = replace(info, spec=replace(info.spec, head=None, no_head=self._no_head))
         info = replace(info, spec=with_counted_head(info.spec, self._serving.totals.head_counts))
-        own = (job.id, *(ring.job.id for ring in self._replicas))
         return await self._helpers.plan(
-            snapshot,
+            snapshot if previous else with_members(snapshot, constraints, self._view.members()),
             planned(info, constraints, chance_of(info, self._serving.draft_counts)),
-            constraints,
-            strategy=job.strategy,
+            self._fallbacks.constraints(constraints),
+            strategy=self._fallbacks.strategy(job.strategy),
             previous=previous,
             origin=job.owner,
             measured=self.learning.measured,
-            running=victims(self._view, job, own),
+            running=self.victims(job.claimant(Purpose.START)) if evictable is None else evictable,
         )
+
+    def victims(self, claimant: Claimant) -> list[RunningJob]:
+        """The other jobs that a plan may evict, in the order of `mesh.daemon.jobs.memory`."""
+        own, running = (self._job.id, *(ring.job.id for ring in self._replicas)), self._view.running()
+        return [running[each.id][1] for each in victims(claimant, self._view.claims()) if each.id not in own]
 
     async def _holding_requests(
         self, minimum: Plan, info: ModelInfo, snapshot: Snapshot, previous: Plan | None
@@ -381,6 +431,30 @@ class RingPlanner:
         self.drafts.refuse(info.draft.named)
         return replace(plain, why=(*plain.why, f"{name} does not draft: {failure.worker} could not start with it"))
 
+    @property
+    def _fallbacks(self) -> Fallbacks:
+        return self._trial or self._job.crashes.fallbacks
+
+    async def without_suspect(self, info: ModelInfo, plan: Plan, crash: Crash, *, has_served: bool) -> Plan | None:
+        """The best plan without a suspect of a repeated crash, which later plans avoid too. None if there is none."""
+        job = self._job
+        self.note_deployment(None)
+        limit_bytes = job.charged_bytes + self._quota_left() if job.quota_bytes else math.inf
+        for fallbacks in job.crashes.candidates(crash, plan, Constraints.parse(job.constraints)):
+            self._trial = fallbacks
+            try:
+                found = await self.plan(info, taken=self._taken())
+                self.compromised(found, crash.cause, has_served=has_served)
+            except (MeshError, TopologyError):
+                continue
+            finally:
+                self._trial = None
+            if sum(found.needed_bytes.values()) <= limit_bytes:
+                logger.warning("job %s goes on without %s", job.id, fallbacks.taken[-1][0])
+                job.crashes.adopt(job.id, fallbacks)
+                return found
+        return None
+
     async def renewed(self, info: ModelInfo, plan: Plan) -> Plan:
         """Refresh a plan's predictions, reasons and standbys. Unchanged if the planner would now choose another
         placement.
@@ -411,3 +485,10 @@ class RingPlanner:
         for line in lines:
             logger.warning("job %s: %s", self._job.id, line)
         return replace(plan, why=(*(line for line in plan.why if line not in lines), *lines))
+
+
+def _holders(snapshot: Snapshot, model: str) -> set[str]:
+    """The sites that announce layers of a model."""
+    return {
+        site.name for site in snapshot.sites for device in site.devices for held in device.held if held.model == model
+    }

@@ -7,6 +7,7 @@ Either is a new epoch on the same devices.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import cache
@@ -23,6 +24,7 @@ from mesh.daemon.owner.requests.replicas import Replicas
 from mesh.errors import context_exceeded
 from topology import Constraints, Plan
 from topology.cache_size import CacheSize, enlarged, explained, fits, free_beside, is_elastic, resized
+from topology.explain.eviction import held_by
 from topology.plan import Elastic
 from topology.snapshot import Snapshot
 
@@ -33,6 +35,8 @@ COMPARE_S, LOOK_S = 2.0, 0.25
 RECLAIMED_S: Final = 10.0
 #: An idle ring resizes once the new size has been the best for this long. Each resize within an hour doubles that.
 STEADY_S, REMEMBERED_S = 30.0, 3600.0
+#: For so long after a request above its minimum context, a ring shrinks only if a site reclaims the memory.
+KEEP_LONG_S: Final = 600.0
 
 
 class CacheSizer:
@@ -44,6 +48,27 @@ class CacheSizer:
         self._serving = serving
         self._replicas = replicas
         self._changes_s: list[float] = []
+        self._long_until = -math.inf
+
+    @property
+    def context(self) -> int:
+        """The context of a request that starts now."""
+        return self._serving.context
+
+    @property
+    def is_reclaimed(self) -> bool:
+        """Whether a site has lately asked for the ring's spare memory."""
+        is_limited = self._job.plan is not None and self.context < self._job.plan.context
+        return is_limited or bool(self._limits(trio.current_time()))
+
+    @property
+    def keeps_context(self) -> bool:
+        """Whether requests have lately needed more than the minimum context."""
+        return trio.current_time() < self._long_until
+
+    def note_long_request(self) -> None:
+        """Record a request that needs more than the minimum context."""
+        self._long_until = trio.current_time() + KEEP_LONG_S
 
     @property
     def _requested(self) -> Constraints:
@@ -65,13 +90,15 @@ class CacheSizer:
         """
         requested, former = self._requested, self._job.plan
         minimum = CacheSize.least(plan)
-        if former is not None:  # the planner may have been asked for a longer context
+        if former is not None and requested.context is None:  # the planner may have been asked for a longer context
             minimum = minimum._replace(context=min(minimum.context, CacheSize.least(former).context))
         plan = resized(replace(plan, elastic=Elastic(*minimum, draft_token_bytes)), CacheSize.of(plan))
         if not is_elastic(requested, plan):
             return replace(plan, elastic=None)
         if former is None:
-            return enlarged(plan, requested, self._spare_bytes(plan, snapshot, holds=False))
+            return enlarged(
+                plan, requested, self._spare_bytes(plan, snapshot, holds=False) | self._vacated(plan, snapshot)
+            )
         # Workers keep their KV caches only if the size is unchanged. While requests run, the reserve may be used for
         # that.
         free_bytes = self._spare_bytes(plan, snapshot, holds=holds, reserve=not self.need.whole)
@@ -106,6 +133,14 @@ class CacheSizer:
             if (lent := lent_at(site)) is not None:
                 free_bytes[key] = max(0, size - max(0, lent.get(device, 0) - own.get(key, 0)))
         return free_bytes | {key: min(size, free_bytes.get(key, 0)) for key, size in self._limits(now).items()}
+
+    def _vacated(self, plan: Plan, snapshot: Snapshot) -> dict[str, int]:
+        """The spare memory on the devices whose jobs `plan` all evicts, by `site/device`."""
+        running = [job for _, job in self._view.running().values()] if plan.displaces else []
+        freed = held_by(job for job in running if job.id in plan.displaces)
+        kept = held_by(job for job in running if job.id not in plan.displaces)
+        free_bytes = free_beside(plan, snapshot.with_freed(freed))
+        return {key: max(0, size) for key, size in free_bytes.items() if key in freed and key not in kept}
 
     def _limits(self, now: float) -> dict[str, int]:
         return self._job.feedback.spare_limits(since=now - RECLAIMED_S)
@@ -161,6 +196,8 @@ class CacheSizer:
                     seen, before, better = (plan, free_bytes), better, self._better(plan, free_bytes)
                     if before is None or better is None or CacheSize.of(before) != CacheSize.of(better):
                         since = now
+                if better is not None and better.context < plan.context and self.keeps_context:
+                    continue
                 if better is not None and now - since >= self._steady_s(now) and self._is_idle():
                     self._changes_s.append(now)
                     return better

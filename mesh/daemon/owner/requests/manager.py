@@ -9,7 +9,8 @@ from __future__ import annotations
 import logging
 import math
 from collections import Counter, deque
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Awaitable, Callable, Hashable, Iterable
+from contextlib import suppress
 from itertools import takewhile
 from typing import Any, Final
 
@@ -25,7 +26,15 @@ from mesh.daemon.owner.requests.counters import DraftCounts, RequestTotals
 from mesh.daemon.owner.requests.pass_log import PassLog
 from mesh.daemon.owner.requests.quarantine import MAX_BREAKS, PROOF_TOKENS, count_break, startable, unproven
 from mesh.daemon.owner.requests.request import EventSink, PoolingRequest, Request, TextRequest, request_name
-from mesh.errors import CONTEXT_EXCEEDED, DeadlineExceeded, MeshError, PeerBusy, PeerUnreachable, RequestError
+from mesh.errors import (
+    CONTEXT_EXCEEDED,
+    DeadlineExceeded,
+    MeshError,
+    PeerBusy,
+    PeerUnreachable,
+    RequestError,
+    context_exceeded,
+)
 from mesh.protocol.admission import admission_rank, expected_positions
 from mesh.protocol.disk_tier import MIN_DISK_TOKENS
 from mesh.protocol.job_states import JobState
@@ -70,6 +79,8 @@ class RequestManager:
         #: When the ring last gave a token or a vector, also to its own site; 0 if it never has.
         self.answered_s = 0.0
         self.last_token_s = -math.inf
+        #: For a job's main ring: see `NearbyPrefixes.gather`.
+        self.gather_prefixes: Callable[[peer_pb2.StartRequest, Plan], Awaitable[None]] | None = None
         #: The time of the last progress of a worker, with a step or within one.
         self.worked_s = -math.inf
         #: How many requests have ended, by how often they had to start again.
@@ -275,16 +286,22 @@ class RequestManager:
 
     # -- from the client
 
-    async def prepare(self, message: mesh_pb2.GenerateRequest, caller: str = "") -> list[Request]:
+    async def prepare(
+        self, message: mesh_pb2.GenerateRequest, caller: str = "", grow: Callable[[int], Awaitable[None]] | None = None
+    ) -> list[Request]:
         """Tokenise and validate a client's message, and return its `Request` objects.
 
-        A generation gives one, and a pooling request one for each input. The job must have a plan. Raises RequestError,
-        and PeerUnreachable once `closing`.
+        A generation gives one, and a pooling request one for each input. The job must have a plan. If its context may
+        grow, `grow` gets the length of the prompt. Raises RequestError, and PeerUnreachable once `closing`.
         """
         if self.closing:
             raise PeerUnreachable(f"{self._job.owner}, which owns job {self._job.id}, is leaving the mesh")
         assert self._info is not None
         info, context, pools = self._info, self.context, message.HasField("inputs")
+        if pools or not self._job.context_may_grow:
+            grow = None
+        if grow is not None:
+            context = info.spec.context
         self._serial += 1
         name = request_name(self._job.id, message.request or str(self._serial))
         try:
@@ -302,7 +319,12 @@ class RequestManager:
                 prompt["sampling"] = with_scales(prompt["sampling"], scales)
         if self._cache_keys is not None and not pools:
             await self._cache_keys.prepare(message.cache_salt, len(prompts[0]["tokens"]), waits=not self.inherited)
-        if context > self.context:  # the ring has shrunk meanwhile
+        if grow is not None:
+            await grow(length := len(prompts[0]["tokens"]))
+            if length >= (context := self.context):
+                advice = "but the mesh has no room for more: shorten the prompt, or stop a job of `mesh ps`"
+                raise context_exceeded(f"{length} tokens", context, f"; the model allows {info.spec.context}, {advice}")
+        elif context > self.context:  # the ring has shrunk meanwhile
             return await self.prepare(message, caller)
         if prompts[0].get("images") and not self._plan.model.vision_elements:
             raise RequestError(
@@ -568,6 +590,11 @@ class RequestManager:
             )
         return len(poisoned)
 
+    def acquit(self) -> None:
+        """Forget the breaks that count against the requests, because the plan is to blame for them."""
+        for request in self.live:
+            request.breaks = 0
+
     def suspended(self, for_s: float) -> None:
         """Extend the requests' stall timeouts by the time for which this process was suspended."""
         for request in self.live:
@@ -583,6 +610,10 @@ class RequestManager:
 
     async def _start_with_key(self, request: Request, message: peer_pb2.StartRequest, suspect: Suspect) -> None:
         """Start a request. If the model is still being hashed, repeat that with the cache key during the prefill."""
+        is_stored = message.cache_key and len(request.prompt) >= MIN_DISK_TOKENS
+        if self.gather_prefixes is not None and is_stored and not request.tokens:
+            with suppress(RequestError):  # the start is refused for the same reason
+                await self.gather_prefixes(message, self._plan)
         await self._start(request, message, suspect)
         if self._cache_keys is not None and not message.cache_key and len(request.prompt) >= MIN_DISK_TOKENS:
             message.cache_key = await self._cache_keys.late_key(request, self._plan)

@@ -18,6 +18,7 @@ import trio
 
 from mesh.common.backoff import Backoff
 from mesh.daemon.jobs.ids import REPLICA
+from mesh.daemon.jobs.memory import Purpose
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.state.scaled import scaled_share
 from topology.plan import Plan, Replica, device_of
@@ -98,10 +99,12 @@ class Replicas:
             self._slots.append(slot)
             self._spawn(partial(self._keep, slot))
 
-    def add(self, where: Mapping[str, Any], taken: frozenset[str], admit: Admit) -> ReplicaCoordinator:
+    def add(
+        self, where: Mapping[str, Any], taken: frozenset[str], admit: Admit, purpose: Purpose
+    ) -> ReplicaCoordinator:
         """Start a scaled replica, with the further constraints `where`, on other devices than those in `taken`."""
         job = self._new_job({**where, "mirror": False, "rebalance": False, "priority": 0})
-        job.is_scaled = True
+        job.scaled_for = purpose
         slot = _ReplicaSlot(None)
         slot.ring = self._make(job, None, lambda: taken | self.taken(job), admit)
         self._slots.append(slot)
@@ -122,7 +125,8 @@ class Replicas:
         requested = {key: value for key, value in self._job.constraints.items() if key not in whole}
         self._started += 1
         name = f"{self._job.id}{REPLICA}{self._started}{self._suffix}"
-        return OwnedJob(name, self._job.model, self._job.strategy, {**requested, **more}, self._job.owner)
+        job = self._job
+        return OwnedJob(name, job.model, job.strategy, {**requested, **more}, job.owner, crashes=job.crashes)
 
     def listed(self, plan: Plan) -> Plan:
         """Update the main ring's plan to list the current replicas. Returns the same object if nothing changed.

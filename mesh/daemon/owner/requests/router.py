@@ -6,6 +6,7 @@ requests continue on another one with their prompts and tokens.
 
 from __future__ import annotations
 
+import math
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
 from functools import partial
@@ -14,6 +15,7 @@ from typing import Any
 import trio
 
 from mesh.common.concurrency import run_all
+from mesh.daemon.jobs.rights import User
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.quotas import Spend
 from mesh.daemon.owner.requests.affinity import PrefixIndex
@@ -33,6 +35,12 @@ AFFINITY_FACTOR, AFFINITY_SLACK = 1.25, 2
 STAYING = 2
 #: Of so many requests the site is remembered where they entered.
 RECENT_CALLERS = 16
+#: A job that waits for its turn asks again within this time.
+HOLD_BACK_S = 3.0
+_NOBODY = User("")
+
+#: See `mesh.daemon.owner.planning.growth.ContextGrowth.for_request`.
+Grow = Callable[[mesh_pb2.GenerateRequest, User, EventSink, int], Awaitable[None]]
 
 
 async def serve_all(
@@ -51,6 +59,7 @@ class NoRequests:
 
     tokens_total = running = waiting = 0
     code_rms = cache_share = 0.0
+    is_busy = False
 
     @property
     def recoveries(self) -> Counter[int]:
@@ -73,7 +82,8 @@ class NoRequests:
 class RequestRouter:
     """Balances the requests of `job` over its own ring (managed by `own`) and its replicas."""
 
-    def __init__(self, job: OwnedJob, own: RequestManager, replicas: Replicas) -> None:
+    def __init__(self, job: OwnedJob, own: RequestManager, replicas: Replicas, grow: Grow) -> None:
+        self._grow = grow
         self.job = job
         self._own = own
         self._replicas = replicas
@@ -82,6 +92,11 @@ class RequestRouter:
         #: The requests that are leaving a long queue for another ring, and that ring.
         self._leaving: dict[Request, RequestManager] = {}
         self._entries: deque[str] = deque(maxlen=RECENT_CALLERS)
+        #: The number of messages being served, by whether their users may start jobs.
+        self._accepted: Counter[bool] = Counter()
+        #: How many of them have not reached a ring yet.
+        self._preparing = 0
+        self._held_back_until = -math.inf
 
     async def serve(
         self,
@@ -89,21 +104,51 @@ class RequestRouter:
         emit: EventSink,
         *,
         spend: Spend = lambda tokens, used=False: None,
-        caller: str = "",
-        through: str = "",
+        user: User = _NOBODY,
     ) -> None:
         """Serve one message of a client. The last event has a finish reason. Raises as `RequestManager.serve`.
 
         `spend` charges the quota: first with the request's token budget, which it may refuse, and at the end with the
-        difference to the actual use. `through` is the site where the request entered, if that is another one.
+        difference to the actual use.
         """
         check_options(message)
-        self._entries.append(entry := through or self.job.owner)
-        while not self.choose().admits:
+        while not message.received and (left_s := self._held_back_until - trio.current_time()) > 0:
             self.job.raise_if_ended()
-            emit(mesh_pb2.GenerateEvent(waiting_for=self.job.waiting))
-            await self._own.changed()
-        requests = await self._own.prepare(message, caller)
+            emit(mesh_pb2.GenerateEvent(working=True, waiting_for="another model's turn"))
+            with trio.move_on_after(left_s):
+                await self.job.changed()
+        self._accepted[user.quota.allows_jobs] += 1
+        try:
+            await self._serve(message, emit, spend, user)
+        finally:
+            self._accepted[user.quota.allows_jobs] -= 1
+            self.job.used_at_s = trio.current_time()
+
+    def hold_back(self) -> None:
+        """Accept no new request for `HOLD_BACK_S`, because another job waits for this job's memory."""
+        self._held_back_until = trio.current_time() + HOLD_BACK_S
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether the job has a request, which may still wait for its ring or its tokens."""
+        return bool(self._preparing or self.waiting or self.running)
+
+    @property
+    def is_load_of_guests(self) -> bool:
+        """Whether no request would queue without those of guests."""
+        return self._accepted[False] > 0 and self._accepted[True] <= 1
+
+    async def _serve(self, message: mesh_pb2.GenerateRequest, emit: EventSink, spend: Spend, user: User) -> None:
+        self._entries.append(entry := user.through or self.job.owner)
+        self._preparing += 1
+        try:
+            while not self.choose().admits:
+                self.job.raise_if_ended()
+                emit(mesh_pb2.GenerateEvent(waiting_for=self.job.waiting))
+                await self._own.changed()
+            requests = await self._own.prepare(message, user.name, partial(self._grow, message, user, emit))
+        finally:
+            self._preparing -= 1
         budget = sum(map(self._own.budget, requests))
         spend(budget)
         try:

@@ -52,9 +52,7 @@ class Router(Protocol):
 
     job: OwnedJob
 
-    async def serve(
-        self, message: mesh_pb2.GenerateRequest, emit: EventSink, *, spend: Spend, caller: str, through: str
-    ) -> None: ...
+    async def serve(self, message: mesh_pb2.GenerateRequest, emit: EventSink, *, spend: Spend, user: User) -> None: ...
 
 
 class JobMoved(PeerUnreachable):
@@ -246,7 +244,7 @@ class RequestStreams:
 
         try:
             with stream.scope, self._meter.request(user, trio.current_time) as spend:
-                await router.serve(message, emit, spend=spend, caller=user.name, through=user.through)
+                await router.serve(message, emit, spend=spend, user=user)
         except MeshError as error:
             stream.error = error
         except Exception as error:

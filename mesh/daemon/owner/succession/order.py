@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from mesh import compat
 from topology import Constraints, Plan
-from topology.network.eligible import allowed_sites
+from topology.network.trust import prompt_sites
 from topology.snapshot import Snapshot
 
 #: How many sites keep the record of a job beside its owner: two of three may be lost at once.
@@ -32,10 +32,5 @@ def successors(
     Successors see prompts and answers. So a `private` job has none, and with `trusted_sites` they are among those.
     Sites of earlier releases are left out if they could not continue the job.
     """
-    constraints = Constraints.parse(submitted)
-    if constraints.private:
-        return ()
-    may = allowed_sites(snapshot, constraints) - {owner}
-    if constraints.trusted_sites:
-        may &= frozenset(constraints.trusted_sites)
+    may = prompt_sites(snapshot, Constraints.parse(submitted)) - {owner}
     return first(job, may - compat.unable_to_own(snapshot, submitted, plan))

@@ -33,6 +33,7 @@ from mesh.daemon.owner.succession.claims import FINISHED, Claim, claim_of, own_c
 from mesh.daemon.owner.succession.record import JobRecord, RecordedJob
 from mesh.daemon.owner.succession.verdict import SuccessionVerdict, judge
 from mesh.errors import JobFailed, JobNotFound, MeshError, ModelMissing, NotAllowed, PeerUnreachable, RequestError
+from mesh.identity.errors import says_revoked
 from mesh.wire.v1 import peer_pb2
 
 logger = logging.getLogger(__name__)
@@ -144,10 +145,11 @@ class Successor:
             await trio.sleep(COMPARE_S)
 
     def _end_void_jobs(self) -> None:
-        """End the jobs that came from a revoked site. They would hold memory, and no other site would see them."""
+        """End the jobs that came from or to a revoked site. They would hold memory, and no other site sees them."""
         for each in list(self._registry):
             if not each.job.ended and (site := self._revoked_signer(each.job.id, each.job.ownership.appointments)):
-                each.abort(JobFailed(f"it was taken over from {site}, which was revoked: submit it again"))
+                how = "by" if site == self._site else "from"
+                each.abort(JobFailed(f"it was taken over {how} {site}, which was revoked: submit it again"))
 
     def _confirm_uncontested(self) -> None:
         """End the provisional state of jobs that no other site claims, although there are other sites again."""
@@ -303,6 +305,8 @@ class Successor:
             logger.warning("job %s: the record from %s is refused: %s", followed.id, followed.owner, error)
             return True
         except (MeshError, trio.TooSlowError) as error:
+            if says_revoked(error, self._site):
+                return True  # the owner is well, although gossip will soon miss it
             if not followed.misses:
                 logger.info("job %s: the stream of its record has stopped: %s", followed.id, str(error) or "silence")
             followed.misses += 1

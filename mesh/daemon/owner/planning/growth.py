@@ -1,0 +1,128 @@
+"""Grows the context of a job that was given none, when a request or a submission needs more.
+
+The KV caches take free memory on the ring's devices, then that of models without requests there, and then the model
+spreads to further devices. Each is a new epoch. What requests add stays spare memory, which other jobs may reclaim.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Final
+
+import trio
+
+from mesh.daemon.jobs.memory import Claimant, Purpose
+from mesh.daemon.jobs.model import ModelInfo
+from mesh.daemon.jobs.peers import ClusterView
+from mesh.daemon.jobs.rights import User
+from mesh.daemon.owner.deployment.eviction import evict_for
+from mesh.daemon.owner.deployment.live_epoch import LiveEpoch
+from mesh.daemon.owner.deployment.outcomes import PlanChange
+from mesh.daemon.owner.job import OwnedJob
+from mesh.daemon.owner.planning.planning import RingPlanner
+from mesh.daemon.owner.planning.sizing import LOOK_S
+from mesh.daemon.owner.requests.context_need import wanted_contexts
+from mesh.daemon.owner.requests.manager import HEARTBEAT_S
+from mesh.daemon.owner.requests.request import EventSink
+from mesh.errors import MeshError
+from mesh.wire.v1 import mesh_pb2
+from topology import Constraints, Plan, TopologyError
+from topology.cache_size import CacheSize, explained, without_spare
+
+logger = logging.getLogger(__name__)
+
+#: After a context has found no room, prompts that fit without it do not ask again for so long.
+AGAIN_S: Final = 30.0
+
+
+class ContextGrowth:
+    """The growth of a job's main ring. `serving()` returns the ring's epoch and model, or None unless it serves."""
+
+    def __init__(
+        self,
+        job: OwnedJob,
+        view: ClusterView,
+        planning: RingPlanner,
+        serving: Callable[[], tuple[LiveEpoch, ModelInfo] | None],
+    ) -> None:
+        self._job = job
+        self._view = view
+        self._planning = planning
+        self._serving = serving
+        self._lock = trio.Lock()
+        self._again_at = -math.inf
+
+    @property
+    def _plan(self) -> Plan:
+        assert self._job.plan is not None, "a job that accepts requests has a plan"
+        return self._job.plan
+
+    async def for_request(self, message: mesh_pb2.GenerateRequest, user: User, emit: EventSink, tokens: int) -> None:
+        """Grow the context for a prompt of so many `tokens`, as far as the mesh has room."""
+        sizing, contexts = self._planning.sizing, wanted_contexts(message, tokens, self._plan.model.context)
+        if contexts[0] > CacheSize.least(self._plan).context:
+            sizing.note_long_request()
+        if tokens + len(message.received) < sizing.context:
+            can_wait = self._job.is_ready and not (message.received or sizing.is_reclaimed)
+            if contexts[0] <= sizing.context or not can_wait or trio.current_time() < self._again_at:
+                return
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(_beat, emit)
+            async with self._lock:
+                for context in contexts:
+                    await self._wait_settled()
+                    if self._plan.context < context and await self._grow(context, user, is_firm=False):
+                        await self._wait_settled()
+                    if self._plan.context >= context:
+                        break
+                    self._again_at = trio.current_time() + AGAIN_S
+            nursery.cancel_scope.cancel()
+        self._job.raise_if_unavailable()
+
+    async def for_submission(self, context: int, user: User) -> bool:
+        """Make a longer `context` the job's constraint, and begin an epoch with it. False if there is no room now."""
+        if self._lock.locked():
+            return False
+        async with self._lock:
+            return await self._grow(context, user, is_firm=True)
+
+    async def _wait_settled(self) -> None:
+        """Wait until the ring serves and no site reclaims its memory, or until requests are not to wait for the job."""
+        job = self._job
+        while (not job.is_ready or self._planning.sizing.is_reclaimed) and not (job.ended or job.overdue):
+            with trio.move_on_after(LOOK_S):
+                await job.changed()
+
+    async def _grow(self, context: int, user: User, *, is_firm: bool) -> bool:
+        """End the epoch for a plan with at least `context` tokens. Returns whether there is such a plan."""
+        job = self._job
+        claimant = Claimant(job.id, job.owner, Purpose.CONTEXT if user.quota.allows_jobs else Purpose.GUEST)
+        evictable = self._planning.victims(claimant)
+        while (serving := self._serving()) is not None:
+            live, info = serving
+            try:
+                plan = await self._planning.longer(info, context, evictable, exactly=is_firm)
+            except (MeshError, TopologyError) as error:
+                logger.info("job %s has no room for context %d: %s", job.id, context, error)
+                return False
+            if answering := await evict_for(self._view, claimant, plan.displaces):
+                evictable = [each for each in evictable if each.id not in answering]
+            elif self._serving() == serving:
+                if is_firm:
+                    job.constraints = {**job.constraints, "context": context}
+                    plan = explained(without_spare(plan), Constraints.parse(job.constraints))
+                logger.info("job %s grows to context %d at %s", job.id, plan.context, ", ".join(plan.sites))
+                live.end(PlanChange(replace(plan, displaces=())))
+                while job.epoch == live.epoch and not (job.ended or job.waiting):
+                    await job.changed()
+                return True
+        return False
+
+
+async def _beat(emit: EventSink) -> None:
+    while True:
+        await trio.sleep(HEARTBEAT_S)
+        emit(mesh_pb2.GenerateEvent(working=True, waiting_for="a longer context"))
