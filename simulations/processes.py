@@ -21,7 +21,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import TracebackType
@@ -404,12 +404,12 @@ def _unseen(members: Mapping[str, list[dict[str, Any]]]) -> str:
     return ""
 
 
-def _unmeasured(snapshot: mesh.Snapshot, sites: Iterable[str]) -> str:
+def _unmeasured(snapshot: mesh.Snapshot, sites: Mapping[str, SiteSpec]) -> str:
     """What is missing in the snapshot: sites without a device, links without a measurement; empty if nothing."""
     names = sorted(sites)
     ready = {site.name for site in snapshot.sites if site.devices}
     measured = {(link.source, link.target) for link in snapshot.links if link.measured and link.reachable}
-    absent = [f"the devices of {name}" for name in names if name not in ready]
+    absent = [f"the devices of {name}" for name in names if name not in ready and sites[name].devices != ("none",)]
     absent += [f"the link {a} -> {b}" for a in names for b in names if a != b and (a, b) not in measured]
     return f"missing {', '.join(absent)}" if absent else ""
 

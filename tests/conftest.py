@@ -1,11 +1,13 @@
-"""What holds for every test: default signals, a deadline, a tier, an empty hub cache, and hypothesis's settings.
+"""What holds for every test: default signals, a deadline, a tier, seeds, an empty hub cache, and hypothesis's settings.
 
 The longest files run first, so that no core is idle at the end.
 """
 
 import gc
 import os
+import random
 import signal
+import sys
 import tempfile
 import time
 from pathlib import Path
@@ -15,7 +17,7 @@ from durations import SLOW_S, Stopwatch, recorded
 from hypothesis import HealthCheck, settings
 
 #: Assertions in the modules that tests share are to say what differed, as those in tests do.
-pytest.register_assert_rewrite(*{path.stem for path in Path(__file__).parent.glob("*/*.py")} - {"conftest"})
+pytest.register_assert_rewrite(*{path.stem for path in Path(__file__).parent.glob("*/*.py")} - {"conftest", "__main__"})
 #: Tests run what XLA compiles a few times only, so it is to compile fast instead of well.
 os.environ.setdefault("XLA_FLAGS", "--xla_backend_optimization_level=0")
 #: Tests share the cores, where a thread that spins takes the time of the one that it waits for: small operations of
@@ -43,6 +45,13 @@ class FailurePrinter:
         if report.failed and terminal is not None:
             terminal.write_line(f"\nFAILED in {report.when}: {report.nodeid}\n{report.longreprtext}")
             terminal.flush()
+
+
+def pytest_terminal_summary(terminalreporter):
+    """Print what tests have recorded as their "summary", such as a coverage."""
+    for report in (*terminalreporter.getreports("passed"), *terminalreporter.getreports("failed")):
+        if summary := dict(getattr(report, "user_properties", ())).get("summary"):
+            terminalreporter.write_line(summary)
 
 
 def pytest_configure(config):
@@ -82,6 +91,16 @@ def frozen_heap():
     """The collector looks once through what earlier modules left, a million objects, and not again and again."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item):
+    """The global generators give a test and its fixtures the same numbers, whichever tests ran before it."""
+    random.seed(item.nodeid)
+    if numpy := sys.modules.get("numpy.random"):
+        numpy.seed(0)
+    if torch := sys.modules.get("torch"):
+        torch.default_generator.manual_seed(0)
 
 
 def file_seconds(item):

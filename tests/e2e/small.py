@@ -202,10 +202,10 @@ def member(client, site):
     return next((m["state"] for m in client.status()["members"] if m["site"] == site), None)
 
 
-def command(*arguments):
+def command(*arguments, program=MESH):
     """A `mesh` command that runs beside the test, with its output in pipes and a process group of its own."""
     return subprocess.Popen(
-        [*MESH, *map(str, arguments)],
+        [*program, *map(str, arguments)],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,

@@ -164,6 +164,19 @@ def test_an_encoder_pools_and_cuts_its_inputs_as_its_files_say(fleet, tmp_path):
             job.generate("the sea")
 
 
+def test_an_encoder_whose_tokenizer_is_exported_keeps_its_limit_and_the_side_that_is_cut(fleet, tmp_path):
+    folder = bert(tmp_path / "exported", transformers.BertModel)
+    settings = {"tokenizer_class": "BertTokenizer", "model_max_length": OWN_LIMIT, "truncation_side": "left"}
+    (folder / "tokenizer_config.json").write_text(json.dumps(settings))
+    expected = outputs(transformers.AutoModel, folder, [(text,) for text in TEXTS], "last_hidden_state", OWN_LIMIT)
+    with running(fleet.client, folder, {"context": POSITIONS}) as job:
+        url = f"http://{fleet.http_address('b')}/v1"
+        eventually(lambda: job.id in httpx.get(f"{url}/models").text)
+        answer = httpx.post(f"{url}/embeddings", json={"model": job.id, "input": TEXTS}, timeout=60).json()
+    assert answer["usage"]["prompt_tokens"] == sum(map(len, expected))
+    assert np.array([each["embedding"] for each in answer["data"]]) == close(unit([each.mean(0) for each in expected]))
+
+
 def test_a_gguf_decoder_pools_as_its_header_says_over_two_sites(fleet, tmp_path):
     model, ids = build("qwen3"), [3, 14, 15, 9, 26]
     write_gguf(tmp_path / "mean.gguf", "qwen3", model=model, keys={"{arch}.pooling_type": 1})

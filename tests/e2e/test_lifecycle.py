@@ -9,6 +9,7 @@ import json
 import math
 import os
 import signal
+import sys
 import time
 
 import grpc
@@ -93,6 +94,7 @@ def mesh3(tiny):
     ):
         wait_converged(fleet, "a", CONVERGE_TIMEOUT_S)
         yield Mesh3(fleet, client, tiny)
+        print(*map(fleet.log, SITES), sep="\n")  # a failure ends the fleet, and pytest shows this with it
 
 
 @pytest.fixture
@@ -218,11 +220,22 @@ def test_ctrl_c_ends_a_generation_with_130_and_its_request(mesh3, job):
     eventually(lambda: idle(mesh3.fleet), 15.0, "the end of the request's steps")
 
 
+#: `mesh` that prints a line once it waits for its job. Workers may start before the command has the job's id.
+ANNOUNCING = """
+import sys
+from mesh.cli import main, progress
+load = progress.load
+progress.load = lambda *arguments: print(flush=True) or load(*arguments)
+sys.exit(main())
+"""
+
+
 def test_ctrl_c_ends_a_submission_with_130_and_the_job_goes_on(mesh3, job):
     job.cancel(unless_shared=False)
     eventually(lambda: not all_workers(mesh3.fleet), 15.0, "the end of the workers before")
-    process = command("submit", mesh3.model, "-c", "shards=1,1,1", "--peer", mesh3.fleet.address("a"))
-    eventually(lambda: all_workers(mesh3.fleet), COMMAND_S, "the first worker")
+    arguments = "submit", mesh3.model, "-c", "shards=1,1,1", "--peer", mesh3.fleet.address("a")
+    process = command(*arguments, program=(sys.executable, "-c", ANNOUNCING))
+    assert process.stdout.readline() == "\n"
     process.send_signal(signal.SIGINT)
     code, out, err = ended(process)
     assert (code, out) == (130, "")

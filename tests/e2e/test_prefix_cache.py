@@ -11,7 +11,8 @@ from mesh.cli import main
 from simulations.processes import SiteSpec
 
 PROMPT = " ".join(f"Harbour {number} lies north of the town." for number in range(28))
-DEVICE = "cpu,threads=1,memory=1GiB,flops=50e9,bandwidth=10e9"
+#: Stages copy cached layers only if that beats the predicted prefill, which on a fast device is a close call.
+DEVICE = "cpu,threads=1,memory=1GiB,flops=1e9,bandwidth=10e9"
 STAGES = ("-c", "stages=2")
 SHARDS = ("-c", "stages=1", "-c", "shards=2")
 
@@ -47,7 +48,7 @@ def test_a_prompt_is_cached_after_unloading_and_after_kill_9_until_it_is_removed
         return [*fleet.data_dir(site).glob("prefixes/*/*/*-kv-*")]
 
     sites = [SiteSpec(name, (DEVICE,)) for name in ("kim", "sam")]
-    with Friends(sites, http=True, settings={"download_drafts": False}) as fleet:
+    with Friends(sites, http=True, settings={"download_drafts": False, "probes": False}) as fleet:
         until(lambda: all(map(sees_both, fleet.sites)))
         job = serve("kim")
         assert ask(job)[1] > 256
@@ -67,6 +68,14 @@ def test_a_prompt_is_cached_after_unloading_and_after_kill_9_until_it_is_removed
         assert ask(job, user="another")[1] > 256
 
         run("sam", "stop", job)
+        if split == STAGES:  # one site takes all layers, and the other's entries with them unless the job is private
+            split = ("-c", "stages=1")
+            job = serve("sam", "-c", "private=true")
+            assert ask(job, user="another")[1] > 256
+            run("sam", "stop", job)
+            job = serve("kim")
+            assert ask(job) == warm
+            run("kim", "stop", job)
         until(lambda: not fleet.workers("kim"))
         run("kim", "rm", "--prefix-cache")
         assert not entries("kim") and entries("sam")

@@ -26,6 +26,8 @@ from mesh.tasks.joblib import MeshBackend
 from simulations.processes import Fleet, SiteSpec, wait_converged
 
 WAIT_S = 60.0
+#: A command line that no other test on this machine has.
+SLEEP = ["sleep", f"600.{os.getpid()}"]
 
 
 def double(number):
@@ -41,7 +43,7 @@ def lines(path):
 
 
 def sleepers():
-    return [each.pid for each in psutil.process_iter(["cmdline"]) if each.info["cmdline"] == ["sleep", "600"]]
+    return [each.pid for each in psutil.process_iter(["cmdline"]) if each.info["cmdline"] == SLEEP]
 
 
 @pytest.fixture(name="three", scope="module")
@@ -223,7 +225,7 @@ def test_a_task_keeps_to_its_limits(three):
         three.executor.task(time.sleep, 60, timeout_s=0.5).result(WAIT_S)
 
     before = set(sleepers())
-    parent = three.executor.task(subprocess.run, ["sleep", "600"])
+    parent = three.executor.task(subprocess.run, SLEEP)
     eventually(lambda: set(sleepers()) - before, what="a process that a task starts")
     assert parent.cancel()
     eventually(lambda: set(sleepers()) <= before, what="its end with the task")

@@ -3,10 +3,12 @@
 import time
 from pathlib import Path
 
+import psutil
 import pytest
 from drills import CONVERGE_TIMEOUT_S, NO_PROBES, SPEED
 from pipelines import PipelineProof
 from safetensors.numpy import load_file
+from small import eventually
 
 import mesh
 from mesh.client.training import TrainingProgress
@@ -132,18 +134,27 @@ def test_sites_take_every_step_together_on_data_named_by_path_or_reference(fleet
     assert progress.loss < progress.history[0][1]
 
 
-def test_a_site_without_data_is_left_out_and_the_others_train(fleet, tmp_path, caplog):
+@pytest.mark.parametrize("start", ["spawn", "forkserver"])
+def test_a_site_without_data_is_left_out_and_the_others_train_and_leave_no_loader(fleet, tmp_path, caplog, start):
     program = tmp_path / "train.py"
-    program.write_text(PROGRAM.read_text() + SPAWNED, "utf-8-sig")
+    program.write_text(
+        PROGRAM.read_text() + SPAWNED.replace("START", start).replace("PIDS", str(tmp_path / "pids")), "utf-8-sig"
+    )
     options = {"rounds": 2, "steps": 2, "memory": "200MiB", "peer": fleet.address("a")}
     progress = mesh.train(f"{program}:spawned", data={"a": DATA, "c": "none"}, **options).wait(LOAD_S).progress()
     assert progress.round == 2 and list(progress.took_part) == ["a"]
     assert "there is no batch" in progress.left_out["c"] and "c does not take part" in caplog.text
+    pids = list(map(int, (tmp_path / "pids").read_text().split()))
+    assert pids
+    eventually(lambda: not any(map(psutil.pid_exists, pids)), what="the end of the loader and of its parent")
 
 
 SPAWNED = """
 
 def collate(rows):
+    import os
+    with open("PIDS", "a") as file:
+        print(os.getpid(), os.getppid(), file=file)
     return rows[0]
 
 
@@ -151,7 +162,7 @@ def spawned(data):
     module, batches, optimiser = make(data if data != "none" else %r)
     if data == "none":
         return module, [], optimiser
-    how = {"num_workers": 1, "persistent_workers": True, "multiprocessing_context": "spawn", "collate_fn": collate}
+    how = {"num_workers": 1, "persistent_workers": True, "multiprocessing_context": "START", "collate_fn": collate}
     return module, torch.utils.data.DataLoader([next(iter(batches))], **how), optimiser
 """ % str(DATA)  # noqa: UP031 - the program has braces
 

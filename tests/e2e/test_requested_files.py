@@ -1,0 +1,167 @@
+"""Which file answers a request, and which model yields its memory, on a device with room for two."""
+
+import hashlib
+import json
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import httpx
+import pytest
+import tiny_files
+from friends import WAIT_S, until
+
+import mesh
+from simulations.processes import Fleet, SiteSpec, wait_converged
+
+pytestmark = pytest.mark.e2e
+#: A model takes 8.7 MiB with 2,048 tokens of context, and 3.25 MiB for each 1,024 more.
+DEVICE = "cpu,threads=1,memory=20MiB,flops=50e9,bandwidth=10e9"
+FILES = {"a": "a", "b": "b", "c": "c", "c++": "d", "ann/Poet/same": "e", "bob/Law/same": "f", "swap": "g", "own": "h"}
+
+
+def write(path, letter):
+    """A model that writes only this letter."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    sizes = {"context_length": 32768}
+    tensors = tiny_files.tensors_of(tiny_files.decoder(path, changes=sizes))
+    tensors["token_embd.weight"][:, 0], tensors["output_norm.weight"][:] = 1000, 1
+    tensors["output.weight"] *= ord(letter) / 100
+    tensors["output.weight"][tiny_files.TOKENS.index(letter), 0] = 100
+    return tiny_files.decoder(path, changes=sizes, tensors=tensors)
+
+
+@pytest.fixture(scope="module")
+def root(tmp_path_factory):
+    root = tmp_path_factory.mktemp("stores")
+    for name, letter in FILES.items():
+        write(root / "home" / f"{name}.gguf", letter)
+    write(root / "laptop" / "own.gguf", "i")
+    blob = write(root / "ollama" / "blobs" / "new.gguf", "j")
+    digest = hashlib.sha256(blob.read_bytes()).hexdigest()
+    blob.rename(blob.with_name(f"sha256-{digest}"))
+    for name in ("registry.ollama.ai/team/helper/v1", "hf.co/makers/Tiny-GGUF/F32"):
+        (manifest := root / "ollama" / "manifests" / name).parent.mkdir(parents=True)
+        layer = {"mediaType": "application/vnd.ollama.image.model", "digest": f"sha256:{digest}"}
+        manifest.write_text(json.dumps({"layers": [layer]}))
+    return root
+
+
+@pytest.fixture(scope="module")
+def cluster(root):
+    sites = [
+        SiteSpec("home", (DEVICE,), settings={"model_stores": [str(root / "home"), str(root / "ollama")]}),
+        SiteSpec("laptop", ("none",), settings={"model_stores": [str(root / "laptop")]}),
+    ]
+    with Fleet(sites, http=True, identities=True, settings={"download_drafts": False, "probes": False}) as fleet:
+        for site in fleet.sites:
+            wait_converged(fleet, site, WAIT_S)
+        yield fleet
+
+
+@pytest.fixture
+def fleet(cluster):
+    """The cluster without jobs."""
+
+    def is_empty(site):
+        with mesh.connect(cluster.address(site)) as client:
+            for job in (live := [job for job in client.jobs() if job.failure is None]):
+                if job.owner == site:
+                    client.job(job.id).cancel()
+            devices = [device for each in client.topology().sites for device in each.devices]
+            return not live and all(each.free_bytes == each.memory_bytes for each in devices)
+
+    until(lambda: sum(map(is_empty, cluster.sites)) == 2)
+    yield cluster
+    print(*map(cluster.log, cluster.sites), sep="\n")
+
+
+def post(fleet, model, site="home", prompt="hi", num_ctx=0, **more):
+    options = {"num_predict": 1, "temperature": 0, "num_ctx": num_ctx}
+    body = {"model": str(model), "prompt": prompt, "raw": True, "stream": False, "options": options, **more}
+    return httpx.post(
+        f"http://{fleet.http_address(site)}/api/generate", json=body, timeout=2 * WAIT_S, verify=False
+    ).json()
+
+
+def ask(*arguments, **options):
+    reply = post(*arguments, **options)
+    return reply.get("response", reply)
+
+
+def loaded(fleet, site="home"):
+    """The context of each loaded model, by its name."""
+    models = httpx.get(f"http://{fleet.http_address(site)}/api/ps", timeout=WAIT_S).json()["models"]
+    return {each["name"].removesuffix(".gguf"): each.get("context_length") for each in models}
+
+
+def test_the_least_recently_used_model_is_evicted_and_a_pinned_one_last(fleet):
+    assert [ask(fleet, name) for name in "abac"] == [*"abac"] and loaded(fleet).keys() == {"a", "c"}
+    assert [ask(fleet, "a", keep_alive=-1), ask(fleet, "c"), ask(fleet, "b")] == [*"acb"]
+    assert loaded(fleet).keys() == {"a", "b"}
+
+
+def test_a_model_gets_its_turn_beside_busy_models_and_no_request_is_lost(fleet):
+    def keep_busy(name):
+        answers = {ask(fleet, name)}
+        while not done.is_set():
+            answers.add(ask(fleet, name, prompt="x" * 1000))
+        return answers
+
+    done = threading.Event()
+    with ThreadPoolExecutor(4) as threads:
+        clients = threads.map(keep_busy, "aabb")
+        try:
+            until(lambda: len(loaded(fleet)) == 2)
+            assert ask(fleet, "c", "laptop") == "c"
+        finally:
+            done.set()
+        assert list(clients) == [{name} for name in "aabb"]
+
+
+def test_a_burst_for_more_models_than_fit_is_answered_whole(fleet):
+    names = ["a", "b", "c", "c++", "own"] * 12
+    with ThreadPoolExecutor(len(names)) as threads:
+        assert list(threads.map(lambda name: ask(fleet, f"{name}.gguf"), names)) == [FILES[name] for name in names]
+
+
+def test_the_context_follows_the_prompt_and_num_ctx_as_far_as_there_is_room(fleet):
+    assert [ask(fleet, name) for name in "ab"] == [*"ab"]
+    until(lambda: len(loaded(fleet, "laptop")) == 2)
+    assert ask(fleet, "b", "laptop", "x" * 3000) == "b" and loaded(fleet) == {"b": 3072}
+    for num_ctx in (5120, 100, 30_000):
+        assert ask(fleet, "b", "laptop", num_ctx=num_ctx) == "b" and loaded(fleet) == {"b": 5120}
+    assert "the model allows 32768, but the mesh has no room" in ask(fleet, "b", "laptop", "x" * 30_000)["error"]
+
+
+def test_of_two_files_of_one_name_the_named_file_answers(fleet, root):
+    for name in ("bob/Law/same", "ann/Poet/same"):
+        assert ask(fleet, root / "home" / f"{name}.gguf") == ask(fleet, f"{name}.gguf") == FILES[name]
+    assert ask(fleet, "own") == "h"
+    until(lambda: "own" in loaded(fleet, "laptop"))
+    assert "mesh submit" in ask(fleet, root / "laptop" / "own.gguf")["error"]
+    assert (ask(fleet, "own", "laptop"), ask(fleet, "own")) == ("i", "h")
+
+
+def test_a_replaced_file_answers_the_next_request(fleet, root):
+    assert ask(fleet, "swap") == "g"
+    write(root / "next.gguf", "k").rename(root / "home" / "swap.gguf")
+    assert ask(fleet, "swap") == ask(fleet, "swap.gguf") == "k"
+
+
+def test_ollamas_names_for_one_blob_share_a_job_and_each_stops_it(fleet):
+    assert ask(fleet, "team/helper:v1") == ask(fleet, "hf.co/makers/Tiny-GGUF:F32") == "j" and len(loaded(fleet)) == 1
+    assert post(fleet, "hf.co/makers/Tiny-GGUF:F32", prompt="", keep_alive=0)["done_reason"] == "unload"
+    assert not loaded(fleet)
+
+
+def test_a_withheld_model_is_listed_and_runs_at_home_although_another_site_is_faster(root):
+    own = {"models": str(root / "laptop"), "withhold": ["own*"]}
+    fast = SiteSpec("fast", (DEVICE,), settings={"models": str(root / "ollama")})
+    sites = [SiteSpec("home", ("cpu,threads=1,memory=20MiB,flops=1e7,bandwidth=1e7",), settings=own), fast]
+    with Fleet(sites, http=True, identities=True, settings={"probes": False}) as fleet:
+        wait_converged(fleet, "home", WAIT_S)
+        with mesh.connect(fleet.address("home")) as home:
+            assert [each["name"] for each in home.models()["sites"][0]["models"]] == ["own"]
+            assert home.submit("own", "auto", {"min_latency": "low"}).wait(WAIT_S).plan.sites == ("home",)
+        until(lambda: loaded(fleet, "fast"))
+        assert ask(fleet, "own", "fast") == "i"
