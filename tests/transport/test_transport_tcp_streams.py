@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import random
+import selectors
 import socket
 import struct
 import time
+from unittest import mock
 
 import pytest
 from transport_harness import connect_pair, until
@@ -13,6 +15,7 @@ from transport_harness import connect_pair, until
 from transport import Acceptor, ChannelBroken, ChannelClosed, connect_channel, open_fabric
 from transport.channels.pump import pumping
 from transport.tcp.adapt import FIRST_STREAMS
+from transport.tcp.bulk_stream import BULK, NUMBER, RECORD, BulkStream
 from transport.tcp.preface import MAGIC, endpoint
 
 KEY = bytes(range(32))
@@ -60,6 +63,30 @@ def test_bulk_opens_streams_and_arrives_whole_and_in_order(far_pair, backwards):
     until(lambda: all(ticket.done for ticket in tickets), sender.fabric, receiver.fabric)
     assert len(streams(sender)) >= FIRST_STREAMS
     assert len(streams(receiver)) == len(streams(sender))
+
+
+@pytest.mark.parametrize("short_pieces", range(1, 10))
+def test_short_pieces_behind_a_long_one_wake_the_reader(short_pieces):
+    def record(number, size):
+        return RECORD.pack(BULK << 56 | (size + NUMBER.size), number) + bytes(size)
+
+    def read_what_is_reported():
+        for key, _ in selector.select(0):
+            key.data.advance()
+
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        socket.create_connection(server.getsockname()) as sender,
+        selectors.DefaultSelector() as selector,
+    ):
+        (sock, _), owner = server.accept(), mock.Mock(selector=selector, ready=False, **{"uses.return_value": False})
+        sock.setblocking(False)
+        stream, long = BulkStream(owner, sock, None), record(0, 20_000)
+        sender.sendall(long[:100])
+        until(lambda: read_what_is_reported() or stream.missing_bytes)
+        sender.sendall(long[100:] + b"".join(record(1 + n, 10) for n in range(short_pieces)))
+        until(lambda: read_what_is_reported() or owner.arrived.call_count == 1 + short_pieces, timeout_s=10)
+        stream.close(reset=False)
 
 
 def test_ordinary_messages_need_no_streams(far_pair):

@@ -170,6 +170,7 @@ class BulkStream:
         if self._sock.fileno() >= 0:
             moved = self._write() or moved
         if self._sock.fileno() >= 0:
+            self._set_low_water_mark()
             self.watch()
         return moved
 
@@ -208,7 +209,6 @@ class BulkStream:
             try:
                 count = self._sock.recv_into(target[self._filled :])
             except BlockingIOError:
-                self._wake_at(min(target.nbytes - self._filled, self._collects))
                 return moved
             except OSError as error:
                 self._bundle.broken(error)
@@ -239,11 +239,14 @@ class BulkStream:
                 self._bundle.arrived(self._number, body)
         return moved
 
-    def _wake_at(self, size_bytes: int) -> None:
-        """Set SO_RCVLOWAT, so that the reader wakes only for at least `size_bytes`.
+    def _set_low_water_mark(self) -> None:
+        """Set SO_RCVLOWAT, so that the reader wakes only for many bytes, or for the rest of the current record.
 
-        A fast stream delivers a few packets at a time, and each wake-up costs as much as reading 100 KiB.
+        A fast stream delivers a few packets at a time, and each wake-up costs as much as reading 100 KiB. The mark must
+        follow every read: above the bytes that are sure to come, it would hide the end of a transfer for ever.
         """
-        if size_bytes != self._wakes_at:
+        target = self._head if self._body is None else self._body
+        size_bytes = min(target.nbytes - self._filled, self._collects)
+        if size_bytes != self._wakes_at and not self.finished:
             self._wakes_at = size_bytes
             self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size_bytes)
