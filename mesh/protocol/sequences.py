@@ -1,8 +1,17 @@
-"""Comparing sequences of tokens. Pure."""
+"""The ids of sequences, and comparing their tokens. Pure."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
+
+#: The least sequence id of a draft tree's branch. Those of requests are below it.
+FIRST_BRANCH_ID: Final = 2**62
+
+
+def is_branch(seq_id: int) -> bool:
+    """Whether a sequence is a branch of a draft tree. It then has no request, and does not outlast its epoch."""
+    return seq_id >= FIRST_BRANCH_ID
 
 
 def common(a: Sequence[int], b: Sequence[int], maximum: int) -> int:

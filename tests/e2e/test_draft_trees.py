@@ -11,11 +11,11 @@ from small import COLUMNS, CONFIG, LAYERS, tensors
 
 from benchmarks.emulated import ring as emulated
 from benchmarks.emulated.backend import counting, linear
+from mesh.protocol.sequences import is_branch
 from mesh.sampling import SamplingParams
 from mesh.worker.backends.ggml.stage import GgmlStage
 from mesh.worker.backends.kv.blocks import BLOCK
 from mesh.worker.backends.pytorch.stage import StageModel
-from mesh.worker.speculative.tree import is_branch
 
 VOCAB = 1024
 LOADERS = {

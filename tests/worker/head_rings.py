@@ -6,12 +6,12 @@ import ring_fakes
 from recurrent_fakes import always_draft
 
 from benchmarks.families.tiny_heads import PROMPT
+from mesh.protocol.sequences import is_branch
 from mesh.version import PROTOCOL
 from mesh.worker.loading import load_stage
 from mesh.worker.ring.head_drafter import HeadDrafter
 from mesh.worker.ring.sampling import sample
 from mesh.worker.ring.scheduling.speculation import Speculation
-from mesh.worker.speculative.tree import is_branch
 from topology import Device, Link, Site, Snapshot
 from topology.cost.drafts import TreeCosts
 from topology.snapshot import Decoding

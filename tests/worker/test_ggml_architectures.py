@@ -12,10 +12,10 @@ from test_gguf_alone import MESH
 
 from benchmarks.families.architectures import cuts_of, load
 from benchmarks.families.tiny_gguf import LAYERS, write
-from mesh.errors import ModelError
+from mesh.errors import ModelError, RequestError
 from mesh.models.gguf_parts import parts
 from mesh.protocol.assignment import assignments
-from mesh.worker.backends.contract import BatchSlice
+from mesh.worker.backends.contract import LOST_PREFIX, BatchSlice
 from mesh.worker.backends.ggml.model_spec import spec_of
 from mesh.worker.backends.ggml.sizes import layers_of
 from mesh.worker.backends.ggml.stage import GgmlStage
@@ -108,6 +108,34 @@ def test_a_stage_without_attention_follows_a_text_that_outgrows_its_first_graph(
         steps = [logits_of(stages, [BatchSlice(1, at, 130, 1)], PROMPT * 10) for at in range(0, 780, 130)]
         found.append(np.concatenate(steps))
     np.testing.assert_allclose(found[1], found[0], rtol=0, atol=1e-4 * np.abs(found[0]).max())
+
+
+def after_a_neighbour_reused_cells(path, *, num_drafts):
+    """Stages in which sequence 1 has `PROMPT` twice and six more tokens, and another has taken the cells it could."""
+    stages = load(path, (0, 2, LAYERS), requests=3)
+    logits_of(stages, [BatchSlice(2, 0, 1, 1)], PROMPT[:1])
+    logits_of(stages, [BatchSlice(1, 0, 32, 1, num_drafts=num_drafts)], 2 * PROMPT + PROMPT[:6])
+    for stage in stages:
+        stage.drop(2)  # llama.cpp looks for cells from the last one that was freed
+    logits_of(stages, [BatchSlice(3, 0, 26, 1)], 2 * PROMPT[::-1])
+    return stages
+
+
+@pytest.mark.parametrize("architecture", ["gemma3", "gpt-oss"])
+def test_a_sliding_window_is_whole_after_rejected_drafts_beside_another_sequence(model_of, architecture):
+    path, _ = model_of(architecture)
+    expected = logits_of(load(path, (0, 2, LAYERS)), [BatchSlice(1, 0, 27, 1)], [*PROMPT, *PROMPT, 9])
+    found = logits_of(after_a_neighbour_reused_cells(path, num_drafts=6), [BatchSlice(1, 26, 1, 1)], [9])
+    np.testing.assert_allclose(found, expected, rtol=0, atol=0.01 * np.abs(expected).max())
+
+
+def test_a_sequence_that_goes_back_to_a_lost_window_fails_unless_it_only_drafts(model_of):
+    stages = after_a_neighbour_reused_cells(model_of("gemma3")[0], num_drafts=0)
+    with pytest.raises(RequestError, match=LOST_PREFIX):
+        logits_of(stages, [BatchSlice(1, 26, 1, 1)], [9])
+    for stage in stages:
+        stage.draft_only()
+    assert np.isfinite(logits_of(stages, [BatchSlice(1, 26, 1, 1)], [9])).all()
 
 
 def test_sparse_attention_by_blocks_stays_sparse_beside_other_sequences_and_in_a_fork(model_of):

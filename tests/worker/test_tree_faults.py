@@ -9,11 +9,11 @@ import pytest
 
 from benchmarks.emulated import ring as emulated
 from benchmarks.emulated.backend import EmulatedModel, linear
+from mesh.protocol.sequences import is_branch
 from mesh.protocol.worker import TokenEvent, WorkerRequest
 from mesh.worker.ring.scheduling.kv_cache import KVCacheManager
 from mesh.worker.ring.scheduling.sequence import SequenceState
 from mesh.worker.ring.scheduling.trees import TreeSpeculation
-from mesh.worker.speculative.tree import is_branch
 from topology.cost.drafts import TreeCosts
 
 VOCAB, PROMPT = 200, list(range(20))

@@ -18,7 +18,7 @@ from typing import Final
 
 import numpy as np
 
-from mesh.protocol.sequences import common
+from mesh.protocol.sequences import common, is_branch
 from mesh.sampling import SamplingParams
 from mesh.worker.backends.contract import BatchSlice, DraftHead, HeadRows
 from mesh.worker.blame import describe
@@ -26,7 +26,7 @@ from mesh.worker.log import tell
 from mesh.worker.ring.frames import SampledTokens, SamplingSetup, StepFrame
 from mesh.worker.speculative.confidence import AcceptanceCurve, confidence
 from mesh.worker.speculative.head_branches import HeadBranches
-from mesh.worker.speculative.tree import ROW_PRICE, is_branch
+from mesh.worker.speculative.tree import ROW_PRICE
 from topology.cost.drafts import TREE_ROWS
 from topology.model import HEAD_DRAFTS, HEAD_POSITIONS
 

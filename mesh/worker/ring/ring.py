@@ -25,6 +25,7 @@ from typing import Any, Final
 from mesh.errors import RequestError
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.disk_tier import DISK_PROTOCOL
+from mesh.protocol.sequences import is_branch
 from mesh.protocol.work import NOTHING_DECODED, DecodeTotals
 from mesh.protocol.worker import Emit, Epoch, FailureEvent, ProtocolError, ResumeRequest, TokenEvent, WorkerRequest
 from mesh.sampling import SamplingParams
@@ -47,7 +48,6 @@ from mesh.worker.ring.stage import ComputedStep, SequenceFault, StageRunner, row
 from mesh.worker.ring.timing import FrameArrivals, StageTimes
 from mesh.worker.speculative.completions import CompletionBuffer
 from mesh.worker.speculative.model import DraftModel
-from mesh.worker.speculative.tree import is_branch
 from topology.model import GGML, TAP_BYTES
 from transport import Channel, Message, TransportError
 

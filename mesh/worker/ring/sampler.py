@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from mesh.common.codec import encode
 from mesh.errors import RequestError
+from mesh.protocol.sequences import is_branch
 from mesh.protocol.worker import ProtocolError
 from mesh.sampling import SamplingParams
 from mesh.worker.backends.contract import BatchSlice
@@ -16,7 +17,6 @@ from mesh.worker.ring.frames import SampledTokens, SamplingSetup, StepFrame
 from mesh.worker.ring.pooler import Pooler
 from mesh.worker.ring.sampling import TokenHistory, logprobs
 from mesh.worker.ring.timing import PassTimes
-from mesh.worker.speculative.tree import is_branch
 
 if TYPE_CHECKING:
     import numpy as np

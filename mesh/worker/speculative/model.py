@@ -80,6 +80,8 @@ class DraftModel:
         #: Whether the draft model is usable. Its first error disables it.
         self.healthy = True
         self._backend = backend
+        if draft_only := getattr(backend, "draft_only", None):
+            draft_only()
         self._sample = sample
         self._vocabulary = min(vocabulary, backend.vocab)
         self._streams, self._positions = streams, positions

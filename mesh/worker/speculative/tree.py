@@ -19,8 +19,6 @@ from typing import Final, NamedTuple
 from mesh.common.codec import Natural, Share
 from mesh.worker.backends.kv.blocks import BLOCK
 
-#: The least sequence id of a branch. Those of requests are below it.
-FIRST_BRANCH_ID: Final = 2**62
 #: The most branches in one KV cache.
 MAX_BRANCHES: Final = 48
 #: The most children of a node.
@@ -29,11 +27,6 @@ CHOICES: Final = 8
 ROW_PRICE: Final = 0.3
 #: A node gets children if one with this chance would be worth a row.
 CHILD_CHANCE: Final = 0.5
-
-
-def is_branch(seq_id: int) -> bool:
-    """Whether a sequence is a branch of a draft tree. It then has no request, and does not outlast its epoch."""
-    return seq_id >= FIRST_BRANCH_ID
 
 
 class TreeDraft(NamedTuple):

@@ -17,10 +17,10 @@ import numpy as np
 
 from mesh.errors import RequestError
 from mesh.protocol.assignment import Assignment
+from mesh.protocol.sequences import is_branch
 from mesh.protocol.work import DecodingWork, step_work
 from mesh.worker.backends.contract import MAX_SEQUENCES, BatchOutput, BatchSlice
 from mesh.worker.blame import DeviceLost
-from mesh.worker.speculative.tree import is_branch
 from simulations.peers.stand_ins import DECODING, MODEL
 from simulations.peers.tokens import BREAKS, CRASHES, FAILS, POISONED_AT, VOCABULARY, advance, next_token, state_after
 from simulations.peers.workers.fabric import BYTE_WEIGHT

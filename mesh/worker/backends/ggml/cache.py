@@ -1,7 +1,8 @@
 """Maps the ring's sequence ids to llama.cpp's, and tracks how far each sequence's KV cache is filled.
 
 All sequences share one pool of cache cells. A fork references its source's cells, which are freed once no sequence uses
-them.
+them. Also in a cache of full size, llama.cpp reuses the cells that have left a sequence's last sliding window, unless a
+second sequence references them. So a sequence that goes back, as after rejected drafts, may have lost a part of it.
 """
 
 from __future__ import annotations
@@ -9,13 +10,18 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from itertools import pairwise
+from typing import Final
 
 import msgpack
 
 from mesh.errors import RequestError
+from mesh.protocol.sequences import is_branch
 from mesh.worker.backends.contract import LOST_PREFIX, BatchSlice
 from mesh.worker.backends.ggml.context import Context
 from mesh.worker.backends.ggml.sequence_slots import SequenceSlots
+
+#: For so many steps after its own, a sequence with unverified drafts keeps its earlier window. Then it counts as idle.
+_DRAFT_STEPS: Final = 64
 
 
 class SequenceCache(SequenceSlots):
@@ -24,19 +30,54 @@ class SequenceCache(SequenceSlots):
     def __init__(self, context: Context) -> None:
         super().__init__(context.call, context.memory, context.sequences)
         self._context, self._copies_whole = context, context.copies_whole
+        #: The sliding window that is kept for rewinding; 0 for a model that rewinds by snapshots, or only drafts.
+        self.window = 0 if context.recurrent or context.copies_whole else context.window
+        self._steps = 0
+        #: By sequence id, the position of its first unverified draft, and its last step.
+        self._drafted: dict[int, tuple[int, int]] = {}
 
     def enter(self, part: BatchSlice) -> int:
         """Prepare a sequence's KV cache for a batch slice, and return llama.cpp's id for the sequence.
 
         Truncates the cache to the slice's first position. Raises RequestError if the slice starts beyond the cached
-        positions.
+        positions, or its sliding window is lost.
         """
         self._check(part.seq_id, part.position)
+        if self.window:
+            self._check_window(part.seq_id, part.position)
         if part.seq_id not in self._sequences:
             self._sequences[part.seq_id] = self._take()
         self._cut(part.seq_id, part.position)
         self._filled[part.seq_id] = part.position + part.num_tokens
         return self._sequences[part.seq_id]
+
+    @contextmanager
+    def keeping_windows(self, parts: Sequence[BatchSlice]) -> Iterator[None]:
+        """While the entered `parts` are computed, keep the windows that sequences need if their drafts are rejected.
+
+        The branches of a tree need nothing: they share their trunk's window.
+        """
+        self._steps += 1
+        for part in parts if self.window else ():
+            self._drafted[part.seq_id] = part.position + part.num_tokens - part.num_drafts, self._steps
+        self._drafted = {
+            seq_id: (position, step)
+            for seq_id, (position, step) in self._drafted.items()
+            if position < self._filled.get(seq_id, 0) and self._steps - step < _DRAFT_STEPS and not is_branch(seq_id)
+        }
+        # llama.cpp finds a batch's cells before it adds the batch, so a lone slice cannot overwrite its own window.
+        is_alone = len(parts) == 1 and all(
+            seq_id == parts[0].seq_id and position >= parts[0].position
+            for seq_id, (position, _) in self._drafted.items()
+        )
+        if is_alone or not (self._drafted and self._free):
+            yield
+            return
+        with self._scratch() as scratch:
+            for seq_id, (position, _) in self._drafted.items():
+                first = max(0, position - self.window)
+                self._call.llama_memory_seq_cp(self._memory, self._sequences[seq_id], scratch, first, position)
+            yield
 
     def rewind(self, part: BatchSlice) -> None:
         """Undo `enter`: remove a batch slice's positions from its sequence's KV cache."""
@@ -46,11 +87,8 @@ class SequenceCache(SequenceSlots):
     def fork(self, seq_id: int, source: int, position: int, *, move: bool) -> None:
         """Start sequence `seq_id` from the first `position` cached positions of `source`. `move` removes `source`."""
         self._check(source, position)
-        # Also in a cache of full size, llama.cpp reuses the cells that have left a sequence's last window.
-        if (window := self._context.window) and position < self._filled[source]:
-            first = self._call.llama_memory_seq_pos_min(self._memory, self._sequences[source])
-            if first > max(0, position - window + 1):
-                raise RequestError(LOST_PREFIX)
+        if self.window or self._copies_whole:
+            self._check_window(source, position)
         self.drop(seq_id)
         if move:
             self._sequences[seq_id], self._filled[seq_id] = self._sequences.pop(source), self._filled.pop(source)
@@ -109,6 +147,13 @@ class SequenceCache(SequenceSlots):
         back = position < self._filled.get(seq_id, 0)
         if back and not self._call.llama_memory_seq_rm(self._memory, self._sequences[seq_id], position, -1):
             raise RuntimeError(f"llama.cpp cannot go back to position {position}")
+
+    def _check_window(self, seq_id: int, position: int) -> None:
+        """Raise RequestError if a sequence that goes back to `position` has lost a cell that it attends to there."""
+        if (window := self._context.window) and 0 < position < self._filled.get(seq_id, 0):
+            needed = position // window * window if self._context.is_chunked else position - window + 1
+            if self._call.llama_memory_seq_pos_min(self._memory, self._sequences[seq_id]) > max(0, needed):
+                raise RequestError(LOST_PREFIX)
 
     def _check(self, seq_id: int, position: int) -> None:
         filled = self._filled.get(seq_id, 0)

@@ -109,6 +109,8 @@ class Context:
                 self.adapters = Adapters(lib, self._model, held, [folder for folder, _ in a.adapters])
                 #: The positions that sliding-window attention sees; 0 without such layers.
                 self.window: int = self.call.llama_model_n_swa(self._model)
+                #: Whether that window does not slide, but begins anew at each multiple of its length.
+                self.is_chunked = held.stream.settings["general.architecture"] == "llama4"
                 #: Whether the ring takes images, and their rows have positions in two dimensions.
                 self.mrope: bool = a.images and self.call.llama_model_rope_type(self._model) in _MROPE_TYPES
                 #: The elements of an image's row as it enters the first layer.

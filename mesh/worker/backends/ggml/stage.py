@@ -56,12 +56,13 @@ class GgmlStage(WholeStage):
         super().__init__(a, held.hidden, held.vocab, boundary=held.outline.width)
         self._context, self.head = context, context.head
         self._taps = CarriedTaps(a, held.hidden)
-        self.can_rewind, self.max_sequences = not context.recurrent, context.sequences
+        self.can_rewind = not context.recurrent
         self.prefix_ttl_rows = _WORTH_ROWS * held.hidden
         self._checks_rows = bool(context.backend) or context.recurrent
         self.takes_snapshots = context.recurrent
         self.shares_forks = not (context.recurrent or context.separate_caches)
         self._cache = RecurrentCache(context) if context.recurrent else SequenceCache(context)
+        self.max_sequences = context.sequences - bool(self._cache.window)  # one for `keeping_windows`
         self.numeric_class = f"ggml {held.kind.lower()}"
         self.numeric_class += f" on {context.backend}" if context.backend else ""
         self.numeric_class += f" with a {a.cache_format} KV cache" if a.cache_format else ""
@@ -153,6 +154,10 @@ class GgmlStage(WholeStage):
         """Start a sequence from a prefix of `source`, without copying. Raises RequestError if `source` is too short."""
         self._cache.fork(seq_id, source, position, move=move)
 
+    def draft_only(self) -> None:
+        """Let sequences go back although their sliding window has lost cells: another model verifies the tokens."""
+        self._cache.window = 0
+
     def keep_snapshots(self, seq_id: int, positions: Collection[int]) -> None:
         """See `mesh.worker.backends.contract.RecurrentBackend`."""
         if isinstance(self._cache, RecurrentCache):
@@ -202,6 +207,13 @@ class GgmlStage(WholeStage):
     def _compute(self, parts: Sequence[BatchSlice], rows: BatchRows, given: np.ndarray) -> np.ndarray:
         """Run the batch and return float32 [wanted rows, hidden or vocabulary]."""
         sequences = np.array([self._cache.enter(part) for part in parts])[rows.owners]
+        with self._cache.keeping_windows(parts):
+            return self._compute_passes(parts, rows, given, sequences)
+
+    def _compute_passes(
+        self, parts: Sequence[BatchSlice], rows: BatchRows, given: np.ndarray, sequences: np.ndarray
+    ) -> np.ndarray:
+        """As `_compute`, for rows that belong to llama.cpp's `sequences`."""
         positions = rows.within + np.array([part.position for part in parts])[rows.owners]
         out = self._empty(rows)
         if not any(part.images or part.adapters != parts[0].adapters for part in parts):

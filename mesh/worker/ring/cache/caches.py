@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 
 from mesh.errors import WorkerError
+from mesh.protocol.sequences import is_branch
 from mesh.protocol.worker import CachedRequest, ResumeRequest
 from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.checks.recorder import SampleRecorder
 from mesh.worker.ring.cache.outputs import ActivationStore
 from mesh.worker.ring.frames import Fork, StepFrame
-from mesh.worker.speculative.tree import is_branch
 
 
 class SequenceTable:

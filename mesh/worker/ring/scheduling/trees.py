@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from mesh.protocol.sequences import FIRST_BRANCH_ID
 from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.backends.kv.blocks import BLOCK
 from mesh.worker.measures.averages import MovingLine
@@ -27,7 +28,6 @@ from mesh.worker.speculative.head_branches import graft
 from mesh.worker.speculative.model import DraftModel, DraftRequest
 from mesh.worker.speculative.tree import (
     CHILD_CHANCE,
-    FIRST_BRANCH_ID,
     ROW_PRICE,
     ChainRows,
     DraftNode,
