@@ -232,6 +232,7 @@ class ControlPlane:
             weights=weights,
             proves=proves,
         )
+        self.service.leases.owner_of = self.peer.owner_of
         self.any_job = AnyJob(
             self.registry,
             self.view,

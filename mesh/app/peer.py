@@ -12,6 +12,7 @@ import trio
 
 from mesh.common import codec
 from mesh.config import PeerConfig
+from mesh.daemon.host.leases import PARKED_S
 from mesh.daemon.host.service import PeerService
 from mesh.daemon.host.weights.weights import SiteWeights
 from mesh.daemon.http.monitoring.metrics import DeviceMemory
@@ -156,6 +157,7 @@ class Peer:
         """Publish the memory available to a new job, how much of that is lent to running jobs as spare memory, and
         which devices are busy, or slower than calibrated.
         """
+        self._service.leases.may_park = self.staying and not self._is_drained
         spare = self._service.load.spare.by_device()
         load: dict[str, Any] = {
             "free": {name: size + spare.get(name, 0) for name, size in self._service.load.free_bytes().items()},
@@ -205,6 +207,15 @@ class Peer:
         left = between_owners(published, self._proves, self._view.alive) if published else {}
         known, ended = left | self.claimed(), self.withdrawn() if left else ()
         return {job: known[job] for job in known if job not in self._registry and job not in ended}
+
+    def owner_of(self, job: str) -> tuple[str, PublishedJob] | None:
+        """The owner of any site's job, and its gossip entry. A lost or suspect owner's entry has no state."""
+        alive = self._view.alive
+        if found := owned(self._gossip.entries("jobs"), self._proves, alive).get(job):
+            member = self._gossip.member(found[0])
+            return (found[0], PublishedJob()) if member is not None and member.state == "suspect" else found
+        lost = owned(self._gossip.lost_entries("jobs", PARKED_S), self._proves, lambda site: not alive(site)).get(job)
+        return None if lost is None or job in self.withdrawn() else (lost[0], PublishedJob())
 
     def knows_jobs(self) -> bool:
         """Whether any site has a job that has not ended."""

@@ -257,6 +257,8 @@ class Abort:
     name: ClassVar[str] = "abort"
     id: int
     epoch: Epoch
+    #: Whether the KV caches stay too, so that a later epoch can resume the requests.
+    keeps_caches: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,9 +12,10 @@ import pytest
 import trio
 import trio.lowlevel
 
+from mesh.daemon.host.leases import LEASE_S
 from mesh.daemon.host.links import WorkerLinks
 from mesh.daemon.host.loading import Loader
-from mesh.daemon.host.service import LEASE_S, PeerService
+from mesh.daemon.host.service import PeerService
 from mesh.daemon.host.site_load import SiteLoad
 from mesh.daemon.host.supervisor import WorkerSupervisor
 from mesh.daemon.host.takeovers import Takeovers

@@ -336,6 +336,9 @@ class World:
     def reaches(self, one, other):
         return True
 
+    def look_for(self, site):
+        pass
+
     def alive(self, site):
         return not self.peers[site].dead
 

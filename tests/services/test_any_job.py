@@ -17,7 +17,7 @@ from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.requests.streams import RequestStreams
 from mesh.daemon.services.any_job import RETURN_S, AnyJob, status_from_gossip
 from mesh.daemon.services.mesh_service import MeshServicer
-from mesh.daemon.services.search import RESTARTED_S, OwnerSearch
+from mesh.daemon.services.search import RESTARTED_S, SUCCESSION_S, SUSPECTED_S, OwnerSearch
 from mesh.daemon.services.server import AuthInterceptor, GrpcServer
 from mesh.daemon.services.slots import Slots
 from mesh.errors import JobNotFound, NotAllowed
@@ -53,6 +53,14 @@ async def test_an_owner_without_successors_that_was_only_slow_is_asked_again(aut
     await searching(successors=False, is_there=True).go_on(ConnectionLost("no answer to a ping"))
     with pytest.raises(ConnectionLost):
         await searching(successors=False).go_on(ConnectionLost("no answer to a ping"))
+
+
+async def test_a_stream_waits_for_a_successor_while_gossip_has_not_given_the_owner_up(autojump_clock):
+    search, began_s = searching(successors=True, is_there=True), trio.current_time()
+    with pytest.raises(ConnectionLost):
+        while True:
+            await search.go_on(ConnectionLost("no answer to a ping"))
+    assert trio.current_time() - began_s == pytest.approx(SUSPECTED_S + SUCCESSION_S, abs=1.5)
 
 
 async def test_a_stream_goes_on_as_soon_as_its_job_has_another_owner(autojump_clock):

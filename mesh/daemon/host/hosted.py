@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -38,6 +39,9 @@ class HostedJob:
     #: Further readers of the workers' events, within the present epoch. They do not keep the workers alive.
     observers: set[trio.MemorySendChannel[peer_pb2.WorkerEvent]] = field(default_factory=set)
     orphaned_at: float | None = None
+    #: The slots whose workers are parked, and when the job last seemed to need them: see `mesh.daemon.host.leases`.
+    parked: set[str] = field(default_factory=set)
+    needed_at: float = -math.inf
     reserved_bytes: dict[str, int] = field(default_factory=dict)
     #: The part of each worker's `reserved_bytes` that may be reclaimed.
     spare_bytes: dict[str, int] = field(default_factory=dict)
@@ -49,6 +53,27 @@ class HostedJob:
     #: The latest epoch in which the owner subscribed to the job's events.
     subscribed_epoch: Epoch = (0, "")
     _subscribed: trio.Event = field(default_factory=trio.Event)
+
+    @property
+    def id(self) -> str:
+        """The id that the job's owners know it by."""
+        return self.name.partition("/")[2]
+
+    @property
+    def first_owner(self) -> str:
+        """The site that first deployed the job here."""
+        return self.name.partition("/")[0]
+
+    def expire(self) -> None:
+        """Give the parked workers up, because their memory is wanted."""
+        self.needed_at = -math.inf
+        if self.orphaned_at is not None:
+            self.orphaned_at = -math.inf
+
+    def forget_worker(self, slot: str) -> None:
+        """Free the reservation of a worker that has ended."""
+        self.reserved_bytes.pop(slot, None)
+        self.parked.discard(slot)
 
     def enter(self, epoch: Epoch) -> None:
         """Obey this epoch from now on."""
@@ -82,9 +107,9 @@ class HostedJob:
             await self._subscribed.wait()
 
     def spare_on(self, device: str) -> int:
-        """The reclaimable bytes that this job's workers hold on a device."""
-        slots = ((slot, held) for slot, held in self.reserved_bytes.items() if device_of(slot) == device)
-        return sum(min(held, self.spare_bytes.get(slot, 0)) for slot, held in slots)
+        """The reclaimable bytes in the KV caches of this job's workers on a device, but for parked workers."""
+        slots = (slot for slot in self.reserved_bytes.keys() - self.parked if device_of(slot) == device)
+        return sum(min(self.reserved_bytes[slot], self.spare_bytes.get(slot, 0)) for slot in slots)
 
     def given_up_bytes(self, device: str, then: Assignment) -> int:
         """Estimate the memory of the layers that a worker serves now but that its next assignment, `then`, omits.
@@ -126,7 +151,8 @@ class HostedJobs:
 
     def drop(self, job: HostedJob) -> None:
         """Remove a job from the registry."""
-        self.by_name.pop(job.name, None)
+        if self.by_name.get(job.name) is job:  # else the job has begun anew while its workers ended
+            del self.by_name[job.name]
         self._inherited = {name: other for name, other in self._inherited.items() if other is not job}
 
     def inherit(self, job: str, former: str, owner: str) -> HostedJob | None:

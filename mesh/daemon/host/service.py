@@ -1,8 +1,7 @@
 """The host's service for job owners: runs their workers and forwards the workers' events.
 
-An owner's subscription to a job's events acts as a lease on the workers. If there is no subscriber, because the owner
-died or lost contact, the workers are stopped after `LEASE_S`. Until then a successor that the owner appointed can take
-over (`mesh.daemon.owner.succession`).
+An owner's subscription to a job's events acts as a lease on the workers: `mesh.daemon.host.leases` says what happens
+without it. A successor that the owner appointed can take the workers over (`mesh.daemon.owner.succession`).
 
 A job belongs to the site that deployed it here: the owner in each request's epoch, which must be the authenticated
 caller (`mesh.daemon.host.requests`). Owners choose their job ids, so a job is identified by owner and id. A request
@@ -21,6 +20,7 @@ from itertools import product
 import trio
 
 from mesh.daemon.host.hosted import HostedJob, OfJob
+from mesh.daemon.host.leases import LEASE_S, Leases
 from mesh.daemon.host.links import WorkerLinks
 from mesh.daemon.host.loading import Loader
 from mesh.daemon.host.prefixes import SitePrefixes
@@ -37,9 +37,6 @@ from mesh.errors import MeshError, PeerUnreachable, PlanError, WorkerError, is_d
 from mesh.protocol.samples import RECOMPUTE
 from mesh.protocol.worker import BACKGROUND_ROLES
 from mesh.wire.v1 import peer_pb2
-
-#: How long a job's workers outlive the last subscriber of its events. A recovery subscribes again within milliseconds.
-LEASE_S = 5.0
 
 logger = logging.getLogger(__name__)
 
@@ -74,14 +71,14 @@ class PeerService:
         self._displace = displace
         #: Whether the machine's owner has taken the devices back. No worker starts meanwhile.
         self.is_paused = False
-        self._lease_s = LEASE_S
+        self.leases = Leases(load, pool, supervisor)
 
     async def drain(self) -> None:
         """Before this peer leaves, refuse new shards and wait until no worker is left. The caller sets the timeout.
 
         An owner that has migrated its job away does not return for the old workers, so leases expire at once.
         """
-        self._lease_s = 0.0
+        self.leases.lease_s, self.leases.may_park = 0.0, False
         await self.load.idle()
 
     async def vacate(self) -> None:
@@ -98,11 +95,13 @@ class PeerService:
         """Load one shard on a device of this site. Raises PlanError if memory is short, WorkerError if the worker
         fails.
         """
-        if not self._lease_s:
+        if not self.leases.lease_s:
             raise PeerUnreachable(f"{self.site} is leaving the mesh")
         if self.is_paused:
             raise PlanError(f"{self.site} is paused")
+        await self.leases.hand_over(request)
         job = self._admit(request, begins=True)
+        job.parked.discard(request.device)
         if not job.listeners:
             job.orphaned_at = trio.current_time()  # the owner is alive, and is subscribing concurrently
         local = self.load.capacity.of(request.device)
@@ -294,6 +293,7 @@ class PeerService:
     @asynccontextmanager
     async def events(self, request: peer_pb2.EventsRequest) -> AsyncIterator[AsyncIterator[peer_pb2.WorkerEvent]]:
         """Subscribe to the events of the job's local workers. The subscription keeps the workers alive."""
+        await self.leases.hand_over(request)
         job = self._admit(request, begins=True)
         send, receive = trio.open_memory_channel[peer_pb2.WorkerEvent](math.inf)
         job.subscribe(send)
@@ -319,22 +319,20 @@ class PeerService:
             job.emit(peer_pb2.WorkerEvent(epoch=request.epoch, direct=load))
 
     async def run(self) -> None:
-        """Forward the workers' events, and end workers without a subscriber. Runs until cancelled."""
+        """Forward the workers' events, and enforce their leases. Runs until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._supervisor.forward_events, nursery)
-            nursery.start_soon(self._end_orphans)
+            nursery.start_soon(self._watch_leases, nursery)
 
-    async def _end_orphans(self) -> None:
+    async def _watch_leases(self, nursery: trio.Nursery) -> None:
         while True:
             await trio.sleep(LEASE_S / 5)
-            now = trio.current_time()
-            self.load.update(now)
+            self.load.update(trio.current_time())
             for job in self.load.jobs:
                 for listener in list(job.listeners):
                     # Send a heartbeat even if no worker runs yet: silence must mean that the peer is gone.
                     listener.send_nowait(peer_pb2.WorkerEvent(alive=peer_pb2.AliveEvent()))
-                if job.orphaned_at is not None and now - job.orphaned_at > self._lease_s:
-                    await self._supervisor.end_job(job, frozenset())
+                await self.leases.enforce(job, nursery)
 
     def _admit(self, request: OfJob, *, begins: bool = False) -> HostedJob:
         return self.load.jobs.admit(request, trio.current_time(), begins=begins)

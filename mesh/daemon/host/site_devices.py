@@ -129,6 +129,12 @@ class SiteDevices:
         experts = sum(job.shards[slot].host_bytes for job, slot in slots if slot in job.shards) if guests else 0
         return self._devices[name].device.free_bytes - self._jobs.held_bytes(name) - experts
 
+    def parked_bytes(self, job: HostedJob, name: str) -> int:
+        """The memory that a job's parked workers hold on a device, including experts offloaded to it."""
+        own = (job.reserved_bytes[slot] for slot in job.parked if device_of(slot) == name)
+        guests = {other for other, local in self._devices.items() if local.device.host == name}
+        return sum(own) + sum(job.shards[slot].host_bytes for slot in job.parked if device_of(slot) in guests)
+
     def host_demand(self, job: HostedJob, slot: str, host_bytes: int) -> tuple[str, int]:
         """Compute the host memory that a GPU worker needs to offload `host_bytes` of MoE expert weights.
 

@@ -2,6 +2,7 @@
 
 The site publishes spare memory as free, so planners of any release count on it. A new worker or task that needs the
 memory waits, while the owners of the jobs that hold it get a `ReclaimEvent` each second and shrink their KV caches.
+The memory of parked workers (`mesh.daemon.host.leases`) is spare too. They end if the caches do not free enough.
 """
 
 from __future__ import annotations
@@ -47,10 +48,11 @@ class SpareMemory:
         """The bytes on each device that are published as free but used by tasks or as jobs' spare memory. Omits
         zeros.
         """
-        return dict(Counter(self.by_device()) + Counter(self._tasks_bytes))
+        parked = {name: sum(self._devices.parked_bytes(job, name) for job in self._jobs) for name in self.by_device()}
+        return dict(Counter(self.by_device()) - Counter(parked) + Counter(self._tasks_bytes))
 
     def by_device(self) -> dict[str, int]:
-        """The bytes that can be reclaimed from jobs' KV caches, by device.
+        """The bytes that can be reclaimed from jobs' KV caches and parked workers, by device.
 
         Omits devices with none, and devices that only one process can open.
         """
@@ -59,8 +61,8 @@ class SpareMemory:
         return {name: size for name, size in found.items() if size}
 
     def _holders(self, device: str) -> dict[str, int]:
-        """The bytes that can be reclaimed from each job's KV cache on a device, by job name."""
-        found = {job.name: job.spare_on(device) for job in self._jobs}
+        """The bytes that can be reclaimed from each job on a device, by job name."""
+        found = {job.name: job.spare_on(device) + self._devices.parked_bytes(job, device) for job in self._jobs}
         return {name: size for name, size in found.items() if size}
 
     async def make_space(self, job: HostedJob, slot: str, memory_bytes: int, progress: ProgressListener) -> bool:
@@ -106,15 +108,21 @@ class SpareMemory:
         return before != self._tasks_bytes
 
     def _reclaim(self, device: str, holders: Mapping[str, int], lacking: int) -> None:
-        """Send each job's owner a limit on spare memory that frees `lacking` bytes plus the device's reserve."""
+        """Free `lacking` bytes plus the device's reserve: limit the holders' spare memory, and end parked workers."""
+        parked = [job for job in self._jobs if job.name in holders and self._devices.parked_bytes(job, device)]
+        caches = {name: size for name, size in holders.items() if all(job.name != name for job in parked)}
+        for job in sorted(parked, key=lambda job: job.orphaned_at or 0.0):
+            if lacking > sum(caches.values()):
+                lacking -= holders[job.name]
+                job.expire()
         known = self._devices.of(device).device
-        kept = max(0, sum(holders.values()) - lacking - int(known.reserve * known.memory_bytes))
-        for name in holders:
+        kept = max(0, sum(caches.values()) - lacking - int(known.reserve * known.memory_bytes))
+        for name in caches if lacking > 0 else ():
             job = self._jobs.by_name[name]
             event = peer_pb2.WorkerEvent(
                 device=device,
                 epoch=peer_pb2.Epoch(counter=job.epoch[0], owner=job.epoch[1]),
-                reclaim=peer_pb2.ReclaimEvent(keep_bytes=kept // len(holders)),
+                reclaim=peer_pb2.ReclaimEvent(keep_bytes=kept // len(caches)),
             )
             for listener in list(job.listeners):
                 listener.send_nowait(event)

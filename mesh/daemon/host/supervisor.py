@@ -101,7 +101,7 @@ class WorkerSupervisor:
                     steps = message.alive.steps
                     self._load.activity.note(job, message.device, steps, event.decoded, trio.current_time())
                 if message.HasField("failure") and message.failure.fatal and job.is_present(message):
-                    job.reserved_bytes.pop(message.device, None)
+                    job.forget_worker(message.device)
                     for each in workloads:
                         each.worker_ended(job, message.device)
                     self._load.notify()
@@ -134,7 +134,7 @@ class WorkerSupervisor:
             if job.begun[device] == begun:  # else another worker has the device and its memory now
                 for each in self._workloads.values():
                     each.worker_ended(job, device)
-                job.reserved_bytes.pop(device, None)
+                job.forget_worker(device)
                 job.shards.pop(device, None)
                 self._load.activity.forget(job.name, device)
 

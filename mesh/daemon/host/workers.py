@@ -249,9 +249,9 @@ class WorkerPool:
         """
         await self._command_to(job, device, lambda id: Adopt(id, epoch, path, why), deadline_s=PREPARE_S)
 
-    async def abort(self, job: str, epoch: Epoch, device: str) -> None:
+    async def abort(self, job: str, epoch: Epoch, device: str, *, keeps_caches: bool = False) -> None:
         """Have a worker drop its requests and channels of `epoch` and older epochs. Its weights stay loaded."""
-        await self._command_to(job, device, lambda id: Abort(id, epoch))
+        await self._command_to(job, device, lambda id: Abort(id, epoch, keeps_caches))
 
     async def ping(self, job: str, device: str) -> dict[str, Any]:
         """Ping a worker, which replies with {"steps", "epoch", "pid"} even during a step."""

@@ -1,6 +1,7 @@
 """Which job yields its memory to which. Pure.
 
-1. Free memory goes first, and with it the spare part of other jobs' KV caches (`mesh.daemon.host.spare_memory`).
+1. Free memory goes first, and with it the spare part of other jobs' KV caches (`mesh.daemon.host.spare_memory`),
+   and then the memory of parked workers (`mesh.daemon.host.leases`).
 2. A job evicts only jobs of a lower priority. A site sets the priorities of its own jobs, so against another site's
    jobs a priority counts as 0 at most. Models that nobody holds, and replicas that follow load, have the `LOWEST`.
 3. Among those, idle replicas go first, and then the least recently used model. A busy replica goes after the idle

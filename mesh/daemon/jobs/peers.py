@@ -152,6 +152,10 @@ class ClusterView(Protocol):
         """The claim of each job and replica in `running`."""
         ...
 
+    def look_for(self, site: str) -> None:
+        """Have gossip ping a site that it considers dead, without waiting for its back-off."""
+        ...
+
     def members(self) -> list[str]:
         """The names of all sites, also of those that are lost."""
         ...

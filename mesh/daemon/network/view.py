@@ -70,6 +70,7 @@ class ViewGossip(Protocol):
     def entries(self, key: str) -> Mapping[str, Any]: ...
     def links(self) -> Mapping[str, LinkReport]: ...
     def rtts(self) -> Mapping[str, Rtt]: ...
+    def look_for(self, site: str) -> None: ...
 
 
 def plain(site: str, address: str) -> RemotePeer:
@@ -312,6 +313,10 @@ class MeshView:
         if now >= self._complained_s.get(site, -math.inf) + COMPLAINT_S:
             self._complained_s[site] = now
             logger.warning("the %s that %s publishes is ignored: %s", what, site, error)
+
+    def look_for(self, site: str) -> None:
+        """See `ClusterView.look_for`."""
+        self._gossip.look_for(site)
 
     def members(self) -> list[str]:
         """The names of all sites, also of those that are lost."""

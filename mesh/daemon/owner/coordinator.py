@@ -469,8 +469,12 @@ class Coordinator(Workload):
         """
         # Two requests may load models at once. The winner can be evicted when it has answered.
         patient_until = trio.current_time() + (FINISH_S if self.job.is_requested else 0.0)
+        is_parked = False
         while True:
             former = self.job.plan
+            away = self._shortage.away()
+            if is_parked and not away:
+                spec, is_parked = replace(spec, plan=await self._shortage.former_plan()), False
             try:
                 plan = spec.plan or await self.planning.following(self._model)
                 if not self.planning.sizing.is_outgrown(plan):
@@ -485,8 +489,9 @@ class Coordinator(Workload):
                 if self._may_wait and self.job.crashes.pardon(self.job.id):
                     logger.info("job %s tries the suspects of its crashes again: %s", self.job.id, error)
                 elif self._may_wait:
-                    # Others may need the memory more. Each time, because a site that is back still has its workers.
-                    await self._release_workers(former)
+                    # While a site is away, the hosts park the workers. Else others may need the memory more.
+                    if not (is_parked := bool(away)):
+                        await self._release_workers(former)
                     await self._wait_for_capacity(error)
                 elif self.planning.outraced and (not self.job.waiting or trio.current_time() < patient_until):
                     await self._back_out_of_race(former)
@@ -693,7 +698,8 @@ class Coordinator(Workload):
 
     async def _release(self) -> None:
         self.replicas.cancel()
-        await self._release_workers(self.job.plan)
+        if not self.job.ownership.yielded:  # else the other owner adopts the workers, or their leases expire
+            await self._release_workers(self.job.plan)
         self._eviction.done.set()
 
     async def _release_workers(self, former: Plan | None, following: Plan | None = None, *, restart: str = "") -> None:

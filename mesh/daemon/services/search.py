@@ -15,6 +15,8 @@ from mesh.rpc.errors import ConnectionLost
 #: How long a stream waits for a successor of its job's lost owner. Gossip takes three seconds to be sure of a loss, and
 #: the next successor waits five for the first one.
 SUCCESSION_S = 20.0
+#: Gossip takes up to this long to give up a site that it has lately seen come back. Successors may wait for that.
+SUSPECTED_S = 60.0
 #: The wait if the owner answers but does not know the job: it has restarted, and its first successor takes over soon.
 RESTARTED_S = 5.0
 #: The first and the longest back-off before the last owner is retried, as it may only have been slow. A change of owner
@@ -42,7 +44,7 @@ class OwnerSearch:
         self._changed = changed
         self._next = changed()
         self._lost: MeshError | None = None
-        self._until = math.inf
+        self._lost_s = self._until = math.inf
         self._backoff = Backoff(RETRY_S, MAX_RETRY_S)
 
     def over(self) -> None:
@@ -56,8 +58,10 @@ class OwnerSearch:
             raise error
         if self._lost is None:
             wait_s = RESTARTED_S if isinstance(error, JobNotFound) else SUCCESSION_S
-            self._lost, self._until = error, trio.current_time() + wait_s
+            self._lost, self._lost_s, self._until = error, trio.current_time(), trio.current_time() + wait_s
         was_slow = isinstance(error, ConnectionLost) and self._is_there()
+        if was_slow and self._successors:
+            self._until = min(trio.current_time(), self._lost_s + SUSPECTED_S) + SUCCESSION_S
         if not (self._successors or was_slow) or trio.current_time() > self._until:
             raise self._lost
         with trio.move_on_after(self._backoff.next_s()):

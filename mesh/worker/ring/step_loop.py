@@ -208,7 +208,7 @@ class StepLoop(EpochLoop):
                 return self._recompute(command)
             case LoadDraft():
                 self._open_ring().swap_draft_model(partial(self._draft_holder.exchange, command.path))
-            case Abort():
+            case Abort(keeps_caches=False):
                 self._drop_caches()
         return {}
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import logging
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Final
 
 import trio
@@ -13,7 +14,8 @@ from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.losses import RingLosses
 from mesh.errors import MeshError, PlanError, WorkerError
-from topology import Constraints, TopologyError
+from topology import Constraints, Plan, TopologyError
+from topology.explain.eviction import held_by
 from topology.snapshot import Snapshot
 from topology.units import format_bytes
 
@@ -28,6 +30,8 @@ AGAIN_S: Final = 30.0
 #: Jobs that lost a race for memory spread their retries over this time. A plan and its refusal, or the gossip about the
 #: memory that it took, need some tenths of a second.
 RACE_S: Final = 3.0
+#: Within this time an owner yields to a better claim, or has found it stale (`mesh.daemon.owner.succession.successor`).
+YIELD_S: Final = 6.0
 #: Smaller changes of free memory are no reason to plan again.
 WORTH_BYTES: Final = 16 << 20
 
@@ -52,6 +56,29 @@ class Shortage:
         """End the wait for capacity and reset its deadline, because the job has a plan again."""
         self._since = None
 
+    def away(self) -> frozenset[str]:
+        """The sites of the job's ring that are lost, by its own experience or by gossip."""
+        lost, sites = self._losses.sites(trio.current_time()), self._job.plan.sites if self._job.plan else ()
+        return frozenset(site for site in sites if site in lost or not self._view.alive(site))
+
+    async def former_plan(self) -> Plan | None:
+        """The job's last plan, which its parked workers still hold. None if its devices are gone or taken.
+
+        The planner cannot tell: right after an outage, gossip still shows the parked workers' memory as used.
+        """
+        job = self._job
+        assert job.plan is not None, "only a job with a plan has workers"
+        # Both sides of an outage may own the job now. The worse claim is about to yield, and must not take the workers.
+        with trio.move_on_after(YIELD_S):
+            while self._view.running().get(job.id, (job.owner,))[0] != job.owner:  # noqa: ASYNC110
+                await trio.sleep(LOOK_S / 4)
+        plan = replace(job.standbys.without_mirrors(job.standbys.without_failed(job.plan)), displaces=())
+        taken = held_by(other for name, (_, other) in self._view.running().items() if name != job.id)
+        sites = (site for site in self._view.snapshot().sites if not site.drained)
+        sizes = {f"{site.name}/{each.name}": each.memory_bytes for site in sites for each in site.devices}
+        needed = replace(plan, replicas=(), standbys=()).needed_bytes
+        return plan if all(size + taken.get(key, 0) <= sizes.get(key, 0) for key, size in needed.items()) else None
+
     async def wait(self, error: TopologyError | MeshError, pause_s: float = 0.0) -> None:
         """Wait until planning is worth retrying, such as when free memory changes or a lost site returns.
 
@@ -63,6 +90,7 @@ class Shortage:
         self._lost_s |= self._losses.lost_s(trio.current_time())
         timeout_s = Constraints.parse(self._job.constraints).recovery_timeout or RECOVERY_TIMEOUT_S
         earliest_s, again_s = trio.current_time() + pause_s, trio.current_time() + AGAIN_S
+        away, dead = self.away(), set[str]()
         while trio.current_time() - self._since < timeout_s or (self._job.overdue and self._job.is_desired):
             reason = missing(error, {site: trio.current_time() - at for site, at in self._lost_s.items()})
             if drained := [site.name for site in self._view.recent().sites if site.drained]:
@@ -71,11 +99,15 @@ class Shortage:
                 logger.warning("job %s waits for %s", self._job.id, reason)
                 self._job.set_waiting(reason)
                 self._on_change()
+            dead |= {site for site in away if not self._view.alive(site)}
+            for site in () if self._job.overdue else sorted(dead):
+                self._view.look_for(site)
             await trio.sleep(LOOK_S)
             if trio.current_time() < earliest_s:
                 continue
             free = free_units(self._view.recent())
-            if pause_s or free != self._seen or await self._somebody_is_back() or trio.current_time() > again_s:
+            has_changed = free != self._seen or any(map(self._view.alive, dead))
+            if pause_s or has_changed or await self._somebody_is_back() or trio.current_time() > again_s:
                 self._seen = free
                 return
         raise error

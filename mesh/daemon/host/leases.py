@@ -1,0 +1,102 @@
+"""How long a job's workers outlast their owner's subscription, so that an outage costs its own length.
+
+1. A subscription to the job's events is the workers' lease. They run on for `LEASE_S` after it ends.
+2. Then they are parked if the job may need them again: it is not ready, or its owner is out of reach. A job that waits
+   for capacity is parked at once. Parked workers compute nothing, and keep their weights and KV caches.
+3. Their memory is published as free, and any other job or task takes it (`mesh.daemon.host.spare_memory`).
+4. The job's next epoch adopts them, under whichever site then proves to own the job.
+5. They end after `PARKED_S`, when the site is paused or drained, and a lease after the job has gone on without them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+import trio
+
+from mesh.daemon.host.hosted import HostedJob, OfJob
+from mesh.daemon.host.site_load import SiteLoad
+from mesh.daemon.host.supervisor import WorkerSupervisor
+from mesh.daemon.host.workers import WorkerPool
+from mesh.daemon.jobs.ids import id_is_of
+from mesh.daemon.jobs.published import PublishedJob
+from mesh.errors import MeshError
+from mesh.protocol.job_states import ENDED, JobState
+
+#: A recovery subscribes again within milliseconds.
+LEASE_S: Final = 5.0
+#: Long enough for a router to restart.
+PARKED_S: Final = 300.0
+
+
+class Leases:
+    """Parks or ends the workers of jobs without a subscriber."""
+
+    def __init__(self, load: SiteLoad, pool: WorkerPool, supervisor: WorkerSupervisor) -> None:
+        self._load = load
+        self._pool = pool
+        self._supervisor = supervisor
+        #: Returns a job's proven owner and its gossip entry, by id. An owner out of reach has no state in its entry.
+        self.owner_of: Callable[[str], tuple[str, PublishedJob] | None] = lambda job: None
+        self.lease_s = LEASE_S
+        self.may_park = True
+
+    async def enforce(self, job: HostedJob, nursery: trio.Nursery) -> None:
+        """Apply the rules to one job. Call it each second."""
+        now = trio.current_time()
+        if job.orphaned_at is None:
+            if job.parked and (now - job.needed_at > self.lease_s or not self.may_park):
+                await self._end_parked(job)
+            return
+        entry = self._entry_if_needed(job) if now - job.orphaned_at < PARKED_S else None
+        if entry is not None:
+            job.needed_at = now
+            if (entry.waiting or now - job.orphaned_at > self.lease_s) and job.parked != job.reserved_bytes.keys():
+                self._park(job, nursery)
+        elif now - max(job.orphaned_at, job.needed_at if self.may_park else -math.inf) > self.lease_s:
+            await self._supervisor.end_job(job, frozenset())
+
+    async def hand_over(self, request: OfJob) -> None:
+        """Give a job's owner the workers that nobody listens to, before `request` begins an epoch here.
+
+        Workers that have seen this epoch's counter already, under another owner or before a restart, end instead.
+        """
+        counter, owner = request.epoch.counter, request.epoch.owner
+        for job in self._load.jobs:
+            is_left = job.id == request.job and not job.listeners and (job.parked or job.epoch[1] != owner)
+            if not (is_left and self._is_genuine(job) and (self.owner_of(job.id) or ("",))[0] == owner):
+                continue
+            if any(job.shards[slot].epoch[0] >= counter for slot in job.parked):
+                await self._end_parked(job)
+            elif job.epoch[0] < counter and ((found := self._load.jobs.find(request)) is None or found is job):
+                self._load.jobs.inherit(job.id, job.epoch[1], owner)
+
+    def _is_genuine(self, job: HostedJob) -> bool:
+        """Whether the workers are surely those of the job with this id. Any site can deploy under any id."""
+        return job.first_owner == self._load.site or id_is_of(job.id, job.first_owner)
+
+    def _entry_if_needed(self, job: HostedJob) -> PublishedJob | None:
+        """The job's gossip entry if its workers may be parked; else None."""
+        slots = job.reserved_bytes.keys()
+        if not (self.may_park and slots and slots <= job.shards.keys() and self._is_genuine(job)):
+            return None
+        if any(self._load.capacity.of(slot).device.exclusive for slot in slots):
+            return None  # no other worker could open the device
+        _, entry = self.owner_of(job.id) or ("", None)
+        return None if entry is None or entry.state in (JobState.READY, *ENDED) else entry
+
+    def _park(self, job: HostedJob, nursery: trio.Nursery) -> None:
+        async def abort(slot: str, epoch: tuple[int, str]) -> None:
+            with suppress(MeshError):  # it has ended, or has been adopted
+                await self._pool.abort(job.name, epoch, slot, keeps_caches=True)
+
+        for slot in job.reserved_bytes.keys() - job.parked:
+            nursery.start_soon(abort, slot, job.shards[slot].epoch)
+        job.parked = set(job.reserved_bytes)
+        self._load.notify()
+
+    async def _end_parked(self, job: HostedJob) -> None:
+        await self._supervisor.end_job(job, frozenset(job.reserved_bytes.keys() - job.parked))

@@ -1,0 +1,112 @@
+"""An outage of a site that a job cannot do without costs its own length: the workers are parked, and then adopted."""
+
+import pytest
+import trio
+from sites import running
+
+from mesh.daemon.host.leases import LEASE_S, PARKED_S
+from simulations.peers.tokens import tokens_of
+from simulations.peers.user import Client
+from simulations.peers.virtual.process import VirtualProcess, chance_of
+
+PROMPT, TOKENS = list(range(20, 60)), 120
+
+
+def workers(mesh, site=""):
+    return {each for each in mesh.simulation.floor.workers if site in ("", each.site)}
+
+
+def long_answer(mesh, job, site):
+    """Begins an answer at a site, and gives the list to which each token is added with its time."""
+    clock, arrived = mesh.simulation.clock, []
+
+    async def run():
+        client = Client(mesh.simulation.identities, process, chance_of(1, "long"), "")
+        handle = await client.job(job.id)
+        async with handle.stream(PROMPT, max_tokens=TOKENS, ignore_eos=True, idle_timeout_s=100) as stream:
+            async for chunk in stream:
+                arrived.extend((clock.now_s, token) for token in chunk.token_ids)
+        await trio.sleep_forever()
+
+    process = VirtualProcess(clock, "client", site, run, on_end=arrived.append)
+    mesh.until(lambda: len(arrived) > 5)
+    return arrived
+
+
+@pytest.mark.parametrize("away_s", [3, 10, 60])
+@pytest.mark.parametrize(("kind", "site"), [("freeze", "b"), ("freeze", "a"), ("cut-off", "b"), ("cut-off", "a")])
+def test_an_answer_goes_on_with_the_same_workers_and_caches(kind, site, away_s):
+    with running("ab") as mesh:
+        job = mesh.submit()
+        before, arrived = workers(mesh), long_answer(mesh, job, "a" if site == "b" else "b")
+        mesh.begin(kind, away_s, site)
+        mesh.wait(away_s)
+        back_s = mesh.simulation.clock.now_s
+        mesh.until(lambda: len(arrived) >= TOKENS)
+        assert [token for _, token in arrived] == tokens_of("toy", PROMPT, TOKENS)
+        assert min(at_s for at_s, _ in arrived if at_s > back_s + 0.2) < back_s + 5
+        after = mesh.served()
+        assert workers(mesh) == before
+        assert sum(each.replayed for each in after.recovery_log.last) < len(PROMPT)
+
+
+def test_workers_stay_while_gossip_is_slow_to_give_up_an_owner_that_was_away_before():
+    with running("ab") as mesh:
+        mesh.submit()
+        before = workers(mesh)
+        for away_s in (10, 10, 60):
+            mesh.begin("freeze", away_s, mesh.served().owner)
+            mesh.wait(away_s)
+        assert mesh.answers("b", mesh.served()) and workers(mesh) == before
+
+
+def test_parked_workers_end_after_some_minutes():
+    with running("ab") as mesh:
+        mesh.submit()
+        mesh.begin("cut-off", PARKED_S + 40, "b")
+        mesh.wait(PARKED_S - 10)
+        assert len(workers(mesh)) == 2
+        mesh.wait(45)
+        assert not workers(mesh)
+        assert mesh.answers("b", mesh.served())
+
+
+def test_another_job_takes_the_memory_of_parked_workers():
+    with running("abc") as mesh:
+        first = mesh.submit({"sites": ["a", "b"]})
+        mesh.begin("freeze", 60, "b")
+        mesh.wait(LEASE_S + 2)
+        (parked,) = workers(mesh, "a")
+        second = mesh.ask("a", lambda client: client.submit("toy", "auto", {"sites": ["a", "c"]}))
+        mesh.until(lambda: any(job.id == second.id and job.is_ready for job in mesh.jobs()), within_s=10)
+        assert parked not in workers(mesh)
+        mesh.cancel("a", second)
+        mesh.wait(55)
+        assert mesh.served().id == first.id and mesh.answers("a", first)
+
+
+def test_a_pause_ends_parked_workers_at_once():
+    with running("ab") as mesh:
+        job = mesh.submit()
+        mesh.begin("freeze", 20, "b")
+        mesh.wait(LEASE_S + 2)
+        assert workers(mesh, "a")
+        mesh.begin("drain", 5, "a")
+        mesh.wait(2)
+        assert not workers(mesh, "a")
+        mesh.wait(12)
+        assert mesh.answers("a", mesh.served()) and mesh.served().id == job.id
+
+
+@pytest.mark.parametrize("ends", [False, True], ids=["goes on elsewhere", "is cancelled"])
+def test_a_site_that_returns_frees_the_workers_of_a_job_that_needs_them_no_more(ends):
+    with running("abc") as mesh:
+        job = mesh.submit()
+        lost = next(site for site in job.plan.sites if site != "a")
+        mesh.begin("cut-off", 40, lost)
+        mesh.wait(35)
+        assert workers(mesh, lost) and lost not in job.plan.sites
+        if ends:
+            mesh.cancel("a", job)
+        mesh.until(lambda: not workers(mesh, lost), within_s=30)
+        mesh.wait(5)
