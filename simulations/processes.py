@@ -37,6 +37,8 @@ from mesh.rpc.account import VARIABLE
 LEAVE_TIMEOUT_S = 8.0
 #: The grace period when all peers stop together. None can move its jobs elsewhere, so it need not be long.
 CLOSE_S = 2.0
+#: Removing the sites' folders can take long while something else writes to the disk.
+REMOVE_TIMEOUT_S = 120.0
 #: The grace period of a single peer, which waits until others' jobs have moved off it (`mesh.app.peer`).
 MOVE_TIMEOUT_S = 30.0
 #: How often a drill asks a peer for its status: the answer costs the peer a few milliseconds.
@@ -272,7 +274,7 @@ class Fleet:
             self._end_group(process)
         if self._guardian is not None and self._guardian.stdin is not None:
             self._guardian.stdin.close()
-            self._guardian.wait(LEAVE_TIMEOUT_S)
+            self._guardian.wait(REMOVE_TIMEOUT_S)
             self._guardian = None
         if self._root != Path():
             shutil.rmtree(self._root, ignore_errors=True)

@@ -205,7 +205,7 @@ def workers_outlive_their_owner(patch):
     @patch(PeerService, "__init__")
     def begin(original, self, *arguments, **options):
         original(self, *arguments, **options)
-        self._lease_s = math.inf
+        self.leases.lease_s = math.inf
 
 
 @bug("nothing_is_left", "users_are_served", seed=1)
