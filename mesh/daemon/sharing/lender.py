@@ -9,12 +9,12 @@ from datetime import datetime
 from pathlib import Path
 from typing import Final, Protocol
 
-import psutil
 import trio
 from msgspec import Struct
 
 from mesh.common.atomic_file import write_atomically
 from mesh.common.codec import Malformed, decode_json, encode_json
+from mesh.daemon.sharing.power import on_battery
 from mesh.daemon.sharing.pressure import MemoryPressure, headroom
 from mesh.daemon.sharing.terms import BATTERY, MEMORY, LendingTerms
 from mesh.devices.device import LocalDevice
@@ -43,20 +43,12 @@ class LentDevices(Protocol):
     def free_bytes(self) -> dict[str, int]: ...
 
 
-def _on_battery() -> bool:
-    try:
-        battery = psutil.sensors_battery()
-    except (OSError, ValueError):  # a container may hide the power supplies
-        return False
-    return battery is not None and battery.power_plugged is False
-
-
 @dataclass(frozen=True)
 class Sensors:
     """What the terms depend on. `on_battery` and `free_bytes` may block briefly."""
 
     local_time: Callable[[], datetime] = datetime.now
-    on_battery: Callable[[], bool] = _on_battery
+    on_battery: Callable[[], bool] = on_battery
     free_bytes: Callable[[LocalDevice], int | None] = read_pool
 
 
