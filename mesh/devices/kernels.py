@@ -7,6 +7,7 @@ has computed a layer.
 from __future__ import annotations
 
 import os
+import platform
 import shutil
 import subprocess
 import sys
@@ -20,6 +21,7 @@ from typing import Final
 import psutil
 
 from mesh.devices.ggml_process import listed, measured
+from mesh.devices.vendors import cuda
 from mesh.devices.vendors.driver_files import Card, makers
 from mesh.errors import ConfigError, WorkerError
 from mesh.worker.backends.ggml import wheels
@@ -30,11 +32,13 @@ NATIVE: Final = "native"
 BUILDS: Final = (NATIVE, *wheels.VARIANTS)
 _CMAKE_OPTIONS: Final = (
     "-DCMAKE_BUILD_TYPE=Release",
-    "-DCMAKE_BUILD_RPATH_USE_ORIGIN=ON",  # the libraries find each other after they are moved
     "-DBUILD_SHARED_LIBS=ON",
     "-DGGML_NATIVE=ON",
     *(f"-DLLAMA_BUILD_{part}=OFF" for part in ("COMMON", "TESTS", "TOOLS", "EXAMPLES", "SERVER", "APP")),
 )
+#: With these the libraries find each other after they are moved. macOS has no `$ORIGIN`.
+_RELOCATABLE: Final = ("-DCMAKE_BUILD_RPATH_USE_ORIGIN=ON",)
+_RELOCATABLE_ON_MAC: Final = ("-DCMAKE_BUILD_WITH_INSTALL_RPATH=ON", "-DCMAKE_INSTALL_RPATH=@loader_path")
 #: The memory that one compiler may take, and that the trial of a build may take.
 _COMPILER_BYTES, _TRIAL_BYTES = 3 << 29, 1 << 29
 _TIMEOUT_S: Final = 7200.0
@@ -55,6 +59,8 @@ def install(build: str, progress: Progress) -> Inventory:
 
     Raises WorkerError if it cannot be had or does not work, and ConfigError if it cannot be stored.
     """
+    if build in wheels.RUNTIMES and (problem := cuda.driver_problem(build)):
+        raise WorkerError(problem)  # before hundreds of MB are downloaded
     target = installed_folder()
     try:
         target.parent.mkdir(parents=True, exist_ok=True)
@@ -65,7 +71,7 @@ def install(build: str, progress: Progress) -> Inventory:
             else:
                 _download(build, folder, progress)
             with progress("trying it"):
-                inventory = _tried(folder, on_gpu=build != NATIVE)
+                inventory = _tried(folder, on_gpu=build != NATIVE or (_is_mac() and platform.machine() == "arm64"))
             if target.exists():
                 target.rename(Path(scratch, "old"))
             folder.rename(target)
@@ -92,6 +98,10 @@ def download_source(folder: Path) -> Path:
     return folder / package / "thirdparty/llama.cpp"
 
 
+def _is_mac() -> bool:
+    return platform.system() == "Darwin"
+
+
 def _download(variant: str, folder: Path, progress: Progress) -> None:
     with progress(f"downloading llama.cpp {wheels.RELEASE} for {variant}"):
         _pip("install", "--target", folder, "--only-binary=:all:", "--index-url", wheels.index(variant), wheels.PINNED)
@@ -104,13 +114,15 @@ def _download(variant: str, folder: Path, progress: Progress) -> None:
 def _compile(scratch: Path, folder: Path, progress: Progress) -> None:
     if not all(map(shutil.which, ("cmake", "make"))) or not (os.environ.get("CXX") or shutil.which("c++")):
         how = "`apt install cmake g++ make` or `dnf install cmake gcc-c++ make`"
+        how = "`xcode-select --install` and `brew install cmake`" if _is_mac() else how
         raise WorkerError(f"compiling llama.cpp needs CMake, make and a C++ compiler: run {how}")
     with progress(f"downloading the source of llama.cpp {wheels.RELEASE}"):
         source = download_source(scratch)
     jobs = max(1, min(os.cpu_count() or 1, psutil.virtual_memory().available // _COMPILER_BYTES))
     with progress("compiling it for this processor, which takes some minutes"):
         built = scratch / "build"
-        _run("CMake", "cmake", "-S", source, "-B", built, *_CMAKE_OPTIONS)
+        relocatable = _RELOCATABLE_ON_MAC if _is_mac() else _RELOCATABLE
+        _run("CMake", "cmake", "-S", source, "-B", built, *_CMAKE_OPTIONS, *relocatable)
         _run("the compiler", "cmake", "--build", built, "--target", "llama", "--parallel", str(jobs))
     (built / "bin").rename(folder)
 

@@ -15,7 +15,7 @@ from mesh.devices.vendors import VENDORS, cuda, driver_files
 from mesh.errors import WorkerError
 from mesh.worker.backends.ggml import library
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="a Mac needs no other build")
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the builds are those of Linux")
 
 
 @pytest.fixture(autouse=True)
@@ -68,6 +68,39 @@ def test_cards_whose_kernels_the_driver_would_reject_get_cuda_12(monkeypatch, dr
     monkeypatch.setattr(cuda, "distributions", lambda name: ())
     monkeypatch.setattr(cuda, "_query", lambda field: cards)
     assert cuda.runtime_version() == version
+
+
+@pytest.mark.parametrize(
+    ("driver", "cards", "needed"),
+    [(12_020, "8.9", "550"), (12_040, "8.9", ""), (12_060, "7.5", "570"), (12_080, "6.1", "")],
+)
+def test_a_driver_that_is_too_old_is_named_before_anything_is_downloaded(monkeypatch, capsys, driver, cards, needed):
+    asked = []
+    monkeypatch.setattr(cuda, "_driver", lambda: driver)
+    monkeypatch.setattr(cuda, "_query", lambda field: cards)
+    monkeypatch.setattr(driver_files, "cards", lambda: [driver_files.Card(VENDORS["cuda"], "", True)])
+    monkeypatch.setattr(kernels, "_download", lambda build, folder, progress: asked.append(build) or folder.mkdir())
+    monkeypatch.setattr(kernels, "_tried", lambda folder, on_gpu: SimpleNamespace(gpus=[], devices=[]))
+    assert main(["kernels"]) == 0 and asked == ["vulkan" if needed else "cu128"]
+    assert (f"driver {needed} or later" in capsys.readouterr().err) == bool(needed)
+
+
+def test_a_mac_compiles_a_relocatable_build_that_must_reach_its_gpu(monkeypatch, capsys):
+    commands = []
+
+    def run(name, *command):
+        commands.append(command)
+        if "--build" in command:
+            unpack_wheel(command[2] / "bin")
+
+    monkeypatch.setattr("mesh.cli.site.kernels.sys", SimpleNamespace(platform="darwin"))
+    monkeypatch.setattr(kernels, "platform", SimpleNamespace(system=lambda: "Darwin", machine=lambda: "arm64"))
+    monkeypatch.setattr(shutil, "which", str)
+    monkeypatch.setattr(kernels, "download_source", Path)
+    monkeypatch.setattr(kernels, "_run", run)
+    assert main(["kernels"]) == 0 and "mesh kernels native" in capsys.readouterr().out and not commands
+    assert main(["kernels", "native"]) and "finds no GPU" in capsys.readouterr().err
+    assert "-DCMAKE_INSTALL_RPATH=@loader_path" in commands[0]
 
 
 @pytest.mark.parametrize(

@@ -39,8 +39,11 @@ def kernels(
         builds.remove()
         print(f"the llama.cpp that pip installed is used; {_RESTART}")
         return
-    if sys.platform == "darwin":
-        print("nothing to install: on a Mac, the llama.cpp that pip installed is built for the machine")
+    if sys.platform == "darwin" and build != builds.NATIVE:
+        print(
+            "nothing is installed: the llama.cpp that pip installed has Metal. From macOS 15 on, `mesh kernels native` "
+            "compiles one that keeps a model wired between requests, so that answers begin sooner"
+        )
         return
     candidates = [build] if build else builds.suitable(cards())
     for each in candidates:

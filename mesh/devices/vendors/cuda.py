@@ -18,6 +18,12 @@ _SMI_TIMEOUT_S: Final = 10.0
 #: PTX, which only a driver for that CUDA compiles.
 _COMPILED: Final = frozenset({"7.5", "8.6", "8.9", "12.0", "12.1"})
 _PTX_DRIVER: Final = 13_020
+#: By wheel: the capabilities with machine code, the least driver for those, and the least for cards that get PTX. A
+#: driver is its CUDA version and its own number. The kernels for CUDA 12.8 are compressed, which 12.4 can first read.
+_LEAST_DRIVERS: Final = {
+    "cu128": (_COMPILED - {"7.5"}, (12_040, 550), (12_080, 570)),
+    "cu132": (_COMPILED, (13_000, 580), (_PTX_DRIVER, 595)),
+}
 
 
 def find(torch: Any) -> list[Hardware]:
@@ -62,16 +68,41 @@ def runtime_version() -> str:
 
     It is the newest version that the driver supports, unless a card needs CUDA 12, or PyTorch was installed with it.
     """
+    driver = _driver()
+    if driver >= 13_000 and (any(distributions(name="nvidia-cublas-cu12")) or _needs_12(driver)):
+        return "12"
+    return _written(driver) if driver else ""
+
+
+def driver_problem(wheel: str) -> str:
+    """Why the driver cannot load the kernels of llama.cpp's wheel "cu128" or "cu132"; empty if nothing is known."""
+    compiled, least, least_for_ptx = _LEAST_DRIVERS[wheel]
+    if not (driver := _driver()):
+        return ""
+    needed, number = least_for_ptx if _capabilities() - compiled else least
+    if driver >= needed:
+        return ""
+    return (
+        f"these cards need NVIDIA's driver {number} or later (CUDA {_written(needed)}), and the installed one has "
+        f"CUDA {_written(driver)}: upgrade it, and run `mesh kernels` again"
+    )
+
+
+def _driver() -> int:
+    """The newest CUDA that the driver supports, such as 12_040 for 12.4; 0 without a driver."""
     version = ctypes.c_int()
     try:
-        failed = ctypes.CDLL("libcuda.so.1").cuDriverGetVersion(ctypes.byref(version))
+        return 0 if ctypes.CDLL("libcuda.so.1").cuDriverGetVersion(ctypes.byref(version)) else version.value
     except (OSError, AttributeError):
-        return ""
-    if failed:
-        return ""
-    if version.value >= 13_000 and (any(distributions(name="nvidia-cublas-cu12")) or _needs_12(version.value)):
-        return "12"
-    return f"{version.value // 1000}.{version.value % 1000 // 10}"
+        return 0
+
+
+def _written(version: int) -> str:
+    return f"{version // 1000}.{version % 1000 // 10}"
+
+
+def _capabilities() -> set[str]:
+    return set(re.findall(r"\d+\.\d", _query("compute_cap")))
 
 
 def free_bytes(pci_id: str) -> int | None:
@@ -81,8 +112,7 @@ def free_bytes(pci_id: str) -> int | None:
 
 
 def _needs_12(driver: int) -> bool:
-    others = set(re.findall(r"\d+\.\d", _query("compute_cap"))) - _COMPILED
-    return any(driver < _PTX_DRIVER or float(each) < 8 for each in others)
+    return any(driver < _PTX_DRIVER or float(each) < 8 for each in _capabilities() - _COMPILED)
 
 
 def _query(field: str, *options: str) -> str:

@@ -15,7 +15,8 @@ PINNED: Final = f"xllamacpp=={VERSION}"
 #: The SHA-256 of that version's source package on PyPI, which has all of llama.cpp.
 SOURCE_SHA256: Final = "c17ee1163006f70726abb9f72137830818f3d8cb60bfc34cb232d08428eaa22b"
 _INDEX: Final = "https://xorbitsai.github.io/xllamacpp/whl"
-#: By vendor and major version of its toolkit: a wheel runs with any toolkit of the same major version.
+#: By vendor and major version of its toolkit: a wheel runs with any toolkit of the same major version, but not with
+#: any driver: see `mesh.devices.vendors.cuda.driver_problem`.
 _VARIANTS: Final = {
     ("nvidia", "12"): "cu128",
     ("nvidia", "13"): "cu132",
