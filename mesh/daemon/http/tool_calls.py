@@ -6,8 +6,10 @@ complete, so an argument may contain that mark. Anything that is not a call of a
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import NamedTuple
 
 from mesh.daemon.http.tool_arguments import Signatures, ToolCall, read_calls
@@ -182,6 +184,19 @@ class ToolCalls:
                 if calls := read_calls(pattern.syntax, _name(head), body, self._tools):
                     self._held, self._begun, self._called = self._held[tail.end() :], True, True
                     return calls
+            if ended and (calls := self._unclosed(pattern, head)):
+                self._held, self._begun, self._called = "", True, True
+                return calls
+        return []
+
+    def _unclosed(self, pattern: _Pattern, head: re.Match[str]) -> list[ToolCall]:
+        """The calls in whole JSON that another tag follows in place of their closing mark, as an invented result."""
+        is_json = pattern.syntax.arguments in (Notation.JSON, Notation.OBJECT)
+        if is_json and self._held.find(pattern.closer, head.end()) < 0:
+            with suppress(ValueError, RecursionError):
+                _, end = json.JSONDecoder(strict=False).raw_decode(self._held, head.end())
+                if self._held[end:].lstrip().startswith("<"):
+                    return read_calls(pattern.syntax, _name(head), self._held[head.end() : end], self._tools)
         return []
 
     def _certain(self) -> int:

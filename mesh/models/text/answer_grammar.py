@@ -2,13 +2,16 @@
 
 A marker that is a single token is written as its token id, because llguidance does not match text against such tokens.
 The result is an ordinary `grammar` option, which workers of every release can run.
+
+llguidance's `%json` takes an object's keys only in the schema's order, so a model that has written a later key could
+not give an earlier one any more. The objects in a tool's arguments are therefore spelt out as parametric rules.
 """
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from llguidance.gbnf_to_lark import any_to_lark
@@ -30,8 +33,8 @@ from mesh.models.text.markup import (
     Notation,
     ReasoningMarks,
 )
-from mesh.models.text.schemas import Schema, accepted, choices_of, enforceable, properties_of, variants
-from mesh.sampling import SamplingParams
+from mesh.models.text.schemas import Schema, accepted, choices_of, enforceable, properties_of, referred, variants
+from mesh.sampling import MAX_GRAMMAR_BYTES, SamplingParams
 
 #: The `function` of a tool, as in OpenAI's API.
 Function = Mapping[str, Any]
@@ -49,9 +52,30 @@ ANY_TEXT = "/(?s:.+)/?"
 _ARGUMENTS = r'("\"arguments\"" | "\"parameters\"")'
 #: What precedes the tool's name in Cohere's calls.
 _CALL_ID = r'("\"tool_call_id\"" /: ?"[0-9]{1,4}", ?/)?'
-_KEY = "/[A-Za-z_][A-Za-z0-9_]{0,63}/"
+_KEY = "/[A-Za-z_][A-Za-z0-9_-]{0,63}/"
+_JSON_KEY = r'/"([^"\\\x00-\x1f]|\\["\\bfnrt]|\\u[0-9a-fA-F]{4})*"/'
+_COMMA, _COLON = "/, ?/", "/: ?/"
+#: Keys of a schema that say nothing about its own value.
+_INERT = frozenset((*_NOTES, *_SHARED, "default", "examples", "deprecated", "$comment"))
+#: A reference that a part of a schema cannot take along.
+_ROOT_REFERENCE = re.compile(r'"\$ref": "(?!#/(\$defs|definitions)/)')
+#: The bits of a rule's parameter. Further keys of an object are optional, and may repeat.
+_BITS = 64
+_PARAMETRIC = "::_"
+#: How many objects, arrays, unions and references deep the keys of JSON may come in any order.
+_JSON_DEPTH = 12
 #: Below this depth the values of Gemma and MiniMax M3 may be anything: schemas may refer to themselves.
 _DEPTH = 4
+
+
+def _bare(text: str) -> str:
+    """A Lark literal for `text`."""
+    return json.dumps(text, ensure_ascii=False)
+
+
+def _quoted(text: str) -> str:
+    """A Lark literal for `text` as a string of JSON."""
+    return _bare(_bare(text))
 
 
 class AnswerGrammar:
@@ -65,10 +89,20 @@ class AnswerGrammar:
         marks = "".join(f"{re.escape(mark)}|" for mark in sorted(tokens, key=len, reverse=True))
         self._cut = re.compile(f"({marks}\n)")
         self._rules: dict[tuple[str, str], str] = {}
+        self._size = 0
+        self._values: dict[tuple[str, str, int], str] = {}
+
+    @property
+    def has_room(self) -> bool:
+        """Whether the grammar is still small enough for rules that it can do without: many tools must fit too."""
+        return self._size < MAX_GRAMMAR_BYTES // 4
 
     def source(self, start: str) -> str:
         """The complete grammar text, with the expression `start` as its start rule."""
-        rules = [f"{name}{options}: {body}" for (body, options), name in self._rules.items()]
+        rules = [
+            f"{name}{options}: {body.format(name) if options == _PARAMETRIC else body}"
+            for (body, options), name in self._rules.items()
+        ]
         return "\n".join([f"start: {start}", *rules])
 
     def constraint(self, params: SamplingParams) -> str:
@@ -115,20 +149,29 @@ class AnswerGrammar:
         last = [f'{text(CHANNEL)} "final" {kind} ({answer})'] if answer else []
         for function in functions:
             to = f'" " {json.dumps("to=" + NAMESPACE)} {json.dumps(function["name"])}'
-            last.append(f"({channel} {to} | {to} {channel}) {kind} {self.json(_parameters(function), _CALL_SPACING)}")
+            last.append(f"({channel} {to} | {to} {channel}) {kind} {self._arguments(_parameters(function))}")
         analysis = f"{text(f'{CHANNEL}analysis{MESSAGE}')} {self._until(END)} {text(f'{START}assistant')}"
         return f"({analysis})? ({' | '.join(last)})"
 
     def calls(
-        self, syntaxes: Sequence[CallSyntax], functions: Sequence[Function], *, parallel: bool, after_text: bool = False
+        self,
+        syntaxes: Sequence[CallSyntax],
+        functions: Sequence[Function],
+        *,
+        parallel: bool,
+        after_text: bool = False,
+        habits: Sequence[CallSyntax] = (),
     ) -> str:
         """A Lark expression for a tool call of one of `functions`, written in one of `syntaxes`.
 
-        `parallel` allows several calls, and `after_text` allows free text before the first.
+        `parallel` allows several calls, and `after_text` allows free text before the first. `habits` are further
+        syntaxes, as far as the grammar `has_room`.
         """
         schemas = {function["name"]: _parameters(function) for function in functions}
         found = []
-        for syntax in syntaxes:
+        for syntax in (*syntaxes, *habits):
+            if syntax in habits and not self.has_room:
+                break
             head, tail, separator = map(self._literal, (syntax.head, syntax.tail, syntax.separator))
             if not syntax.opener:
                 separator = f"({separator})?"  # Llama 4 writes none
@@ -141,7 +184,7 @@ class AnswerGrammar:
             more = f"({tail} {separator} {head} {call})*" if parallel else ""
             # The closing marks are optional, because they may be among the request's stop tokens.
             end, _, last = syntax.end.rpartition("\n")
-            if end.strip() and last in self._tokens:
+            if end.strip():
                 end = f"{self._literal(end)} {_BLANK} ({self._literal(last)})?"
             else:
                 end = self._literal(syntax.end)
@@ -158,15 +201,15 @@ class AnswerGrammar:
         if syntax.arguments is Notation.OBJECT:
             # llguidance's lexer takes the longest matching literal. So split a call at JSON token boundaries, or a
             # plain JSON answer could not be an alternative to it.
-            key = json.dumps(json.dumps(name, ensure_ascii=False))
+            members = f"{_quoted(name)} {_COLON} {self._arguments(schema)}"
             if syntax.name_key:
-                key = f"{json.dumps(json.dumps(syntax.name_key))} /: ?/ {key} /, ?/ {_ARGUMENTS}"
-            if syntax.name_key == "tool_name":
-                key = f"{_CALL_ID} {key}"
-            return f'"{{" {key} /: ?/ {self.json(schema, _CALL_SPACING)} {counter} "}}"'
+                named = f"{_quoted(syntax.name_key)} {_COLON} {_quoted(name)}"
+                given = f"{self._rule(f'{_ARGUMENTS} {_COLON}')} {self._arguments(schema)}"
+                members = f"({named} {_COMMA} {given} | {given} {_COMMA} {named})"
+            return f'"{{" {_CALL_ID if syntax.name_key == "tool_name" else ""} {members} {counter} "}}"'
         if syntax.arguments is Notation.PYTHON:
-            pairs = {key: f'{json.dumps(key)} "=" {self._python(each, schema)}' for key, each in _items(schema)}
-            return f'{json.dumps(name)} "(" {self._members(pairs, schema, "/, ?/")} ")"'
+            members = self._members(schema, lambda key, each: f'{key} "=" {self._python(each, schema)}', _COMMA)
+            return f'{json.dumps(name)} "(" {members} ")"'
         if isinstance(syntax.arguments, ArgumentTags):
             arguments = self._tagged(syntax.arguments, schema)
         elif syntax.arguments is Notation.GEMMA:
@@ -174,14 +217,56 @@ class AnswerGrammar:
         elif syntax.arguments is Notation.ELEMENTS:
             arguments = self._children(schema, schema, _DEPTH)
         else:
-            arguments = self.json(schema, _CALL_SPACING)
+            arguments = self._arguments(schema)
         return f"{json.dumps(syntax.namespace + name)} {counter} {self._literal(syntax.neck)} {arguments}"
+
+    def _arguments(self, schema: Schema) -> str:
+        """An expression for a tool's arguments as JSON, with the keys of its objects in any order."""
+        if (known := (text := json.dumps(schema), "", -1)) not in self._values:
+            is_whole = _ROOT_REFERENCE.search(text) or not accepted(schema)
+            found = self.json(schema, _CALL_SPACING) if is_whole else self._value(schema, schema, _JSON_DEPTH)
+            self._values[known] = found
+        return self._values[known]
+
+    def _value(self, schema: Schema, root: Schema, depth: int) -> str:
+        """An expression for JSON of a subschema of `root`. What has no objects to spell out is left to llguidance."""
+        text = json.dumps(schema)
+        needed = _SHARED if '"$ref"' in text else _SHARED[-1:]
+        shared = {key: root[key] for key in needed if key in root}
+        if (known := (text, json.dumps(shared), depth)) not in self._values:
+            may_spell = depth and self.has_room and ('"properties"' in text or '"$ref"' in text)
+            body = self._spelt_out(schema, root, depth - 1) if may_spell else ""
+            self._values[known] = self._rule(body) if body else self.json({**shared, **schema}, _CALL_SPACING)
+        return self._values[known]
+
+    def _spelt_out(self, schema: Schema, root: Schema, depth: int) -> str:
+        """The body of a rule for `_value`; empty if the schema has rules that only llguidance enforces."""
+        keys, kind = schema.keys() - _INERT, schema.get("type")
+        if keys == {"$ref"} and (target := referred(schema["$ref"], root)) is not None:
+            return self._value(target, root, depth)
+        if keys == {"anyOf"} and all(isinstance(each, Mapping) for each in schema["anyOf"]):
+            return " | ".join(self._value(each, root, depth) for each in schema["anyOf"])
+        if isinstance(kind, list) and keys.isdisjoint(("enum", "const")):
+            return " | ".join(self._value({**schema, "type": each}, root, depth) for each in kind)
+        if kind == "array" and keys <= {"type", "items", "minItems", "maxItems"} and schema.get("maxItems") != 0:
+            if isinstance(schema.get("items"), Mapping):
+                item, least = self._value(schema["items"], root, depth), int(schema.get("minItems", 0))
+                most = int(schema["maxItems"]) - 1 if "maxItems" in schema else ""
+                more = "" if most == 0 else f"({_COMMA} {item}){{{max(least - 1, 0)},{most}}}"
+                return f'"[" ({item} {more}){"" if least else "?"} "]"'
+        elif kind == "object" and keys <= {"type", "properties", "required", "additionalProperties"}:
+            given, required = schema.get("properties", {}), set(schema.get("required", ()))
+            if False not in given.values() and required <= given.keys() and len(required) <= _BITS:
+
+                def pair(key: str, each: Schema) -> str:
+                    return f"{key} {_COLON} {self._value(each, root, depth)}"
+
+                return f'"{{" {self._members(schema, pair, _COMMA, _quoted, _JSON_KEY)} "}}"'
+        return ""
 
     def _tagged(self, tags: ArgumentTags, schema: Schema) -> str:
         key, value, end = map(self._literal, (tags.key, tags.value, tags.end))
         pad = '"\\n"?' if tags.padded else ""  # any more would be a part of the value
-        if "properties" not in schema:
-            return f"({key} {_KEY} {value} {self._until(tags.end)})*"
 
         def values(variant: Schema) -> str:
             choices = choices_of(variant)
@@ -194,18 +279,19 @@ class AnswerGrammar:
             opening = " | ".join(map(self._literal, tags.json_values)) or value
             return f"({opening}) {pad} ({self._part(variant, schema)}{python}) {pad} {end}"
 
-        pairs = {
-            name: f"{key} {json.dumps(name)} ({' | '.join(map(values, variants(each, schema)))})"
-            for name, each in _items(schema)
-        }
-        return self._members(pairs, schema, "")
+        def pair(name: str, each: Schema) -> str:
+            found = list(variants(each, schema))
+            if tags.json_values and any(not variant.keys() - _INERT for variant in found):  # any value, and no string
+                found.append({"type": ["number", "boolean", "null", "array", "object"]})
+            return f"{self._rule(key)} {name} {self._rule(' | '.join(map(values, found)))}"
+
+        return self._members(schema, pair, "")
 
     def _children(self, schema: Schema, root: Schema, depth: int) -> str:
         """An expression for the members of an object in `Notation.ELEMENTS`."""
         if depth and "properties" in schema:
-            return self._members(
-                {key: self._element(key, each, root, depth) for key, each in _items(schema)}, schema, ""
-            )
+            declared = {**schema, "additionalProperties": False}  # a closing tag has to repeat its key
+            return self._members(declared, lambda key, each: self._element(key, each, root, depth), "", str)
         prefix = self._literal(TAG_PREFIX)
         begin, end = f'{prefix} "<" {_KEY} ">"', f'{prefix} "</" {_KEY} ">"'
         self._rules[f'{begin} (element+ {end} | {self._until(TAG_PREFIX)} "</" {_KEY} ">")', ""] = "element"
@@ -259,9 +345,8 @@ class AnswerGrammar:
                 item = self._gemma(variant.get("items", {}), root, depth - 1)
                 found.append(f'"[" ({item} ("," {item})*)? "]"')
             elif kind == "object" and depth and "properties" in variant:
-                items = sorted(_items(variant), key=lambda item: item[0].lower())  # as its template sorts them
-                pairs = {key: f'{json.dumps(key)} ":" {self._gemma(each, root, depth - 1)}' for key, each in items}
-                found.append(f'"{{" {self._members(pairs, variant, json.dumps(","))} "}}"')
+                pairs = self._members(variant, lambda key, it: f'{key} ":" {self._gemma(it, root, depth - 1)}', '","')
+                found.append(f'"{{" {pairs} "}}"')
             else:
                 found.append(self._any_gemma(kind))
         return self._rule(" | ".join(found))
@@ -274,20 +359,39 @@ class AnswerGrammar:
         self._rules[f'"{{" ({_KEY} ":" any ("," {_KEY} ":" any)*)? "}}"', ""] = "any_object"
         return f"any_{kind}" if kind in ("array", "object") else "any"
 
-    def _members(self, pairs: Mapping[str, str], schema: Schema, separator: str) -> str:
-        """A Lark expression for a JSON object's key-value `pairs`, in order. Those that `schema` does not require are
-        optional.
+    def _members(
+        self,
+        schema: Schema,
+        pair: Callable[[str, Schema], str],
+        separator: str,
+        written: Callable[[str], str] = _bare,
+        any_key: str = _KEY,
+    ) -> str:
+        """A Lark expression for the members of an object, in any order and each at most once.
+
+        `pair(key, schema)` is the expression for one of them. Its `key` is `written(name)`, or for the keys that the
+        schema does not name a part of the regular expression `any_key`.
         """
-        required = schema.get("required")
-        first = following = ""  # the later members, without and with one before them
-        for name, pair in reversed(list(pairs.items())):
-            member = self._rule(pair)
-            if isinstance(required, list) and name in required:
-                first, following = f"{member} {following}", self._rule(f"{separator} {member} {following}")
-            else:
-                first = self._rule(f"{member} {following} | {first}" if first else f"({member} {following})?")
-                following = self._rule(f"({separator} {member})? {following}")
-        return first
+        properties, required = properties_of(schema), schema.get("required")
+        needed = [name for name in properties if isinstance(required, list) and name in required][:_BITS]
+        names = [*needed, *(name for name in properties if name not in needed)]
+        members = [self._rule(pair(written(name), properties[name])) for name in names]
+        if (others := schema.get("additionalProperties", True)) is not False:
+            key = self._rule(f"{any_key} & ~({' | '.join(map(written, names))})", name="KEY") if names else any_key
+            members.append(self._rule(pair(key, others if isinstance(others, Mapping) else {})))
+        if not members:
+            return ""
+        # The parameter has a bit for each member that was written. `{0}` is the rule, and `{0}_on` what follows one.
+        counted = min(len(names), _BITS)
+        options = [
+            f"{each} {{0}}_on::set_bit({bit}) %if bit_clear({bit})" if bit < counted else f"{each} {{0}}_on::_"
+            for bit, each in enumerate(members)
+        ]
+        may_end = f" %if is_ones([0:{len(needed)}])" if needed else ""
+        may_go_on = f" %if not(is_ones([0:{counted}]))" if counted == len(members) else ""
+        body = f'{" | ".join(options)}\n{{0}}_on::_: ""{may_end} | {separator} {{0}}::_{may_go_on}'
+        rule = self._rule(body, _PARAMETRIC)
+        return f"{rule}::0x0" if needed else f"({rule}::0x0)?"
 
     def _part(self, schema: Schema, root: Schema) -> str:
         """An expression for JSON conforming to a subschema of `root`."""
@@ -313,9 +417,12 @@ class AnswerGrammar:
             if part
         )
 
-    def _rule(self, body: str, options: str = "") -> str:
-        """Register a rule with this body, or reuse an identical one, and return its name."""
-        return self._rules.setdefault((body, options), f"rule{len(self._rules)}")
+    def _rule(self, body: str, options: str = "", *, name: str = "rule") -> str:
+        """Register a rule with this body, or reuse an identical one, and return its name. That of a terminal is in
+        capitals.
+        """
+        self._size += 0 if (body, options) in self._rules else len(body)
+        return self._rules.setdefault((body, options), f"{name}{len(self._rules)}")
 
 
 def _parameters(function: Function) -> Schema:
@@ -328,10 +435,6 @@ def _parameters(function: Function) -> Schema:
         return schema
     schema = enforceable(schema)
     return schema if accepted(schema) else {"type": "object"}
-
-
-def _items(schema: Schema) -> list[tuple[str, Schema]]:
-    return list(properties_of(schema).items())
 
 
 def _without_notes(schema: Schema) -> dict[str, Any]:

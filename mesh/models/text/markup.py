@@ -206,6 +206,8 @@ KIMI = CallSyntax(
     tail="<|tool_call_end|>",
     end="<|tool_calls_section_end|>",
 )
+#: Qwen3-Coder often leaves out its opening mark.
+_UNOPENED = CallSyntax(head="<function=", neck=">", arguments=_PARAMETERS, tail="\n</function>", end="\n</tool_call>")
 #: The more specific signature comes first.
 CALL_SYNTAXES = (
     _dsml("function_calls"),
@@ -297,9 +299,8 @@ CALL_SYNTAXES = (
     ),
     HERMES,
     PYTHON_TAG,
-    # Qwen3-Coder often leaves out its opening mark, and Llama 3.1 has this form too.
-    CallSyntax(head="<function=", neck=">", arguments=_PARAMETERS, tail="\n</function>", end="\n</tool_call>"),
-    CallSyntax(head="<function=", neck=">", tail="</function>"),
+    _UNOPENED,
+    CallSyntax(head="<function=", neck=">", tail="</function>"),  # Llama 3.1
 )
 
 _OF_CALLS = " ".join(str(part) for syntax in CALL_SYNTAXES for part in astuple(syntax)) + f" {GEMMA_QUOTE}"
@@ -328,6 +329,13 @@ def call_syntaxes(template: str) -> tuple[CallSyntax, ...]:
         if any(all(word in template for word in words.split()) for words in alternatives):
             return (syntax,)
     return HERMES, BARE, PYTHON_TAG
+
+
+def habits_beside(syntaxes: tuple[CallSyntax, ...]) -> tuple[CallSyntax, ...]:
+    """The syntaxes that models also write, whatever their template's `syntaxes` are. The parser reads them all."""
+    unopened = [_UNOPENED] if any(each.arguments is _PARAMETERS for each in syntaxes) else []
+    common = (*unopened, HERMES, _listed("", "<tool_call>", "</tool_call>"), BARE)
+    return tuple(each for each in common if each not in syntaxes)
 
 
 def is_mark(token: str, *, harmony: bool, calls: bool) -> bool:

@@ -31,15 +31,20 @@ def properties_of(schema: object) -> dict[str, Schema]:
     return {name: each if isinstance(each, Mapping) else {} for name, each in items}
 
 
+def referred(reference: str, root: Schema) -> Schema | None:
+    """The part of `root` that a `$ref` names; None if there is no such object."""
+    target: object = root
+    for key in reference.split("/")[1:]:
+        target = target.get(key) if isinstance(target, Mapping) else None
+    return target if isinstance(target, Mapping) else None
+
+
 def variants(schema: object, root: Schema, depth: int = _DEPTH) -> Iterator[Schema]:
     """The alternatives that a schema allows, with unions and references into `root` resolved."""
     if not isinstance(schema, Mapping) or not depth:
         yield {}
     elif isinstance(reference := schema.get("$ref"), str):
-        target: object = root
-        for key in reference.split("/")[1:]:
-            target = target.get(key) if isinstance(target, Mapping) else None
-        yield from variants(target, root, depth - 1)
+        yield from variants(referred(reference, root), root, depth - 1)
     elif "type" not in schema and isinstance(union := schema.get("anyOf") or schema.get("oneOf"), list):
         for each in union:
             yield from variants(each, root, depth - 1)
