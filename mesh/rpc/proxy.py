@@ -120,7 +120,11 @@ def check_answer(head: bytes, proxy: str) -> None:
 
 
 def limit_segments(sock: TunableSocket, segment_bytes: int) -> None:
-    """Limit the TCP segments of both directions before `sock` connects or listens, if the system can. 0 is no limit."""
+    """Limit a socket's TCP segments, if the system can. 0 is no limit. Call it before and after `sock` is connected.
+
+    Linux takes the limit before, for both directions. macOS only lowers the present size, which is 512 until the
+    handshake has set it (XNU's `tcp_ctloutput`). So it takes the limit afterwards, for what this end sends.
+    """
     if segment_bytes:
         with suppress(OSError):
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, segment_bytes)
@@ -154,6 +158,7 @@ def _dial(address: str, timeout_s: float) -> socket.socket:
                 limit_segments(sock, SMALL_SEGMENT_BYTES)
                 sock.settimeout(timeout_s)
                 sock.connect(place)
+                limit_segments(sock, SMALL_SEGMENT_BYTES)
                 return sock.dup()
         except OSError as error:
             failure = error

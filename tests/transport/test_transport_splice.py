@@ -25,6 +25,7 @@ async def _join(nursery):
             return [stack.enter_context(trio.socket.from_stdlib_socket(sock)) for sock in outer]
 
         join.order = lambda **order: ours.send(splice.SpliceOrder(**order).encode())
+        join.acknowledgements = lambda: ours.recv(64, socket.MSG_DONTWAIT)
         yield join
         nursery.cancel_scope.cancel()
 
@@ -55,7 +56,7 @@ async def test_a_tag_resets_its_pairs_and_no_others(join):
     join.order(close="#1")
     with pytest.raises(ConnectionResetError):
         await first[0].recv(1)
-    assert await carries(*second)
+    assert await carries(*second) and join.acknowledgements() == b"+++"
 
 
 async def test_neither_strangers_nor_one_member_take_the_room_of_others(join, monkeypatch):

@@ -3,7 +3,9 @@
     python -m transport.links.splice BYTES_PER_S
 
 Its standard input is a Unix socket, and the process exits when that closes. It sends one byte when it is ready, and
-then reads `SpliceOrder`s. A pipe could not carry the sockets that come with them.
+then reads `SpliceOrder`s. A pipe could not carry the sockets that come with them. It answers each order with one byte:
+macOS may collect a socket in flight that its sender has closed, so the sender waits for that, as CPython's
+`multiprocessing.reduction` does.
 
 A pair with a payer is relayed on behalf of that site. Such pairs share `BYTES_PER_S`, and each payer has a limited
 number of them. When one side half-closes or resets a connection, the same is done on the other side.
@@ -66,6 +68,7 @@ class SpliceLoop:
                 await trio.lowlevel.wait_readable(orders)
                 try:
                     message, sockets = receive(orders, ORDER_BYTES, 2)
+                    orders.send(b"+")
                 except OSError:
                     break
                 if not message:

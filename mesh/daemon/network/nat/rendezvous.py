@@ -222,6 +222,7 @@ class Rendezvous:
         """Listen at a new port, keep its NAT mapping open during the block, and yield its candidate addresses."""
 
         async def accepted(sock: Socket) -> None:
+            limit_segments(sock, attempt.segment_bytes)
             with suppress(OSError):
                 attempt.on_connection(await handshake(sock, self._settings, attempt.site))
 

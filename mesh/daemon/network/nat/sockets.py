@@ -62,6 +62,7 @@ async def dial(address: str, proxy: str = "", segment_bytes: int = 0) -> Socket:
     except ValueError as error:  # other sites choose the host, which may be an invalid name such as "a..b"
         raise OSError(f"{address}: {error}") from None
     with closed_on_error(sock):
+        limit(sock)
         if proxy:
             await send_all(sock, request)
             check_answer(await receive_head(sock), proxy)
@@ -76,6 +77,7 @@ async def dial_from(source: str, address: str, segment_bytes: int = 0) -> Socket
             await sock.connect(split_address(address))
         except ValueError as error:
             raise OSError(f"{address}: {error}") from None
+        limit_segments(sock, segment_bytes)
     return sock
 
 

@@ -81,6 +81,7 @@ class Splicer:
         async for order, sockets in self._waiting:
             try:
                 await channel.sendmsg([order], rights(*(sock.fileno() for sock in sockets)) if sockets else [])
+                await channel.recv(1)  # the process has the sockets now
             except OSError as error:
                 logger.debug("a connection was not joined: %s", error)
             finally:
