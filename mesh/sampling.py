@@ -26,6 +26,8 @@ MAX_GRAMMAR_BYTES = 128 << 10
 MAX_SAMPLING_BYTES = MAX_GRAMMAR_BYTES + (16 << 10)
 #: The most adapters of one request, and the longest name of one.
 _MAX_ADAPTERS, _MAX_NAME_CHARACTERS = 32, 256
+#: The first protocol whose workers know `SamplingParams.penalty_window`.
+WINDOW_PROTOCOL = 4
 #: The LoRA adapters of a sequence, ascending: each one's place among those of the job, and its scale, which is not 0.
 AdapterScales = tuple[tuple[int, float], ...]
 _UINT32, _UINT64 = 2**32 - 1, 2**64 - 1
@@ -179,6 +181,8 @@ class SamplingParams:
     dimensions: int = _option(0, 0, _UINT32)
     #: 1: the prompt has images.
     images: int = _option(0, 0, 1)
+    #: As in llama.cpp, penalties count only so many last tokens, also those of the prompt. -1: see `SamplingOptions`.
+    penalty_window: int = _option(-1, -1, _UINT32)
     #: The scales of LoRA adapters. A job's owner replaces names by ids.
     lora: Mapping[int | str, float] = field(default_factory=dict, metadata={"check": _adapters})
 

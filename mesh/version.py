@@ -7,6 +7,7 @@ mesh: `view.release(site).speaks(3)`. docs/contributing.md has the rules for cha
     1         0.1.0          refuses unknown fields, and does not publish its release
     2         0.2.0          skips unknown fields and messages; pools hidden states; takes images
     3         0.3.0          keeps prefixes on disk
+    4         0.4.0          counts penalties in a window
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from typing import Any, Final, NamedTuple
 
 VERSION = "0.4.0"
 #: The newest protocol of this release, and the oldest that it still speaks: at most that of the release before.
-PROTOCOL: Final = 3
+PROTOCOL: Final = 4
 OLDEST_PROTOCOL: Final = 2
 #: The key of the gossip entry in which a peer publishes its `Release`.
 RELEASE_KEY: Final = "release"

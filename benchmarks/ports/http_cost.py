@@ -39,6 +39,7 @@ from mesh.daemon.trust.guard import Caller, Guard
 from mesh.errors import NotAllowed
 from mesh.frontend.bodies import read
 from mesh.frontend.calls import ParsedBody
+from mesh.protocol.modelfile import Modelfile
 from mesh.wire.v1 import mesh_pb2
 
 JOB = JobLocation("1111", ("model",), "", "ready", True, True, True, 4096)
@@ -195,8 +196,8 @@ async def _serve(pipe: Connection, job: Even) -> None:
     def refuse(proof: str) -> Any:
         raise NotAllowed("only this account asks")
 
-    async def parse(kind: str, body: bytes, response_id: str) -> ParsedBody:
-        return cast("ParsedBody", read(kind, body, response_id))
+    async def parse(kind: str, body: bytes, response_id: str, modelfile: Modelfile | None = None) -> ParsedBody:
+        return cast("ParsedBody", read(kind, body, response_id, modelfile))
 
     door = AuthMiddleware(Guard(refuse), Slots(), OpenCalls())
     async with trio.open_nursery() as nursery:

@@ -334,6 +334,7 @@ class ControlPlane:
             weights=weights,
             owner=self.owner,
             state_ticket=s.state_ticket,
+            modelfiles=None if self.directory is None else self.directory.modelfiles,
             direct=self.direct,
             dial_back=None if s.switch is None else s.switch.dial_back,
         )

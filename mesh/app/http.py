@@ -31,6 +31,7 @@ from mesh.daemon.services.on_demand import OnDemand
 from mesh.daemon.sharing.guest_port import GuestPort
 from mesh.daemon.trust.cluster import Cluster
 from mesh.daemon.trust.guard import Caller, user_of
+from mesh.protocol.modelfile import Modelfile
 
 
 async def open_http(
@@ -72,9 +73,14 @@ async def open_http(
     async def listed_as(model: str, caller: Caller) -> str:
         return await directory.listed_as(model, user_of(caller, config.site))
 
+    async def modelfile_of(model: str, caller: Caller, job: str) -> Modelfile | None:
+        return await directory.modelfiles.of(model, user_of(caller, config.site), job)
+
     common = jobs, control.helpers.read, on_demand, tracer(config.site)
-    apis: list[ApiHandlers] = [api(*common, listed_as=listed_as) for api in (OpenAI, Anthropic, PoolingApi)]
-    apis.append(Ollama(*common, listed_as=listed_as, library=library))
+    apis: list[ApiHandlers] = [
+        api(*common, listed_as=listed_as, modelfile_of=modelfile_of) for api in (OpenAI, Anthropic, PoolingApi)
+    ]
+    apis.append(Ollama(*common, listed_as=listed_as, modelfile_of=modelfile_of, library=library))
     app = build_app(control.peer, [*(route for api in apis for route in api.routes(auth)), *page.routes(auth)])
     certificate = _certificate(config, base.cluster)
     first, otherwise = (DEFAULT_HTTP, "127.0.0.1:0") if config.http == AUTO else (config.http, "")
@@ -88,6 +94,7 @@ async def open_http(
             listen=base.address,
             public=lambda: base.advertise if config.advertise else switch.mapped or base.advertise,
             port_mapping=config.port_mapping and not is_loopback(split_address(base.address)[0]),
+            key_file=base.cluster.identity.folder / "key.pem",
         )
         await sharing.guests.restore()
     return f"{'http' if certificate is None else 'https'}://{address}"

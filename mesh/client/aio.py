@@ -118,7 +118,7 @@ class Mesh(ClientBase):
             model, strategy, constraints, share=share, users=users, name=name, index=index, foreground=foreground
         )
         reply = await self._ask("Submit", self._identified(spec), "submit", PLAN_S)
-        return Job(self, warn_of(JobStatus.from_wire(reply)), submitted=True)
+        return Job(self, warn_of(JobStatus.from_wire(reply)), submitted=True, modelfile_json=reply.modelfile_json)
 
     async def jobs(self) -> list[JobStatus]:
         """List all jobs that the connected peer knows of, with their current status."""
@@ -249,8 +249,8 @@ class Mesh(ClientBase):
 class Job(Handle):
     """A handle to a job in the mesh. `status` and `plan` are as last received; `refresh` updates them."""
 
-    def __init__(self, mesh: Mesh, status: JobStatus, *, submitted: bool = False) -> None:
-        super().__init__(status, submitted=submitted)
+    def __init__(self, mesh: Mesh, status: JobStatus, *, submitted: bool = False, modelfile_json: str = "") -> None:
+        super().__init__(status, submitted=submitted, modelfile_json=modelfile_json)
         self.mesh = mesh
 
     @property
@@ -303,7 +303,8 @@ class Job(Handle):
 
     def stream(self, prompt: Prompt, *, idle_timeout_s: float = IDLE_S, **options: Unpack[Options]) -> Stream:
         """Stream the completion of `prompt`. The request starts at the first read. Use it in an `async with` block."""
-        return Stream(self.mesh, generate_request(self.id, prompt, options), idle_timeout_s)
+        request = generate_request(self.id, prompt, {"modelfile": self.modelfile, **options})
+        return Stream(self.mesh, request, idle_timeout_s)
 
     async def embed(
         self, inputs: Inputs, *, idle_timeout_s: float = IDLE_S, **options: Unpack[EmbedOptions]

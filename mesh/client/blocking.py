@@ -26,6 +26,7 @@ from mesh.errors import (
     PeerUnreachable,
     RequestError,
 )
+from mesh.protocol.modelfile import Modelfile
 from mesh.protocol.options import Options, Prompt, generate_request
 from mesh.protocol.pooling import EmbedOptions, Inputs, in_order, pooling_request, vector_of
 from mesh.protocol.values import Chunk, Generation, JobStatus, document_from, plan_from, snapshot_from
@@ -123,7 +124,7 @@ class Mesh(ClientBase):
             model, strategy, constraints, share=share, users=users, name=name, index=index, foreground=foreground
         )
         reply = self._ask("Submit", self._identified(spec), "submit", PLAN_S)
-        return Job(self, warn_of(JobStatus.from_wire(reply)), submitted=True)
+        return Job(self, warn_of(JobStatus.from_wire(reply)), submitted=True, modelfile_json=reply.modelfile_json)
 
     def jobs(self) -> list[JobStatus]:
         """List all jobs that the connected peer knows of, with their current status."""
@@ -137,6 +138,15 @@ class Mesh(ClientBase):
         a request of yours loads there, until they have been idle for `keep_alive_s`.
         """
         return document_from(self._ask("Models", pb.ModelsRequest(), "models", PLAN_S).json)
+
+    def modelfile(self, model: str) -> Modelfile | None:
+        """Return the Modelfile of a model in ollama's store, for the option `modelfile`. Raises ModelError."""
+        try:
+            return Modelfile.read(self._ask("Modelfile", pb.ModelRef(model=model), "a Modelfile", PLAN_S).json)
+        except MeshError as error:
+            if type(error) is not MeshError:
+                raise
+            return None  # a peer before 0.4.0 does not know the call
 
     def remove(self, model: str) -> dict[str, Any]:
         """Delete what the peer's site has downloaded or received of a model: `{"model", "freed_bytes"}`.
@@ -309,8 +319,8 @@ class Mesh(ClientBase):
 class Job(Handle):
     """A job in the mesh. Dropping this object does not end the job; `cancel` does."""
 
-    def __init__(self, mesh: Mesh, status: JobStatus, *, submitted: bool = False) -> None:
-        super().__init__(status, submitted=submitted)
+    def __init__(self, mesh: Mesh, status: JobStatus, *, submitted: bool = False, modelfile_json: str = "") -> None:
+        super().__init__(status, submitted=submitted, modelfile_json=modelfile_json)
         self.mesh = mesh
 
     @property
@@ -376,11 +386,12 @@ class Job(Handle):
 
     def stream(self, prompt: Prompt, *, idle_timeout_s: float = IDLE_S, **options: Unpack[Options]) -> Stream:
         """Stream the completion of `prompt`. Closing the stream (or leaving its `with` block) cancels the request."""
-        return Stream(self.mesh, generate_request(self.id, prompt, options), idle_timeout_s)
+        request = generate_request(self.id, prompt, {"modelfile": self.modelfile, **options})
+        return Stream(self.mesh, request, idle_timeout_s)
 
     def tokenize(self, prompt: Prompt) -> list[int]:
         """Tokenise a prompt with the job's tokenizer. Raises NotAllowed if the job is another user's."""
-        request = generate_request(self.id, prompt, {})
+        request = generate_request(self.id, prompt, {"modelfile": self.modelfile})
         return list(self.mesh._ask("Tokenize", request, "tokenize", PLAN_S).token_ids)
 
     def embed(

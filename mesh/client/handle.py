@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from mesh.errors import DeadlineExceeded, JobFailed, JobNotFound, MeshError, PeerUnreachable
 from mesh.protocol.job_states import JobState
+from mesh.protocol.modelfile import Modelfile
 from mesh.wire.v1 import mesh_pb2 as pb
 
 if TYPE_CHECKING:
@@ -30,7 +31,7 @@ def warn_of(status: JobStatus) -> JobStatus:
 class Handle:
     """A client's handle to a job, with the last received status. Subclasses make the calls."""
 
-    def __init__(self, status: JobStatus, *, submitted: bool = False) -> None:
+    def __init__(self, status: JobStatus, *, submitted: bool = False, modelfile_json: str = "") -> None:
         """Wrap a job's status. `submitted` marks a handle from `submit`, which stands for one submission."""
         self._last = status
         self._submitted = submitted
@@ -39,6 +40,8 @@ class Handle:
         self._unanswered: pb.JobRef | None = None
         #: Whether the submission was answered with a job that already existed.
         self.shared = status.shared
+        #: The Modelfile of the submitted name, which applies to the requests of this handle; None without one.
+        self.modelfile = Modelfile.read(modelfile_json)
 
     @property
     def id(self) -> str:

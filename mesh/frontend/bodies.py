@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from hashlib import blake2b
 from typing import Any, TypedDict
 
@@ -31,6 +32,7 @@ from mesh.frontend.pooling_bodies import EmbeddingsBody, OllamaEmbedBody, Ollama
 from mesh.frontend.responses_body import ResponsesBody
 from mesh.models.text.schemas import argument_types
 from mesh.protocol.content import from_url
+from mesh.protocol.modelfile import Modelfile, context_of, penalty_window
 from mesh.protocol.options import SEED_BITS, generate_request
 from mesh.sampling import GRAMMARS, MODEL_DEFAULTS
 from mesh.wire.limits import MAX_REQUEST_BYTES, check_fields
@@ -177,11 +179,11 @@ _POOLING_KINDS: Mapping[str, type[PoolingBody]] = {
 }
 
 
-def read(kind: str, body: bytes, response_id: str = "") -> ParsedBody | BodyRefusal:
+def read(kind: str, body: bytes, response_id: str = "", modelfile: Modelfile | None = None) -> ParsedBody | BodyRefusal:
     """Parse a body. `kind` is a key of `_KINDS` or `_POOLING_KINDS`, or "tokenize" for a chat or a completion.
 
     The ids of the requests follow from `response_id`, and so do their seeds unless the body has one. So the same body
-    with the same id continues the same response, at any peer.
+    with the same id continues the same response, at any peer. `modelfile` is that of the model that the body names.
     """
     try:
         if kind in _POOLING_KINDS:
@@ -190,8 +192,12 @@ def read(kind: str, body: bytes, response_id: str = "") -> ParsedBody | BodyRefu
                 parsed["keep_alive_s"] = duration_s(inputs.keep_alive)
             return parsed
         given = _validated(kind, body)
+        if modelfile is not None and isinstance(given, OllamaGenerateBody) and given.system:
+            # On this route ollama puts the request's system message before the MESSAGEs.
+            modelfile, given.system = replace(modelfile, system=given.system), None
         translated = given if isinstance(given, _Body) else _translated(given)
-        parsed = _generation(translated, len(body), response_id, is_ollama=kind.startswith("ollama"))
+        ollama = given if isinstance(given, OllamaChatBody | OllamaGenerateBody) else None
+        parsed = _generation(translated, len(body), response_id, modelfile, ollama)
         if isinstance(given, ResponsesBody):
             parsed["namespaced"] = given.namespaced()
         elif isinstance(given, OllamaChatBody | OllamaGenerateBody):
@@ -238,7 +244,14 @@ def _pooling(body: PoolingBody, response_id: str) -> ParsedBody:
     return parsed
 
 
-def _generation(body: _Body, size_bytes: int, response_id: str, *, is_ollama: bool = False) -> ParsedBody:
+def _generation(
+    body: _Body,
+    size_bytes: int,
+    response_id: str,
+    modelfile: Modelfile | None = None,
+    ollama: OllamaChatBody | OllamaGenerateBody | None = None,
+) -> ParsedBody:
+    """Parse a body of OpenAI's API. `ollama` is the body that it was translated from, on Ollama's routes."""
     extra, answers, prompts = dict(body.model_extra or {}), body.n or 1, body.prompts()
     if len(prompts) * answers > MAX_CHOICES or size_bytes * answers > MAX_REQUEST_BYTES:
         raise RequestError(f"n is {answers}: too many answers to these prompts for one request", field="n")
@@ -252,13 +265,19 @@ def _generation(body: _Body, size_bytes: int, response_id: str, *, is_ollama: bo
     fields = TextFields.take(extra)
     text = fields.options(chat=isinstance(body, _Chat))
     constraint = grammars.constraint(extra)
-    given = body_options.sampling(extra)
+    given = ({} if modelfile is None else modelfile.options()) | body_options.sampling(extra)
     text.model_defaults.extend(name for name in MODEL_DEFAULTS if name not in given)
-    longest = _COMPLETION_TOKENS if isinstance(body, _Completion) else body_options.UNBOUNDED
-    options = {**(OLLAMA_SAMPLING if is_ollama else {"temperature": 1.0}), "max_tokens": longest, **given, **constraint}
+    longest = _COMPLETION_TOKENS if isinstance(body, _Completion) and not ollama else body_options.UNBOUNDED
+    options = {**(OLLAMA_SAMPLING if ollama else {"temperature": 1.0}), "max_tokens": longest, **given, **constraint}
     if prompt_only := type(options["max_tokens"]) is int and options["max_tokens"] == 0:
         options["max_tokens"] = 1
-    common, ignored = mesh_pb2.GenerateRequest(context=body_options.context(extra)), set(extra)
+    options["modelfile"] = modelfile
+    common = mesh_pb2.GenerateRequest(context=context_of(extra.pop("num_ctx", 0)))
+    if ollama:
+        last_n = extra.pop("repeat_last_n", None)
+        last_n = modelfile.parameters.get("repeat_last_n") if modelfile and last_n is None else last_n
+        common.penalty_window = penalty_window(last_n)
+    ignored = set(extra)
     tools: list[dict[str, Any]] = []
     if isinstance(body, _Chat):
         if text.continue_final_message and (body.messages[-1].role != "assistant" or body.messages[-1].tool_calls):
@@ -268,6 +287,7 @@ def _generation(body: _Body, size_bytes: int, response_id: str, *, is_ollama: bo
         tools, required = _tools(body)
         options = _with_calls(options, tools, required, text)
         common.chat.tools_json = json.dumps(tools) if tools else ""
+        common.chat.drops_turns = ollama is not None and ollama.truncate is not False
     common.text_options.CopyFrom(text)
     requests = [
         _request(prompts[index // answers], options, common, response_id, index)

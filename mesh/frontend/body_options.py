@@ -128,12 +128,6 @@ def normalise(extra: dict[str, Any], answers: int) -> None:
         extra.setdefault("structured_outputs", {"choice": choice})
 
 
-def context(extra: dict[str, Any]) -> int:
-    """Pop Ollama's `num_ctx` from `extra`. Returns 0 for anything but a positive number."""
-    tokens = extra.pop("num_ctx", 0)
-    return int(min(tokens, UNBOUNDED)) if isinstance(tokens, int | float) and tokens > 0 else 0
-
-
 def sampling(extra: dict[str, Any]) -> dict[str, Any]:
     """Pop the options of `mesh.protocol.options` from `extra`, and translate other servers' values for "off", such as
     -1.

@@ -8,6 +8,7 @@ from typing import Any, ClassVar, NamedTuple, NotRequired, TypedDict, TypeVar
 from mesh.errors import MeshError, ModelError, RequestError
 from mesh.models.details import ModelDetails
 from mesh.processes.requests import ChildRequest
+from mesh.protocol.modelfile import Modelfile
 
 _R = TypeVar("_R")
 DecodedText = tuple[list[str], str, list[bytes]]
@@ -166,6 +167,7 @@ class ReadBody(HelperRequest[ParsedBody]):
     kind: str
     body: bytes
     response_id: str
+    modelfile: Modelfile | None = None
 
     @property
     def near(self) -> str:

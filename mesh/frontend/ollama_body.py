@@ -14,7 +14,7 @@ from mesh.frontend.forms import Document, Form, TranslatedBody, content_of, imag
 _LOADING = frozenset(
     "num_batch num_gpu num_thread num_keep main_gpu numa low_vram f16_kv use_mmap use_mlock".split()  # noqa: SIM905
 )
-#: Ollama's documented defaults. Its penalty is left out: it counts the last 64 tokens, and ours the whole text.
+#: Ollama's documented defaults. Its `repeat_penalty` of 1.1 is left out: its own engine ignores it.
 OLLAMA_SAMPLING = {"temperature": 0.8, "top_k": 40, "top_p": 0.9}
 _UNITS_S = {"ns": 1e-9, "us": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0, "": 1.0}
 _TERM = rf"(\d++\.?+\d*+|\.\d++)({'|'.join(_UNITS_S)})"
@@ -51,6 +51,7 @@ class _Generation(TranslatedBody):
     keep_alive: float | str | None = None
     logprobs: bool | None = None
     top_logprobs: int | None = None
+    truncate: bool | None = None
 
     def common(self) -> Document:
         """The translated fields that chats and text prompts share: all but the prompt. Raises RequestError."""
@@ -62,7 +63,7 @@ class _Generation(TranslatedBody):
             "model": self.model,
             "stream": self.stream is not False,
             "n": 1,
-            "max_tokens": -1 if limit in (None, 0, -2) else limit,
+            "max_tokens": -1 if limit in (0, -2) else limit,
         }
         if isinstance(self.format, dict):
             found["response_format"] = {"type": "json_schema", "schema": self.format}

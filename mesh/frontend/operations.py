@@ -115,7 +115,7 @@ def _tokenize(text: Text, request: mesh_pb2.GenerateRequest) -> mesh_pb2.Tokeniz
 def _read(request: calls.ReadBody) -> object:
     from mesh.frontend.bodies import read
 
-    match found := read(request.kind, request.body, request.response_id):
+    match found := read(request.kind, request.body, request.response_id, request.modelfile):
         case {"message": str(message), "field": str(field)}:
             raise RequestError(message, field=field)
     return found

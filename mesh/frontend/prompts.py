@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import json
+from bisect import bisect_left
 from dataclasses import replace
 
-from mesh.errors import RequestError
+from mesh.errors import CONTEXT_EXCEEDED, RequestError
 from mesh.frontend.calls import TokenisedPrompt
 from mesh.frontend.images import ChatImages, marked
 from mesh.models.pooling import PoolingSettings
 from mesh.models.text import markup
-from mesh.models.text.chat_prompt import ChatOptions, open_reasoning
+from mesh.models.text.chat_prompt import ChatOptions, ChatPrompt, open_reasoning
 from mesh.models.text.tokenizer import Prompt, Text
+from mesh.protocol.content import image_files
 from mesh.protocol.pooling import MAX_INPUTS
 from mesh.protocol.prefixes import prefix_hashes
 from mesh.sampling import SamplingParams
@@ -19,6 +21,8 @@ from mesh.wire.v1 import mesh_pb2
 
 #: A tag that opens a model's reasoning is looked for in this many tokens at the end of a prompt.
 _MARK_TOKENS = 16
+#: A chat that loses turns leaves its answer up to this part of the context. ollama would shift the context instead.
+_ANSWER_SHARE = 1 / 8
 #: The most log probabilities for one prompt, including those of the top tokens: 4 MB on their way to the owner.
 MAX_PROMPT_LOGPROBS = 1 << 18
 
@@ -42,8 +46,42 @@ def prompt_of(message: mesh_pb2.GenerateRequest) -> Prompt:
 def prepare(text: Text, message: mesh_pb2.GenerateRequest, context: int | None) -> TokenisedPrompt:
     """Tokenise a generation request's prompt and parse its sampling options.
 
-    The prompt must have fewer than `context` tokens. Raises RequestError.
+    The prompt must have fewer than `context` tokens. A chat that `drops_turns` is cut to that as in ollama: its oldest
+    messages are left out, but no system message, and not the last one. Raises RequestError.
     """
+    try:
+        return _prepare(text, message, context)
+    except RequestError as error:
+        if error.reason != CONTEXT_EXCEEDED or not message.chat.drops_turns or context is None:
+            raise
+    room = context - min(message.max_tokens - 1, int(context * _ANSWER_SHARE))
+
+    def fits(first: int) -> bool:
+        try:
+            return bool(_prepare(text, _from_message(message, first), room))
+        except RequestError as error:
+            if error.reason != CONTEXT_EXCEEDED:
+                raise
+            return False
+
+    first = bisect_left(range(len(message.chat.messages) - 1), True, key=fits)
+    return _prepare(text, _from_message(message, first), context)
+
+
+def _from_message(message: mesh_pb2.GenerateRequest, first: int) -> mesh_pb2.GenerateRequest:
+    """A copy of a chat's request with the messages from index `first` on, and the texts of earlier system messages."""
+    shorter = mesh_pb2.GenerateRequest()
+    shorter.CopyFrom(message)
+    del shorter.chat.messages[:]
+    for each in message.chat.messages[:first]:
+        if each.role == "system":
+            shorter.chat.messages.add(role=each.role, content=each.content)
+    shorter.chat.messages.extend(message.chat.messages[first:])
+    shorter.sampling = replace(SamplingParams.unpack(message.sampling), images=int(bool(image_files(shorter)))).pack()
+    return shorter
+
+
+def _prepare(text: Text, message: mesh_pb2.GenerateRequest, context: int | None) -> TokenisedPrompt:
     options, params = message.text_options, SamplingParams.unpack(message.sampling)
     _check(params)
     if params.pooling:
@@ -157,7 +195,7 @@ def _chat(
     messages, tools, options = _messages(message), json.loads(message.chat.tools_json or "[]"), message.text_options
     if not messages:
         raise RequestError("the prompt is empty: the chat has no messages", field="prompt")
-    if not message.HasField("text_options"):
+    if not message.HasField("text_options") and not message.chat.go_template:
         tokens = images.encode(text.render(messages, tools) + message.chat.begin, context, add_special_tokens=False)
         return tokens, text.decode(tokens[-_MARK_TOKENS:])
     settings = ChatOptions(
@@ -166,9 +204,20 @@ def _chat(
         continue_final_message=options.continue_final_message,
         add_generation_prompt=not options.no_generation_prompt,
     )
-    rendered = text.chat(with_tools=bool(tools)).render(messages, tools, settings)
-    special = options.add_special_tokens if options.HasField("add_special_tokens") else text.has_plain_chats
+    chat, lacks_bos = _chat_prompt(text, message, with_tools=bool(tools))
+    rendered = chat.render(messages, tools, settings) + ("" if message.HasField("text_options") else message.chat.begin)
+    special = options.add_special_tokens if options.HasField("add_special_tokens") else lacks_bos
     return images.encode(rendered, context, add_special_tokens=special), rendered
+
+
+def _chat_prompt(text: Text, message: mesh_pb2.GenerateRequest, *, with_tools: bool) -> tuple[ChatPrompt, bool]:
+    """What renders a request's chat, and whether the tokenizer has to add BOS to its text."""
+    options = message.text_options
+    has_settings = options.template_json or options.reasoning_effort or options.no_generation_prompt
+    is_plain = not (with_tools or has_settings or image_files(message))
+    if (chat := text.modelfile_chat(message.chat.go_template, is_plain=is_plain)) is not None:
+        return chat, True
+    return text.chat(with_tools=with_tools), text.has_plain_chats
 
 
 def _with_markup(
@@ -181,7 +230,7 @@ def _with_markup(
     """Rebuild the sampling grammar around the model's own markup: its reasoning block, and its tool call syntax."""
     options = message.text_options
     functions = [tool["function"] for tool in json.loads(message.chat.tools_json or "[]")]
-    chat = text.chat(with_tools=bool(functions))
+    chat, _ = _chat_prompt(text, message, with_tools=bool(functions))
     answering = options.continue_final_message or chat.answers(rendered)
     harmony, marks = chat.harmony and not answering, begun
     if marks is None and chat.reasoning and not answering:
@@ -207,11 +256,10 @@ def _with_markup(
         start = grammar.harmony(start, functions)
     else:
         parallel, unframed = not options.single_call and not options.required_tool, chat.frame is None
-        calls = (
-            grammar.calls(chat.syntaxes, functions, parallel=parallel, after_text=free and unframed)
-            if functions
-            else ""
-        )
+        calls = ""
+        if functions:
+            habits, after_text = markup.habits_beside(chat.syntaxes), free and unframed
+            calls = grammar.calls(chat.syntaxes, functions, parallel=parallel, after_text=after_text, habits=habits)
         if chat.frame is not None:
             start = grammar.framed(start, calls, chat.frame, free=free)
         else:

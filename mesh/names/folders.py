@@ -1,4 +1,4 @@
-"""Finds the GGUF models in a site's folder and in the stores of ollama and LM Studio. Reads none of their bytes."""
+"""Finds the GGUF models in a site's folder and in the stores of ollama and LM Studio, and ollama's Modelfiles."""
 
 from __future__ import annotations
 
@@ -7,14 +7,17 @@ import os
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from hashlib import blake2b
 from itertools import islice
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
+from mesh.errors import ModelError
 from mesh.models.files import PEFT_CONFIG, PEFT_WEIGHTS
 from mesh.models.gguf_names import HEAD_MARK, first_part, is_accessory, is_gguf, without_gguf
 from mesh.models.gguf_parts import part_files
 from mesh.names.forms import LATEST, is_path
+from mesh.protocol.modelfile import MAX_MODELFILE_BYTES, Modelfile
 
 #: The most entries that are looked at below one folder.
 MAX_ENTRIES: Final = 10_000
@@ -23,6 +26,8 @@ _DEPTH: Final = 4
 _MAX_MANIFEST_BYTES: Final = 1 << 16
 _LAYER: Final = "application/vnd.ollama.image."
 _OLLAMA_HOST: Final = "registry.ollama.ai"
+#: The layers of a manifest that hold a Modelfile's instructions. "prompt" is a former name of "template".
+_INSTRUCTIONS: Final = ("system", "messages", "params", "template", "prompt")
 _PROJECTOR: Final = ".mmproj"
 _DIGEST: Final = re.compile(r"sha256:([0-9a-f]{64})")
 
@@ -38,6 +43,17 @@ class FoundModel(NamedTuple):
     modified_s: int = 0
     #: Its other exact names: its path below the folder, or ollama's name with the owner.
     spellings: tuple[str, ...] = ()
+    #: Its manifest in ollama's store, and a hash of its Modelfile, which is empty if that has no instructions.
+    manifest: str = ""
+    modelfile_version: bytes = b""
+
+
+class _Blob(NamedTuple):
+    """A file of ollama's store, with the fields of `FoundModel` that its manifest gives."""
+
+    path: Path
+    manifest: str = ""
+    modelfile_version: bytes = b""
 
 
 def find_models(models: Path | None, stores: Iterable[str], links: Path) -> dict[str, FoundModel]:
@@ -48,7 +64,7 @@ def find_models(models: Path | None, stores: Iterable[str], links: Path) -> dict
     model's name in the folder `links`. What cannot be read is left out.
     """
     files = {} if models is None else {file: str(file.relative_to(models)) for file in _files_below(models)}
-    blobs: dict[str, Path] = {}
+    blobs: dict[str, _Blob] = {}
     for folder in (folder for store in stores for folder in folders_of(store)):
         if os.path.isdir(folder / "manifests"):  # noqa: PTH112 - that of Path raises without permission
             blobs = dict(_ollama_blobs(folder)) | blobs
@@ -65,7 +81,11 @@ def find_models(models: Path | None, stores: Iterable[str], links: Path) -> dict
                 parts = [file / PEFT_WEIGHTS] if file.is_dir() else part_files(file)
                 size_bytes = sum(part.stat().st_size for part in parts)
                 is_blob, spellings = file.parent == links or file.is_dir(), (spelling,) if "/" in spelling else ()
-                found.setdefault(name, FoundModel(str(file), size_bytes, is_blob, int(file.stat().st_mtime), spellings))
+                model = FoundModel(str(file), size_bytes, is_blob, int(file.stat().st_mtime), spellings)
+                if file.parent == links:
+                    blob = blobs[spelling]
+                    model = model._replace(manifest=blob.manifest, modelfile_version=blob.modelfile_version)
+                found.setdefault(name, model)
     return found
 
 
@@ -80,11 +100,43 @@ def _is_taken(name: str, file: Path, models: Path) -> bool:
 def folders_of(store: str) -> list[Path]:
     """The folders in which a store may be."""
     own = os.environ.get("OLLAMA_MODELS")
-    usual = {
-        "ollama": [own] if own else ["~/.ollama/models", "/usr/share/ollama/.ollama/models"],
-        "lmstudio": ["~/.lmstudio/models"],
-    }
-    return [Path(os.path.expanduser(each)).absolute() for each in usual.get(store, [store])]  # noqa: PTH111
+    ollama = [own] if own else ["~/.ollama/models", "/usr/share/ollama/.ollama/models"]
+    folders = ollama if store == "ollama" else _lmstudio_folders() if store == "lmstudio" else [store]
+    return list(dict.fromkeys(map(_expanded, folders)))
+
+
+def unreadable_stores(stores: Iterable[str]) -> Iterator[str]:
+    """Yield a line for each store that has no folder, and for each folder of a store that cannot be read."""
+    for store in stores:
+        folders, absent = folders_of(store), 0
+        for folder in folders:
+            try:
+                os.scandir(folder).close()
+            except (FileNotFoundError, NotADirectoryError):
+                absent += 1
+            except OSError as error:
+                yield f"{folder} cannot be read ({error.strerror})"
+        if absent == len(folders):
+            yield f"there is no folder {' or '.join(map(str, folders))}"
+
+
+def _expanded(path: str) -> Path:
+    return Path(os.path.expanduser(path)).absolute()  # noqa: PTH111 - that of Path raises for an unknown user
+
+
+def _lmstudio_folders() -> list[str]:
+    """LM Studio's folders of models. A file points to its home, whose settings may name another folder."""
+    homes = ["~/.lmstudio", "~/.cache/lm-studio"]
+    with suppress(OSError, ValueError):
+        if (pointed := _expanded("~/.lmstudio-home-pointer").read_text().strip()).startswith(("/", "~/")):
+            homes.insert(0, pointed)
+    folders = []
+    for home in homes:
+        with suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
+            chosen = json.loads(_expanded(f"{home}/settings.json").read_bytes())["downloadsFolder"]
+            folders += [chosen] if chosen.startswith("/") else []
+        folders.append(f"{home}/models")
+    return [each for each in folders if each.isprintable()]
 
 
 def _files_below(top: Path) -> Iterator[Path]:
@@ -111,28 +163,58 @@ def _is_model(name: str) -> bool:
     return is_gguf(name) and first_part(name) == name and not is_accessory(name) and not HEAD_MARK.search(name.lower())
 
 
-def _ollama_blobs(store: Path) -> Iterator[tuple[str, Path]]:
+def _ollama_blobs(store: Path) -> Iterator[tuple[str, _Blob]]:
     """Yield the name and the file of each model and projector that has a manifest, which is at HOST/OWNER/MODEL/TAG."""
     for manifest in sorted(islice(store.glob("manifests/*/*/*/*"), MAX_ENTRIES)):
         host, owner, model, tag = manifest.parts[-4:]
         with suppress(OSError, ValueError, LookupError, TypeError, RecursionError):
-            with manifest.open("rb") as file:
-                layers = json.loads(file.read(_MAX_MANIFEST_BYTES))["layers"]
+            layers = _layers(manifest)
             # With an adapter there are two, and the weights alone would be another model.
             (weights,) = (each for each in layers if each["mediaType"] in (f"{_LAYER}model", f"{_LAYER}adapter"))
             if digest := _DIGEST.fullmatch(weights["digest"]):
                 name = f"{owner}/{model}:{tag}".removeprefix("library/").removesuffix(LATEST)
                 name = name if host == _OLLAMA_HOST or "/" not in name else f"{host}/{name}"
-                yield name, store / "blobs" / f"sha256-{digest[1]}"
+                instructions = _instructions(layers)
+                version = blake2b(ascii(instructions).encode(), digest_size=6).digest() if instructions else b""
+                yield name, _Blob(store / "blobs" / f"sha256-{digest[1]}", str(manifest), version)
                 for layer in layers:
                     if layer["mediaType"] == f"{_LAYER}projector" and (digest := _DIGEST.fullmatch(layer["digest"])):
-                        yield f"{name}{_PROJECTOR}", store / "blobs" / f"sha256-{digest[1]}"
+                        yield f"{name}{_PROJECTOR}", _Blob(store / "blobs" / f"sha256-{digest[1]}")
 
 
-def _linked(blobs: dict[str, Path], links: Path) -> dict[Path, str]:
+def _layers(manifest: Path) -> Any:
+    with manifest.open("rb") as file:
+        return json.loads(file.read(_MAX_MANIFEST_BYTES))["layers"]
+
+
+def _instructions(layers: Any) -> dict[str, str]:
+    """The digest of each layer of a manifest that is one of `_INSTRUCTIONS`."""
+    digests = {layer["mediaType"]: layer["digest"] for layer in layers}
+    return {kind: digests[_LAYER + kind] for kind in _INSTRUCTIONS if _LAYER + kind in digests}
+
+
+def read_modelfile(manifest: Path, name: str) -> Modelfile | None:
+    """Read the Modelfile of the model `name` in ollama's store; None if it has no instructions. Raises ModelError."""
+    texts: dict[str, str] = {}
+    try:
+        for kind, given in _instructions(_layers(manifest)).items():
+            if (digest := _DIGEST.fullmatch(given)) is None:
+                raise ValueError(f"its {kind} has no SHA-256")
+            with (manifest.parents[4] / "blobs" / f"sha256-{digest[1]}").open("rb") as file:
+                texts[kind] = file.read(MAX_MODELFILE_BYTES + 1).decode(errors="replace")
+        messages = tuple((each["role"], each.get("content", "")) for each in json.loads(texts.get("messages", "[]")))
+        template = texts.get("template", texts.get("prompt", ""))
+        found = Modelfile(texts.get("system", ""), messages, json.loads(texts.get("params", "{}")), template)
+        return Modelfile.read(found.written()) if texts else None
+    except (OSError, ValueError, LookupError, TypeError, RecursionError) as error:
+        why = error.strerror if isinstance(error, OSError) else error
+        raise ModelError(f"the Modelfile of {name} cannot be read from ollama's store: {why!s:.200}") from None
+
+
+def _linked(blobs: dict[str, _Blob], links: Path) -> dict[Path, str]:
     """Make `links` hold a symlink OWNER-MODEL.gguf to each blob and no other. Returns the models' names by link."""
     names = {links / f"{'-'.join(name.split('/')[-2:])}.gguf": name for name in blobs}
-    wanted = {link: blobs[name] for link, name in names.items()}
+    wanted = {link: blobs[name].path for link, name in names.items()}
     for link in links.glob("*.gguf"):
         with suppress(OSError):
             if link.readlink() != wanted.get(link):

@@ -13,6 +13,7 @@ from typing import Any, cast
 
 from mesh.errors import RequestError
 from mesh.protocol.content import image_files, read_parts
+from mesh.protocol.modelfile import Modelfile, context_of, penalty_window
 from mesh.sampling import SamplingOptions, SamplingParams
 from mesh.wire.limits import check_size
 from mesh.wire.v1 import mesh_pb2 as pb
@@ -41,6 +42,7 @@ class Options(SamplingOptions, total=False):
     priority: where requests wait, the highest goes first; above 0 only for your own jobs (default 0).
     draft: "off": no speculative decoding. That costs speed, and never changes a token (default "auto").
     timings: report with every token what its pass through the ring took, see `Chunk.timings` (default False).
+    modelfile: applies to what the request leaves open (default: that of the submitted name, if ollama's store has one).
     """
 
     max_tokens: int
@@ -50,9 +52,10 @@ class Options(SamplingOptions, total=False):
     priority: int
     draft: str
     timings: bool
+    modelfile: Modelfile | None
 
 
-#: The keys of `Options`.
+#: The keys of `Options` that are plain values, as over HTTP.
 KEYS = ("max_tokens", *SamplingOptions.__annotations__, "stop", "ignore_eos", "user", "priority", "draft", "timings")
 
 
@@ -62,8 +65,12 @@ def generate_request(job: str, prompt: Prompt, options: Mapping[str, Any]) -> pb
     Raises RequestError for an empty or malformed prompt, or an unknown or bad option.
     """
     for key in options:
-        if key not in KEYS:
+        if key not in (*KEYS, "modelfile"):
             raise RequestError(f"unknown option {key!r}{nearest(key, KEYS)}")
+    if (modelfile := options.get("modelfile")) is not None:
+        if not isinstance(modelfile, Modelfile):
+            raise RequestError(f"modelfile must be None or a job's `modelfile`, not {modelfile!r:.80}")
+        options = {**modelfile.options(), **options}
     ignore_eos, timings = _flag(options, "ignore_eos"), _flag(options, "timings")
     user = options.get("user", "")
     if not isinstance(user, str) or len(user) > MAX_USER_CHARACTERS:
@@ -89,12 +96,16 @@ def generate_request(job: str, prompt: Prompt, options: Mapping[str, Any]) -> pb
         undrafted=draft == "off",
     )
     try:
-        _set_prompt(request, prompt)
+        _set_prompt(request, prompt, modelfile)
         request.sampling = replace(sampling, images=int(bool(image_files(request)))).pack()
         check_size(request, "the prompt")
     except RequestError as error:
         error.field = "prompt"
         raise
+    if modelfile is not None:
+        request.context = context_of(modelfile.parameters.get("num_ctx"))
+        if "repeat_last_n" in modelfile.parameters or any(name.endswith("_penalty") for name in modelfile.parameters):
+            request.penalty_window = penalty_window(modelfile.parameters.get("repeat_last_n"))
     return request
 
 
@@ -138,7 +149,7 @@ def _stops(stop: object) -> list[str]:
     return cast(list[str], stops)
 
 
-def _set_prompt(request: pb.GenerateRequest, prompt: object) -> None:
+def _set_prompt(request: pb.GenerateRequest, prompt: object, modelfile: Modelfile | None) -> None:
     if isinstance(prompt, str):
         if not prompt:
             raise RequestError("the prompt is empty")
@@ -153,6 +164,9 @@ def _set_prompt(request: pb.GenerateRequest, prompt: object) -> None:
     if not items:
         raise RequestError("the prompt is empty")
     if isinstance(items[0], Mapping):
+        if modelfile is not None:
+            request.chat.messages.extend(_message("a MESSAGE of the Modelfile", it) for it in modelfile.before(items))
+            request.chat.go_template = modelfile.template
         request.chat.messages.extend(_each(items, "message", _message))
     else:
         request.tokens.ids.extend(_each(items, "token", _token))

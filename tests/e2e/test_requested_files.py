@@ -9,8 +9,10 @@ import httpx
 import pytest
 import tiny_files
 from friends import WAIT_S, until
+from ollama_store import create
 
 import mesh
+from mesh.cli import main
 from simulations.processes import Fleet, SiteSpec, wait_converged
 
 pytestmark = pytest.mark.e2e
@@ -43,6 +45,10 @@ def root(tmp_path_factory):
         (manifest := root / "ollama" / "manifests" / name).parent.mkdir(parents=True)
         layer = {"mediaType": "application/vnd.ollama.image.model", "digest": f"sha256:{digest}"}
         manifest.write_text(json.dumps({"layers": [layer]}))
+    weights = write(root / "pirates.gguf", "p").read_bytes()
+    create(root / "ollama", "flint", weights, system="Arr.", params={"num_predict": 3, "temperature": 0})
+    create(root / "ollama", "silver", weights, template="> {{ .Prompt }} <", params={"num_predict": 2, "top_k": 1})
+    create(root / "ollama", "mute", weights, params={"stop": list("abcdefghijklmnopqrstuvwxyz"), "top_k": 1})
     return root
 
 
@@ -152,6 +158,51 @@ def test_ollamas_names_for_one_blob_share_a_job_and_each_stops_it(fleet):
     assert ask(fleet, "team/helper:v1") == ask(fleet, "hf.co/makers/Tiny-GGUF:F32") == "j" and len(loaded(fleet)) == 1
     assert post(fleet, "hf.co/makers/Tiny-GGUF:F32", prompt="", keep_alive=0)["done_reason"] == "unload"
     assert not loaded(fleet)
+
+
+def chat(fleet, model, site="home", turns=("hi",), **more):
+    """The text of the answer, and the tokens of the prompt."""
+    messages = [{"role": "assistant" if at % 2 else "user", "content": text} for at, text in enumerate(turns)]
+    body = {"model": model, "messages": messages, "stream": False, **more}
+    reply = httpx.post(f"http://{fleet.http_address(site)}/api/chat", json=body, timeout=2 * WAIT_S).json()
+    return (reply["message"]["content"], reply["prompt_eval_count"]) if "message" in reply else reply["error"]
+
+
+def test_each_name_of_a_blob_has_its_own_modelfile_at_every_site(fleet, root, capsys):
+    names, answers = ("flint", "silver", "mute"), [("ppp", 35), ("pp", 6), ("", 21)]
+    assert [chat(fleet, name) for name in names] == answers and len(loaded(fleet)) == 1
+    until(lambda: loaded(fleet, "laptop"))
+    assert [chat(fleet, name, "laptop") for name in names[:2]] == answers[:2]
+    for site, flags, text in (("home", [], "pp"), ("laptop", [], "pp"), ("home", ["--max-tokens", "4"], "pppp")):
+        assert main(["run", "silver", "hi", "--peer", fleet.address(site), *flags]) == 0
+        assert capsys.readouterr().out.split() == [text]
+    with mesh.connect(fleet.address("home")) as client:
+        job, hi = client.submit("silver").wait(WAIT_S), [{"role": "user", "content": "hi"}]
+        assert (len(job.tokenize(hi)), job.generate(hi).text) == (6, "pp")
+        assert job.generate(hi, modelfile=None, max_tokens=1).prompt_tokens == 21
+    create(root / "ollama", "flint", (root / "pirates.gguf").read_bytes(), params={"num_predict": 1, "top_k": 1})
+    assert chat(fleet, "flint") == ("p", 21)
+
+
+def test_penalties_count_ollamas_window(fleet):
+    def answer(**options):
+        bias = {tiny_files.TOKENS.index("a"): -50}  # its logit is 800, and 8 with the penalty
+        options = {"num_predict": 1, "temperature": 0, "repeat_penalty": 100, "logit_bias": bias, **options}
+        body = {"model": "a", "prompt": "a" + "1" * 64, "raw": True, "stream": False, "options": options}
+        return httpx.post(f"http://{fleet.http_address('home')}/api/generate", json=body, timeout=2 * WAIT_S).json()
+
+    assert answer()["response"] == answer(repeat_last_n=0)["response"] == "a"
+    assert answer(repeat_last_n=65)["response"] == answer(repeat_last_n=-1)["response"] != "a"
+
+
+def test_a_chat_loses_turns_only_where_the_context_cannot_grow(fleet):
+    def ask_after(count, **more):
+        return chat(fleet, "b", turns=[*["x" * 990] * count, "hi"], options={"num_predict": 1, "top_k": 1}, **more)
+
+    assert ask_after(4) == ("b", 4023)
+    text, tokens = ask_after(12)
+    assert text == "b" and 4000 < tokens < loaded(fleet)["b"] < 12_000
+    assert "the mesh has no room" in ask_after(12, truncate=False)
 
 
 def test_a_withheld_model_is_listed_and_runs_at_home_although_another_site_is_faster(root):

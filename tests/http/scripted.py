@@ -84,6 +84,7 @@ class ScriptedJob:
         self.library.stored.return_value = {}
         self.library.details.return_value = ModelDetails()
         self.library.loaded.return_value = LoadedModel(context=context)
+        self.modelfile = None
         self.app = cache(self._app)
 
     def noise(self, seed):
@@ -104,7 +105,7 @@ class ScriptedJob:
         return found
 
     async def generate(self, message, caller, proof):
-        script = self.script
+        script, self.message = self.script, message
         check_options(message)
         prompt = await self.helpers.prepare(self.folder, message, self.context)
         text = self.helpers.text(self.folder, "r", prompt["tokens"], prompt["shown"])
@@ -135,11 +136,14 @@ class ScriptedJob:
         def refuse(proof):
             raise IdentityError("this peer needs a key")
 
+        async def modelfile_of(model, caller, job):
+            return self.modelfile
+
         door = AuthMiddleware(Guard(admit or refuse), Slots(), OpenCalls())
         routes = [
             route
             for api in (OpenAI, Anthropic, partial(Ollama, library=self.library), PoolingApi)
-            for route in api(self, self.helpers.read).routes(door)
+            for route in api(self, self.helpers.read, modelfile_of=modelfile_of).routes(door)
         ]
         app = build_app(SimpleNamespace(served=dict), routes)
 

@@ -163,6 +163,76 @@ async def test_calls_come_as_calls_and_reasoning_apart(family, job):
     assert not job.masked
 
 
+async def test_a_grammar_takes_arguments_in_any_order_further_ones_and_the_common_syntaxes(family, tmp_path):
+    template = f"{{# {family.calls('')} #}}{{{{ tools }}}}{CHATML}"
+    job = ScriptedJob(write_tokenizer(tmp_path, template, special=family.marks.split()))
+    backwards = {**SCHEMA, "properties": dict(reversed(PROPERTIES.items()))}
+    further = {"properties": {"town": {"type": "string"}}, "additionalProperties": {"type": "integer"}}
+    call = json.dumps({"arguments": OSLO[1], "name": "rain"})
+    cases = [(backwards, each) for each in (family.calls("Oslo"), f"<tool_call>[{call}]", call)]
+    for schema, job.script in cases if M3 in family.marks else [*cases, (further, family.calls("Oslo"))]:
+        tools = [{"type": "function", "function": {"name": "rain", "parameters": schema}}]
+        body = {"messages": [{"role": "user", "content": "?"}], "tools": tools, "response_format": FORMAT}
+        (choice,) = (await job.post("/v1/chat/completions", **body)).json()["choices"]
+        (called,) = choice["message"]["tool_calls"]
+        assert json.loads(called["function"]["arguments"]).keys() == OSLO[1].keys() and not job.masked
+
+
+POINT = {"type": "object", "properties": {"x": {"type": "integer"}, "y": {"type": "integer"}}, "required": ["x"]}
+NESTED = {
+    "$defs": {"point": POINT, "tree": {"type": "object", "properties": {"a": {"$ref": "#/$defs/tree"}, "b": {}}}},
+    "properties": {
+        "at": {"anyOf": [{"$ref": "#/$defs/point"}, {"type": "null"}]},
+        "line": {"type": "array", "items": {**POINT, "additionalProperties": False}, "minItems": 1, "maxItems": 2},
+        "maybe": {**POINT, "type": ["object", "null"]},
+        "tree": {"$ref": "#/$defs/tree"},
+        **{f"k\u00f6{number}": {"type": "boolean"} for number in range(70)},
+    },
+}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "is_allowed"),
+    [
+        ('{"line": [{"y": 1, "x": 2}, {"x": 3}], "at": {"z": [], "y": 1, "x": 2}}', True),
+        ('{"tree": {"b": 1, "a": {"b": 2, "a": {}}}, "maybe": {"y": 1, "x": 2}, "at": null}', True),
+        ('{"k\u00f669": true, "k\u00f60": false, "maybe": null}', True),
+        ("{}", True),
+        ('{"at": {"y": 1}}', False),
+        ('{"at": {"x": 1, "y": "2"}}', False),
+        ('{"at": null, "at": null}', False),
+        ('{"at": null, }', False),
+        ('{"line": []}', False),
+        ('{"line": [{"x": 1, "z": 1}]}', False),
+        ('{"line": [{"x": 1}, {"x": 1}, {"x": 1}]}', False),
+    ],
+)
+async def test_a_grammar_allows_just_what_a_nested_schema_does(tmp_path, arguments, is_allowed):
+    job = ScriptedJob(write_tokenizer(tmp_path), f'{{"name": "draw", "arguments": {arguments}}}')
+    tools = [{"type": "function", "function": {"name": "draw", "parameters": NESTED, "strict": True}}]
+    await job.chat(tools=tools, tool_choice="required")
+    assert (not job.masked) == is_allowed
+
+
+@pytest.mark.parametrize("name", ["Hermes", "Qwen3.5"])
+async def test_the_grammar_of_an_agents_many_tools_stays_within_its_size(tmp_path, name):
+    family = FAMILIES[name]
+    job = ScriptedJob(write_tokenizer(tmp_path, f"{{# {family.call} #}}{{{{ tools }}}}{CHATML}"), context=1 << 17)
+    many = [{f"key_{tool}_{key}": {"type": "string"} for key in range(6)} for tool in range(120)]
+    functions = [{"name": f"tool_{at}", "parameters": {"properties": each}} for at, each in enumerate(many)]
+    job.script = family.calls("Oslo")
+    tools = [*({"type": "function", "function": each} for each in functions), *TOOLS]
+    assert await job.chat(tools=tools, tool_choice="required") == ("", "", [OSLO], "tool_calls")
+
+
+@pytest.mark.parametrize("form", ["{}", "[{}]"])
+async def test_a_call_that_an_invented_result_follows_is_a_call(tmp_path, form):
+    call = form.format(json.dumps({"name": "rain", "arguments": OSLO[1]}))
+    job = ScriptedJob(write_tokenizer(tmp_path), f'<tool_call>{call}\n<tool_return>{{"mm": 3}} It rains.')
+    for options in ({}, {"max_tokens": len(job.script) - 20}):
+        assert (await job.chat(tools=TOOLS, **options))[:3] == ("", "", [OSLO])
+
+
 async def test_a_required_call_keeps_to_its_schema(family, job):
     for wrong in (
         "Hello.",

@@ -166,7 +166,7 @@ async def test_sampling_has_the_models_defaults_and_takes_what_other_servers_do(
         ("reasoning_effort", "some"),
         ("continue_final_message", True),
         ("stop_token_ids", [10**6]),
-        ("stop", ["x"] * 17),
+        ("stop", ["x"] * 65),
         ("max_tokens", -5),
     ],
 )

@@ -4,10 +4,13 @@ import json
 from pathlib import Path
 
 import pytest
+from ollama_store import create
 
 from mesh.daemon.host.weights.local_models import LocalModels
+from mesh.errors import ModelError
 from mesh.models.gguf_parts import projector_of
-from mesh.names.folders import find_models
+from mesh.names.folders import find_models, read_modelfile, unreadable_stores
+from mesh.protocol.modelfile import MAX_MODELFILE_BYTES, Modelfile
 
 
 def write(path, text="GGUF"):
@@ -83,3 +86,30 @@ def test_a_projector_in_ollamas_store_goes_with_its_model_alone(tmp_path):
         for name, each in find_models(None, (str(tmp_path),), tmp_path / "links").items()
     }
     assert found.keys() == {"llava:7b", "gull:7b"} and found["llava:7b"].samefile(blob) and found["gull:7b"] is None
+
+
+def test_a_modelfile_is_read_from_its_layers_and_a_damaged_one_is_an_error(tmp_path):
+    said = [{"role": "user", "content": "Ahoy?"}]
+    flint = create(tmp_path, "flint", b"GGUF", system="Arr.", messages=said, params={"top_k": 3}, template="T")
+    assert read_modelfile(flint, "flint") == Modelfile("Arr.", (("user", "Ahoy?"),), {"top_k": 3}, "T")
+    assert read_modelfile(create(tmp_path, "base", b"GGUF", license="MIT"), "base") is None
+    found = find_models(None, (str(tmp_path),), tmp_path / "links")
+    assert found["flint"].modelfile_version and not found["base"].modelfile_version
+    layers = ({"params": "["}, {"params": [1]}, {"params": '{"seed": NaN}'}, {"messages": [{"role": 1}]})
+    for damaged in (*layers, {"messages": [7]}, {"system": "x" * (MAX_MODELFILE_BYTES + 1)}):
+        with pytest.raises(ModelError, match="Modelfile"):
+            read_modelfile(create(tmp_path, "damaged", b"GGUF", **damaged), "damaged")
+
+
+def test_lm_studios_models_are_found_wherever_its_home_is_and_a_missing_store_is_named(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    (line,) = unreadable_stores(["lmstudio", str(tmp_path)])
+    assert f"no folder {tmp_path}/.lmstudio/models" in line
+    write(tmp_path / ".lmstudio-home-pointer", f"{tmp_path}/moved\n")
+    write(tmp_path / "moved/settings.json", json.dumps({"downloadsFolder": str(tmp_path / "disk")}))
+    for name in ("moved/models/a/b/gull", ".cache/lm-studio/models/a/b/tern", "disk/a/b/auk"):
+        write(tmp_path / f"{name}.gguf")
+    assert set(find_models(None, ("lmstudio",), tmp_path / "links")) == {"gull", "tern", "auk"}
+    assert not list(unreadable_stores(["lmstudio"]))
+    (tmp_path / "loop").symlink_to("loop")
+    assert "cannot be read" in next(unreadable_stores([str(tmp_path / "loop")]))

@@ -4,6 +4,7 @@ import pytest
 from test_coordinator import ALL_NEEDED, expected, request, running, tokens_of
 
 from mesh.errors import MeshError
+from mesh.sampling import SamplingParams
 from mesh.version import PROTOCOL, Release
 
 
@@ -27,3 +28,21 @@ async def test_a_refusal_says_which_site_is_left_out_for_its_release(tmp_path, a
         world.left_out = {"d": "both versions"}
         with pytest.raises(MeshError, match=r"no feasible plan.*; d is left out: both versions"):
             await tokens_of(world, request(1))
+
+
+@pytest.mark.parametrize(
+    ("releases", "window", "sent"),
+    [
+        ({}, 64, (1.5, 64)),
+        ({"c": Release("0.3.0", 2, 3)}, 64, (1.5, -1)),
+        ({"c": Release("0.3.0", 2, 3)}, 0, (1.0, -1)),
+    ],
+)
+async def test_only_workers_that_know_a_window_of_penalties_get_one(tmp_path, autojump_clock, releases, window, sent):
+    message = request(1)
+    message.sampling, message.penalty_window = SamplingParams(repetition_penalty=1.5).pack(), window
+    async with running(tmp_path, memory_bytes=ALL_NEEDED) as world:
+        world.releases = releases
+        await tokens_of(world, message)
+    started = [SamplingParams.unpack(each.sampling) for peer in world.peers.values() for each in peer.started]
+    assert {(each.repetition_penalty, each.penalty_window) for each in started} == {sent}

@@ -195,3 +195,14 @@ def test_any_bytes_are_options_or_refused(data):
         SamplingParams.unpack(data)
     except RequestError as error:
         assert "\n" not in str(error)
+
+
+def test_a_window_holds_the_last_tokens_of_prompt_and_answer_for_every_penalty():
+    for penalty in ({"repetition_penalty": 2.0}, {"presence_penalty": 2.0}, {"frequency_penalty": 2.0}):
+        history, drawn = TokenHistory(prompt=[1, 3], generated=[1], window=2), []
+        for token in (0, 0, 1):
+            drawn.append(sample(LOGITS, history=history, **penalty))
+            history.add(token)
+        assert drawn == [2, 3, 1]
+        (none := TokenHistory([1], [], window=0)).add(1)
+        assert sample(LOGITS, history=none, **penalty) == 1

@@ -15,6 +15,7 @@ from mesh.cli.frame import Debug, Peer, note, printable
 from mesh.cli.interrupt import INTERRUPT
 from mesh.cli.models.chat_hold import ChatHold
 from mesh.cli.models.jobs import Timeout, full_context, note_resolved, prompt_from
+from mesh.cli.models.modelfile import modelfile_options
 from mesh.cli.models.on_request import hold_named
 from mesh.cli.models.plan import ConstraintsOption, Model, Strategy
 from mesh.cli.models.timings import Timings, show_timings
@@ -43,6 +44,7 @@ Temperature = Annotated[float, typer.Option(help="0 is greedy: always the likeli
 
 
 def run(
+    command: typer.Context,
     model: Model,
     message: Message = None,
     *,
@@ -81,6 +83,7 @@ def run(
         options = {"max_tokens": max_tokens, "temperature": temperature, "timings": timings}
         constraints = parse(constraint or [])
         reuses = strategy == "auto" and not keep
+        options |= modelfile_options(mesh, model_name(model), command)
         if not constraints and (named := _named(mesh, model) or (_serving(mesh, model) if reuses else None)):
             note(f"{model} is job {named.id} of {named.last.owner}")
             _talk(named, question, system, options)
@@ -132,6 +135,7 @@ def run(
 
 
 def chat(
+    command: typer.Context,
     job: Annotated[
         str, typer.Argument(metavar="JOB", help="A job's id or its model's name [default: the only job].")
     ] = "",
@@ -153,6 +157,7 @@ def chat(
     question = _single_message(message)
     options = {"max_tokens": max_tokens, "temperature": temperature, "timings": timings}
     with Mesh(peer) as mesh:
+        options |= modelfile_options(mesh, job, command)
         hold, choice = hold_named(mesh, job)
         try:
             _talk(hold.job(), question, system, {**options, **choice}, hold)

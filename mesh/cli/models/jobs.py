@@ -12,6 +12,7 @@ import typer
 from mesh.cli.answer import Watch, answer
 from mesh.cli.frame import Debug, Json, Peer, note, print_json, printable
 from mesh.cli.interrupt import INTERRUPT
+from mesh.cli.models.modelfile import modelfile_options
 from mesh.cli.models.on_request import hold_named
 from mesh.cli.models.plan import ConstraintsOption, Model, Strategy
 from mesh.cli.models.timings import Timings, show_timings
@@ -85,6 +86,7 @@ def submit(
 
 
 def generate(
+    command: typer.Context,
     job: Annotated[
         str, typer.Argument(metavar="JOB", help="A job's id or name, or its model's name. With --model: the prompt.")
     ],
@@ -135,6 +137,7 @@ def generate(
     }
     generate_request("", chat_or_text, options)  # report a bad prompt or option before the peer is asked
     with Mesh(peer) as mesh:
+        options.update(modelfile_options(mesh, job if model is None else model, command))
         if model is None:
             hold, choice = hold_named(mesh, job, timeout_s)
             try:

@@ -30,6 +30,7 @@ from mesh.errors import UNLOADED, JobCancelled, JobNotFound, MeshError, NotAllow
 from mesh.models.text.reasoning import ReasoningParser
 from mesh.names.fingerprint import LocalFile
 from mesh.names.forms import LATEST, last_part, meant, repository_of
+from mesh.protocol.modelfile import Modelfile
 from mesh.protocol.pooling import in_order
 from mesh.sampling import SamplingParams
 from mesh.wire.v1 import mesh_pb2
@@ -52,12 +53,20 @@ _PROMPTS = {
     **{"chat": "messages", "tokens": "tokens", "rerank": "documents"},
 }
 
-#: Parses a body: see `mesh.daemon.owner.helpers.Helpers.read`.
-Read = Callable[[str, bytes, str], Awaitable["ParsedBody"]]
 #: Resolves a short name or a URL: see `mesh.daemon.services.model_directory.ModelDirectory.listed_as`.
 ListedAs = Callable[[str, Caller], Awaitable[str]]
+#: Finds the Modelfile of a name: see `mesh.daemon.services.modelfiles.Modelfiles.of`.
+ModelfileOf = Callable[[str, Caller, str], Awaitable[Modelfile | None]]
 Events = AsyncGenerator[mesh_pb2.GenerateEvent, None]
 T = TypeVar("T")
+
+
+class Read(Protocol):
+    """Parses a body. Implemented by `mesh.daemon.owner.helpers.Helpers.read`."""
+
+    async def __call__(
+        self, kind: str, body: bytes, response_id: str, modelfile: Modelfile | None = None
+    ) -> ParsedBody: ...
 
 
 class Startable(Protocol):
@@ -127,7 +136,9 @@ class ApiHandlers:
         tracer: Tracer | None = None,
         *,
         listed_as: ListedAs | None = None,
+        modelfile_of: ModelfileOf | None = None,
     ) -> None:
+        self._modelfile_of = modelfile_of
         self._listed_as = listed_as
         self._jobs = jobs
         self._startable = startable
@@ -164,8 +175,13 @@ class ApiHandlers:
         job = await self._find(body["model"], call)
         if self._startable is not None and (keep_alive_s := body.get("keep_alive_s")) is not None:
             self._startable.keep(job.job, call.caller, keep_alive_s)
-        requests = [mesh_pb2.GenerateRequest.FromString(request) for request in body["requests"]]
         adapter = await self._adapter(job, body["model"], call.caller)
+        is_generation = body["requests"] and "embed" not in kind and kind != "rerank"
+        model = job.job if adapter or not body["model"] else body["model"]
+        if is_generation and (modelfile := await self._modelfile(model, call.caller, job.job)):
+            with _naming_prompt(kind):  # only the parsed body has told which model it names
+                body = await self._read(kind, call.body, response_id, modelfile)
+        requests = [mesh_pb2.GenerateRequest.FromString(request) for request in body["requests"]]
         for request in requests:
             request.job = job.job
             if adapter and not (params := SamplingParams.unpack(request.sampling)).lora:
@@ -175,6 +191,9 @@ class ApiHandlers:
                 self._logged.add(name)
                 _log.info("HTTP requests have an unknown field %r, which is ignored", name[:_SHOWN])
         return RoutedRequest(kind, body, job, requests, response_id)
+
+    async def _modelfile(self, model: str, caller: Caller, job: str = "") -> Modelfile | None:
+        return None if self._modelfile_of is None else await self._modelfile_of(model, caller, job)
 
     async def _adapter(self, job: JobLocation, model: str, caller: Caller) -> str:
         """The job's adapter that `model` names, perhaps by an alias; empty if it names none."""

@@ -20,7 +20,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from mesh.daemon.http.answers import chat_logprobs
 from mesh.daemon.http.choice import ChoiceState, Piece
-from mesh.daemon.http.endpoints import ApiHandlers, Jobs, ListedAs, Read, Startable
+from mesh.daemon.http.endpoints import ApiHandlers, Jobs, ListedAs, ModelfileOf, Read, Startable
 from mesh.daemon.http.errors import message_of
 from mesh.daemon.http.events import Event, EventStream, Framing
 from mesh.daemon.http.middleware import AuthenticatedRequest, AuthMiddleware, Handler
@@ -34,6 +34,7 @@ from mesh.models.details import ModelDetails
 from mesh.models.gguf_names import quantisation_of
 from mesh.models.text.reasoning import ReasoningText
 from mesh.names.forms import listed_name
+from mesh.protocol.modelfile import Modelfile
 from mesh.protocol.pooling import vector_of
 from mesh.version import VERSION
 from mesh.wire.v1 import mesh_pb2
@@ -65,9 +66,10 @@ class Ollama(ApiHandlers):
         tracer: Tracer | None = None,
         *,
         listed_as: ListedAs | None = None,
+        modelfile_of: ModelfileOf | None = None,
         library: Library,
     ) -> None:
-        super().__init__(jobs, read, startable, tracer, listed_as=listed_as)
+        super().__init__(jobs, read, startable, tracer, listed_as=listed_as, modelfile_of=modelfile_of)
         self._library = library
 
     def routes(self, auth: AuthMiddleware) -> list[BaseRoute]:
@@ -141,10 +143,10 @@ class Ollama(ApiHandlers):
             f"{family}.embedding_length": details.hidden,
         }
         stored = (await self._library.stored()).get(listed_name(name), StoredModel())
+        modelfile = await self._modelfile(model or name, call.caller) or Modelfile()
         return JSONResponse(
             {
-                **dict.fromkeys(("modelfile", "template"), ""),
-                "parameters": f"num_ctx {found.context}" if found.context else "",
+                **_instructions(modelfile, found.context),
                 "modified_at": _time(stored.modified_s or self._since_s),
                 "details": _details(name, details),
                 "model_info": {key: value for key, value in info.items() if value},
@@ -163,11 +165,11 @@ class Ollama(ApiHandlers):
         return JSONResponse({"models": [self._entry(name, job, stored) for name, job in jobs.items()]})
 
     async def running(self, call: AuthenticatedRequest) -> ASGIApp:
-        """The models that are served, with their memory at all sites."""
+        """The jobs that serve models, each once and by its model's name if it can, with their memory at all sites."""
         jobs, stored = await self._models(call.caller), await self._library.stored()
-        found = []
-        for name, job in jobs.items():
-            if job is not None:
+        found: dict[str, dict[str, Any]] = {}
+        for name, job in sorted(jobs.items(), key=lambda each: each[1] is None or each[0] != each[1].names[-1]):
+            if job is not None and job.job not in found:
                 loaded = await self._library.loaded(job, call.caller, call.credential)
                 figures = {
                     "size": loaded.memory_bytes,
@@ -175,8 +177,8 @@ class Ollama(ApiHandlers):
                     "expires_at": _time(time.time() + min(loaded.ends_in_s, _FOREVER_S)),
                     **({"context_length": loaded.context} if loaded.context else {}),
                 }
-                found.append(self._entry(name, job, stored) | figures)
-        return JSONResponse({"models": found})
+                found[job.job] = self._entry(name, job, stored) | figures
+        return JSONResponse({"models": list(found.values())})
 
     async def delete(self, call: AuthenticatedRequest) -> ASGIApp:
         """Delete this site's copy of a model."""
@@ -228,6 +230,19 @@ def _named(model: str) -> str:
     if not model:
         raise RequestError("model: name one", field="model")
     return model
+
+
+def _instructions(modelfile: Modelfile, context: int) -> dict[str, Any]:
+    """The fields of `/api/show` for a Modelfile, and for the `context` of the model's job, or 0."""
+    parameters = modelfile.parameters | ({"num_ctx": context} if context else {})
+    lines = (
+        f"{name} {json.dumps(each, ensure_ascii=False)}"
+        for name, value in parameters.items()
+        for each in (value if isinstance(value, list) else [value])
+    )
+    said = {"system": modelfile.system, "messages": [{"role": it, "content": text} for it, text in modelfile.messages]}
+    shown = {"modelfile": "", "template": modelfile.template, "parameters": "\n".join(lines)}
+    return shown | {key: value for key, value in said.items() if value}
 
 
 def _digest(name: str) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
 import socket
 import struct
 from collections.abc import Callable
@@ -34,20 +33,26 @@ _PCP, _PCP_MAP = 2, 1
 #: Version, operation, result, lifetime in seconds, and the client's address. Then the mapping: its nonce, protocol,
 #: private port, public port and public address.
 _PCP_MESSAGE = struct.Struct("!BBxBI16s12sB3xHH16s")
-_PCP_RESULTS: Final = {1: _RESULTS[1], 2: _RESULTS[2], 4: _RESULTS[5], 7: _RESULTS[3], 8: _RESULTS[4]}
+_PCP_RESULTS: Final = {
+    1: _RESULTS[1],
+    2: f"{_RESULTS[2]}, or another program has mapped this port",
+    4: _RESULTS[5],
+    7: _RESULTS[3],
+    8: _RESULTS[4],
+}
 _IPV4_PREFIX: Final = bytes(10) + b"\xff\xff"
-#: Only requests with the nonce of a mapping may renew or delete it.
-_NONCE: Final = secrets.token_bytes(12)
+NONCE_BYTES: Final = 12
 
 
 class _OnlyPcp(Exception):
     """The router answered NAT-PMP with a message of PCP."""
 
 
-async def map_port(gateway: str, port: int, public_port: int, lifetime_s: int) -> tuple[str, int, int]:
+async def map_port(gateway: str, port: int, public_port: int, lifetime_s: int, nonce: bytes) -> tuple[str, int, int]:
     """Ask the router to forward `public_port` to `port`. A lifetime of 0 deletes the mapping. Raises PeerUnreachable.
 
-    Returns the public host, and the port and the lifetime that the router chose.
+    Returns the public host, and the port and the lifetime that the router chose. With PCP, only requests with the
+    `nonce` of a mapping may renew or delete it.
     """
     try:
         with trio.socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
@@ -55,7 +60,7 @@ async def map_port(gateway: str, port: int, public_port: int, lifetime_s: int) -
             try:
                 return await _by_natpmp(sock, port, public_port if lifetime_s else 0, lifetime_s)
             except _OnlyPcp:
-                return await _by_pcp(sock, port, public_port if lifetime_s else 0, lifetime_s)
+                return await _by_pcp(sock, port, public_port if lifetime_s else 0, lifetime_s, nonce)
     except OSError as error:
         raise PeerUnreachable(f"{gateway} does not answer ({error.strerror or error})") from None
 
@@ -84,11 +89,13 @@ async def _by_natpmp(
     return host, granted, granted_s
 
 
-async def _by_pcp(sock: trio.socket.SocketType, port: int, public_port: int, lifetime_s: int) -> tuple[str, int, int]:
+async def _by_pcp(
+    sock: trio.socket.SocketType, port: int, public_port: int, lifetime_s: int, nonce: bytes
+) -> tuple[str, int, int]:
     own, anywhere = _IPV4_PREFIX + socket.inet_aton(sock.getsockname()[0]), _IPV4_PREFIX + bytes(4)
-    mapping = _NONCE, socket.IPPROTO_TCP, port, public_port, anywhere
+    mapping = nonce, socket.IPPROTO_TCP, port, public_port, anywhere
     request = _PCP_MESSAGE.pack(_PCP, _PCP_MAP, 0, lifetime_s, own, *mapping)
-    answer = await _exchange(sock, request, lambda data: len(data) >= _PCP_MESSAGE.size and _NONCE in data)
+    answer = await _exchange(sock, request, lambda data: len(data) >= _PCP_MESSAGE.size and nonce in data)
     _, _, result, granted_s, *_, granted, host = _PCP_MESSAGE.unpack_from(answer)
     if result:
         raise PeerUnreachable(f"{sock.getpeername()[0]} refuses PCP: {_PCP_RESULTS.get(result, f'code {result}')}")

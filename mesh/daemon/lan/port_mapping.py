@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import secrets
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from hashlib import blake2b
+from pathlib import Path
 from typing import Final
 
 import trio
@@ -29,14 +33,23 @@ RELEASE_S: Final = 4.0
 MapPort = Callable[[int, int, int], Awaitable[tuple[str, int, int]]]
 
 
-async def _by_natpmp(port: int, public_port: int, lifetime_s: int) -> tuple[str, int, int]:
+async def _by_natpmp(port: int, public_port: int, lifetime_s: int, *, nonce: bytes) -> tuple[str, int, int]:
     gateway = await trio.to_thread.run_sync(default_gateway)
     if gateway is None:
         raise PeerUnreachable("this machine has no default route")
-    return await natpmp.map_port(gateway, port, public_port, lifetime_s)
+    return await natpmp.map_port(gateway, port, public_port, lifetime_s, nonce)
 
 
-PROTOCOLS: Final[Mapping[str, MapPort]] = {"NAT-PMP": _by_natpmp, "UPnP": upnp.map_port}
+def protocols_of(key_file: Path | None) -> Mapping[str, MapPort]:
+    """The protocols to try, for the site with this private key. Reads that file.
+
+    PCP's nonce is a hash of the key, and so survives a crash: a router refuses any other until the mapping expires.
+    """
+    secret = secrets.token_bytes()
+    with contextlib.suppress(OSError):
+        secret = secret if key_file is None else key_file.read_bytes()
+    nonce = blake2b(secret, digest_size=natpmp.NONCE_BYTES, person=b"PCP nonce").digest()
+    return {"NAT-PMP": partial(_by_natpmp, nonce=nonce), "UPnP": upnp.map_port}
 
 
 class PortMapper:
@@ -45,10 +58,10 @@ class PortMapper:
     """
 
     def __init__(
-        self, port: int, on_change: Callable[[str], None], protocols: Mapping[str, MapPort] = PROTOCOLS
+        self, port: int, on_change: Callable[[str], None], protocols: Mapping[str, MapPort] | None = None
     ) -> None:
         self._port = self._public_port = port
-        self._on_change, self._protocols = on_change, protocols
+        self._on_change, self._protocols = on_change, protocols or protocols_of(None)
         self._address = self._logged = ""
         #: The protocol of the last mapping that was granted.
         self._protocol: str | None = None

@@ -283,6 +283,11 @@ class RemotePeer(Connection):
         ticket: peer_pb2.WeightsTicket = await self._ask(self._peer.Weights, request, "weights", timeout_s)
         return ticket
 
+    async def modelfile(self, name: str) -> bytes:
+        """Fetch the Modelfile of a model in the peer's ollama store, for `Modelfile.read`."""
+        request = peer_pb2.ModelfileRequest(name=name)
+        return bytes((await self._ask(self._peer.Modelfile, request, "a Modelfile", CALL_DEADLINE_S)).data)
+
     async def renew(self, csr: bytes) -> bytes:
         """Request a new certificate for this site's existing key. The peer must hold the certificate authority."""
         answer = await self._unary(self._identity.Renew, identity_pb2.Packet(data=csr), "renew", CALL_DEADLINE_S)

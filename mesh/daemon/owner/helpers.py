@@ -39,6 +39,7 @@ from mesh.frontend.calls import (
 )
 from mesh.frontend.planning import FindMirrors, LoadPlanner, MakePlan, PredictLosses, SpreadLayers
 from mesh.models.details import ModelDetails
+from mesh.protocol.modelfile import Modelfile
 from mesh.wire.v1 import mesh_pb2
 from topology import Constraints, Plan, Snapshot, TopologyError
 from topology.explain.eviction import RunningJob
@@ -96,9 +97,13 @@ class Helpers:
     async def _prompt(self, request: HelperRequest[_R]) -> _R:
         return await self._insist(request, RequestError, "this prompt could not be turned into tokens")
 
-    async def read(self, kind: str, body: bytes, response_id: str = "") -> ParsedBody:
+    async def read(
+        self, kind: str, body: bytes, response_id: str = "", modelfile: Modelfile | None = None
+    ) -> ParsedBody:
         """Parse the body of an HTTP request in a helper process (`mesh.frontend.bodies.read`). Raises RequestError."""
-        return await self._insist(ReadBody(kind, body, response_id), RequestError, "this body could not be read")
+        return await self._insist(
+            ReadBody(kind, body, response_id, modelfile), RequestError, "this body could not be read"
+        )
 
     async def load_planner(self, *, has_links: bool = True) -> None:
         """Load the planner in a helper process in advance, so that a recovery need not wait. Raises MeshError."""

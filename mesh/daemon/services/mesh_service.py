@@ -134,6 +134,16 @@ class MeshServicer:
         on_request = await self._directory.on_request(self._user(context))
         return await _document(await self._directory.describe() | {"on_request": on_request})
 
+    async def Modelfile(self, request: mesh_pb2.ModelRef, context: CallContext) -> mesh_pb2.Document:
+        """Return the Modelfile of a model's name, or an empty text."""
+        if self._directory is not None:
+            await self._directory.scan()  # `ollama create` may just have made the model
+        return mesh_pb2.Document(json=await self._modelfile(request.model, self._user(context)))
+
+    async def _modelfile(self, model: str, user: User) -> str:
+        found = None if self._directory is None else await self._directory.modelfiles.of(model, user)
+        return "" if found is None else found.written()
+
     async def Remove(self, request: mesh_pb2.ModelRef, context: CallContext) -> mesh_pb2.Document:
         """Delete this site's copy of a model, or its prefix cache on disk."""
         if self._directory is None:
@@ -155,6 +165,7 @@ class MeshServicer:
         user = user_of(caller, self._view.site)
         await self._resolve_names(request, user)
         await self._check_names(_models(request), user)
+        modelfile = await self._modelfile(request.model, user)
         submission = user, request.model, request.strategy, _constraints(request)
         more: Any = {"others": request.users, "name": request.name, "index": request.index}
         if request.alone:
@@ -167,7 +178,7 @@ class MeshServicer:
         with self._suggesting(request.model):
             await self._registry.wait_planned(user, job)
         status = self._jobs.for_client(job.status())
-        status.shared = shared
+        status.shared, status.modelfile_json = shared, modelfile
         status.peers[:] = self._view.others()
         return status
 

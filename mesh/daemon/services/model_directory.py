@@ -22,6 +22,7 @@ from mesh.daemon.jobs.published import Elsewhere
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.network.view import MeshView
 from mesh.daemon.owner.registry import Registry
+from mesh.daemon.services.modelfiles import Modelfiles
 from mesh.errors import JobNotFound, MeshError, ModelError, RequestError
 from mesh.models.gguf_names import GGUF_GLOB, is_gguf, without_gguf
 from mesh.models.hub import cache_folder, gguf_paths, offline, repository_folders
@@ -82,14 +83,17 @@ class ModelDirectory:
         self._view = view
         self._models = models
         self._aliases = aliases
+        self.modelfiles = Modelfiles(
+            registry, weights, view, elsewhere, offered_as=self._offered_as, listed_as=self.listed_as
+        )
 
     async def run(self) -> None:
         """Publish the models on this site's disk now and every `SCAN_S`, until cancelled."""
-        await self._scan()
+        await self.scan()
         self._weights.local.warn_of_unmatched()
         while True:
             await trio.sleep(SCAN_S)
-            await self._scan()
+            await self.scan()
 
     async def held(self, user: User) -> dict[str, str]:
         """The models that some site holds and that the user may submit here: what to submit, by its job's name."""
@@ -218,7 +222,7 @@ class ModelDirectory:
 
     async def describe(self) -> dict[str, Any]:
         """The document of `Mesh.Models`: what each site holds, this one first, and the operator's aliases."""
-        await self._scan()
+        await self.scan()
         aliases = {alias: shown(target) for alias, target in self._aliases.items()}
         local = self._weights.local
         return {
@@ -254,7 +258,7 @@ class ModelDirectory:
         except OSError as error:
             raise ModelError(f"{name} cannot be removed: {error.strerror or error}") from None
         await self._forget_deleted()
-        await self._scan()
+        await self.scan()
         if all(each is None for each in freed):
             site = self._weights.site
             path = await on_disk(name, partial(self._own_path, name, user))
@@ -315,7 +319,8 @@ class ModelDirectory:
 
         return await on_disk(name, lambda: [job for job, names in models.items() if any(map(uses, names))])
 
-    async def _scan(self) -> None:
+    async def scan(self) -> None:
+        """List the models on this site's disk anew."""
         local = self._weights.local
         try:
             before = local.found
@@ -336,7 +341,7 @@ class ModelDirectory:
 
     async def _resolver(self, user: User) -> NameResolver:
         """Build a name resolver over the models that the daemon knows from memory, and those in the hub's cache."""
-        await self._scan()
+        await self.scan()
         local = self._weights.local
         jobs = [each.job for each in self._registry if not (each.job.ended or each.job.workload)]
         # A restored job that has had no plan still has its model's name as it was typed.

@@ -10,6 +10,7 @@ from mesh.daemon.jobs.progress import LoadStep
 from mesh.daemon.network.measuring import LinkMeasurer
 from mesh.daemon.owner.direct.rings import DirectRings
 from mesh.daemon.owner.succession.replication import JobReplicator
+from mesh.daemon.services.modelfiles import Modelfiles
 from mesh.daemon.services.server import CallContext
 from mesh.daemon.trust.cluster import Cluster
 from mesh.daemon.trust.guard import Guard
@@ -36,6 +37,7 @@ class PeerServicer:
         dial_back: Callable[[str, str], Awaitable[str]] | None = None,
         direct: DirectRings | None = None,
         state_ticket: Ticketing | None = None,
+        modelfiles: Modelfiles | None = None,
     ) -> None:
         """`owner` streams the records of this peer's jobs to successors. For `dial_back` see `Switch.dial_back`.
 
@@ -46,6 +48,7 @@ class PeerServicer:
         self._direct = direct
         self._state_ticket = state_ticket
         self._weights = weights
+        self._modelfiles = modelfiles
         self._service = service
         self._measuring = measuring
         self._gossip = gossip
@@ -126,6 +129,11 @@ class PeerServicer:
         if request.state or self._weights is None:
             raise RequestError("this peer sends no weights")
         return await self._weights.ticket(request)
+
+    async def Modelfile(self, request: peer_pb2.ModelfileRequest, context: CallContext) -> identity_pb2.Packet:
+        """Return the Modelfile of a model in this site's ollama store. The packet is empty if it has none."""
+        found = None if self._modelfiles is None else await self._modelfiles.for_site(request.name)
+        return identity_pb2.Packet(data=b"" if found is None else found.written().encode())
 
     async def HubFiles(self, request: peer_pb2.HubFilesRequest, context: CallContext) -> None:
         """Download files from the Hugging Face hub, and hash their blocks."""

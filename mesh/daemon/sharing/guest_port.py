@@ -18,7 +18,7 @@ from mesh.common.atomic_file import write_atomically
 from mesh.common.codec import Malformed, decode_json, encode_json
 from mesh.daemon.http.server import serve
 from mesh.daemon.http.tls import Certificate
-from mesh.daemon.lan.port_mapping import PortMapper
+from mesh.daemon.lan.port_mapping import PortMapper, protocols_of
 from mesh.daemon.sharing.guest_certificate import make_guest_certificate
 from mesh.errors import ConfigError, MeshError
 from mesh.identity.keys import key_pem, new_key
@@ -40,7 +40,7 @@ class _Server(NamedTuple):
 class GuestPort:
     """Serves `app` on the host of `listen` while the port is open. Guests call the host of `public()` by default.
 
-    With `port_mapping` the router is asked to forward the port meanwhile.
+    With `port_mapping` the router is asked to forward the port meanwhile. For `key_file` see `protocols_of`.
     """
 
     def __init__(
@@ -52,6 +52,7 @@ class GuestPort:
         listen: str,
         public: Callable[[], str],
         port_mapping: bool,
+        key_file: Path | None = None,
     ) -> None:
         self._folder = data_dir / "guests"
         self._state = self._folder / "port.json"
@@ -60,6 +61,7 @@ class GuestPort:
         self._host = split_address(listen)[0]
         self._public = public
         self._port_mapping = port_mapping
+        self._key_file = key_file
         #: The `HOST:PORT` that the router forwards; empty for none.
         self._mapped = ""
         self._server: _Server | None = None
@@ -127,7 +129,7 @@ class GuestPort:
 
         note("")
         async with trio.open_nursery() as nursery:
-            await nursery.start(PortMapper(port, note).run)
+            await nursery.start(PortMapper(port, note, protocols_of(self._key_file)).run)
             task_status.started()
             await shutdown.wait()
             nursery.cancel_scope.cancel()

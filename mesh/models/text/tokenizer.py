@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
-from functools import cached_property, partial
+from functools import cached_property, lru_cache, partial
 from operator import itemgetter
 from pathlib import Path
 from typing import Any
@@ -18,6 +18,7 @@ from mesh.models.text.chat_prompt import ChatPrompt
 from mesh.models.text.chat_template import PLAIN, ChatTemplate
 from mesh.models.text.content_parts import ContentPartsTemplate
 from mesh.models.text.detokenizer import DecodingRules, Detokenizer
+from mesh.models.text.go_template import GoTemplate
 from mesh.models.text.library_tokenizer import VOCABULARY, LibraryTokenizer
 from mesh.models.text.markup import CHANNEL, MESSAGE, is_mark
 from mesh.models.text.tokenizer_files import (
@@ -71,6 +72,8 @@ class Text:
         #: answer from a GGUF model without a template, and those of vLLM an error from any other.
         self.has_plain_chats = is_gguf and not template
         self._api_template = kind(PLAIN, special, name=name, now=now) if self.has_plain_chats else self._template
+        self._has_template = bool(template)
+        self._now = now
         #: How the model takes images; None if it takes none.
         self.vision = vision
         #: Why its settings for images cannot be used; empty if they can, or it has none.
@@ -255,6 +258,22 @@ class Text:
             self._chats[with_tools] = ChatPrompt(self._api_template, with_tools=with_tools)
         return self._chats[with_tools]
 
+    def modelfile_chat(self, source: str, *, is_plain: bool) -> ChatPrompt | None:
+        """The `ChatPrompt` of a Modelfile's TEMPLATE, or None where that gives way to the model's own chat template.
+
+        It does if it has parts that are not supported, and for a chat that needs more than texts (not `is_plain`).
+        Raises RequestError if it is not supported, and the model has no template.
+        """
+        if not source or (self._has_template and not is_plain):
+            return None
+        try:
+            template, chat = _modelfile_chat(source, self._now)
+        except RequestError:
+            if self._has_template:
+                return None
+            raise
+        return None if self._has_template and (template.is_partial or template.is_bare) else chat
+
     @property
     def can_reason(self) -> bool:
         """Whether the model has a chat template with marks for reasoning."""
@@ -321,6 +340,12 @@ class Text:
         if not 0 <= token < self.vocab:
             raise RequestError(f"token id {token} is unknown: this model's ids are 0..{self.vocab - 1}")
         return token
+
+
+@lru_cache(maxsize=16)
+def _modelfile_chat(source: str, now: Callable[[], datetime]) -> tuple[GoTemplate, ChatPrompt]:
+    template = GoTemplate(source, now=now)
+    return template, ChatPrompt(template, with_tools=True)
 
 
 def _cleans(tokenizer: Tokenizer, settings: Mapping[str, Any]) -> bool:

@@ -458,6 +458,7 @@ class JobStatus(_message.Message):
     ADAPTERS_FIELD_NUMBER: _builtins.int
     PROMPT_PEERS_FIELD_NUMBER: _builtins.int
     FALLBACKS_JSON_FIELD_NUMBER: _builtins.int
+    MODELFILE_JSON_FIELD_NUMBER: _builtins.int
     job: _builtins.str
     model: _builtins.str
     state: _builtins.str
@@ -493,6 +494,8 @@ class JobStatus(_message.Message):
     """while it recovers: what was lost"""
     fallbacks_json: _builtins.str
     """a list of what it does without after repeated crashes; empty without any"""
+    modelfile_json: _builtins.str
+    """in the answer to Submit: the Modelfile of the submitted name; empty without one"""
     @_builtins.property
     def granted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """who else may use it"""
@@ -561,10 +564,11 @@ class JobStatus(_message.Message):
         adapters: _abc.Iterable[_builtins.str] | None = ...,
         prompt_peers: Global___PromptPeers | None = ...,
         fallbacks_json: _builtins.str = ...,
+        modelfile_json: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["prompt_peers", b"prompt_peers"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adapters", b"adapters", "epoch", b"epoch", "error", b"error", "error_code", b"error_code", "fallbacks_json", b"fallbacks_json", "granted", b"granted", "job", b"job", "keep_alive_s", b"keep_alive_s", "loaded_bytes", b"loaded_bytes", "model", b"model", "names", b"names", "owner", b"owner", "peers", b"peers", "plan_json", b"plan_json", "progress", b"progress", "prompt_peers", b"prompt_peers", "recoveries_json", b"recoveries_json", "recovering_from", b"recovering_from", "report_json", b"report_json", "shared", b"shared", "sites", b"sites", "standing_by", b"standing_by", "state", b"state", "submitter", b"submitter", "successors", b"successors", "total_bytes", b"total_bytes", "verifying", b"verifying", "waiting_for", b"waiting_for", "workload", b"workload"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adapters", b"adapters", "epoch", b"epoch", "error", b"error", "error_code", b"error_code", "fallbacks_json", b"fallbacks_json", "granted", b"granted", "job", b"job", "keep_alive_s", b"keep_alive_s", "loaded_bytes", b"loaded_bytes", "model", b"model", "modelfile_json", b"modelfile_json", "names", b"names", "owner", b"owner", "peers", b"peers", "plan_json", b"plan_json", "progress", b"progress", "prompt_peers", b"prompt_peers", "recoveries_json", b"recoveries_json", "recovering_from", b"recovering_from", "report_json", b"report_json", "shared", b"shared", "sites", b"sites", "standing_by", b"standing_by", "state", b"state", "submitter", b"submitter", "successors", b"successors", "total_bytes", b"total_bytes", "verifying", b"verifying", "waiting_for", b"waiting_for", "workload", b"workload"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -689,10 +693,16 @@ class GenerateRequest(_message.Message):
         MESSAGES_FIELD_NUMBER: _builtins.int
         TOOLS_JSON_FIELD_NUMBER: _builtins.int
         BEGIN_FIELD_NUMBER: _builtins.int
+        GO_TEMPLATE_FIELD_NUMBER: _builtins.int
+        DROPS_TURNS_FIELD_NUMBER: _builtins.int
         tools_json: _builtins.str
         """a list for the chat template, as in OpenAI's API"""
         begin: _builtins.str
         """the first words of the answer, which the model continues; not with text_options"""
+        go_template: _builtins.str
+        """a Modelfile's TEMPLATE; owners before 0.4.0 ignore it"""
+        drops_turns: _builtins.bool
+        """if the context cannot hold the chat, its oldest messages are left out"""
         @_builtins.property
         def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___ChatMessage]: ...
         def __init__(
@@ -701,10 +711,12 @@ class GenerateRequest(_message.Message):
             messages: _abc.Iterable[Global___ChatMessage] | None = ...,
             tools_json: _builtins.str = ...,
             begin: _builtins.str = ...,
+            go_template: _builtins.str = ...,
+            drops_turns: _builtins.bool = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["begin", b"begin", "messages", b"messages", "tools_json", b"tools_json"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["begin", b"begin", "drops_turns", b"drops_turns", "go_template", b"go_template", "messages", b"messages", "tools_json", b"tools_json"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -744,6 +756,7 @@ class GenerateRequest(_message.Message):
     FORWARDED_FIELD_NUMBER: _builtins.int
     CACHE_SALT_FIELD_NUMBER: _builtins.int
     CONTEXT_FIELD_NUMBER: _builtins.int
+    PENALTY_WINDOW_FIELD_NUMBER: _builtins.int
     TEXT_OPTIONS_FIELD_NUMBER: _builtins.int
     job: _builtins.str
     text: _builtins.str
@@ -767,6 +780,8 @@ class GenerateRequest(_message.Message):
     """a secret in the keys of the prefix cache on disk; the first peer fills it in"""
     context: _builtins.int
     """a job that was given no context grows to so many tokens, if there is room"""
+    penalty_window: _builtins.int
+    """as in SamplingParams; the owner passes it on to a ring of protocol 4"""
     @_builtins.property
     def chat(self) -> Global___GenerateRequest.Chat: ...
     @_builtins.property
@@ -806,14 +821,20 @@ class GenerateRequest(_message.Message):
         forwarded: _builtins.bool = ...,
         cache_salt: _builtins.bytes = ...,
         context: _builtins.int = ...,
+        penalty_window: _builtins.int | None = ...,
         text_options: Global___TextOptions | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["chat", b"chat", "inputs", b"inputs", "prompt", b"prompt", "text", b"text", "text_options", b"text_options", "tokens", b"tokens"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_penalty_window", b"_penalty_window", "chat", b"chat", "inputs", b"inputs", "penalty_window", b"penalty_window", "prompt", b"prompt", "text", b"text", "text_options", b"text_options", "tokens", b"tokens"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_salt", b"cache_salt", "chat", b"chat", "context", b"context", "forwarded", b"forwarded", "ignore_eos", b"ignore_eos", "inputs", b"inputs", "job", b"job", "max_tokens", b"max_tokens", "priority", b"priority", "prompt", b"prompt", "received", b"received", "request", b"request", "sampling", b"sampling", "stop", b"stop", "text", b"text", "text_options", b"text_options", "timings", b"timings", "tokens", b"tokens", "undrafted", b"undrafted", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_penalty_window", b"_penalty_window", "cache_salt", b"cache_salt", "chat", b"chat", "context", b"context", "forwarded", b"forwarded", "ignore_eos", b"ignore_eos", "inputs", b"inputs", "job", b"job", "max_tokens", b"max_tokens", "penalty_window", b"penalty_window", "priority", b"priority", "prompt", b"prompt", "received", b"received", "request", b"request", "sampling", b"sampling", "stop", b"stop", "text", b"text", "text_options", b"text_options", "timings", b"timings", "tokens", b"tokens", "undrafted", b"undrafted", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__penalty_window: _TypeAlias = _typing.Literal["penalty_window"]  # noqa: Y015
+    _WhichOneofArgType__penalty_window: _TypeAlias = _typing.Literal["_penalty_window", b"_penalty_window"]  # noqa: Y015
     _WhichOneofReturnType_prompt: _TypeAlias = _typing.Literal["text", "chat", "tokens", "inputs"]  # noqa: Y015
     _WhichOneofArgType_prompt: _TypeAlias = _typing.Literal["prompt", b"prompt"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__penalty_window) -> _WhichOneofReturnType__penalty_window | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_prompt) -> _WhichOneofReturnType_prompt | None: ...
 
 Global___GenerateRequest: _TypeAlias = GenerateRequest  # noqa: Y015

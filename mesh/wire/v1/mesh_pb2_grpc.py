@@ -134,6 +134,11 @@ class MeshStub:
                 request_serializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.ModelsRequest.SerializeToString,
                 response_deserializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.Document.FromString,
                 _registered_method=True)
+        self.Modelfile = channel.unary_unary(
+                '/mesh.wire.v1.Mesh/Modelfile',
+                request_serializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.ModelRef.SerializeToString,
+                response_deserializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.Document.FromString,
+                _registered_method=True)
         self.Remove = channel.unary_unary(
                 '/mesh.wire.v1.Mesh/Remove',
                 request_serializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.ModelRef.SerializeToString,
@@ -282,6 +287,13 @@ class MeshServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Modelfile(self, request, context):
+        """of a model's name: see mesh.protocol.modelfile. Empty without one
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Remove(self, request, context):
         """delete this site's copy of a model: {"model", "freed_bytes"}
         """
@@ -390,6 +402,11 @@ def add_MeshServicer_to_server(servicer, server):
             'Models': grpc.unary_unary_rpc_method_handler(
                     servicer.Models,
                     request_deserializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.ModelsRequest.FromString,
+                    response_serializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.Document.SerializeToString,
+            ),
+            'Modelfile': grpc.unary_unary_rpc_method_handler(
+                    servicer.Modelfile,
+                    request_deserializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.ModelRef.FromString,
                     response_serializer=mesh_dot_wire_dot_v1_dot_mesh__pb2.Document.SerializeToString,
             ),
             'Remove': grpc.unary_unary_rpc_method_handler(
@@ -937,6 +954,33 @@ class Mesh:
             target,
             '/mesh.wire.v1.Mesh/Models',
             mesh_dot_wire_dot_v1_dot_mesh__pb2.ModelsRequest.SerializeToString,
+            mesh_dot_wire_dot_v1_dot_mesh__pb2.Document.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Modelfile(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mesh.wire.v1.Mesh/Modelfile',
+            mesh_dot_wire_dot_v1_dot_mesh__pb2.ModelRef.SerializeToString,
             mesh_dot_wire_dot_v1_dot_mesh__pb2.Document.FromString,
             options,
             channel_credentials,

@@ -71,6 +71,8 @@ class MeshStub:
     """the tokens of the prompt; nothing is generated"""
     Models: _grpc.UnaryUnaryMultiCallable[_mesh_pb2.ModelsRequest, _mesh_pb2.Document]
     """{"sites", "aliases", "hub"}: see mesh.daemon.services.model_directory"""
+    Modelfile: _grpc.UnaryUnaryMultiCallable[_mesh_pb2.ModelRef, _mesh_pb2.Document]
+    """of a model's name: see mesh.protocol.modelfile. Empty without one"""
     Remove: _grpc.UnaryUnaryMultiCallable[_mesh_pb2.ModelRef, _mesh_pb2.Document]
     """delete this site's copy of a model: {"model", "freed_bytes"}"""
 
@@ -115,6 +117,8 @@ class MeshAsyncStub(MeshStub):
     """the tokens of the prompt; nothing is generated"""
     Models: _aio.UnaryUnaryMultiCallable[_mesh_pb2.ModelsRequest, _mesh_pb2.Document]  # type: ignore[assignment]
     """{"sites", "aliases", "hub"}: see mesh.daemon.services.model_directory"""
+    Modelfile: _aio.UnaryUnaryMultiCallable[_mesh_pb2.ModelRef, _mesh_pb2.Document]  # type: ignore[assignment]
+    """of a model's name: see mesh.protocol.modelfile. Empty without one"""
     Remove: _aio.UnaryUnaryMultiCallable[_mesh_pb2.ModelRef, _mesh_pb2.Document]  # type: ignore[assignment]
     """delete this site's copy of a model: {"model", "freed_bytes"}"""
 
@@ -276,6 +280,14 @@ class MeshServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_mesh_pb2.Document, _abc.Awaitable[_mesh_pb2.Document]]:
         """{"sites", "aliases", "hub"}: see mesh.daemon.services.model_directory"""
+
+    @_abc_1.abstractmethod
+    def Modelfile(
+        self,
+        request: _mesh_pb2.ModelRef,
+        context: _ServicerContext,
+    ) -> _typing.Union[_mesh_pb2.Document, _abc.Awaitable[_mesh_pb2.Document]]:
+        """of a model's name: see mesh.protocol.modelfile. Empty without one"""
 
     @_abc_1.abstractmethod
     def Remove(

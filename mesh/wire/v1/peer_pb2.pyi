@@ -707,6 +707,25 @@ class WeightsRequest(_message.Message):
 Global___WeightsRequest: _TypeAlias = WeightsRequest  # noqa: Y015
 
 @_typing.final
+class ModelfileRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ModelfileRequest: _TypeAlias = ModelfileRequest  # noqa: Y015
+
+@_typing.final
 class HubFilesRequest(_message.Message):
     """See mesh.weights.hub."""
 

@@ -115,6 +115,11 @@ class PeerStub:
                 request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.WeightsRequest.SerializeToString,
                 response_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.WeightsTicket.FromString,
                 _registered_method=True)
+        self.Modelfile = channel.unary_unary(
+                '/mesh.wire.v1.Peer/Modelfile',
+                request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.ModelfileRequest.SerializeToString,
+                response_deserializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.FromString,
+                _registered_method=True)
         self.HubFiles = channel.unary_stream(
                 '/mesh.wire.v1.Peer/HubFiles',
                 request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.HubFilesRequest.SerializeToString,
@@ -278,6 +283,13 @@ class PeerServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Modelfile(self, request, context):
+        """that of a model in this site's ollama store, as JSON
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def HubFiles(self, request, context):
         """download files of the hub, and hash their blocks
         """
@@ -423,6 +435,11 @@ def add_PeerServicer_to_server(servicer, server):
                     servicer.Weights,
                     request_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.WeightsRequest.FromString,
                     response_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.WeightsTicket.SerializeToString,
+            ),
+            'Modelfile': grpc.unary_unary_rpc_method_handler(
+                    servicer.Modelfile,
+                    request_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.ModelfileRequest.FromString,
+                    response_serializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.SerializeToString,
             ),
             'HubFiles': grpc.unary_stream_rpc_method_handler(
                     servicer.HubFiles,
@@ -902,6 +919,33 @@ class Peer:
             '/mesh.wire.v1.Peer/Weights',
             mesh_dot_wire_dot_v1_dot_peer__pb2.WeightsRequest.SerializeToString,
             mesh_dot_wire_dot_v1_dot_peer__pb2.WeightsTicket.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Modelfile(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mesh.wire.v1.Peer/Modelfile',
+            mesh_dot_wire_dot_v1_dot_peer__pb2.ModelfileRequest.SerializeToString,
+            mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.FromString,
             options,
             channel_credentials,
             insecure,

@@ -66,6 +66,8 @@ class PeerStub:
     """gossip's reliable path: a second way to probe, and large exchanges"""
     Weights: _grpc.UnaryUnaryMultiCallable[_peer_pb2.WeightsRequest, _peer_pb2.WeightsTicket]
     """the way to a model's blocks here, for a member that lacks them"""
+    Modelfile: _grpc.UnaryUnaryMultiCallable[_peer_pb2.ModelfileRequest, _identity_pb2.Packet]
+    """that of a model in this site's ollama store, as JSON"""
     HubFiles: _grpc.UnaryStreamMultiCallable[_peer_pb2.HubFilesRequest, _peer_pb2.HubFilesEvent]
     """download files of the hub, and hash their blocks"""
     Keys: _grpc.UnaryUnaryMultiCallable[_peer_pb2.KeysRequest, _identity_pb2.Packet]
@@ -122,6 +124,8 @@ class PeerAsyncStub(PeerStub):
     """gossip's reliable path: a second way to probe, and large exchanges"""
     Weights: _aio.UnaryUnaryMultiCallable[_peer_pb2.WeightsRequest, _peer_pb2.WeightsTicket]  # type: ignore[assignment]
     """the way to a model's blocks here, for a member that lacks them"""
+    Modelfile: _aio.UnaryUnaryMultiCallable[_peer_pb2.ModelfileRequest, _identity_pb2.Packet]  # type: ignore[assignment]
+    """that of a model in this site's ollama store, as JSON"""
     HubFiles: _aio.UnaryStreamMultiCallable[_peer_pb2.HubFilesRequest, _peer_pb2.HubFilesEvent]  # type: ignore[assignment]
     """download files of the hub, and hash their blocks"""
     Keys: _aio.UnaryUnaryMultiCallable[_peer_pb2.KeysRequest, _identity_pb2.Packet]  # type: ignore[assignment]
@@ -271,6 +275,14 @@ class PeerServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_peer_pb2.WeightsTicket, _abc.Awaitable[_peer_pb2.WeightsTicket]]:
         """the way to a model's blocks here, for a member that lacks them"""
+
+    @_abc_1.abstractmethod
+    def Modelfile(
+        self,
+        request: _peer_pb2.ModelfileRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_identity_pb2.Packet, _abc.Awaitable[_identity_pb2.Packet]]:
+        """that of a model in this site's ollama store, as JSON"""
 
     @_abc_1.abstractmethod
     def HubFiles(

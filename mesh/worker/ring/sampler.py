@@ -78,7 +78,7 @@ class _Generation:
         self.ordinal = self.sampling.ordinal
         self.stop = frozenset(self.sampling.stop_tokens)
         self.params = SamplingParams.unpack(self.sampling.params)
-        self.history = TokenHistory(*self._text) if self.params.penalises else None
+        self.history = TokenHistory(*self._text, self.params.penalty_window) if self.params.penalises else None
 
     @property
     def _text(self) -> tuple[list[int], list[int]]:

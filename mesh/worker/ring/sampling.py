@@ -15,7 +15,7 @@ from __future__ import annotations
 import hashlib
 import math
 import struct
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Sequence
 
 import numpy as np
@@ -32,16 +32,25 @@ _MARGIN = 0.01
 
 
 class TokenHistory:
-    """The tokens of a request so far, for penalties."""
+    """The tokens of a request so far, for penalties. For `window` see `SamplingParams.penalty_window`."""
 
-    def __init__(self, prompt: Sequence[int], generated: Sequence[int]) -> None:
-        self._seen = {*prompt, *generated}
-        self._counts = Counter(generated)
+    def __init__(self, prompt: Sequence[int], generated: Sequence[int], window: int = -1) -> None:
+        self._window = None if window < 0 else deque((*prompt, *generated), window)
+        self._counts = Counter(generated if self._window is None else self._window)
+        self._seen = {*self._counts, *(prompt if self._window is None else ())}
 
     def add(self, token: int) -> None:
         """Record a sampled token."""
         self._seen.add(token)
         self._counts[token] += 1
+        if (window := self._window) is not None:
+            if len(window) == window.maxlen:
+                oldest = window[0] if window else token
+                self._counts[oldest] -= 1
+                if not self._counts[oldest]:
+                    del self._counts[oldest]
+                    self._seen.remove(oldest)
+            window.append(token)
 
     def penalise(self, logits: np.ndarray, params: SamplingParams) -> None:
         """Apply the repetition, frequency and presence penalties in place to float64 logits [vocab]."""

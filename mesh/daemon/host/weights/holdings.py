@@ -1,24 +1,28 @@
 """Builds and parses the gossip entry "held", in which a site lists the models that it holds.
 
     {"models": [{"root", "name", "layers": [[start, end]...], "whole", "bytes", "total", "cached", "stat"}...],
-     "cache": {"used", "limit"}, "hub": [[name, bytes]...], "files": [index...], "safetensors": [index...]}
+     "cache": {"used", "limit"}, "hub": [[name, bytes]...], "files": [index...], "safetensors": [index...],
+     "modelfiles": [[key, version]...]}
 
 `root` is empty for files that have not been hashed yet. `total` is 0 if unknown. `hub` lists the models in the site's
 Hugging Face cache, if there are any. `files` has the indices of the models that are a file NAME.gguf, and
 `safetensors` those of the models in that format.
 `stat` is the size and the time of a file that the site offers; its `total` also counts the tokenizer made from it.
+`modelfiles` has the `modelfile_key` of each model that has an ollama Modelfile, and a hash of that Modelfile.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
+from hashlib import blake2b
 from pathlib import Path
 from typing import Annotated, Any, TypedDict
 
 from msgspec import Meta
 
 from mesh.common.codec import Malformed, convert
+from mesh.names.forms import name_key
 from mesh.weights.calls import StoredModel
 
 #: The key of gossip's entry.
@@ -35,6 +39,7 @@ _MAX_NAME, _MAX_HUB_NAME = 200, 160
 _Layer = Annotated[int, Meta(ge=0, le=_MAX_LAYERS)]
 _Size = Annotated[int, Meta(ge=0, le=MAX_BYTES)]
 _Stat = tuple[_Size, Annotated[int, Meta(ge=0, le=1 << 33)]]
+_Hash = Annotated[bytes, Meta(max_length=ROOT_BYTES)]
 _HubRow = tuple[Annotated[str, Meta(max_length=_MAX_HUB_NAME)], _Size]
 
 
@@ -115,9 +120,22 @@ def read_files(entry: Any, key: str = "files") -> set[str]:
         return set()
 
 
-def _rows(entry: Any, key: str) -> list[Any]:
+def modelfile_key(name: str) -> bytes:
+    """A short hash of a model's name."""
+    return blake2b(ascii(name_key(name)).encode(), digest_size=6).digest()
+
+
+def read_modelfiles(entry: Any) -> dict[bytes, bytes]:
+    """The versions of a site's Modelfiles by their `modelfile_key`, from its gossip entry. Empty if that is invalid."""
+    try:
+        return dict(convert(_rows(entry, "modelfiles", 2 * MAX_HELD), list[tuple[_Hash, _Hash]]))
+    except Malformed:
+        return {}
+
+
+def _rows(entry: Any, key: str, most: int = MAX_HELD) -> list[Any]:
     rows = entry.get(key) if isinstance(entry, Mapping) else None
-    return rows[:MAX_HELD] if isinstance(rows, list) else []
+    return rows[:most] if isinstance(rows, list) else []
 
 
 def read_held(entry: Any) -> list[dict[str, Any]]:

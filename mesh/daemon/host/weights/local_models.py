@@ -13,12 +13,14 @@ from typing import Any
 from mesh.daemon.host.weights.holdings import (
     MAX_HELD,
     described,
+    modelfile_key,
     models_below,
     of_folder,
     of_hub,
     of_store,
     read_files,
     read_hub,
+    read_modelfiles,
     size_of,
 )
 from mesh.daemon.host.weights.withheld import effective, fits, unmatched
@@ -102,6 +104,16 @@ class LocalModels:
     def files_elsewhere(self) -> set[str]:
         """The `files` of the other sites."""
         return {name for site, entry in self._held().items() if site != self.site for name in read_files(entry)}
+
+    def knows_modelfiles(self) -> bool:
+        """Whether any model of the mesh may have a Modelfile."""
+        return any(each.manifest for each in self.found.values()) or any(map(read_modelfiles, self._held().values()))
+
+    def modelfiles_elsewhere(self, name: str) -> dict[str, bytes]:
+        """The other sites that have a Modelfile for a model's name, each with its version."""
+        key = modelfile_key(name)
+        versions = {site: read_modelfiles(entry).get(key) for site, entry in self._held().items() if site != self.site}
+        return {site: version for site, version in versions.items() if version and self.alive(site)}
 
     def safetensors(self) -> set[str]:
         """The names of all sites' models that are known to be safetensors."""
@@ -188,6 +200,10 @@ class LocalModels:
         more: dict[str, list[Any]] = {"hub": of_hub(hub)}
         for key, names in ("files", self.files()), ("safetensors", self._own_safetensors()):
             more[key] = [index for index, row in enumerate(announced) if row["name"] in names]
+        # Other sites can also ask for a model that is not announced, once a job has opened it.
+        named = {row["name"] for row in announced} | set(self.opened.values())
+        versions = {name: each.modelfile_version for name, each in self.found.items() if name in named}
+        more["modelfiles"] = [[modelfile_key(name), version] for name, version in versions.items() if version]
         return {"models": announced, "cache": self._cache, **{key: value for key, value in more.items() if value}}
 
 

@@ -203,6 +203,8 @@ class DirectRings:
         request = mesh_pb2.GenerateRequest()
         request.CopyFrom(message)
         request.request = self._token_hex(12)
+        if request.chat.drops_turns:  # only the owner knows whether the context can grow
+            request.chat.drops_turns = False
         streams = RequestStreams(lambda user, job: ring, self._nursery.start_soon)
         try:
             with suppress(MeshError):

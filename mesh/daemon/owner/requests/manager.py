@@ -11,13 +11,14 @@ import math
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Hashable, Iterable
 from contextlib import suppress
+from dataclasses import replace
 from itertools import takewhile
 from typing import Any, Final
 
 import trio
 
 from mesh.daemon.jobs.model import ModelInfo
-from mesh.daemon.jobs.peers import ClusterView
+from mesh.daemon.jobs.peers import ClusterView, ring_protocol
 from mesh.daemon.owner.helpers import Helpers
 from mesh.daemon.owner.job import OwnedJob, wire_epoch
 from mesh.daemon.owner.requests.adapters import chosen, with_scales
@@ -35,10 +36,12 @@ from mesh.errors import (
     RequestError,
     context_exceeded,
 )
+from mesh.frontend.calls import TokenisedPrompt
 from mesh.protocol.admission import admission_rank, expected_positions
 from mesh.protocol.disk_tier import MIN_DISK_TOKENS
 from mesh.protocol.job_states import JobState
 from mesh.protocol.prefixes import MAX_SENT
+from mesh.sampling import WINDOW_PROTOCOL, SamplingParams
 from mesh.wire.v1 import mesh_pb2, peer_pb2
 from topology import Plan
 
@@ -293,6 +296,8 @@ class RequestManager:
 
         A generation gives one, and a pooling request one for each input. The job must have a plan. If its context may
         grow, `grow` gets the length of the prompt. Raises RequestError, and PeerUnreachable once `closing`.
+
+        A chat that `drops_turns` loses them only where the context does not grow.
         """
         if self.closing:
             raise PeerUnreachable(f"{self._job.owner}, which owns job {self._job.id}, is leaving the mesh")
@@ -314,18 +319,16 @@ class RequestManager:
                 advice = "shorten it, or set truncate" if pools else _more_context(context, info.spec.context)
                 error.args = (f"{error}; {advice}",)
             raise
-        if (scales := chosen(message.sampling, info.spec.adapters)) or info.spec.adapters:
-            for prompt in prompts:
-                prompt["sampling"] = with_scales(prompt["sampling"], scales)
+        scales = chosen(message.sampling, info.spec.adapters)
         if self._cache_keys is not None and not pools:
             await self._cache_keys.prepare(message.cache_salt, len(prompts[0]["tokens"]), waits=not self.inherited)
         if grow is not None:
-            await grow(length := len(prompts[0]["tokens"]))
-            if length >= (context := self.context):
-                advice = "but the mesh has no room for more: shorten the prompt, or stop a job of `mesh ps`"
-                raise context_exceeded(f"{length} tokens", context, f"; the model allows {info.spec.context}, {advice}")
+            prompts = [await self._grown_for(message, prompts[0], grow)]
+            context = self.context
         elif context > self.context:  # the ring has shrunk meanwhile
             return await self.prepare(message, caller)
+        for prompt in prompts if info.spec.adapters else ():
+            prompt["sampling"] = with_scales(prompt["sampling"], scales)
         if prompts[0].get("images") and not self._plan.model.vision_elements:
             raise RequestError(
                 f"job {self._job.id} was planned without a vision encoder: serve the model with `-c images=true`",
@@ -344,6 +347,25 @@ class RequestManager:
             breaks, tokens = self._job.breaks.get(request.name, (0, 0))  # under a former owner
             request.breaks = breaks if len(request.tokens) < tokens + PROOF_TOKENS else 0
         return requests
+
+    async def _grown_for(
+        self, message: mesh_pb2.GenerateRequest, prompt: TokenisedPrompt, grow: Callable[[int], Awaitable[None]]
+    ) -> TokenisedPrompt:
+        """Grow the context for a prompt, and return the prompt that fits then. Raises RequestError if none does."""
+        assert self._info is not None
+        while True:
+            await grow(length := len(prompt["tokens"]))
+            if length < self.context:
+                return prompt
+            if message.chat.drops_turns:
+                # The mesh may have room for more than the present context, though not for the whole chat.
+                shorter = max(self.context, message.context if message.context <= length else 0, length * 3 // 4)
+                with suppress(RequestError):  # its last message alone is too long
+                    prompt = await self._helpers.prepare(self._info.tokenizer, message, shorter)
+                    continue
+            advice = "but the mesh has no room for more: shorten the prompt, or stop a job of `mesh ps`"
+            longest = self._info.spec.context
+            raise context_exceeded(f"{length} tokens", self.context, f"; the model allows {longest}, {advice}")
 
     async def tokenize(self, message: mesh_pb2.GenerateRequest) -> mesh_pb2.Tokenized:
         """Tokenise a request's prompt, after waiting until the job has a plan. Raises RequestError."""
@@ -604,9 +626,20 @@ class RequestManager:
         """Mark a request as started in the current epoch, and return its message for rank 0 of the first stage."""
         request.start_on(self._plan)
         message = request.start_message(self._job.id, wire_epoch(self._job.epoch), self._plan.stages[0].rank0.device)
+        if request.message.HasField("penalty_window"):
+            message.sampling = self._with_window(message.sampling, request.message.penalty_window)
         if self._cache_keys is not None:
             message.cache_key = self._cache_keys.key(request, self._plan)
         return message
+
+    def _with_window(self, sampling: bytes, window: int) -> bytes:
+        """Add the window of penalties. Workers of an earlier release would refuse it, and count the whole text."""
+        params = SamplingParams.unpack(sampling)
+        if not window:
+            return replace(params, repetition_penalty=1.0, presence_penalty=0.0, frequency_penalty=0.0).pack()
+        if params.penalises and ring_protocol(self._view, self._plan) >= WINDOW_PROTOCOL:
+            return replace(params, penalty_window=window).pack()
+        return sampling
 
     async def _start_with_key(self, request: Request, message: peer_pb2.StartRequest, suspect: Suspect) -> None:
         """Start a request. If the model is still being hashed, repeat that with the cache key during the prefill."""

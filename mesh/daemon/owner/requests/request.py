@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from mesh.frontend.calls import TokenisedPrompt
 
 #: Bounds of a client's stop strings.
-MAX_STOPS, MAX_STOP_CHARACTERS = 16, 256
+MAX_STOPS, MAX_STOP_CHARACTERS = 64, 256
 MAX_STOP_TOKENS = 256
 #: Why a token is the last one, as workers report it; empty if it is not.
 FINISH_REASONS = ("", "stop", "length")
@@ -150,6 +150,7 @@ class Request(ABC):
 
     def start_message(self, job: str, epoch: peer_pb2.Epoch, device: str) -> peer_pb2.StartRequest:
         """The message that begins or resumes this request at rank 0 of the first stage."""
+        files = image_files(self.message)[-len(self.images) :] if self.images else []  # old turns may be left out
         return peer_pb2.StartRequest(
             job=job,
             epoch=epoch,
@@ -163,7 +164,7 @@ class Request(ABC):
             user=self.user,
             priority=self.message.priority,
             undrafted=self.message.undrafted,
-            images=map(_placed, self.images, image_files(self.message) if self.images else ()),
+            images=map(_placed, self.images, files),
         )
 
     def start_on(self, plan: Plan) -> None:

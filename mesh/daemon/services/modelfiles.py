@@ -1,0 +1,145 @@
+"""Finds the Modelfile of a model's name: in this site's ollama store, or at the site that has the model in its own."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from mesh.daemon.host.weights.contents import on_disk
+from mesh.daemon.host.weights.weights import SiteWeights
+from mesh.daemon.jobs.published import Elsewhere
+from mesh.daemon.jobs.rights import User
+from mesh.daemon.network.view import MeshView
+from mesh.daemon.owner.registry import Registry
+from mesh.errors import JobNotFound, MeshError, ModelError
+from mesh.models.gguf_names import is_gguf
+from mesh.names.folders import read_modelfile
+from mesh.names.forms import LATEST, is_path, last_part, name_key
+from mesh.names.resolver import MAX_NAME_CHARACTERS
+from mesh.protocol.modelfile import Modelfile
+
+#: How many Modelfiles of other sites are kept in memory.
+MAX_FETCHED: Final = 64
+
+
+class _Fetched(NamedTuple):
+    site: str
+    version: bytes
+    modelfile: Modelfile | None
+
+
+class _Served(NamedTuple):
+    """A live job: its id and aliases, its model, and its owner."""
+
+    called: tuple[str, ...]
+    model: str
+    owner: str
+
+
+class Modelfiles:
+    """The Modelfiles of the mesh, by name. `offered_as` and `listed_as` are those of `ModelDirectory`."""
+
+    def __init__(
+        self,
+        registry: Registry,
+        weights: SiteWeights,
+        view: MeshView,
+        elsewhere: Elsewhere,
+        *,
+        offered_as: Callable[[str], str | None],
+        listed_as: Callable[[str, User], Awaitable[str]],
+    ) -> None:
+        self._registry = registry
+        self._weights = weights
+        self._view = view
+        self._elsewhere = elsewhere
+        self._offered_as = offered_as
+        self._listed_as = listed_as
+        self._fetched: dict[str, _Fetched] = {}
+
+    async def of(self, typed: str, user: User, job: str = "") -> Modelfile | None:
+        """The Modelfile of the model that a name, a job's alias or a job's id means; None if it has none.
+
+        `job` is the id of the job that answers for the name. Its model counts if no site holds one of that name.
+        Raises ModelError if it cannot be read, or its site does not send it.
+        """
+        if len(typed) > MAX_NAME_CHARACTERS or not (self._fetched or self._weights.local.knows_modelfiles()):
+            return None
+        name = await self._model(typed.removesuffix(LATEST), user)
+        if job and self._offered_as(name) is None and not self._holders(name):
+            name = await self._model(job, user)
+        if (own := self._offered_as(name)) is not None:
+            return await self._read(own)
+        return None if is_path(name) or is_gguf(name) else await self._of_another_site(name)
+
+    async def for_site(self, name: str) -> Modelfile | None:
+        """This site's Modelfile of that name, for another site. That of a withheld model goes only while it runs."""
+        own = self._offered_as(name)
+        if own is None:
+            return None
+        if self._weights.local.withheld(own, self._weights.local.found[own].path) and not self._owners(own):
+            raise ModelError(f"{self._weights.site} withholds {own}")
+        return await self._read(own)
+
+    async def _model(self, typed: str, user: User) -> str:
+        """Resolve a typed name. Only one that no job and no file has costs a scan of the disk."""
+        jobs, key = list(self._jobs()), name_key(typed)
+        if not typed:  # the only job
+            return jobs[0].model if len(jobs) == 1 else ""
+        if aliased := [job.model for job in jobs if key in map(name_key, job.called)]:
+            return aliased[0]
+        if self._offered_as(typed) is not None or self._weights.local.modelfiles_elsewhere(typed):
+            return typed
+        if served := [job.model for job in jobs if key in (name_key(job.model), name_key(last_part(job.model)))]:
+            return served[0]
+        try:
+            return await self._listed_as(typed, user)
+        except JobNotFound:  # it is ambiguous
+            return typed
+
+    def _jobs(self) -> Iterator[_Served]:
+        for job in (each.job for each in self._registry if not each.job.ended):
+            yield _Served((job.id, *job.names), job.model_name, self._weights.site)
+        for job_id, (owner, entry) in self._elsewhere().items():
+            yield _Served((job_id, *entry.names), entry.model, owner)
+
+    def _owners(self, name: str) -> list[str]:
+        return [job.owner for job in self._jobs() if name_key(job.model) == name_key(name)]
+
+    def _holders(self, name: str) -> list[str]:
+        """The sites that have a model of this name, and have not just received it."""
+        return [
+            each["site"]
+            for each in self._weights.local.holdings()
+            if any(name_key(row["name"]) == name_key(name) and not row["cached"] for row in each["models"])
+        ]
+
+    async def _read(self, own: str) -> Modelfile | None:
+        """Read it anew for each request: it changes with `ollama create`, and its model's job stays."""
+        manifest = self._weights.local.found[own].manifest
+        return await on_disk(manifest, partial(read_modelfile, Path(manifest), own)) if manifest else None
+
+    async def _of_another_site(self, name: str) -> Modelfile | None:
+        local, key = self._weights.local, name_key(name)
+        versions, fetched = local.modelfiles_elsewhere(name), self._fetched.get(key)
+        if not versions and fetched is None:
+            return None
+        holders = self._holders(name)
+        # A job's owner renders its prompts anyway. Any other site needs the trust that its chat templates need.
+        trusted = filter(self._weights.names.trusts, sorted(versions))
+        sites = (each for each in (local.site, *self._owners(name), *trusted) if each in holders or each in versions)
+        if (site := next(sites, None)) is None:  # the model may still run, on weights that were sent
+            return fetched.modelfile if fetched is not None and not self._view.alive(fetched.site) else None
+        if site not in versions:
+            return None
+        if fetched is None or (fetched.site, fetched.version) != (site, versions[site]):
+            try:
+                text = await self._view.remote(site).modelfile(name)
+            except MeshError as error:  # a client would take PeerUnreachable for the loss of its own peer
+                raise ModelError(f"{site} does not send the Modelfile of {name:.200}: {error}") from None
+            fetched = self._fetched[key] = _Fetched(site, versions[site], Modelfile.read(text))
+            if len(self._fetched) > MAX_FETCHED:
+                del self._fetched[next(iter(self._fetched))]
+        return fetched.modelfile
