@@ -8,6 +8,10 @@ from __future__ import annotations
 
 #: The longest message, in characters. It may contain names from files and other sites.
 MAX_CHARACTERS = 2000
+#: The exit codes that no restart of a peer mends: a wrong configuration, a data directory in use, a missing identity.
+FINAL_EXITS = (2, 11, 12)
+#: launchd restarts a job after every code but 0. So a peer that has this variable exits with 0 in place of those.
+UNDER_LAUNCHD = "ISTHMUS_UNDER_LAUNCHD"
 
 
 def one_line(text: object) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import platform
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -13,6 +12,8 @@ import trio
 
 from mesh.app.peer import Peer
 from mesh.common.address import outbound_site
+from mesh.common.host_system import is_wsl
+from mesh.names.folders import unreadable_stores
 from topology.units import format_bytes
 
 #: How long a site that has just started may take to meet its hub, and how often that is checked.
@@ -42,10 +43,12 @@ def greeting(peer: Peer) -> Iterator[str]:
         yield "other sites cannot connect to it, so it takes part over outgoing connections"
     for device in document["devices"]:
         yield f"{device['name']}: {_device(device)}"
+    for problem in unreadable_stores(peer.model_stores):
+        yield f"model_stores: {problem}"
     if peer.http:
         yield f"see the mesh and chat with its models at {peer.http}"
         yield f"tools that speak OpenAI's API find it at {peer.http}/v1"
-        if "microsoft" in platform.release().lower():  # WSL relays their connections under another account
+        if is_wsl():  # WSL relays their connections under another account
             yield "a browser or tool on the Windows side needs the API key that `mesh token key` prints"
     yield _joining(peer.address, document.get("identity"))
     yield from _lost_hubs(peer)

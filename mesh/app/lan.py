@@ -13,7 +13,7 @@ from mesh.common.address import join_address, split_address
 from mesh.config import PeerConfig, is_loopback
 from mesh.daemon.lan.discovery import CHECK_S, LanDiscovery
 from mesh.daemon.lan.interfaces import has_address
-from mesh.daemon.lan.port_mapping import PortMapper
+from mesh.daemon.lan.port_mapping import PortMapper, protocols_of
 from transport.place import way_out
 
 logger = logging.getLogger(__name__)
@@ -53,7 +53,8 @@ async def start_lan_services(config: PeerConfig, base: Bootstrap) -> None:
         )
         base.nursery.start_soon(discovery.run)
     if config.port_mapping:
-        await base.nursery.start(PortMapper(port, offer).run)  # the first invitation has to name the mapped address
+        mapper = PortMapper(port, offer, protocols_of(cluster.identity.folder / "key.pem"))
+        await base.nursery.start(mapper.run)  # the first invitation has to name the mapped address
 
 
 async def _follow_address(address: str, readdress: Callable[[str], None]) -> None:

@@ -100,6 +100,11 @@ class Peer:
         return self._config.site
 
     @property
+    def model_stores(self) -> tuple[str, ...]:
+        """See `PeerConfig.model_stores`."""
+        return self._config.model_stores
+
+    @property
     def address(self) -> str:
         """The `HOST:PORT` at which this peer receives gossip and gRPC calls."""
         return str(self._gossip.address)

@@ -8,10 +8,11 @@ or nothing. `--debug` shows the trace. Ctrl-C ends a command with 130, a closed 
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Sequence
 
-from mesh.errors import EXIT_INTERRUPTED, ConfigError
+from mesh.errors import EXIT_INTERRUPTED, FINAL_EXITS, UNDER_LAUNCHD, ConfigError
 
 __all__ = ["main"]
 
@@ -26,6 +27,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return ConfigError.exit_code
     from mesh.cli.interrupt import INTERRUPT
 
+    is_under_launchd = os.environ.pop(UNDER_LAUNCHD, "")  # the peer's children must not inherit it
     if arguments is None:
         INTERRUPT.install()
     try:
@@ -35,5 +37,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
         code = run(arguments)
     except KeyboardInterrupt:
         code = EXIT_INTERRUPTED
+    code = 0 if is_under_launchd and code in FINAL_EXITS else code
     INTERRUPT.end(code)
     return code

@@ -14,6 +14,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, NamedTuple
 
 from mesh.common.address import join_address, outbound_site, split_address, unresolved
+from mesh.common.host_system import why_unreachable
 from mesh.errors import IdentityError, MeshError, PeerUnreachable
 from mesh.rpc.errors import Unanswered, unreachable
 from mesh.rpc.proxy import SMALL_SEGMENT_BYTES, ProxyRefusal, connect, limit_segments, proxy_address, split_ticket
@@ -83,8 +84,9 @@ def look(address: str, timeout_s: float = LOOK_S, proxy: str = "") -> Diagnosis:
             except TimeoutError:
                 found = Diagnosis(Responder.SILENT)
             except OSError as error:
-                found = Diagnosis(Responder.NO_ROUTE, detail=error.strerror or str(error))
+                found = Diagnosis(Responder.NO_ROUTE, detail=why_unreachable(error))
             else:
+                limit_segments(sock, SMALL_SEGMENT_BYTES)
                 scoped = len(place) > 3 and place[3]  # a link-local IP address alone does not identify the interface
                 return _shown(sock)._replace(at=address if scoped else join_address(str(place[0]), int(place[1])))
     return found
@@ -100,6 +102,7 @@ def takes_large_hello(address: str, segment_bytes: int, timeout_s: float = LOOK_
         limit_segments(sock, segment_bytes)
         sock.settimeout(timeout_s)
         sock.connect((host, port))
+        limit_segments(sock, segment_bytes)
         names = min(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG), _JUMBO_BYTES) // len(_PADDING) + 1
         return _shown(sock, *[_PADDING] * names).answer is Responder.TLS
     return False

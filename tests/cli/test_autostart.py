@@ -1,6 +1,8 @@
 """`mesh autostart` with a real peer, in a temporary home, with stand-ins for the programs of systemd and launchd."""
 
+import errno
 import os
+import platform
 import plistlib
 import shutil
 import subprocess
@@ -13,7 +15,9 @@ import pytest
 import mesh
 from mesh.cli import main
 from mesh.cli.site import background, service_managers
-from mesh.cli.site.units import ServiceSpec, systemd_unit
+from mesh.cli.site.doctor import local_network
+from mesh.cli.site.units import ServiceSpec, launchd_job, systemd_unit
+from mesh.common import host_system
 from mesh.config.remembered import remember
 from mesh.identity.authority.authority import Authority
 from mesh.rpc.running import running
@@ -39,6 +43,7 @@ def _home(monkeypatch, tmp_path):
     for name in ("SYSTEM_UNITS", "SYSTEM_JOBS"):
         monkeypatch.setattr(service_managers, name, tmp_path / "system")
     monkeypatch.setattr(service_managers, "sys", SimpleNamespace(platform="linux"))
+    monkeypatch.setattr(platform, "release", lambda: "6.1.0")
     monkeypatch.setattr(background, "wait_ready", lambda data_dir: None)  # the stand-ins start nothing
     yield
     main(["down", "--all"])
@@ -102,3 +107,41 @@ def test_awkward_words_stay_words_in_a_unit(account, tmp_path):
     if shutil.which("systemd-analyze"):
         done = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, timeout=60, check=False)
         assert (done.returncode, done.stderr) == (0, b"")
+
+
+def test_a_unit_outlives_a_killed_worker_and_keeps_what_finds_models_and_cards(tmp_path, monkeypatch):
+    names = ("OLLAMA_MODELS", "CUDA_DEVICE_ORDER", "CONDA_PREFIX", "TPU_VISIBLE_CHIPS", "ROCM_PATH")
+    for name in names:
+        monkeypatch.setenv(name, "x")
+    assert main(["autostart", "kim"]) == 0
+    lines = set((tmp_path / "systemd/user/isthmus-kim.service").read_text().splitlines())
+    assert lines > {"OOMPolicy=continue", "RestartPreventExitStatus=2 11 12", *(f"Environment={n}=x" for n in names)}
+
+
+def test_inside_wsl_the_user_is_told_what_windows_has_to_do(monkeypatch, capsys):
+    monkeypatch.setattr(platform, "release", lambda: "6.6.87.2-microsoft-standard-WSL2")
+    monkeypatch.setenv("WSL_DISTRO_NAME", "Debian")
+    assert main(["autostart", "kim"]) == 0
+    said = capsys.readouterr().err
+    assert "instanceIdleTimeout=-1" in said and "wsl.exe -d Debian" in said and "by itself" not in said
+
+
+@pytest.mark.parametrize(("version", "flags", "warns"), [("15.1", [], 1), ("14.7", [], 0), ("26.0", ["--system"], 0)])
+def test_a_launchd_agent_is_warned_of_local_network_privacy(monkeypatch, capsys, version, flags, warns):
+    service_managers.sys.platform = "darwin"
+    monkeypatch.setattr(host_system, "sys", service_managers.sys)
+    monkeypatch.setattr(platform, "mac_ver", lambda: (version, ("", "", ""), "arm64"))
+    assert main(["autostart", "kim", *flags]) == 0
+    assert capsys.readouterr().err.count("Local Network") == warns
+    assert len(list(local_network(SimpleNamespace(site="kim")))) == warns
+    denied = host_system.why_unreachable(OSError(errno.EHOSTUNREACH, "No route to host"))
+    assert ("--system" in denied) == (version != "14.7")
+
+
+def test_launchd_does_not_restart_a_peer_whose_configuration_is_wrong(tmp_path, monkeypatch):
+    job = plistlib.loads(launchd_job(ServiceSpec("kim", ["mesh"]), "isthmus-kim", tmp_path / "log").encode())
+    wrong = ["up", "--config", str(tmp_path / "absent.toml")]
+    for name, value in job["EnvironmentVariables"].items():
+        monkeypatch.setenv(name, value)
+    assert job["KeepAlive"] == {"SuccessfulExit": False} and main(wrong) == 0
+    assert main(wrong) == 2, "what the peer starts keeps its exit codes"

@@ -13,6 +13,7 @@ import typer
 
 from mesh.cli.frame import Debug, note
 from mesh.common.address import split_address
+from mesh.common.host_system import LOCAL_NETWORK_ADVICE, has_local_network_privacy, is_wsl
 from mesh.errors import ConfigError, MeshError
 from mesh.processes.interpreter import python_module
 
@@ -22,11 +23,15 @@ if TYPE_CHECKING:
 
 #: The variables that a service inherits, and those that hold secrets, which every account could read there.
 _INHERITED: Final = re.compile(
-    r"(MESH|HF|UCX|NCCL|GGML|HSA)_\w+|XDG_(DATA|CACHE|CONFIG)_HOME|\w+_VISIBLE_DEVICES|(PYTHON|LD_LIBRARY_)?PATH"
-    r"|(HTTPS?|NO)_PROXY|SSL_CERT_FILE",
+    r"(MESH|HF|HUGGINGFACE|TRANSFORMERS)_\w+|OLLAMA_MODELS|XDG_(DATA|CACHE|CONFIG)_HOME"  # settings and models
+    r"|(CUDA|ROCM|HIP|HSA|ONEAPI|SYCL|ZE|VK|TPU|JAX|XLA|PYTORCH|TORCH|GGML|OMP|UCX|NCCL)_\w+"  # devices and libraries
+    r"|\w+_VISIBLE_(DEVICES|CHIPS)|GPU_DEVICE_ORDINAL|(PYTHON|(DY)?LD_LIBRARY_)?PATH"
+    r"|(HTTPS?|ALL|NO)_PROXY|SSL_CERT_(FILE|DIR)|(REQUESTS|CURL)_CA_BUNDLE",
     re.IGNORECASE,
 )
-_SECRET: Final = re.compile(r"\w+_(TOKEN|INVITE|PASSPHRASE|SECRET)=|\w+_(PROXY|ENDPOINT)=.*@", re.IGNORECASE)
+_SECRET: Final = re.compile(
+    r"\w+_(TOKEN|INVITE|PASSPHRASE|PASSWORD|SECRET|API_KEY)=|\w+_(PROXY|ENDPOINT)=.*@", re.IGNORECASE
+)
 STOP_S: Final = 120.0
 
 
@@ -76,7 +81,23 @@ def autostart(
         wait_ready(data_dir)
     except MeshError as error:
         raise ConfigError(f"{error}; `mesh autostart --off` and `mesh up -d` undo this") from None
-    note(f"{service.site} is up, and starts by itself from {manager.path}; `mesh autostart --off` ends that")
+    when = "with this distribution" if is_wsl() else "by itself"
+    note(f"{service.site} is up, and starts {when} from {manager.path}; `mesh autostart --off` ends that")
+    if is_wsl():
+        note(_wsl_advice())
+    elif not system and has_local_network_privacy():
+        note(LOCAL_NETWORK_ADVICE)
+
+
+def _wsl_advice() -> str:
+    """What only Windows can do for a service: systemd does not keep a distribution running (microsoft/WSL#8854)."""
+    distribution = os.environ.get("WSL_DISTRO_NAME", "DISTRIBUTION")
+    return (
+        "Windows stops the distribution, and the peer with it, seconds after its last terminal has closed. To keep it, "
+        "put `instanceIdleTimeout=-1` under `[general]` in %UserProfile%\\.wslconfig, and run `wsl --shutdown`. "
+        "To start it when you log in, run this in an administrator's PowerShell:\n"
+        f'schtasks /create /tn Isthmus /sc onlogon /tr "wsl.exe -d {distribution} --exec true"'
+    )
 
 
 def _remove(site: str) -> None:

@@ -111,6 +111,23 @@ def _document(findings: Sequence[Finding]) -> dict[str, Any]:
     return {"findings": [finding._asdict() for finding in findings]}
 
 
+def stores(config: PeerConfig) -> Iterator[Finding]:
+    """Yield a finding for each of the `model_stores` that is absent or unreadable."""
+    from mesh.names.folders import unreadable_stores
+
+    for problem in unreadable_stores(config.model_stores):
+        yield Finding("model stores", NOTICE, problem, "name a folder that this account may read in `model_stores`")
+
+
+def local_network(config: PeerConfig) -> Iterator[Finding]:
+    """Yield a finding if the peer is a launchd agent, which macOS may keep from its local network."""
+    from mesh.cli.site.service_managers import service_manager
+    from mesh.common.host_system import LOCAL_NETWORK_ADVICE, has_local_network_privacy
+
+    if has_local_network_privacy() and service_manager(config.site, is_system=False).path.exists():
+        yield Finding("local network", NOTICE, "the peer is a service of your account", LOCAL_NETWORK_ADVICE)
+
+
 def examine(config: PeerConfig) -> Iterator[Finding]:
     """Run all checks and yield their findings. Queries the peer of this data directory if it is running."""
     status = _running(config)
@@ -123,6 +140,8 @@ def examine(config: PeerConfig) -> Iterator[Finding]:
         missing = "not installed: GGUF models run, but no safetensors, training or --self-test"
         yield Finding("PyTorch", NOTICE, missing, install_pytorch())
     yield clock(status)
+    yield from stores(config)
+    yield from local_network(config)
     yield files(resource.getrlimit(resource.RLIMIT_NOFILE)[1])
     yield shared_memory()
     yield disk(config.data_dir)

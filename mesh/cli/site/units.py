@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from mesh.errors import ConfigError
+from mesh.errors import FINAL_EXITS, UNDER_LAUNCHD, ConfigError
 
 
 @dataclass(frozen=True)
@@ -35,6 +35,7 @@ def systemd_unit(service: ServiceSpec, *, is_installed: bool) -> str:
     return environment.from_string((Path(__file__).with_name("deployments") / "isthmus.service").read_text()).render(
         service=service,
         is_installed=is_installed,
+        final_exits=FINAL_EXITS,
         command=" ".join([program, *(each.replace("$", "$$") for each in arguments)]),
         variables=[_quoted(f"{name}={value}") for name, value in service.environment.items()],
         folder=service.folder.replace("%", "%%"),
@@ -46,7 +47,7 @@ def launchd_job(service: ServiceSpec, label: str, log: Path) -> str:
     job = {
         "Label": label,
         "ProgramArguments": list(service.command),
-        "EnvironmentVariables": dict(service.environment),
+        "EnvironmentVariables": {**service.environment, UNDER_LAUNCHD: "1"},
         "WorkingDirectory": service.folder,
         "RunAtLoad": True,
         "KeepAlive": {"SuccessfulExit": False},
