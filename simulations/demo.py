@@ -2,8 +2,8 @@
 
 It is the drill `kill-stage`, with the answer shown as it comes. Only the distance is simulated: three daemons run on
 loopback, each with a device too small for the model, and add the round trips between three cloud regions themselves.
-The tokens are compared with a run of the whole model in one process, or for a GGUF file with an undisturbed run of the
-same job. The demo succeeds only if all are equal.
+The tokens are compared with a run of the whole model in one process, or where llama.cpp computes with an undisturbed
+run of the same job. The demo succeeds only if all are equal.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from mesh.cli.tables import say, show_layout, show_topology, table
 from mesh.client import aio
 from mesh.errors import JobFailed
 from mesh.names.forms import last_part, without_snapshots
+from mesh.processes.libraries import has_pytorch
 from simulations.drills.catalogue import DRILLS
 from simulations.drills.drill import Role
 from simulations.drills.ground import MODEL, DrillSites, ground, memory_for, model_folder
@@ -40,9 +41,9 @@ REGIONS = ("frankfurt", "london", "virginia")
 #: The model needs 621 MiB of float32 weights and 90 MiB of KV cache. Four fifths of three such devices hold that (the
 #: rest is kept back for the loss of a site), four fifths of two do not, and the whole of two does.
 DEVICE = "cpu,threads=1,memory=400MiB"
-#: For a GGUF file the devices are sized to this context, and have no room for a draft model.
+#: For llama.cpp the devices are sized to this context, and have no room for a draft model.
 CONTEXT = 2048
-GGUF_CONSTRAINTS = {"context": CONTEXT, "draft": "off"}
+GGML_CONSTRAINTS = {"context": CONTEXT, "draft": "off"}
 PROMPT = "Tell a short story about a lighthouse."
 #: Tokens before the kill: enough for a steady rate, few enough that most of the answer is still to come.
 KILL_AFTER = 24
@@ -51,16 +52,20 @@ STALLED = 2.5
 READY_TIMEOUT_S = 180.0
 
 
+def _by_llama_cpp(model: Path) -> bool:
+    return model.is_file() or not has_pytorch()
+
+
 def command(arguments: Sequence[str]) -> int:
     """Run the demo as `mesh demo ARGUMENTS`. Returns 0 only if the tokens equal the reference's."""
     options = _parser().parse_args(list(arguments))
     model = model_folder(options.model)
-    is_gguf = model.is_file()
-    text = COUNTING if is_gguf and options.prompt == PROMPT else options.prompt
+    is_ggml = _by_llama_cpp(model)
+    text = COUNTING if is_ggml and options.prompt == PROMPT else options.prompt
     messages = [{"role": "user", "content": text}]
     request = Question(text if text == COUNTING else messages, options.max_tokens, ends=True)
     device, settings = DEVICE, dict[str, Any](transport=options.transport)
-    if is_gguf:
+    if is_ggml:
         memory_bytes, settings["reserve"] = memory_for(model_from(str(model)), len(REGIONS), 1, CONTEXT, dtype=None)
         device = f"cpu,threads=1,memory={memory_bytes}B"
     _title(f"Three sites on this machine, as far apart as {', '.join(REGIONS)}")
@@ -70,13 +75,13 @@ def command(arguments: Sequence[str]) -> int:
         outcome = trio.run(_run, found, model, request, text)
     if outcome.answer.error:
         raise JobFailed(f"the answer broke off after {len(outcome.answer.tokens)} tokens: {outcome.answer.error}")
-    if not is_gguf:
+    if not is_ggml:
         _title("The whole model in one process, for comparison (transformers, float32, greedy)")
         asked = {"prompt": request.prompt, "max_tokens": options.max_tokens}
         (outcome.answer.expected,) = reference_tokens(str(model), [asked])
     if options.json is not None:
         options.json.write_text(json.dumps(outcome.to_dict(), indent=2) + "\n")
-    _summary(outcome, "an undisturbed run" if is_gguf else "the whole model")
+    _summary(outcome, "an undisturbed run" if is_ggml else "the whole model")
     return 1 if outcome.record.faults else 0
 
 
@@ -135,20 +140,20 @@ class DemoOutcome:
 
 
 async def _run(found: DrillSites, model: Path, request: Question, title: str) -> DemoOutcome:
-    is_gguf = await trio.Path(model).is_file()
+    is_ggml = await trio.to_thread.run_sync(_by_llama_cpp, model)
     async with aio.Mesh(found.address(found.owner)) as client:
         snapshot = await client.topology()
         show_topology(snapshot)
-        _title(f"{last_part(without_snapshots(str(model)))} over them{'' if is_gguf else ', in float32'}")
+        _title(f"{last_part(without_snapshots(str(model)))} over them{'' if is_ggml else ', in float32'}")
         started = time.monotonic()
-        job = await client.submit(model, "auto", GGUF_CONSTRAINTS if is_gguf else {"dtype": "float32"})
+        job = await client.submit(model, "auto", GGML_CONSTRAINTS if is_ggml else {"dtype": "float32"})
         try:
             await job.wait(READY_TIMEOUT_S)
             ready_s = time.monotonic() - started
             assert job.plan is not None, "a ready job has a plan"
             show_layout(job.plan)
             say(f"Ready {ready_s:.1f} s after it was submitted.")
-            if is_gguf:
+            if is_ggml:
                 _title("An undisturbed run, for comparison")
                 whole = await job.generate(request.prompt, max_tokens=request.max_tokens)
                 request = replace(request, expected=whole.token_ids)
@@ -235,7 +240,7 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="mesh demo", description=__doc__.splitlines()[0])
     parser.add_argument("--json", type=Path, metavar="FILE", help="write what was seen as JSON")
     parser.add_argument("--model", metavar="MODEL", help=f"folder, .gguf file or Hugging Face id [default: {MODEL}]")
-    parser.add_argument("--prompt", default=PROMPT, help="what to ask [default: a story; a GGUF model counts]")
+    parser.add_argument("--prompt", default=PROMPT, help="what to ask [default: a story; with llama.cpp, to count]")
     parser.add_argument("--max-tokens", type=int, default=96, metavar="N", help="length of the answer [default: 96]")
     parser.add_argument("--transport", choices=("auto", "tcp", "ucx"), default="auto", help="how tensors travel")
     parser.add_argument("--debug", action="store_true", help="show a stack trace with an error")

@@ -137,6 +137,8 @@ def _check_causal(document: Mapping[str, Any], where: Path | str) -> None:
     """Raise ModelError unless the config describes a supported causal decoder with a language-model head."""
     family, kind = document["model_type"], _kind(document)
     head = causal().get(family)
+    if not causal():  # without transformers only the name of the class tells what it is
+        head = family
     if head is None:
         if _known(family):
             raise ModelError(f"{where}: {kind} is not a decoder-only language model")

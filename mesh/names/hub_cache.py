@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from mesh.errors import ModelError
+from mesh.models.converted import is_converted
 from mesh.models.families import check_served
 from mesh.models.files import read_config
 from mesh.models.gguf_names import GGUF_GLOB, HEAD_MARK, first_part, is_accessory, quantisation_of
@@ -31,6 +32,8 @@ class HubCacheModel(NamedTuple):
     name: str
     size_bytes: int
     files: tuple[Path, ...]
+    #: Whether it is safetensors that run without PyTorch.
+    is_converted: bool = False
 
 
 def cached_models(cache: Path) -> list[HubCacheModel]:
@@ -87,7 +90,7 @@ def _models(repository: str, home: Path) -> Iterator[HubCacheModel]:
     for revision, folder in _snapshots(home):
         tensors = sorted(islice(folder.glob("model*.safetensors"), MAX_FILES))
         if _complete(tensors) and (folder / "config.json").is_file() and _decodes_text(folder):
-            yield _model(repository + revision, tensors)
+            yield _model(repository + revision, tensors)._replace(is_converted=_is_converted(folder))
         groups: dict[str, list[Path]] = {}
         for file in sorted(islice(folder.rglob(GGUF_GLOB), MAX_FILES)):
             if not is_accessory(path := file.relative_to(folder).as_posix()):
@@ -126,6 +129,9 @@ def _complete(files: list[Path]) -> bool:
 
 def _model(name: str, files: list[Path]) -> HubCacheModel:
     return HubCacheModel(name, sum(file.stat().st_size for file in files), tuple(files))
+
+
+_is_converted = lru_cache(maxsize=MAX_REPOSITORIES)(is_converted)
 
 
 @lru_cache(maxsize=MAX_REPOSITORIES)

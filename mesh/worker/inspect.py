@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Any
 
 from mesh.errors import MeshError, ModelError
 from mesh.models.adapters import BASE, adapter_config, adapter_shape, gguf_adapter_config
+from mesh.models.converted import why_pytorch
 from mesh.models.families import check_served, is_encoder
 from mesh.models.files import (
     FLAT_POOLING,
@@ -159,7 +160,7 @@ def _inspect(path: Path, part: Path, kept: Path, *, pytorch: bool) -> dict[str, 
     if not is_encoder(config):
         _check_folder(path, config)
     if not has_pytorch():
-        raise ModelError(f"{needs_pytorch(f'{path} is no GGUF file, and')}, or name a GGUF model")
+        return _inspect_converted(path, config)
     if not pytorch:
         raise _PyTorchWanted
     set_up_libraries()
@@ -182,6 +183,16 @@ def _inspect(path: Path, part: Path, kept: Path, *, pytorch: bool) -> dict[str, 
         # If transformers adds an EOS token to a vocabulary without one, the model never generates it.
         "eos": _eos(path if (path / "tokenizer.json").is_file() else part),
     }
+
+
+def _inspect_converted(path: Path, config: dict[str, Any]) -> dict[str, Any]:
+    """Inspect safetensors where PyTorch is missing. Their tokenizer.json is taken as it is."""
+    if why := "it is a GGUF file in a folder" if gguf_of(path) else why_pytorch(path, config):
+        raise ModelError(f"{needs_pytorch(f'{path} ({why})')} and restart the peer, or name a GGUF file")
+    from mesh.worker.loader.header_spec import checkpoint_spec
+
+    spec = _with_formats(checkpoint_spec(path, config), config, path, [])
+    return {"spec": spec.to_dict(), "tokenizer": str(path), "path": str(path), "eos": _eos(path)}
 
 
 def _is_kept_gguf(file: Path, config: Mapping[str, Any]) -> bool:
@@ -241,7 +252,7 @@ def _describe_by_kind(
         config = config or config_of(headers)
         check_tokenizer(headers[0])
         check_served(config, path)
-        from mesh.worker.loader.gguf_spec import gguf_spec
+        from mesh.worker.loader.header_spec import gguf_spec
 
         spec = _with_formats(gguf_spec(headers, config, path.stem), config, path, headers)
         return with_projector(spec, headers, part), config
@@ -367,7 +378,8 @@ def _key(path: Path) -> str:
     files = model_files(path) if path.is_file() else sorted([*path.iterdir(), *(path / TEMPLATES).glob("*.jinja")])
     files = [file for file in (*files, path / POOLING_FILES[-1]) if file.is_file()]
     stats = [(file.name, file.stat().st_mtime_ns, file.stat().st_size) for file in files]
-    document = json.dumps([VERSION, str(path), stats])
+    # transformers may find more in a folder, such as another tokenizer, once it is installed.
+    document = json.dumps([VERSION, str(path), stats, *([] if path.is_file() or has_pytorch() else [NO_PYTORCH])])
     return hashlib.blake2b(document.encode(), digest_size=16).hexdigest()
 
 

@@ -22,11 +22,12 @@ from simulations.latency import Matrix, load_rtt
 from simulations.processes import POLL_S, DrillError, Fleet, SiteSpec, wait_converged
 from simulations.regions import LOCATIONS, REGIONS, matrix
 from topology import Device, Link, ModelSpec, Site, Snapshot, partition
+from topology.model import GGML
 from topology.snapshot import Decoding
 
 PUBLISHER, MODEL = "HuggingFaceTB", "SmolLM2-135M-Instruct"
 _SET_UP: Final = Path(__file__).parents[2] / ".models"
-_GGUF_FILE, _GGUF_NAME = _SET_UP / f"{MODEL}.Q4_1.gguf", "smollm2:135m-q4_K_M"
+_GGUF_FILE: Final = _SET_UP / f"{MODEL}.Q4_1.gguf"
 #: Configured, not measured: a plan then depends on the drill alone, and no site spends seconds on calibration.
 FLOPS: Final = 50e9
 BANDWIDTH: Final = 10e9
@@ -47,15 +48,15 @@ def model_folder(given: str | None) -> Path:
 
     Raises ModelError, before any weights are downloaded, for a model that needs PyTorch where that is missing.
     """
-    here, at_hub = (_SET_UP / MODEL, f"{PUBLISHER}/{MODEL}") if has_pytorch() else (_GGUF_FILE, _GGUF_NAME)
-    name = resolve_here(given or (str(here) if here.exists() else at_hub))
+    here = _SET_UP / MODEL if has_pytorch() else _GGUF_FILE
+    name = resolve_here(given or (str(here) if here.exists() else f"{PUBLISHER}/{MODEL}"))
     if not has_pytorch():
         inspected(name)
     return resolve(name)
 
 
 def default_dtype() -> str | None:
-    """The constraint `dtype`: float32, whose rounding changes no token. Without PyTorch the weights stay quantised."""
+    """The constraint `dtype`: float32, whose rounding changes no token. Without PyTorch, that of the files."""
     return "float32" if has_pytorch() else None
 
 
@@ -80,7 +81,7 @@ def memory_for(
     Returns each device's memory in bytes, and the reserve. With the reserve, one site fewer could not hold the model.
     Without it, `sites - lost` sites can. `backend` and `dtype` are the job's constraints.
     """
-    roomy = _snapshot(model, sites)
+    roomy, backend = _snapshot(model, sites), backend or (None if has_pytorch() else GGML)
     constraints = {"stages": sites, "dtype": dtype, "context": context, "backend": backend}
     plan = partition(roomy, model, constraints, strategy="pipeline")
     total = sum(plan.memory_bytes.values())

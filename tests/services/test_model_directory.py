@@ -1,5 +1,6 @@
 """What a name may resolve to at a peer, by who asks and by who published it."""
 
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -224,6 +225,18 @@ def test_a_folder_and_a_file_of_one_name_keep_the_ids_of_release_0_2():
     assert [find(each, known).names[-1] for each in ids] == ids == ["gull", "gull.gguf"]
 
 
+def test_a_model_is_listed_with_the_size_of_its_weights_and_not_of_what_was_made_from_them(tmp_path):
+    file, kept = tmp_path / "gull.gguf", tmp_path / "kept"
+    file.write_bytes(bytes(1000))
+    kept.mkdir()
+    (kept / "model.gguf").symlink_to(file)
+    for name in ("config.json", "tokenizer.json"):
+        (kept / name).write_text("{}")
+    lima = LocalModels("lima", withhold=(), publish=lambda entry: None, held=dict)
+    lima.note_opened(str(kept), "gull")
+    assert [row["bytes"] for row in listing((), {"sites": lima.holdings()}, 0)["models"]] == [1000]
+
+
 async def test_a_site_without_pytorch_knows_which_models_of_another_site_need_it(tmp_path, monkeypatch):
     held = {}
     lima = LocalModels("lima", withhold=(), publish=lambda entry: held.update(lima=entry), held=dict)
@@ -231,7 +244,8 @@ async def test_a_site_without_pytorch_knows_which_models_of_another_site_need_it
         (tmp_path / name).mkdir()
         (tmp_path / name / file).touch()
         lima.note_opened(str(tmp_path / name), name)
-    lima.hub_changed({"own/tern": 1, "own/tern-GGUF:Q4_0": 1})
+    lima.note_opened(str(Path(__file__).parents[2] / ".models" / "SmolLM2-135M-Instruct"), "converted")
+    lima.hub_changed({"own/tern": 1, "own/tern-GGUF:Q4_0": 1, "own/llama": 1}, ["own/llama"])
     found = directory(tmp_path)
     found._weights.local._held = lambda: held
     assert not found.lacking_pytorch()

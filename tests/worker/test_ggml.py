@@ -27,6 +27,9 @@ from mesh.worker.backends.ggml.files.slices import GGUFModel, cut
 from mesh.worker.backends.ggml.sizes import formats
 from mesh.worker.backends.ggml.stage import GgmlStage
 from mesh.worker.backends.pytorch.stage import StageModel
+from mesh.worker.inspect import _spec
+from mesh.worker.loader.header_spec import checkpoint_spec
+from mesh.worker.loader.source import open_model
 from mesh.worker.loading import load_stage
 from topology import Device, Link, ModelSpec, Site, Snapshot, partition
 from topology.constraints import DEFAULT_CODE
@@ -120,11 +123,26 @@ def test_a_checkpoint_gives_the_logits_of_transformers(tmp_path, family, changes
     model = build(family, **changes)
     model.save_pretrained(tmp_path)
     _check_logits(model, tmp_path)
+    _check_spec(tmp_path)
 
 
 @pytest.mark.parametrize("family", ["mixtral", "olmo2", "phi3", "qwen2_moe", "qwen3_moe"])
 def test_experts_and_fused_matrices_are_where_llama_cpp_wants_them(tmp_path, family):
     _check_logits(write(family, tmp_path), tmp_path)
+    _check_spec(tmp_path)
+
+
+def _check_spec(folder):
+    """A site without PyTorch plans the checkpoint as one with it does."""
+    assert checkpoint_spec(folder, read_config(folder)) == _spec(open_model(str(folder)), folder)
+
+
+@pytest.mark.parametrize("change", [{"intermediate_size": 8}, {"num_key_value_heads": 1}, {"hidden_size": 8}])
+def test_a_checkpoint_that_does_not_fit_its_config_is_refused_without_pytorch(tmp_path, change):
+    build("qwen2").save_pretrained(tmp_path)
+    (tmp_path / "config.json").write_text(json.dumps(read_config(tmp_path) | change))
+    with pytest.raises(ModelError, match=str(tmp_path)):
+        checkpoint_spec(tmp_path, read_config(tmp_path))
 
 
 @pytest.mark.parametrize("family", FAMILIES)

@@ -18,7 +18,7 @@ from mesh.models.text.tokenizer import Text
 from mesh.weights.scan import scan
 from mesh.worker.backends.pytorch.stage import StageModel
 from mesh.worker.inspect import _spec, inspect_model
-from mesh.worker.loader.gguf_spec import gguf_spec
+from mesh.worker.loader.header_spec import gguf_spec
 from mesh.worker.loader.source import open_model
 
 PROMPT = [3, 14, 15, 9, 26, 5, 35, 8, 9, 79, 32, 38]

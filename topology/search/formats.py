@@ -71,8 +71,10 @@ def _of_ggml(model: ModelSpec, requested: Constraints) -> tuple[Format, ...]:
 def backend_choices(
     snapshot: Snapshot, model: ModelSpec, asked: Constraints, previous: Plan | None
 ) -> list[Constraints]:
-    """The constraints to plan with, in turn: a float32 GGUF file goes to llama.cpp where PyTorch is missing."""
-    is_float32 = any(each.backend == GGML and each.own and each.name in _FLOAT32 for each in model.formats)
+    """The constraints to plan with, in turn: float32 weights go to llama.cpp where PyTorch is missing."""
+    known = [each for each in model.formats if each.backend == GGML]
+    stored = [each.name for each in known if each.own] or [each.name for each in known if each.name == model.dtype]
+    is_float32 = any(name in _FLOAT32 for name in stored)
     if not is_float32 or asked.backends or asked.formats or asked.dtype not in (None, "auto", "float32"):
         return [asked]
     sites, by_ggml = allowed_sites(snapshot, asked), replace(asked, backend=GGML)

@@ -137,7 +137,7 @@ def examine(config: PeerConfig) -> Iterator[Finding]:
     yield identity(config, status)
     yield libraries()
     if not has_pytorch():
-        missing = "not installed: GGUF models run, but no safetensors, training or --self-test"
+        missing = "not installed: GGUF files and the common families of safetensors run, but no training or --self-test"
         yield Finding("PyTorch", NOTICE, missing, install_pytorch())
     yield clock(status)
     yield from stores(config)

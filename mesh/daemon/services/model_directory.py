@@ -118,7 +118,7 @@ class ModelDirectory:
 
     def lacking_pytorch(self) -> set[str]:
         """The held models that cannot be submitted here, because it takes PyTorch to inspect them."""
-        return set() if has_pytorch() else self._weights.local.safetensors()
+        return set() if has_pytorch() else self._weights.local.needing_pytorch()
 
     def may_stand_in(self, name: str) -> bool:
         """Whether a held model may answer for a Hugging Face id that ends with its name.
@@ -337,7 +337,8 @@ class ModelDirectory:
         except ModelError as error:
             logger.warning("the hub's cache is not listed: %s", error)
         else:
-            self._weights.local.hub_changed({model.name: model.size_bytes for model in found})
+            sizes = {model.name: model.size_bytes for model in found}
+            self._weights.local.hub_changed(sizes, [model.name for model in found if model.is_converted])
 
     async def _resolver(self, user: User) -> NameResolver:
         """Build a name resolver over the models that the daemon knows from memory, and those in the hub's cache."""

@@ -20,10 +20,10 @@ from mesh.models.gguf_parts import gguf_of, parts
 from mesh.models.resolve import resolve
 from mesh.models.tensor_names import by_module, check_layers, missing
 from mesh.worker.loader.boxes import boxes_of, read, whole
+from mesh.worker.loader.header_spec import default_dtype
 from mesh.worker.loader.packed import PackedBlock, stacked
 from mesh.worker.loader.quantised import DequantisedTensors, dequantised
 from mesh.worker.loader.tensors import Tensors
-from topology.model import DTYPE_BYTES
 
 #: Rows looked at together where a block has to be read again.
 _ROWS = 1024
@@ -181,18 +181,10 @@ class ModelSource:
         return out
 
     def default_dtype(self) -> str:
-        """Return the dtype to run in: the checkpoint's own if it is "float32", "bfloat16" or "float16", else "float32".
-
-        So float64, files without a usable floating type, and GGUF all get float32.
-        """
+        """Return the dtype to run in. GGUF gets float32."""
         if self.gguf:
             return "float32"
-        named = self.config.get("dtype") or self.config.get("torch_dtype")
-        if not isinstance(named, str):
-            stored = (str(self._tensors.dtype(name)) for name in sorted(self._tensors.names()))
-            named = next((dtype for dtype in stored if dtype.removeprefix("torch.") in DTYPE_BYTES), "")
-        named = named.removeprefix("torch.")
-        return named if named in DTYPE_BYTES else "float32"
+        return default_dtype(self.config, (str(self._tensors.dtype(name)) for name in sorted(self._tensors.names())))
 
     def close(self) -> None:
         """Close the model's files. A later read reopens them."""

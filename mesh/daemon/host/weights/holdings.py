@@ -2,12 +2,12 @@
 
     {"models": [{"root", "name", "layers": [[start, end]...], "whole", "bytes", "total", "cached", "stat"}...],
      "cache": {"used", "limit"}, "hub": [[name, bytes]...], "files": [index...], "safetensors": [index...],
-     "modelfiles": [[key, version]...]}
+     "converted": [index...], "hub_converted": [index...], "modelfiles": [[key, version]...]}
 
 `root` is empty for files that have not been hashed yet. `total` is 0 if unknown. `hub` lists the models in the site's
-Hugging Face cache, if there are any. `files` has the indices of the models that are a file NAME.gguf, and
-`safetensors` those of the models in that format.
-`stat` is the size and the time of a file that the site offers; its `total` also counts the tokenizer made from it.
+Hugging Face cache, if there are any. `files` has the indices of the models that are a file NAME.gguf, `safetensors`
+those of the models in that format, and `converted` those of them that need no PyTorch, as `hub_converted` has for
+`hub`. `stat` is the size and the time of a whole model's weight files; their `total` also counts the tokenizer.
 `modelfiles` has the `modelfile_key` of each model that has an ollama Modelfile, and a hash of that Modelfile.
 """
 
@@ -118,6 +118,14 @@ def read_files(entry: Any, key: str = "files") -> set[str]:
         return {str(entry["models"][index]["name"]) for index in entry[key][:MAX_HELD]}
     except (LookupError, TypeError):
         return set()
+
+
+def read_converted(entry: Any) -> set[str]:
+    """The names of the safetensors in a site's gossip entry that run without PyTorch. Release 0.3 names none."""
+    names = read_files(entry, "converted")
+    with suppress(LookupError, TypeError):
+        names |= {str(entry["hub"][index][0]) for index in _rows(entry, "hub_converted")}
+    return names
 
 
 def modelfile_key(name: str) -> bytes:

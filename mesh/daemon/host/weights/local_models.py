@@ -18,15 +18,17 @@ from mesh.daemon.host.weights.holdings import (
     of_folder,
     of_hub,
     of_store,
+    read_converted,
     read_files,
     read_hub,
     read_modelfiles,
     size_of,
 )
 from mesh.daemon.host.weights.withheld import effective, fits, unmatched
+from mesh.models.converted import is_converted
 from mesh.models.gguf_names import is_gguf, without_gguf
 from mesh.models.hub import HubName
-from mesh.names.drafts import source_of
+from mesh.names.drafts import source_of, weight_bytes
 from mesh.names.folders import FoundModel
 from mesh.weights.calls import StoredModel
 
@@ -58,6 +60,7 @@ class LocalModels:
         #: The sizes of the models in the Hugging Face cache, by name. They are published, but other sites can fetch
         #: only those that a job has opened.
         self.hub: dict[str, int] = {}
+        self._hub_converted: set[str] = set()
         #: The GGUF models in the site's folder and stores, by name.
         self.found: dict[str, FoundModel] = {}
         self._cache: dict[str, int] = {}
@@ -115,26 +118,30 @@ class LocalModels:
         versions = {site: read_modelfiles(entry).get(key) for site, entry in self._held().items() if site != self.site}
         return {site: version for site, version in versions.items() if version and self.alive(site)}
 
-    def safetensors(self) -> set[str]:
-        """The names of all sites' models that are known to be safetensors."""
+    def needing_pytorch(self) -> set[str]:
+        """The names of all sites' safetensors, but for those that their holder says llama.cpp converts."""
         others = [entry for site, entry in self._held().items() if site != self.site]
         at_hub = (*self.hub, *(name for entry in others for name in read_hub(entry)))
         names = {name for name in at_hub if (parsed := HubName.parse(name)) and not parsed.is_gguf}
-        return names.union(self._own_safetensors(), *(read_files(entry, "safetensors") for entry in others))
+        names = names.union(self._folders(_has_safetensors), *(read_files(entry, "safetensors") for entry in others))
+        return names.difference(self._converted(), *map(read_converted, others))
 
-    def _own_safetensors(self) -> set[str]:
+    def _converted(self) -> set[str]:
+        return self._folders(_is_converted) | self._hub_converted
+
+    def _folders(self, is_wanted: Callable[[str], bool]) -> set[str]:
         folders = (*self.opened.items(), *((row["path"], row["name"]) for row in self.rows))
-        return {name for path, name in folders if _has_safetensors(path)}
+        return {name for path, name in folders if is_wanted(path)}
 
     def store_changed(self, rows: list[StoredModel], cache: dict[str, int]) -> None:
         """Record the store's latest list of models and its cache usage, and publish them."""
         self.rows, self._cache = rows, cache
         self._tell()
 
-    def hub_changed(self, sizes: dict[str, int]) -> None:
-        """Record the models that the hub's cache holds, with their sizes in bytes."""
-        if sizes != self.hub:
-            self.hub = sizes
+    def hub_changed(self, sizes: dict[str, int], converted: Collection[str] = ()) -> None:
+        """Record the models that the hub's cache holds, with their sizes in bytes, and which need no PyTorch."""
+        if (sizes, set(converted)) != (self.hub, self._hub_converted):
+            self.hub, self._hub_converted = sizes, set(converted)
             self._tell()
 
     def found_changed(self, found: dict[str, FoundModel]) -> None:
@@ -193,13 +200,18 @@ class LocalModels:
         for name, found in self.found.items():
             if len(announced) < MAX_HELD and name not in named and not self.withheld(name, found.path):
                 announced.append(of_folder(name, found.size_bytes))
-        for row in announced:
+        paths = {name: path for path, name in self.opened.items()} | {row["name"]: row["path"] for row in rows}
+        for row in (row for row in announced if row["whole"]):
             if not row["cached"] and (file := self.found.get(row["name"])):
                 row["stat"] = [file.size_bytes, file.modified_s]
-        hub = [[name, size] for name, size in self.hub.items() if not self.withheld(name, name)]
-        more: dict[str, list[Any]] = {"hub": of_hub(hub)}
-        for key, names in ("files", self.files()), ("safetensors", self._own_safetensors()):
+            elif stat := _stat_of(paths.get(row["name"], ""), row["total"]):
+                row["stat"] = list(stat)
+        hub = of_hub([[name, size] for name, size in self.hub.items() if not self.withheld(name, name)])
+        safetensors, converted = self._folders(_has_safetensors), self._converted()
+        more: dict[str, list[Any]] = {"hub": hub}
+        for key, names in ("files", self.files()), ("safetensors", safetensors), ("converted", safetensors & converted):
             more[key] = [index for index, row in enumerate(announced) if row["name"] in names]
+        more["hub_converted"] = [index for index, (name, _) in enumerate(hub) if name in converted]
         # Other sites can also ask for a model that is not announced, once a job has opened it.
         named = {row["name"] for row in announced} | set(self.opened.values())
         versions = {name: each.modelfile_version for name, each in self.found.items() if name in named}
@@ -220,6 +232,21 @@ def _has_safetensors(path: str) -> bool:
         return any(Path(path).glob("*.safetensors"))
     except OSError:
         return False
+
+
+@lru_cache(maxsize=4096)
+def _is_converted(path: str) -> bool:
+    return _has_safetensors(path) and is_converted(Path(path))
+
+
+@lru_cache(maxsize=4096)
+def _stat_of(path: str, total_bytes: int) -> tuple[int, int] | None:
+    """The size and the time of a model's weight files, without its tokenizer. `total_bytes` only keys the cache."""
+    try:
+        source = source_of(Path(path))
+        return (size, int(source.stat().st_mtime)) if path and (size := weight_bytes(source)) else None
+    except OSError:
+        return None
 
 
 def matches(name: str, patterns: Sequence[str]) -> bool:

@@ -1,6 +1,6 @@
 """Converts a safetensors checkpoint as llama.cpp's own converter would, a few rows at a time.
 
-The supported families are in `mesh.worker.backends.ggml.support`. Settings that llama.cpp would silently ignore are
+The supported families are in `mesh.models.converted`. Settings that llama.cpp would silently ignore are
 refused by name. Tensor names come from gguf-py.
 """
 
@@ -16,12 +16,13 @@ import numpy as np
 from gguf import MODEL_ARCH, MODEL_ARCH_NAMES, TensorNameMap, get_tensor_name_map
 
 from mesh.errors import ModelError
+from mesh.models.converted import FAMILIES, rope_of
 from mesh.models.files import read_config
 from mesh.models.tensor_names import by_module
 from mesh.worker.backends.ggml.files.numbers import Numbers
 from mesh.worker.backends.ggml.files.repacking import kind_of, repacked
 from mesh.worker.backends.ggml.files.tensors import Tensor, converted, from_rows
-from mesh.worker.backends.ggml.support import FAMILIES, FORMATS, refusal, rope_of
+from mesh.worker.backends.ggml.support import FORMATS, refusal
 
 _EXPERT: Final = re.compile(r"\.experts\.(\d+)\.")
 _EXPERTS: Final = {
