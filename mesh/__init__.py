@@ -2,7 +2,7 @@
 
     import mesh
 
-    job = mesh.submit(model="smollm2:135m-q4_K_M", constraints={"min_latency": "low"})
+    job = mesh.submit(model="smollm2:135m", constraints={"min_latency": "low"})
     job.wait()
     print(job.generate("The sea is", max_tokens=32).text)
 

@@ -222,6 +222,8 @@ class QuotaExceeded(MeshError):
 
 #: Exit code of a command that Ctrl-C ended: 128 + SIGINT, as shells expect.
 EXIT_INTERRUPTED = 130
+#: How errors tell a Python program to name a peer. The command line puts its flag in place of these words.
+BY_ADDRESS = 'with mesh.connect("HOST:PORT") or in MESH_PEER'
 
 
 class MachineNotReady(ConfigError):

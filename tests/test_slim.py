@@ -17,7 +17,7 @@ from mesh.common.codec import convert
 from mesh.config import PeerConfig
 from mesh.devices.device import LocalDevice
 from mesh.errors import ModelError
-from mesh.models.hub import HubName
+from mesh.names.catalog import catalog
 from mesh.names.listing import listing
 from mesh.names.quantised import with_site
 from mesh.names.resolver import NameResolver
@@ -73,8 +73,23 @@ def test_a_gguf_model_is_inspected_without_pytorch(tmp_path):
     assert (answer["spec"]["layers"], answer["spec"]["heads"]) == (30, 9)
 
 
-def test_safetensors_are_refused_with_the_command_that_installs_pytorch(tmp_path):
-    message = json.loads(run("mesh.worker.inspect", "--cache", tmp_path, MODEL).stdout)["message"]
+def test_safetensors_that_llama_cpp_converts_are_inspected_without_pytorch_and_anew_with_it(tmp_path):
+    spec = json.loads(run("mesh.worker.inspect", "--cache", tmp_path, MODEL).stdout)["spec"]
+    assert (spec["layers"], spec["heads"], spec["dtype"]) == (30, 9, "bfloat16")
+    done = run("mesh.worker.inspect", NO_PYTORCH, "--cache", tmp_path, MODEL, hidden=())
+    assert done.returncode == EXIT_NEEDS_PYTORCH
+
+
+@pytest.mark.parametrize(
+    ("change", "why"),
+    [({"model_type": "gpt2", "architectures": ["GPT2LMHeadModel"]}, "model_type gpt2"), ({}, "no tokenizer.json")],
+)
+def test_other_safetensors_are_refused_with_the_command_that_installs_pytorch(tmp_path, change, why):
+    (tmp_path / "config.json").write_text(json.dumps(json.loads((MODEL / "config.json").read_text()) | change))
+    (tmp_path / "model.safetensors").symlink_to(MODEL / "model.safetensors")
+    (tmp_path / "vocab.json").write_text("{}")
+    message = json.loads(run("mesh.worker.inspect", "--cache", tmp_path / "cache", tmp_path).stdout)["message"]
+    assert why in message
     assert shlex.split(message.split("`")[1]) == [
         sys.executable,
         "-P",
@@ -86,17 +101,14 @@ def test_safetensors_are_refused_with_the_command_that_installs_pytorch(tmp_path
     ]
 
 
-def test_an_inspector_that_may_not_import_pytorch_asks_for_one_that_may(tmp_path):
-    done = run("mesh.worker.inspect", NO_PYTORCH, "--cache", tmp_path, MODEL, hidden=())
-    assert done.returncode == EXIT_NEEDS_PYTORCH
-
-
-def test_the_help_and_the_list_suggest_only_gguf_models():
+def test_the_help_and_the_list_suggest_only_what_runs_without_pytorch():
     sources = "".join(path.read_text() for path in (ROOT / "mesh" / "cli").rglob("*.py"))
     examples = re.findall(r"(?:Try|Example): mesh \w+ (smol[\w:.-]+)", sources, re.IGNORECASE)
     offered = [each["fits_as"] for each in listing((), {"pytorch": False}, 1 << 50)["catalog"] if each["fits_as"]]
-    assert examples and offered
-    assert [name for name in examples + offered if not HubName.parse(NameResolver().resolve(name)).is_gguf] == []
+    assert examples and {"smollm2:135m", "smollm3:3b-q4_k_m"} <= set(offered)
+    needing = {entry.model for entry in catalog() if entry.pytorch}
+    assert "openai-community/gpt2" in needing
+    assert [name for name in examples + offered if NameResolver().resolve(name) in needing] == []
 
 
 def test_the_doctor_says_how_to_add_pytorch(tmp_path, monkeypatch):
@@ -129,7 +141,7 @@ def test_drills_refuse_safetensors_before_a_download(command, monkeypatch, capsy
     monkeypatch.setattr(ground, "has_pytorch", lambda: False)
     monkeypatch.setattr(ground, "inspected", Mock(side_effect=ModelError(needs_pytorch("it"))))
     monkeypatch.delattr(ground, "resolve")
-    assert main([*command.split(), "--model", "smollm2:135m"])
+    assert main([*command.split(), "--model", "gpt2"])
     assert capsys.readouterr() == ("", f"error: {needs_pytorch('it')}\n")
 
 

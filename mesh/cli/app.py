@@ -25,8 +25,7 @@ def application(verb: str = "") -> typer.Typer:
     app = typer.Typer(
         name="mesh",
         cls=Sections,
-        help="Run one language model on devices at several sites that are far apart.\n\n"
-        "Try: mesh run smollm2:135m-q4_K_M",
+        help="Run one language model on devices at several sites that are far apart.\n\nTry: mesh run smollm2:135m",
         add_completion=False,
         pretty_exceptions_enable=False,
         rich_markup_mode=None,

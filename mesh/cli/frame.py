@@ -21,7 +21,7 @@ import typer
 from mesh.cli.interrupt import INTERRUPT
 from mesh.common.environment import unknown_variables
 from mesh.common.user_text import read_secret
-from mesh.errors import EXIT_INTERRUPTED, ConfigError, MeshError, one_line
+from mesh.errors import BY_ADDRESS, EXIT_INTERRUPTED, ConfigError, MeshError, one_line
 
 P = ParamSpec("P")
 
@@ -62,7 +62,7 @@ class Reporter:
 
     def error(self, code: str, message: str) -> None:
         """Print an error as one line on stderr."""
-        message = one_line(message)
+        message = one_line(message).replace(BY_ADDRESS, "with --peer")
         line = json.dumps({"error": code, "message": message}) if self.json else f"error: {message}"
         print(line, file=sys.stderr, flush=True)
 

@@ -1,7 +1,7 @@
 """The client for services under trio: the same names as the blocking client, awaited.
 
     async with await aio.connect() as mesh:
-        job = await mesh.submit("smollm2:135m-q4_K_M")
+        job = await mesh.submit("smollm2:135m")
         await job.wait()
         async with job.stream("The sea is") as stream:
             async for chunk in stream:

@@ -29,7 +29,7 @@ class ServedModel(BaseModel):
     def _table(cls, value: object) -> object:
         table = {"model": value} if isinstance(value, str) else value
         if not isinstance(table, dict) or "model" not in table:
-            raise ValueError('each entry needs a model, such as model = "smollm2:135m-q4_K_M"')
+            raise ValueError('each entry needs a model, such as model = "smollm2:135m"')
         for key in sorted(table.keys() - cls.model_fields.keys()):
             raise ValueError(f"an entry has no key {key}; known are {', '.join(cls.model_fields)}")
         return table

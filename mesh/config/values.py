@@ -143,7 +143,7 @@ def _json(value: str) -> object:
 
 def _checked_aliases(value: dict[str, str]) -> dict[str, str]:
     if not all(text.strip() and text.isprintable() for pair in value.items() for text in pair):
-        raise ValueError('write NAME = "MODEL", such as chat = "smollm2:135m-q4_K_M"')
+        raise ValueError('write NAME = "MODEL", such as chat = "smollm2:135m"')
     return value
 
 

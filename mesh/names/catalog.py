@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import tomllib
 from functools import cache
 from importlib.resources import files
@@ -9,6 +10,10 @@ from typing import NamedTuple
 
 #: Bytes per weight in bfloat16, and in llama.cpp's Q8_0 and Q4_K_M including their scales.
 FULL_BYTES, Q8_BYTES, Q4_BYTES = 2.0, 1.0625, 0.61
+#: The quantisations that nearly every repository has.
+Q8, Q4 = "q8_0", "q4_k_m"
+#: Bytes per weight of Q4_K_M where rows are no multiple of 256, so that llama.cpp falls back to Q5_0 and Q8_0.
+_NARROW_Q4_BYTES = 0.78
 
 
 class CatalogEntry(NamedTuple):
@@ -20,10 +25,29 @@ class CatalogEntry(NamedTuple):
     gguf: str = ""
     #: A short name of the model that drafts for this one; empty for none.
     draft: str = ""
+    #: Whether the checkpoint needs PyTorch, because llama.cpp does not convert it (`mesh.models.converted`).
+    pytorch: bool = False
+    #: Whether its hidden size is no multiple of 256.
+    narrow: bool = False
+    #: What a recommended model is good for; empty for the others.
+    good_for: str = ""
 
     def size_bytes(self, bytes_per_weight: float = FULL_BYTES) -> int:
         """Estimate the memory that the model's weights take."""
         return round(self.billions * 1e9 * bytes_per_weight)
+
+    def quantised_bytes(self, quantisation: str) -> int:
+        """Estimate the size of a GGUF file by the bits in its quantisation's name; 0 if that has none."""
+        found = re.search(r"\d+", quantisation)
+        if found is None:
+            return 0
+        bits = int(found[0])
+        usual = {4: Q4_BYTES, 8: Q8_BYTES}.get(bits, (bits + (0.6 if bits < 8 else 0)) / 8)
+        return self.size_bytes(max(usual, _NARROW_Q4_BYTES) if self.narrow else usual)
+
+    def name_as(self, quantisation: str) -> str:
+        """The short name of the model's GGUF file in a quantisation; without one, its repository."""
+        return f"{self.names[0]}-{quantisation.lower()}" if quantisation else self.gguf
 
 
 @cache
@@ -37,6 +61,9 @@ def catalog() -> tuple[CatalogEntry, ...]:
             tuple(entry["names"]),
             _gguf_repository(model, entry.get("gguf", "")),
             entry.get("draft", ""),
+            entry.get("pytorch", False),
+            entry.get("narrow", False),
+            entry.get("good_for", ""),
         )
         for model, entry in table.items()
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
-from mesh.names.catalog import Q4_BYTES, CatalogEntry, catalog
+from mesh.names.catalog import Q4, CatalogEntry, catalog
 from mesh.names.forms import listed_name
 from mesh.protocol.job_states import ENDED
 from topology.constraints import PRIORITIES
@@ -17,8 +17,6 @@ if TYPE_CHECKING:
 
 #: Memory that a model needs for each byte of its weights: KV caches and buffers come on top.
 OVERHEAD: Final = 1.15
-#: The quantisation that is suggested for a model that does not fit as it is.
-QUANTISATION: Final = "q4_k_m"
 
 
 def usable_bytes(snapshot: Snapshot) -> int:
@@ -34,8 +32,14 @@ def idle_bytes(running: Mapping[str, tuple[str, RunningJob]]) -> int:
 def originals(sites: Iterable[Mapping[str, Any]]) -> dict[str, Mapping[str, Any]]:
     """The row that best describes each model of `sites`, by `listed_name`: a site's own file, or else the largest."""
     rows = (row for site in sites for row in site["models"])
-    ranked = sorted(rows, key=lambda row: ("file_bytes" not in row, -size_bytes(row), not row.get("root")))
+    ranked = sorted(
+        rows, key=lambda row: (not _is_own_file(row), "file_bytes" not in row, -size_bytes(row), not row.get("root"))
+    )
     return {listed_name(row["name"]): row for row in reversed(ranked)}
+
+
+def _is_own_file(row: Mapping[str, Any]) -> bool:
+    return "file_bytes" in row and not row.get("cached")
 
 
 def size_bytes(row: Mapping[str, Any]) -> int:
@@ -80,17 +84,19 @@ def listing(jobs: Iterable[JobStatus], known: Mapping[str, Any], free_bytes: int
 
 def _offered(entry: CatalogEntry, free_bytes: int, *, has_pytorch: bool) -> dict[str, Any]:
     """Describe a catalog entry. `fits_as` names its largest variant that runs, of `fits_bytes`, or is empty."""
-    name, full_bytes, quantised_bytes = entry.names[0], entry.size_bytes(), entry.size_bytes(Q4_BYTES)
+    name, full_bytes, quantised_bytes = entry.names[0], entry.size_bytes(), entry.quantised_bytes(Q4)
+    runs_whole = has_pytorch or not entry.pytorch
     fits_as, fits_bytes = "", 0
-    if has_pytorch and full_bytes * OVERHEAD <= free_bytes:
+    if runs_whole and full_bytes * OVERHEAD <= free_bytes:
         fits_as, fits_bytes = name, full_bytes
     elif entry.gguf and quantised_bytes * OVERHEAD <= free_bytes:
-        fits_as, fits_bytes = f"{name}-{QUANTISATION}", quantised_bytes
+        fits_as, fits_bytes = entry.name_as(Q4), quantised_bytes
     return {
         "name": name,
         "model": entry.model,
         "bytes": full_bytes,
         "fits_as": fits_as,
         "fits_bytes": fits_bytes,
-        "needs_pytorch": not (has_pytorch or entry.gguf),
+        "needs_pytorch": not (runs_whole or entry.gguf),
+        "good_for": entry.good_for,
     }

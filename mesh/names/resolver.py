@@ -149,14 +149,24 @@ class NameResolver:
         family = list(dict.fromkeys([*family, *(each for each in self._family(name) if each not in is_present)]))
         if len(family) > 1:
             return _ambiguous(name, family)
-        names = [*self.aliases, *present, *(each for entry in self.entries for each in entry.names)]
-        by_words = {"-".join(words(last_part(each))): each for each in reversed(names)}
-        near = family or [by_words[each] for each in difflib.get_close_matches("-".join(wanted), by_words, cutoff=0.7)]
+        near = family or self._near(wanted, present)
         hint = f"did you mean {' or '.join(near)}? Otherwise give" if near else "give"
         return UnknownModel(
             f"no model is called {name!r:.100}: {hint} a name from `mesh list --all`, a folder, a .gguf file, or a "
             f"Hugging Face id or URL, {EXAMPLE}"
         )
+
+    def _near(self, wanted: tuple[str, ...], present: Sequence[str]) -> list[str]:
+        """The names that are spelt most like `wanted`. If that is a family of the catalog, its sizes."""
+        names = [*self.aliases, *present, *(each for entry in self.entries for each in entry.names)]
+        families: dict[str, list[str]] = {}
+        for name in (entry.names[0] for entry in self.entries):
+            families.setdefault("-".join(words(name.partition(":")[0])), []).append(name)
+        single = {"-".join(words(last_part(each))): each for each in reversed(names)}
+        close = difflib.get_close_matches("-".join(wanted), families.keys() | single.keys(), cutoff=0.7)
+        if close and close[0] not in single:
+            return families[close[0]][:MAX_LISTED]
+        return [single[each] for each in close if each in single]
 
 
 def _untuned(name: str) -> tuple[str, ...]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 from mesh.common.address import DEFAULT_ADDRESS, split_address, with_port
-from mesh.errors import ConfigError
+from mesh.errors import BY_ADDRESS, ConfigError
 from mesh.rpc.running import called, running, wait_for_starts
 
 
@@ -32,7 +32,7 @@ def _here() -> str:
     if len(found) == 1:
         return next(iter(found))
     peers = ", ".join(f"{address} ({site})" for address, site in found.items())
-    raise ConfigError(f"several peers run on this machine: name one with --peer, of {peers}")
+    raise ConfigError(f"several peers run on this machine: name one {BY_ADDRESS}, of {peers}")
 
 
 def _expected() -> str:

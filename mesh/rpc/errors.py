@@ -8,6 +8,7 @@ from typing import Any
 import grpc
 
 from mesh.errors import (
+    BY_ADDRESS,
     BY_CODE,
     ConfigError,
     DeadlineExceeded,
@@ -68,7 +69,9 @@ def unreachable(address: str) -> PeerUnreachable:
     """Build the error for an address where nothing listens."""
     if split_ticket(address)[0]:
         return Unanswered(f"nobody answers at {shown_address(address)}: is that site up and connected?")
-    return Unanswered(f"nobody answers at {address}: start a peer there with `mesh up`, or name another with --peer")
+    return Unanswered(
+        f"nobody answers at {address}: start a peer there with `mesh up -d`, or name another {BY_ADDRESS}"
+    )
 
 
 def silent(address: str, what: str, deadline_s: float) -> DeadlineExceeded:

@@ -180,7 +180,8 @@ def test_a_quota_that_is_no_size_is_told_before_anybody_is_asked(run):
 
 def test_peer_option_wins_over_the_environment(run):
     code, _, err = run("status", "--peer", "127.0.0.1:1")
-    assert code == 4 and err.startswith("error: nobody answers at 127.0.0.1:1: start a peer there with `mesh up`")
+    assert code == 4 and err.startswith("error: nobody answers at 127.0.0.1:1: start a peer there with `mesh up -d`")
+    assert err.endswith("or name another with --peer\n")
 
 
 @pytest.mark.parametrize(

@@ -254,7 +254,8 @@ def test_nobody_there_is_told_with_the_remedy():
         with pytest.raises(mesh.PeerUnreachable) as caught:
             mesh.connect(address)
     assert str(caught.value) == (
-        f"nobody answers at {address}: start a peer there with `mesh up`, or name another with --peer"
+        f"nobody answers at {address}: start a peer there with `mesh up -d`, or name another with "
+        'mesh.connect("HOST:PORT") or in MESH_PEER'
     )
 
 

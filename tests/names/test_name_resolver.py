@@ -64,6 +64,9 @@ def test_a_name_resolves_at_the_peer_with_or_without_the_client(typed, meant):
     [
         ("smollm2", "name one of smollm2:135m, smollm2:360m, smollm2:1.7b"),
         ("deepseek-r1", "deepseek-r1:7b, .*deepseek-r1:671b"),
+        ("smolm2", r"did you mean smollm2:135m or smollm2:360m or smollm2:1.7b\?"),
+        ("qwn3", "did you mean qwen3:0.6b or "),
+        ("mistrall", r"did you mean mistral\b"),
         ("lama3:70b", "did you mean llama3:70b"),
         ("xyzzy", "no model is called 'xyzzy': give .* such as bartowski/SmolLM2-135M-Instruct-GGUF:Q4_K_M"),
         (":::", "no model is called"),

@@ -68,7 +68,7 @@ def run(
     name of a model that is served, or one that `mesh serve --name` gave. The path of an image in a message attaches
     that image.
 
-    Example: mesh run smollm2:135m-q4_K_M "Why is the sky blue?"
+    Example: mesh run smollm2:135m "Why is the sky blue?"
     """
     from mesh.cli.site.background import ensure_peer
 
@@ -150,7 +150,7 @@ def chat(
 ) -> None:
     """Chat with a model that is served, or that a site holds.
 
-    Example: mesh chat smollm2:135m-q4_K_M "Why is the sky blue?"
+    Example: mesh chat smollm2:135m "Why is the sky blue?"
     """
     from mesh.client.blocking import Mesh
 
@@ -179,7 +179,7 @@ def serve(
 
     `mesh submit` serves it in the background.
 
-    Example: mesh serve smollm2:135m-q4_K_M --name gpt-4o
+    Example: mesh serve smollm2:135m --name gpt-4o
     """
     from mesh.cli.constraints import parse
     from mesh.cli.site.background import ensure_peer

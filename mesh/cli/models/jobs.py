@@ -61,7 +61,7 @@ def submit(
 ) -> None:
     """Start a job that serves a model, and print its id.
 
-    Example: mesh submit smollm2:135m-q4_K_M --constraint max_sites=2
+    Example: mesh submit smollm2:135m --constraint max_sites=2
     """
     from mesh.cli.constraints import parse
     from mesh.client.blocking import Mesh
@@ -114,7 +114,7 @@ def generate(
 ) -> None:
     """Continue a text, with every option of sampling. It streams to stdout; Ctrl-C cancels the request.
 
-    Example: mesh generate smollm2:135m-q4_K_M "The sea is" --max-tokens 16
+    Example: mesh generate smollm2:135m "The sea is" --max-tokens 16
     """
     from mesh.cli.constraints import parse
     from mesh.client.blocking import Mesh
@@ -211,7 +211,7 @@ def all_jobs(context: typer.Context, *, peer: Peer = None, json: Json = False, d
 def cancel(job: JobArgument, *, peer: Peer = None, json: Json = False, debug: Debug = False) -> None:
     """End a job and free its devices.
 
-    Example: mesh cancel smollm2:135m-q4_K_M
+    Example: mesh cancel smollm2:135m
     """
     from mesh.cli.members.administrator import Administrator
     from mesh.cli.named import job_named
@@ -235,7 +235,7 @@ def grant(
 ) -> None:
     """Let other users send requests to your job.
 
-    Example: mesh grant smollm2:135m-q4_K_M alice bob
+    Example: mesh grant smollm2:135m alice bob
     """
     from mesh.cli.members.administrator import Administrator
     from mesh.cli.named import job_named

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
@@ -16,6 +16,9 @@ from mesh.names.listing import listing, usable_bytes
 if TYPE_CHECKING:
     from mesh.client.blocking import Mesh
 
+#: How many models that could be downloaded are listed without `--all`.
+RECOMMENDED: Final = 3
+
 ModelName = Annotated[str, typer.Argument(metavar="MODEL", help="A model's name, as in `mesh list`.")]
 
 
@@ -27,7 +30,7 @@ def list_(
     json: Json = False,
     debug: Debug = False,
 ) -> None:
-    """List the models that are served or held, and those that would fit.
+    """List the models that are served or held, and the best that would fit.
 
     Whether a model fits is estimated from the memory of all sites that is free, or that idle models would give up.
     `mesh plan MODEL` gives the exact answer.
@@ -75,13 +78,13 @@ def remove(
 def stop(model: ModelName, *, peer: Peer = None, json: Json = False, debug: Debug = False) -> None:
     """Unload a model that is served: the same as cancel. Its files stay.
 
-    Example: mesh stop smollm2:135m-q4_K_M
+    Example: mesh stop smollm2:135m
     """
     cancel(model, peer=peer, json=json, debug=debug)
 
 
 def _show(found: Mapping[str, Any], *, everything: bool) -> None:
-    from mesh.cli.tables import columns, say, size_of, table
+    from mesh.cli.tables import say, size_of, table
 
     rows = [
         [
@@ -103,11 +106,14 @@ def _show(found: Mapping[str, Any], *, everything: bool) -> None:
     free = size_of(found["room_bytes"])
     if everything:
         rows = [[each["name"], each["model"], size_of(each["bytes"]), _fit(each)] for each in found["catalog"]]
-        table(["name", "model", "size", f"fits {free}"], rows, right=[2])
+        table(["name", "model", "about", f"fits {free}"], rows, right=[2])
     elif found["hub"]:
-        fitting = [f"{each['fits_as']} ({size_of(each['fits_bytes'])})" for each in found["catalog"] if each["fits_as"]]
-        say(f"`mesh run NAME` downloads these, which fit the available {free}:{'' if fitting else ' none'}")
-        columns(fitting)
+        fitting = [each for each in found["catalog"] if each["fits_as"] and each["good_for"]]
+        best = sorted(fitting, key=lambda each: -each["bytes"])[:RECOMMENDED]
+        say(f"`mesh run NAME` downloads a model. The best that fit the available {free}:{'' if best else ' none'}")
+        if best:
+            rows = [[each["fits_as"], size_of(each["fits_bytes"]), each["good_for"]] for each in best]
+            table(["name", "about", "good for"], rows, right=[1])
         say("`mesh list --all` shows every short name")
     if everything and not found["hub"]:
         say("this site downloads nothing, because `models` names a folder: it takes a name whose files are there")

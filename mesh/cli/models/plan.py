@@ -79,7 +79,7 @@ def plan(
     Nothing is started, and with --cluster no running mesh is needed. `mesh submit --check-index` with the index at the
     end gives this plan or an error.
 
-    Example: mesh plan smollm2:135m-q4_K_M --constraint max_sites=2
+    Example: mesh plan smollm2:135m --constraint max_sites=2
     """
     from mesh.cli.constraints import parse
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -29,13 +30,14 @@ def pull(
     It needs no peer, and resumes where an earlier attempt stopped. A model need not be pulled to run: each site
     downloads the layers that it computes. Pull one to work offline, or to give it to sites without access to the hub.
 
-    Example: mesh pull smollm2:135m-q4_K_M
+    Example: mesh pull smollm2:135m
     """
     from mesh.cli.tables import size_of
     from mesh.models.gguf_parts import model_files
     from mesh.models.hub import parse
     from mesh.models.resolve import lacking, pull_model
     from mesh.names.local import resolve_here
+    from mesh.names.quantised import with_suggestion
     from mesh.weights.locate import there
 
     if held := _held_by_sites(model):
@@ -48,7 +50,10 @@ def pull(
     if there(name) or parse(name) is None:
         raise ModelError(f"{name} is not a model at the Hugging Face hub: give an id such as OWNER/NAME")
     if lacking(name):
-        inspected(name)  # refuses what cannot run
+        try:
+            inspected(name)  # refuses what cannot run
+        except ModelError as error:
+            raise with_suggestion(error, name, math.inf) from None  # a download needs no memory
     with _progress(name) as on_progress:
         path = pull_model(name, on_progress, say_wait)
     size = sum(

@@ -15,7 +15,7 @@ def verify(job: JobArgument = "", *, peer: Peer = None, json: Json = False, debu
 
     The job goes on serving. The exit code is 1 if a stage differs, or if no other site could recompute it.
 
-    Example: mesh verify smollm2:135m-q4_K_M
+    Example: mesh verify smollm2:135m
     """
     from mesh.cli.named import job_to_ask
     from mesh.cli.progress import waiting

@@ -45,11 +45,13 @@ def ensure_peer(peer: str | None) -> str | None:
     note("no peer runs on this machine: starting one in the background")
     note_recalled(recalled({}, os.environ, None))
     try:
-        start((), data_dir, meanwhile=partial(importlib.import_module, "mesh.client.blocking"))
+        greeting = start((), data_dir, meanwhile=partial(importlib.import_module, "mesh.client.blocking"))
     except DataDirInUse:
-        pass  # another command started it concurrently
+        greeting = []  # another command started it concurrently
     started = wait_ready(data_dir)
     note(f"{started.site} is up at {started.called}; {how_to_stop(data_dir)}")
+    if dashboard := next((line for line in greeting if "://" in line), ""):
+        note(dashboard)
     return started.called
 
 

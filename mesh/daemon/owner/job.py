@@ -224,7 +224,8 @@ class OwnedJob:
         """Enter a state, unless the job has ended. Raises TransitionError where `TRANSITIONS` does not allow it."""
         before, self.state = self.state, next_state(self.state, wanted)
         if self.state != before:
-            logger.info("job %s, epoch %d: %s", self.id, self.counter, self.state)
+            why = f" with {self.model}: {self.error}" if self.state == JobState.FAILED and self.error else ""
+            logger.info("job %s, epoch %d: %s%s", self.id, self.counter, self.state, why)
         self.notify()
 
     def fail(self, error: MeshError) -> None:

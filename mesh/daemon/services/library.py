@@ -25,8 +25,7 @@ from mesh.errors import MeshError, ModelError, NotAllowed
 from mesh.models.details import ModelDetails
 from mesh.names.drafts import source_of
 from mesh.names.forms import listed_name, repository_of
-from mesh.names.listing import idle_bytes, originals, size_bytes, usable_bytes
-from mesh.names.quantised import with_suggestion
+from mesh.names.listing import originals, size_bytes
 from mesh.weights.locate import places
 from mesh.wire.v1 import mesh_pb2
 from topology import Plan
@@ -145,14 +144,11 @@ class Library:
                 return
             why = f"{site} is offline or has a folder of `models`" if repository_of(model) else "it is not at the hub"
             raise ModelError(f"{listed_name(model):.200} cannot be pulled: {why}")
-        try:
+        with self._service.suggesting(model):
             # A cached model is not inspected, because it may be damaged.
             if await on_disk(model, partial(self._weights.names.is_at_hub, model)):
                 await self._weights.inspect(model)  # refuses what cannot run
             await self._download(model, listener)
-        except ModelError as error:
-            room_bytes = usable_bytes(self._view.recent()) + idle_bytes(self._view.running())
-            raise with_suggestion(error, model, room_bytes) from None
 
 
 def _modified_s(model: str) -> float:

@@ -25,8 +25,9 @@ from mesh.daemon.services.server import CallContext
 from mesh.daemon.trust.guard import Caller, user_of
 from mesh.errors import MeshError, ModelError, NotAllowed, PeerUnreachable, PlanError, RequestError
 from mesh.models.adapters import PUBLISHED_SUFFIX
+from mesh.names.forms import repository_of
 from mesh.names.listing import idle_bytes, usable_bytes
-from mesh.names.quantised import with_site, with_suggestion
+from mesh.names.quantised import refused_repository, with_site, with_suggestion
 from mesh.protocol.job_states import TRAINING
 from mesh.rpc.channel import CANCEL_S, Connection
 from mesh.rpc.client_bridge import unary
@@ -103,6 +104,8 @@ class MeshServicer:
         self._stored = stored
         self._logs = logs
         self._events = events
+        #: The catalog's repositories that the hub has refused, so that two errors do not recommend each other.
+        self._refused: set[str] = set()
 
     async def Status(self, request: mesh_pb2.StatusRequest, context: CallContext) -> mesh_pb2.Document:
         """Return the status of this peer, with its members, devices and jobs."""
@@ -123,7 +126,7 @@ class MeshServicer:
         user = user_of(caller, self._view.site)
         await self._resolve_names(request, user)
         await self._check_names(_models(request), user, fetches=caller.role != "observe")
-        with self._suggesting(request.model):
+        with self.suggesting(request.model):
             plan = await self._registry.plan(request.model, request.strategy, _constraints(request))
         return await _document(plan.to_dict())
 
@@ -175,7 +178,7 @@ class MeshServicer:
         if request.foreground:
             job.rights.foreground[user.name] += 1
         self._registry.remember_call(request.request, job)
-        with self._suggesting(request.model):
+        with self.suggesting(request.model):
             await self._registry.wait_planned(user, job)
         status = self._jobs.for_client(job.status())
         status.shared, status.modelfile_json = shared, modelfile
@@ -339,14 +342,17 @@ class MeshServicer:
         return await self._jobs.tokenize(request, *self._authenticated(context))
 
     @contextmanager
-    def _suggesting(self, model: str) -> Iterator[None]:
-        """Name another site and a quantised file in the error of a checkpoint that cannot run."""
+    def suggesting(self, model: str) -> Iterator[None]:
+        """Add the ways out to the error of a resolved model that cannot run."""
         try:
             yield
         except (ModelError, PlanError) as error:
+            if repository := refused_repository(error, model):
+                self._refused.add(repository)
             snapshot = self._view.snapshot()
             room_bytes = usable_bytes(snapshot) + idle_bytes(self._view.running())
-            raise with_suggestion(with_site(error, snapshot), model, room_bytes) from None
+            raise with_suggestion(with_site(error, snapshot), model, room_bytes, self._refused) from None
+        self._refused.discard(repository_of(model))
 
     async def _resolve_names(self, request: mesh_pb2.JobSpec, user: User) -> None:
         """Resolve the names of a submission's model, draft model and adapters, in place. Raises ModelError."""
