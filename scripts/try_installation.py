@@ -3,7 +3,8 @@
 The environment gets the newest versions that pyproject.toml allows, or the lowest. constraints.txt plays no part.
 One command must answer a question; then two sites must serve safetensors and a GGUF file, also over HTTP.
 
-With --slim, the distribution without PyTorch serves the GGUF file alone and over two sites.
+With --slim, the distribution without PyTorch runs the README's first command and its Python, word for word and with an
+empty cache of the hub. Then it serves the GGUF file over two sites.
 
 With --large, SmolLM2-1.7B-Instruct then comes from the hub to three sites of which none can hold it. It must survive
 kill -9 of one in mid-answer, and be served again by itself after all three restart. That takes 10 GB of disk.
@@ -16,6 +17,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -33,6 +35,7 @@ NAME = "SmolLM2-135M-Instruct"
 GGUF = ROOT / ".models" / f"{NAME}.Q4_1.gguf"
 #: The prompt's hidden states are long enough to be encrypted in chunks.
 QUESTION, ANSWER = "What is the capital of France?", "Paris"
+FIRST_COMMAND, PYTHON = r"^mesh run .*", r"(?s)^```python\n(.*?)^```"
 LARGE = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
 #: The large model needs about 3.9 GiB. Three such devices hold that beside their reserves, and two with them.
 SMALL_DEVICE = "cpu,threads=1,memory=2250MiB"
@@ -130,11 +133,17 @@ class Installation:
         _expect(self._ask_for_json(NAME))
 
     def serve_slim(self) -> None:
-        """Without PyTorch, answer from a GGUF file with one command, then over two sites."""
+        """Without PyTorch, do what the README says, and then answer from a GGUF file over two sites."""
         self.run("python", "-c", "import importlib.util; assert not importlib.util.find_spec('torch')")
-        ask = ("mesh", "run", GGUF, "Why is the sky blue?")
-        _expect(self.run(*ask, "--max-tokens", "12", "--keep-alive", "0"), "The ")
+        self._env |= {"HF_HOME": str(self.folder / "hub"), "HF_HUB_CACHE": str(self.folder / "hub" / "hub")}
+        readme = (ROOT / "README.md").read_text()
+        command, program = (re.findall(pattern, readme, re.MULTILINE)[0] for pattern in (FIRST_COMMAND, PYTHON))
+        _expect(self.run("sh", "-c", command, shown=command), "blue")
+        _expect(self.run("python", "-c", program, shown="the README's Python"), " ")
+        for job in json.loads(self.run("mesh", "ps", "--json"))["jobs"]:
+            self.run("mesh", "stop", job["id"])
         self.run("mesh", "doctor")
+        ask = ("mesh", "run", GGUF, "Why is the sky blue?")
         _expect(self.run(*ask, *self._join_second()), "The ")
         _expect(self._ask_for_json(GGUF.name))
 

@@ -28,6 +28,7 @@ from topology.constraints import Constraints
 ROOT = Path(__file__).resolve().parent.parent
 DOCS, README = ROOT / "docs", ROOT / "README.md"
 PAGES = sorted([README, *DOCS.rglob("*.md")])
+AT_THE_ROOT = ("CHANGELOG", "CONTRIBUTING", "SECURITY")
 #: The page whose two sites the pages without peers of their own go on with.
 TWO_SITES = DOCS / "guide" / "connect-sites.md"
 FENCE = re.compile(r"^```(?P<info>[^\n]*)\n(?P<body>.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -38,8 +39,8 @@ HEADING = re.compile(r"^#+ (.*)$", re.MULTILINE)
 PLACE = re.compile(r"`((?:benchmarks|docs|mesh|proto|scripts|simulations|tests|topology|transport)/[^`\s]*)`")
 DEFAULT_PORT = "7700"
 HUB_ID, FOLDER = "HuggingFaceTB/SmolLM2-135M-Instruct", ".models/SmolLM2-135M-Instruct"
-#: A mirror of the hub may have no GGUF repositories, so the file that `make setup` converts stands in.
-GGUF_NAME, GGUF_FILE = "smollm2:135m-q4_K_M", ".models/SmolLM2-135M-Instruct.Q4_1.gguf"
+#: The file that `make setup` converts stands in, because it starts soonest. `make slim` runs the README without it.
+SHORT_NAME, GGUF_FILE = re.compile(r"smollm2:135m(-q4_K_M)?"), ".models/SmolLM2-135M-Instruct.Q4_1.gguf"
 #: CI has the pages' model fetched from the hub, as a newcomer does. Elsewhere tests need no network.
 FROM_HUB = os.environ.get("ISTHMUS_TEST_HUB") == "1"
 #: The pages whose peers find and calibrate their devices. That takes each peer seconds, so the others are given speeds.
@@ -100,7 +101,7 @@ class Reader:
         }
 
     def mapped(self, text):
-        text = text.replace(GGUF_NAME, GGUF_FILE)
+        text = SHORT_NAME.sub(GGUF_FILE, text)
         if not FROM_HUB:
             text = text.replace(HUB_ID, FOLDER)
 
@@ -271,7 +272,7 @@ def test_every_configuration_shown_is_accepted(page, tmp_path):
             assert load({}, {}, path).site
 
 
-@pytest.mark.parametrize("page", [*PAGES, ROOT / "CHANGELOG.md"], ids=name_of)
+@pytest.mark.parametrize("page", [*PAGES, *(ROOT / f"{name}.md" for name in AT_THE_ROOT)], ids=name_of)
 def test_every_link_between_pages_leads_somewhere(page):
     for name, anchor in LINK.findall(page.read_text()):
         target = page.parent / name if name else page
