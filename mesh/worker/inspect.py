@@ -189,7 +189,7 @@ def _inspect_converted(path: Path, config: dict[str, Any]) -> dict[str, Any]:
     """Inspect safetensors where PyTorch is missing. Their tokenizer.json is taken as it is."""
     if why := "it is a GGUF file in a folder" if gguf_of(path) else why_pytorch(path, config):
         raise ModelError(f"{needs_pytorch(f'{path} ({why})')} and restart the peer, or name a GGUF file")
-    from mesh.worker.loader.header_spec import checkpoint_spec
+    from mesh.worker.backends.ggml.checkpoint_spec import checkpoint_spec
 
     spec = _with_formats(checkpoint_spec(path, config), config, path, [])
     return {"spec": spec.to_dict(), "tokenizer": str(path), "path": str(path), "eos": _eos(path)}

@@ -22,13 +22,13 @@ from mesh.protocol.stage_changes import extends
 from mesh.worker.activation_quantisation import to_bfloat16
 from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.backends.extended_stage import extend
+from mesh.worker.backends.ggml.checkpoint_spec import checkpoint_spec
 from mesh.worker.backends.ggml.files.checkpoint import Checkpoint
 from mesh.worker.backends.ggml.files.slices import GGUFModel, cut
 from mesh.worker.backends.ggml.sizes import formats
 from mesh.worker.backends.ggml.stage import GgmlStage
 from mesh.worker.backends.pytorch.stage import StageModel
 from mesh.worker.inspect import _spec
-from mesh.worker.loader.header_spec import checkpoint_spec
 from mesh.worker.loader.source import open_model
 from mesh.worker.loading import load_stage
 from topology import Device, Link, ModelSpec, Site, Snapshot, partition

@@ -8,50 +8,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import closing, suppress
-from dataclasses import replace
-from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
-from mesh.errors import WorkerError
-from mesh.models.converted import rope_of
-from mesh.models.files import weight_files
 from mesh.models.gguf_header import Header
-from mesh.models.safetensors_header import read_header
 from topology.model import DTYPE_BYTES, Extras, ModelSpec, active_share, longest_context
-
-#: PyTorch's names of the dtypes of safetensors that a model can run in.
-_DTYPES: Final = {"F32": "float32", "BF16": "bfloat16", "F16": "float16"}
 
 
 def gguf_spec(headers: Sequence[Header], config: Mapping[str, Any], name: str) -> ModelSpec:
     """Build the spec from the result of `config_of`, which has checked that all layers have the same tensors."""
-    return _spec({key: each.shape for header in headers for key, each in header.tensors.items()}, config, name)
-
-
-def checkpoint_spec(folder: Path, config: Mapping[str, Any]) -> ModelSpec:
-    """Build the spec of safetensors that llama.cpp converts. Raises ModelError if the files do not fit the config."""
-    from mesh.worker.backends.ggml.files.checkpoint import Checkpoint
-    from mesh.worker.backends.ggml.files.slices import HEAD, without_weights
-    from mesh.worker.backends.ggml.library import library
-    from mesh.worker.backends.ggml.survey import check_loadable
-
-    with closing(Checkpoint(folder, "")) as model:
-        held = without_weights(model, str(folder))
-        with suppress(WorkerError):  # without a llama.cpp here, the sites that compute check it
-            check_loadable(library(), held, str(folder))
-    family = model.settings["general.architecture"]
-    complete = {
-        **config,
-        "num_key_value_heads": model.settings[f"{family}.attention.head_count_kv"],
-        "head_dim": model.settings[f"{family}.attention.key_length"],
-        "vocab_size": held.vocab,
-        "tie_word_embeddings": HEAD not in model.shapes,
-        "rope_parameters": None if family == "gemma3" else rope_of(config),  # its length includes the scaling
-    }
-    stored = {name: entry.dtype for file in weight_files(folder) for name, entry in read_header(file).items()}
-    dtype = default_dtype(config, (_DTYPES.get(stored[name], "") for name in sorted(stored)))
-    return replace(_spec(model.shapes, complete, folder.name), dtype=dtype)
+    return decoder_spec({key: each.shape for header in headers for key, each in header.tensors.items()}, config, name)
 
 
 def default_dtype(config: Mapping[str, Any], stored: Iterable[str]) -> str:
@@ -63,8 +28,8 @@ def default_dtype(config: Mapping[str, Any], stored: Iterable[str]) -> str:
     return next((each for each in names if each in DTYPE_BYTES), "float32")
 
 
-def _spec(shapes: Mapping[str, tuple[int, ...]], config: Mapping[str, Any], name: str) -> ModelSpec:
-    """`shapes` has the tensors by llama.cpp's names."""
+def decoder_spec(shapes: Mapping[str, tuple[int, ...]], config: Mapping[str, Any], name: str) -> ModelSpec:
+    """Build the spec in float32, from a complete config and the `shapes` of the tensors by llama.cpp's names."""
     hidden, heads, kv_heads = (config[key] for key in ("hidden_size", "num_attention_heads", "num_key_value_heads"))
     first = {key.removeprefix("blk.0."): shape for key, shape in shapes.items() if key.startswith("blk.0.")}
     routed = first.get("ffn_down_exps.weight")

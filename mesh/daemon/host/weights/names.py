@@ -9,7 +9,7 @@ from typing import Any, Final
 from mesh.daemon.host.weights.holdings import has_root
 from mesh.daemon.host.weights.local_models import matches
 from mesh.daemon.host.weights.published import PublishedModels
-from mesh.errors import ModelError, ModelMissing, NotAllowed
+from mesh.errors import BY_ADDRESS, ModelError, ModelMissing, NotAllowed
 from mesh.models.gguf_names import without_gguf
 from mesh.models.hub import MAIN, parse
 from mesh.models.resolve import lacking
@@ -113,7 +113,7 @@ class ModelNames:
         """
         for site, row in self.elsewhere(model):
             again = "" if row.get("hub") else ", or try again once it has hashed the files"
-            return f"{self._site} cannot get {shown(model)}, but {site} holds it: submit it there, with --peer{again}"
+            return f"{self._site} cannot get {shown(model)}, but {site} holds it: submit it there, {BY_ADDRESS}{again}"
         return ""
 
     def root(self, model: str, missing: str) -> tuple[bytes, str]:
