@@ -698,7 +698,8 @@ class Coordinator(Workload):
 
     async def _release(self) -> None:
         self.replicas.cancel()
-        if not self.job.ownership.yielded:  # else the other owner adopts the workers, or their leases expire
+        # After a yield the other owner adopts the workers, or their leases expire.
+        if self.handed_over or not self.job.ownership.yielded:
             await self._release_workers(self.job.plan)
         self._eviction.done.set()
 
