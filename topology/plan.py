@@ -138,6 +138,8 @@ class Predicted:
     #: The fraction by which the job's previous plan would be worse on the same mesh, by the objective. 0 if there is no
     #: previous plan, or if it can no longer run.
     gain: float = 0.0
+    #: Set once measurements have replaced the figures above: the rate of one stream that the planner had predicted.
+    planned_tokens_per_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -270,6 +272,19 @@ class Plan:
     def shards(self) -> tuple[Shard, ...]:
         """Every shard of every stage, in ring order. Standbys and replicas do not count."""
         return tuple(shard for stage in self.stages for shard in stage.shards)
+
+    def judged_as(self, newer: Plan) -> Plan:
+        """This plan with all the figures of a `newer` one of the same placement. Mixed ones would disagree."""
+        return replace(
+            self, predicted=newer.predicted, why=newer.why, pareto=newer.pareto, alternatives=newer.alternatives
+        )
+
+    @property
+    def planned_tokens_per_s(self) -> float:
+        """The rate of one stream that the planner predicted, with the plan's draft model or head if it has one."""
+        predicted, has_drafts = self.predicted, self.model.drafting is not None or self.model.head is not None
+        drafted = predicted.drafted_tokens_per_s if has_drafts else 0.0
+        return predicted.planned_tokens_per_s or drafted or predicted.tokens_per_s
 
     @property
     def has_ggml_shards(self) -> bool:

@@ -44,6 +44,15 @@ def test_the_next_best_plan_and_its_price_are_said() -> None:
     assert any(line.startswith("the next best plan is b/cpu: +3") for line in plan.why)
 
 
+def test_a_plan_that_is_judged_anew_has_one_figure_for_the_next_best() -> None:
+    def planned(speed: float):
+        sites = [site("a", cpu(memory=ROOMY, speed=30e9)), site("b", cpu(memory=ROOMY, speed=speed))]
+        return partition(mesh(sites, {"a-b": 5}), SMOL)
+
+    plan = planned(10e9).judged_as(planned(20e9))
+    assert f"the next best plan is b/cpu: {plan.alternatives[0].costs}" in plan.why
+
+
 def test_do_not_distribute_is_said_with_both_speeds() -> None:
     plan = partition(rich(), SMOL, {"objective": "latency"})
     assert plan.strategy == "single"
@@ -255,7 +264,7 @@ def test_of_equal_plans_the_one_whose_weights_are_there_is_taken() -> None:
     snapshot = mesh([site("a", cpu(memory=ROOMY)), site("b", cpu(memory=ROOMY, held=(held,)))], {"a-b": 10})
     plan = partition(snapshot, SMOL)
     assert plan.ring == ("b",)
-    assert any("of its weights lie there already" in line for line in plan.why)
+    assert any(line.startswith("100% of its weights lie there already, and 0% of") for line in plan.why)
     other = mesh(
         [site("a", cpu(memory=ROOMY)), site("b", cpu(memory=ROOMY, held=(replace(held, model="x"),)))], {"a-b": 1}
     )

@@ -9,6 +9,7 @@ import pytest
 from meshes import LLAMA_70B, MIB, SMOL, assert_sound, cpu, gpu, mesh, site
 
 from topology import ConstraintError, Device, ModelSpec, Plan, Snapshot, TopologyError, partition
+from topology.explain.plan_reasons import main_reason
 
 ROOMY = 2**30
 THREE = {"a-b": 20.0, "b-c": 40.0, "a-c": 60.0}
@@ -57,6 +58,7 @@ def test_three_small_sites_make_a_ring_and_two_take_over_with_the_reserve() -> N
     assert sorted(plan.ring) == ["a", "b", "c"]
     assert not said(plan, "uses the reserve")
     assert said(plan, "no single device holds the model")
+    assert main_reason(plan, "auto").startswith("no single device holds the model: it needs ")
     assert said(plan, "the ring", "60 ms a turn", "the least of all orders")
     left = mesh([site(name) for name in "ab"], {"a-b": 20})
     again = partition(left, SMOL, strategy="tensor_parallelism", previous=plan)

@@ -58,8 +58,7 @@ def weighed(solution: Solution) -> list[str]:
     maximum, of = (best.rate, "with any number of rings ") if solution.fleet is not None else (best.ring_rate, "")
     lines = [
         f"no plan on these devices takes less than {ms(best.token_s)} a token or {of}gives more than {maximum:.3g} "
-        f"tokens/s: this one takes {max(chosen.token_s / best.token_s - 1, 0.0):.0%} more and gives "
-        f"{solution.rate:.3g} tokens/s, {min(solution.rate / maximum, 1.0):.0%} of that"
+        f"tokens/s over many requests; these are bounds, which even the best plan may be far from"
     ]
     if (
         constraints.effective_objective == "throughput"

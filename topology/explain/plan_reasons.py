@@ -17,12 +17,14 @@ from topology.explain.ggml_shards import shard_reasons
 from topology.explain.weights import weight_reasons
 from topology.model import ModelSpec
 from topology.network.network_model import NetworkModel
+from topology.plan import Plan
 from topology.search.drafted import expected
 from topology.search.groups import tensor_parallel_rtt_s
 from topology.search.rings.candidate import Candidate, shards_of
 from topology.search.rings.objective import sort_key
 from topology.search.rings.ring_order import EXACT, turn_s
 from topology.search.site_search import SiteSearch
+from topology.snapshot import Snapshot
 from topology.solve import PlanRequest, Solution
 from topology.units import format_bytes
 
@@ -30,6 +32,8 @@ from topology.units import format_bytes
 SAME: Final = 0.01
 USES_RESERVE: Final = "it uses the reserve: the loss of another site could not be absorbed"
 _RUNS_DRAFT: Final = "also runs the draft model, which takes"
+_NO_SINGLE: Final = "no single device holds the model: "
+_FORCED: Final = "the shape was forced by "
 #: The most sets of sites to compare with.
 MAX_RIVAL_SETS: Final = 64
 #: The lower limit that applies if the chosen plan has many sites, because each set then takes long.
@@ -55,7 +59,7 @@ def why(request: PlanRequest, solution: Solution, displaces: tuple[str, ...] = (
     """All sentences that explain a plan, the most important first."""
     search, chosen = solution.search, solution.chosen
     constraints, network, model = search.constraints, search.network, search.model
-    lines = [_headline(chosen, request.constraints), *_rivals(search, chosen)]
+    lines = [_headline(chosen, request.constraints), *_rivals(request, solution)]
     if search.strategy == "tensor_parallelism":
         lines += _tensor_parallelism(search, chosen)
     lines += _groups(chosen, network, model, request.context * constraints.requests)
@@ -64,7 +68,7 @@ def why(request: PlanRequest, solution: Solution, displaces: tuple[str, ...] = (
         lines.append(_ring(search, chosen))
     lines.append(bottleneck(chosen, network, model))
     lines += weighed(solution)
-    lines.append(_memory(chosen, request.context))
+    lines.append(_memory(chosen, request.context, may_grow=request.constraints.context is None))
     if model.beside_bytes:
         first = chosen.fits[0].nodes[0].key
         lines.append(f"{first} {_RUNS_DRAFT} {format_bytes(model.beside_bytes)} of that")
@@ -78,7 +82,8 @@ def why(request: PlanRequest, solution: Solution, displaces: tuple[str, ...] = (
             f"{what} and the last stage are at {', '.join(sorted(search.assembler.trust.early))}, as was asked"
         )
     if constraints.forced:
-        lines.append(f"the shape was forced by stages={constraints.stages}, shards={constraints.shards}")
+        given = (("stages", constraints.stages), ("shards", constraints.shards))
+        lines.append(_FORCED + ", ".join(f"{key}={_written(value)}" for key, value in given if value is not None))
     lines += weight_reasons(chosen, model, request.constraints)
     lines += solution.extra
     if chosen.identity == search.proved:
@@ -94,6 +99,22 @@ def why(request: PlanRequest, solution: Solution, displaces: tuple[str, ...] = (
             f"is idle, a running job's plan is compared with a new one"
         )
     return (*lines, *network.notes)
+
+
+def main_reason(plan: Plan, strategy: str) -> str:
+    """The one reason for a plan's shape that its user needs. `strategy` is the one that was submitted."""
+    for line in plan.why:
+        if line.startswith((_FORCED, _NO_SINGLE)):
+            return line.partition("; ")[0]
+    if len(plan.shards) == 1 and plan.objective == "fewest_sites":
+        return "it fits on one device, and by default a model uses as few sites as it can"
+    asked = "" if strategy == "auto" else f"{strategy.replace('_', ' ')}, and "
+    return f"it was planned for {asked}{OBJECTIVE_TEXTS.get(plan.objective, plan.objective)}"
+
+
+def _written(value: int | tuple[int, ...]) -> str:
+    """A constraint's value as it is typed."""
+    return ",".join(map(str, value)) if isinstance(value, tuple) else str(value)
 
 
 def describe(candidate: Candidate) -> str:
@@ -136,11 +157,12 @@ def _drafts(search: SiteSearch, chosen: Candidate) -> list[str]:
     return [line]
 
 
-def _rivals(search: SiteSearch, chosen: Candidate) -> list[str]:
+def _rivals(request: PlanRequest, solution: Solution) -> list[str]:
     """Sentences that compare the chosen plan with the best plan of each other strategy.
 
     The rivals run on single sites, on the chosen sites, or on the chosen site plus one more.
     """
+    search, chosen = solution.search, solution.chosen
     sites = search.network.sites
     own = [chosen.sites] if len(chosen.sites) <= FEW_RIVAL_SETS else []  # a long ring in other shapes takes too long
     sets = own + [frozenset([name]) for name in sites]
@@ -158,7 +180,7 @@ def _rivals(search: SiteSearch, chosen: Candidate) -> list[str]:
         name = {"single": "one device", "tensor_parallelism": "tensor parallelism", "pipeline": "a pipeline"}[kind]
         if best is None:
             if kind == "single":
-                lines.append(_no_single(search))
+                lines.append(_no_single(search, keeps_reserve=solution.reserve, snapshot=request.snapshot))
         elif best.identity != chosen.identity:
             if abs(best.token_s / chosen.token_s - 1) < SAME:
                 reason = "as fast to within 1 %"
@@ -170,7 +192,7 @@ def _rivals(search: SiteSearch, chosen: Candidate) -> list[str]:
     return lines
 
 
-def _no_single(search: SiteSearch) -> str:
+def _no_single(search: SiteSearch, *, keeps_reserve: bool, snapshot: Snapshot) -> str:
     nodes = [node for name in search.network.sites for node in search.network.nodes[name]]
     roomiest = min(nodes, key=lambda node: (-node.usable_bytes, node.key))
     need, capacity, form = search.assembler.least_bytes, roomiest.usable_bytes, roomiest.format
@@ -180,10 +202,14 @@ def _no_single(search: SiteSearch) -> str:
         need = search.model.layers * whole_stage.layer_bytes(search.model, form, context, requests)
         need += whole_stage.fixed_bytes(search.model, form, first=True, last=True, tokens=context * requests)
     fastest = min(nodes, key=lambda node: node.rank)
+    devices = {f"{site.name}/{device.name}": device for site in snapshot.sites for device in site.devices}
+    device = devices.get(roomiest.key)
+    kept_bytes = round(device.reserve * device.memory_bytes) if device is not None and keeps_reserve else 0
+    reserve = f" beside its reserve of {format_bytes(kept_bytes)}" if kept_bytes else ""
     return (
-        f"no single device holds the model: it needs {format_bytes(need)} and {roomiest.key}, the roomiest, has "
-        f"{format_bytes(capacity)} (one that did, at the speed of {fastest.key}, would read its weights "
-        f"in {ms(decode_s(search.model, fastest.speed))})"
+        f"{_NO_SINGLE}it needs {format_bytes(need)} and {roomiest.key}, the roomiest, has "
+        f"{format_bytes(capacity)}{reserve}; one that did, at the speed of {fastest.key}, would read its weights "
+        f"in {ms(decode_s(search.model, fastest.speed))}"
     )
 
 
@@ -249,7 +275,7 @@ def _ring(search: SiteSearch, chosen: Candidate) -> str:
     return f"the ring {hops} takes {ms(total_s)} a turn{praise}; layers: {layers}{suffix}"
 
 
-def _memory(chosen: Candidate, context: int) -> str:
+def _memory(chosen: Candidate, context: int, *, may_grow: bool) -> str:
     shares = []
     for each, layers in zip(chosen.fits, chosen.counts, strict=True):
         for node, fixed, layer in zip(each.nodes, each.fixed_bytes, each.layer_bytes, strict=True):
@@ -257,4 +283,6 @@ def _memory(chosen: Candidate, context: int) -> str:
             if node.offload is not None:
                 taken, capacity = shards_of(each, layers)[0].memory_bytes, node.offload.own_bytes
             shares.append(f"{node.key} {format_bytes(taken)} of {format_bytes(capacity)}")
-    return f"memory with a KV cache of {context} tokens: {', '.join(shares)}"
+    # A default context is enlarged later, from spare memory: see `topology.cache_size`.
+    what = "the least memory that it needs, with its smallest" if may_grow else "memory with a"
+    return f"{what} KV cache of {context} tokens: {', '.join(shares)} usable"

@@ -13,7 +13,6 @@ from topology.search.rings.candidate import Candidate
 from topology.search.rings.objective import value
 from topology.search.site_search import SiteSearch
 from topology.snapshot import Held, Snapshot
-from topology.units import format_bytes
 
 #: Plans within this share of the best count as equally good: the noise of calibration.
 AS_GOOD: Final = 0.02
@@ -53,11 +52,12 @@ def already_there(snapshot: Snapshot, search: SiteSearch, best: Candidate) -> tu
     ]
     chosen = min(near, key=lambda candidate: (-_present(search, candidate, held), value(candidate, objective)))
     here, there = _present(search, chosen, held), _present(search, best, held)
+    # Shares, because `_present` counts in the model's dtype, and a quantised file has far fewer bytes.
     if here == there:
-        return best, (f"{format_bytes(there)} of the weights lie there already",) if there else ()
+        return best, (f"{there / _needed(search, best):.0%} of the weights lie there already",) if there else ()
     worse = max(value(chosen, objective) / value(best, objective) - 1, 0.0)
-    more = format_bytes(here - there)
-    line = f"{format_bytes(here)} of its weights lie there already, {more} more than of the best plan"
+    own, other = here / _needed(search, chosen), there / _needed(search, best)
+    line = f"{own:.0%} of its weights lie there already, and {other:.0%} of those of the best plan"
     return chosen, (f"{line}, which is {worse:.1%} better",)
 
 
@@ -97,17 +97,28 @@ def fetch_layer_s(search: SiteSearch, site: str, layers: Layers) -> float:
 
 
 def _present(search: SiteSearch, candidate: Candidate, held: dict[str, tuple[Held, ...]]) -> int:
+    """The bytes of a candidate's layers that its devices have, in the model's dtype."""
     model, total, start = search.model, 0, 0
     for each, layers in zip(candidate.fits, candidate.counts, strict=True):
         for rank, node in enumerate(each.nodes):
+            found = 0
             for entry in held.get(node.key, ()):
                 if entry.model == model.name and entry.dtype in ("", node.dtype or model.dtype):
                     common = _overlap((start, start + layers), (entry.start, entry.end))
                     there = entry.heads or whole_groups(entry.kv_heads, model.heads // model.kv_heads)
                     spans = common_spans(each.spans(model, rank), (entry.kv_heads, there, entry.columns))
-                    total += common * spanned_bytes(model, spans)
+                    found += common * spanned_bytes(model, spans)
+            # A layer that is both on disk and in a worker's memory is there once.
+            total += min(found, layers * spanned_bytes(model, each.spans(model, rank)))
         start += layers
     return total
+
+
+def _needed(search: SiteSearch, candidate: Candidate) -> int:
+    """The bytes that `_present` would give if the devices had all of their layers."""
+    stages = zip(candidate.fits, candidate.counts, strict=True)
+    spans = ((layers, each.spans(search.model, rank)) for each, layers in stages for rank in range(len(each.nodes)))
+    return sum(layers * spanned_bytes(search.model, each) for layers, each in spans)
 
 
 def _overlap(a: tuple[int, int], b: tuple[int, int]) -> int:

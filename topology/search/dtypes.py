@@ -160,4 +160,4 @@ def _described(node: Node, model: ModelSpec) -> str:
     took_s = model.read_bytes / node.speed + (node.layer_s or 0.0)
     layer_bytes = node.format.layer_bytes if node.format else model.layer_bytes
     capacity = node.usable_bytes * node.scale // layer_bytes if node.format else node.usable_bytes // layer_bytes
-    return f"{ms(took_s)} a layer and room for {capacity:.0f} layers"
+    return f"{ms(took_s)} a layer and room for the weights of {capacity:.0f} layers"

@@ -86,7 +86,7 @@ class Moves:
                 self._changes.note_move(trio.current_time())
                 return following, cause
             if cause.how == CALIBRATION:
-                renewed = replace(own, predicted=following.predicted, why=following.why)
+                renewed = own.judged_as(following)
                 job.amend_plan(self._planning.with_replicas(renewed))
 
     def _on_the_way(self, plan: Plan) -> Plan | None:

@@ -470,7 +470,7 @@ class RingPlanner:
             return plan
         if CacheSize.of(now) != CacheSize.of(plan):
             plan = resized(plan, CacheSize.of(now))
-        return replace(plan, predicted=now.predicted, why=now.why, standbys=now.standbys, replicas=now.replicas)
+        return replace(plan.judged_as(now), standbys=now.standbys, replicas=now.replicas)
 
     def compromised(self, plan: Plan, last: str, *, has_served: bool) -> Plan:
         """Add to the plan's reasons a line for each constraint that it no longer meets after a recovery.

@@ -138,5 +138,6 @@ class PassLog:
             lines.append(f"the first token after {predicted.first_token_ms:.0f} ms")
         if not lines:
             return plan
+        predicted = replace(predicted, planned_tokens_per_s=plan.planned_tokens_per_s)
         why = (line for line in plan.why if not line.startswith(MEASURED))
         return replace(plan, predicted=predicted, why=(*why, MEASURED + ", and ".join(lines)))
