@@ -150,10 +150,13 @@ def _load(
     params.progress_callback = ctypes.cast(callback, ctypes.c_void_p)
     abi.set_present(params, load_mode=0, lazy_mode=0, use_mmap=False, use_direct_io=False)  # there is no file to map
     abi.set_present(params, load_mtp=held.has_head)
+    read_bytes = 0
 
     def read(offset: int, into: memoryview) -> None:
+        nonlocal read_bytes
         held.stream.read(offset, into)
-        progress(min((offset + len(into)) * total // held.stream.tensors_end, total), total)
+        read_bytes += len(into)  # llama.cpp reads in any order, so the offset says nothing about how far it is
+        progress(min(read_bytes * total // held.stream.tensors_end, total), total)
 
     total, named = held.weight_bytes, {entry.buft for entry in entries}
     with opened(held.stream.size, read) as file, narrowed_weights(lib, held, placement.gpu, named):
