@@ -383,8 +383,9 @@ class ControlPlane:
         nursery.start_soon(self.any_job.run, partial(gossip.events, "jobs"))
         nursery.start_soon(self.keeper.run, partial(gossip.events, "jobs"))
         nursery.start_soon(self.listed.run)
-        nursery.start_soon(watch_members, gossip, self.registry, self.view)
-        nursery.start_soon(remember_members, gossip, data, self._around.config.site, cluster, self._around.in_thread)
+        nursery.start_soon(watch_members, gossip, self.registry, self.view, self.peer.presence)
+        remember = partial(remember_members, presence=self.peer.presence)
+        nursery.start_soon(remember, gossip, data, self._around.config.site, cluster, self._around.in_thread)
 
     def _publish_capabilities(self) -> None:
         # A site that has lost its devices leaves the former ones published; they accept no work.

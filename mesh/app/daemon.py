@@ -86,8 +86,11 @@ async def open_peer(
         open_calls.on_user = pacer.wake
         documents = _documents(base, control, events, pacer)
         control.peer.staying = base.nodes is None
+        control.peer.presence.offline_since = data.offline_since()
         control.introduce(data.known_peers(base.mesh))
-        services = [*control.services(base.log.read, events.read), *_more_services(config, base, control, guard, audit)]
+        services = [*control.services(base.log.read, events.read), *_more_services(config, base, control, guard)]
+        if (identities := _identity_service(base, control, guard, audit)) is not None:
+            services.append((identity_pb2_grpc.add_IdentityServicer_to_server, identities))
         services.append((sharing_pb2_grpc.add_SharingServicer_to_server, sharing))
         credentials = None if base.cluster is None else base.cluster.server_credentials
         server = GrpcServer(services, AuthInterceptor(Bridge(), guard, Slots(), open_calls), base.address, credentials)
@@ -107,7 +110,7 @@ async def open_peer(
                 auth = AuthMiddleware(guard, Slots(), open_calls)
                 service = control.client_service(base.log.read, events.read)
                 control.peer.http = await open_http(
-                    config, base, control, documents, auth, service=service, sharing=sharing
+                    config, base, control, documents, auth, service=service, sharing=sharing, identities=identities
                 )
             with announced(config.site, config.data_dir, base.address, base.advertise):
                 yield control.peer
@@ -185,6 +188,7 @@ def _documents(base: Bootstrap, control: ControlPlane, events: MessageLog, pacer
         cluster=None if base.cluster is None else base.cluster.identity.cluster,
         tell=events.add,
         problems=control.peer.problems,
+        states=control.peer.presence.states,
     )
 
     def on_jobs() -> None:
@@ -196,10 +200,8 @@ def _documents(base: Bootstrap, control: ControlPlane, events: MessageLog, pacer
     return documents
 
 
-def _more_services(
-    config: PeerConfig, base: Bootstrap, control: ControlPlane, guard: Guard, audit: Audit
-) -> Iterator[Service]:
-    """The gRPC services that are not part of the control plane: drills, tasks, identities."""
+def _more_services(config: PeerConfig, base: Bootstrap, control: ControlPlane, guard: Guard) -> Iterator[Service]:
+    """The gRPC services that are not part of the control plane: drills and tasks."""
     drills = DrillServicer(config.site, base.pool, guard, base.nursery)
     yield drill_pb2_grpc.add_DrillServicer_to_server, drills
     offered, passing_on = partial(base.gossip.entries, OFFER), base.reaching.passing_on
@@ -216,18 +218,21 @@ def _more_services(
         everybody=everybody,
     )
     yield tasks_pb2_grpc.add_TasksServicer_to_server, tasks
-    if base.cluster is not None and base.switch is not None:
-        remote = control.view.remote
-        admitting = IdentityServicer(
-            base.cluster,
-            base.gossip,
-            guard,
-            address=base.advertise,
-            entrances=base.switch.entrances,
-            remote=remote,
-            audit=audit,
-        )
-        yield identity_pb2_grpc.add_IdentityServicer_to_server, admitting
+
+
+def _identity_service(base: Bootstrap, control: ControlPlane, guard: Guard, audit: Audit) -> IdentityServicer | None:
+    """The service for enrolment and the cluster's authority; None for a peer without an identity."""
+    if base.cluster is None or base.switch is None:
+        return None
+    return IdentityServicer(
+        base.cluster,
+        base.gossip,
+        guard,
+        address=base.advertise,
+        entrances=base.switch.entrances,
+        remote=control.view.remote,
+        audit=audit,
+    )
 
 
 def _run_beside(config: PeerConfig, base: Bootstrap, control: ControlPlane, documents: Documents) -> None:

@@ -12,9 +12,12 @@ import logging
 import os
 import stat
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from types import TracebackType
+from typing import Annotated
+
+import msgspec
 
 from mesh.common.atomic_file import write_atomically
 from mesh.common.peer_lock import LOCK_FILE
@@ -27,11 +30,14 @@ logger = logging.getLogger(__name__)
 
 INCARNATION_FILE = "incarnation"
 KNOWN_FILE = "known_peers"
+#: By site, the Unix time since which it is offline. It is only shown, so a damaged file is ignored.
+OFFLINE_FILE = "offline_since.json"
 #: An empty file that exists while the site is paused.
 PAUSED_FILE = "paused"
 #: The subfolders that are restricted to their owner (mode 0700), whoever created them.
 PRIVATE = ("identity", "authority", "texts", "weights", "models", "drafts", "served", "prefixes")
 _LARGEST_INCARNATION = 2**63 - 1
+_UnixTime = Annotated[int, msgspec.Meta(ge=0, le=1 << 36)]
 
 
 class DataDir:
@@ -136,6 +142,26 @@ class DataDir:
         """Save the known members. If the disk is full, that is only logged."""
         try:
             write_atomically(self.path / KNOWN_FILE, encode(cluster, known))
+        except OSError as error:
+            logger.warning("%s", self._refused(error))
+
+    def offline_since(self) -> dict[str, int]:
+        """Since when each site was offline when this peer last saved that, in Unix time."""
+        try:
+            return msgspec.json.decode((self.path / OFFLINE_FILE).read_bytes(), type=dict[str, _UnixTime])
+        except FileNotFoundError:
+            return {}
+        except (OSError, ValueError, msgspec.DecodeError) as error:
+            logger.warning("%s/%s is ignored: %s", self.path, OFFLINE_FILE, error)
+            return {}
+
+    def keep_offline_since(self, since: Mapping[str, int]) -> None:
+        """Save since when each site is offline. If the disk is full, that is only logged."""
+        try:
+            if since:
+                write_atomically(self.path / OFFLINE_FILE, msgspec.json.encode(since))
+            else:
+                (self.path / OFFLINE_FILE).unlink(missing_ok=True)
         except OSError as error:
             logger.warning("%s", self._refused(error))
 

@@ -25,6 +25,8 @@ from mesh.daemon.page.documents import Documents
 from mesh.daemon.page.losses import LossForecast
 from mesh.daemon.page.models import ModelControls
 from mesh.daemon.page.page import Page
+from mesh.daemon.page.site import SiteControls
+from mesh.daemon.services.identity_service import IdentityServicer
 from mesh.daemon.services.library import Library
 from mesh.daemon.services.mesh_service import MeshServicer
 from mesh.daemon.services.on_demand import OnDemand
@@ -43,6 +45,7 @@ async def open_http(
     *,
     service: MeshServicer,
     sharing: SharingServicer,
+    identities: IdentityServicer | None,
 ) -> str:
     """Start the HTTP server, which runs until the peer stops, and return its base URL.
 
@@ -55,6 +58,7 @@ async def open_http(
         losses,
         ModelControls(service, control.directory, control.view),
         sharing.usage.report,
+        site=SiteControls(service, base.cluster, identities),
     )
     jobs, directory = control.any_job, control.directory
     assert directory is not None, "only a simulated peer has no files, and it has no HTTP port"

@@ -15,6 +15,7 @@ from mesh.common.codec import convert_valid
 from mesh.config import PeerConfig
 from mesh.daemon.host.weights.local_models import matches
 from mesh.daemon.network.device_entries import device_entries
+from mesh.daemon.network.presence import Presence, processor_name
 from mesh.daemon.network.view import MeshView
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.restart.listed import key_of
@@ -49,7 +50,7 @@ def capabilities(config: PeerConfig, devices: list[LocalDevice]) -> dict[str, An
     """Build the site's gossip entry "capabilities": its region, devices, listed models and transport settings."""
     rtts_s = [local.local_rtt_s for local in devices if local.local_rtt_s is not None]
     between = {"local_rtt_s": max(rtts_s)} if rtts_s else {}
-    entries = device_entries([local.device for local in devices])
+    entries = device_entries([local.device for local in devices], [processor_name(local.model) for local in devices])
     entry = {"region": config.region, "devices": entries, "relays": config.relay_mbps > 0, "ggml_shards": True}
     entry["relay_bandwidth"] = config.relay_mbps * 1e6 / 8
     entry["encodes"] = not config.emulate  # a busy machine's loopback would pass for a slow line
@@ -89,7 +90,7 @@ def ports_of(gossip: Gossip, site: str) -> str:
     return convert_valid(gossip.entries("capabilities").get(site), _SiteSettings).ports
 
 
-async def watch_members(gossip: Gossip, registry: Registry, view: MeshView) -> None:
+async def watch_members(gossip: Gossip, registry: Registry, view: MeshView, presence: Presence) -> None:
     """Dispatch gossip's events until cancelled.
 
     Jobs are notified of sites that are suspected, dead or gone, and the view of new link reports. Sites with an
@@ -98,6 +99,7 @@ async def watch_members(gossip: Gossip, registry: Registry, view: MeshView) -> N
     logged: dict[str, str] = {}
     with gossip.events(LINKS, RELEASE_KEY) as events:
         async for event in events:
+            presence.note(event.kind, event.site)
             # A peer of 0.1.0 publishes no release, so any event may be the first sign of it.
             release = view.release(event.site)
             is_doubtful = release is UNVERSIONED or (event.key == RELEASE_KEY and release != THIS_RELEASE)
@@ -112,11 +114,14 @@ async def watch_members(gossip: Gossip, registry: Registry, view: MeshView) -> N
                     coordinator.site_left(event.site, announced=event.kind == "left")
 
 
-async def remember_members(gossip: Gossip, data: DataDir, site: str, cluster: str, in_thread: InThread) -> None:
+async def remember_members(
+    gossip: Gossip, data: DataDir, site: str, cluster: str, in_thread: InThread, *, presence: Presence
+) -> None:
     """Save the known members, so that a restart finds the mesh without its seeds. Runs until cancelled."""
 
-    def save(known: list[KnownSite]) -> None:
+    def save(known: list[KnownSite], offline_since: dict[str, int]) -> None:
         data.keep_known_peers(cluster, known)
+        data.keep_offline_since(offline_since)
         try:
             data.record_incarnation(next((each.incarnation for each in known if each.site == site), 0))
         except ConfigError as error:
@@ -127,5 +132,7 @@ async def remember_members(gossip: Gossip, data: DataDir, site: str, cluster: st
         await trio.sleep(REMEMBER_S)
         known = gossip.known()
         if known != kept:
-            await in_thread(partial(save, known))  # a sync takes seconds while weights arrive, and probes must not wait
+            since = {each.site: at for each in known if (at := presence.offline_since.get(each.site))}
+            # A sync takes seconds while weights arrive, and probes must not wait.
+            await in_thread(partial(save, known, since))
             kept = known

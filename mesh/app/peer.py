@@ -20,7 +20,9 @@ from mesh.daemon.jobs.ids import mark
 from mesh.daemon.jobs.published import PublishedJob
 from mesh.daemon.network.health import Observations, Problem, problems
 from mesh.daemon.network.nat.paths import PATHS, read_paths
+from mesh.daemon.network.presence import Presence
 from mesh.daemon.network.view import MeshView
+from mesh.daemon.owner import figures
 from mesh.daemon.owner.job import MAX_KEEP_ALIVE_S, OwnedJob
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.requests.counters import RequestTotals
@@ -76,6 +78,7 @@ class Peer:
         self._view = view
         self._service = service
         self._state = "serving"
+        self.presence = Presence(gossip, wall, self._revoked_others)
         #: `HOST:PORT` of gossip and control in the site's own network. It stays if the site turns out outbound-only.
         self.local_address = str(gossip.address)
         self._drained = False
@@ -108,6 +111,10 @@ class Peer:
     def address(self) -> str:
         """The `HOST:PORT` at which this peer receives gossip and gRPC calls."""
         return str(self._gossip.address)
+
+    def _revoked_others(self) -> list[str]:
+        revoked = [] if self._cluster is None else self._cluster.describe()["revoked"]
+        return [site for site in revoked if site != self.site]
 
     def drain(self, drained: bool) -> None:
         """Start or end a drain, and publish it. A drained site takes no new shards, and jobs move away from it."""
@@ -171,6 +178,8 @@ class Peer:
             "busy": sorted(self._service.load.activity.busy),
         }
         load |= {} if self.staying and not self._is_drained else {"drained": True}
+        if self._is_paused or self._paused_for:  # which term it is would tell others what its owner is doing
+            load["paused"] = "owner" if self._is_paused else "terms"
         try:
             self._gossip.publish("load", load)
         except ValueError:  # with hundreds of devices the site's entries may be too large together
@@ -256,6 +265,7 @@ class Peer:
             "region": self._config.region,
             "state": "drained" if self._is_drained and self._state == "serving" else self._state,
             **self.pause_status(),
+            "sites": self.presence.rows(self._view),
             "absent": [
                 {"site": each.site, "address": each.address}
                 for each in self._gossip.known()
@@ -298,6 +308,8 @@ class Peer:
                     "job": c.job.id,
                     "model": c.job.model_name,
                     "state": str(c.job.state),
+                    "condition": c.job.condition,
+                    **figures.of_model(c),
                     "owner": self.site,
                     "epoch": c.job.counter,
                     "tokens": c.requests.tokens_total,
@@ -425,6 +437,7 @@ def _entry(job: OwnedJob, used_s: float | None = None) -> dict[str, Any]:
         draft=_shortened(job.draft_name),
         adapters=tuple(map(_shortened, job.adapter_names)),
         state=str(job.state),
+        condition="" if job.condition == job.state else job.condition,
         epoch=0 if title.is_weak else job.counter,
         dormant=job.counter if title.is_weak else None,
         priority=job.priority,

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from mesh.errors import JobFailed, ModelError, PlanError, QuotaExceeded, WorkerError
-from mesh.protocol.job_states import JobState
+from mesh.protocol.job_states import MOVING, JobState
+from mesh.protocol.site_states import BY_TERMS, SiteState
 
 if TYPE_CHECKING:
     from mesh.protocol.values import JobStatus
 
+#: How many sites are named as the cure for a job that waits.
+_NAMED: Final = 3
 #: What to do about a failed job, by the code of its error.
 _REMEDIES: Final = {
     ModelError.code: "check the model's name and files: `mesh list` shows what the sites have",
@@ -27,7 +30,7 @@ def happening(status: JobStatus, progress: Callable[[dict[str, Any]], str] = lam
         return f"{status.owner} downloads the model from its hub: {_loaded(status)}"
     if status.state == JobState.PLANNING:
         return f"{status.owner} reads the model's shape and plans; the devices are not touched yet"
-    if status.state == JobState.LOADING:
+    if status.condition == JobState.LOADING:
         if status.waiting_for:
             return f"it waits for {status.waiting_for}"
         if receiving := [each["site"] for each in status.progress if each["step"] == "receiving"]:
@@ -35,7 +38,10 @@ def happening(status: JobStatus, progress: Callable[[dict[str, Any]], str] = lam
         doing = "its sites hash their own files, to see whether they are the same model" if status.verifying else ""
         return doing or f"its sites load their layers: {_loaded(status)}"
     if status.waiting_for:
-        return f"it waits for {status.waiting_for}; requests wait, and go on with their next token"
+        return f"it waits for {status.waiting_for}"
+    if status.condition == MOVING:
+        why = f", because {status.recovering_from}" if status.recovering_from else ""
+        return f"it moves to another plan{why}; requests wait, and go on with their next token"
     if status.state == JobState.RECOVERING and not status.workload:
         return (
             f"a site, a worker or a path was lost, and the job is deployed anew: {_loaded(status)}; requests wait, and "
@@ -52,8 +58,10 @@ def happening(status: JobStatus, progress: Callable[[dict[str, Any]], str] = lam
     return "it serves requests"
 
 
-def next_step(status: JobStatus) -> str:
-    """Suggest what the user can do next, given the job's state."""
+def next_step(status: JobStatus, sites: Mapping[str, Mapping[str, Any]] | None = None) -> str:
+    """Suggest what the user can do next, given the job's state, and each site's `state` and `cause`."""
+    if status.state == JobState.RECOVERING and status.waiting_for and (cures := list(_cures(sites or {}))):
+        return ", or ".join(cures[:_NAMED])
     if status.workload and status.state in (JobState.READY, JobState.FINISHED):
         return f"`mesh publish {status.id} NAME` makes a model of what it has learnt"
     if status.state == JobState.READY:
@@ -65,6 +73,15 @@ def next_step(status: JobStatus) -> str:
     if status.state == JobState.CANCELLED:
         return f"`mesh submit {status.model}` begins anew"
     return f"wait; `mesh explain {status.id} --watch` shows every change"
+
+
+def _cures(sites: Mapping[str, Mapping[str, Any]]) -> Iterator[str]:
+    """Yield what would bring back the devices of each site that lends none, the easiest first."""
+    for name, site in sites.items():
+        if site["state"] == SiteState.PAUSED:
+            is_by_terms = site["cause"] == BY_TERMS
+            yield f"change the terms of {name} with `mesh lend` there" if is_by_terms else f"`mesh resume` at {name}"
+    yield from (f"bring {name} back online" for name, site in sites.items() if site["state"] == SiteState.OFFLINE)
 
 
 def _loaded(status: JobStatus) -> str:

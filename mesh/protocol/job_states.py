@@ -64,6 +64,11 @@ TRANSITIONS: Final[Mapping[JobState, frozenset[JobState]]] = {
     JobState.FINISHED: frozenset(),
 }
 
+#: A job's condition is its state as people are told it. Only `recovering` has others than itself: these two, and
+#: `loading` if nothing was lost. A job is waiting while it lacks memory or sites, and moving to a better plan.
+WAITING: Final = "waiting"
+MOVING: Final = "moving"
+
 #: The `workload` of a job that trains.
 TRAINING: Final = "training"
 

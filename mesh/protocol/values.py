@@ -73,6 +73,13 @@ class JobStatus:
     adapters: tuple[str, ...] = ()
     #: What the job does without because its workers crashed repeatedly: each `suspect`, with the `cause`.
     fallbacks: tuple[dict[str, Any], ...] = ()
+    #: The `condition`, if the job's owner told one.
+    told_condition: str = field(default="", repr=False)
+
+    @property
+    def condition(self) -> str:
+        """The state as every view shows it. It tells recovering from waiting, moving and loading."""
+        return (self.state == JobState.RECOVERING and self.told_condition) or self.state
 
     @property
     def plan(self) -> Plan | None:
@@ -97,6 +104,8 @@ class JobStatus:
         """The JSON document that `mesh ps --json` prints, with the plan under `plan`."""
         document = asdict(self)
         document["plan"] = document.pop("plan_document")
+        del document["told_condition"]
+        document["condition"] = self.condition
         return document
 
     @classmethod
@@ -121,6 +130,7 @@ class JobStatus:
             recoveries=_list_from(message.recoveries_json),
             fallbacks=_list_from(message.fallbacks_json),
             waiting_for=message.waiting_for,
+            told_condition=message.condition,
             successors=tuple(message.successors),
             keep_alive_s=message.keep_alive_s,
             workload=message.workload,
@@ -201,12 +211,16 @@ class Collected:
     prompt_logprobs: list[Logprobs] = field(default_factory=list)
     #: The results of a pooling request, by the index of their input.
     outputs: dict[int, pb.PooledOutput] = field(default_factory=dict)
+    #: If the prompt has opened the model's reasoning, the mark that ends it.
+    reasoning_end: str = ""
 
     def add(self, event: pb.GenerateEvent) -> Chunk | None:
         """Accumulate `event` and return its chunk; None if the event has neither text nor tokens."""
         if event.HasField("output"):
             self.outputs[event.output.index] = event.output
         self.prompt_tokens = event.prompt_tokens or self.prompt_tokens
+        if event.reasoning:
+            self.reasoning_end = event.reasoning_end or "</think>"
         if event.timings_json:
             self.timings = document_from(event.timings_json)
         self.finish_reason = event.finish_reason or self.finish_reason

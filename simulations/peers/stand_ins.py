@@ -89,6 +89,9 @@ class Disk:
         if not self.full:
             self.known = list(known)
 
+    def keep_offline_since(self, since: Mapping[str, int]) -> None:
+        """Drop the times, on which nothing in a simulation depends."""
+
 
 class Planner:
     """A stand-in for the daemons' helper processes. Planning is pure, so plans are cached by their request."""

@@ -32,7 +32,13 @@ class ScriptedPeer(ThreadingHTTPServer):
             self.job("b1b2c3d4e5f6", f"{model}-Base", "loading", **self.loading(0)),
             self.job("c1b2c3d4e5f6", f"{model}-Old", "failed", error=f"no plan is left after the loss of {sites[2]}"),
         ]
-        device = {"name": "gpu0", "memory_bytes": 48 * GIB, "free_bytes": 11 * GIB, "flops": {"bfloat16": 1.6e14}}
+        device = {
+            "name": "gpu0",
+            "processor": model,
+            "memory_bytes": 48 * GIB,
+            "free_bytes": 11 * GIB,
+            "flops": {"bfloat16": 1.6e14},
+        }
         link = {"reachable": True, "jitter_ms": 1.2, "loss": 0, "bandwidth": 1.1e8, "transport": "tcp", "age_s": 1}
         link |= {"path": "punched", "why": "both are behind routers", "advice": f"forward a port at {sites[1]}"}
         rtts = {(0, 1): 13.0, (0, 2): 88.0, (1, 2): 75.0}
@@ -140,6 +146,8 @@ class _Handler(BaseHTTPRequestHandler):
             self.follow()
         elif name == "models":
             self.document(peer.models())
+        elif name == "site":
+            self.document({"may_pause": True, "may_invite": False, "issuer": peer.sites[0]})
         elif name == "usage":
             used = {"user": "<b>sam</b>", "requests": 2, "prompt_tokens": 30, "completion_tokens": 400}
             given = {"site": peer.sites[0], "held_s": 9000, "active_s": 0}

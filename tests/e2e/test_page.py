@@ -194,10 +194,10 @@ def test_the_line_that_lets_another_site_join_does_so(open_tab, tmp_path):
     try:
         tab.show("Mesh")
         row = tab.view.locator("#mesh tr").filter(has=tab.view.get_by_role("button", name="newcomer"))
-        expect(row).to_contain_text("alive", timeout=LOST_MS)
+        expect(row).to_contain_text("online", timeout=LOST_MS)
         joining.terminate()
         assert joining.wait(LEAVE_S) == 0
-        expect(row).to_contain_text("left")
+        expect(row).to_contain_text(re.compile("offline since .* stopped"))
     finally:
         joining.kill()
         joining.wait()
@@ -271,7 +271,7 @@ def test_it_replays_a_simulation_with_why_a_job_waits_and_how_it_recovers(fleet,
     beaten = tab.view.get_by_role("table", name="The next best plans").locator("td:first-child")
     assert beaten.all_inner_texts() == [each["layout"] for each in others] != []
     tab.view.get_by_label("Replay").fill(f"{START_S + 13:.0f}")
-    for words in ("it waits for", "Next: wait; mesh explain"):
+    for words in ("it waits for", "Next: bring s1 back online"):
         expect(tab.view.locator("#jobs")).to_contain_text(words)
     tab.view.get_by_label("Replay").fill(f"{START_S + 19:.0f}")
     expect(tab.view.locator("#jobs .figures")).to_contain_text("75 % of recent drafts right")
@@ -320,7 +320,10 @@ def test_it_opens_a_recording_of_an_earlier_release_and_refuses_one_of_a_later_f
 def test_a_killed_site_and_the_recovery_are_seen_also_later(fleet, open_tab, tmp_path):
     tab = open_tab("Mesh")
     expect(tab.view.locator("#mesh .hop")).to_have_count(2)
-    lost, events = tab.view.locator("#mesh tr").filter(has_text="lost"), tab.view.locator("#events")
+    lost, events = (
+        tab.view.locator("#mesh tr").filter(has_text=re.compile("^c\\s*offline")),
+        tab.view.locator("#events"),
+    )
     with recording([fleet.http_address("a")], tmp_path / "drill.jsonl"):
         fleet.kill("c")
         expect(lost).to_contain_text("c", timeout=LOST_MS)

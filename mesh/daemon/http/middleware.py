@@ -71,12 +71,12 @@ class AuthMiddleware:
         return other
 
     def guard(self, handler: Handler, method: str, describe: Describe = described) -> GuardedRoute:
-        """Wrap a handler in an ASGI application that admits the same callers as the gRPC `method` of the service
-        `Mesh`.
+        """Wrap a handler in an ASGI application that admits the same callers as a gRPC `method`: one of the service
+        `Mesh`, or `SERVICE/METHOD`.
 
         `describe` formats the handler's errors.
         """
-        return GuardedRoute(self, handler, f"/mesh.wire.v1.Mesh/{method}", describe)
+        return GuardedRoute(self, handler, f"/mesh.wire.v1.{method if '/' in method else f'Mesh/{method}'}", describe)
 
     async def serve(self, handler: Handler, method: str, request: Request, send: Send) -> None:
         """Answer one request. Raises MeshError if it is refused."""

@@ -50,6 +50,8 @@ class PublishedJob(Struct, rename={"granted": "for"}):
     error: str = ""
     #: See `Constraints.confines_prompts`.
     confined: bool = False
+    #: See `JobStatus.condition`. Empty if it is the `state`.
+    condition: str = ""
 
     def to_entry(self, always: tuple[str, ...] = ()) -> dict[str, Any]:
         """The fields that differ from their defaults, and those named in `always`."""

@@ -24,9 +24,14 @@ FACTORS: Final = (1.05, 1.1, 1.25, 1.5, 2.0, 4.0, math.inf)
 _OPTIONAL: Final = ("launch_s", "shared_memory", "host", "quantised_cache", "whole_models")
 
 
-def device_entries(devices: Sequence[Device]) -> list[dict[str, Any]]:
-    """Serialise a site's devices for gossip. If they are too many or too large to list, similar devices are grouped."""
+def device_entries(devices: Sequence[Device], processors: Sequence[str] = ()) -> list[dict[str, Any]]:
+    """Serialise a site's devices for gossip. If they are too many or too large to list, similar devices are grouped.
+
+    `processors` are the devices' product names, in the same order.
+    """
     entries = [asdict(device, dict_factory=_without_unset) for device in devices]
+    for entry, processor in zip(entries, processors, strict=False):
+        entry.update({"processor": processor} if processor else {})
     if len(entries) <= LISTED_DEVICES and len(codec.encode(entries)) <= LISTED_BYTES:
         return entries
     for factor in FACTORS:

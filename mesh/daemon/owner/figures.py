@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 import trio
 
 from mesh.daemon.owner.idle import ends_in_s
 from mesh.protocol.advice import happening, next_step
+from mesh.protocol.figures import ModelFigures, model_figures
 from mesh.protocol.job_states import JobState
 from mesh.protocol.values import JobStatus
 from topology.constraints import Constraints
@@ -25,10 +26,16 @@ if TYPE_CHECKING:
 REQUESTS = 20
 
 
-def serving(coordinator: Workload) -> dict[str, float]:
-    """A job's serving statistics: total tokens, running and waiting requests, and the reserved share of KV cache."""
+def of_model(coordinator: Workload) -> ModelFigures:
+    """A job's context, and its measured and predicted speed."""
+    return model_figures(coordinator.job.plan, (report for _, report in coordinator.requests.reports[:REQUESTS]))
+
+
+def serving(coordinator: Workload) -> dict[str, Any]:
+    """A job's figures, total tokens, running and waiting requests, and the reserved share of its KV cache."""
     requests = coordinator.requests
     return {
+        **of_model(coordinator),
         "tokens": requests.tokens_total,
         "running": requests.running,
         "waiting": requests.waiting,
@@ -48,14 +55,18 @@ def requests(coordinator: Workload, wall: Callable[[], float]) -> list[dict[str,
     ]
 
 
-def advice(job: OwnedJob) -> dict[str, str] | None:
-    """Why a job is not ready and what to do next, as `mesh explain` says it. None if nothing is wrong with it."""
+def advice(job: OwnedJob, sites: Mapping[str, Mapping[str, Any]] | None = None) -> dict[str, str] | None:
+    """As `advice_for`, for a job of this peer. None if nothing is wrong with it."""
     if job.is_ready or (job.ended and job.state != JobState.FAILED):
         return None
     message = job.status()
     message.ClearField("plan_json")  # it is large, and not needed here
-    status = JobStatus.from_wire(message)
-    return {"state": str(job.state), "reason": happening(status), "next": next_step(status)}
+    return advice_for(JobStatus.from_wire(message), sites)
+
+
+def advice_for(status: JobStatus, sites: Mapping[str, Mapping[str, Any]] | None) -> dict[str, str]:
+    """Why a job is not ready and what to do next, as `mesh explain` says it. `sites` are `Presence.states`."""
+    return {"state": status.state, "reason": happening(status), "next": next_step(status, sites)}
 
 
 def progress(job: OwnedJob) -> dict[str, Any]:

@@ -174,6 +174,12 @@ class OwnedJob:
         return self.waiting if is_down else ""
 
     @property
+    def condition(self) -> str:
+        """The state as people are told it: see `RecoveryLog.condition`."""
+        is_down = self.state == JobState.RECOVERING and not self.workload
+        return self.recovery_log.condition(self.waiting) if is_down else str(self.state)
+
+    @property
     def priority(self) -> int:
         """The job's eviction priority: the one in its constraints, or the lowest if only its keep-alive keeps it
         running.
@@ -365,6 +371,7 @@ class OwnedJob:
             job=self.id,
             model=self.model_name,  # every user sees it
             state=self.state,
+            condition=self.condition,
             owner=self.owner,
             epoch=self.counter,
             plan_json=self._plan_json(),

@@ -147,7 +147,7 @@ class Maintenance:
         in_steps = must and steps < len(live.plan.stages)
         plan = await prepare_migration(standbys, following, nursery, in_steps=in_steps, must=must)
         await _wait_for_token(live)
-        migration = Recovery(job.counter + 1, cause.why, (), Detection(cause.how, job.owner))
+        migration = Recovery(job.counter + 1, cause.why, (), Detection(cause.how, job.owner), is_move=True)
         job.recovery_log.begin(live.plan, migration, trio.current_time())
         # An intermediate plan has other layer ranges than both ends, and so other spare bytes.
         live.end(PlanChange(plan if plan.elastic is None else resized(plan, CacheSize.of(plan))))

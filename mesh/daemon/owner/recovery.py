@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from mesh.daemon.owner.numeric_class import difference
+from mesh.protocol.job_states import MOVING, WAITING, JobState
 from topology.plan import Plan
 
 #: Recoveries of a job that are kept.
@@ -57,6 +58,10 @@ class Recovery:
     computed_ms: float = 0.0
     #: Why results after the recovery may differ from the former plan's in their last bits; empty if they cannot.
     inexact: str = ""
+    #: Whether nothing was lost: the job chose to move to another plan.
+    is_move: bool = False
+    #: The strategies of the plans before and after, if they differ.
+    strategies: tuple[str, ...] = ()
 
     @property
     def exact(self) -> bool:
@@ -81,6 +86,8 @@ class Recovery:
             "computed_ms": round(self.computed_ms),
             "exact": self.exact,
             **({"inexact": self.inexact} if self.inexact else {}),
+            **({"move": True} if self.is_move else {}),
+            **({"strategies": list(self.strategies)} if self.strategies else {}),
         }
 
     def __str__(self) -> str:
@@ -98,6 +105,7 @@ class RecoveryLog:
         self._stepped = 0.0
         #: How many losses the ring has had, and the reason of the last one.
         self.losses, self.last_loss = 0, ""
+        self._has_served = False
 
     def note_loss(self, reason: str) -> None:
         """Count the loss of a site, a worker or a connection."""
@@ -109,6 +117,17 @@ class RecoveryLog:
         if (recovery := self.ongoing) is None:
             return ""
         return f"the loss of {', '.join(recovery.lost)}" if recovery.lost else recovery.failed
+
+    def condition(self, waiting_for: str) -> str:
+        """What people are told of a job in the state `recovering`.
+
+        It only loads if it has lost nothing that served: after a restart, a failed first load, or for a larger cache.
+        """
+        if waiting_for:
+            return WAITING
+        if (recovery := self.ongoing) is None or not (self._has_served or recovery.lost):
+            return str(JobState.LOADING)
+        return MOVING if recovery.is_move else str(JobState.RECOVERING)
 
     @property
     def ongoing(self) -> Recovery | None:
@@ -135,6 +154,8 @@ class RecoveryLog:
         if (recovery := self.ongoing) is not None and self._former is not None:
             recovery.kept, recovery.moved = _compared(self._former, plan, recovery.lost)
             recovery.inexact = difference(self._former, plan)
+            strategies = self._former.strategy, plan.strategy
+            recovery.strategies = strategies if len(set(strategies)) > 1 else ()
             self.step("planned", now)
 
     def replays(self, positions: Sequence[int], cached: int) -> None:
@@ -148,6 +169,7 @@ class RecoveryLog:
 
     def served(self) -> None:
         """Record that the ring serves again. That ends the recovery unless requests are resuming."""
+        self._has_served = True
         if (recovery := self.ongoing) is not None and not recovery.requests:
             self._former = None
 

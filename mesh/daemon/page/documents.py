@@ -10,15 +10,19 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
 import trio
+from msgspec.structs import replace
 
 from mesh.config.values import location
 from mesh.daemon.jobs.published import Elsewhere, PublishedJob
+from mesh.daemon.network.presence import devices_of
 from mesh.daemon.network.site_entries import as_mapping
 from mesh.daemon.owner import figures
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.page.failures import FAILURES, read_failures
 from mesh.daemon.page.journal import Journal, Seen
-from mesh.protocol.job_states import JobState
+from mesh.daemon.services.any_job import status_from_gossip
+from mesh.protocol.job_states import MOVING, WAITING, JobState
+from mesh.protocol.values import JobStatus
 from topology.network.pair_report import PairReport, pair_reports
 
 if TYPE_CHECKING:
@@ -26,7 +30,7 @@ if TYPE_CHECKING:
     from mesh.daemon.network.view import MeshView
     from mesh.daemon.owner.registry import Registry
     from mesh.gossip import Gossip
-    from topology.snapshot import Device, Link
+    from topology.snapshot import Link
 
 
 class Documents:
@@ -43,10 +47,11 @@ class Documents:
         cluster: str | None,
         tell: Callable[[dict[str, Any]], None],
         problems: Callable[[], Iterable[Problem]] = tuple,
+        states: Callable[[], dict[str, dict[str, Any]]] = dict,
         wall: Callable[[], float] = time.time,
     ) -> None:
         """`elsewhere()` returns the jobs of other peers. `cluster` is None for a peer without an identity. `tell` is
-        called with each event. `wall()` returns seconds since 1970.
+        called with each event. `states` is `Presence.states`. `wall()` returns seconds since 1970.
         """
         self.journal = Journal(wall, tell)
         self._wall = wall
@@ -56,6 +61,7 @@ class Documents:
         self._elsewhere = elsewhere
         self._state = state
         self._problems = problems
+        self._states = states
         self._cluster = cluster
 
     def topics(self) -> dict[str, Callable[[], Any]]:
@@ -63,6 +69,7 @@ class Documents:
         return {
             "here": self.here,
             "members": self.members,
+            "states": self._states,
             "problems": lambda: [problem._asdict() for problem in self._problems()],
             "sites": self.sites,
             "links": self.links,
@@ -78,9 +85,7 @@ class Documents:
         return {**found, "cluster": self._cluster}
 
     def members(self) -> dict[str, str]:
-        """The state of each site, including lost ones. Separate from `sites`, because it is cheap in a mesh of any
-        size.
-        """
+        """The state of each site in gossip. Dashboards of earlier releases need it to replay a recording."""
         return {member.site: str(member.state) for member in self._gossip.members()}
 
     def sites(self) -> dict[str, dict[str, Any]]:
@@ -90,7 +95,7 @@ class Documents:
             site.name: {
                 "region": site.region,
                 "location": _location(as_mapping(entries.get(site.name)).get("location")),
-                "devices": [_device(device) for device in site.devices],
+                "devices": devices_of(site, entries.get(site.name)),
             }
             for site in self._view.recent().sites
         }
@@ -107,34 +112,36 @@ class Documents:
 
     def jobs(self) -> list[dict[str, Any]]:
         """This peer's jobs, then the jobs that other peers publish."""
+        states = self._states()
         own = [
             {
                 "job": job.id,
                 "model": job.model_name,
                 "names": job.names,
                 "state": job.state,
+                "condition": job.condition,
                 "owner": job.owner,
                 "epoch": job.counter,
                 "user": job.rights.submitter,
                 "held": job.held_bytes,
                 "error": str(job.error or ""),
-                "advice": figures.advice(job),
+                "advice": figures.advice(job, states),
                 "workload": job.workload,
                 **figures.progress(job),
             }
             for job in (coordinator.job for coordinator in self._registry)
         ]
-        return own + self._remote_jobs()
+        return own + self._remote_jobs(states)
 
-    def _remote_jobs(self) -> list[dict[str, Any]]:
+    def _remote_jobs(self, states: dict[str, dict[str, Any]]) -> list[dict[str, Any]]:
         """The last jobs that failed at other peers, then their live jobs. A failure never hides a live job."""
         live, own = self._elsewhere(), {coordinator.job.id for coordinator in self._registry}
         failed = [
-            {**_remote_job(job, site, entry), "state": str(JobState.FAILED), "error": entry.error}
+            _remote_job(job, site, replace(entry, state=str(JobState.FAILED)), states) | {"error": entry.error}
             for job, (site, entry) in read_failures(self._gossip).items()
             if job not in live and job not in own and site != self._view.site
         ]
-        return failed + [_remote_job(job, owner, entry) for job, (owner, entry) in live.items()]
+        return failed + [_remote_job(job, owner, entry, states) for job, (owner, entry) in live.items()]
 
     def serving(self) -> dict[str, Any]:
         """The current serving statistics of this peer's jobs. `at` is the time of the reading, in seconds."""
@@ -156,16 +163,17 @@ class Documents:
     def note_jobs(self) -> None:
         """Record the changes of all known jobs in the journal."""
         seen = {job.id: _seen(job) for job in (coordinator.job for coordinator in self._registry)}
-        for job in self._remote_jobs():
-            seen[job["job"]] = Seen(_name(job["names"], job["model"]), job["state"], job["epoch"], job["error"])
+        for job in self._remote_jobs({}):
+            name = _name(job["names"], job["model"])
+            seen[job["job"]] = Seen(name, job["state"], job["epoch"], job["error"], condition=job["condition"])
         self.journal.jobs(seen)
 
 
 def _seen(job: OwnedJob) -> Seen:
-    detail = (
-        str(job.error or "") if job.ended else job.recovery_log.last_loss if job.state == JobState.RECOVERING else ""
-    )
-    return Seen(_name(job.names, job.model_name), job.state, job.counter, detail, job.recovery_log.finished)
+    log = job.recovery_log
+    details = {str(JobState.RECOVERING): log.last_loss, MOVING: log.cause, WAITING: job.waiting}
+    detail = str(job.error or "") if job.ended else details.get(job.condition, "")
+    return Seen(_name(job.names, job.model_name), job.state, job.counter, detail, log.finished, job.condition)
 
 
 def _name(names: Iterable[str], model: str) -> str:
@@ -173,32 +181,21 @@ def _name(names: Iterable[str], model: str) -> str:
     return next(iter(names), "") or model
 
 
-def _remote_job(job: str, owner: str, entry: PublishedJob) -> dict[str, Any]:
+def _remote_job(job: str, owner: str, entry: PublishedJob, states: dict[str, dict[str, Any]]) -> dict[str, Any]:
+    status = JobStatus.from_wire(status_from_gossip(job, owner, entry))
     return {
+        **({"advice": figures.advice_for(status, states)} if entry.waiting else {}),
         "job": job,
         "model": entry.model,
         "names": list(entry.names),
         "state": entry.state,
+        "condition": status.condition,
         "owner": owner,
         "epoch": entry.epoch,
         "user": entry.user,
         "held": {at: int(size) for at, size in entry.held.items()},
         "error": "",
         "workload": entry.workload,
-    }
-
-
-def _device(device: Device) -> dict[str, Any]:
-    return {
-        "name": device.name,
-        "kind": device.kind,
-        "vendor": device.vendor,
-        "memory_bytes": device.memory_bytes,
-        "free_bytes": device.free_bytes,
-        "flops": device.flops,
-        "bandwidth": device.memory_bandwidth,
-        "slowdown": round(device.slowdown, 2),
-        "preliminary": device.preliminary,
     }
 
 

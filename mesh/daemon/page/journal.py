@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from mesh.daemon.owner.recovery import Recovery
-from mesh.protocol.job_states import ENDED, JobState
+from mesh.protocol.job_states import ENDED, WAITING, JobState
 
 #: Events that are kept.
 KEPT = 200
@@ -21,7 +21,7 @@ _MEMBERS = {
     "restarted": "was started again",
 }
 #: Events that somebody should look at.
-_GRAVE = {"dead", "suspect", JobState.FAILED, JobState.RECOVERING}
+_GRAVE = {"dead", "suspect", JobState.FAILED, JobState.RECOVERING, WAITING}
 
 
 class Seen(NamedTuple):
@@ -34,6 +34,8 @@ class Seen(NamedTuple):
     detail: str = ""
     #: The last finished recovery.
     recovery: Recovery | None = None
+    #: The state as people are told it, if that is another word.
+    condition: str = ""
 
 
 class Journal:
@@ -63,13 +65,14 @@ class Journal:
                 self._note("recovered", seen.name, f"recovered: {seen.recovery}", job, seen.recovery.to_dict())
             if former is not None and (former.state, former.epoch) == (seen.state, seen.epoch):
                 continue
-            text = seen.state if not seen.detail else f"{seen.state}: {seen.detail}"
+            told = seen.condition or seen.state
+            text = f"{told}: {seen.detail}" if seen.detail else told
             if seen.state == JobState.RECOVERING:
                 self._broke_s.setdefault(job, now)
             elif seen.state == JobState.READY and job in self._broke_s:
                 text = f"ready again after {now - self._broke_s.pop(job):.1f} s"
             if former is None or former.state != seen.state:
-                self._note(seen.state, seen.name, text, job)
+                self._note(told, seen.name, text, job)
         for job in self._jobs.keys() - jobs.keys():
             if self._jobs[job].state not in ENDED:
                 self._note("ended", self._jobs[job].name, "ended", job)

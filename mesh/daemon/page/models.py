@@ -5,16 +5,15 @@ Each calls the gRPC service's own method, so rights, quotas and the rules for mo
 
 from __future__ import annotations
 
-import json
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 import trio
 from starlette.responses import JSONResponse, Response
 from starlette.types import ASGIApp
 
-from mesh.daemon.http.errors import BodyTooLarge
 from mesh.daemon.http.middleware import AuthenticatedRequest
-from mesh.daemon.trust.guard import SERVES, kind_of
+from mesh.daemon.page.bodies import check_origin, read_body
+from mesh.daemon.trust.guard import may_call
 from mesh.errors import DeadlineExceeded, RequestError
 from mesh.names.listing import listing, usable_bytes
 from mesh.protocol.values import JobStatus
@@ -25,9 +24,6 @@ if TYPE_CHECKING:
     from mesh.daemon.network.view import MeshView
     from mesh.daemon.services.mesh_service import MeshServicer
     from mesh.daemon.services.model_directory import ModelDirectory
-
-#: A body holds one model's name, and is parsed in the daemon's own loop.
-MAX_BODY_BYTES: Final = 8192
 
 
 class ModelControls:
@@ -45,7 +41,7 @@ class ModelControls:
         for status in statuses:
             status.ClearField("plan_json")  # it is large, and not needed here
         found = listing(map(JobStatus.from_wire, statuses), held, usable_bytes(self._view.recent()))
-        return JSONResponse({**found, "may_start": kind_of(call.caller) in SERVES["/mesh.wire.v1.Mesh/Submit"]})
+        return JSONResponse({**found, "may_start": may_call(call.caller, "Mesh/Submit")})
 
     async def plan(self, call: AuthenticatedRequest) -> ASGIApp:
         """The plan that the body's model would get. Raises PlanError if it does not fit."""
@@ -63,21 +59,14 @@ class ModelControls:
 
     async def stop(self, call: AuthenticatedRequest) -> ASGIApp:
         """End the job in the path, whichever peer owns it."""
+        check_origin(call)
         job = mesh_pb2.JobRef(job=call.request.path_params["job"])
         return _job_response(await self._service.cancel(job, call.caller, call.credential))
 
 
 def _job_spec(call: AuthenticatedRequest) -> mesh_pb2.JobSpec:
-    """Parse a body `{"model": NAME}`. Raises RequestError."""
-    # A browser sends this type to another origin only after a CORS preflight, which these routes never grant.
-    if call.request.headers.get("content-type", "").partition(";")[0].strip().lower() != "application/json":
-        raise RequestError("send the body as application/json")
-    if len(call.body) > MAX_BODY_BYTES:
-        raise BodyTooLarge(f"the body has {len(call.body)} bytes: the most is {MAX_BODY_BYTES}")
-    try:
-        body = json.loads(call.body)
-    except (ValueError, RecursionError):
-        body = None
+    """Parse a body `{"model": NAME}`. Raises RequestError, NotAllowed."""
+    body = read_body(call)
     model = body.get("model") if isinstance(body, dict) and len(body) == 1 else None
     if not isinstance(model, str) or not model.strip() or not model.strip().isprintable():
         raise RequestError('the body must be {"model": NAME}, with a printable name', field="model")

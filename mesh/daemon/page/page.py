@@ -15,6 +15,7 @@ from mesh.daemon.page.feed import Feed
 from mesh.daemon.page.files import StaticFiles
 from mesh.daemon.page.losses import LossForecast
 from mesh.daemon.page.models import ModelControls
+from mesh.daemon.page.site import INVITE, PAUSE, SiteControls
 from mesh.daemon.trust.guard import Caller
 from mesh.wire.v1 import mesh_pb2
 
@@ -35,7 +36,10 @@ class Page:
         losses: LossForecast,
         models: ModelControls,
         usage: Callable[[Caller, int], dict[str, Any]],
+        *,
+        site: SiteControls,
     ) -> None:
+        self._site = site
         self._usage = usage
         self._documents = documents
         self._jobs = jobs
@@ -56,6 +60,9 @@ class Page:
             Route("/page/plans", auth.guard(self._models.plan, "Plan"), methods=["POST"]),
             Route("/page/jobs", auth.guard(self._models.start, "Submit"), methods=["POST"]),
             Route("/page/jobs/{job}", auth.guard(self._models.stop, "Cancel"), methods=["DELETE"]),
+            Route("/page/site", auth.guard(self._site.rights, "Status"), methods=["GET"]),
+            Route("/page/pause", auth.guard(self._site.pause, PAUSE), methods=["POST"]),
+            Route("/page/invitations", auth.guard(self._site.invite, INVITE), methods=["POST"]),
             Route("/page/{name:path}", files.serve, methods=["GET"]),
         ]
 

@@ -471,6 +471,7 @@ def status_from_gossip(job: str, owner: str, entry: PublishedJob) -> mesh_pb2.Jo
         owner=owner,
         model=entry.model,
         state=entry.state,
+        condition=entry.condition,
         epoch=counter,
         submitter=entry.user,
         names=entry.names[:MAX_NAMES],

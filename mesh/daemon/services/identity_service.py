@@ -6,7 +6,8 @@ read. The authority's methods lock files and may wait for the disk, so they run 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from functools import wraps
 from typing import Any, Protocol, TypeVar
 
@@ -16,7 +17,7 @@ from mesh.common.address import outbound_site
 from mesh.daemon.services.audit import Audit, asked
 from mesh.daemon.services.server import CallContext
 from mesh.daemon.trust.cluster import Cluster, ClusterGossip
-from mesh.daemon.trust.guard import Guard
+from mesh.daemon.trust.guard import Caller, Guard
 from mesh.errors import MeshError, NotAllowed
 from mesh.identity.authority.audit import DONE
 from mesh.identity.authority.authority import Authority
@@ -45,16 +46,8 @@ def _audited(handler: Handler) -> Handler:
     @wraps(handler)
     async def noted(self: IdentityServicer, request: Any, context: CallContext) -> Any:
         caller = None if handler.__name__ in ("Enrol", "Reissue") else self._guard.caller(context.invocation_metadata())
-        result = "ended without an answer"
-        try:
-            reply = await handler(self, request, context)
-            result = DONE
-            return reply
-        except MeshError as error:
-            result = str(error)
-            raise
-        finally:
-            self._audit.note(caller, handler.__name__, asked(request), result)
+        with self._noted(caller, handler.__name__, request):
+            return await handler(self, request, context)
 
     return noted
 
@@ -82,6 +75,19 @@ class IdentityServicer:
         self._guard = guard
         self._address = address
 
+    @contextmanager
+    def _noted(self, caller: Caller | None, act: str, request: Any) -> Iterator[None]:
+        """Record a request, and how the block that answers it ends, in the audit log."""
+        result = "ended without an answer"
+        try:
+            yield
+            result = DONE
+        except MeshError as error:
+            result = str(error)
+            raise
+        finally:
+            self._audit.note(caller, act, asked(request), result)
+
     @_audited
     async def Enrol(self, request: pb.Packet, context: CallContext) -> pb.Packet:
         """Issue a certificate to a new site that holds an invitation."""
@@ -103,20 +109,23 @@ class IdentityServicer:
         """Issue a new certificate for a registered key whose certificate has expired."""
         return pb.Packet(data=await self._ask(lambda authority: authority.readmit(request.data, self._cluster.wall())))
 
-    @_audited
     async def Invite(self, request: pb.InviteRequest, context: CallContext) -> pb.Text:
         """Create an invitation with which one new site can join the cluster."""
-        addresses = list(request.addresses)
-        if not addresses and self._entrances is not None:
-            addresses = (await self._entrances())[:MAX_ADDRESSES]
-        addresses = addresses or [self._address]
-        lineage = self._guard.caller(context.invocation_metadata()).makes
+        return await self.invite(request, self._guard.caller(context.invocation_metadata()))
 
-        def invite(authority: Authority) -> str:
-            ttl_s, site = request.ttl_s or INVITATION_S, request.site or None
-            return authority.invite(self._cluster.wall(), addresses, site=site, ttl_s=ttl_s, lineage=lineage)
+    async def invite(self, request: pb.InviteRequest, caller: Caller) -> pb.Text:
+        """`Invite` for a caller who was admitted to it, over gRPC or HTTP."""
+        with self._noted(caller, "Invite", request):
+            addresses = list(request.addresses)
+            if not addresses and self._entrances is not None:
+                addresses = (await self._entrances())[:MAX_ADDRESSES]
+            addresses = addresses or [self._address]
 
-        return pb.Text(text=await self._ask(invite))
+            def invite(authority: Authority) -> str:
+                ttl_s, site = request.ttl_s or INVITATION_S, request.site or None
+                return authority.invite(self._cluster.wall(), addresses, site=site, ttl_s=ttl_s, lineage=caller.makes)
+
+            return pb.Text(text=await self._ask(invite))
 
     @_audited
     async def CreateToken(self, request: pb.CreateTokenRequest, context: CallContext) -> pb.Text:

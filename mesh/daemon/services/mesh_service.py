@@ -308,12 +308,15 @@ class MeshServicer:
 
     async def Drain(self, request: mesh_pb2.DrainRequest, context: CallContext) -> mesh_pb2.Document:
         """Drain or pause this site, so that jobs move to other sites, or end that."""
+        return mesh_pb2.Document(json=json.dumps(await self.drain(request)))
+
+    async def drain(self, request: mesh_pb2.DrainRequest) -> dict[str, Any]:
+        """`Drain` for a caller who was admitted to it, over gRPC or HTTP."""
         if request.pause:
             await self._pause(request.drained)
         else:
             self._drain(request.drained)
-        done = {"site": self._view.site, "paused" if request.pause else "drained": request.drained}
-        return mesh_pb2.Document(json=json.dumps(done))
+        return {"site": self._view.site, "paused" if request.pause else "drained": request.drained}
 
     async def Logs(self, request: mesh_pb2.LogsRequest, context: CallContext) -> None:
         """Stream this peer's recent log messages, and with `follow` every new one. A `level` sets the log level."""

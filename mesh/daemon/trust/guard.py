@@ -219,6 +219,11 @@ def kind_of(caller: Caller) -> CallerKind:
             return _OF_ROLE[caller.role]
 
 
+def may_call(caller: Caller, method: str) -> bool:
+    """Whether the caller's role allows a `method`, such as "Mesh/Submit"."""
+    return kind_of(caller) in SERVES[f"/mesh.wire.v1.{method}"]
+
+
 def check(method: str, caller: Caller) -> None:
     """Raise NotAllowed if `caller` may not call `method`, given by its full gRPC name."""
     kind, served, what = kind_of(caller), SERVES.get(method, frozenset()), method.rpartition("/")[2]

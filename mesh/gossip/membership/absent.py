@@ -55,6 +55,8 @@ class _Absent:
     delay_s: float
     noted_s: float
     due_s: float = float("inf")
+    #: Whether an operator has said that it will not come back.
+    is_forgotten: bool = False
 
 
 @dataclass(slots=True)
@@ -128,8 +130,8 @@ class Absentees:
                 self._note(Claim(site, address, kept, incarnation), until_s, now, now + own.rng.random() / 2)
 
     def known(self) -> list[KnownSite]:
-        """Return all members, including dead and departed ones, sorted by name."""
-        everybody = {site: absent.claim for site, absent in self._book.items()}
+        """Return all members, including dead and departed ones unless they were dismissed, sorted by name."""
+        everybody = {site: absent.claim for site, absent in self._book.items() if not absent.is_forgotten}
         everybody |= {site: peer.claim() for site, peer in self._own.roster.peers.items()}
         return [KnownSite(*claim[:2], claim.incarnation, claim.state) for _, claim in sorted(everybody.items())]
 
@@ -140,12 +142,13 @@ class Absentees:
         self._note(claim, refuse_until_s, now, now + self._own.t.retry_first_s)
 
     def dismiss(self, site: str) -> bool:
-        """Treat a dead site as departed: stop pinging it but still reject stale claims. False if it is not dead."""
+        """Stop pinging and listing an absent site, but still reject stale claims. False if there is no such site."""
         absent = self._book.get(site)
-        if absent is None or absent.claim.state != DEAD:
+        if absent is None or absent.is_forgotten:
             return False
         self.found(site)
-        self._book[site] = _Absent(absent.claim._replace(state=LEFT), absent.refused_until_s, 0.0, absent.noted_s)
+        left = absent.claim._replace(state=LEFT)
+        self._book[site] = _Absent(left, absent.refused_until_s, 0.0, absent.noted_s, is_forgotten=True)
         return True
 
     def found(self, site: str) -> None:

@@ -84,6 +84,7 @@ class _Recorder:
             state=site.peer.state,
             cluster=CLUSTER,
             tell=lambda event: None,
+            states=site.peer.presence.states,
             wall=self._wall_s,
         )
         documents.journal = self._journal

@@ -3,10 +3,10 @@ import { html, useEffect, useLayoutEffect, useRef, useState } from "/page/vendor
 import { useConversations } from "/page/conversations.js";
 import { generate } from "/page/generate.js";
 import { Thumbnail, imageOf } from "/page/images.js";
-import { Progress } from "/page/jobs.js";
+import { Advice, Progress } from "/page/jobs.js";
 import { Markdown } from "/page/markdown.js";
 import { Ring } from "/page/ring.js";
-import { Confirm, Copy, Ticked, called, ended, perSecond, seconds, shortened } from "/page/words.js";
+import { Confirm, Copy, Ticked, called, condition, ended, perSecond, seconds, shortened } from "/page/words.js";
 
 /** How often an answer is drawn and stored while it is generated. Drawing each token of a fast model would stall the tab. */
 const [DRAW_MS, STORE_MS] = [80, 1000];
@@ -124,7 +124,7 @@ export function Chat({ hidden, jobs, details, loads, sites, wanted, want }) {
     <div class="toolbar">
       <label class="picker"><span aria-hidden="true">${job ? called(job) : "No model"}</span>
         <select aria-label="Model" value=${job?.job} disabled=${!job} onChange=${(event) => want(event.target.value)}>
-          ${served.map((each) => html`<option key=${each.job} value=${each.job}>${called(each)}${each.state === "ready" ? "" : ` (${each.state})`}</option>`)}
+          ${served.map((each) => html`<option key=${each.job} value=${each.job}>${called(each)}${each.state === "ready" ? "" : ` (${condition(each)})`}</option>`)}
         </select>
       </label>
       <div class="actions">
@@ -144,7 +144,7 @@ export function Chat({ hidden, jobs, details, loads, sites, wanted, want }) {
         return html`<${Exchange} key=${`${current.id} ${i}`} ...${each} busy=${busy && last} again=${last && job && !running && again} />`;
       })}
       ${current.exchanges.length === 0 && html`<${Welcome} job=${job} plan=${details[job?.job]?.plan} />`}
-      ${job && job.state !== "ready" && html`<div class="notice"><p><b>${called(job)}</b> is ${job.state}. Messages wait until it is ready.</p>
+      ${job && job.state !== "ready" && html`<div class="notice"><p><b>${called(job)}</b> ${condition(job) === "waiting" && job.advice ? html`cannot answer: <${Advice} ...${job.advice} />` : `is ${condition(job)}. Messages wait until it is ready.`}</p>
         <${Progress} ...${{ job, sites, load: loads[job.job], plan: details[job.job]?.plan }} /></div>`}
       ${!job && current.exchanges.length > 0 && html`<p class="notice">No model is served. <a href="#models">Start one</a> to go on.</p>`}
     </div>
@@ -190,7 +190,7 @@ function Welcome({ job, plan }) {
       <p class="quiet">Isthmus spreads a model over the devices of your sites. Start one, and chat with it here.</p>
       <a class="button main" href="#models">Choose a model</a></div>`;
   }
-  const sites = [...new Set(plan?.ring ?? [])];
+  const sites = [...new Set(plan?.stages.flatMap((stage) => stage.shards.map((shard) => shard.site)))];
   return html`<div class="welcome"><h2>Ask ${called(job)}</h2>
     ${sites.length > 0 && html`<p class="quiet">It runs at ${new Intl.ListFormat("en-GB").format(sites)}.</p>`}</div>`;
 }
@@ -210,11 +210,11 @@ function Exchange({ question, images = [], answer, busy, again }) {
     </div>`;
 }
 
-function figures({ model, first_s, total_s, gap_s, tokens, finish, error }, busy) {
+function figures({ model, first_s, rate, gap_s, tokens, finish, error }, busy) {
   return [
     model,
     first_s == null ? busy && "waiting for the first token" : `first token after ${seconds(first_s)}`,
-    tokens > 1 && total_s > first_s && `${tokens} tokens, ${perSecond((tokens - 1) / (total_s - first_s))} a second`,
+    tokens > 1 && `${tokens} tokens${rate ? `, ${perSecond(rate)} a second` : ""}`,
     gap_s > 1 && `longest pause ${seconds(gap_s)}`,
     !busy && !finish && !error && "stopped",
   ].filter(Boolean).join(" · ");

@@ -21,7 +21,7 @@ function userMessage({ question, images = [] }) {
 
 /**
  * Yields {answer, passes} after each event. A pass is {number, text, stages, links}: one trip round the ring as the
- * workers measured it, and the text that it gave. The answer's own figures are measured here. Throws the peer's errors.
+ * workers measured it, and the text that it gave. The answer's waits are measured here, and its rate by the peer. Throws the peer's errors.
  */
 export async function* generate(job, conversation, signal) {
   const options = { temperature: conversation.temperature, stream: true, stream_options: { include_usage: true }, timings: true };
@@ -40,12 +40,12 @@ export async function* generate(job, conversation, signal) {
     const text = (delta.reasoning_content ?? "") + (delta.content ?? "");
     answer.reasoning += delta.reasoning_content ?? "";
     answer.content += delta.content ?? "";
-    if (finish) answer.finish = finish;
+    // Rounded as in the other views' documents, so that the last digit shown is the same.
+    if (finish) Object.assign(answer, { finish, rate: Number(timings?.decode_tokens_per_s?.toFixed(4) ?? 0) });
     if (text) {
       answer.first_s ??= now() - began;
       answer.gap_s = Math.max(answer.gap_s ?? 0, now() - (last ?? now()));
       last = now();
-      answer.total_s = last - began;
     }
     // The last event has the timings of the whole answer, and accepted draft tokens have none of their own.
     const former = passes.at(-1);

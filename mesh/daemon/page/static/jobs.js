@@ -1,7 +1,7 @@
 // Jobs: which layers lie where, why there, and what is wrong or missing where one does not serve.
 import { html, useEffect, useRef, useState } from "/page/vendor/htm-preact.js";
 import { request } from "/page/live.js";
-import { Confirm, State, Table, Ticked, bytes, called, colour, duration, ended, part, perSecond, seconds } from "/page/words.js";
+import { Confirm, State, Table, Ticked, bytes, called, colour, condition, duration, ended, part, perSecond, seconds } from "/page/words.js";
 
 /** How often a job of another peer is fetched, when it is ready and while it is not. The stream has this peer's own. */
 const [READY_MS, LOADING_MS] = [5_000, 900];
@@ -68,7 +68,7 @@ function Job({ job, detail, sites, count, load, requests, controls, choose }) {
   return html`<article class="job">
     <header>
       <h3>${called(job)}</h3>
-      <${State} of=${stopping.pending ? "stopping" : job.state} />
+      <${State} of=${stopping.pending ? "stopping" : condition(job)} />
       ${controls && html`<span class="actions">
         ${!job.workload && html`<a class="button" href="#chat" aria-label=${`Chat with ${called(job)}`} onClick=${() => choose(job.job)}>Chat</a>`}
         <${Confirm} label=${`Stop ${called(job)}`} verb="Stop for everybody" act=${stop}>Stop</${Confirm}>
@@ -77,21 +77,28 @@ function Job({ job, detail, sites, count, load, requests, controls, choose }) {
     ${stopping.error && html`<p class="error" role="alert"><${Ticked} text=${stopping.error} /></p>`}
     ${advice?.state === job.state && html`<p><${Advice} ...${advice} /></p>`}
     ${job.state !== "ready" && html`<${Progress} ...${{ job, load, plan, sites }} />`}
+    ${count?.context && job.state === "ready" && html`<${Speed} ...${count} />`}
     ${count && job.state === "ready" && !job.workload && html`<p class="figures">${activity(count)}${acceptance(requests)}</p>`}
+    ${plan && condition(job) === "waiting" && html`<p class="quiet">Where it ran last:</p>`}
     ${plan ? html`<${Plan} ...${{ plan, sites }} excluded=${detail.left_out ?? []} />` : html`<p class="quiet">${Object.keys(job.held).join(", ")}</p>`}
     ${detail?.recoveries?.length > 0 && html`<${Recoveries} of=${detail.recoveries} />`}
     <small>${job.workload || "job"} ${job.job} at ${job.owner}${job.user && `, started by ${job.user}`}</small>
   </article>`;
 }
 
+/** The figures of `mesh status` and `mesh explain`. */
+function Speed({ context, measured_tokens_per_s: measured, predicted_tokens_per_s: predicted }) {
+  return html`<p class="speed">Context of ${context} tokens. ${measured && html`<b>${perSecond(measured)}</b> tokens/s in the last answer, `}${perSecond(predicted)}${!measured && " tokens/s"} predicted.</p>`;
+}
+
 function activity({ rate, running, waiting, cache }) {
-  if (!rate && !running && !waiting) return "Idle";
-  return html`${rate ? html`<b>${perSecond(rate)}</b> tokens/s` : "Waiting for a token"}, ${running} running, ${waiting} waiting, cache ${Math.round(100 * (cache ?? 0))} % taken`;
+  if (!running && !waiting) return "Idle";
+  return html`${rate ? `${perSecond(rate)} tokens/s of all requests, with their prompts` : "Waiting for a token"}, ${running} running, ${waiting} waiting, cache ${Math.round(100 * (cache ?? 0))} % taken`;
 }
 
 /** How far a job's weights are: in all, and at each site with its step, rate and time left. */
 export function Progress({ job, load, plan, sites }) {
-  if (!load?.total_bytes) return null;
+  if (!load?.total_bytes || condition(job) === "waiting") return null;
   const downloading = job.state === "fetching" && load.steps.length === 0;
   const steps = downloading ? [{ site: job.owner, step: "downloading", done_bytes: load.loaded_bytes, total_bytes: load.total_bytes, rate: load.rate }] : load.steps;
   // A site without a step has not begun, or has finished and waits for the others.
@@ -115,7 +122,7 @@ function acceptance(requests) {
 }
 
 /** Why a job is not ready, and what to do. */
-function Advice({ reason, next }) {
+export function Advice({ reason, next }) {
   return html`<${Ticked} text=${reason} />${next && html`<br /><span class="quiet">Next: <${Ticked} text=${next} /></span>`}`;
 }
 
@@ -123,6 +130,7 @@ function Recoveries({ of }) {
   const took = (each) => Object.values(each.ms).reduce((sum, ms) => sum + ms, 0) / 1000;
   return html`<details><summary>${of.length} ${of.length > 1 ? "recoveries" : "recovery"}</summary><ul>
     ${of.map((each) => html`<li key=${each.epoch}>${seconds(took(each))}: ${each.failed}, noticed by ${each.noticed.by} (${each.noticed.how});${" "}
+      ${each.strategies && `from ${each.strategies.join(" to ").replaceAll("_", " ")}; `}
       ${Object.entries(each.ms).map(([step, ms]) => `${step.replace("_", " ")} ${ms} ms`).join(", ")}${each.exact ? "" : `; tokens may differ in their last bits: ${each.inexact}`}</li>`)}
   </ul></details>`;
 }
@@ -130,7 +138,7 @@ function Recoveries({ of }) {
 /** Which layers lie where, in the order of the ring. */
 export function Layers({ stages, sites, replica }) {
   const last = stages.at(-1).end;
-  return html`<div class="layers ${replica ? "replica" : ""}" role="img" aria-label=${`${last} layers over ${stages.map((each) => each.shards[0].site).join(", ")}`}>
+  return html`<div class="layers ${replica ? "replica" : ""}" role="img" aria-label=${`${last} layers over ${stages.map((each) => each.shards.map((shard) => shard.site).join(" + ")).join(", ")}`}>
     ${stages.map((each) => html`<div key=${each.start} class="stage" style=${{ flexGrow: each.end - each.start }}>
     ${each.shards.map((shard) => html`<div key=${shard.device} class="shard ${colour(sites, shard.site)}"
       title=${`${shard.site}/${shard.device}: layers ${each.start} to ${each.end - 1}, ${bytes(shard.memory_bytes)}`}>
@@ -146,7 +154,7 @@ export function Plan({ plan, sites, excluded }) {
     ${plan.replicas.map((ring, i) => html`<${Layers} key=${i} stages=${ring.stages} sites=${sites} replica />`)}
     <details><summary>Why there</summary>
       <ul>${plan.why.map((reason) => html`<li key=${reason}>${reason}</li>`)}</ul>
-      <p class="quiet">Expected when it was planned: ${perSecond(predicted.tokens_per_s)} tokens/s, first token after ${seconds(predicted.first_token_ms / 1000)}.</p>
+      ${!predicted.planned_tokens_per_s && html`<p class="quiet">Expected when it was planned: ${perSecond(predicted.tokens_per_s)} tokens/s, first token after ${seconds(predicted.first_token_ms / 1000)}.</p>`}
       ${plan.alternatives.length > 0 && html`<${Table} caption="The next best plans" columns=${["devices", "layers", ">ms a token", ">tokens/s of many", "instead"]}
         rows=${plan.alternatives.map((each) => ({ key: each.layout + each.counts, cells: [each.layout, each.counts.join(" + "), each.token_ms.toFixed(1), perSecond(each.tokens_per_s), each.costs] }))} />`}
       ${excluded.length > 0 && html`<${Table} caption="Left out" columns=${["site or device", "by", "because"]}

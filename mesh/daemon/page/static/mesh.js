@@ -2,7 +2,8 @@
 import { html, useEffect, useMemo, useRef, useState } from "/page/vendor/htm-preact.js";
 import { distances, fit, place, rttOf } from "/page/graph.js";
 import { HIGH, labels } from "/page/labels.js";
-import { State, Table, ago, called, colour, ended, large, ms, narrowed, none, part, some } from "/page/words.js";
+import { Pause, useRights } from "/page/site.js";
+import { State, Table, Ticked, ago, bytes, called, colour, condition, dated, ended, large, ms, narrowed, none, part, some } from "/page/words.js";
 
 /** Pixels: the highest picture, and its margin, which has room for half a name. */
 const [HIGHEST, MARGIN] = [340, 44];
@@ -12,18 +13,21 @@ const NAMED = 12;
 /** A name on the picture. The table has all of it. */
 const short = (site) => narrowed(site, 130, HIGH);
 
-export function Mesh({ here, problems, sites, links, jobs, live, details, counts, received, moment, shownJob, showJob, chosen, choose }) {
-  const devices = sites.flatMap((site) => site.devices);
+const lends = ({ state }) => state === "online" || state === "silent";
+
+export function Mesh({ here, problems, sites, links, jobs, live, details, counts, received, moment, shownJob, showJob, chosen, choose, replaying }) {
+  const controls = useRights().may_pause && !replaying;
+  const devices = sites.filter(lends).flatMap((site) => site.devices);
   const sum = (name) => devices.reduce((all, device) => all + device[name], 0);
   return html`<section id="mesh" aria-labelledby="mesh-title">
     <header><h2 id="mesh-title">Sites</h2>
-      <span class="quiet">${some(sites.filter((site) => site.state === "alive").length, "site")}, ${some(devices.length, "device")}, ${part(sum("free_bytes"), sum("memory_bytes"))} free</span></header>
+      <span class="quiet">${sites.filter(({ state }) => state === "online").length} of ${some(sites.length, "site")} online, ${some(devices.length, "device")} lent, ${part(sum("free_bytes"), sum("memory_bytes"))} free</span></header>
     ${problems.length > 0 && html`<ul aria-label="Problems">${problems.map(({ where, cause, found, advice }) => html`<li key=${`${where} ${cause}`}>
-      <span class="error"><b>${where}</b> ${found}</span>: ${advice}</li>`)}</ul>`}
+      <span class="error"><b>${where}</b> ${found}</span>: <${Ticked} text=${advice} /></li>`)}</ul>`}
     <${Graph} ...${{ sites, links, ring: details[shownJob]?.plan?.ring ?? [], chosen, choose }} />
     ${live.length > 1 && html`<div class="row rings" role="group" aria-label="The ring on the picture"><span class="quiet">Arrows of</span>
       ${live.map((job) => html`<button key=${job.job} type="button" class="small" aria-pressed=${job.job === shownJob} onClick=${() => showJob(job.job)}>${called(job)}</button>`)}</div>`}
-    <${Sites} ...${{ here, sites, jobs, counts, chosen, choose }} />
+    <${Sites} ...${{ here, sites, jobs, counts, chosen, choose, controls }} />
     <${Paths} ...${{ links, chosen }} />
     ${sites.length > 1 && html`<${Links} ...${{ links, received, moment, chosen }} />`}
   </section>`;
@@ -71,7 +75,7 @@ function Graph({ sites, links, ring, chosen, choose }) {
   const inRing = (a, b) => hops.some(([from, to]) => (from === a && to === b) || (from === b && to === a));
   const pairs = [...rtts].map(([pair, rtt]) => [...pair.split(" "), rtt]);
   const drawn = ([a, b]) => at.has(a) && at.has(b) && (names.length <= LABELLED || a === chosen || b === chosen || inRing(a, b));
-  const named = ({ site, state }) => names.length <= NAMED || site === chosen || ring.includes(site) || state === "dead";
+  const named = ({ site, state }) => names.length <= NAMED || site === chosen || ring.includes(site) || state === "offline";
   const radius = map ? 5 : 9;
   const written = labels(at, { radius, width, sparse: Boolean(map), text: short },
     sites.filter((site) => at.has(site.site) && named(site)).map(({ site }) => site).sort((a, b) => (b === chosen) - (a === chosen)),
@@ -105,21 +109,26 @@ function ends(at, a, b) {
   return { x1, y1, x2, y2 };
 }
 
-function Sites({ here, sites, jobs, counts, chosen, choose }) {
+function Sites({ here, sites, jobs, counts, chosen, choose, controls }) {
   const lines = (site, line) => (site.devices.length ? site.devices.map((device) => html`<div key=${device.name}>${line(device)}</div>`) : none);
-  return html`<${Table} kind="sites" columns=${["site", "state", "region", "devices", "load", ">free memory"]} rows=${sites.map((site) => ({
+  return html`<${Table} kind="sites" columns=${["site", "state", "region", "devices", "load", ">free memory", ">"]} rows=${sites.map((site) => ({
     key: site.site,
     chosen: site.site === chosen,
     cells: [
       html`<button type="button" class="name" aria-pressed=${site.site === chosen} onClick=${() => choose(site.site)}>
         <i class="dot ${colour(sites, site.site)}"></i>${site.site}</button>${site.site === here.site && html` <small>here</small>`}`,
-      html`<${State} of=${site.state} />`,
+      html`<${State} of=${site.state} />${site.offline_since && ` since ${dated(site.offline_since)}`}${site.cause && html` <small>${site.cause}</small>`}`,
       site.region || none,
-      lines(site, (device) => html`${device.name} ${speed(device)}`),
+      lines(site, (device) => html`${device.processor} <small>${device.name}</small><br />${speed(device)}`),
       lines(site, (device) => html`<span class="load">${load(`${site.site}/${device.name}`, jobs, counts)}</span>`),
-      lines(site, (device) => part(device.free_bytes, device.memory_bytes)),
+      lines(site, (device) => (lends(site) ? html`<${Memory} ...${device} />` : `${bytes(device.memory_bytes)}, not lent`)),
+      controls && site.site === here.site && site.devices.length > 0 && html`<${Pause} site=${site} />`,
     ],
   }))} />`;
+}
+
+function Memory({ name, free_bytes: free, memory_bytes: all }) {
+  return html`${part(free, all)}<progress class="gauge" aria-label=${`Memory in use of ${name}`} max=${all} value=${all - free}></progress>`;
 }
 
 function speed(device) {
@@ -132,7 +141,7 @@ function speed(device) {
 
 /** The jobs that hold memory of a device, `site/name`, and the requests that those compute now. */
 function load(device, jobs, counts) {
-  const there = jobs.filter((job) => !ended(job) && job.held[device] > 0);
+  const there = jobs.filter((job) => !ended(job) && condition(job) !== "waiting" && job.held[device] > 0);
   const running = there.reduce((sum, { job }) => sum + (counts[job]?.running ?? 0), 0);
   return there.length ? `${some(there.length, "job")}, ${running ? some(running, "request") : "idle"}` : "no job";
 }

@@ -2,7 +2,7 @@
 import { html, useEffect, useRef, useState } from "/page/vendor/htm-preact.js";
 import { Plan } from "/page/jobs.js";
 import { post, request } from "/page/live.js";
-import { State, Table, Ticked, bytes, none } from "/page/words.js";
+import { State, Table, Ticked, bytes, condition, none } from "/page/words.js";
 
 /** Other programs fill and empty the sites' disks, so the list is fetched again after this time. */
 const REFRESH_MS = 10_000;
@@ -29,7 +29,7 @@ export function useListing(jobs, sites) {
   return listing;
 }
 
-export function Library({ listing, sites }) {
+export function Library({ listing, sites, jobs }) {
   const [typed, setTyped] = useState("");
   const [all, setAll] = useState(false);
   /** The last action: its `model`, the `verb` while it is under way, then its `plan` or its `error`. */
@@ -89,7 +89,7 @@ export function Library({ listing, sites }) {
           each.bytes ? bytes(each.bytes) : none,
           [...each.sites, ...each.partly.map((site) => `${site} (part)`)].join(", "),
           each.fits == null ? none : each.fits ? "yes" : "no",
-          each.jobs.length ? html`<${State} of=${each.jobs[0].state} />` : each.needs_pytorch ? "needs PyTorch" : starter(each.name),
+          each.jobs.length ? html`<${State} of=${condition(jobs.find(({ job }) => job === each.jobs[0].id) ?? each.jobs[0])} />` : each.needs_pytorch ? "needs PyTorch" : starter(each.name),
         ] }))} />`}
     </section>
     <section id="catalog" aria-labelledby="catalog-title">

@@ -13,7 +13,7 @@ import { Serving } from "/page/serving.js";
 import { Usage } from "/page/usage.js";
 import { State, clock, ended, some } from "/page/words.js";
 
-const EMPTY = { here: null, members: {}, problems: [], sites: {}, locations: {}, links: [], jobs: [], events: [], requests: {}, details: {}, counts: {}, loads: {}, history: [], received: 0 };
+const EMPTY = { here: null, members: {}, states: null, problems: [], sites: {}, locations: {}, links: [], jobs: [], events: [], requests: {}, details: {}, counts: {}, loads: {}, history: [], received: 0 };
 const VIEWS = { chat: "Chat", models: "Models", mesh: "Mesh", activity: "Activity", connect: "Connect" };
 /** The view of each section that links may name. */
 const SECTIONS = new Map([["jobs", "models"], ["losses", "mesh"], ["serving", "activity"], ["usage", "activity"], ["events", "activity"]]);
@@ -61,7 +61,11 @@ function useView() {
   return view;
 }
 
-const sitesOf = (all) => Object.entries(all.members).map(([site, state]) => ({ site, state, region: "", devices: [], location: all.locations[site], ...all.sites[site] }));
+/** Recordings up to 0.3 have only the states of gossip. */
+const formerStates = (members) => Object.entries(members).map(([site, state]) => [site, { state: { alive: "online", suspect: "silent" }[state] ?? "offline" }]);
+
+const sitesOf = (all) => (all.states ? Object.entries(all.states) : formerStates(all.members))
+  .map(([site, state]) => ({ site, ...state, region: "", devices: [], location: all.locations[site], ...(state.state !== "offline" && all.sites[site]) }));
 
 function Page() {
   const [now, setNow] = useState(EMPTY);
@@ -101,14 +105,14 @@ function Page() {
       <nav aria-label="Views">${Object.entries(VIEWS).map(([id, name]) => html`<a key=${id} href="#${id}" aria-current=${id === view ? "page" : null}>${name}</a>`)}</nav>
       <p><span title=${all.here.cluster}>${cluster ? `${cluster}, ` : ""}seen from <b>${all.here.site}</b></span>${" "}
         ${all.problems.length > 0 && html`<a class="state bad" href="#mesh">${some(all.problems.length, "problem")}</a>${" "}`}
-        <span role="status">${replaying ? html`<span class="state busy">as of ${clock(played.moment)}</span>` : connected.state === "yes" ? html`<${State} of=${all.here.state} />` : html`<span class="state bad">no answer since ${clock(connected.since)}</span>`}</span></p>
+        <span role="status">${replaying ? html`<span class="state busy">as of ${clock(played.moment)}</span>` : connected.state === "yes" ? html`<${State} of=${all.states?.[all.here.site]?.state ?? all.here.state} />` : html`<span class="state bad">no answer since ${clock(connected.since)}</span>`}</span></p>
     </header>
     <main class=${`view-${view}`}>
       <${Chat} ...${now} sites=${sitesOf(now)} hidden=${view !== "chat"} wanted=${job} want=${setJob} />
       ${(replaying || view === "activity") && html`<${Replay} ...${{ own: own.current, played, read: (documents) => new Recording(EMPTY, take, documents) }}
         play=${(recording, moment) => setPlayed(recording ? { recording, moment } : null)} />`}
       ${view === "models" && (replaying ? html`<${Jobs} ...${{ ...all, sites }} />` : html`<${Models} ...${{ all, sites }} choose=${setJob} />`)}
-      ${view === "mesh" && html`<${Mesh} ...${{ ...all, sites, live, shownJob, showJob: setJob, moment: played?.moment ?? Date.now() / 1000, chosen, choose: setSite }} />
+      ${view === "mesh" && html`<${Mesh} ...${{ ...all, sites, live, shownJob, showJob: setJob, moment: played?.moment ?? Date.now() / 1000, chosen, choose: setSite, replaying }} />
         ${!replaying && live.length > 0 && sites.length > 1 && html`<${Losses} ...${{ sites, jobs: all.jobs }} />`}`}
       ${view === "activity" && html`<${Serving} ...${all} />${!replaying && html`<${Usage} />`}<${Events} events=${all.events} />`}
       ${view === "connect" && html`<${Connect} ...${all} />`}
@@ -117,7 +121,7 @@ function Page() {
 
 function Models({ all, sites, choose }) {
   const listing = useListing(all.jobs, sites);
-  return html`<${Jobs} ...${{ ...all, sites, choose }} controls=${listing.may_start} /><${Library} ...${{ listing, sites }} />`;
+  return html`<${Jobs} ...${{ ...all, sites, choose }} controls=${listing.may_start} /><${Library} ...${{ listing, sites, jobs: all.jobs }} />`;
 }
 
 function Events({ events }) {

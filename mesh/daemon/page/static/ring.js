@@ -22,12 +22,15 @@ function way(plan, pass) {
     const link = pass?.links.find((each) => each.from === device);
     return {
       site: device.split("/")[0],
+      shards: stage?.shards ?? [{ site: device.split("/")[0] }],
       layers: stage && `layers ${stage.start}–${stage.end - 1}`,
       stage_ms: times && 1000 * (times.waiting_s + times.compute_s + times.network_s),
       link_ms: link && 1000 * link.seconds,
     };
   });
 }
+
+const sitesAt = (stop) => [...new Set(stop.shards.map((shard) => shard.site))].join(" + ");
 
 const total = (stops) => stops.reduce((sum, stop) => sum + (stop.stage_ms ?? 0) + (stop.link_ms ?? 0), 0);
 
@@ -43,9 +46,10 @@ export function Ring({ plan, passes, sites, running }) {
       <${Circle} ...${{ stops, sites, pass }} />
       <p class="token">${pass
         ? html`<span class="quiet">${pass.number === 1 ? "the prompt, and" : "for"}</span> <samp>${shortened(pass.text.replaceAll("\n", "↵"), 40).trim() || " "}</samp>`
-        : html`<span class="quiet">${stops.length > 1 ? "Each token passes these sites in turn." : "One stage computes every layer."}</span>`}</p>
+        : html`<span class="quiet">${stops.length > 1 ? "Each token passes these sites in turn." : stops[0].shards.length > 1 ? `${stops[0].shards.length} shards compute every layer together.` : "One device computes every layer."}</span>`}</p>
       <ol class="way">${stops.map((stop, i) => html`<li key=${i} class=${colour(sites, stop.site)}>
-        <div class="stop"><span><i class="dot"></i><b>${stop.site}</b> <small>${stop.layers}</small></span>${pass && html`<data>${ms(stop.stage_ms)} ms</data>`}</div>
+        <div class="stop"><span><i class="dot"></i><b>${sitesAt(stop)}</b> <small>${stop.layers}</small></span>${pass && html`<data>${ms(stop.stage_ms)} ms</data>`}</div>
+        ${stop.shards.length > 1 && stop.shards.map((shard) => html`<div class="shards ${colour(sites, shard.site)}"><span><i class="dot"></i>shard at ${shard.site}/${shard.device}</span></div>`)}
         ${stops.length > 1 && html`<div class="leg"><span>${i + 1 < stops.length ? "on" : "back"} to ${stops[(i + 1) % stops.length].site}</span>${stop.link_ms != null && html`<data>${ms(stop.link_ms)} ms</data>`}</div>`}
       </li>`)}</ol>
       ${passes.length > 1 && html`<${Passes} ...${{ plan, passes, pass, sites }} choose=${setChosen} />`}`}
@@ -66,15 +70,21 @@ function Circle({ stops, sites, pass }) {
     const frames = [frame(0), ...stops.flatMap((stop, i) => [frame(i, stop.stage_ms), frame(i + 1, stop.link_ms)]), frame(stops.length, whole)];
     trip.current = token.current.animate(frames, Math.max(MIN_TRIP_MS, pass.number > 1 ? whole : 0));
   }, [pass?.number]);
-  return html`<svg class="circle" viewBox="${-WIDTH / 2} ${-HEIGHT / 2} ${WIDTH} ${HEIGHT}" role="img" aria-label=${`A ring over ${stops.map((stop) => stop.site).join(", ")}`}>
+  return html`<svg class="circle" viewBox="${-WIDTH / 2} ${-HEIGHT / 2} ${WIDTH} ${HEIGHT}" role="img" aria-label=${`A ring over ${stops.map(sitesAt).join(", ")}`}>
     <circle class="track" r=${RADIUS} />
     ${stops.map((stop, i) => {
       const [[x, y], [nameX, nameY]] = [at(i, RADIUS), at(i, RADIUS + 21)];
+      // The shards of a stage stand side by side along the ring, in the room that the stage has.
+      const [size, count] = [stops.length > NAMED ? 5 : 10, stop.shards.length];
+      const step = Math.min((0.34 * size * stops.length) / RADIUS, 0.6 / count);
       const anchor = Math.abs(x) < 1 ? "middle" : x > 0 ? "start" : "end";
       return html`<g key=${i}>
         <path class="arrow" d="M-4 -5 5 0 -4 5z" transform="rotate(${degrees(i + 0.5)}) translate(0 ${-RADIUS})" />
-        <circle class=${colour(sites, stop.site)} cx=${x} cy=${y} r=${stops.length > NAMED ? 5 : 10} />
-        ${stops.length <= NAMED && html`<text x=${nameX - 0.1 * x} y=${nameY + 4} text-anchor=${anchor}>${narrowed(stop.site, anchor === "middle" ? RADIUS * 1.2 : WIDTH / 2 - Math.abs(nameX - 0.1 * x) - 8, 12)}</text>`}
+        ${stop.shards.map((shard, rank) => {
+          const [cx, cy] = at(i + step * (rank - (count - 1) / 2), RADIUS);
+          return html`<circle class="shard-dot ${colour(sites, shard.site)}" ...${{ cx, cy, r: size }} />`;
+        })}
+        ${stops.length <= NAMED && html`<text x=${nameX - 0.1 * x} y=${nameY + 4} text-anchor=${anchor}>${narrowed(sitesAt(stop), anchor === "middle" ? RADIUS * (stops.length > 4 ? 1.2 : 3) : WIDTH / 2 - Math.abs(nameX - 0.1 * x) - 8, 12)}</text>`}
       </g>`;
     })}
     <g class="traveller" ref=${token}><circle cy=${-RADIUS} r="5" /></g>

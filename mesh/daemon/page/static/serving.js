@@ -100,5 +100,5 @@ function Chart({ jobs, history }) {
   useEffect(() => {
     chart.current.setData([history.map(([at]) => at), ...jobs.map((job) => history.map(([, now]) => now[job.job] ?? null))]);
   }, [history, drawn]);
-  return html`<small>Tokens a second</small><div class="chart" ref=${place}></div>`;
+  return html`<small>Throughput: tokens a second of all requests together, with the time of their prompts</small><div class="chart" ref=${place}></div>`;
 }

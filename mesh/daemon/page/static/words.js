@@ -65,15 +65,25 @@ export function ago(value) {
 
 export const clock = (at) => new Date(at * 1000).toLocaleTimeString([], { hourCycle: "h23" });
 
+/** A time to the minute, with its date unless it is today. */
+export function dated(at) {
+  const then = new Date(at * 1000);
+  const day = then.toDateString() === new Date().toDateString() ? {} : { month: "short", day: "numeric" };
+  return then.toLocaleString([], { ...day, hour: "2-digit", minute: "2-digit", hourCycle: "h23" });
+}
+
 /** What people call a job. */
 export const called = (job) => job.names[0] || job.model.split("/").pop();
+
+/** A job's state as people are told it. Recordings up to 0.3 have no `condition`. */
+export const condition = (job) => job.condition ?? job.state;
 
 export const ended = (job) => ["finished", "failed", "cancelled"].includes(job.state);
 
 /** A state with its colour, and a shape for those who do not see it. */
 export function State({ of }) {
-  const kind = { alive: "good", ready: "good", serving: "good", dead: "bad", failed: "bad", left: "off", cancelled: "off" }[of] || "busy";
-  return html`<span class="state ${kind}">${of === "dead" ? "lost" : of === "suspect" ? "silent" : of}</span>`;
+  const kind = { online: "good", ready: "good", serving: "good", failed: "bad", waiting: "bad", offline: "off", cancelled: "off" }[of] || "busy";
+  return html`<span class="state ${kind}">${of}</span>`;
 }
 
 /** A peer's message, in which commands stand between backticks. */

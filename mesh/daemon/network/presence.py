@@ -1,0 +1,117 @@
+"""Each site that belongs to the mesh, as people see it: its state, its devices, and the path to it. No I/O.
+
+`mesh status`, the dashboard and `Mesh.status` all show these rows.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final
+
+from mesh.daemon.network.device_entries import each_device
+from mesh.daemon.network.site_entries import MALFORMED, as_mapping
+from mesh.protocol.site_states import BY_OWNER, BY_TERMS, STOPPED, SiteState
+from topology.network.pair_report import pair_reports
+
+if TYPE_CHECKING:
+    from mesh.daemon.network.view import MeshView
+    from mesh.gossip import Gossip
+    from topology.snapshot import Site
+
+#: A processor's name is cut to this length.
+MAX_NAME_CHARACTERS: Final = 64
+#: What nobody says when naming a processor: trade marks, the clock, and the numbers of `vendors.cpu.identity`.
+_NOISE: Final = re.compile(r"\((R|TM)\)| CPU\b| @ [\d.]+GHz| \d+-Core| Processor\b| \([\w/]+/\w+\)$")
+
+
+class Presence:
+    """The state of every site that this peer has met and was not told to forget. `wall()` gives Unix time."""
+
+    def __init__(self, gossip: Gossip, wall: Callable[[], float], revoked: Callable[[], Collection[str]]) -> None:
+        self._gossip = gossip
+        self._wall = wall
+        self._revoked = revoked
+        #: When this peer saw each site go offline, in Unix time. It is kept across restarts.
+        self.offline_since: dict[str, int] = {}
+
+    def note(self, kind: str, site: str) -> None:
+        """Record a gossip event about a site."""
+        if kind in ("dead", "left"):
+            self.offline_since.setdefault(site, round(self._wall()))
+        elif kind in ("joined", "refuted", "restarted", "suspect"):
+            self.offline_since.pop(site, None)
+
+    def states(self) -> dict[str, dict[str, Any]]:
+        """By site: its `state`, the `cause` of that or "", and since when it is offline, or None if that is unknown."""
+        revoked, found = self._revoked(), {}
+        for site, _, _, membership in self._gossip.known():
+            if site not in revoked:
+                state, cause = site_state(membership, as_mapping(self._gossip.entry(site, "load")))
+                since = self.offline_since.get(site) if state == SiteState.OFFLINE else None
+                found[site] = {"state": str(state), "cause": cause, "offline_since": since}
+        return found
+
+    def rows(self, view: MeshView) -> list[dict[str, Any]]:
+        """The `states`, each with the site's `devices`, and the `path` to it from here with its `rtt_ms`."""
+        snapshot = view.recent()
+        # A relayed path consists of the relay's links. All other links would only cost time.
+        ends = {view.site, *(link.via for link in snapshot.links if view.site in (link.source, link.target))}
+        near = tuple(link for link in snapshot.links if link.source in ends or link.target in ends)
+        reports = pair_reports(view.annotated(replace(snapshot, links=near)))
+        sites, rows = {site.name: site for site in snapshot.sites}, []
+        for name, state in self.states().items():
+            site = None if state["state"] == SiteState.OFFLINE else sites.get(name)
+            report = site and reports.get((min(name, view.site), max(name, view.site)))
+            rows.append(
+                {
+                    "site": name,
+                    **state,
+                    "devices": devices_of(site, self._gossip.entry(name, "capabilities")) if site else [],
+                    "path": report.path if report else "",
+                    "rtt_ms": round(report.rtt_s * 1e3, 2) if report and report.rtt_s is not None else None,
+                }
+            )
+        return rows
+
+
+def site_state(membership: str, load: Mapping[str, Any]) -> tuple[SiteState, str]:
+    """A site's state and its cause, from its state in gossip and its entry "load"."""
+    if membership in ("dead", "left"):
+        return SiteState.OFFLINE, STOPPED if membership == "left" else ""
+    if membership == "suspect":
+        return SiteState.SILENT, ""
+    if load.get("paused"):
+        return SiteState.PAUSED, BY_TERMS if load["paused"] == "terms" else BY_OWNER
+    return SiteState.DRAINING if load.get("drained") is True else SiteState.ONLINE, ""
+
+
+def processor_name(model: str) -> str:
+    """A processor's name as people say it: "Intel Core i7-8700" for "Intel(R) Core(TM) i7-8700 CPU @ 3.20GHz"."""
+    return " ".join(_NOISE.sub("", model).split())[:MAX_NAME_CHARACTERS]
+
+
+def devices_of(site: Site, capabilities: Any) -> list[dict[str, Any]]:
+    """Describe a site's devices. `processor` is from its entry "capabilities", or else the vendor and the kind."""
+    try:
+        names = {each["name"]: each.get("processor") for each in each_device(capabilities["devices"])}
+    except MALFORMED:
+        names = {}
+    return [
+        {
+            "name": device.name,
+            "processor": name[:MAX_NAME_CHARACTERS]
+            if isinstance(name := names.get(device.name), str) and name
+            else f"{device.vendor} {device.kind}",
+            "kind": device.kind,
+            "vendor": device.vendor,
+            "memory_bytes": device.memory_bytes,
+            "free_bytes": device.free_bytes,
+            "flops": device.flops,
+            "bandwidth": device.memory_bandwidth,
+            "slowdown": round(device.slowdown, 2),
+            "preliminary": device.preliminary,
+        }
+        for device in site.devices
+    ]
