@@ -61,7 +61,7 @@ class LoadMeter:
     @property
     def title(self) -> str:
         """The heading of the progress display: the model's name and the job's state."""
-        return one_line(f"{self._status.model}: {self._status.state}")
+        return one_line(f"{self._status.model}: {self._status.condition}")
 
     def details(self) -> list[str]:
         """A line for each step under way, such as `fra: receiving 36%, 35.0 MiB/s, 20 s left`."""
@@ -95,7 +95,7 @@ def activity(status: JobStatus) -> str:
     for each in status.progress:
         sites.setdefault(each["step"], []).append(each["site"])
     doing = ", ".join(f"{step} at {' '.join(names)}" for step, names in sites.items())
-    return doing if not doing or status.state == JobState.LOADING else f"{status.state}: {doing}"
+    return doing if not doing or status.condition == JobState.LOADING else f"{status.condition}: {doing}"
 
 
 def duration(seconds: float) -> str:

@@ -12,11 +12,11 @@ from mesh.cli.frame import note
 from mesh.cli.load_meter import LoadMeter, duration
 from mesh.cli.progress import LINE_S
 from mesh.errors import MeshError
-from mesh.protocol.job_states import JobState
+from mesh.protocol.job_states import MOVING, JobState
 
 if TYPE_CHECKING:
     from mesh.client.blocking import Job, Stream
-    from mesh.protocol.values import Chunk
+    from mesh.protocol.values import Chunk, JobStatus
 
 #: The job's state is polled after this long without a token, and then at this interval.
 QUIET_S: Final = 1.0
@@ -34,6 +34,16 @@ def reporting_pauses(job: Job, stream: Stream) -> Iterator[Chunk]:
             yield chunk
     finally:
         reporter.over.set()
+
+
+def _doing(status: JobStatus) -> str:
+    """What a job in the state `recovering` does, as the end of a sentence about it."""
+    cause = status.recovering_from
+    if status.condition == MOVING:
+        return "moves to another plan" + (f" because {cause}" if cause else "")
+    if status.condition == JobState.RECOVERING:
+        return "recovers" + (f" from {cause}" if cause else "")
+    return f"is {status.condition}"
 
 
 class _PauseReporter:
@@ -84,6 +94,5 @@ class _PauseReporter:
                 self._printed_s = now_s
                 gap = "\n" if self._within_line and sys.stdout.isatty() else ""
                 self._within_line = False
-                what = f" from {status.recovering_from}" if status.recovering_from else ""
                 details = "".join(f"; {line}" for line in self._meter.details())
-                note(f"{gap}paused: the job recovers{what}, and the answer goes on where it stopped{details}")
+                note(f"{gap}paused: the job {_doing(status)}, and the answer goes on where it stopped{details}")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from rich import box
@@ -14,23 +14,26 @@ from rich.text import Text
 
 from mesh.cli.frame import printable
 from mesh.cli.gaps import lost
+from mesh.cli.wrapping import column_widths, terminal_width, wrapped
 from mesh.version import UNVERSIONED, VERSION
 
 if TYPE_CHECKING:
     from topology.network.pair_report import PairReport
-    from topology.plan import Choice, Plan
+    from topology.plan import Choice, Plan, Shard, Stage
     from topology.snapshot import Device, Link, Snapshot
 
 #: Up to this many sites, links are listed one by one.
 LISTED_SITES = 12
 #: The width of the output if stdout is not a terminal: enough that nothing is cut.
 WIDE = 200
+#: Characters between the columns of a table, and at each of its sides.
+GAP, EDGE = 3, 1
 #: Characters of a full bar.
 BAR_WIDTH = 16
 
 
 def show_status(document: Mapping[str, Any]) -> None:
-    """Print the tables of `mesh status`, leaving out columns that the document lacks."""
+    """Print the tables of `mesh status --verbose`, leaving out columns that the document lacks."""
     say(f"{document.get('site', '?')} at {document.get('address', '?')}")
     for title, key, columns in (
         ("members", "members", ("site", "address", "region", "state", "incarnation", "rtt_ms")),
@@ -45,6 +48,11 @@ def show_status(document: Mapping[str, Any]) -> None:
             say(f"no {title}")
         if preliminary := [str(row.get("name")) for row in rows if row.get("preliminary") is True]:
             say(f"preliminary speeds: {', '.join(preliminary)}; calibrated as soon as this site is idle")
+    show_notices(document)
+
+
+def show_notices(document: Mapping[str, Any]) -> None:
+    """Print what needs attention in a peer's status: warnings about devices, a pause, revocations and problems."""
     for row in document.get("devices") or ():
         for what, found, advice in row.get("notices", ()):
             say(f"{what}: {found}" + (f"; {advice}" if advice else ""))
@@ -55,7 +63,7 @@ def show_status(document: Mapping[str, Any]) -> None:
     if revoked := (document.get("identity") or {}).get("revoked"):
         say(f"revoked: {', '.join(map(str, revoked))}")
     for gap in lost(document):
-        say(f"problem: {gap.where} {gap.found}: {gap.advice}")
+        say(f"problem: {gap.where} {gap.found}: {gap.advice}", indent=2)
 
 
 def show_models(sites: Iterable[Mapping[str, Any]]) -> None:
@@ -95,7 +103,10 @@ def show_members(document: Mapping[str, Any]) -> None:
         "site", "address", "state", "version", "protocols", "rtt_ms", "fingerprint", "certificate_days", "clock_off_s",
         "keyring",
     )  # fmt: skip
-    rows = [row for row in document.get("members") or () if isinstance(row, Mapping)]
+    states = {row["site"]: {"state": row["state"]} for row in document.get("sites") or ()}
+    rows = [
+        {**row, **states.get(row.get("site"), {})} for row in document.get("members") or () if isinstance(row, Mapping)
+    ]
     present = [column for column in columns if any(column in row for row in rows)]
     table([_title(column) for column in present], [[_cell(c, row.get(c)) for c in present] for row in rows])
     if rows and "version" not in present:
@@ -120,7 +131,7 @@ def show_topology(snapshot: Snapshot) -> None:
                 site.region,
                 device.name,
                 size_of(device.memory_bytes),
-                size_of(device.free_bytes),
+                "not lent" if site.drained else size_of(device.free_bytes),
                 _flops(device),
                 f"{'~' if device.preliminary else ''}{device.memory_bandwidth / 1e9:.1f} GB/s",
             ]
@@ -179,18 +190,16 @@ def show_layout(plan: Plan) -> None:
     say(f"{model.name}: {model.file_layer(model.layers)} layers in {' and '.join(held)}, context {plan.context}")
     ring = plan.ring[0] if len(plan.ring) == 1 else " -> ".join((*plan.ring, plan.ring[0]))
     say(f"{plan.strategy}: {ring}")
+    cuts = ["heads", "KV heads", "MLP columns", "vocabulary"] if len(plan.shards) > len(plan.stages) else []
     table(
-        ["stage", "layers", "site", "device", "heads", "KV heads", "MLP columns", "vocabulary", "weights", "memory"],
+        ["stage", "layers", "site", "device", *cuts, "weights", "memory"],
         [
             [
                 str(index) if rank == 0 else "",
                 _range((model.file_layer(stage.start), model.file_layer(stage.end))) if rank == 0 else "",
                 shard.site,
                 shard.device,
-                _range((0, 0) if shard.sharding(model) else shard.query_heads(model)),
-                _range(shard.kv_heads),
-                _range(shard.columns),
-                _range(shard.vocabulary),
+                *(_cuts(plan, stage, shard) if cuts else ()),
                 shard.held or model.dtype,
                 size_of(shard.memory_bytes),
             ]
@@ -199,11 +208,20 @@ def show_layout(plan: Plan) -> None:
         ],
     )
     predicted = plan.predicted
+    source = "measured" if predicted.planned_tokens_per_s else "predicted"
     say(
-        f"predicted: {predicted.tokens_per_s:.1f} tokens/s, {predicted.token_ms:.1f} ms a token "
+        f"{source}: {predicted.tokens_per_s:.1f} tokens/s, {predicted.token_ms:.1f} ms a token "
         f"({predicted.compute_ms:.1f} compute, {predicted.network_ms:.1f} network), "
         f"first token after {predicted.first_token_ms:.1f} ms"
     )
+
+
+def _cuts(plan: Plan, stage: Stage, shard: Shard) -> list[str]:
+    """A shard's heads, KV heads, MLP columns and vocabulary. llama.cpp's whole stages are not counted in these."""
+    if len(stage.shards) == 1:
+        return ["all", "all", "all", "all" if stage is plan.stages[-1] else "-"]
+    heads = (0, 0) if shard.sharding(plan.model) else shard.query_heads(plan.model)
+    return [_range(each) for each in (heads, shard.kv_heads, shard.columns, shard.vocabulary)]
 
 
 def show_plan(plan: Plan) -> None:
@@ -219,10 +237,12 @@ def show_plan(plan: Plan) -> None:
             f"{predicted.drafted_tokens_per_s:.1f} tokens/s expected of one stream"
         )
     for reason in plan.why:
-        say(f"- {reason}")
+        say(f"- {reason}", indent=2)
     chosen = [each for each in plan.pareto if each.chosen]
     if chosen and plan.alternatives:
         say("")
+        if predicted.planned_tokens_per_s:
+            say("as predicted when it was planned:")
         table(
             ["candidate", "layers", "ms a token", "tokens/s in all", "first token ms", "instead of the chosen one"],
             [_choice(each) for each in (*chosen, *plan.alternatives)],
@@ -237,27 +257,31 @@ def show_left_out(rows: Iterable[tuple[str, str, str]]) -> None:
         table(["left out", "by", "because"], found)
 
 
-def table(
-    head: list[str],
-    rows: list[list[str]],
-    right: Iterable[int] = (),
-    *,
-    stderr: bool = False,
-    unbroken: Collection[int] = (),
-) -> None:
-    """Print a table on stdout, or on `stderr`. Columns in `right` are right-aligned; `unbroken` ones never wrap."""
+def table(head: list[str], rows: list[list[str]], right: Iterable[int] = (), *, stderr: bool = False) -> None:
+    """Print a table on stdout, or on `stderr`. Columns in `right` are right-aligned.
+
+    Cells wrap as `mesh.cli.wrapping` allows. If the terminal is too narrow for that, each row becomes a paragraph.
+    """
+    count = max(map(len, (head, *rows)))
+    head, *rows = ([printable(cell).expandtabs() for cell in row] + [""] * (count - len(row)) for row in (head, *rows))
+    available, aligned = terminal_width(stderr=stderr), set(right)
+    frame = GAP * (count - 1) + 2 * EDGE
+    widths = column_widths(list(zip(head, *rows, strict=True)), (available or WIDE) - frame)
+    if available is not None and sum(widths) + frame > available:
+        for row in rows:
+            named = (f"{title}: {cell}" if title else cell for title, cell in zip(head, row, strict=True) if cell)
+            say("; ".join(named), indent=4, stderr=stderr)
+        return
+
+    def cells(row: list[str]) -> list[Text]:
+        return [Text("\n".join(wrapped(cell, width))) for cell, width in zip(row, widths, strict=True)]
+
     result = Table(box=box.SIMPLE_HEAD, pad_edge=False)
-    aligned = set(right)
-    for index, name in enumerate(head):
-        result.add_column(
-            Text(printable(name)),
-            justify="right" if index in aligned else "left",
-            overflow="fold",
-            no_wrap=index in unbroken,
-        )
+    for index, title in enumerate(cells(head)):
+        result.add_column(title, justify="right" if index in aligned else "left", no_wrap=True)
     for row in rows:
-        result.add_row(*(Text(printable(cell)) for cell in row))
-    _console(stderr=stderr).print(result)
+        result.add_row(*cells(row))
+    _console(stderr=stderr, width=sum(max(width, 1) for width in widths) + frame).print(result)
 
 
 def bars(head: list[str], rows: list[tuple[str, list[tuple[float, str]]]]) -> None:
@@ -284,9 +308,11 @@ def columns(items: Iterable[str]) -> None:
             say(item)
 
 
-def say(text: str) -> None:
-    """Print a line on stdout, wrapped to the terminal's width."""
-    _console().print(Text(printable(text)), soft_wrap=not sys.stdout.isatty())
+def say(text: str, *, indent: int = 0, stderr: bool = False) -> None:
+    """Print a line on stdout, or on `stderr`. Where it is wrapped to the terminal's width, it goes on at `indent`."""
+    text, width = printable(text), terminal_width(stderr=stderr)
+    lines = [text] if width is None else wrapped(text, width, indent)
+    _console(stderr=stderr).print(Text("\n".join(lines)), soft_wrap=True)
 
 
 def size_of(count: int) -> str:
@@ -312,9 +338,8 @@ class _Pipe(Console):
         raise BrokenPipeError
 
 
-def _console(*, stderr: bool = False) -> Console:
-    terminal = (sys.stderr if stderr else sys.stdout).isatty()
-    return _Pipe(highlight=False, stderr=stderr, width=None if terminal else WIDE)
+def _console(*, stderr: bool = False, width: int | None = None) -> Console:
+    return _Pipe(highlight=False, stderr=stderr, width=width or terminal_width(stderr=stderr) or WIDE)
 
 
 def _flops(device: Device) -> str:

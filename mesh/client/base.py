@@ -137,6 +137,11 @@ class StreamBase:
         self.on_waiting: Callable[[str], object] = lambda what: None
 
     @property
+    def reasoning_end(self) -> str:
+        """If the prompt has opened the model's reasoning, the mark that ends it. Known from the first chunk on."""
+        return self._collected.reasoning_end
+
+    @property
     def generation(self) -> Generation:
         """The generation assembled from the chunks read so far; complete once the stream is exhausted."""
         return self._collected.generation()

@@ -28,6 +28,8 @@ MESSAGE_KEYS = ("name", "tool_calls", "tool_call_id", "reasoning_content")
 MAX_USER_CHARACTERS, MAX_PRIORITY = 512, 100
 #: Values of `draft`.
 DRAFTS = ("auto", "off")
+#: Values of `think` beside True and False.
+THINK_LEVELS = ("low", "medium", "high")
 #: Bits of a random seed: enough that none repeats, and short enough to type.
 SEED_BITS = 32
 
@@ -43,6 +45,7 @@ class Options(SamplingOptions, total=False):
     draft: "off": no speculative decoding. That costs speed, and never changes a token (default "auto").
     timings: report with every token what its pass through the ring took, see `Chunk.timings` (default False).
     modelfile: applies to what the request leaves open (default: that of the submitted name, if ollama's store has one).
+    think: whether a chat's model reasons first, or how much: "low", "medium", "high" (default: as its template likes).
     """
 
     max_tokens: int
@@ -53,9 +56,10 @@ class Options(SamplingOptions, total=False):
     draft: str
     timings: bool
     modelfile: Modelfile | None
+    think: bool | str | None
 
 
-#: The keys of `Options` that are plain values, as over HTTP.
+#: The keys of `Options` that HTTP bodies have too. Each API has its own words for `think`.
 KEYS = ("max_tokens", *SamplingOptions.__annotations__, "stop", "ignore_eos", "user", "priority", "draft", "timings")
 
 
@@ -65,8 +69,8 @@ def generate_request(job: str, prompt: Prompt, options: Mapping[str, Any]) -> pb
     Raises RequestError for an empty or malformed prompt, or an unknown or bad option.
     """
     for key in options:
-        if key not in (*KEYS, "modelfile"):
-            raise RequestError(f"unknown option {key!r}{nearest(key, KEYS)}")
+        if key not in (*KEYS, "think", "modelfile"):
+            raise RequestError(f"unknown option {key!r}{nearest(key, (*KEYS, 'think'))}")
     if (modelfile := options.get("modelfile")) is not None:
         if not isinstance(modelfile, Modelfile):
             raise RequestError(f"modelfile must be None or a job's `modelfile`, not {modelfile!r:.80}")
@@ -94,6 +98,7 @@ def generate_request(job: str, prompt: Prompt, options: Mapping[str, Any]) -> pb
         priority=priority,
         timings=timings,
         undrafted=draft == "off",
+        text_options=_thinking(options.get("think")),
     )
     try:
         _set_prompt(request, prompt, modelfile)
@@ -124,6 +129,17 @@ def _sampling(options: Mapping[str, Any]) -> SamplingParams:
         if SamplingParams.parse(given).temperature:
             given["seed"] = secrets.randbits(SEED_BITS)
     return SamplingParams.parse(given)
+
+
+def _thinking(think: object) -> pb.TextOptions | None:
+    """The options for the chat template that switch reasoning; None leaves that to the template."""
+    if think is None:
+        return None
+    if isinstance(think, bool):
+        return pb.TextOptions(template_json=json.dumps({"enable_thinking": think}))
+    if not isinstance(think, str) or think not in THINK_LEVELS:
+        raise RequestError(f"think must be true, false, {', '.join(THINK_LEVELS)}, not {think!r:.80}", field="think")
+    return pb.TextOptions(reasoning_effort=think)
 
 
 def _flag(options: Mapping[str, Any], name: str) -> bool:

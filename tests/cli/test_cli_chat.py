@@ -13,6 +13,7 @@ import time
 import pytest
 
 from mesh.cli import main
+from mesh.cli.models.chat_output import ReplyPrinter
 from mesh.client.blocking import Mesh
 from mesh.errors import ModelError
 from mesh.names.quantised import with_suggestion
@@ -183,3 +184,44 @@ def test_run_starts_no_second_job_while_another_site_loads_the_model(peer, capsy
     peer.jobs["job-1"].state, peer.jobs["job-1"].owner = "loading", "oslo"
     assert main(["run", "tern", "Hello"]) == 0
     assert list(peer.jobs) == ["job-1"] and "tern is job job-1" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("words", "template_json", "effort"),
+    [
+        ((), "", ""),
+        (("--think",), '{"enable_thinking": true}', ""),
+        (("--think=false",), '{"enable_thinking": false}', ""),
+        (("--think=high",), "", "high"),
+    ],
+)
+def test_think_reaches_the_template_and_takes_no_message_for_its_value(peer, words, template_json, effort):
+    assert main(["run", "org/model", *words, "Hello"]) == 0
+    (request,) = peer.generated
+    assert request.chat.messages[0].content == "Hello" and request.HasField("text_options") == bool(words)
+    assert (request.text_options.template_json, request.text_options.reasoning_effort) == (template_json, effort)
+
+
+def test_thinking_is_switched_within_a_conversation(spawn, peer):
+    converse(spawn, peer, "/set nothink", "One", "/set think", "Two", "/set think low", "Three", "/bye")
+    asked = [each.text_options.template_json or each.text_options.reasoning_effort for each in peer.generated]
+    assert asked == ['{"enable_thinking": false}', '{"enable_thinking": true}', "low"]
+
+
+@pytest.mark.parametrize(
+    ("reply", "opened", "reasoning"),
+    [
+        ("<think>\nTwo and two.\n</think>\n\n4", "", "Two and two."),
+        ("Two and two.</think>4", "</think>", "Two and two."),
+        ("Two and two.[/THINK]4", "[/THINK]", "Two and two."),
+        ("Two and two.</think>\n\n4", "[/THINK]", "Two and two."),
+        ("<think>\n\n</think>\n\n4", "", ""),
+    ],
+)
+def test_reasoning_is_shown_apart_from_the_answer(capsys, reply, opened, reasoning):
+    printer = ReplyPrinter(raw=False)
+    for character in reply:
+        printer.add(character, opened)
+    printer.finish()
+    assert capsys.readouterr() == ("4\n", reasoning and f"Thinking...\n{reasoning}\n...done thinking.\n\n")
+    assert printer.answer == "4"

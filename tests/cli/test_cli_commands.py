@@ -246,7 +246,14 @@ def test_a_plan_is_headed_by_the_format_of_its_weights(capsys):
 
 def test_explain_says_what_happens_and_what_to_do(run):
     run("submit", "org/model")
-    out = run("explain", "model")[1]
+    assert run("explain", "model")[1].splitlines() == [
+        "where:   org/model (job job-1) runs on berlin/cpu:0 + berlin/cpu:1 (layers 0-2), then oslo/cpu:0 (layers 3-3)",
+        "why:     it was planned for as few sites as fit, then the least predicted latency",
+        "context: 256 tokens, all that the model allows",
+        "speed:   80.0 tokens/s predicted; no answer has been measured yet",
+        "limit:   the network, 80% by prediction; fewer or closer sites would help",
+    ]
+    out = run("explain", "model", "--verbose")[1]
     for words in ("job job-1, org/model, owned by berlin: ready", "next: `mesh run job-1`", "for [its] link is short"):
         assert words in out
     run("submit", "bad/worker")

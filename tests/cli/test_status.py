@@ -15,12 +15,12 @@ def peer(jobs):
 
 def test_the_live_jobs_of_other_owners_are_listed_after_the_peers_own():
     jobs = [
-        SimpleNamespace(id=name, model="large", state=state, owner="hub")
+        SimpleNamespace(id=name, model="large", state=state, condition=state, owner="hub")
         for name, state in (("b", "ready"), ("a", "ready"), ("c", "cancelled"))
     ]
     assert with_other_jobs(peer(lambda: jobs)) == {
         "site": "home",
-        "jobs": [OWN, {"job": "b", "model": "large", "state": "ready", "owner": "hub"}],
+        "jobs": [OWN, {"job": "b", "model": "large", "state": "ready", "condition": "ready", "owner": "hub"}],
     }
 
 

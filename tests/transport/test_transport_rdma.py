@@ -191,7 +191,7 @@ def test_nodes_of_a_site_choose_ucx_by_themselves(tmp_path):
     with ExitStack() as stack:
         command = up("lab", "127.0.0.1", "--config", settings, "--data-dir", tmp_path / "data")
         stack.callback(stack.enter_context(subprocess.Popen(command)).terminate)
-        poll(lambda: "n1-cpu0" in (status := output_of("status")) and "n0-cpu0" in status)
+        poll(lambda: "n1-cpu0" in (status := output_of("status", "--verbose")) and "n0-cpu0" in status)
         shards, received = run_job_of_two_shards(stack.enter_context(mesh.connect()), "model.gguf")
         assert {shard.device for shard in shards} == {"n0-cpu0", "n1-cpu0"} and received[0] >= rdma_job.TOKENS
 

@@ -69,4 +69,6 @@ class Administrator:
         try:
             return changed(self._mesh)
         except NotAllowed as refusal:
-            raise NotAllowed(f"{refusal}; to act as an administrator, name the job by its id") from None
+            if has_token(None) or not (self._mesh.status().get("identity") or {}).get("authority"):
+                raise  # the id would not help: only the authority's account can make itself an administrator
+            raise NotAllowed(f"{refusal}; to act as the cluster's administrator, name the job by its id") from None

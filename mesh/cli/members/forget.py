@@ -20,7 +20,7 @@ def forget(
 ) -> None:
     """Drop a lost site from the list of members.
 
-    Use it for a site that will not come back; without it the others forget the site in an hour. If it does come back,
+    Use it for a site that will not come back; without it the others list the site as offline. If it does come back,
     it is a member again. To shut a site out, revoke it.
 
     Example: mesh forget virginia
@@ -30,13 +30,15 @@ def forget(
 
     forgotten: list[str] = []
     with Mesh(peer) as mesh:
-        members = {str(each["site"]): each for each in mesh.status().get("members") or ()}
-        if site not in members:
-            raise ConfigError(f"no site {site!r} is known here: there are {', '.join(members)}")
-        if members[site]["state"] in ("alive", "suspect"):
+        status = mesh.status()
+        members = {str(each["site"]): each for each in status.get("members") or ()}
+        known = dict.fromkeys((*members, *(str(each["site"]) for each in status.get("sites") or ())))
+        if site not in known:
+            raise ConfigError(f"no site {site!r} is known here: there are {', '.join(known)}")
+        if site in members and members[site]["state"] in ("alive", "suspect"):
             raise ConfigError(f"{site} is {members[site]['state']}: only a lost site can be forgotten")
         mesh.forget(site)
-        here = str(mesh.status()["site"])
+        here = str(status["site"])
         forgotten.append(here)
         # Each peer keeps its own list.
         administrator = Administrator(mesh, "forget")
@@ -46,7 +48,7 @@ def forget(
                     administrator.at(peer_address(member), lambda other: other.forget(site))
                     forgotten.append(name)
                 except MeshError as error:
-                    note(f"{name} may go on listing {site} for an hour: {error}")
+                    note(f"{name} may go on listing {site}: {error}")
     if json:
         print_json({"site": site, "forgotten_by": forgotten})
     else:

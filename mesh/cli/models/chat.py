@@ -7,6 +7,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from enum import StrEnum
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -43,6 +44,27 @@ MaxTokens = Annotated[int, typer.Option(metavar="N", min=1, help="The longest an
 Temperature = Annotated[float, typer.Option(help="0 is greedy: always the likeliest token.")]
 
 
+class Thinking(StrEnum):
+    """The values of `--think`, as in ollama."""
+
+    TRUE, FALSE, LOW, MEDIUM, HIGH = "true", "false", "low", "medium", "high"
+
+
+Think = Annotated[
+    Thinking | None,
+    typer.Option(
+        metavar="[=HOW]",
+        case_sensitive=False,
+        help="Reason first: --think, --think=false, or low, medium or high [default: as the model likes].",
+    ),
+]
+
+
+def thinking(think: Thinking | None) -> bool | str | None:
+    """Convert `--think` to the client's option `think`."""
+    return think and {Thinking.TRUE: True, Thinking.FALSE: False}.get(think, str(think))
+
+
 def run(
     command: typer.Context,
     model: Model,
@@ -51,6 +73,7 @@ def run(
     system: System = "",
     max_tokens: MaxTokens = 1024,
     temperature: Temperature = 0.0,
+    think: Think = None,
     timings: Timings = False,
     keep: Annotated[bool, typer.Option("--keep", help="Keep the model loaded until `mesh cancel`.")] = False,
     keep_alive: Annotated[
@@ -80,7 +103,7 @@ def run(
 
     with Mesh(address) as mesh:
         INTERRUPT.handle_termination()
-        options = {"max_tokens": max_tokens, "temperature": temperature, "timings": timings}
+        options = {"max_tokens": max_tokens, "temperature": temperature, "timings": timings, "think": thinking(think)}
         constraints = parse(constraint or [])
         reuses = strategy == "auto" and not keep
         options |= modelfile_options(mesh, model_name(model), command)
@@ -144,6 +167,7 @@ def chat(
     system: System = "",
     max_tokens: MaxTokens = 1024,
     temperature: Temperature = 0.0,
+    think: Think = None,
     timings: Timings = False,
     peer: Peer = None,
     debug: Debug = False,
@@ -155,7 +179,7 @@ def chat(
     from mesh.client.blocking import Mesh
 
     question = _single_message(message)
-    options = {"max_tokens": max_tokens, "temperature": temperature, "timings": timings}
+    options = {"max_tokens": max_tokens, "temperature": temperature, "timings": timings, "think": thinking(think)}
     with Mesh(peer) as mesh:
         options |= modelfile_options(mesh, job, command)
         hold, choice = hold_named(mesh, job)
@@ -317,7 +341,7 @@ def _talk(
     from mesh.cli.models.chat_input import typed_messages  # prompt_toolkit takes a tenth of a second to import
 
     note(f"chat with {job.model}\n/help lists the commands, /bye or Ctrl-D ends")
-    typing = typed_messages(history)
+    typing = typed_messages(history, options)
     for typed in typing if hold is None else hold.waiting_for(typing):
         job = job if hold is None else hold.job()
         messages = [*history, _user_message(job, typed)]
@@ -343,8 +367,8 @@ def _user_message(job: Job, text: str) -> dict[str, Any]:
 
 
 def _answer(job: Job, messages: list[dict[str, Any]], options: dict[str, Any]) -> str:
-    """Stream the model's reply to stdout, and return it. Without a chat template, the model continues the last
-    message.
+    """Stream the model's reply, and return its answer without the reasoning. Without a chat template, the model
+    continues the last message.
     """
     try:
         return _stream(job, messages, options)
@@ -352,22 +376,23 @@ def _answer(job: Job, messages: list[dict[str, Any]], options: dict[str, Any]) -
         if error.reason != NO_CHAT_TEMPLATE:
             raise
     note(f"{job.model} has no chat template, so it continues your text; `mesh generate` does that with more options")
-    return _stream(job, messages[-1]["content"], options)
+    return _stream(job, messages[-1]["content"], {**options, "think": None})
 
 
 def _stream(job: Job, prompt: Prompt, options: dict[str, Any]) -> str:
-    clean = printable if sys.stdout.isatty() else str
+    from mesh.cli.models.chat_output import ReplyPrinter
+
+    printer = ReplyPrinter(raw=isinstance(prompt, str))
     with job.stream(prompt, **options) as stream, _stoppable(stream):
         for chunk in reporting_pauses(job, stream):
-            sys.stdout.write(clean(chunk.text))
-            sys.stdout.flush()
-        print(flush=True)
+            printer.add(chunk.text, stream.reasoning_end)
+        printer.finish()
     full_context(stream.generation)
     if len(stream.generation.token_ids) >= options["max_tokens"] and stream.generation.finish_reason == "length":
         note(f"the answer was cut off after {options['max_tokens']} tokens; --max-tokens allows more")
     if options["timings"]:
         show_timings(stream.generation)
-    return stream.generation.text
+    return printer.answer
 
 
 @contextmanager

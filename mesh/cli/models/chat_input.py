@@ -14,6 +14,7 @@ from prompt_toolkit.key_binding import KeyBindings, KeyPressEvent
 from prompt_toolkit.keys import Keys
 
 from mesh.cli.frame import note
+from mesh.protocol.options import THINK_LEVELS
 
 _QUOTES = '"""'
 #: A slash and one word. A path such as /etc/hosts begins a message.
@@ -25,14 +26,16 @@ _PASTE_GAP_S = 0.03
 _HELP = f"""\
 /clear            forget the conversation
 /set system TEXT  set the system message
+/set think        reason before answering; low, medium or high may follow
+/set nothink      answer at once
 /bye, /exit       end the chat, as Ctrl-D does
 /help, /?         show this list
 {_QUOTES}               begin or end a message of several lines; a paste is one message
 Ctrl-C            stop an answer, or drop what you typed"""
 
 
-def typed_messages(history: list[dict[str, Any]]) -> Iterator[str]:
-    """Yield the user's messages until `/bye` or EOF. Other commands are applied to the chat's `history`."""
+def typed_messages(history: list[dict[str, Any]], options: dict[str, Any]) -> Iterator[str]:
+    """Yield the user's messages until `/bye` or EOF. Other commands change the chat's `history` and `options`."""
     keys = KeyBindings()
     for key in ("enter", "c-j"):
         keys.add(key, filter=~is_searching, eager=True)(_on_enter)  # else a dumb terminal's own binding wins
@@ -62,6 +65,12 @@ def typed_messages(history: list[dict[str, Any]]) -> Iterator[str]:
             case ["/set", "system", system]:
                 others = [message for message in history if message["role"] != "system"]
                 history[:] = [{"role": "system", "content": system}, *others]
+            case ["/set", "think" | "nothink" as switch]:
+                options["think"] = switch == "think"
+                note(f"thinking is {'on' if options['think'] else 'off'}")
+            case ["/set", "think", level] if level in THINK_LEVELS:
+                options["think"] = level
+                note(f"thinking is {level}")
             case _:
                 note(f"unknown command {text.strip()!r}: /help lists the commands")
 

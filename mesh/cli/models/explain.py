@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
+
+import typer
 
 from mesh.cli.answer import Watch, answer
 from mesh.cli.frame import Debug, Json, Peer
 from mesh.cli.models.jobs import JobArgument
+from mesh.errors import MeshError
+from mesh.protocol.job_states import JobState
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
@@ -16,42 +22,85 @@ if TYPE_CHECKING:
     from topology.plan import Standby
 
 
+#: The width of the labels before the lines of the summary.
+_LABEL: Final = 9
+
+
+class _Explained(NamedTuple):
+    """A job's status, its document of `Mesh.describe` if it is served, and each site's state if it waits."""
+
+    status: JobStatus
+    described: dict[str, Any]
+    sites: dict[str, dict[str, Any]]
+
+
 def explain(
-    job: JobArgument = "", *, peer: Peer = None, watch: Watch = False, json: Json = False, debug: Debug = False
+    job: JobArgument = "",
+    *,
+    verbose: Annotated[bool, typer.Option("--verbose", "-v", help="Also recoveries, and all of the plan.")] = False,
+    peer: Peer = None,
+    watch: Watch = False,
+    json: Json = False,
+    debug: Debug = False,
 ) -> None:
-    """Show where a job runs and why, what it waits for, and what to do next.
+    """Show where a model runs and why, how fast it is, or what it waits for.
 
     Example: mesh explain smollm2:135m-q4_K_M
     """
     from mesh.cli.named import job_named
     from mesh.protocol.advice import happening, next_step
+    from mesh.protocol.figures import model_figures
 
-    def ask(mesh: Mesh) -> JobStatus:
-        return job_named(mesh, job).refresh()
+    def ask(mesh: Mesh) -> _Explained:
+        status, described, sites = job_named(mesh, job).refresh(), {}, {}
+        with suppress(MeshError):  # the status says most of it
+            if status.state == JobState.READY and not status.workload:
+                found = mesh.describe(status.id)
+                described = {key: found.get(key) for key in ("requests", "constraints", "strategy")}
+            elif status.waiting_for:
+                rows = mesh.status().get("sites") or ()
+                sites = {row["site"]: {"state": row["state"], "cause": row["cause"]} for row in rows}
+        return _Explained(status, described, sites)
 
-    def show(status: JobStatus) -> None:
-        from mesh.cli.tables import say, show_plan
+    def document(found: _Explained) -> dict[str, Any]:
+        status = found.status
+        figures = model_figures(status.plan, found.described.get("requests") or ())
+        advice = {"happening": happening(status, _progress), "next": next_step(status, found.sites)}
+        return {**status.to_dict(), **advice, **figures}
 
-        after = f" (if that is lost: {', then '.join(status.successors)})" if status.successors else ""
-        say(f"job {status.id}, {status.model}, owned by {status.owner}{after}: {status.state}")
+    answer(peer, ask, partial(_show, verbose=verbose), document, json=json, watch=watch)
+
+
+def _show(found: _Explained, *, verbose: bool) -> None:
+    from mesh.cli.models.summary import summary
+    from mesh.cli.tables import say, show_plan
+    from mesh.protocol.advice import happening, next_step
+
+    status, plan = found.status, found.status.plan
+    is_served = plan is not None and status.state == JobState.READY
+    if plan is not None and is_served:
+        for label, line in summary(status, plan, found.described).items():
+            say(f"{label + ':':<{_LABEL}}{line}", indent=_LABEL)
+        if verbose:
+            say("")
+    if verbose or not is_served:
+        after = f" (if that is lost: {', then '.join(status.successors)})" if status.successors and verbose else ""
+        say(f"job {status.id}, {status.model}, owned by {status.owner}{after}: {status.condition}")
         say(happening(status, _progress))
         if status.report.get("stages"):
             say(status.report["why"])
-        if status.plan is not None and status.plan.standbys:
-            say(_standbys(status.plan.standbys, status.standing_by))
-        say(f"next: {next_step(status)}")
-        for fallback in status.fallbacks:
-            say(f"it does without {fallback['suspect']}, after two crashes at {fallback['cause']}")
-        for recovery in status.recoveries:
-            say(recovery_line(recovery))
-        if status.plan is not None:
-            say("")
-            show_plan(status.plan)
-
-    def document(status: JobStatus) -> dict[str, Any]:
-        return {**status.to_dict(), "happening": happening(status, _progress), "next": next_step(status)}
-
-    answer(peer, ask, show, document, json=json, watch=watch)
+        say(f"next: {next_step(status, found.sites)}")
+    for fallback in status.fallbacks:
+        say(f"it does without {fallback['suspect']}, after two crashes at {fallback['cause']}")
+    if not verbose:
+        return
+    if plan is not None and plan.standbys:
+        say(_standbys(plan.standbys, status.standing_by))
+    for recovery in status.recoveries:
+        say(recovery_line(recovery), indent=2)
+    if plan is not None:
+        say("")
+        show_plan(plan)
 
 
 def _progress(report: dict[str, Any]) -> str:
@@ -71,8 +120,9 @@ def recovery_line(recovery: dict[str, Any]) -> str:
     noticed, ms = recovery["noticed"], recovery["ms"]
     moved = ", ".join(f"layers {start}-{end - 1} to {key}" for key, (start, end) in recovery["moved"].items())
     parts = [
-        f"recovered in {sum(ms.values()) / 1e3:.1f} s: {recovery['failed']}",
+        f"{'moved' if recovery.get('move') else 'recovered'} in {sum(ms.values()) / 1e3:.1f} s: {recovery['failed']}",
         f"noticed by {noticed['by']} ({noticed['how']})",
+        *(["from {} to {}".format(*recovery["strategies"]).replace("_", " ")] if "strategies" in recovery else []),
         f"moved {moved}" if moved else "nothing moved",
         f"{recovery['replayed']} positions of {recovery['requests']} requests computed again",
         ", ".join(f"{step.replace('_', ' ')} {took} ms" for step, took in ms.items()) + _computed(recovery),

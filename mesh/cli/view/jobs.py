@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-import os
-import shutil
 import sys
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from rich.cells import cell_len
-from rich.console import Console
-from rich.text import Text
 
 from mesh.cli.frame import printable
 from mesh.cli.load_meter import activity
 from mesh.cli.tables import say, size_of, table
+from mesh.cli.wrapping import terminal_width
 from mesh.protocol.job_states import ENDED, JobState
 
 if TYPE_CHECKING:
@@ -39,18 +36,18 @@ def show_jobs(jobs: Iterable[JobStatus]) -> None:
         say("no jobs")
     elif not _print_whole(rows):
         compact = [
-            {"job": job.id, "model": job.model, "state": job.state, "sites": row["sites"] or "-"}
+            {"job": job.id, "model": job.model, "state": job.condition, "sites": row["sites"] or "-"}
             | ({"name": row["name"]} if has_names else {})
             for job, row in zip(listed, rows, strict=True)
         ]
-        _print_compact(compact, names=("model", "sites", "name"), notes=[_note(job) for job in listed])
+        print_compact(compact, names=("model", "sites", "name"), notes=[_note(job) for job in listed])
 
 
 def show_top(shown: Mapping[str, Any]) -> None:
     """Print one screen of `mesh top`: members, devices and jobs."""
-    states = Counter(str(member.get("state")) for member in shown.get("members") or ())
+    states = Counter(str(site.get("state")) for site in shown.get("sites") or shown.get("members") or ())
     counts = ", ".join(f"{count} {state}" for state, count in states.most_common())
-    _print_wrapped(f"{shown.get('site')}: {counts}")
+    say(f"{shown.get('site')}: {counts}")
     devices = [
         {
             "device": str(device["name"]),
@@ -61,24 +58,25 @@ def show_top(shown: Mapping[str, Any]) -> None:
         for device in shown.get("devices") or ()
     ]
     if devices and not _print_whole(devices):
-        _print_compact(devices, names=("device",))
+        print_compact(devices, names=("device",))
     figures = ("running", "waiting", "tokens per s", "tokens")
     columns = ("job", "model", "state", "owner", *figures)
-    rows = [{title: _text(job.get(title.replace(" ", "_"))) for title in columns} for job in shown["jobs"]]
+    jobs = [{**job, "state": job.get("condition") or job["state"]} for job in shown["jobs"]]
+    rows = [{title: _text(job.get(title.replace(" ", "_"))) for title in columns} for job in jobs]
     if not rows:
         say("no jobs")
     elif not _print_whole(rows, right=figures):
         titles = {"job": "job", "model": "model", "state": "state", "running": "run", "waiting": "wait"}
         titles["tokens per s"] = "tokens/s"
         compact = [{short: row[title] for title, short in titles.items()} for row in rows]
-        _print_compact(compact, names=("model",), right=("run", "wait", "tokens/s"))
+        print_compact(compact, names=("model",), right=("run", "wait", "tokens/s"))
 
 
 def _job_row(job: JobStatus, *, has_names: bool) -> Row:
     return {
         "job": job.id,
         "model": job.model,
-        "state": ", ".join((activity(job) or job.state, *_conditions(job))),
+        "state": ", ".join((activity(job) or job.condition, *_conditions(job))),
         **({"name": ", ".join(job.names) or "-"} if has_names else {}),
         "owner": job.owner,
         "user": job.submitter or "-",
@@ -119,33 +117,27 @@ def _text(value: object) -> str:
     return "-" if value is None else str(value)
 
 
-def _terminal_width() -> int | None:
-    """The columns that the output may take; None for a pipe, unless `COLUMNS` is set, as `watch` does."""
-    limited = sys.stdout.isatty() or os.environ.get("COLUMNS", "").isdecimal()
-    return shutil.get_terminal_size().columns if limited else None
-
-
 def _widths(rows: Sequence[Row]) -> dict[str, int]:
     return {title: max(map(cell_len, (title, *(row[title] for row in rows)))) for title in rows[0]}
 
 
 def _print_whole(rows: Sequence[Row], right: Collection[str] = ()) -> bool:
     """Print the table with all its columns if it fits, and return whether it did."""
-    widths, available = _widths(rows), _terminal_width()
+    widths, available = _widths(rows), terminal_width()
     if available is not None and sum(widths.values()) + TABLE_GAP * len(widths) > available:
         return False
     aligned = [index for index, title in enumerate(widths) if title in right]
-    table(list(widths), [list(row.values()) for row in rows], aligned, unbroken=[0])
+    table(list(widths), [list(row.values()) for row in rows], aligned)
     return True
 
 
-def _print_compact(
+def print_compact(
     rows: Sequence[Row], names: Sequence[str], right: Collection[str] = (), notes: Sequence[str] = ()
 ) -> None:
     """Print one line a row, with its note below. The widest of the columns `names` is shortened until a line fits."""
     rows = [{title: " ".join(printable(cell).split()) for title, cell in row.items()} for row in rows]
     widths = _widths(rows)
-    for _ in range(sum(widths.values()) + GAP * (len(widths) - 1) - (_terminal_width() or sys.maxsize)):
+    for _ in range(sum(widths.values()) + GAP * (len(widths) - 1) - (terminal_width() or sys.maxsize)):
         widest = max((title for title in names if title in widths), key=widths.__getitem__)
         widths[widest] -= widths[widest] > MIN_NAME
 
@@ -158,7 +150,7 @@ def _print_compact(
     for index, row in enumerate(rows):
         say(line(row))
         if notes and notes[index]:
-            _print_wrapped(notes[index], INDENT)
+            say(" " * INDENT + notes[index], indent=INDENT)
 
 
 def _shortened(name: str, width: int, column: str) -> str:
@@ -170,10 +162,3 @@ def _shortened(name: str, width: int, column: str) -> str:
         kept -= 1
         short = f"{name[: kept - kept // 2]}…{name[len(name) - kept // 2 :]}"
     return short
-
-
-def _print_wrapped(text: str, indent: int = 0) -> None:
-    width = _terminal_width()
-    lines = [Text(text)] if width is None else Text(printable(text)).wrap(Console(), max(width - indent, MIN_NAME))
-    for line in lines:
-        say(" " * indent + line.plain.rstrip())

@@ -4,30 +4,70 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
 
 from mesh.cli.answer import Watch, answer
 from mesh.cli.frame import Debug, Json, Peer
 from mesh.errors import MeshError
-from mesh.protocol.job_states import ENDED
+from mesh.protocol.job_states import ENDED, JobState
+from mesh.protocol.site_states import ANSWERING
 
 if TYPE_CHECKING:
     from mesh.client.blocking import Mesh
+    from mesh.protocol.values import JobStatus
     from topology.snapshot import Snapshot
 
 
-def status(*, peer: Peer = None, watch: Watch = False, json: Json = False, debug: Debug = False) -> None:
-    """Show a peer's site, members, devices and jobs.
+def status(
+    *,
+    verbose: Annotated[
+        bool, typer.Option("--verbose", "-v", help="Addresses, epochs and the devices' speeds.")
+    ] = False,
+    peer: Peer = None,
+    watch: Watch = False,
+    json: Json = False,
+    debug: Debug = False,
+) -> None:
+    """Show each site and each served model, and what is wrong.
 
     Example: mesh status --watch
     """
 
     def show(document: dict[str, Any]) -> None:
         from mesh.cli.tables import show_status
+        from mesh.cli.view.overview import show_overview
 
-        show_status(document)
+        (show_overview if "served" in document else show_status)(document)
 
-    answer(peer, lambda mesh: mesh.status() if json else with_other_jobs(mesh), show, dict, json=json, watch=watch)
+    def ask(mesh: Mesh) -> dict[str, Any]:
+        return mesh.status() if json else with_other_jobs(mesh) if verbose else overview(mesh)
+
+    answer(peer, ask, show, dict, json=json, watch=watch)
+
+
+def overview(mesh: Mesh) -> dict[str, Any]:
+    """Fetch a peer's status, and add each live job of the mesh with its figures, under `served`."""
+    document = mesh.status()
+    if "sites" not in document:  # a peer of 0.3 or before knows no states of sites
+        return with_other_jobs(mesh)
+    sites, served = {row["site"]: row for row in document["sites"]}, []
+    with suppress(MeshError):  # the status has to show also when something is wrong
+        served = [_served(mesh, job, sites) for job in mesh.jobs() if job.state not in ENDED]
+    return {**document, "served": served}
+
+
+def _served(mesh: Mesh, job: JobStatus, sites: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
+    from mesh.protocol.advice import happening, next_step
+    from mesh.protocol.figures import described_figures
+
+    found = {"job": job.id, "name": next(iter(job.names), job.model), "condition": job.condition}
+    found["note"] = f"{happening(job)}; next: {next_step(job, sites)}" if job.waiting_for else job.workload
+    if job.state == JobState.READY and sites.get(job.owner, {}).get("state") in ANSWERING:
+        with suppress(MeshError):
+            return {**found, **described_figures(mesh.describe(job.id))}
+    return found
 
 
 def with_other_jobs(mesh: Mesh) -> dict[str, Any]:
@@ -43,7 +83,8 @@ def live_jobs(mesh: Mesh, document: Mapping[str, Any]) -> list[dict[str, Any]]:
     """List every job that has not ended: as in the peer's status `document` if the peer owns it, else in short."""
     own = {job["job"]: job for job in document.get("jobs") or ()}
     return [
-        own.get(job.id) or {"job": job.id, "model": job.model, "state": job.state, "owner": job.owner}
+        own.get(job.id)
+        or {"job": job.id, "model": job.model, "state": job.state, "condition": job.condition, "owner": job.owner}
         for job in mesh.jobs()
         if job.state not in ENDED
     ]

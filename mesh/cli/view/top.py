@@ -103,4 +103,7 @@ def rates(before: Mapping[str, Any], now: Mapping[str, Any], seconds: float) -> 
 def _look(mesh: Mesh) -> dict[str, Any]:
     """Sample the peer's status, adding the live jobs that other peers own."""
     status = mesh.status()
-    return {**{key: status.get(key) for key in ("site", "members", "devices")}, "jobs": live_jobs(mesh, status)}
+    return {
+        **{key: status.get(key) for key in ("site", "sites", "members", "devices")},
+        "jobs": live_jobs(mesh, status),
+    }

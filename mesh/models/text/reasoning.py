@@ -59,12 +59,13 @@ class ReasoningParser:
         self._at = _At.START
         self._held = ""
         self._end = THINK.end
+        self._also_ends: tuple[str, ...] = ()
         self._recipient = ""
 
-    def begin(self, end: str = "") -> None:
-        """Start inside a reasoning block that the prompt has opened, and that the marker `end` closes."""
+    def begin(self, end: str = "", *others: str) -> None:
+        """Start inside a reasoning block that the prompt has opened. The marker `end` closes it, as do `others`."""
         if self._at is _At.START:
-            self._at, self._end = _At.REASONING, end or THINK.end
+            self._at, self._end, self._also_ends = _At.REASONING, end or THINK.end, others
 
     @property
     def active(self) -> bool:
@@ -141,7 +142,7 @@ class ReasoningParser:
         return [Markup(self._take(len(header) + len(MESSAGE)))]
 
     def _body(self) -> list[str]:
-        ends = (self._end, *_ALSO_ENDS.get(self._end, ()))
+        ends = (self._end, *self._also_ends, *_ALSO_ENDS.get(self._end, ()))
         if places := [(size, end) for end in ends if (size := self._held.find(end)) >= 0]:
             size, end = min(places)
             found = [self._piece(self._take(size)), Markup(self._take(len(end)))]

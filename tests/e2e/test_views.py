@@ -1,0 +1,189 @@
+"""The command line, the Python client and the dashboard tell the same of a cluster, in each state of a site."""
+
+import contextlib
+import json
+import re
+import time
+
+import httpx
+import pytest
+from browser import PICTURES, Tab, chromium
+from drills import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, device
+from friends import Friends, until
+from playwright.sync_api import expect
+
+import mesh
+from mesh.cli import main
+from mesh.client.admin import Admin
+from mesh.protocol.figures import per_second
+from simulations.processes import SiteSpec, wait_converged
+
+
+@pytest.fixture(scope="module", name="fleet")
+def _fleet(tiny_gguf):
+    """`hub` has the authority and a job whose one stage has a shard there and one at `kim`."""
+    specs = [SiteSpec(name, device()) for name in ("hub", "kim", "ada")]
+    with Friends(specs, http=True, settings={"download_drafts": False}) as fleet:
+        wait_converged(fleet, "hub", CONVERGE_TIMEOUT_S)
+        with mesh.connect(fleet.address("hub")) as fleet.client:
+            asked = {"shards": 2, "stages": 1, "sites": ["hub", "kim"], "context": 256}
+            fleet.job = fleet.client.submit(tiny_gguf, constraints=asked, name="pet")
+            fleet.job.wait(READY_TIMEOUT_S)
+            yield fleet
+
+
+@pytest.fixture(scope="module", name="tabs")
+def _tabs(fleet):
+    with chromium() as browser, contextlib.ExitStack() as opened:
+        tabs = {site: Tab(browser, fleet.http_address(site)) for site in ("hub", "kim")}
+        yield {site: opened.enter_context(contextlib.closing(tab)) for site, tab in tabs.items()}
+
+
+@pytest.fixture(name="run")
+def _run(fleet, capsys, monkeypatch):
+    """Runs a command at a site in a terminal of 80 columns, and returns its output."""
+    monkeypatch.setenv("COLUMNS", "80")
+
+    def run(site, *words):
+        assert main([*words, "--peer", fleet.address(site)]) == 0
+        return capsys.readouterr().out
+
+    return run
+
+
+def line_of(name, output):
+    (line,) = (line for line in output.splitlines() if line.startswith(f"{name} "))
+    return line
+
+
+def row_of(tab, site):
+    return tab.view.locator(".sites tr").filter(has=tab.view.get_by_role("button", name=site, exact=True))
+
+
+def assert_all_say(fleet, tabs, run, site, state):
+    until(lambda: {row["site"]: row["state"] for row in fleet.client.status()["sites"]}[site] == state)
+    until(lambda: f"  {state}" in line_of(site, run("hub", "status")))
+    tabs["hub"].show("Mesh")
+    expect(row_of(tabs["hub"], site).locator(".state")).to_have_text(state)
+    tabs["hub"].view.screenshot(path=PICTURES / f"site_{state}.png")
+
+
+def test_sites_that_are_online_have_their_processor_memory_and_path(fleet, tabs, run):
+    assert_all_say(fleet, tabs, run, "kim", "online")
+    (kim,) = (row for row in fleet.client.status()["sites"] if row["site"] == "kim")
+    processor, shown = kim["devices"][0]["processor"], run("hub", "status")
+    assert processor[:3] in line_of("kim", shown) and re.search(r"iB  online, .+, [\d.]+ ms$", line_of("kim", shown))
+    assert f"dashboard: http://{fleet.http_address('hub')}" in shown and max(map(len, shown.splitlines())) <= 80
+    expect(row_of(tabs["hub"], "kim")).to_contain_text(processor)
+    expect(row_of(tabs["hub"], "kim").get_by_role("progressbar")).to_be_visible()
+    assert "incarnation" not in shown and "incarnation" in run("hub", "status", "--verbose")
+
+
+def test_one_answer_has_one_speed_and_the_ring_has_both_shards(fleet, tabs, run):
+    def short(route):
+        route.continue_(post_data=route.request.post_data_json | {"max_tokens": 12, "ignore_eos": True})
+
+    tab = tabs["kim"]
+    tab.view.route("**/v1/chat/completions", short)
+    tab.view.get_by_label("Message").fill("Hello")
+    tab.view.keyboard.press("Enter")
+    footer = tab.view.locator(".turn.assistant small")
+    expect(footer).to_contain_text("a second")
+    expect(tab.view.locator("#ring .shard-dot")).to_have_count(2)
+    assert sorted(tab.view.locator("#ring .shards").all_inner_texts()) == ["shard at hub/cpu0", "shard at kim/cpu0"]
+    tab.view.screenshot(path=PICTURES / "shards.png")
+    until(lambda: fleet.client.status()["jobs"][0]["measured_tokens_per_s"])
+    (job,) = fleet.client.status()["jobs"]
+    speed = per_second(job["measured_tokens_per_s"])
+    assert f"12 tokens, {speed} a second" in footer.inner_text()
+    for site in ("hub", "kim"):
+        assert line_of("pet", run(site, "status")).split() == ["pet", "ready", "256", speed, fleet.job.id]
+        explained = json.loads(run(site, "explain", "--json"))
+        assert all(explained[key] == job[key] for key in ("context", "measured_tokens_per_s", "condition"))
+        tabs[site].show("Models")
+        expect(tabs[site].view.locator(".speed")).to_contain_text(f"256 tokens. {speed} tokens/s in the last answer")
+    tab.view.screenshot(path=PICTURES / "model_ready.png")
+    tab.show("Activity")
+    expect(tab.view.locator(".requests td[data-title='tokens/s']")).to_have_text(speed)
+    shown = run("kim", "explain")
+    assert re.findall(r"^\S+", shown, re.MULTILINE) == ["where:", "why:", "context:", "speed:", "limit:"]
+    assert f"{speed} tokens/s measured" in shown and "shards=2" in shown
+
+
+def test_a_friend_who_may_not_stop_a_model_is_told_whom_to_ask_and_no_way_round(fleet, capsys):
+    assert main(["stop", "pet", "--peer", fleet.address("kim")]) != 0
+    assert capsys.readouterr().err.endswith("ask local@hub or an administrator to end it\n")
+
+
+def test_an_invitation_from_the_dashboard_is_audited_and_in_no_log_or_recording(fleet, tabs, run):
+    tabs["kim"].show("Connect")
+    expect(tabs["kim"].view.locator("#join")).to_contain_text("as an administrator at hub")
+    tab = tabs["hub"]
+    tab.show("Connect")
+    tab.view.get_by_role("button", name="Invite a site").click()
+    expect(tab.view.locator("#join pre")).to_have_count(2)
+    invitation = tab.view.locator("#join pre").first.inner_text()
+    with Admin(fleet.address("hub")) as admin:
+        assert invitation.partition(".")[0] == admin.invite("", 60, []).partition(".")[0]
+    tab.show("Activity")
+    with tab.view.expect_download() as saved:
+        tab.view.get_by_role("button", name="Save").click()
+    files = [saved.value.path(), *(each for each in fleet.data_dir("hub").rglob("*") if each.is_file())]
+    assert [each for each in files if invitation[-32:].encode() in each.read_bytes()] == []
+    assert invitation[-32:] not in fleet.log("hub") + run("hub", "events")
+    audit = fleet.data_dir("hub") / "authority" / "audit.jsonl"
+    assert [json.loads(line)["act"] for line in audit.read_text().splitlines()][-2:] == ["Invite", "Invite"]
+
+
+def test_only_an_administrator_at_the_dashboards_own_origin_pauses_or_invites(fleet, run, monkeypatch):
+    asks = {"/pause": {"paused": True}, "/invitations": {}}
+    with Admin(fleet.address("hub")) as admin:
+        monkeypatch.setenv("MESH_TOKEN", admin.create_token("sam", "submit", 60))
+    user = {"authorization": f"Bearer {json.loads(run('hub', 'token', 'key', '--json'))['key']}"}
+    others = ({"origin": "http://localhost:8080"}, {"origin": "null"}, {"sec-fetch-site": "same-site"}, user)
+    with httpx.Client(base_url=f"http://{fleet.http_address('hub')}/page", timeout=30) as client:
+        for path, body in asks.items():
+            assert [client.post(path, json=body, headers=each).status_code for each in others] == [403] * 4
+            assert client.post(path, content=json.dumps(body)).status_code == 400
+            assert client.post(path, json={"paused": "yes"}).status_code == 400
+        assert client.get("/site", headers=user).json() == {"may_pause": False, "may_invite": False, "issuer": "hub"}
+    assert not fleet.client.status()["paused"]
+
+
+def test_a_site_that_drains_and_then_stops_is_listed_until_it_is_forgotten(fleet, tabs, run):
+    run("hub", "drain", "ada")
+    assert_all_say(fleet, tabs, run, "ada", "draining")
+    before_s = time.time()
+    fleet.leave("ada")
+    assert_all_say(fleet, tabs, run, "ada", "offline")
+    ada = fleet.client.status()["sites"][0]
+    assert before_s - 1 <= ada["offline_since"] <= time.time() + 1
+    since = time.strftime("%H:%M", time.localtime(ada["offline_since"]))
+    assert line_of("ada", run("hub", "status")).endswith(f"{since}, stopped")
+    expect(row_of(tabs["hub"], "ada")).to_contain_text(f"{since} stopped")
+    run("hub", "forget", "ada")
+    expect(row_of(tabs["hub"], "ada")).to_have_count(0)
+    assert [row["site"] for row in fleet.client.status()["sites"]] == ["hub", "kim"]
+
+
+def test_a_pause_from_the_dashboard_is_seen_everywhere_and_its_cure_works(fleet, tabs, run):
+    kim = tabs["kim"]
+    kim.show("Mesh")
+    kim.view.get_by_role("button", name="Pause").click()
+    assert_all_say(fleet, tabs, run, "kim", "paused")
+    expect(kim.view.locator("header.top .state")).to_have_text("paused")
+    run("hub", "pause")
+    cure = "next: `mesh resume` at hub, or `mesh resume` at kim"
+    for site, tab in tabs.items():
+        until(lambda site=site: cure in " ".join(run(site, "status").split()) and cure in run(site, "explain"))
+        until(lambda site=site: line_of("pet", run(site, "status")).split()[1] == "waiting")
+        tab.show("Chat")
+        expect(tab.view.locator(".notice")).to_contain_text(
+            re.compile("pet cannot answer: it waits.*mesh resume at kim")
+        )
+        expect(tab.view.locator(".notice progress")).to_have_count(0)
+    kim.view.screenshot(path=PICTURES / "model_waiting.png")
+    kim.show("Mesh")
+    kim.view.get_by_role("button", name="Resume").click()
+    assert_all_say(fleet, tabs, run, "kim", "online")
+    until(lambda: line_of("pet", run("kim", "status")).split()[1] == "ready")
