@@ -45,6 +45,8 @@ def test_a_job_between_two_plans_loads_moves_recovers_or_waits():
     log.begin(PLAN, Recovery(2, "a worker died while it loaded", (), noticed), 0.0)
     assert status_of(job).condition == "loading"
     log.served()
+    log.note_loss("a worker crashed")
+    assert status_of(job).condition == "recovering"
     log.begin(PLAN, Recovery(3, "its steps take other times than predicted", (), noticed, is_move=True), 1.0)
     assert happening(status_of(job)).startswith("it moves to another plan, because its steps take other times")
     log.planned(replace(PLAN, strategy="tensor_parallelism"), 2.0)

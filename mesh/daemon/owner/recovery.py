@@ -105,11 +105,13 @@ class RecoveryLog:
         self._stepped = 0.0
         #: How many losses the ring has had, and the reason of the last one.
         self.losses, self.last_loss = 0, ""
-        self._has_served = False
+        #: Whether the ring has served at this owner, and whether it has had a loss since it last did.
+        self._has_served = self._is_lost = False
 
     def note_loss(self, reason: str) -> None:
         """Count the loss of a site, a worker or a connection."""
         self.losses, self.last_loss = self.losses + 1, reason
+        self._is_lost = True
 
     @property
     def cause(self) -> str:
@@ -125,9 +127,11 @@ class RecoveryLog:
         """
         if waiting_for:
             return WAITING
-        if (recovery := self.ongoing) is None or not (self._has_served or recovery.lost):
-            return str(JobState.LOADING)
-        return MOVING if recovery.is_move else str(JobState.RECOVERING)
+        if (recovery := self.ongoing) is None:
+            return str(JobState.RECOVERING if self._has_served and self._is_lost else JobState.LOADING)
+        if recovery.is_move:
+            return MOVING
+        return str(JobState.RECOVERING if self._has_served or recovery.lost else JobState.LOADING)
 
     @property
     def ongoing(self) -> Recovery | None:
@@ -169,7 +173,7 @@ class RecoveryLog:
 
     def served(self) -> None:
         """Record that the ring serves again. That ends the recovery unless requests are resuming."""
-        self._has_served = True
+        self._has_served, self._is_lost = True, False
         if (recovery := self.ongoing) is not None and not recovery.requests:
             self._former = None
 
