@@ -139,7 +139,7 @@ def planning_line(model: str) -> str:
     """What a submission waits for before any weights are fetched: the plan decides which site needs which of them."""
     line = f"reading the settings of {model}, and planning"
     is_gguf = re.search(r"gguf|q\d_", model, re.IGNORECASE)
-    return line if is_gguf else f"{line}; for safetensors the peer first loads PyTorch"
+    return line if is_gguf else f"{line}; for safetensors a peer with PyTorch first loads that"
 
 
 @contextmanager

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from rich import box
-from rich.columns import Columns
 from rich.console import Console
 from rich.table import Table
 from rich.text import Text
@@ -297,15 +295,6 @@ def bars(head: list[str], rows: list[tuple[str, list[tuple[float, str]]]]) -> No
         cells = [(ProgressBar(1.0, share, finished_style="bar.complete"), Text(figure)) for share, figure in values]
         result.add_row(Text(printable(name)), *(cell for pair in cells for cell in pair))
     _console().print(result)
-
-
-def columns(items: Iterable[str]) -> None:
-    """Print items as `ls` does: in columns on a terminal, else one on each line."""
-    if sys.stdout.isatty():
-        _console().print(Columns([Text(printable(item)) for item in items], padding=(0, 3), column_first=True))
-    else:
-        for item in items:
-            say(item)
 
 
 def say(text: str, *, indent: int = 0, stderr: bool = False) -> None:

@@ -45,7 +45,7 @@ def explain(
 ) -> None:
     """Show where a model runs and why, how fast it is, or what it waits for.
 
-    Example: mesh explain smollm2:135m-q4_K_M
+    Example: mesh explain smollm2:135m
     """
     from mesh.cli.named import job_named
     from mesh.protocol.advice import happening, next_step
