@@ -21,7 +21,9 @@ from mesh.daemon.host.supervisor import WorkerSupervisor
 from mesh.daemon.host.takeovers import Takeovers
 from mesh.daemon.host.workers import PoolEvent
 from mesh.daemon.jobs.appointments import Appointment
+from mesh.daemon.jobs.ids import new_id
 from mesh.daemon.jobs.peers import LoadedShard
+from mesh.daemon.jobs.published import PublishedJob
 from mesh.devices.local import LocalDevice
 from mesh.errors import (
     JobNotFound,
@@ -71,7 +73,7 @@ class FakePool:
     async def stop_request(self, job, epoch, device, request):
         self.asked.append(job)
 
-    async def abort(self, job, epoch, device):
+    async def abort(self, job, epoch, device, *, keeps_caches=False):
         self.aborted.append((job, epoch, device))
 
     async def release(self, job, device):
@@ -306,6 +308,53 @@ async def test_workers_end_when_nobody_listens_for_the_length_of_the_lease(autoj
         await trio.sleep(LEASE_S * 2)
         assert pool.released == [("owner/j", "cpu0")]
         assert service.load.free_bytes()["cpu0"] == MEMORY
+
+
+@asynccontextmanager
+async def parked(job):
+    """A site with a worker of `job`, whose owner has published that it waits for capacity."""
+    async with serving() as (service, pool):
+        service.leases.owner_of = lambda job: ("owner", PublishedJob(state="recovering", epoch=1, waiting="a site"))
+        await service.prepare(prepare(job), nothing)
+        await trio.sleep(LEASE_S / 2)
+        yield service, pool
+
+
+async def test_a_worker_that_is_adopted_is_not_parked_again_for_stale_gossip(autojump_clock):
+    async with parked(job := new_id("owner")) as (service, pool):
+        assert service.load.spare.by_device() == {"cpu0": 600} and not service.load.spare.lent_bytes()
+        await service.prepare(prepare(job, counter=2), nothing)
+        await trio.sleep(LEASE_S / 2)
+        async with service.events(peer_pb2.EventsRequest(job=job, epoch=epoch(2))):
+            await trio.sleep(3 * LEASE_S)
+            assert not pool.released and pool.aborted == [(f"owner/{job}", (1, "owner"), "cpu0")]
+
+
+async def test_a_parked_worker_that_the_next_epoch_does_not_use_ends(autojump_clock):
+    async with parked(job := new_id("owner")) as (service, pool):
+        await service.prepare(prepare(job, counter=2, device="cpu1"), nothing)
+        async with service.events(peer_pb2.EventsRequest(job=job, epoch=epoch(2))):
+            await trio.sleep(2 * LEASE_S)
+            assert pool.released == [(f"owner/{job}", "cpu0")]
+
+
+async def test_an_owner_that_counts_an_epoch_again_gets_a_new_worker(autojump_clock):
+    async with parked(job := new_id("owner")) as (service, pool):
+        await service.prepare(prepare(job, counter=1), nothing)
+        assert pool.released == [(f"owner/{job}", "cpu0")] and len(pool.prepared) == 2
+
+
+async def test_a_site_that_does_not_own_a_job_gets_none_of_its_parked_workers(autojump_clock):
+    async with parked(job := new_id("owner")) as (service, _):
+        async with service.events(peer_pb2.EventsRequest(job=job, epoch=peer_pb2.Epoch(counter=9, owner="other"))):
+            assert not service.load.jobs.of("other", job).reserved_bytes
+        assert service.load.jobs.of("owner", job).parked == {"cpu0"}
+
+
+async def test_a_worker_under_the_id_of_another_sites_job_is_not_parked(autojump_clock):
+    async with parked(job := new_id("victim")) as (_, pool):
+        await trio.sleep(LEASE_S)
+        assert pool.released == [(f"owner/{job}", "cpu0")]
 
 
 async def test_a_listener_that_returns_within_the_lease_keeps_the_workers(autojump_clock):

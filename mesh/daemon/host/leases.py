@@ -54,7 +54,9 @@ class Leases:
         entry = self._entry_if_needed(job) if now - job.orphaned_at < PARKED_S else None
         if entry is not None:
             job.needed_at = now
-            if (entry.waiting or now - job.orphaned_at > self.lease_s) and job.parked != job.reserved_bytes.keys():
+            # Gossip may still say "waiting" of a job whose next epoch has begun here, and is about to subscribe.
+            waits = entry.waiting and (entry.dormant or entry.epoch) >= job.epoch[0]
+            if (waits or now - job.orphaned_at > self.lease_s) and job.parked != job.reserved_bytes.keys():
                 self._park(job, nursery)
         elif now - max(job.orphaned_at, job.needed_at if self.may_park else -math.inf) > self.lease_s:
             await self._supervisor.end_job(job, frozenset())

@@ -101,7 +101,6 @@ class PeerService:
             raise PlanError(f"{self.site} is paused")
         await self.leases.hand_over(request)
         job = self._admit(request, begins=True)
-        job.parked.discard(request.device)
         if not job.listeners:
             job.orphaned_at = trio.current_time()  # the owner is alive, and is subscribing concurrently
         local = self.load.capacity.of(request.device)
@@ -116,6 +115,7 @@ class PeerService:
             reserve = partial(self._reserved_for_workload, request, job, progress)
             return await self._supervisor.workload(request.workload).prepare(request, job, reserve, progress)
         assignment = read_assignment(request.assignment, job.name, job.epoch)
+        job.parked.discard(request.device)
         host = next((each for each in self.load.devices if each.device.name == local.device.host), None)
         own = self._loader.place(assignment, local, host)
         memory_bytes = own.memory_bytes
