@@ -224,6 +224,8 @@ class Peer:
 
     def owner_of(self, job: str) -> tuple[str, PublishedJob] | None:
         """The owner of any site's job, and its gossip entry. A lost or suspect owner's entry has no state."""
+        if self._cluster is not None and self._cluster.is_shut_out:
+            return None  # to a revoked site all others look lost
         alive = self._view.alive
         if found := owned(self._gossip.entries("jobs"), self._proves, alive).get(job):
             member = self._gossip.member(found[0])

@@ -35,7 +35,7 @@ async def test_a_job_goes_on_by_itself_when_a_lost_site_is_back(tmp_path, autoju
             await trio.sleep(45)
             job = world.coordinator.job
             assert (job.state, job.status().waiting_for) == ("recovering", told[-1])
-            assert world.peers["a"].released[-1][1] == ()  # the memory is free for others meanwhile
+            assert not world.peers["a"].released  # its host parks the worker
             world.peers["b"].dead = False
 
         tokens = []

@@ -5,7 +5,8 @@
    for capacity is parked at once. Parked workers compute nothing, and keep their weights and KV caches.
 3. Their memory is published as free, and any other job or task takes it (`mesh.daemon.host.spare_memory`).
 4. The job's next epoch adopts them, under whichever site then proves to own the job.
-5. They end after `PARKED_S`, when the site is paused or drained, and a lease after the job has gone on without them.
+5. They end after `PARKED_S`, when the site is paused or drained, and a lease after the site was revoked or the job
+   has gone on without them.
 """
 
 from __future__ import annotations
