@@ -122,6 +122,17 @@ def pytest_collection_modifyitems(items):
 
 
 @pytest.fixture
+def terminal(monkeypatch):
+    """`terminal(columns)` lays commands' captured output out as for a terminal of that width."""
+
+    def use(columns):
+        monkeypatch.setenv("COLUMNS", str(columns))
+        monkeypatch.setattr("mesh.cli.wrapping._is_terminal", lambda stderr: True)
+
+    return use
+
+
+@pytest.fixture
 def present(request, monkeypatch):
     """Sets the module's NOW, where real clocks take part: modules are imported long before their tests run."""
     monkeypatch.setattr(request.module, "NOW", time.time())

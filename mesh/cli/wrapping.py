@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import shutil
 import sys
@@ -17,10 +16,12 @@ _PIECE: Final = re.compile(rf"(\s*)((?:`[^`]*`|(?<!\S)-c (?=\w+=)|(?<=\d) (?={_U
 
 
 def terminal_width(*, stderr: bool = False) -> int | None:
-    """The columns that the output may take; None for a pipe, unless `COLUMNS` is set, as `watch` does."""
-    if (sys.stderr if stderr else sys.stdout).isatty() or os.environ.get("COLUMNS", "").isdecimal():
-        return shutil.get_terminal_size().columns
-    return None
+    """The columns that the output may take; None for a pipe, whose reader may have inherited `COLUMNS` by chance."""
+    return shutil.get_terminal_size().columns if _is_terminal(stderr) else None
+
+
+def _is_terminal(stderr: bool) -> bool:
+    return (sys.stderr if stderr else sys.stdout).isatty()
 
 
 def wrapped(text: str, width: int, indent: int = 0) -> list[str]:

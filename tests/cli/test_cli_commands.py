@@ -231,8 +231,8 @@ def test_names_from_afar_do_not_drive_the_terminal(run, peer):
 
 
 @pytest.mark.parametrize("columns", ["60", "200"])
-def test_ps_shows_the_name_that_a_job_was_given(run, peer, monkeypatch, columns):
-    monkeypatch.setenv("COLUMNS", columns)
+def test_ps_shows_the_name_that_a_job_was_given(run, peer, terminal, columns):
+    terminal(columns)
     run("submit", "org/model")
     peer.jobs["job-1"].names.append("pet")
     assert "pet" in run("ps")[1].split()
@@ -244,7 +244,8 @@ def test_a_plan_is_headed_by_the_format_of_its_weights(capsys):
     assert "layers in ggml q4_1, context" in capsys.readouterr().out
 
 
-def test_explain_says_what_happens_and_what_to_do(run):
+def test_explain_says_what_happens_and_what_to_do(run, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "80")  # which a pipe ignores
     run("submit", "org/model")
     assert run("explain", "model")[1].splitlines() == [
         "where:   org/model (job job-1) runs on berlin/cpu:0 + berlin/cpu:1 (layers 0-2), then oslo/cpu:0 (layers 3-3)",
@@ -314,13 +315,13 @@ def test_what_is_followed_comes_through_a_pipe_at_once_until_ctrl_c(spawn, peer,
 
 
 @pytest.mark.parametrize("model", ["org/model", f"a-long-owner/Llama-{'very-' * 30}Q4_K_M.gguf", "模型" * 50])
-def test_ps_and_top_fit_80_columns_with_one_line_a_job(run, peer, monkeypatch, capsys, model):
+def test_ps_and_top_fit_80_columns_with_one_line_a_job(run, peer, terminal, capsys, model):
     site, error = "s" * 63, f"no plan is left after the loss of {'s' * 63}, and none came back"
     for job, state, why in (("0123456789ab", "recovering", ""), ("ba9876543210", "failed", error)):
         peer.jobs[job] = peer._status(job, model, state, "job-failed" if why else "", why)
         peer.jobs[job].plan_json = json.dumps(PLAN.to_dict()).replace("berlin", site)
     before = run("ps", "--all", "--json")
-    monkeypatch.setenv("COLUMNS", "80")
+    terminal(80)
     assert run("ps", "--all", "--json") == before
     ps = run("ps", "--all")[1]
     job = {"job": "0123456789ab", "model": model, "state": "recovering", "owner": site, "tokens_per_s": 1234.5}

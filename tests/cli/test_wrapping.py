@@ -9,8 +9,8 @@ WHOLE = ("14..23", "0..49154", "872.5 MiB", "18.9 tokens/s", "41.0 GFLOP/s", "æ—
 
 
 @pytest.mark.parametrize("columns", [30, 80, 100, 200])
-def test_tables_and_lines_keep_figures_and_commands_whole(columns, capsys, monkeypatch):
-    monkeypatch.setenv("COLUMNS", str(columns))
+def test_tables_and_lines_keep_figures_and_commands_whole(columns, capsys, terminal):
+    terminal(columns)
     row = [*WHOLE[:-1], f"the library is missing, so run {COMMAND} and start the peer again"]
     for show in (
         lambda: table(list("abcdefgh"), [row]),

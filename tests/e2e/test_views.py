@@ -40,9 +40,9 @@ def _tabs(fleet):
 
 
 @pytest.fixture(name="run")
-def _run(fleet, capsys, monkeypatch):
+def _run(fleet, capsys, terminal):
     """Runs a command at a site in a terminal of 80 columns, and returns its output."""
-    monkeypatch.setenv("COLUMNS", "80")
+    terminal(80)
 
     def run(site, *words):
         assert main([*words, "--peer", fleet.address(site)]) == 0

@@ -38,8 +38,8 @@ def _presence():
     return Presence(SimpleNamespace(known=lambda: known, entry=entry), lambda: 1e9, revoked=lambda: ["eve"])
 
 
-def test_each_site_that_belongs_has_one_line(presence, capsys, monkeypatch):
-    monkeypatch.setenv("COLUMNS", "80")
+def test_each_site_that_belongs_has_one_line(presence, capsys, terminal):
+    terminal(80)
     presence.note("left", "ada")
     links = [Link("kim", "hub", 0.012), Link("hub", "zoe", 0.02), Link("kim", "zoe", 0.0, reachable=False, via="hub")]
     snapshot = Snapshot(tuple(Site(name, "", (CPU, GPU)) for name in SITES), tuple(links))
