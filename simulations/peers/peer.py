@@ -239,7 +239,8 @@ class SimulatedSite:
                 services,
                 guard=guard,
                 stale=self.stale.append,
-                hosts=lambda request: control.load.jobs.find(request) is not None,
+                # A job's owner may begin anew with parked workers, as with none.
+                hosts=lambda request: (job := control.load.jobs.find(request)) is not None and not job.parked,
             )
             await nursery.start(self._server.run)
             if switch is not None:

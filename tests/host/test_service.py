@@ -351,6 +351,16 @@ async def test_a_site_that_does_not_own_a_job_gets_none_of_its_parked_workers(au
         assert service.load.jobs.of("owner", job).parked == {"cpu0"}
 
 
+async def test_a_former_owner_gets_no_worker_back_that_its_successor_has_just_taken(autojump_clock):
+    job = new_id("owner")
+    async with serving() as (service, _):
+        service.leases.owner_of = lambda job: ("owner", PublishedJob(state="ready", epoch=1))
+        await service.prepare(prepare(job), nothing)
+        service.load.jobs.inherit(job, "owner", "successor")
+        with pytest.raises(WorkerError, match="successor's now"):
+            await service.prepare(prepare(job, counter=2), nothing)
+
+
 async def test_a_worker_under_the_id_of_another_sites_job_is_not_parked(autojump_clock):
     async with parked(job := new_id("victim")) as (_, pool):
         await trio.sleep(LEASE_S)

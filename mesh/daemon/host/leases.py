@@ -65,16 +65,18 @@ class Leases:
     async def hand_over(self, request: OfJob) -> None:
         """Give a job's owner the workers that nobody listens to, before `request` begins an epoch here.
 
-        Workers that have seen this epoch's counter already, under another owner or before a restart, end instead.
+        Workers that have seen this epoch's counter already, under another owner or before a restart, end instead. A
+        former owner gets only parked workers back: gossip may not know yet that a successor is about to use them.
         """
         counter, owner = request.epoch.counter, request.epoch.owner
         for job in self._load.jobs:
-            is_left = job.id == request.job and not job.listeners and (job.parked or job.epoch[1] != owner)
+            found = self._load.jobs.find(request)
+            is_left = job.id == request.job and not job.listeners and (job.parked or found is None)
             if not (is_left and self._is_genuine(job) and (self.owner_of(job.id) or ("",))[0] == owner):
                 continue
             if any(job.shards[slot].epoch[0] >= counter for slot in job.parked):
                 await self._end_parked(job)
-            elif job.epoch[0] < counter and ((found := self._load.jobs.find(request)) is None or found is job):
+            elif job.epoch[0] < counter and (found is None or found is job):
                 self._load.jobs.inherit(job.id, job.epoch[1], owner)
 
     def _is_genuine(self, job: HostedJob) -> bool:
