@@ -124,15 +124,19 @@ class SiteDevices:
 
     def _left_bytes(self, name: str) -> int:
         """A device's free memory minus jobs' reservations. Experts offloaded from a GPU count against its host CPU."""
-        guests = {other for other, local in self._devices.items() if local.device.host == name}
+        guests = self._offloading_to(name)
         slots = ((job, slot) for job in self._jobs for slot in job.reserved_bytes if device_of(slot) in guests)
         experts = sum(job.shards[slot].host_bytes for job, slot in slots if slot in job.shards) if guests else 0
         return self._devices[name].device.free_bytes - self._jobs.held_bytes(name) - experts
 
+    def _offloading_to(self, name: str) -> set[str]:
+        """The GPUs that may keep experts in a device's memory."""
+        return {other for other, local in self._devices.items() if local.device.host == name}
+
     def parked_bytes(self, job: HostedJob, name: str) -> int:
         """The memory that a job's parked workers hold on a device, including experts offloaded to it."""
         own = (job.reserved_bytes[slot] for slot in job.parked if device_of(slot) == name)
-        guests = {other for other, local in self._devices.items() if local.device.host == name}
+        guests = self._offloading_to(name)
         return sum(own) + sum(job.shards[slot].host_bytes for slot in job.parked if device_of(slot) in guests)
 
     def host_demand(self, job: HostedJob, slot: str, host_bytes: int) -> tuple[str, int]:

@@ -45,11 +45,12 @@ class SpareMemory:
         self._tasks_bytes: Mapping[str, int] = {}
 
     def lent_bytes(self) -> dict[str, int]:
-        """The bytes on each device that are published as free but used by tasks or as jobs' spare memory. Omits
-        zeros.
+        """The bytes on each device that are published as free but used by tasks or jobs' spare KV caches. Omits
+        zeros, and parked workers.
         """
-        parked = {name: sum(self._devices.parked_bytes(job, name) for job in self._jobs) for name in self.by_device()}
-        return dict(Counter(self.by_device()) - Counter(parked) + Counter(self._tasks_bytes))
+        shared = (local.device.name for local in self._devices if not local.device.exclusive)
+        caches = {name: sum(job.spare_on(name) for job in self._jobs) for name in shared}
+        return dict(Counter(caches) + Counter(self._tasks_bytes))
 
     def by_device(self) -> dict[str, int]:
         """The bytes that can be reclaimed from jobs' KV caches and parked workers, by device.
