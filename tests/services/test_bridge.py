@@ -221,9 +221,29 @@ async def test_stopping_ends_calls_in_progress_and_their_tasks():
         servicer.work = work
         call = connection.stub.Status.future(mesh_pb2.StatusRequest())
         await begun.wait()
-    with trio.fail_after(30):  # the cancellation crosses from gRPC's thread
-        await ended.wait()
+    assert ended.is_set()
     assert await trio.to_thread.run_sync(call.exception, 30) is not None
+
+
+async def test_stopping_waits_for_a_handler_that_is_slow_to_end_and_prints_no_traceback(capfd, caplog):
+    begun, ended = trio.Event(), trio.Event()
+
+    async def source(send):
+        begun.set()
+        try:
+            await trio.sleep_forever()
+        finally:
+            with trio.CancelScope(shield=True):
+                await trio.sleep(0.3)
+            ended.set()
+
+    async with serving() as (servicer, connection):
+        servicer.source = source
+        call = connection.stub.Watch(mesh_pb2.JobRef())
+        await begun.wait()
+    assert ended.is_set()
+    assert await trio.to_thread.run_sync(call.exception, 30) is not None
+    assert "Traceback" not in capfd.readouterr().err and not caplog.records
 
 
 async def test_a_start_that_is_cancelled_leaves_nothing_behind():

@@ -272,6 +272,8 @@ class GrpcServer:
         try:
             async with asyncio.timeout(STOPPED_S):
                 await asyncio.gather(*(each.stop(STOP_S) for each in self._servers))
+                # gRPC only cancels the calls. If the loop ends while one still unwinds, gRPC prints a traceback.
+                await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()}, return_exceptions=True)
         except TimeoutError:
             pass  # a task does not end; this loop ends without it
 
