@@ -22,6 +22,7 @@ _LATER: Final = (
     "host",
     "quantised_cache",
     "whole_models",
+    "no_adapters",
     "launch_s",
 )
 _LATER_OF_FORMAT: Final = ("expert_bytes", "dense_bytes", "quantised_cache", "new", "sharding", "no_sharding")

@@ -120,6 +120,8 @@ class Device:
     quantised_cache: bool = False
     #: Whether its backend cannot compute a part of a model's graph, so that it gets whole models only.
     whole_models: bool = False
+    #: Whether its llama.cpp is too old to load LoRA adapters.
+    no_adapters: bool = False
 
     @property
     def exclusive(self) -> bool:

@@ -38,7 +38,7 @@ class LocalDevice:
         The memory figures are kept, because workers may hold some of the memory. So are the notices.
         """
         names = ("flops", "memory_bandwidth", "decoding", "preliminary", "quantised_cache", "whole_models")
-        speeds: dict[str, Any] = {name: getattr(now.device, name) for name in names}
+        speeds: dict[str, Any] = {name: getattr(now.device, name) for name in (*names, "no_adapters")}
         return replace(
             now, device=replace(self.device, **speeds), notices=tuple(dict.fromkeys(self.notices + now.notices))
         )

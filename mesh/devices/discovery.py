@@ -15,6 +15,7 @@ from mesh.devices.spec import DeviceSpec, named
 from mesh.devices.vendors import label_of
 from mesh.devices.vendors.hardware import DeviceNotice, Hardware
 from mesh.errors import ConfigError, WorkerError
+from mesh.worker.backends.ggml.library import lacks_adapters
 from topology.model import GGML
 from topology.snapshot import Decoding, Device
 
@@ -84,6 +85,7 @@ def discover(
             host=host if found.ggml_device and (found.software or not found.shared_memory) else "",
             quantised_cache=has_ggml,
             whole_models=speed.whole_models,
+            no_adapters=has_ggml and lacks_adapters(),
         )
         local = LocalDevice(
             device,

@@ -50,9 +50,10 @@ def _by_ggml(case):
 
 
 def _suits_lavapipe(case):
-    """The device check rightly refuses its experts, and its shards get batches that it computes wrongly."""
-    is_whole = max(case.shards) == 1 and case.shape != "tensor"
-    return _by_ggml(case) and is_whole and case.family not in ("granitemoe", "gpt-oss", "deepseek2")
+    """The device check rightly refuses its experts, and its shards get batches that it computes wrongly. Its build
+    of llama.cpp loads no adapters."""
+    is_plain = max(case.shards) == 1 and case.shape != "tensor" and case.adapter == "none"
+    return _by_ggml(case) and is_plain and case.family not in ("granitemoe", "gpt-oss", "deepseek2")
 
 
 def _on_gpu(trial):
@@ -69,6 +70,7 @@ _HEAD = Value(
     applies=lambda case: _by_ggml(case) and case.shards[-1] == 1,
 )
 _FAULT = Value(took_effect=lambda trial: trial.disturbed)
+#: Some misses are right: other shards, other sites than the earlier job's, and the remote stages of a private job.
 _FROM_DISK = Value(
     took_effect=lambda trial: trial.answers[0].timings.get("cached"), applies=lambda case: case.backend != "jax"
 )

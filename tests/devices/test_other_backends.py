@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 import pytest
+import vulkan
 
 from mesh.daemon.host.site_devices import placed
 from mesh.devices import ggml, ggml_process, ggml_trial
@@ -10,6 +11,7 @@ from mesh.devices.device import LocalDevice
 from mesh.devices.matching import merged
 from mesh.devices.spec import parse_spec
 from mesh.errors import WorkerError, is_device_fault
+from mesh.worker.backends.ggml import library
 from mesh.worker.backends.ggml.inventory import GgmlDevice
 from mesh.worker.backends.ggml.sizes import layers_of
 from topology import ModelSpec, Snapshot, partition
@@ -92,6 +94,15 @@ def test_a_device_for_whole_models_gets_all_layers_or_none():
     assert planned(device("npu", 230, 1e11, whole_models=True), *slow) == ["one", "two"]
     with pytest.raises(NoFeasiblePlan, match="a/npu computes whole models only"):
         planned(device("npu", 230, 1e11, whole_models=True), slow[0])
+
+
+@vulkan.needed
+def test_a_build_that_loads_no_adapters_is_known_without_loading_it(monkeypatch):
+    assert not library.lacks_adapters()
+    monkeypatch.setattr(library, "_is_pinned", lambda path: False)
+    assert not library.lacks_adapters()
+    monkeypatch.setenv(library.VARIABLE, str(vulkan.PREFIX))
+    assert library.lacks_adapters()
 
 
 def test_its_site_refuses_a_part_of_a_model_as_a_fault_of_the_device():

@@ -17,7 +17,7 @@ from mesh.daemon.owner.succession.order import successors
 from mesh.protocol.assignment import assignments
 from topology import ModelSpec, NoFeasiblePlan, Plan, Site, Snapshot, partition
 from topology.cache_size import CacheSize, resized
-from topology.model import DraftHeadSpec, Format, Sharding, uncut_extras
+from topology.model import AdapterSpec, DraftHeadSpec, Format, Sharding, uncut_extras
 from topology.replan.keep import STAY
 from topology.replan.measured import MeasuredRing, StageStep, corrected
 from topology.snapshot import Decoding
@@ -239,6 +239,17 @@ def test_shards_that_an_adapter_rules_out_are_refused_for_that_and_with_no_false
         planned(TWO, model.with_adapters([]), shards=2)
     assert [each.constraint for each in refusal.value.shortfalls] == ["shards"]
     assert "dtype" not in str(refusal.value)
+
+
+def test_a_job_with_adapters_avoids_a_llama_cpp_that_loads_none():
+    fast = peer("old", speed=4)
+    old = replace(fast, devices=(replace(fast.devices[0], no_adapters=True),))
+    adapted, snapshot = MODEL.with_adapters([AdapterSpec("pirate", 1024)]), near(old, peer("new"))
+    assert Snapshot.from_dict(snapshot.to_dict()) == snapshot
+    assert set(partition(snapshot, MODEL, {"shards": [1]}).sites) == {"old"}
+    assert set(partition(snapshot, adapted).sites) == {"new"}
+    with pytest.raises(NoFeasiblePlan, match=r"old/cpu left out: its llama\.cpp loads no LoRA adapters"):
+        partition(near(old), adapted)
 
 
 def test_a_far_standby_holds_the_whole_stage_and_covers_either_shard() -> None:

@@ -109,6 +109,7 @@ class DeviceEntry(Document):
     host: str = Field("", max_length=200, description="The CPU device whose memory may hold this GPU's experts")
     quantised_cache: bool = Field(False, description="llama.cpp can keep the KV cache in q8_0 there")
     whole_models: bool = Field(False, description="Its backend cannot compute a part of a model")
+    no_adapters: bool = Field(False, description="Its llama.cpp is too old to load LoRA adapters")
 
     @field_validator("flops")
     @classmethod
@@ -138,6 +139,7 @@ class DeviceEntry(Document):
             host=self.host,
             quantised_cache=self.quantised_cache,
             whole_models=self.whole_models,
+            no_adapters=self.no_adapters,
         )
 
 

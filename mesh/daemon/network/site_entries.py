@@ -64,6 +64,7 @@ class _PublishedDevice(Struct):
     host: str = ""
     quantised_cache: bool = False
     whole_models: bool = False
+    no_adapters: bool = False
 
 
 class _Capabilities(Struct):

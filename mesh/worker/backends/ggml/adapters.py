@@ -23,11 +23,11 @@ from mesh.worker.backends.ggml.files.numbers import Numbers
 from mesh.worker.backends.ggml.files.slices import EMBEDDING, GGUFModel, GgufSlice
 from mesh.worker.backends.ggml.files.tensors import Tensor, converted
 from mesh.worker.backends.ggml.files.virtual_file import opened
-from mesh.worker.backends.ggml.library import Library, advice
+from mesh.worker.backends.ggml.library import ADAPTER_LOADER, Library, advice
 
 _ALPHA: Final = "adapter.lora.alpha"
 _FUNCTIONS: Final = {
-    "llama_adapter_lora_init_from_file_ptr": (c_void_p, (c_void_p, c_void_p)),
+    ADAPTER_LOADER: (c_void_p, (c_void_p, c_void_p)),
     "llama_set_adapters_lora": (c_int32, (c_void_p, c_void_p, c_size_t, c_void_p)),
 }
 #: The architectures in whose GGUF files the rows of a matrix are those of the checkpoint, but for `is_paired`.

@@ -36,6 +36,8 @@ VARIABLE: Final = "MESH_LLAMA_LIBRARY"
 BACKEND_VARIABLE: Final = "GGML_BACKEND_PATH"
 #: The releases of llama.cpp whose structures `abi` has.
 KNOWN_RELEASES: Final = f"b8606 to {wheels.RELEASE}"
+#: The function that loads a stage's part of a LoRA adapter. b9222 lacks it.
+ADAPTER_LOADER: Final = "llama_adapter_lora_init_from_file_ptr"
 #: What the wheel's build for x86-64 makes use of. A processor without one of them ends the process (SIGILL).
 _WHEEL_FLAGS: Final = ("avx2", "bmi2", "f16c", "fma")
 _FILE_NAME: Final = "libllama.dylib" if platform.system() == "Darwin" else "libllama.so"
@@ -95,8 +97,7 @@ class Library:
         #: The callback that receives what llama.cpp logs.
         self.log = _LOG.callback
         self._operations: dict[str, int] = {}
-        is_wheel = path == _wheel() and _wheel_version().partition("+")[0] == wheels.VERSION
-        self.pinned = is_wheel or path.is_relative_to(installed_folder())
+        self.pinned = _is_pinned(path)
         # Before it aborts, ggml would attach a debugger, which keeps the ring waiting for a worker that is lost.
         os.environ.setdefault("GGML_NO_BACKTRACE", "1")
         try:
@@ -194,6 +195,17 @@ def identity() -> str:
     return f"{path} {status.st_size} {status.st_mtime_ns} {os.environ.get(BACKEND_VARIABLE, '')}".rstrip()
 
 
+def lacks_adapters() -> bool:
+    """Whether this machine's libllama is too old for LoRA adapters.
+
+    The names in its file tell, because a build for other hardware may crash when it is loaded.
+    """
+    try:
+        return not _is_pinned(path := _locate()) and ADAPTER_LOADER.encode() not in path.read_bytes()
+    except (WorkerError, OSError):
+        return False
+
+
 def advice() -> str:
     """Return advice for a user whose libllama is incompatible."""
     if os.environ.get(VARIABLE):
@@ -253,6 +265,11 @@ def _locate() -> Path:
         f"this processor has no {', '.join(lacking)}, which xllamacpp's llama.cpp was built for; "
         f"run `mesh kernels native`, or name a build for it in {VARIABLE}"
     )
+
+
+def _is_pinned(path: Path) -> bool:
+    is_wheel = path == _wheel() and _wheel_version().partition("+")[0] == wheels.VERSION
+    return is_wheel or path.is_relative_to(installed_folder())
 
 
 def _lacking_flags() -> list[str]:
