@@ -259,6 +259,7 @@ class ControlPlane:
                 ),
                 prefixes=s.prefixes,
                 keep_alive_s=config.keep_alive,
+                modelfiles=config.data_dir / "modelfiles",
             )
         self.owner = JobReplicator(self.registry, self.view, s.appointments, self._publish_jobs)
         self.successor = Successor(

@@ -40,6 +40,7 @@ class Sites:
             models=None,
             aliases={"pirate": "flint"},
             find_files=lambda: find_models(None, [str(self.root / site)], self.root / f"{site}-links"),
+            modelfiles=self.root / f"{site}-modelfiles",
         )
         await directory.scan()
         return local
@@ -97,9 +98,22 @@ async def test_a_modelfile_is_fetched_once_for_each_version_and_outlasts_its_sit
     assert await sites.system("flint") == "two"
     sites.gone.add("lima")
     assert await sites.system("flint") == "two"
+    await sites.add("here")  # a restart
+    assert await sites.system("flint") == "two"
     sites.gone.clear()
     await sites.add("lima", flint="")
     assert await sites.system("flint") is None
+    sites.gone.add("lima")
+    await sites.add("here")
+    assert await sites.system("flint") is None
+
+
+async def test_a_damaged_copy_of_a_modelfile_is_fetched_again(sites):
+    await sites.add("lima", flint="one")
+    (sites.root / "here-modelfiles").write_bytes(b"\x81\xa5flint")
+    await sites.add("here")
+    sites.trusted.add("lima")
+    assert await sites.system("flint") == "one"
 
 
 async def test_a_withheld_models_modelfile_is_sent_only_while_it_runs(sites):

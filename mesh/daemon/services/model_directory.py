@@ -58,7 +58,7 @@ class ModelDirectory:
 
     `models` is the site's folder of models, and `aliases` are names that its operator defined: see `PeerConfig`.
     `find_files()` lists the GGUF models that the site offers, and blocks on disk. `keep_alive_s` is the
-    peer's `keep_alive`.
+    peer's `keep_alive`, and `modelfiles` the file that keeps other sites' Modelfiles.
     """
 
     def __init__(
@@ -73,6 +73,7 @@ class ModelDirectory:
         prefixes: SitePrefixes | None = None,
         find_files: Callable[[], dict[str, FoundModel]] = dict,
         keep_alive_s: float = 0.0,
+        modelfiles: Path | None = None,
     ) -> None:
         self.keep_alive_s = keep_alive_s
         self._find_files = find_files
@@ -84,7 +85,13 @@ class ModelDirectory:
         self._models = models
         self._aliases = aliases
         self.modelfiles = Modelfiles(
-            registry, weights, view, elsewhere, offered_as=self._offered_as, listed_as=self.listed_as
+            registry,
+            weights,
+            view,
+            elsewhere,
+            offered_as=self._offered_as,
+            listed_as=self.listed_as,
+            fetched=modelfiles,
         )
 
     async def run(self) -> None:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from mesh.common.atomic_file import write_atomically
+from mesh.common.codec import Malformed, decode, encode
 from mesh.daemon.host.weights.contents import on_disk
 from mesh.daemon.host.weights.weights import SiteWeights
 from mesh.daemon.jobs.published import Elsewhere
@@ -20,7 +23,9 @@ from mesh.names.forms import LATEST, is_path, last_part, name_key
 from mesh.names.resolver import MAX_NAME_CHARACTERS
 from mesh.protocol.modelfile import Modelfile
 
-#: How many Modelfiles of other sites are kept in memory.
+logger = logging.getLogger(__name__)
+
+#: How many Modelfiles of other sites are kept.
 MAX_FETCHED: Final = 64
 
 
@@ -39,7 +44,10 @@ class _Served(NamedTuple):
 
 
 class Modelfiles:
-    """The Modelfiles of the mesh, by name. `offered_as` and `listed_as` are those of `ModelDirectory`."""
+    """The Modelfiles of the mesh, by name. `offered_as` and `listed_as` are those of `ModelDirectory`.
+
+    The file `fetched` keeps those of other sites, because a model may run on through a restart while its site is away.
+    """
 
     def __init__(
         self,
@@ -50,6 +58,7 @@ class Modelfiles:
         *,
         offered_as: Callable[[str], str | None],
         listed_as: Callable[[str, User], Awaitable[str]],
+        fetched: Path | None = None,
     ) -> None:
         self._registry = registry
         self._weights = weights
@@ -57,7 +66,8 @@ class Modelfiles:
         self._elsewhere = elsewhere
         self._offered_as = offered_as
         self._listed_as = listed_as
-        self._fetched: dict[str, _Fetched] = {}
+        self._file = fetched
+        self._fetched = _read_fetched(fetched) if fetched else {}
 
     async def of(self, typed: str, user: User, job: str = "") -> Modelfile | None:
         """The Modelfile of the model that a name, a job's alias or a job's id means; None if it has none.
@@ -130,9 +140,12 @@ class Modelfiles:
         # A job's owner renders its prompts anyway. Any other site needs the trust that its chat templates need.
         trusted = filter(self._weights.names.trusts, sorted(versions))
         sites = (each for each in (local.site, *self._owners(name), *trusted) if each in holders or each in versions)
-        if (site := next(sites, None)) is None:  # the model may still run, on weights that were sent
-            return fetched.modelfile if fetched is not None and not self._view.alive(fetched.site) else None
-        if site not in versions:
+        site = next(sites, None)
+        if site is None and fetched is not None and not self._view.alive(fetched.site):
+            return fetched.modelfile  # the model may still run, on weights that were sent
+        if site is None or site not in versions:
+            if self._fetched.pop(key, None):
+                await self._save()
             return None
         if fetched is None or (fetched.site, fetched.version) != (site, versions[site]):
             try:
@@ -142,4 +155,20 @@ class Modelfiles:
             fetched = self._fetched[key] = _Fetched(site, versions[site], Modelfile.read(text))
             if len(self._fetched) > MAX_FETCHED:
                 del self._fetched[next(iter(self._fetched))]
+            await self._save()
         return fetched.modelfile
+
+    async def _save(self) -> None:
+        if self._file is not None:
+            try:
+                await on_disk(str(self._file), partial(write_atomically, self._file, encode(self._fetched)))
+            except ModelError as error:
+                logger.warning("other sites' Modelfiles will not outlast a restart: %s", error)
+
+
+def _read_fetched(file: Path) -> dict[str, _Fetched]:
+    """A missing or damaged file is an empty cache: each site sends its Modelfile again."""
+    try:
+        return decode(file.read_bytes(), dict[str, _Fetched])
+    except (OSError, Malformed):
+        return {}
