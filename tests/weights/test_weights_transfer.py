@@ -324,3 +324,25 @@ async def test_a_source_whose_files_have_changed_gives_nothing_and_is_no_liar(tm
         assert not fetch.liars and w.lost == []
         small = w.manifest.files[-1].size  # config.json, which has not changed
         assert fetch.fetched["good"] >= w.manifest.total_bytes - small
+
+
+async def test_a_ticket_that_arrives_as_its_fetch_ends_is_ignored():
+    met = []
+
+    async def meet(source):
+        met.append(source.site)
+        await trio.sleep_forever()
+
+    async def body(fetch):
+        fetch.add(BlockSource("early", b"", KEY, b""))
+        await trio.lowlevel.checkpoint()
+
+    for turns in [*range(1, 8)] * 10:  # trio runs the tasks of one turn in either order
+        fetch = Fetch(None, meet, lost=print)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(fetch.run, body)
+            for _ in range(turns):
+                await trio.lowlevel.checkpoint()
+            met.clear()
+            fetch.add(BlockSource("late", b"", KEY, b""))
+        assert turns < 4 or not met

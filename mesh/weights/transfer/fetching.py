@@ -211,8 +211,9 @@ class Fetch:
                 await body(self)  # type: ignore[misc]
             except (MeshError, OSError) as error:
                 failure = error  # raising through the nursery would wrap it in an ExceptionGroup
+            finally:
+                self._nursery = None  # a ticket may still arrive while the nursery closes
             nursery.cancel_scope.cancel()
-        self._nursery = None
         if isinstance(failure, OSError):
             raise ModelError(f"the cache of weights cannot be written: {failure.strerror}") from failure
         if failure is not None:
