@@ -3,7 +3,7 @@
 import shutil
 import threading
 from contextlib import asynccontextmanager
-from dataclasses import astuple
+from dataclasses import astuple, replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -146,6 +146,20 @@ async def test_another_site_hashes_what_it_has_and_asks_for_the_content(tmp_path
         assert (await place(s.weights, shard(folder, "the owner's word"), OFFER)).path == "/cache/m"
         (asked,) = s.store.asked(FetchModel)
         assert (asked["root"], asked["own"], asked["alone"]) == (ROOT, [str(folder)], False)
+
+
+async def test_a_successor_that_knows_the_root_and_no_source_asks_the_owner_for_its_offer(tmp_path):
+    async with site(tmp_path) as s:
+        s.store.filled = str(write_folder(tmp_path / "cache" / "m"))
+        info = await s.weights._inspector(s.store.filled)
+        await s.weights.adopt("m", replace(info, content="w"), OFFER)
+        s.store.error = "no site sends the weights of m"
+        with pytest.raises(ModelMissing, match="no site sends"):
+            await place(s.weights, shard("m", "w"))
+        with pytest.raises(ModelError, match="no site sends") as final:
+            await place(s.weights, shard("m", "w"), OFFER)
+        assert not isinstance(final.value, ModelMissing)
+        assert [each["alone"] for each in s.store.asked(FetchModel)[-2:]] == [True, False]
 
 
 async def test_a_site_that_has_another_model_and_cannot_fetch_names_both(tmp_path):

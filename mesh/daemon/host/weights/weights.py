@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -490,7 +490,7 @@ class SiteWeights:
             raise ModelMissing(f"{self.site} has to know by its content which model {a.model} is")
         else:
             wanted = WeightsOffer.read(await self.offer(a.model, a.content, progress))
-        holders = self.fetches.holders(wanted.root, wanted.name, wanted.sources)
+        alone = not set(self.fetches.holders(wanted.root, wanted.name, wanted.sources)) - {self.site}
 
         def refusal(why: str) -> str:
             if known is not None and known.path:
@@ -499,7 +499,7 @@ class SiteWeights:
             others = {path: rows[path] for path in paths if rows.get(path, wanted.root) != wanted.root}
             return wanted.refusal(self.site, others, why)
 
-        async with self.fetches.fetched(
+        fetching = self.fetches.fetched(
             wanted.root,
             wanted.name,
             a,
@@ -507,10 +507,17 @@ class SiteWeights:
             progress,
             cut=cut,
             own=paths,
-            alone=not set(holders) - {self.site},
+            alone=alone,
             origin=wanted.origin,
             refusal=refusal,
-        ) as found:
+        )
+        async with AsyncExitStack() as stack:
+            try:
+                found = await stack.enter_async_context(fetching)
+            except ModelError as error:
+                if alone and not offer:  # gossip lists only some of a site's models, so the owner may know a source
+                    raise ModelMissing(str(error)) from None
+                raise
             yield ModelLocation(found.path, cached=not found.files, files=found.files)
         if found.files:
             self.local.note_opened(found.path, wanted.name)
