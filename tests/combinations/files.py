@@ -49,7 +49,8 @@ def files_of(case, root):
     """Write what is missing below `root`. Models have folders of their own, as peers use what lies beside them."""
     context = 65_536 if case.fault == "longer-context" else 2048
     traits = case.family, case.embedding, case.weights, case.file, case.images, case.draft == "mtp"
-    model, adapter = _model(root, *traits, context=context)
+    layers = 6 if case.family == "gemma3" else LAYERS  # Gemma's sixth layer is its first without a window
+    model, adapter = _model(root, *traits, context=context, layers=layers)
     draft = None
     if case.draft == "model":
         draft, _ = _model(
@@ -75,7 +76,7 @@ def _head(root, kind, hidden):
 
 
 @functools.cache
-def _model(root, family, embedding, weights, file, images, has_head, *, context, layers=LAYERS):
+def _model(root, family, embedding, weights, file, images, has_head, *, context, layers):
     traits = family, embedding, weights, file, images, has_head, layers, context
     name = f"m{zlib.crc32(repr(traits).encode()):08x}"
     (folder := root / name).mkdir()
