@@ -32,14 +32,14 @@ from topology.network.eligible import check_names, unmatched
 from topology.network.network_model import build_network_model
 from topology.plan import Plan, Replica
 from topology.recovery.spread import spread
-from topology.search.drafted import expected, quickest
+from topology.search.drafted import expected
 from topology.search.dtypes import allowed, nodes_of
 from topology.search.formats import backend_choices, check_backend, formats, roomiest, with_kv_cache
 from topology.search.packing import variants
 from topology.search.rings.pareto import alternatives, pareto
 from topology.search.vision import encoder_reason, with_and_without_encoder
 from topology.snapshot import Snapshot
-from topology.solve import PlanRequest, Solution, gain, solve
+from topology.solve import PlanRequest, Solution, gain, solve, with_quickest_ring
 
 #: Values of `strategy`.
 STRATEGIES: Final = ("auto", "tensor_parallelism", "pipeline")
@@ -179,7 +179,7 @@ def _plan(request: PlanRequest, solution: Solution, displaces: tuple[str, ...]) 
     """Convert a solution into the `Plan` that peers exchange, with all its reasons."""
     fleet = solution.fleet
     if request.previous is None and request.constraints.effective_objective == "latency" and fleet is None:
-        solution = replace(solution, chosen=quickest(solution.chosen, solution.archive.best, request.model))
+        solution = with_quickest_ring(request, solution)
     chosen = solution.chosen
     front, others = pareto(solution.archive.front, chosen), alternatives(solution.archive.best, chosen)
     reasons = (*why(request, solution, displaces), *unmatched(request.snapshot, request.constraints))

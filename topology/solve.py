@@ -6,7 +6,7 @@ constraints. The explanations are in `topology.explain.plan_reasons` and `topolo
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -20,7 +20,7 @@ from topology.replan.nearby import WORK, around
 from topology.replan.prefer import already_there, has_cached_parts
 from topology.replan.standby import place
 from topology.search import dtypes
-from topology.search.drafted import arranged
+from topology.search.drafted import arranged, quickest
 from topology.search.formats import LEFT_OUT, changed, held_by, preferred
 from topology.search.host_experts import with_host_experts
 from topology.search.prefill_split import evened_for_prompts
@@ -429,12 +429,29 @@ def _single(request: PlanRequest, search: SiteSearch, best: Candidate) -> Soluti
         extra += (f"{len(solution.standbys)} of {constraints.standbys} standbys are left",)
     if solution is None:
         rest = (candidate for candidate in archive.best if candidate.identity != chosen.identity)
-        within = (c for c in rest if constraints.max_sites is None or len(c.sites) <= constraints.max_sites)
-        solution = next((s for c in within if (s := _with_standbys(search, c, constraints)) is not None), None)
+        solution = next(_completed(search, rest, constraints), None)
         extra += ("a better plan would leave no room for the standbys",)
     if solution is None:
         return None
     return replace(solution, archive=archive, extra=extra)
+
+
+def with_quickest_ring(request: PlanRequest, solution: Solution) -> Solution:
+    """Change to the ring that is clearly fastest with drafts, if there is one, with that ring's standbys and price."""
+    if request.model.drafting is None:
+        return solution
+    others = list(_completed(solution.search, solution.archive.best, request.constraints))
+    ring = quickest(solution.chosen, [each.chosen for each in others], request.model)
+    found = next(each for each in (solution, *others) if each.chosen is ring)
+    return replace(solution, chosen=ring, standbys=found.standbys, price_per_hour=found.price_per_hour)
+
+
+def _completed(search: SiteSearch, rings: Iterable[Candidate], constraints: Constraints) -> Iterator[Solution]:
+    """The solutions of those rings that keep to `max_sites`, and leave room for their standbys."""
+    for ring in rings:
+        is_within = constraints.max_sites is None or len(ring.sites) <= constraints.max_sites
+        if is_within and (found := _with_standbys(search, ring, constraints)) is not None:
+            yield found
 
 
 def _with_standbys(search: SiteSearch, chosen: Candidate, constraints: Constraints) -> Solution | None:

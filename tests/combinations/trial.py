@@ -111,6 +111,8 @@ class Trial:
             job.grant("drill")  # the user of the cluster's token
         if shards := constraints.get("shards"):
             assert [len(stage.shards) for stage in self.plan.stages] == shards, "the plan has another shape"
+        workers = [each.key for each in (*self.plan.shards, *self.plan.standbys)]
+        assert len(set(workers)) == len(workers), f"the plan has two uses for one worker: {workers}"
         if self.plan.standbys:
             until(lambda: job.refresh().standing_by, "a standby", self._wait_s)
         # The same site for each job of the case, because the disk tier keeps the sites' prompts apart.

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import itertools
+import random
 from dataclasses import replace
 
 import pytest
 from meshes import MIB, SMOL, TOY, assert_sound, cpu, mesh, site
 
-from topology import Device, Held, NoFeasiblePlan, Plan, RunningJob, Snapshot, partition
+from topology import Device, Held, NoFeasiblePlan, Plan, RunningJob, Site, Snapshot, partition
+from topology.model import Drafting
 
 ROOMY = 2**30
 SIX = {f"{a}-{b}": 10.0 for a, b in ("ab", "ac", "ad", "bc", "bd", "cd")}
@@ -316,6 +318,24 @@ def test_hidden_states_are_coded_where_bandwidth_is_the_limit_and_codes_are_allo
     assert any("leave a/cpu as int8" in line or "leave b/cpu as int8" in line for line in coded.why)
     assert Plan.from_dict(coded.to_dict()) == coded
     assert all(stage.code == "" for stage in partition(wide, SMOL, {"codes": ["fp8"]}).stages)
+
+
+@pytest.mark.parametrize("replicas", [1, "auto"])
+def test_a_ring_that_is_chosen_for_its_drafts_has_its_own_standby_and_price(replicas: int | str) -> None:
+    model, chance = replace(SMOL, drafting=Drafting("small", 1000, 1, 0.8)), random.Random(0)
+
+    def drawn(name: str) -> Site:
+        memory, speed = chance.choice([400, 800, 2000]) * MIB, chance.choice([5e9, 1e10, 2e10])
+        flops = {"float32": chance.choice([2e10, 2e11, 2e12])}
+        return site(name, cpu(memory=memory, speed=speed, flops=flops, price_per_hour=1.0))
+
+    for _ in range(8):
+        snapshot = mesh(list(map(drawn, "abcd")), {pair: chance.choice([1, 5, 20]) for pair in SIX})
+        plan = partition(snapshot, model, {"min_latency": "low", "standbys": 1, "replicas": replicas})
+        (standby,) = plan.standbys
+        assert standby.key not in keys(plan)
+        assert standby.memory_bytes == plan.stages[standby.stage].shards[standby.rank].memory_bytes
+        assert plan.predicted.price_per_hour == len(plan.memory_bytes)
 
 
 def test_rings_leave_room_for_the_standbys_that_are_asked_for() -> None:
