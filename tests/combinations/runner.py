@@ -56,6 +56,7 @@ class Runner(contextlib.ExitStack):
             verdict = self._judge(case)
             cluster.settle()
             assert "Traceback" not in logs(), "a peer logged a traceback"
+            assert "no token and no step" not in logs(), "the ring stalled until its owner deployed it again"
         except Exception as error:  # whatever it is, the case has failed and the search goes on
             verdict = Verdict("failed", f"{type(error).__name__}: {error}", log=traceback.format_exc() + logs())
             self._peers.close()
@@ -71,6 +72,9 @@ class Runner(contextlib.ExitStack):
             if any(re.search(reason, str(refusal)) for reason in case.refusals):
                 return Verdict("refused", str(refusal))
             return Verdict("failed", f"refused without a true reason: {refusal}")
+        except Exception as error:
+            error.add_note(f"plans: {[(_layout(each), each.standbys) for each in trial.plans]}")
+            raise
         limit = max(TIE, case.noise)
         with whole_model(self._oracle, files.model, **files.adapters) as job:
             worst, index = max((deviation(job, each, limit), index) for index, each in enumerate(trial.answers))
