@@ -37,8 +37,9 @@ class LocalDevice:
 
         The memory figures are kept, because workers may hold some of the memory. So are the notices.
         """
-        names = ("flops", "memory_bandwidth", "decoding", "preliminary", "quantised_cache", "whole_models")
-        speeds: dict[str, Any] = {name: getattr(now.device, name) for name in (*names, "no_adapters")}
+        figures = ("flops", "memory_bandwidth", "decoding", "preliminary")
+        abilities = ("quantised_cache", "whole_models", "no_adapters")
+        speeds: dict[str, Any] = {name: getattr(now.device, name) for name in figures + abilities}
         return replace(
             now, device=replace(self.device, **speeds), notices=tuple(dict.fromkeys(self.notices + now.notices))
         )

@@ -490,7 +490,7 @@ class SiteWeights:
             raise ModelMissing(f"{self.site} has to know by its content which model {a.model} is")
         else:
             wanted = WeightsOffer.read(await self.offer(a.model, a.content, progress))
-        alone = not set(self.fetches.holders(wanted.root, wanted.name, wanted.sources)) - {self.site}
+        alone = self._is_alone(wanted)
 
         def refusal(why: str) -> str:
             if known is not None and known.path:
@@ -541,11 +541,15 @@ class SiteWeights:
             cut=cut,
             whole=shard is None,
             own=await self._candidates(wanted.name),
-            alone=not set(self.fetches.holders(wanted.root, wanted.name, wanted.sources)) - {self.site},
+            alone=self._is_alone(wanted),
             origin=wanted.origin,
             refusal=lambda why: wanted.refusal(self.site, {}, why),
         ) as found:
             yield found.path
+
+    def _is_alone(self, wanted: WeightsOffer) -> bool:
+        """Whether no other site is known to hold blocks of a model."""
+        return not set(self.fetches.holders(wanted.root, wanted.name, wanted.sources)) - {self.site}
 
     async def confirm(self, placed: ModelLocation) -> None:
         """Raise WorkerError if the files that a worker has just read have changed since they were verified."""
