@@ -106,7 +106,7 @@ def build_network_model(
         sound = [(site, device) for site, device in sound if (site.name, device.name) in met]
         notes += remarks
     if model.adapters:
-        why = "its llama.cpp loads no LoRA adapters (`mesh kernels` installs one that does)"
+        why = "its llama.cpp loads no LoRA adapters (unset `llama_library` there, and run `mesh kernels`)"
         notes += [f"{site.name}/{each.name} left out: {why}" for site, each in sound if each.no_adapters]
         sound = [(site, each) for site, each in sound if not each.no_adapters]
     notes += [f"{site.name}/{each.name} computes whole models only" for site, each in sound if each.whole_models]
