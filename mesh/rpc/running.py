@@ -12,6 +12,7 @@ import os
 import socket
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
@@ -91,10 +92,11 @@ def running(ending: str = READY) -> Iterator[RunningPeer]:
     """
     files: list[tuple[float, Path]] = []
     for folder in folders():
-        try:
-            files += [(path.stat().st_mtime, path) for path in folder.glob(f"*{ending}") if _ours(path)]
-        except OSError:
-            continue
+        with suppress(OSError):
+            for path in folder.glob(f"*{ending}"):
+                with suppress(OSError):  # a peer that ends meanwhile must not hide the others
+                    if _is_ours(status := path.stat()):
+                        files.append((status.st_mtime, path))
     for written, path in sorted(files, reverse=True):
         if ending == STARTING and not 0 <= time.time() - written < START_S:
             continue
@@ -152,9 +154,8 @@ def _is_of_this_machine(ip: str) -> bool:
         return True
 
 
-def _ours(path: Path) -> bool:
-    """Whether the file is small, owned by this account, and writable by no other."""
-    status = path.stat()
+def _is_ours(status: os.stat_result) -> bool:
+    """Whether a file is small, owned by this account, and writable by no other."""
     return status.st_uid == os.getuid() and not status.st_mode & 0o022 and status.st_size <= MAX_FILE_BYTES
 
 

@@ -65,6 +65,12 @@ def test_no_other_address_is_shown_its_token(leave, listen, called):
     assert running_at(called) is None
 
 
+def test_a_peer_that_ends_while_the_folder_is_read_hides_no_other(leave, tmp_path):
+    peer = leave("127.0.0.1:7700")
+    (tmp_path / "run" / f"ended{READY}").symlink_to("gone")  # it is listed, and then not there
+    assert running_at("127.0.0.1:7700") == peer
+
+
 def test_without_a_runtime_folder_the_data_folder_will_do(leave):
     peer = leave("127.0.0.1:7700", folder="data")
     assert running_at("127.0.0.1:7700") == peer
