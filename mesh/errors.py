@@ -35,7 +35,11 @@ class MeshError(Exception):
 
     def within(self, place: str) -> MeshError:
         """Return a copy whose message begins with `place`, of the same class and with the same fields."""
-        error = type(self)(f"{place}: {self}")
+        return self.reworded(f"{place}: {self}")
+
+    def reworded(self, message: str) -> MeshError:
+        """Return a copy with another message, of the same class and with the same fields."""
+        error = type(self)(message)
         vars(error).update(vars(self))
         return error
 
@@ -92,10 +96,25 @@ class PeerUnreachable(MeshError):
 class ModelError(MeshError):
     """The model does not exist, is of a kind that is not served, or its files are damaged or of an unknown
     architecture.
+
+    `reason` is `NO_SOURCE`, or empty.
     """
 
     code = "model"
     exit_code = 5
+
+    def __init__(self, *message: object, reason: str = "") -> None:
+        super().__init__(*message)
+        self.reason = reason
+
+
+#: The `reason` of a ModelError for weights that no site in reach sends. They may be at a site that is away.
+NO_SOURCE = "no_source"
+
+
+def is_without_source(error: Exception) -> bool:
+    """Whether the error is a ModelError with the reason `NO_SOURCE`."""
+    return isinstance(error, ModelError) and error.reason == NO_SOURCE
 
 
 class PlanError(MeshError):

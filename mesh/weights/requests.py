@@ -31,7 +31,8 @@ class RequestHandler:
             with scope:
                 self._emit({"id": number, "ok": await self._do(store, number, read_request(request, calls))})
         except MeshError as error:
-            self._emit({"id": number, "error": str(error), "missing": isinstance(error, ModelMissing)})
+            missing, reason = isinstance(error, ModelMissing), getattr(error, "reason", "")
+            self._emit({"id": number, "error": str(error), "missing": missing, "reason": reason})
         except Exception as error:
             logger.exception("a request failed")
             self._emit({"id": number, "error": f"{type(error).__name__}: {error}", "missing": False})

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import trio
 
-from mesh.errors import ModelError, ModelMissing
+from mesh.errors import NO_SOURCE, ModelError, ModelMissing
 from mesh.models.blocks.manifest import BLOCK_BYTES, Manifest
 from mesh.models.remote.listing import Listing
 from mesh.protocol.assignment import Assignment
@@ -214,7 +214,7 @@ class Store:
                 listing = _listing(request.origin) or (None if cached is None else cached.origin)
                 has_hub = self.hub.online and listing is not None
                 if request.alone and not (has_hub and cached is not None):
-                    raise ModelError(f"no site sends the weights of {name}")
+                    raise ModelError(f"no site sends the weights of {name}", reason=NO_SOURCE)
 
                 found: CachedModel | None = cached
 

@@ -66,7 +66,7 @@ def read_details(error: errors.MeshError, metadata: Iterable[Any] | None) -> Non
     details = {name: sent.get(key, "") for name, key in DETAIL_KEYS.items()}
     if isinstance(error, errors.RequestError):
         error.field, error.reason = details["field"], details["reason"]
-    elif isinstance(error, errors.WorkerError | errors.JobCancelled):
+    elif isinstance(error, errors.WorkerError | errors.JobCancelled | errors.ModelError):
         error.reason = details["reason"]
     elif isinstance(error, errors.QuotaExceeded) and (seconds := details["retry_after_s"]).isdecimal():
         error.retry_after_s = int(seconds[:9])

@@ -17,7 +17,7 @@ from mesh.daemon.owner.planning import head_choice
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.restart.revival import Revival
 from mesh.daemon.owner.restart.stored import StoredJob
-from mesh.errors import ModelError, QuotaExceeded, WorkerError
+from mesh.errors import NO_SOURCE, ModelError, QuotaExceeded, WorkerError
 from mesh.wire.v1 import peer_pb2
 from topology.model import DraftHeadSpec
 
@@ -169,6 +169,34 @@ async def test_a_job_starts_without_a_head_over_which_its_last_worker_ends(tmp_p
 
     async with far_job(tmp_path, {}, model=WITH_HEAD, before=refuse_heads) as (_, _, running):
         assert running.job.plan.model.head is None and "could not start with it" in said(running.job)
+
+
+@pytest.mark.parametrize("model", [LARGE, WITH_HEAD])
+async def test_a_job_waits_for_the_only_site_with_its_weights_and_keeps_its_drafts(tmp_path, autojump_clock, model):
+    async with far_job(tmp_path, {"small": (100 * MB, "abc")}, model=model, memory=3000 * MB) as (world, _, running):
+        await trio.sleep(100)
+        job = running.job
+        drafts = job.draft_name, job.plan.model.head
+        assert any(drafts)
+        source = world.peers[next(site for site in job.plan.ring if site != job.owner)]
+        attempts = set()
+        for peer in world.peers.values():
+
+            async def prepare(request, progress, real=peer.prepare):
+                if source.dead:
+                    attempts.add(job.counter)
+                    raise ModelError("no data came for 30 s", reason=NO_SOURCE)
+                return await real(request, progress)
+
+            peer.prepare = prepare
+
+        source.kill()
+        await trio.sleep(400)
+        assert job.waiting.startswith(f"{source.site}, because no site in reach has all of the weights")
+        assert len(attempts) <= 5
+        source.dead = False
+        await trio.sleep(5)
+        assert job.state == "ready" and (job.draft_name, job.plan.model.head) == drafts
 
 
 @pytest.mark.parametrize("model", [LARGE, WITH_HEAD])

@@ -17,7 +17,7 @@ from mesh.daemon.owner.deployment.outcomes import (
     ShardFailed,
     StaleHoldings,
 )
-from mesh.daemon.owner.next_action import EndedEpoch, FailJob, Recover, StartEpoch, WaitForMemory, next_action
+from mesh.daemon.owner.next_action import EndedEpoch, FailJob, Recover, StartEpoch, WaitForCapacity, next_action
 from mesh.daemon.owner.planning.capacity import RACE_S
 from mesh.daemon.owner.planning.losses import LossVerdict
 from mesh.errors import JobFailed, ModelError, PeerUnreachable, PlanError
@@ -136,7 +136,7 @@ CASES = {
     "a job that has served waits for memory": (
         DeployFailure(FULL),
         ended(was_ready=False, verdict=LossVerdict(fatal=FULL)),
-        WaitForMemory(FULL.error),
+        WaitForCapacity(FULL.error),
     ),
     "a job that may not wait fails for memory": (
         DeployFailure(FULL),

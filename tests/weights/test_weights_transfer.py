@@ -7,7 +7,7 @@ import pytest
 import trio
 from weight_models import write_folder
 
-from mesh.errors import ModelError
+from mesh.errors import ModelError, is_without_source
 from mesh.models.blocks.manifest import BLOCK_BYTES
 from mesh.weights.cache import WeightsCache
 from mesh.weights.calls import BlockSource
@@ -225,7 +225,7 @@ async def test_a_source_that_has_a_part_gives_that_part(tmp_path):
 async def test_nobody_that_gives_anything_is_an_error_of_one_line(tmp_path, monkeypatch):
     monkeypatch.setattr(fetching, "STALL_TIMEOUT_S", 0.5)
     async with world(tmp_path) as w:
-        with pytest.raises(ModelError, match=r"no data came .* no site that has them answers"):
+        with pytest.raises(ModelError, match=r"no data came .* no site that has them answers", check=is_without_source):
             await w.fetch()
 
         async def silent(driver, channel):

@@ -96,7 +96,13 @@ class Loader:
         elif self._weights is None:
             yield at((await self._inspector(draft.model)).path if is_bare(draft.model) else draft.model)
         else:
-            async with self._weights.place(draft, request.draft_weights, progress, cut=False) as placed:
+            async with AsyncExitStack() as stack:
+                placing = self._weights.place(draft, request.draft_weights, progress, cut=False)
+                try:
+                    placed = await stack.enter_async_context(placing)
+                except ModelError as error:
+                    error.reason = ""  # a job does not wait for a source of its draft, but goes on without
+                    raise
                 yield at(placed.path)
                 await self._weights.confirm(placed)
 
@@ -185,6 +191,4 @@ def without_path(error: MeshError, path: str, name: str) -> MeshError:
     text = str(error)
     for place in (str(Path(path).resolve()), path):
         text = text.replace(place, name)
-    copy = type(error)(text)
-    vars(copy).update(vars(error))
-    return copy
+    return error.reworded(text)

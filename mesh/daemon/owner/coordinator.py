@@ -57,7 +57,7 @@ from mesh.daemon.owner.next_action import (
     Restart,
     RetryLater,
     StartEpoch,
-    WaitForMemory,
+    WaitForCapacity,
     next_action,
 )
 from mesh.daemon.owner.planning.adapters import open_with_adapters, with_roots
@@ -448,8 +448,8 @@ class Coordinator(Workload):
             case Restart(plan, pause_s):
                 await trio.sleep(pause_s)
                 return EpochSpec(plan)
-            case WaitForMemory(error):
-                self._losses.note_no_memory()
+            case WaitForCapacity(error):
+                self._losses.note_wait()
                 self._transition(JobState.RECOVERING)
                 await self._release_workers(self.job.plan)
                 await self._wait_for_capacity(error)

@@ -9,7 +9,8 @@
 | `DeployFailure` | `Recover` | the same if only a new path has failed; else a new one |
 | either, by a crash | `Restart` | the same, or the fallback that `mesh.daemon.owner.crashes` has chosen |
 | one loss too many | `RetryLater` if the job may wait and the cause may pass, else `FailJob` | a new one |
-| one lost race for memory too many | `WaitForMemory` if the job may wait, else `FailJob` | a new one |
+| one lost race for memory too many | `WaitForCapacity` if the job may wait, else `FailJob` | a new one |
+| weights that no site in reach has | the same | a new one |
 
 `mesh.daemon.owner.planning.losses` counts the losses, and says which is one too many.
 """
@@ -33,7 +34,7 @@ from mesh.daemon.owner.deployment.outcomes import (
 )
 from mesh.daemon.owner.planning.capacity import turn_s
 from mesh.daemon.owner.planning.losses import LossVerdict, worth_another_try
-from mesh.errors import MeshError, PlanError
+from mesh.errors import MeshError, PlanError, is_without_source
 from topology import Plan
 
 
@@ -93,10 +94,10 @@ class Restart:
 
 
 @dataclass(frozen=True, slots=True)
-class WaitForMemory:
-    """The action that releases the job's workers, and plans again when the mesh's free memory has changed."""
+class WaitForCapacity:
+    """The action that releases the job's workers, and plans again when the memory or weights it lacks may be there."""
 
-    error: PlanError
+    error: MeshError
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +114,7 @@ class FailJob:
     error: MeshError
 
 
-NextAction = StartEpoch | Recover | Restart | WaitForMemory | RetryLater | FailJob
+NextAction = StartEpoch | Recover | Restart | WaitForCapacity | RetryLater | FailJob
 
 
 def next_action(outcome: EpochOutcome, epoch: EndedEpoch) -> NextAction:
@@ -151,8 +152,8 @@ def _after_too_many(fatal: MeshError, epoch: EndedEpoch) -> NextAction:
     if not isinstance(fatal, ShardFailed):
         # Such a ring comes up between its breaks, so a `recovery_timeout` would never run out.
         return RetryLater(fatal) if epoch.is_desired else FailJob(fatal)
-    if isinstance(fatal.error, PlanError):
-        return WaitForMemory(fatal.error)
+    if isinstance(fatal.error, PlanError) or is_without_source(fatal.error):
+        return WaitForCapacity(fatal.error)
     return RetryLater(fatal.error) if epoch.is_desired or worth_another_try(fatal.error) else FailJob(fatal)
 
 

@@ -16,7 +16,7 @@ from typing import Protocol
 
 import trio
 
-from mesh.errors import MeshError, ModelError
+from mesh.errors import NO_SOURCE, MeshError, ModelError
 from mesh.models.blocks.have import BlockMap
 from mesh.models.blocks.manifest import MAX_MANIFEST_BYTES, Manifest
 from mesh.weights.cache import disk_full
@@ -222,7 +222,7 @@ class Fetch:
     async def _wait(self, what: str) -> None:
         if trio.current_time() - self._moved_at > STALL_TIMEOUT_S:
             why = self._hub_failure or self._why
-            raise ModelError(f"no data came for {STALL_TIMEOUT_S:.0f} s, of {what} of weights: {why}")
+            raise ModelError(f"no data came for {STALL_TIMEOUT_S:.0f} s, of {what} of weights: {why}", reason=NO_SOURCE)
         with trio.move_on_after(TURN_S):
             await self._changed.wait()
 

@@ -154,7 +154,7 @@ class Fetches:
         try:
             found = await self.run(order, lambda: self.holders(root, name, offered), request, progress)
         except MeshError as error:
-            raise type(error)(refusal(str(error))) from None
+            raise error.reworded(refusal(str(error))) from None
         try:
             yield found
         finally:

@@ -51,7 +51,7 @@ class StoreProcess(PipeCalls):
             raise WorkerError(str(error)) from None
         if "error" in answer:
             kind = ModelMissing if answer.get("missing") else ModelError
-            raise kind(str(answer["error"]))
+            raise kind(str(answer["error"]), reason=str(answer.get("reason", "")))
         return request.result(answer["ok"])
 
     def _on_output(self, message: Message) -> None:

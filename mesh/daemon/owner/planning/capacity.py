@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from typing import Final
 
@@ -13,7 +13,7 @@ import trio
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.losses import RingLosses
-from mesh.errors import MeshError, PlanError, WorkerError
+from mesh.errors import MeshError, PlanError, WorkerError, is_without_source
 from topology import Constraints, Plan, TopologyError
 from topology.explain.eviction import held_by
 from topology.snapshot import Snapshot
@@ -27,6 +27,8 @@ RECOVERY_TIMEOUT_S: Final = 600.0
 LOOK_S: Final = 1.0
 #: How long until the next attempt even if nothing has changed: the last one may have failed for another reason.
 AGAIN_S: Final = 30.0
+#: The most that is added to that for weights that an absent site may have, since each attempt takes a timeout.
+MAX_BACKOFF_S: Final = 270.0
 #: Jobs that lost a race for memory spread their retries over this time. A plan and its refusal, or the gossip about the
 #: memory that it took, need some tenths of a second.
 RACE_S: Final = 3.0
@@ -89,10 +91,13 @@ class Shortage:
             self._since, self._seen, self._lost_s = trio.current_time(), free_units(self._view.recent()), {}
         self._lost_s |= self._losses.lost_s(trio.current_time())
         timeout_s = Constraints.parse(self._job.constraints).recovery_timeout or RECOVERY_TIMEOUT_S
-        earliest_s, again_s = trio.current_time() + pause_s, trio.current_time() + AGAIN_S
-        away, dead = self.away(), set[str]()
+        sources = frozenset(self._losses.absent if is_without_source(error) else ())
+        earliest_s = trio.current_time() + pause_s
+        backoff_s = min(trio.current_time() - self._since, MAX_BACKOFF_S) if sources else 0.0
+        again_s = trio.current_time() + AGAIN_S + backoff_s
+        away, dead = self.away() | sources, set[str]()
         while trio.current_time() - self._since < timeout_s or (self._job.overdue and self._job.is_desired):
-            reason = missing(error, {site: trio.current_time() - at for site, at in self._lost_s.items()})
+            reason = missing(error, {site: trio.current_time() - at for site, at in self._lost_s.items()}, sources)
             if drained := [site.name for site in self._view.recent().sites if site.drained]:
                 reason += f"; paused or drained: {', '.join(drained[:4])}"
             if reason != self._job.waiting:
@@ -106,14 +111,15 @@ class Shortage:
             if trio.current_time() < earliest_s:
                 continue
             free = free_units(self._view.recent())
-            has_changed = free != self._seen or any(map(self._view.alive, dead))
-            if pause_s or has_changed or await self._somebody_is_back() or trio.current_time() > again_s:
+            has_changed = bool(free.keys() - self._seen.keys()) if sources else free != self._seen
+            has_changed = has_changed or any(map(self._view.alive, dead))
+            if pause_s or has_changed or await self._somebody_is_back(sources) or trio.current_time() > again_s:
                 self._seen = free
                 return
         raise error
 
-    async def _somebody_is_back(self) -> bool:
-        """Whether a lost site answers again. It may then be used at once, because the job has no other capacity."""
+    async def _somebody_is_back(self, sources: frozenset[str]) -> bool:
+        """Whether a lost site or one of `sources` answers again. The job has no other capacity, so it may use it."""
         back: set[str] = set()
 
         async def ask(site: str) -> None:
@@ -124,7 +130,7 @@ class Shortage:
                 pass
 
         async with trio.open_nursery() as nursery:
-            for site in self._losses.sites(trio.current_time()):
+            for site in sorted(self._losses.sites(trio.current_time()) | sources):
                 nursery.start_soon(ask, site)
         self._losses.pardon(back)
         for site in back:
@@ -132,11 +138,16 @@ class Shortage:
         return bool(back)
 
 
-def missing(error: TopologyError | MeshError, lost_ago_s: Mapping[str, float]) -> str:
-    """What a job waits for, in words: `312 MiB on any site; frankfurt was lost 40 s ago`."""
+def missing(error: TopologyError | MeshError, lost_ago_s: Mapping[str, float], sources: Iterable[str] = ()) -> str:
+    """What a job waits for, in words: `312 MiB on any site; frankfurt was lost 40 s ago`.
+
+    `sources` are the absent sites that may have the weights which `error` lacks.
+    """
     lacks = getattr(error, "missing_bytes", 0)
     what = f"{format_bytes(lacks)} on any site" if lacks else "sites that its constraints allow"
-    if isinstance(error, PlanError):  # of a site whose memory another job took first
+    if names := " or ".join(sorted(sources)):
+        what = f"{names}, because no site in reach has all of the weights"
+    elif isinstance(error, PlanError):  # of a site whose memory another job took first
         what = f"memory: {error}"
     elif isinstance(error, WorkerError):
         what = f"a worker that stays up (is its machine short of memory?): {error}"

@@ -13,7 +13,7 @@ from mesh.daemon.owner.deployment.outcomes import (
     RingLoss,
 )
 from mesh.daemon.owner.deployment.routes import NoWay
-from mesh.errors import JobFailed, MeshError, ModelError, PlanError, RequestError, WorkerError
+from mesh.errors import JobFailed, MeshError, ModelError, PlanError, RequestError, WorkerError, is_without_source
 
 #: After this many failed deployments in a row a job fails, or pauses if it has served.
 MAX_ATTEMPTS = 5
@@ -34,11 +34,13 @@ class LossVerdict:
 class RingLosses:
     """Counts one ring's losses and failed deployments, and quarantines the lost sites.
 
-    `no_way` is set if the last deployment failed because two of its sites cannot reach each other.
+    `no_way` is set if the last deployment failed because two of its sites cannot reach each other. `absent` are the
+    sites that were lost since the last deployment that succeeded, and have not answered since.
     """
 
     def __init__(self) -> None:
         self.no_way: NoWay | None = None
+        self.absent: set[str] = set()
         self._lost = Quarantine()
         self._setbacks = Setbacks()
         self._failures = 0
@@ -51,12 +53,14 @@ class RingLosses:
         model, so a ModelError is the fault of one site's copy.
         """
         anew = [self._lost.lose(site, now) for site in sorted(loss.sites)]
+        self.absent |= loss.sites
         if isinstance(loss, DeployFailure) and not excused:
             error = loss.shard.error
             self._failures += 1
             self.no_way = error if isinstance(error, NoWay) else None
             self._refusals[loss.shard.site] += isinstance(error, WorkerError | PlanError | ModelError)
-            if self._failures >= MAX_ATTEMPTS or not (persists or worth_another_try(error)):
+            needs_absent = is_without_source(error) and bool(self.absent)
+            if needs_absent or self._failures >= MAX_ATTEMPTS or not (persists or worth_another_try(error)):
                 return LossVerdict(fatal=loss.shard)
         else:
             self._failures = 0
@@ -70,8 +74,8 @@ class RingLosses:
             return LossVerdict(fatal=JobFailed(f"{broke}; last: {loss.reason}"))
         return LossVerdict(pause_s)
 
-    def note_no_memory(self) -> None:
-        """Reset the failure counts, because the job now waits for memory that other jobs took first."""
+    def note_wait(self) -> None:
+        """Reset the failure counts, because the job now waits for memory or for weights."""
         self._failures = 0
         self._setbacks.forget()
 
@@ -88,6 +92,7 @@ class RingLosses:
         """Reset the failure counts, because a deployment has succeeded."""
         self._failures = 0
         self._refusals.clear()
+        self.absent.clear()
 
     def note_planned_end(self, served_s: float) -> None:
         """Record that an epoch ended without a loss, after serving for `served_s` seconds."""
@@ -100,6 +105,7 @@ class RingLosses:
     def pardon(self, sites: Collection[str]) -> None:
         """Lift the quarantine of sites that are back, so that plans may use them."""
         self._lost.pardon(sites)
+        self.absent.difference_update(sites)
 
     def lost_s(self, now: float) -> dict[str, float]:
         """The time at which each quarantined site was lost."""

@@ -34,7 +34,16 @@ from mesh.daemon.owner.planning.sizing import RECLAIMED_S, CacheSizer
 from mesh.daemon.owner.requests.manager import RequestManager
 from mesh.daemon.owner.requests.replicas import Replicas
 from mesh.daemon.owner.workload import FREED_S
-from mesh.errors import MeshError, ModelError, NotAllowed, PeerBusy, PlanError, RequestError, WorkerError
+from mesh.errors import (
+    MeshError,
+    ModelError,
+    NotAllowed,
+    PeerBusy,
+    PlanError,
+    RequestError,
+    WorkerError,
+    is_without_source,
+)
 from mesh.protocol.assignment import assignments
 from mesh.weights.locate import shown
 from topology import Constraints, Plan, TopologyError
@@ -413,6 +422,8 @@ class RingPlanner:
 
         None otherwise. If the model itself is at fault, the plan that is returned fails as well.
         """
+        if is_without_source(failure.error):
+            return None
         is_beside = plan.model.drafting is not None and failure.worker == plan.stages[0].rank0.key
         may_be_draft = isinstance(failure.error, ModelError | NotAllowed | RequestError | WorkerError)
         head = plan.model.head
