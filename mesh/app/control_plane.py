@@ -399,6 +399,7 @@ class ControlPlane:
 
     def _publish_jobs(self) -> None:
         self.on_jobs()  # first, so that other sites learn why a job has failed before they miss it
+        self.owner.appoint_for_new_jobs()
         self.peer.publish_jobs()
         self.keeper.note_change()
         self.delegator.notify()

@@ -115,6 +115,8 @@ class Trial:
         assert len(set(workers)) == len(workers), f"the plan has two uses for one worker: {workers}"
         if self.plan.standbys:
             until(lambda: job.refresh().standing_by, "a standby", self._wait_s)
+        if self.case.fault == "killed-owner" and not self._restarted:  # a tiny model loads sooner than they prepare
+            until(lambda: job.refresh().successors, "a successor")
         # The same site for each job of the case, because the disk tier keeps the sites' prompts apart.
         member = ("near", "far")[self.case.seed % 2]
         self._asker = {"owner": OWNER, "member": member}.get(self.case.asker, LAPTOP)

@@ -33,7 +33,7 @@ ID = "a-request"
 
 def searching(successors, *, is_there=False, news=None):
     news = trio.Event() if news is None else news
-    return OwnerSearch(successors, lambda: is_there, lambda: news)
+    return OwnerSearch(lambda: successors, lambda: is_there, lambda: news)
 
 
 async def test_a_stream_waits_for_the_successor_of_an_owner_that_has_restarted(autojump_clock):
@@ -47,6 +47,17 @@ async def test_a_stream_waits_for_the_successor_of_an_owner_that_has_restarted(a
 async def test_a_job_without_successors_is_not_waited_for(autojump_clock):
     with pytest.raises(JobNotFound):
         await searching(successors=False).go_on(JobNotFound("no job 'j'"))
+
+
+async def test_a_stream_that_began_before_its_job_had_successors_waits_for_them(autojump_clock):
+    appointed = []
+    search = OwnerSearch(lambda: bool(appointed), lambda: False, trio.Event)
+    appointed.append("b")
+    with pytest.raises(ConnectionLost):
+        while True:
+            await search.go_on(ConnectionLost("the owner is gone"))
+            appointed.clear()  # gossip has dropped the lost owner's entry
+    assert trio.current_time() >= SUCCESSION_S
 
 
 async def test_an_owner_without_successors_that_was_only_slow_is_asked_again(autojump_clock):

@@ -10,6 +10,7 @@ from mesh.daemon.host.service import PeerService
 from mesh.daemon.owner.planning import capacity
 from mesh.daemon.owner.planning.planning import RingPlanner
 from mesh.daemon.owner.restart.stored import StoredJob
+from mesh.daemon.owner.succession import replication
 from mesh.errors import ModelError, NotAllowed, PeerUnreachable, PlanError
 from mesh.wire.v1 import peer_pb2
 from mesh.wire.v1.mesh_pb2 import DrainRequest
@@ -43,6 +44,12 @@ def test_a_job_comes_back_once_with_all_that_it_had(how, stopped, stop_gap_s, st
         assert len(job.plan.stages) == 3 and (stop_gap_s or job.plan.stages == stages)
         assert mesh.answers("c", job, "ada")
         assert [name for name, site in mesh.sites.items() if site.disk.served] == [job.owner]
+
+
+def test_a_job_has_its_successors_as_soon_as_it_has_a_plan(monkeypatch):
+    monkeypatch.setattr(replication, "APPOINT_S", 3600.0)
+    with running() as mesh:
+        assert sorted(mesh.submit().successors.sites) == ["b", "c"]
 
 
 def test_one_site_alone_waits_for_nobody():

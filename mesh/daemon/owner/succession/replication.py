@@ -57,6 +57,12 @@ class JobReplicator:
             self.appoint()
             await trio.sleep(APPOINT_S)
 
+    def appoint_for_new_jobs(self) -> None:
+        """Appoint at once if a job has just got its first sites, so that its successors prepare while it loads."""
+        known = {name for name, _ in self._appointed}
+        if any(c.job.id not in known and c.job.sites and not c.job.ended for c in self._registry):
+            self.appoint()
+
     def appoint(self) -> None:
         """Choose and appoint the successors of every job from the sites that are alive now."""
         jobs = {c.job.id: c.job for c in self._registry if c.job.sites and not c.job.ended}
