@@ -26,6 +26,7 @@ from mesh.daemon.host.service import PeerService
 from mesh.daemon.host.site_load import SiteLoad
 from mesh.daemon.host.supervisor import WorkerSupervisor, cleared
 from mesh.daemon.host.takeovers import Takeovers
+from mesh.daemon.host.weights.holdings import HELD
 from mesh.daemon.host.weights.weights import SiteWeights
 from mesh.daemon.host.workers import WorkerPool
 from mesh.daemon.jobs.appointments import Appointments
@@ -378,6 +379,7 @@ class ControlPlane:
         nursery.start_soon(self.delegator.run)
         if self.directory is not None:
             nursery.start_soon(self.directory.run)
+            nursery.start_soon(self.directory.modelfiles.run, partial(gossip.events, "jobs", HELD))
         if self._around.prefixes is not None:
             nursery.start_soon(self._around.prefixes.run)
         nursery.start_soon(self.successor.run, partial(gossip.events, "jobs"))
@@ -404,6 +406,8 @@ class ControlPlane:
         self.keeper.note_change()
         self.delegator.notify()
         self.any_job.refresh_owners()
+        if self.directory is not None:
+            self.directory.modelfiles.note_change()
 
     async def _pause(self, paused: bool) -> None:
         await self._around.in_thread(partial(self._around.keep_paused, paused))

@@ -108,6 +108,33 @@ async def test_a_modelfile_is_fetched_once_for_each_version_and_outlasts_its_sit
     assert await sites.system("flint") is None
 
 
+@pytest.mark.parametrize(("confined", "system"), [(False, "Arr."), (True, None)])
+async def test_a_running_models_modelfile_is_here_before_the_first_request_unless_its_job_is_confined(
+    sites, confined, system
+):
+    await sites.add("lima", flint="Arr.")
+    await sites.add("here")
+    sites.jobs["1234"] = ("lima", PublishedJob(model="flint", confined=confined))
+    sites.silent.add("lima")
+    assert await sites.directories["here"].modelfiles.prefetch() == confined
+    sites.silent.clear()
+    assert await sites.directories["here"].modelfiles.prefetch()
+    sites.gone.add("lima")
+    sites.jobs["1234"] = ("oslo", PublishedJob(model="flint"))
+    assert await sites.system("flint") == system
+
+
+async def test_a_site_with_the_same_weights_under_another_name_takes_the_modelfile_of_the_jobs_site(sites):
+    await sites.add("lima", flint="Arr.")
+    for site in ("here", "oslo"):
+        (await sites.add(site, base="")).note_opened(str(sites.root / "same"), "flint", for_shard=True)
+    sites.jobs["1234"] = ("lima", PublishedJob(model="flint"))
+    assert await sites.system("flint") == "Arr."
+    sites.gone.add("lima")
+    sites.jobs["1234"] = ("oslo", PublishedJob(model="flint"))
+    assert await sites.system("flint") == "Arr."
+
+
 async def test_a_damaged_copy_of_a_modelfile_is_fetched_again(sites):
     await sites.add("lima", flint="one")
     (sites.root / "here-modelfiles").write_bytes(b"\x81\xa5flint")

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
+
+import trio
 
 from mesh.common.atomic_file import write_atomically
 from mesh.common.codec import Malformed, decode, encode
@@ -27,6 +30,8 @@ logger = logging.getLogger(__name__)
 
 #: How many Modelfiles of other sites are kept.
 MAX_FETCHED: Final = 64
+#: The pause after a look at the running models, and after one in which a site did not send a Modelfile.
+LOOK_S, RETRY_S = 1.0, 10.0
 
 
 class _Fetched(NamedTuple):
@@ -68,6 +73,51 @@ class Modelfiles:
         self._listed_as = listed_as
         self._file = fetched
         self._fetched = _read_fetched(fetched) if fetched else {}
+        self._changed = trio.Event()
+
+    def note_change(self) -> None:
+        """Have `run` look at the running models again."""
+        self._changed.set()
+
+    async def run(self, changes: Callable[[], AbstractContextManager[AsyncIterator[Any]]]) -> None:
+        """Prefetch the Modelfiles of running models, since a model may outlast its site. Runs until cancelled.
+
+        `changes()` yields gossip's events about other sites' jobs and models.
+        """
+
+        async def listen() -> None:
+            with changes() as events:
+                async for _ in events:
+                    self.note_change()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(listen)
+            while True:
+                self._changed = trio.Event()
+                is_complete = await self.prefetch()
+                await trio.sleep(LOOK_S if is_complete else RETRY_S)
+                if is_complete:
+                    await self._changed.wait()
+
+    async def prefetch(self) -> bool:
+        """Fetch the Modelfiles that requests to the running models would need. Returns whether all of them came.
+
+        That of a job which keeps its prompts from this site is left where it is.
+        """
+        if not self._weights.local.knows_modelfiles():
+            return True
+        others = (entry for _, entry in self._elsewhere().values())
+        names = {entry.model for entry in others if not entry.confined or self._weights.site in entry.successors}
+        names |= {each.job.model_name for each in self._registry if not each.job.ended}
+        is_complete = True
+        for name in sorted(names)[:MAX_FETCHED]:
+            try:
+                if self._offered_as(name) is None:
+                    await self._of_another_site(name)
+            except ModelError as error:
+                logger.info("%s", error)
+                is_complete = False
+        return is_complete
 
     async def of(self, typed: str, user: User, job: str = "") -> Modelfile | None:
         """The Modelfile of the model that a name, a job's alias or a job's id means; None if it has none.
@@ -119,11 +169,13 @@ class Modelfiles:
         return [job.owner for job in self._jobs() if name_key(job.model) == name_key(name)]
 
     def _holders(self, name: str) -> list[str]:
-        """The sites that have a model of this name, and have not just received it."""
+        """The sites that have a model of this name, and have not just received the model or its name."""
+        borrowers = self._weights.local.borrowers(name)
         return [
             each["site"]
             for each in self._weights.local.holdings()
-            if any(name_key(row["name"]) == name_key(name) and not row["cached"] for row in each["models"])
+            if each["site"] not in borrowers
+            and any(name_key(row["name"]) == name_key(name) and not row["cached"] for row in each["models"])
         ]
 
     async def _read(self, own: str) -> Modelfile | None:
@@ -163,7 +215,8 @@ class Modelfiles:
             try:
                 await on_disk(str(self._file), partial(write_atomically, self._file, encode(self._fetched)))
             except ModelError as error:
-                logger.warning("other sites' Modelfiles will not outlast a restart: %s", error)
+                why = getattr(error.__cause__, "strerror", None) or "the disk does not answer"
+                logger.warning("other sites' Modelfiles will not outlast a restart: %s: %s", self._file, why)
 
 
 def _read_fetched(file: Path) -> dict[str, _Fetched]:

@@ -30,6 +30,7 @@ from mesh.models.gguf_names import is_gguf, without_gguf
 from mesh.models.hub import HubName
 from mesh.names.drafts import source_of, weight_bytes
 from mesh.names.folders import FoundModel
+from mesh.names.forms import name_key
 from mesh.weights.calls import StoredModel
 
 logger = logging.getLogger(__name__)
@@ -65,6 +66,7 @@ class LocalModels:
         self.found: dict[str, FoundModel] = {}
         self._cache: dict[str, int] = {}
         self._sizes: dict[str, int] = {}
+        self._borrowed: set[str] = set()
         #: Whether a site is in the mesh now.
         self.alive: Callable[[str], bool] = lambda site: False
 
@@ -155,11 +157,25 @@ class LocalModels:
         self.opened = {path: name for path, name in self.opened.items() if path not in paths}
         self._tell()
 
-    def note_opened(self, path: str, name: str) -> None:
-        """Record and publish a model folder that a job has opened."""
-        if path not in self.opened and len(self.opened) < MAX_HELD:
+    def note_opened(self, path: str, name: str, *, for_shard: bool = False) -> None:
+        """Record and publish a model folder that a job has opened, as its owner or `for_shard`."""
+        borrowed = set(self._borrowed)
+        if not for_shard:
+            self._borrowed.discard(name)
+        elif name not in self.opened.values() and without_gguf(name) not in self.found:
+            self._borrowed.add(name)
+        is_new = path not in self.opened and len(self.opened) < MAX_HELD
+        if is_new:
             self.opened[path] = name
+        if is_new or borrowed != self._borrowed:
             self._tell()
+
+    def borrowers(self, name: str) -> set[str]:
+        """The sites that have a model's files, but know them by this name only through another site's job."""
+        names = {site: read_files(entry, "borrowed") for site, entry in self._held().items()}
+        return {
+            site for site, own in (names | {self.site: self._borrowed}).items() if name_key(name) in map(name_key, own)
+        }
 
     def withheld(self, name: str, path: str) -> bool:
         """Whether the setting `withhold` forbids sending a model to other sites."""
@@ -209,7 +225,8 @@ class LocalModels:
         hub = of_hub([[name, size] for name, size in self.hub.items() if not self.withheld(name, name)])
         safetensors, converted = self._folders(_has_safetensors), self._converted()
         more: dict[str, list[Any]] = {"hub": hub}
-        for key, names in ("files", self.files()), ("safetensors", safetensors), ("converted", safetensors & converted):
+        kinds = {"files": self.files(), "safetensors": safetensors, "converted": safetensors & converted}
+        for key, names in (kinds | {"borrowed": self._borrowed}).items():
             more[key] = [index for index, row in enumerate(announced) if row["name"] in names]
         more["hub_converted"] = [index for index, (name, _) in enumerate(hub) if name in converted]
         # Other sites can also ask for a model that is not announced, once a job has opened it.

@@ -479,7 +479,8 @@ class SiteWeights:
         for path in paths:
             if await self._is(path, a.content):
                 yield ModelLocation(path, cached=False, files=a.content)
-                self.local.note_opened(path, without_gguf(Path(a.model).name) if known is None else known.name)
+                name = without_gguf(Path(a.model).name) if known is None else known.name
+                self.local.note_opened(path, name, for_shard=True)
                 if known is not None and a.disk_tier and await on_disk(path, partial(_hashes_ahead, path, a)):
                     self._hashing.begin([path], known.name)
                 return
@@ -520,7 +521,7 @@ class SiteWeights:
                 raise
             yield ModelLocation(found.path, cached=not found.files, files=found.files)
         if found.files:
-            self.local.note_opened(found.path, wanted.name)
+            self.local.note_opened(found.path, wanted.name, for_shard=True)
 
     @asynccontextmanager
     async def whole(
