@@ -18,6 +18,8 @@ T = TypeVar("T")
 
 #: The most devices of one site in a running mesh: gossip carries the free memory of each.
 MAX_SITE_DEVICES: Final = 256
+#: The highest plausible price of an hour of a device or a site.
+MAX_PRICE: Final = 1e6
 #: Kinds of device that only one process at a time can open.
 EXCLUSIVE_KINDS: Final = ("tpu",)
 

@@ -56,6 +56,8 @@ def capabilities(config: PeerConfig, devices: list[LocalDevice]) -> dict[str, An
     entry["encodes"] = not config.emulate  # a busy machine's loopback would pass for a slow line
     if config.location is not None:
         entry["location"] = list(config.location)
+    if config.price_per_hour:
+        entry["price_per_hour"] = config.price_per_hour
     if config.serve:
         entry["serve"] = [key_of(model) for model in config.serve]
     if config.transport != "auto":

@@ -25,7 +25,9 @@ class SharingServicer:
         self._guard = guard
         self._peer = control.peer
         self.lender = Lender(config.data_dir, control.load, control.peer.give_way, Sensors())
-        self.usage = UsageKeeper(config.site, config.data_dir, gossip, control.load)
+        self.usage = UsageKeeper(
+            config.site, config.data_dir, gossip, control.load, price_per_hour=config.price_per_hour
+        )
         #: None at a peer that has no identity or serves no HTTP.
         self.guests: GuestPort | None = None
         control.any_job.on_usage = self.usage.count

@@ -67,7 +67,7 @@ class Admin:
         return self._share("Lend", sharing_pb2.LendRequest(hours=hours, give_way=give_way), "lend")
 
     def usage(self, days: int = 7) -> dict[str, Any]:
-        """Return tokens by user and device time by site for each of the last days: `{"users", "sites"}`."""
+        """Return tokens by user, device time by site, and cost, by day: `{"users", "sites", "costs"}`."""
         return self._share("Usage", sharing_pb2.UsageRequest(days=days), "usage")
 
     def open_guest_port(self, address: str = "") -> dict[str, Any]:

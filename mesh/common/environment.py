@@ -20,7 +20,7 @@ KNOWN = tuple(
         *("resources", "resource_files"),
         *("engine", "nodes", "engine_options", "mdns", "port_mapping", "trusted_fabric", "ucx_dir"),
         *("weights_rate", "reserve", "llama_library", "enforce_eager", "logs"),
-        *("inbound", "proxy", "download_drafts", "model_stores", "exclude_interfaces"),
+        *("inbound", "proxy", "download_drafts", "model_stores", "exclude_interfaces", "price_per_hour"),
     )
 )
 #: Variables that Kubernetes sets in every pod beside a service called "mesh".

@@ -65,6 +65,7 @@ from mesh.devices.spec import DeviceSpec, parse_specs
 from mesh.devices.units import parse_bytes, parse_rate
 from mesh.errors import ConfigError, IdentityRequired
 from mesh.processes.libraries import has_pytorch, needs_pytorch
+from topology.snapshot import MAX_PRICE
 
 logger = logging.getLogger(__name__)
 
@@ -153,6 +154,8 @@ class PeerConfig(BaseSettings):
     location: Location = None
     #: Devices to use (`mesh.devices.spec`), instead of discovery; "none" for a site that only relays and coordinates.
     device: Devices = ()
+    #: What an hour of this machine costs, in the currency that all sites use. A device adds its own with `price=`.
+    price_per_hour: float = Field(default=0.0, ge=0.0, le=MAX_PRICE)
     #: For drills: addresses of peers that this one does not reach.
     cut: Targets = ()
     #: For drills: round-trip times in milliseconds that are added on the way to other peers, by their address.

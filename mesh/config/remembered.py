@@ -26,7 +26,10 @@ from mesh.identity.folders import has_site
 logger = logging.getLogger(__name__)
 
 FILE, VERSION = "options.json", 1
-KEYS: Final = ("site", "listen", "advertise", "join", "worker_ports", "http", "region", "location", "device")
+KEYS: Final = (
+    *("site", "listen", "advertise", "join", "worker_ports", "http"),
+    *("region", "location", "device", "price_per_hour"),
+)
 #: A file with one of these keys describes a whole site. Any other file adds settings to the remembered one.
 _WHOLE_SITE: Final = frozenset({"site", "data_dir", "listen"})
 

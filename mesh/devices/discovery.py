@@ -78,6 +78,7 @@ def discover(
             flops=speed.flops,
             memory_bandwidth=speed.memory_bandwidth,
             reserve=reserve,
+            price_per_hour=spec.price_per_hour,
             decoding=speed.decoding,
             preliminary=not speed.steady,
             shared_memory=found.shared_memory,

@@ -1,7 +1,7 @@
 """The `--device` option: `cpu,threads=1,memory=200MiB`, `cuda:1,name=big`.
 
 Each option names one device and may limit it. If there is any, the site has only these devices. `flops=` and
-`bandwidth=` give a speed instead of measuring it, for simulations.
+`bandwidth=` give a speed instead of measuring it, for simulations. `price=` is what an hour of its use costs.
 """
 
 from __future__ import annotations
@@ -10,16 +10,17 @@ import difflib
 import math
 import re
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from mesh.devices.units import parse_bytes, parse_rate
 from mesh.devices.vendors import VENDORS, label_of
 from mesh.errors import ConfigError
-from topology.snapshot import MAX_SITE_DEVICES
+from topology.snapshot import MAX_PRICE, MAX_SITE_DEVICES
 
 #: Kinds of device, in the order in which discovery lists them.
 KINDS = (*VENDORS, "cpu")
-KEYS = ("name", "threads", "memory", "flops", "bandwidth")
+KEYS = ("name", "threads", "memory", "flops", "bandwidth", "price")
 #: What a device may be called: it appears in plans, metrics labels and file names.
 NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,31}")
 _MAX_THREADS = 1024
@@ -42,6 +43,7 @@ class DeviceSpec:
     memory_bytes: int | None = None
     flops: float | None = None
     bandwidth: float | None = None
+    price_per_hour: float = 0.0
 
     def __str__(self) -> str:
         parts = [label_of(self.kind, self.index)]
@@ -55,6 +57,8 @@ class DeviceSpec:
             parts.append(f"flops={self.flops!r}")
         if self.bandwidth is not None:
             parts.append(f"bandwidth={self.bandwidth!r}")
+        if self.price_per_hour:
+            parts.append(f"price={self.price_per_hour!r}")
         return ",".join(parts)
 
 
@@ -136,7 +140,16 @@ def _with(spec: DeviceSpec, key: str, value: str) -> DeviceSpec:
         return replace(spec, memory_bytes=parse_bytes(value))
     if key == "flops":
         return replace(spec, flops=_speed(value, "FLOP/s, such as 50e9"))
+    if key == "price":
+        return replace(spec, price_per_hour=_price(value))
     return replace(spec, bandwidth=_bandwidth(value))
+
+
+def _price(value: str) -> float:
+    with suppress(ValueError):
+        if 0 <= float(value) <= MAX_PRICE:
+            return float(value)
+    raise ValueError(f"{value!r} is not a price; write what an hour costs, without a currency, such as 0.35")
 
 
 def _bandwidth(value: str) -> float:

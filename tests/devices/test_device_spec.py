@@ -69,6 +69,7 @@ def test_two_devices_never_have_one_name(texts: list[str]) -> None:
         memory_bytes=st.none() | st.integers(1, 2**50),
         flops=st.none() | st.floats(1e3, 1e18),
         bandwidth=st.none() | st.floats(1e3, 1e18),
+        price_per_hour=st.floats(0, 1e6),
     )
 )
 def test_a_spec_survives_being_written_and_read(spec: DeviceSpec) -> None:

@@ -150,8 +150,9 @@ class _Handler(BaseHTTPRequestHandler):
             self.document({"may_pause": True, "may_invite": False, "issuer": peer.sites[0]})
         elif name == "usage":
             used = {"user": "<b>sam</b>", "requests": 2, "prompt_tokens": 30, "completion_tokens": 400}
-            given = {"site": peer.sites[0], "held_s": 9000, "active_s": 0}
-            self.document({"users": [{"day": "2026-01-02", **used}], "sites": [{"day": "2026-01-02", **given}]})
+            given = {"site": peer.sites[0], "held_s": 9000, "active_s": 0, "cost": 1.5}
+            rows = {"users": used, "sites": given, "costs": {"cost": 1.5, "per_million_tokens": 3750}}
+            self.document({key: [{"day": "2026-01-02", **row}] for key, row in rows.items()})
         elif name.startswith("jobs/"):
             left_out = [{"what": peer.sites[1], "constraint": "sites", "why": "it is not among them"}]
             self.document({"plan": peer.plan(), "left_out": left_out})

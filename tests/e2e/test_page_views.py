@@ -206,7 +206,7 @@ def test_nothing_is_cut_off_in_any_view(visit, width, height, long):
         elif view == "Mesh":
             expect(tab.view.locator(".land")).to_be_visible()
         elif view == "Activity":
-            expect(tab.view.locator("#usage table")).to_have_count(2)
+            expect(tab.view.locator("#usage table")).to_have_count(3)
             tab.view.locator(".requests").get_by_role("button").click()
         tab.show(view, unfolded=True)
         assert tab.cut_off() == [], view
@@ -244,3 +244,5 @@ def test_usage_shows_tokens_by_user_and_device_time_by_site(visit):
     used, given = (tab.view.locator("#usage table").nth(index).locator("td") for index in (0, 1))
     expect(used).to_have_text(["2026-01-02", "<b>sam</b>", "2", "30", "400"])
     expect(given.nth(2)).to_have_text("2.5 h")
+    expect(given.nth(4)).to_have_text("1.50")
+    expect(tab.view.locator("#usage table").nth(2).locator("td")).to_have_text(["2026-01-02", "1.50", "3750.00"])

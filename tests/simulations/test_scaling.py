@@ -88,6 +88,16 @@ def test_a_replica_comes_to_the_callers_answers_them_there_and_goes_with_the_loa
     mesh.ask("c", generate(job, prompt_of(51)))
 
 
+@pytest.mark.parametrize(("limit", "expected"), [(2.5, []), (3.0, [("c",)])])
+def test_replicas_stay_within_the_jobs_price_limit(limit, expected):
+    prices = {site: {"price_per_hour": price} for site, price in zip("abc", (1.0, 9.0, 2.0), strict=True)}
+    with running(gib=12.0, **prices) as mesh:
+        job = mesh.submit({"max_replicas": 2, "max_price_per_hour": limit}, users=[MEMBERS])
+        assert (job.plan.sites, job.plan.predicted.price_per_hour) == (("a",), 1.0)
+        crowd(mesh, "c", job)
+        assert replicas(job) == expected
+
+
 def test_a_replica_at_its_callers_site_is_verified_by_another(scaled, monkeypatch):
     async def verify(client):
         return await (await client.job(job.id)).verify()

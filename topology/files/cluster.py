@@ -32,12 +32,11 @@ from topology.network.nodes import (
     MAX_LOAD,
     MAX_MEMORY_BANDWIDTH,
     MAX_MEMORY_BYTES,
-    MAX_PRICE,
     MAX_SLOWDOWN,
     MAX_TOGETHER,
 )
 from topology.network.paths import MAX_AGE_S, MAX_LINK_BANDWIDTH, MAX_LOSS, MAX_RTT_S
-from topology.snapshot import Decoding, Device, Held, Link, Site, Snapshot
+from topology.snapshot import MAX_PRICE, Decoding, Device, Held, Link, Site, Snapshot
 from topology.versions import NewerDocument, check_version
 
 #: The link inside a site that does not state its own: as `topology.snapshot.Site`.

@@ -16,10 +16,10 @@ from topology.constraints import Constraints
 from topology.model import ModelSpec
 from topology.network.eligible import allowed_sites, computes
 from topology.network.needs import meeting
-from topology.network.nodes import MAX_PRICE, Group, Node, node_of, plausible_devices, within
+from topology.network.nodes import Group, Node, node_of, plausible_devices, within
 from topology.network.paths import Path, paths_between
 from topology.network.trust import Trust
-from topology.snapshot import Snapshot
+from topology.snapshot import MAX_PRICE, Snapshot
 
 __all__ = ["Group", "NetworkModel", "Node", "Path", "build_network_model"]
 

@@ -13,7 +13,7 @@ from topology.constraints import Constraints
 from topology.errors import TopologyError
 from topology.model import CALIBRATED, DTYPE_BYTES, GGML, Format, ModelSpec, Sharding, in_float32
 from topology.network.eligible import allowed_device
-from topology.snapshot import Decoding, Device, Site
+from topology.snapshot import MAX_PRICE, Decoding, Device, Site
 
 #: Bounds of plausible figures: 1 EB of memory, 1 PB/s, 1 ZFLOP/s.
 MAX_MEMORY_BYTES: Final = 2**60
@@ -27,8 +27,6 @@ MAX_SLOWDOWN: Final = 100.0
 MAX_LAYER_S: Final = 1.0
 #: The most by which devices of a site slow one another down.
 MAX_TOGETHER: Final = 8.0
-#: The highest plausible price of an hour of a device or a site.
-MAX_PRICE: Final = 1e6
 #: The slowdown of a weight that is unpacked for each matmul, against a dequantised one. Estimated from memory traffic:
 #: about 10 bytes per weight against 2.
 UNPACKING_COST: Final = 5.0

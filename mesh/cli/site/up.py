@@ -58,6 +58,9 @@ def up(
             metavar="SPEC", help="A device, instead of discovery: cpu,threads=1,memory=200MiB, for example; repeatable."
         ),
     ] = None,
+    price_per_hour: Annotated[
+        str | None, typer.Option(metavar="N", help="What an hour of this machine costs, in any one currency.")
+    ] = None,
     tasks: Annotated[
         str | None,
         typer.Option(metavar="MODE", help="Whose Python functions run here: off, trusted or on [default: off]."),
@@ -93,6 +96,7 @@ def up(
         "region": region,
         "location": location,
         "device": device or None,
+        "price_per_hour": price_per_hour,
         "tasks": tasks,
         "task_data": task_data,
         "resources": resources or None,

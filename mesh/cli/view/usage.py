@@ -18,7 +18,7 @@ def usage(
     json: Json = False,
     debug: Debug = False,
 ) -> None:
-    """Show tokens by user and device time by site.
+    """Show tokens by user, device time by site, and cost.
 
     A device is held while work has memory on it, and active while a model computes at its site. No text is kept.
 
@@ -38,10 +38,19 @@ def _show(report: dict[str, Any]) -> None:
     sites = [[row["day"], row["site"], _clock(row["held_s"]), _clock(row["active_s"])] for row in report["sites"]]
     if users:
         table(["day (UTC)", "user", "requests", "prompt tokens", "answer tokens"], users, (2, 3, 4))
-    if sites:
+    if costs := report.get("costs"):  # a peer of 0.3 knows none
+        priced = [[*cells, _amount(row["cost"])] for cells, row in zip(sites, report["sites"], strict=True)]
+        table(["day (UTC)", "site", "devices held", "active", "cost"], priced, (2, 3, 4))
+        days = [[row["day"], _amount(row["cost"]), _amount(row["per_million_tokens"])] for row in costs]
+        table(["day (UTC)", "cost of all sites", "for a million answer tokens"], days, (1, 2))
+    elif sites:
         table(["day (UTC)", "site", "devices held", "active"], sites, (2, 3))
     if not users and not sites:
         note("nothing was used in these days")
+
+
+def _amount(cost: float | None) -> str:
+    return "-" if cost is None else f"{cost:,.2f}" if cost >= 0.1 or not cost else f"{cost:.4f}"
 
 
 def _clock(seconds: int) -> str:

@@ -56,7 +56,7 @@ def each_device(entries: Any) -> list[Mapping[str, Any]]:
 
 
 def _grouped(entries: Sequence[dict[str, Any]], factor: float) -> list[dict[str, Any]]:
-    """Group similar devices. Each group has the speeds of its first device, and the memory of its smallest one."""
+    """Group similar devices. A group has its first device's speeds, the least memory, and the highest price."""
     groups: list[tuple[dict[str, Any], dict[str, Any]]] = []
     for entry in entries:
         figures = dict(_figures({**entry, "name": "", "free_bytes": 0}))
@@ -68,6 +68,7 @@ def _grouped(entries: Sequence[dict[str, Any]], factor: float) -> list[dict[str,
         else:
             group["alike"].append(entry["name"])
             group |= {key: min(group[key], entry[key]) for key in ("memory_bytes", "free_bytes")}
+            group["price_per_hour"] = max(group["price_per_hour"], entry["price_per_hour"])
     return [group for group, _ in groups]
 
 

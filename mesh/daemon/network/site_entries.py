@@ -19,7 +19,7 @@ from mesh.daemon.host.weights.holdings import read_held
 from mesh.daemon.jobs.published import Sizes
 from mesh.daemon.network.device_entries import each_device
 from topology.network.nodes import MAX_LAYER_S, MAX_TOGETHER
-from topology.snapshot import Decoding, Device, Held, Site
+from topology.snapshot import MAX_PRICE, Decoding, Device, Held, Site
 
 #: The exceptions for reading an invalid document.
 MALFORMED: Final = (KeyError, TypeError, ValueError, AttributeError, OverflowError)
@@ -29,6 +29,7 @@ _ALL_HEADS, _ALL_COLUMNS = (0, 1 << 20), (0, 1 << 30)
 # A float also takes an integer, so a size may be either.
 _Bytes = Annotated[float, Meta(ge=0, le=1 << 46)]
 _Speed = Annotated[float, Meta(ge=0, le=1e18)]
+_Price = Annotated[float, Meta(ge=0, le=MAX_PRICE)]
 _LayerTime = Annotated[float, Meta(ge=0, le=MAX_LAYER_S)]
 
 
@@ -65,6 +66,7 @@ class _PublishedDevice(Struct):
     quantised_cache: bool = False
     whole_models: bool = False
     no_adapters: bool = False
+    price_per_hour: _Price = 0.0
 
 
 class _Capabilities(Struct):
@@ -73,6 +75,7 @@ class _Capabilities(Struct):
     region: str
     relays: bool = False
     relay_bandwidth: _Speed = 0.0
+    price_per_hour: _Price = 0.0
     local_rtt_s: Annotated[float, Meta(ge=0, le=1)] | None = None
 
 

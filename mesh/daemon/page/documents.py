@@ -89,11 +89,12 @@ class Documents:
         return {member.site: str(member.state) for member in self._gossip.members()}
 
     def sites(self) -> dict[str, dict[str, Any]]:
-        """Region, location and devices of every live site."""
+        """Region, location and devices of every live site, and its price with all of those in use."""
         entries = self._gossip.entries("capabilities")
         return {
             site.name: {
                 "region": site.region,
+                "price_per_hour": site.price_per_hour + sum(each.price_per_hour for each in site.devices),
                 "location": _location(as_mapping(entries.get(site.name)).get("location")),
                 "devices": devices_of(site, entries.get(site.name)),
             }

@@ -1,7 +1,8 @@
 """The usage of a mesh by day (UTC) and by the site that counted it: names and numbers, never a text. Pure.
 
 A site's record of a day is {name: counts}. A user has [requests, prompt tokens, answer tokens], and `DEVICES` has
-[seconds held, seconds active, 0]. Only that site adds to them and they only grow, so copies merge by their maximum.
+[seconds held, seconds active, cost in millionths]. Only that site adds to them and they only grow, so copies merge by
+their maximum.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from mesh.common import codec
 DEVICES, OTHERS = "@devices", "@others"
 MAX_NAMES, MAX_NAME_CHARACTERS = 64, 80
 KEPT_DAYS: Final = 400
+MILLION: Final = 10**6
 #: A site publishes as many of its last days as fit. The fullest day does.
 MAX_ENTRY_BYTES, MAX_ENTRY_DAYS = 7000, 31
 
@@ -63,21 +65,32 @@ class UsageLedger:
         return entry
 
     def report(self, today: date, days: int, only: str | None = None) -> dict[str, list[dict[str, Any]]]:
-        """The `users` and `sites` of the last `days`, the newest first. With `only`, other users are left out."""
-        users, sites = [], []
+        """The `users`, `sites` and `costs` of the last `days`, the newest first.
+
+        `costs` has the days that cost something. With `only`, other users are left out, and so is the cost of a million
+        answer tokens, which would tell how many they had.
+        """
+        users, sites, costs = [], [], list[dict[str, Any]]()
         for day in (today - timedelta(back) for back in range(min(days, KEPT_DAYS))):
             rows: dict[str, list[list[int]]] = {}
+            millionths = 0
             for site, record in sorted(self.days.get(day, {}).items()):
                 for name, counts in record.items():
                     if name == DEVICES:
-                        sites.append({"day": str(day), "site": site, "held_s": counts[0], "active_s": counts[1]})
+                        times = {"held_s": counts[0], "active_s": counts[1]}
+                        sites.append({"day": str(day), "site": site, **times, "cost": counts[2] / MILLION})
+                        millionths += counts[2]
                     elif only in (None, name):
                         rows.setdefault(name, []).append(counts)
             for name in sorted(rows):
                 requests, prompt, answer = map(sum, zip(*rows[name], strict=True))
                 totals = {"requests": requests, "prompt_tokens": prompt, "completion_tokens": answer}
                 users.append({"day": str(day), "user": name, **totals})
-        return {"users": users, "sites": sites}
+            if millionths:
+                tokens = 0 if only else sum(counts[2] for each in rows.values() for counts in each)
+                per_million = millionths / tokens if tokens else None
+                costs.append({"day": str(day), "cost": millionths / MILLION, "per_million_tokens": per_million})
+        return {"users": users, "sites": sites, "costs": costs}
 
     def _row(self, day: date, site: str, name: str) -> list[int]:
         record = self.days.setdefault(day, {}).setdefault(site, {})

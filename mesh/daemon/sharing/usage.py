@@ -16,8 +16,9 @@ from msgspec import Struct
 
 from mesh.common.atomic_file import write_atomically
 from mesh.common.codec import decode_json, encode_json
-from mesh.daemon.sharing.ledger import DEVICES, KEPT_DAYS, UsageLedger
+from mesh.daemon.sharing.ledger import DEVICES, KEPT_DAYS, MILLION, UsageLedger
 from mesh.daemon.trust.guard import Caller
+from mesh.devices.local import LocalDevice
 from mesh.gossip import Gossip
 
 logger = logging.getLogger(__name__)
@@ -39,15 +40,28 @@ class WorkingDevices(Protocol):
 
     @property
     def stepping(self) -> bool: ...
+    @property
+    def devices(self) -> list[LocalDevice]: ...
     def devices_in_use(self) -> set[str]: ...
 
 
 class UsageKeeper:
-    """The usage of the whole mesh at one peer. Start `run` in a nursery. `wall` returns seconds since 1970."""
+    """The usage of the whole mesh at one peer. Start `run` in a nursery. `wall` returns seconds since 1970.
+
+    The site's `price_per_hour` counts while the peer runs, and a device's price while work holds the device.
+    """
 
     def __init__(
-        self, site: str, data_dir: Path, gossip: Gossip, host: WorkingDevices, wall: Callable[[], float] = time.time
+        self,
+        site: str,
+        data_dir: Path,
+        gossip: Gossip,
+        host: WorkingDevices,
+        wall: Callable[[], float] = time.time,
+        *,
+        price_per_hour: float = 0.0,
     ) -> None:
+        self._price_per_hour = price_per_hour
         self._ledger = UsageLedger(site)
         self._folder = data_dir / USAGE
         self._gossip = gossip
@@ -89,12 +103,15 @@ class UsageKeeper:
                 self._gossip.publish(USAGE, entry, urgent=False)
 
     async def _count_seconds(self) -> None:
-        shared, devices = -HOLDING_S, 0
+        shared, devices, owed, counted_s = -HOLDING_S, 0, 0.0, trio.current_time()
         for second in itertools.count():
             await trio.sleep(1)
-            before, devices = devices, len(self._host.devices_in_use())
-            if devices:
-                self._ledger.add(self._today(), DEVICES, (devices, devices * self._host.stepping, 0))
+            before, devices = devices, len(held := self._host.devices_in_use())
+            prices = (each.device.price_per_hour for each in self._host.devices if each.device.name in held)
+            hours, counted_s = (trio.current_time() - counted_s) / 3600, trio.current_time()
+            millionths, owed = divmod(owed + sum(prices, self._price_per_hour) * hours * MILLION, 1)
+            if devices or millionths:
+                self._ledger.add(self._today(), DEVICES, (devices, devices * self._host.stepping, int(millionths)))
             self._is_active |= self._host.stepping or devices != before
             if second - shared >= (max(ACTIVE_S, len(self._gossip.members())) if self._is_active else HOLDING_S):
                 shared, self._is_active = second, False

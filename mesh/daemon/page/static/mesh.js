@@ -3,7 +3,7 @@ import { html, useEffect, useMemo, useRef, useState } from "/page/vendor/htm-pre
 import { distances, fit, place, rttOf } from "/page/graph.js";
 import { HIGH, labels } from "/page/labels.js";
 import { Pause, useRights } from "/page/site.js";
-import { State, Table, Ticked, ago, bytes, called, colour, condition, dated, ended, large, ms, narrowed, none, part, some } from "/page/words.js";
+import { State, Table, Ticked, ago, amount, bytes, called, colour, condition, dated, ended, large, ms, narrowed, none, part, some } from "/page/words.js";
 
 /** Pixels: the highest picture, and its margin, which has room for half a name. */
 const [HIGHEST, MARGIN] = [340, 44];
@@ -118,7 +118,7 @@ function Sites({ here, sites, jobs, counts, chosen, choose, controls }) {
       html`<button type="button" class="name" aria-pressed=${site.site === chosen} onClick=${() => choose(site.site)}>
         <i class="dot ${colour(sites, site.site)}"></i>${site.site}</button>${site.site === here.site && html` <small>here</small>`}`,
       html`<${State} of=${site.state} />${site.offline_since && ` since ${dated(site.offline_since)}`}${site.cause && html` <small>${site.cause}</small>`}`,
-      site.region || none,
+      html`${site.region || none}${site.price_per_hour > 0 && html`<br /><small>${amount(site.price_per_hour)} an hour</small>`}`,
       lines(site, (device) => html`${device.processor} <small>${device.name}</small><br />${speed(device)}`),
       lines(site, (device) => html`<span class="load">${load(`${site.site}/${device.name}`, jobs, counts)}</span>`),
       lines(site, (device) => (lends(site) ? html`<${Memory} ...${device} />` : `${bytes(device.memory_bytes)}, not lent`)),

@@ -32,6 +32,9 @@ export const perSecond = (rate) => (rate > 0 && rate < 0.995 ? rate.toPrecision(
 /** Time that is left: 45 s, 12 min, 2.5 h. */
 export const duration = (value) => (value < 120 ? `${Math.max(1, value).toFixed(0)} s` : value < 7200 ? `${(value / 60).toFixed(0)} min` : `${(value / 3600).toFixed(1)} h`);
 
+/** A cost, in the currency that the sites' prices have. */
+export const amount = (cost) => (cost == null ? none : cost.toFixed(cost >= 0.1 || !cost ? 2 : 4));
+
 export const some = (count, word) => `${count} ${word}${count === 1 ? "" : "s"}`;
 
 /** A text of at most so many characters. */
