@@ -6,7 +6,7 @@ Other modules only ask whether a site has a feature.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, Final
 
@@ -20,6 +20,8 @@ from topology.constraints import DEFAULT_CODE, LOSSLESS, Constraints
 from topology.plan import Plan
 from topology.snapshot import Site, Snapshot
 
+#: The first protocol whose peers know trust marks.
+MARKS_PROTOCOL: Final = 4
 #: What a training's stages use in place of `DEFAULT_CODE`, which 0.2 lacks.
 TRAINING_CODE: Final = "int8"
 #: The former names by which a peer of 0.2 asks a node to run a module.
@@ -47,6 +49,11 @@ def unable_to_own(snapshot: Snapshot, submitted: Mapping[str, Any], plan: Plan |
     if submitted.keys() & {"disk_cache", "max_replicas", "adapters"} or new_codes or is_new_plan(plan):
         return {site.name for site in snapshot.sites if not site.ggml_shards}
     return set()
+
+
+def without_marks(snapshot: Snapshot, release: Callable[[str], Release]) -> set[str]:
+    """The sites of 0.3 and before, to which every site counts as trusted."""
+    return {site.name for site in snapshot.sites if release(site.name).newest < MARKS_PROTOCOL}
 
 
 def is_new_plan(plan: Plan | None) -> bool:

@@ -7,7 +7,7 @@ mesh: `view.release(site).speaks(3)`. docs/contributing.md has the rules for cha
     1         0.1.0          refuses unknown fields, and does not publish its release
     2         0.2.0          skips unknown fields and messages; pools hidden states; takes images
     3         0.3.0          keeps prefixes on disk
-    4         0.4.0          counts penalties in a window
+    4         0.4.0          counts penalties in a window; knows trust marks
 """
 
 from __future__ import annotations

@@ -114,6 +114,8 @@ def show_members(document: Mapping[str, Any]) -> None:
     clocks = identity.get("clocks_off_s") if isinstance(identity, Mapping) else None
     if isinstance(clocks, Mapping) and clocks:
         say(f"not heard for their clocks: {', '.join(f'{site} ({off:+} s)' for site, off in clocks.items())}")
+    if isinstance(identity, Mapping) and (trusted := identity.get("trusted")) is not None:
+        say(f"trusted: {', '.join(map(str, trusted)) or 'none'}")
     revoked = identity.get("revoked") if isinstance(identity, Mapping) else None
     if revoked:
         say(f"revoked: {', '.join(map(str, revoked))}")

@@ -110,6 +110,8 @@ SECTIONS: Final[dict[str, dict[str, Place | VerbGroup]]] = {
         "undrain": "members.drain:undrain",
         "invite": "members.sites:invite",
         "revoke": "members.sites:revoke",
+        "trust": "members.trust:trust",
+        "untrust": "members.trust:untrust",
         "rotate": "members.sites:rotate",
         "guest": VerbGroup(
             "Let a friend without a site use the models.", add="members.guests:add", close="members.guests:close"

@@ -62,6 +62,10 @@ class Admin:
         """Decide whether sites' accounts may use each other's models, and return whether they may now."""
         return bool(self._ask(self._stub.SetPolicy, pb.Policy(open=is_open), "policy").open)
 
+    def set_trusted(self, sites: Sequence[str], trusted: bool = True) -> list[str]:
+        """Mark sites as trusted, or remove their marks, and return all sites that are marked now."""
+        return list(self._ask(self._stub.SetTrust, pb.TrustRequest(sites=sites, trusted=trusted), "trust").sites)
+
     def lend(self, hours: str | None = None, give_way: str | None = None) -> dict[str, Any]:
         """Change when the peer's site lends its devices, as `mesh lend` does, and return the terms."""
         return self._share("Lend", sharing_pb2.LendRequest(hours=hours, give_way=give_way), "lend")

@@ -5,6 +5,7 @@ certificate.pem   signed by the authority
 authority.pem     the authority's certificate, the only one that this site trusts
 document          the newest cluster document
 policy            the newest cluster policy, if there is one
+marks             the newest trust marks, if there are any
 ring              the gossip keys, mode 0600
 directory         other sites' certificates, so that a restart needs no handshakes
 """
@@ -42,6 +43,7 @@ from mesh.identity.keys import (
     write_private,
 )
 from mesh.identity.layouts import sized, unpack
+from mesh.identity.marks import LOST_MARKS, MARKS, TrustMarks
 from mesh.identity.policy import POLICY, Policy
 from mesh.identity.sealing import gossip_keys
 from mesh.identity.sealing.gossip_keys import MAX_KEYRING_BYTES, Keyring
@@ -94,6 +96,7 @@ class SiteIdentity:
         self.document_bytes = document_bytes
         self.keyring = keyring
         self.policy = Policy()
+        self.marks = TrustMarks()
         self.entropy = entropy
         self.files = SecretFiles(folder)
         self.directory = CertificateDirectory(anchor, own=certificate)
@@ -134,6 +137,12 @@ class SiteIdentity:
                 identity.policy = Policy.check(read_file(folder / POLICY), anchor)
             except (ConfigError, Damaged) as error:
                 logger.warning("%s is fetched again from the other sites: %s", folder / POLICY, error)
+        if (folder / MARKS).exists():
+            try:
+                identity.marks = TrustMarks.check(read_file(folder / MARKS), anchor)
+            except (ConfigError, Damaged) as error:
+                identity.marks = LOST_MARKS
+                logger.warning("no site is trusted until another one sends %s again: %s", folder / MARKS, error)
         if now is not None:
             identity.load_directory(now)
         return identity
@@ -277,6 +286,18 @@ class SiteIdentity:
         self.policy = policy
         self.files.keep(POLICY, data)
         return True
+
+    def take_marks(self, data: bytes) -> bool:
+        """Verify trust marks and adopt them if they are newer than ours. Returns whether they were. Raises Damaged."""
+        if data == self.marks.signed or (marks := TrustMarks.check(data, self.anchor)).order <= self.marks.order:
+            return False
+        self.marks = marks
+        self.files.keep(MARKS, data)
+        return True
+
+    def trusts(self, site: str) -> bool:
+        """Whether jobs with `trusted_only` may use a site."""
+        return self.marks.trusts(self.directory.site(site))
 
     @property
     def revoked(self) -> bool:

@@ -339,6 +339,12 @@ class World:
     def look_for(self, site):
         pass
 
+    def trusts(self, site):
+        return True
+
+    def has_marks(self):
+        return False
+
     def alive(self, site):
         return not self.peers[site].dead
 

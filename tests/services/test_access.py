@@ -134,5 +134,7 @@ def test_nobody_is_served_whom_the_work_does_not_need():
         name.startswith("Peer/") for kind in CallerKind if kind is not CallerKind.MEMBER for name in of[kind]
     )
     assert of[CallerKind.OBSERVER] < of[CallerKind.SUBMITTER] < of[CallerKind.ADMINISTRATOR] == of[CallerKind.LOCAL]
-    administration = {f"Identity/{name}" for name in ("Invite", "CreateToken", "Revoke", "Rotate", "SetPolicy")}
+    administration = {
+        f"Identity/{name}" for name in ("Invite", "CreateToken", "Revoke", "Rotate", "SetPolicy", "SetTrust")
+    }
     assert administration <= of[CallerKind.ADMINISTRATOR] - of[CallerKind.SUBMITTER] - of[CallerKind.MEMBER]

@@ -230,7 +230,7 @@ def test_a_member_is_no_operator(world, tmp_path):
     joining = Joiner(tmp_path / "fra", Invitation.parse(ams.authority.invite(NOW, ["127.0.0.1:1"])), "fra")
     fra = Cluster(joining.finish(ams.authority.redeem(joining.request, NOW), NOW), None, wall=lambda: NOW)
     fra.identity.directory.learn(ams.identity.certificate.der, NOW)
-    for method in ("Invite", "CreateToken", "Revoke", "Rotate", "SetPolicy"):
+    for method in ("Invite", "CreateToken", "Revoke", "Rotate", "SetPolicy", "SetTrust"):
         with pytest.raises(NotAllowed, match="needs the token of a user who may administer: fra is a site"):
             ask(address, fra.credentials("ams"), "Identity", method, identity_pb2.RotateRequest())
     assert list(ask(address, fra.credentials("ams"), "Identity", "Tokens", identity_pb2.TokensRequest()).tokens) == []

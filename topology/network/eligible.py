@@ -67,9 +67,10 @@ def unmatched(snapshot: Snapshot, constraints: Constraints) -> tuple[str, ...]:
         for pattern in constraints.exclude_regions
         if not _matches_any(regions, pattern)
     ]
-    # Only a cluster file states trust and prices. A refusal would break programs that pass these on a running mesh.
+    # A refusal would break programs that pass these on a mesh without marks or prices.
     if constraints.trusted_only and all(site.trusted for site in sites):
-        lines.append("trusted_only excludes no site: all count as trusted; name those that you trust with sites=A,B")
+        advice = "name those that you trust with sites=A,B, or mark them with `mesh trust`"
+        lines.append(f"trusted_only excludes no site: all count as trusted; {advice}")
     has_prices = any(site.price_per_hour or any(each.price_per_hour for each in site.devices) for site in sites)
     if constraints.max_price_per_hour is not None and not has_prices:
         lines.append("max_price_per_hour excludes no site: none has a price; avoid costly ones with exclude_sites=A,B")

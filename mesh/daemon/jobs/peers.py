@@ -164,6 +164,14 @@ class ClusterView(Protocol):
         """Whether gossip considers the site alive (suspects included)."""
         ...
 
+    def trusts(self, site: str) -> bool:
+        """Whether jobs with `trusted_only` may use the site: see `mesh.identity.marks`."""
+        ...
+
+    def has_marks(self) -> bool:
+        """Whether the cluster has trust marks, so that only marked sites are trusted."""
+        ...
+
     def release(self, site: str) -> Release:
         """The release that a site runs: `view.release(site).speaks(3)`. A site that published none counts as 0.1.0."""
         ...

@@ -79,7 +79,7 @@ class _Capabilities(Struct):
     local_rtt_s: Annotated[float, Meta(ge=0, le=1)] | None = None
 
 
-def read_site(name: str, capabilities: Any, load: Any, weights: Any) -> Site:
+def read_site(name: str, capabilities: Any, load: Any, weights: Any, *, trusted: bool = True) -> Site:
     """Build a site from its entries "capabilities", "load" and "held". Only the first is needed."""
     load = as_mapping(load)
     # The whole layers on the site's disk count for each of its devices, in any dtype.
@@ -92,7 +92,7 @@ def read_site(name: str, capabilities: Any, load: Any, weights: Any) -> Site:
     if len({device.name for device in devices}) < len(devices):
         raise ValueError("two devices have one name")  # no plan could be made of a mesh with such a site
     given = {key: value for key, value in asdict(convert(capabilities, _Capabilities)).items() if value is not None}
-    site = Site(name, devices=devices, drained=load.get("drained") is True, **given)
+    site = Site(name, devices=devices, drained=load.get("drained") is True, trusted=trusted, **given)
     return compat.with_abilities(site, capabilities)
 
 

@@ -96,11 +96,14 @@ class MeshView:
         proves: Proves = by_id,
         clock: Callable[[], float] = time.monotonic,
         switch: Switching | None = None,
+        trusts: Callable[[str], bool] = lambda site: True,
     ) -> None:
         """`cut` are addresses that a simulation makes unreachable. `proves` checks that a site owns a job.
 
-        `switch` connects to and from outbound-only sites; a peer without an identity has no switch.
+        `switch` connects to and from outbound-only sites; a peer without an identity has no switch. `trusts` says
+        whether jobs with `trusted_only` may use a site.
         """
+        self._trusts = trusts
         self._switch = switch
         #: The pairs whose switches had no direct path when the relays were chosen.
         self._relayed: set[tuple[str, str]] = set()
@@ -131,7 +134,7 @@ class MeshView:
         for name, entry in self._gossip.entries("capabilities").items():
             if name in present:
                 try:
-                    sites.append(read_site(name, entry, loads.get(name), weights.get(name)))
+                    sites.append(read_site(name, entry, loads.get(name), weights.get(name), trusted=self.trusts(name)))
                 except MALFORMED as error:
                     self._left_out(name, "capabilities", error)
         reports = {site: self._aged(site, read(entry)) for site, entry in self._gossip.entries(LINKS).items()}
@@ -325,6 +328,14 @@ class MeshView:
     def alive(self, site: str) -> bool:
         """Whether gossip considers the site alive."""
         return site == self.site or ((found := self._gossip.member(site)) is not None and found.state in PRESENT)
+
+    def trusts(self, site: str) -> bool:
+        """See `ClusterView.trusts`."""
+        return self._trusts(site)
+
+    def has_marks(self) -> bool:
+        """Whether the cluster ever marked a site as trusted. Until then even an unknown site is trusted."""
+        return not self.trusts("")
 
     def release(self, site: str) -> Release:
         """The software release that a site runs, from gossip. A site that published none counts as 0.1.0."""

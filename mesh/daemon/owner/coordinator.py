@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from itertools import filterfalse
 from typing import TypeVar
 
 import trio
@@ -62,7 +63,7 @@ from mesh.daemon.owner.next_action import (
 )
 from mesh.daemon.owner.planning.adapters import open_with_adapters, with_roots
 from mesh.daemon.owner.planning.autoscaler import Autoscaler
-from mesh.daemon.owner.planning.capacity import AGAIN_S, Shortage, missing, turn_s
+from mesh.daemon.owner.planning.capacity import AGAIN_S, LOOK_S, Shortage, missing, turn_s
 from mesh.daemon.owner.planning.drafting import assigned, with_draft, with_drafts_of
 from mesh.daemon.owner.planning.growth import ContextGrowth
 from mesh.daemon.owner.planning.holders import held_up
@@ -475,6 +476,8 @@ class Coordinator(Workload):
             away = self._shortage.away()
             if is_parked and not away:
                 spec, is_parked = replace(spec, plan=await self._shortage.former_plan()), False
+            if spec.plan is not None and self._untrusted(spec.plan):  # a stored or parked plan, or its standbys
+                spec = EpochSpec()
             try:
                 plan = spec.plan or await self.planning.following(self._model)
                 if not self.planning.sizing.is_outgrown(plan):
@@ -501,6 +504,19 @@ class Coordinator(Workload):
                 else:
                     raise
             spec = replace(spec, plan=None, holdings=None)
+
+    def _untrusted(self, plan: Plan) -> list[str]:
+        """The sites of a plan and of its standbys that `trusted_only` forbids now."""
+        if not Constraints.parse(self.job.constraints).trusted_only:
+            return []
+        return sorted(filterfalse(self._view.trusts, {*plan.sites, *(each.site for each in plan.standbys)}))
+
+    async def _leave_untrusted(self, live: LiveEpoch) -> None:
+        """End the epoch as if a site were lost once it loses its trust mark. A migration would go on using the site."""
+        while Constraints.parse(self.job.constraints).trusted_only:
+            await trio.sleep(LOOK_S)
+            for site in self._untrusted(self.job.standbys.with_mirrors(live.plan)):
+                live.declare_lost(site, f"{site} is no longer trusted")
 
     async def _back_out_of_race(self, former: Plan) -> None:
         """After losing a race for memory, release the workers and let gossip catch up before planning again.
@@ -584,6 +600,7 @@ class Coordinator(Workload):
         began = trio.current_time()
         routes = Routes(self._view, self._detours.kept(began), self.job.dials)
         nursery.start_soon(live.listen, nursery)
+        nursery.start_soon(self._leave_untrusted, live)
         if live.plan.elastic is not None:
             nursery.start_soon(self._maintenance.resize_caches, live)
         draft = assigned(self._model, live.plan, self.job)

@@ -73,6 +73,7 @@ class IdentityServicer:
         self._cluster = cluster
         self._gossip = gossip
         self._guard = guard
+        self._marking = trio.Lock()
         self._address = address
 
     @contextmanager
@@ -181,6 +182,17 @@ class IdentityServicer:
         signed = await self._ask(lambda authority: authority.policy(identity.policy, now, is_open=request.open))
         self._cluster.take_policy(signed, self._gossip)
         return pb.Policy(open=identity.policy.is_open)
+
+    @_audited
+    async def SetTrust(self, request: pb.TrustRequest, context: CallContext) -> pb.TrustedSites:
+        """Mark sites as trusted, or remove their marks."""
+        identity, now = self._cluster.identity, self._cluster.wall()
+        async with self._marking:  # each list builds on the one before
+            signed, sites = await self._ask(
+                lambda authority: authority.marks(identity.marks, now, request.sites, trusted=request.trusted)
+            )
+            self._cluster.take_marks(signed, self._gossip)
+        return pb.TrustedSites(sites=sites)
 
     async def _decree(self, act: Callable[[Authority], None]) -> pb.ClusterState:
         """Apply a change at the certificate authority, then adopt and publish the cluster's new signed document."""

@@ -11,6 +11,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Protocol
@@ -27,6 +28,7 @@ from mesh.identity.authority.authority import Authority
 from mesh.identity.certificate import tls_name
 from mesh.identity.document import DOCUMENT
 from mesh.identity.keys import write_private
+from mesh.identity.marks import LOST_MARKS, MARKS
 from mesh.identity.policy import POLICY
 from mesh.identity.sealing import gossip_keys
 from mesh.identity.site import SiteIdentity
@@ -178,9 +180,15 @@ class Cluster:
             "authority": self.authority is not None,
             "issuer": document.issuer,
             "open": self.identity.policy.is_open,
+            "trusted": self._marked_sites(),
             "revoked": sorted(self._revoked_sites()),
             "clocks_off_s": {site: round(ahead_s) for site, ahead_s in self.sealer.skewed.items()},
         }
+
+    def _marked_sites(self) -> list[str] | None:
+        """Return the known sites that are marked as trusted; None if no site ever was."""
+        names = {self.identity.site, *(each.site for each in self.identity.directory)}
+        return sorted(filter(self.identity.trusts, names)) if self.identity.marks.signed else None
 
     def _revoked_sites(self) -> set[str]:
         """Return the sites whose key was revoked and that have not rejoined with a new key."""
@@ -223,6 +231,7 @@ class Cluster:
         """
         self._publish(gossip)
         self._publish_policy(gossip)
+        self._publish_marks(gossip)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._listen, gossip)
             nursery.start_soon(self._turn, gossip, peer)
@@ -241,6 +250,11 @@ class Cluster:
         if self.identity.take_policy(data):
             self._publish_policy(gossip)
 
+    def take_marks(self, data: bytes, gossip: ClusterGossip) -> None:
+        """Adopt and gossip trust marks if they are newer than ours. Raises IdentityError."""
+        if self.identity.take_marks(data):
+            self._publish_marks(gossip)
+
     def _publish(self, gossip: ClusterGossip) -> None:
         self._publish_entry(gossip)
         gossip.publish_cluster(*self.identity.document_entry)
@@ -253,19 +267,24 @@ class Cluster:
         # An entry of its own, because a certificate's has to fit one page.
         gossip.publish(POLICY, {"signed": self.identity.policy.signed})
 
+    def _publish_marks(self, gossip: ClusterGossip) -> None:
+        if self.identity.marks.signed and self.identity.marks is not LOST_MARKS:
+            with suppress(ValueError):  # the site's other entries leave no room, and other sites publish the marks too
+                gossip.publish(MARKS, {"signed": self.identity.marks.signed})
+
     async def _listen(self, gossip: ClusterGossip) -> None:
         with gossip.events() as events:
             for site in [member.site for member in gossip.members()]:
                 self._learn(gossip, site)
             self._obey(gossip)
             async for event in events:
-                if event.kind == "updated" and event.key in (IDENTITY, POLICY):
+                if event.kind == "updated" and event.key in (IDENTITY, POLICY, MARKS):
                     self._learn(gossip, event.site)
                 elif event.kind == "updated" and event.site == CLUSTER:
                     self._obey(gossip)
 
     def _learn(self, gossip: ClusterGossip, site: str) -> None:
-        """Store the certificate and the policy that `site` publishes, unless the authority did not sign them."""
+        """Store the certificate, policy and marks that `site` publishes, unless the authority did not sign them."""
         entry = gossip.entry(site, IDENTITY) or {}
         der, policy = entry.get("certificate"), (gossip.entry(site, POLICY) or {}).get("signed")
         if site == self.identity.site or not isinstance(der, bytes):
@@ -281,8 +300,10 @@ class Cluster:
                 self._recorded.add(der)
             if policy and isinstance(policy, bytes):
                 self.take_policy(policy, gossip)
+            if isinstance(marks := (gossip.entry(site, MARKS) or {}).get("signed"), bytes):
+                self.take_marks(marks, gossip)
         except MeshError as error:
-            logger.warning("the certificate or policy that %s publishes is ignored: %s", site, error)
+            logger.warning("the certificate, policy or trust marks that %s publishes are ignored: %s", site, error)
 
     def _obey(self, gossip: ClusterGossip) -> None:
         """Adopt the cluster document from gossip if it is newer, and log new revocations."""

@@ -106,6 +106,7 @@ SERVES: Mapping[str, frozenset[CallerKind]] = MappingProxyType(
             "Identity/Revoke": _ADMINISTRATORS,
             "Identity/Rotate": _ADMINISTRATORS,
             "Identity/SetPolicy": _ADMINISTRATORS,
+            "Identity/SetTrust": _ADMINISTRATORS,
             "Identity/Tokens": _ADMINISTRATORS | _MEMBERS,  # a peer asks the authority's peer for one of its users
         }.items()
     }

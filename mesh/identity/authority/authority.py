@@ -64,6 +64,7 @@ from mesh.identity.keys import (
     write_private,
 )
 from mesh.identity.limit import Limit
+from mesh.identity.marks import TrustMarks
 from mesh.identity.policy import Policy
 from mesh.identity.sealing import gossip_keys
 from mesh.identity.sealing.gossip_keys import Keyring
@@ -357,6 +358,22 @@ class Authority(AuthorityFiles):
     def policy(self, former: Policy, now: float, *, is_open: bool) -> bytes:
         """Sign the cluster policy that replaces `former`; see `SiteIdentity.take_policy`."""
         return former.following(self.key, self.document.issuer_since_s, now, is_open=is_open)
+
+    def marks(self, former: TrustMarks, now: float, sites: Sequence[str], *, trusted: bool) -> tuple[bytes, list[str]]:
+        """Sign the marks that replace `former`, with or without `sites`. Also returns the names of all marked sites.
+
+        Raises IdentityError if one of `sites` is no member.
+        """
+        with self.locked():
+            held = self.register()["sites"]
+        keys = {site: bytes.fromhex(each["fingerprint"]) for site, each in held.items() if not each["revoked"]}
+        marked = former.keys - self.document.revoked.keys()
+        for site in sites:
+            if site not in keys:
+                raise IdentityError(f"site {site!r:.80} is no member of this cluster; see: mesh members")
+            marked = marked | {keys[site]} if trusted else marked - {keys[site]}
+        signed = former.following(self.key, self.document.issuer_since_s, now, marked)
+        return signed, sorted(site for site, key in keys.items() if key in marked)
 
     def handover(self, certificate: bytes, now: float) -> bytes:
         """Pack the newest document and gossip keys for the site with this certificate; see `SiteIdentity.take`.

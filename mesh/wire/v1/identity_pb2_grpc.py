@@ -69,6 +69,11 @@ class IdentityStub:
                 request_serializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Policy.SerializeToString,
                 response_deserializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Policy.FromString,
                 _registered_method=True)
+        self.SetTrust = channel.unary_unary(
+                '/mesh.wire.v1.Identity/SetTrust',
+                request_serializer=mesh_dot_wire_dot_v1_dot_identity__pb2.TrustRequest.SerializeToString,
+                response_deserializer=mesh_dot_wire_dot_v1_dot_identity__pb2.TrustedSites.FromString,
+                _registered_method=True)
         self.Renew = channel.unary_unary(
                 '/mesh.wire.v1.Identity/Renew',
                 request_serializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.SerializeToString,
@@ -130,6 +135,12 @@ class IdentityServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SetTrust(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Renew(self, request, context):
         """of a member: a new certificate of the same key
         """
@@ -181,6 +192,11 @@ def add_IdentityServicer_to_server(servicer, server):
                     servicer.SetPolicy,
                     request_deserializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Policy.FromString,
                     response_serializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Policy.SerializeToString,
+            ),
+            'SetTrust': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetTrust,
+                    request_deserializer=mesh_dot_wire_dot_v1_dot_identity__pb2.TrustRequest.FromString,
+                    response_serializer=mesh_dot_wire_dot_v1_dot_identity__pb2.TrustedSites.SerializeToString,
             ),
             'Renew': grpc.unary_unary_rpc_method_handler(
                     servicer.Renew,
@@ -382,6 +398,33 @@ class Identity:
             '/mesh.wire.v1.Identity/SetPolicy',
             mesh_dot_wire_dot_v1_dot_identity__pb2.Policy.SerializeToString,
             mesh_dot_wire_dot_v1_dot_identity__pb2.Policy.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetTrust(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mesh.wire.v1.Identity/SetTrust',
+            mesh_dot_wire_dot_v1_dot_identity__pb2.TrustRequest.SerializeToString,
+            mesh_dot_wire_dot_v1_dot_identity__pb2.TrustedSites.FromString,
             options,
             channel_credentials,
             insecure,

@@ -42,6 +42,7 @@ class IdentityStub:
     Revoke: _grpc.UnaryUnaryMultiCallable[_identity_pb2.RevokeRequest, _identity_pb2.ClusterState]
     Rotate: _grpc.UnaryUnaryMultiCallable[_identity_pb2.RotateRequest, _identity_pb2.ClusterState]
     SetPolicy: _grpc.UnaryUnaryMultiCallable[_identity_pb2.Policy, _identity_pb2.Policy]
+    SetTrust: _grpc.UnaryUnaryMultiCallable[_identity_pb2.TrustRequest, _identity_pb2.TrustedSites]
     Renew: _grpc.UnaryUnaryMultiCallable[_identity_pb2.Packet, _identity_pb2.Packet]
     """of a member: a new certificate of the same key"""
     Reissue: _grpc.UnaryUnaryMultiCallable[_identity_pb2.Packet, _identity_pb2.Packet]
@@ -61,6 +62,7 @@ class IdentityAsyncStub(IdentityStub):
     Revoke: _aio.UnaryUnaryMultiCallable[_identity_pb2.RevokeRequest, _identity_pb2.ClusterState]  # type: ignore[assignment]
     Rotate: _aio.UnaryUnaryMultiCallable[_identity_pb2.RotateRequest, _identity_pb2.ClusterState]  # type: ignore[assignment]
     SetPolicy: _aio.UnaryUnaryMultiCallable[_identity_pb2.Policy, _identity_pb2.Policy]  # type: ignore[assignment]
+    SetTrust: _aio.UnaryUnaryMultiCallable[_identity_pb2.TrustRequest, _identity_pb2.TrustedSites]  # type: ignore[assignment]
     Renew: _aio.UnaryUnaryMultiCallable[_identity_pb2.Packet, _identity_pb2.Packet]  # type: ignore[assignment]
     """of a member: a new certificate of the same key"""
     Reissue: _aio.UnaryUnaryMultiCallable[_identity_pb2.Packet, _identity_pb2.Packet]  # type: ignore[assignment]
@@ -119,6 +121,13 @@ class IdentityServicer(metaclass=_abc_1.ABCMeta):
         request: _identity_pb2.Policy,
         context: _ServicerContext,
     ) -> _typing.Union[_identity_pb2.Policy, _abc.Awaitable[_identity_pb2.Policy]]: ...
+
+    @_abc_1.abstractmethod
+    def SetTrust(
+        self,
+        request: _identity_pb2.TrustRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_identity_pb2.TrustedSites, _abc.Awaitable[_identity_pb2.TrustedSites]]: ...
 
     @_abc_1.abstractmethod
     def Renew(

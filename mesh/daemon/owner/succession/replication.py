@@ -20,6 +20,7 @@ from mesh.daemon.owner.succession.record import SuccessorCursor, pack_job
 from mesh.daemon.owner.workload import Workload
 from mesh.errors import JobNotFound, MeshError, NotAllowed
 from mesh.wire.v1 import peer_pb2
+from topology import Constraints
 
 logger = logging.getLogger(__name__)
 
@@ -47,7 +48,7 @@ class JobReplicator:
         self._view = view
         self._appointments = appointments
         self._on_change = on_change
-        self._seen: frozenset[tuple[str, str, bool, bool]] = frozenset()
+        self._seen: tuple[frozenset[tuple[str, str, bool, bool]], bool] = frozenset(), False
         #: The jobs that have their successors, each with whether it had llama.cpp's shards then.
         self._appointed: set[tuple[str, bool]] = set()
 
@@ -70,12 +71,15 @@ class JobReplicator:
             return
         snapshot = self._view.recent()
         sites = frozenset((s.name, s.region, s.trusted, s.ggml_shards) for s in snapshot.sites)
-        if sites != self._seen:
-            self._seen, self._appointed = sites, set()
+        if (sites, has_marks := self._view.has_marks()) != self._seen:
+            self._seen, self._appointed = (sites, has_marks), set()
         changed = False
         needs = {(name, compat.is_new_plan(job.plan)) for name, job in jobs.items()}
         for job in [jobs[name] for name, _ in needs - self._appointed]:
-            wanted = successors(job.id, job.owner, job.constraints, snapshot, job.plan)
+            able = snapshot
+            if Constraints.parse(job.constraints).trusted_only and has_marks:
+                able = snapshot.without(compat.without_marks(snapshot, self._view.release))
+            wanted = successors(job.id, job.owner, job.constraints, able, job.plan)
             if wanted != job.successors.sites:
                 job.successors.sites = wanted
                 job.notify()

@@ -11,6 +11,7 @@ from mesh.daemon.jobs.peers import ClusterView
 from mesh.errors import RequestError
 from topology import ConstraintError, Constraints
 from topology.network.eligible import WARNING, check_names, unmatched, with_members
+from topology.snapshot import Site
 
 #: The constraints that apply to a training. All others are about serving.
 KEPT: Final = (
@@ -41,6 +42,13 @@ async def check(constraints: Constraints, view: ClusterView, *, pipeline: bool =
         if why := _unknown(constraints, view):
             raise RequestError(why)
     return [line.removeprefix(WARNING) for line in unmatched(view.snapshot(), constraints)]
+
+
+def why_leaving(site: Site, constraints: Constraints) -> str:
+    """Why a running training has to leave a site; empty if it may stay."""
+    if constraints.trusted_only and not site.trusted:
+        return "it is no longer trusted"
+    return "it is drained" if site.drained else ""
 
 
 def _unknown(constraints: Constraints, view: ClusterView) -> str:

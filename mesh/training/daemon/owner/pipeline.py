@@ -30,6 +30,7 @@ from mesh.daemon.owner.workload_job import WorkloadJob
 from mesh.errors import JobFailed, MeshError, ModelError, NotAllowed, PeerUnreachable, PlanError, RequestError
 from mesh.protocol.job_states import JobState
 from mesh.training.daemon.owner.calls import TrainingMember, connect, find_silent, has_no_data, release, request_for
+from mesh.training.daemon.owner.constraints import why_leaving
 from mesh.training.daemon.owner.placement import StagePlacer, Stages, described
 from mesh.training.daemon.owner.report import TrainingReport
 from mesh.training.daemon.owner.spec import TrainingSpec
@@ -296,8 +297,8 @@ class PipelineSupervisor:
         while True:
             await trio.sleep(POLL_S)
             for site in self._view.recent().sites:
-                if site.drained:
-                    self._lose(site.name, "it is drained")
+                if why := why_leaving(site, self._constraints):
+                    self._lose(site.name, why)
             if not all(map(self._view.alive, self._job.sites)):  # gossip also doubts sites that are only slow
                 await find_silent(self._view, sorted(self._job.sites), self._lose)
 

@@ -1,0 +1,96 @@
+"""`trusted_only` follows the cluster's marks through every recovery: the real control plane, in virtual time."""
+
+import pytest
+from sites import running
+
+from mesh.daemon.network.view import MeshView
+from mesh.errors import PlanError
+from mesh.identity.errors import Damaged
+from mesh.rpc.client_bridge import unary
+from mesh.version import Release
+from mesh.wire.v1.identity_pb2 import TrustRequest
+from mesh.wire.v1.identity_pb2_grpc import IdentityStub
+
+ONLY = {"trusted_only": True}
+
+
+def mark(mesh, sites, *, trusted=True):
+    """Call the authority as `mesh trust` does. Gossip takes the marks to the other sites."""
+
+    def call(client):
+        stub, request = IdentityStub(client._connection.transport), TrustRequest(sites=list(sites), trusted=trusted)
+        return unary(client._connection, stub.SetTrust, request, "trust", 10)
+
+    mesh.ask("a", call)
+    mesh.wait(3)
+
+
+def used(job):
+    return {*job.sites, *job.successors.sites}
+
+
+def test_every_site_is_trusted_until_the_first_mark_and_none_after_the_last():
+    with running() as mesh:
+        job = mesh.submit(ONLY)
+        assert any("trusted_only excludes no site" in line for line in job.plan.why)
+        mesh.cancel("a", job)
+        mark(mesh, "b")
+        mark(mesh, "b", trusted=False)
+        with pytest.raises(PlanError, match="trusted_only"):
+            mesh.submit(ONLY)
+
+
+def test_a_job_waits_rather_than_recover_at_an_unmarked_site_also_after_a_restart():
+    with running() as mesh:
+        mark(mesh, "ab")
+        job = mesh.submit(ONLY)
+        assert used(job) == {"a", "b"}
+        mesh.stop("a")
+        mesh.wait(30)
+        assert [(each.owner, bool(each.waiting)) for each in mesh.jobs()] == [("b", True)]
+        mesh.stop("bc")
+        mesh.start("cba", 5)
+        assert used(mesh.served()) == {"a", "b"}
+
+
+@pytest.mark.parametrize("standbys", [0, 1])
+def test_a_job_leaves_a_site_that_loses_its_mark(standbys):
+    with running("abcd") as mesh:
+        mark(mesh, "abcd")
+        job = mesh.submit(ONLY | {"standbys": standbys})
+        leaving = job.plan.standbys[0].site if standbys else max(job.plan.sites)
+        mark(mesh, leaving, trusted=False)
+        assert leaving not in used(mesh.served()) and mesh.answers("a", job)
+        mesh.until(lambda: not any(key.startswith(f"{leaving}/") for key in job.held_bytes))
+
+
+def test_a_stored_plan_is_not_restored_at_a_site_that_has_lost_its_mark_meanwhile():
+    with running() as mesh:
+        mark(mesh, "abc")
+        leaving = max(mesh.submit(ONLY).plan.sites)
+        mesh.stop("abc")
+        mesh.start("a")
+        mark(mesh, leaving, trusted=False)
+        mesh.start("bc")
+        job = mesh.served()
+        assert leaving not in used(job) and not job.recovery_log.last_loss
+
+
+def test_a_peer_that_knows_no_marks_is_no_successor_once_there_are_any(monkeypatch):
+    real = MeshView.release
+    monkeypatch.setattr(MeshView, "release", lambda view, at: Release("0.3.0", 2, 3) if at == "c" else real(view, at))
+    with running() as mesh:
+        job = mesh.submit(ONLY | {"sites": ["a", "b", "c"]})
+        assert "c" in job.successors.sites
+        mark(mesh, "abc")
+        assert job.successors.sites == ("b",)
+
+
+def test_a_site_cannot_vouch_for_itself():
+    with running() as mesh:
+        mark(mesh, "a")
+        own, at_a = (mesh.simulation.identities.clusters[site].identity for site in "ca")
+        forged = own.marks.following(own.key, *own.marks.order, [own.certificate.fingerprint])
+        with pytest.raises(Damaged, match="not signed by this cluster's authority"):
+            at_a.take_marks(forged)
+        assert [at_a.trusts(site) for site in "abc"] == [True, False, False]
