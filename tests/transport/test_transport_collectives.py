@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from types import SimpleNamespace
 
 import numpy as np
@@ -330,11 +329,15 @@ def test_a_rank_that_spins_for_a_sum_learns_what_came_instead(other, said):
 
 
 def test_a_rank_that_never_comes_is_a_deadline_that_names_it():
+    gave_up = threading.Event()
+
     def work(group):
-        if group.rank == 0:
+        if group.rank == 1:
+            return gave_up.wait(20)
+        try:
             return group.all_reduce_(torch.ones(4), 0.05)
-        time.sleep(0.2)
-        return None
+        finally:
+            gave_up.set()
 
     assert isinstance(run(2, work)[0], TransportTimeout)
 

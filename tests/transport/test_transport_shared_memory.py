@@ -137,15 +137,16 @@ def test_a_rank_that_does_something_else_is_found_out():
 
 def test_a_rank_that_sleeps_is_rung():
     first, second = shared_memories(2)
-    slept = []
+    slept, is_asleep = [], threading.Event()
 
     def pause(rank):
         slept.append(rank)
+        is_asleep.set()
         until(first.segment.progress)  # its neighbour rings
 
     def work(shared):
         if shared.rank == 1:
-            time.sleep(0.05)
+            is_asleep.wait(20)
         shared.all_reduce_(torch.ones(3), pause if shared.rank == 0 else sleep)
 
     together([first, second], work)
