@@ -82,6 +82,10 @@ async def test_files_forbid_every_other_host_and_are_sent_once():
         assert first.headers["content-type"].startswith("text/html")
         assert "default-src 'none'" in first.headers["content-security-policy"]
         assert (await client.get("/", headers={"if-none-match": first.headers["etag"]})).status_code == 304
-        assert (await client.get("/page/vendor/uplot.js")).headers["content-type"].startswith("text/javascript")
+        script = await client.get("/page/vendor/uplot.js")
+        assert script.headers["content-type"].startswith("text/javascript")
+        assert script.num_bytes_downloaded < len(script.content) / 2
+        plain = await client.get("/page/vendor/uplot.js", headers={"accept-encoding": "identity"})
+        assert plain.content == script.content and "content-encoding" not in plain.headers
         for wrong in ("nothing.js", "../__init__.py", "vendor/", "..%2f__init__.py"):
             assert (await client.get(f"/page/{wrong}")).status_code == 404

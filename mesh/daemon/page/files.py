@@ -6,8 +6,10 @@ from hashlib import sha256
 from importlib.resources import files
 
 from starlette.exceptions import HTTPException
+from starlette.middleware.gzip import GZipMiddleware
 from starlette.requests import Request
 from starlette.responses import Response
+from starlette.types import ASGIApp
 
 _TYPES = {
     ".html": "text/html; charset=utf-8",
@@ -43,15 +45,15 @@ class StaticFiles:
                 kind = _TYPES.get(f".{each.name.rpartition('.')[2]}")
                 if each.is_file() and kind is not None:
                     content = each.read_bytes()
-                    tag = f'"{sha256(content).hexdigest()[:16]}"'
+                    tag = f'W/"{sha256(content).hexdigest()[:16]}"'  # weak: it holds for the compressed file too
                     self._files[prefix + each.name] = content, {"content-type": kind, "etag": tag, **_HEADERS}
 
-    async def serve(self, request: Request) -> Response:
-        """One file: the path's parameter `name`, or the page itself."""
+    async def serve(self, request: Request) -> ASGIApp:
+        """One file: the path's parameter `name`, or the page itself. Compressed if the browser accepts that."""
         name = request.path_params.get("name", "index.html")
         if name not in self._files:
             raise HTTPException(404, "Not Found")
         content, headers = self._files[name]
         if request.headers.get("if-none-match") == headers["etag"]:
             return Response(status_code=304, headers=headers)
-        return Response(content, headers=headers)
+        return GZipMiddleware(Response(content, headers=headers), compresslevel=6)
