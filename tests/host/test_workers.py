@@ -36,6 +36,12 @@ def assignment(job="job", epoch=EPOCH) -> Assignment:
     )  # fmt: skip
 
 
+@pytest.fixture(autouse=True)
+def _patient(monkeypatch):
+    """The stub sends no heartbeats. After a slow start the pool would send some for it, among the events under test."""
+    monkeypatch.setattr(liveness, "SILENCE_S", 3600.0)
+
+
 @asynccontextmanager
 async def open_pool(command=STUB):
     before = set(psutil.Process().children())
@@ -218,7 +224,6 @@ async def test_an_older_epoch_is_refused_without_disturbing_the_worker():
 
 async def test_a_released_worker_is_gone_and_nobody_is_alarmed(monkeypatch):
     monkeypatch.setattr(worker_process, "EXIT_S", 0.3)
-    monkeypatch.setattr(liveness, "SILENCE_S", 3600.0)  # or the pool would send heartbeats for a slow start
     async with open_pool() as pool:
         for job in ("job", "stubborn"):
             await pool.prepare(assignment(job))
