@@ -65,6 +65,9 @@ PATIENT: Final = Pings(10_000, 10_000)
 _CHANNEL_OPTIONS: list[tuple[str, Any]] = [
     ("grpc.enable_http_proxy", 0),  # do not connect to peers through a proxy from the environment
     ("grpc.max_receive_message_length", MAX_REPLY_BYTES),  # a plan on a large mesh exceeds gRPC's 4 MiB
+    # With retries on (seen in gRPC 1.85), a stream that fails as it starts may block its reader for ever, even if it is
+    # cancelled. Callers fail over by themselves.
+    ("grpc.enable_retries", 0),
     ("grpc.use_local_subchannel_pool", 1),  # each client has its own back-off
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.min_reconnect_backoff_ms", 1000),

@@ -5,6 +5,7 @@ import subprocess
 import sys
 import threading
 
+import grpc
 import pytest
 from fake_peer import PLAN, SNAPSHOT, WORDS, FakePeer
 
@@ -15,6 +16,7 @@ from mesh.errors import BY_CODE
 from mesh.rpc.errors import from_rpc
 from mesh.sampling import SamplingParams
 from mesh.wire.errors import STATUS
+from mesh.wire.v1 import mesh_pb2 as pb
 from mesh.wire.v1.mesh_pb2 import JobStatus
 from simulations.processes import free_ports
 
@@ -102,6 +104,29 @@ def test_a_new_request_goes_to_another_peer_where_the_first_one_has_left(peer, c
     peer.stop()
     assert job.generate("x").text == "The sea is wide and old."
     other.stop()
+
+
+def test_a_stream_that_starts_just_after_its_peer_is_lost_never_hangs():
+    """With gRPC's retries, about one of a hundred hung when threads changed this often."""
+
+    def lose_peers():
+        for _ in range(200):
+            fake = FakePeer()
+            with mesh.Mesh(fake.address) as client:
+                job = client.submit("a/b")
+                fake.stop()
+                for _ in range(2):
+                    with pytest.raises(grpc.RpcError):
+                        next(client._connection.stub.Generate(pb.GenerateRequest(job=job.id)))
+        ended.set()
+
+    ended, usual_s = threading.Event(), sys.getswitchinterval()
+    sys.setswitchinterval(1e-5)
+    try:
+        threading.Thread(target=lose_peers, daemon=True).start()
+        assert ended.wait(120)
+    finally:
+        sys.setswitchinterval(usual_s)
 
 
 def test_single_calls_go_to_another_peer_where_theirs_is_gone(peer):
