@@ -15,8 +15,8 @@ from msgspec import UNSET, Meta, UnsetType
 from mesh.common.codec import encode
 from mesh.identity.certificate import Anchor
 from mesh.identity.errors import Damaged
-from mesh.identity.keys import PrivateKey, sign, verified
-from mesh.identity.layouts import Fingerprint, Moment, Name, NameOrEmpty, Signed, sized, unpack
+from mesh.identity.keys import PrivateKey, sign
+from mesh.identity.layouts import Fingerprint, Moment, Name, NameOrEmpty, Signed, sized, unpack, unpack_signed
 
 #: Key of the gossip entry, and the only one that "@cluster" may have.
 DOCUMENT = "document"
@@ -87,9 +87,7 @@ class ClusterDocument:
     @classmethod
     def check(cls, data: bytes, anchor: Anchor) -> ClusterDocument:
         """Parse a document and check the authority's signature. Raises Damaged."""
-        body, signature = unpack(data, Signed, _WHAT, MAX_DOCUMENT_BYTES)
-        if not verified(anchor.public_key, _CONTEXT, body, signature):
-            raise Damaged(f"{_WHAT}: not signed by this cluster's authority")
+        body, signature = unpack_signed(data, anchor, _CONTEXT, _WHAT, MAX_DOCUMENT_BYTES)
         found = unpack(body, _DocumentBody, _WHAT, MAX_DOCUMENT_BYTES)
         if found.issuer is UNSET and found.issuer_since_s is not UNSET:
             raise Damaged(f"{_WHAT}: its issuer is not readable")

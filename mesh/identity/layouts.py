@@ -10,9 +10,9 @@ from typing import Annotated, NamedTuple, TypeVar
 from msgspec import Meta
 
 from mesh.common.codec import Malformed, decode_exactly
-from mesh.identity.certificate import MAX_CERTIFICATE_BYTES, NAME
+from mesh.identity.certificate import MAX_CERTIFICATE_BYTES, NAME, Anchor
 from mesh.identity.errors import Damaged
-from mesh.identity.keys import FINGERPRINT_BYTES, SIGNATURE_BYTES
+from mesh.identity.keys import FINGERPRINT_BYTES, SIGNATURE_BYTES, verified
 
 _T = TypeVar("_T")
 #: Timestamps stay in a range that every library can print (year 2200 at most).
@@ -50,3 +50,11 @@ def unpack(data: object, layout: type[_T], what: str, limit_bytes: int) -> _T:
         return decode_exactly(data, layout)
     except Malformed as error:
         raise Damaged(f"{what}: not readable ({error})") from None
+
+
+def unpack_signed(data: object, anchor: Anchor, context: str, what: str, limit_bytes: int) -> Signed:
+    """Parse a statement, and check the authority's signature of it under `context`. Raises Damaged."""
+    signed = unpack(data, Signed, what, limit_bytes)
+    if not verified(anchor.public_key, context, signed.body, signed.signature):
+        raise Damaged(f"{what}: not signed by this cluster's authority")
+    return signed

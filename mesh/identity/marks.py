@@ -13,9 +13,8 @@ from typing import Annotated, Final, NamedTuple
 from mesh.common.codec import encode
 from mesh.errors import IdentityError
 from mesh.identity.certificate import Anchor, SiteCertificate
-from mesh.identity.errors import Damaged
-from mesh.identity.keys import FINGERPRINT_BYTES, PrivateKey, sign, verified
-from mesh.identity.layouts import Fingerprint, Moment, Signed, sized, unpack
+from mesh.identity.keys import FINGERPRINT_BYTES, PrivateKey, sign
+from mesh.identity.layouts import Fingerprint, Moment, Signed, sized, unpack, unpack_signed
 
 #: The name of its file in `identity`, and the key of its gossip entry.
 MARKS: Final = "marks"
@@ -55,9 +54,7 @@ class TrustMarks:
     @classmethod
     def check(cls, data: bytes, anchor: Anchor) -> TrustMarks:
         """Parse marks and check the authority's signature. Raises Damaged."""
-        body, signature = unpack(data, Signed, _WHAT, _MAX_BYTES)
-        if not verified(anchor.public_key, _CONTEXT, body, signature):
-            raise Damaged(f"{_WHAT}: not signed by this cluster's authority")
+        body, _ = unpack_signed(data, anchor, _CONTEXT, _WHAT, _MAX_BYTES)
         issuer_since_s, issued_s, keys = unpack(body, _Body, _WHAT, _MAX_BYTES)
         return cls((issuer_since_s, issued_s), frozenset(keys), data)
 

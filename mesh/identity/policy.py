@@ -11,9 +11,8 @@ from typing import Final
 
 from mesh.common.codec import encode
 from mesh.identity.certificate import Anchor
-from mesh.identity.errors import Damaged
-from mesh.identity.keys import PrivateKey, sign, verified
-from mesh.identity.layouts import Moment, Signed, unpack
+from mesh.identity.keys import PrivateKey, sign
+from mesh.identity.layouts import Moment, Signed, unpack, unpack_signed
 
 #: The name of its file in `identity`, and the key of its gossip entry.
 POLICY: Final = "policy"
@@ -38,8 +37,6 @@ class Policy:
     @classmethod
     def check(cls, data: bytes, anchor: Anchor) -> Policy:
         """Parse a policy and check the authority's signature. Raises Damaged."""
-        body, signature = unpack(data, Signed, _WHAT, MAX_POLICY_BYTES)
-        if not verified(anchor.public_key, _CONTEXT, body, signature):
-            raise Damaged(f"{_WHAT}: not signed by this cluster's authority")
+        body, _ = unpack_signed(data, anchor, _CONTEXT, _WHAT, MAX_POLICY_BYTES)
         issuer_since_s, issued_s, is_open = unpack(body, tuple[Moment, Moment, int], _WHAT, MAX_POLICY_BYTES)
         return cls((issuer_since_s, issued_s), is_open == 1, data)
