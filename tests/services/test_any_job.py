@@ -33,7 +33,7 @@ ID = "a-request"
 
 def searching(successors, *, is_there=False, news=None):
     news = trio.Event() if news is None else news
-    return OwnerSearch(lambda: successors, lambda: is_there, lambda: news)
+    return OwnerSearch(successors, lambda: is_there, lambda: news)
 
 
 async def test_a_stream_waits_for_the_successor_of_an_owner_that_has_restarted(autojump_clock):
@@ -51,7 +51,7 @@ async def test_a_job_without_successors_is_not_waited_for(autojump_clock):
 
 async def test_a_stream_that_began_before_its_job_had_successors_waits_for_them(autojump_clock):
     appointed = []
-    search = OwnerSearch(lambda: bool(appointed), lambda: False, trio.Event)
+    search = OwnerSearch(False, lambda: False, trio.Event, lambda: bool(appointed))
     appointed.append("b")
     with pytest.raises(ConnectionLost):
         while True:

@@ -423,15 +423,20 @@ class AnyJob:
         await self.ask(request.job, caller, credential, call)
 
     def _search(self, job: str) -> OwnerSearch:
-        site, _ = self._elsewhere().get(job, ("", None))
+        site, first = self._elsewhere().get(job, ("", PublishedJob()))
 
-        def has_successors() -> bool:
+        def appointed() -> bool:
             if job in self._registry:
                 return True
             owner, entry = self._elsewhere().get(job, (site, PublishedJob()))
             return owner != site or bool(entry.successors)
 
-        return OwnerSearch(has_successors, lambda: self._view.alive(site), lambda: self._owners_changed)
+        return OwnerSearch(
+            job in self._registry or bool(first.successors),
+            is_there=lambda: self._view.alive(site),
+            changed=lambda: self._owners_changed,
+            appointed=appointed,
+        )
 
     async def tokenize(self, request: mesh_pb2.GenerateRequest, caller: Caller, credential: str) -> mesh_pb2.Tokenized:
         """Tokenise the request's prompt with the job's tokenizer."""

@@ -34,15 +34,20 @@ class NotForwarded(JobNotFound):
 class OwnerSearch:
     """The retry state of a call whose job has lost its owner.
 
-    Retries continue if the job `has_successors()`, or if `is_there()` says that the owner is still alive. `changed()`
-    returns an event that is set when the owner may have changed.
+    Retries continue if the job had `successors` when the call began, if `appointed()` says that it has some by now, or
+    if `is_there()` says that the owner is still alive. `changed()` returns an event that is set when the owner may have
+    changed.
     """
 
     def __init__(
-        self, has_successors: Callable[[], bool], is_there: Callable[[], bool], changed: Callable[[], trio.Event]
+        self,
+        successors: bool,
+        is_there: Callable[[], bool],
+        changed: Callable[[], trio.Event],
+        appointed: Callable[[], bool] = lambda: False,
     ) -> None:
-        self._has_successors = has_successors
-        self._successors = has_successors()
+        self._successors = successors
+        self._appointed = appointed
         self._is_there = is_there
         self._changed = changed
         self._next = changed()
@@ -62,7 +67,7 @@ class OwnerSearch:
         if self._lost is None:
             wait_s = RESTARTED_S if isinstance(error, JobNotFound) else SUCCESSION_S
             self._lost, self._lost_s, self._until = error, trio.current_time(), trio.current_time() + wait_s
-        self._successors |= self._has_successors()  # a call may begin before they are appointed
+        self._successors = self._successors or self._appointed()
         was_slow = isinstance(error, ConnectionLost) and self._is_there()
         if was_slow and self._successors:
             self._until = min(trio.current_time(), self._lost_s + SUSPECTED_S) + SUCCESSION_S
