@@ -46,7 +46,9 @@ class FolderHasher:
 
         Waits at most `timeout_s`. Hashing continues afterwards, so that a later request finds the result.
         """
-        if any(row["root"] == root for row in self._local.rows) or self.nursery is None:
+        # A part of the model in the cache, such as the tokenizer of a successor, must not hide the whole file.
+        whole = (row for row in self._local.rows if row["bytes"] == row["total_bytes"])
+        if any(row["root"] == root for row in whole) or self.nursery is None:
             return
         if name in self._local.found and name not in self._opening:
             self._opening[name] = trio.Event()

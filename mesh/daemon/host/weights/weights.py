@@ -561,7 +561,7 @@ class SiteWeights:
         """The local folders that may hold a job's model, whose content id is `word`."""
         known = self._contents.get(word)
         if known is not None:
-            return [known.path] if known.path else []
+            return [known.path] if known.path else await self._open_found(known.name)
         paths = await self._candidates(model)
         if self._beside is not None and self._models is None:
             beside = await trio.to_thread.run_sync(self._beside.find, word)
