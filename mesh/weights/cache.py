@@ -286,6 +286,7 @@ class WeightsCache:
         """Return the cached model with this manifest, creating an empty one if needed. Raises OSError."""
         model = self.find(manifest.root)
         if model is None:
+            self.path.mkdir(mode=0o700, parents=True, exist_ok=True)  # as a model's parent it would be open to others
             model = self.models[manifest.root] = CachedModel(self.path / manifest.root.hex(), manifest)
         model.touch()
         return model
