@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Self, Unpack
 import grpc
 import trio
 
+from mesh.client import marks
 from mesh.client.base import ClientBase, StreamBase
 from mesh.client.failover import PeerCandidates
 from mesh.client.handle import AGAIN_S, Handle, checked_end, found, warn_of, watch_ended
@@ -150,12 +151,29 @@ class Mesh(ClientBase):
             try:
                 connection = self._connection_for(request)
                 await meet(connection)
+                if marks.relies_on_marks(request):
+                    await self._check_marks(connection)
                 reply = await unary(connection, getattr(connection.stub, method), request, what, deadline_s)
             except MeshError as error:
                 await self._turn(places, error, first)
             else:
                 self._learn(reply, request)
                 return reply
+
+    async def _check_marks(self, connection: Connection) -> None:
+        """Raise the `marks.refusal` of a peer, if a member that answers shows one."""
+
+        async def status(at: Connection, deadline_s: float) -> dict[str, Any]:
+            return document_from((await unary(at, at.stub.Status, pb.StatusRequest(), "status", deadline_s)).json)
+
+        own, witness = await status(connection, ASK_S), dict[str, Any]()
+        for address in marks.witnesses(own):
+            with suppress(MeshError), closing(self._dial(address)) as other:
+                await meet(other)
+                witness = await status(other, marks.WITNESS_S)
+                break
+        if (refused := marks.refusal(own, witness, is_home=connection.address == self._home)) is not None:
+            raise refused
 
     async def _ask_owner(
         self, method: str, request: Any, what: str, deadline_s: float = ASK_S, *, anywhere: bool = True

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Self, Unpack
 
 import grpc
 
+from mesh.client import marks
 from mesh.client.base import ClientBase, StreamBase
 from mesh.client.failover import PeerCandidates
 from mesh.client.handle import AGAIN_S, Handle, checked_end, found, warn_of, watch_ended
@@ -227,12 +228,28 @@ class Mesh(ClientBase):
         while True:
             try:
                 connection = self._connection_for(request)
+                if marks.relies_on_marks(request):
+                    self._check_marks(connection)
                 reply = connection.ask(getattr(connection.stub, method), request, what, deadline_s)
             except MeshError as error:
                 self._turn(places, error, first)
             else:
                 self._learn(reply, request)
                 return reply
+
+    def _check_marks(self, connection: Connection) -> None:
+        """Raise the `marks.refusal` of a peer, if a member that answers shows one."""
+
+        def status(at: Connection, deadline_s: float) -> dict[str, Any]:
+            return document_from(at.ask(at.stub.Status, pb.StatusRequest(), "status", deadline_s).json)
+
+        own, witness = status(connection, ASK_S), dict[str, Any]()
+        for address in marks.witnesses(own):
+            with suppress(MeshError), closing(self._dial(address)) as other:
+                witness = status(other, marks.WITNESS_S)
+                break
+        if (refused := marks.refusal(own, witness, is_home=connection.address == self._home)) is not None:
+            raise refused
 
     def _ask_owner(
         self, method: str, request: Any, what: str, deadline_s: float = ASK_S, *, anywhere: bool = True

@@ -1,5 +1,7 @@
 """`trusted_only` follows the cluster's marks through every recovery: the real control plane, in virtual time."""
 
+import json
+
 import pytest
 from sites import running
 
@@ -10,6 +12,8 @@ from mesh.rpc.client_bridge import unary
 from mesh.version import Release
 from mesh.wire.v1.identity_pb2 import TrustRequest
 from mesh.wire.v1.identity_pb2_grpc import IdentityStub
+from mesh.wire.v1.mesh_pb2 import TrainSpec
+from simulations.peers.training import ASKED
 
 ONLY = {"trusted_only": True}
 
@@ -94,3 +98,26 @@ def test_a_site_cannot_vouch_for_itself():
         with pytest.raises(Damaged, match="not signed by this cluster's authority"):
             at_a.take_marks(forged)
         assert [at_a.trusts(site) for site in "abc"] == [True, False, False]
+
+
+def test_a_replica_leaves_a_site_that_loses_its_mark():
+    with running("abcd", 12.0) as mesh:
+        mark(mesh, "abc")
+        job = mesh.submit(ONLY | {"replicas": 2})
+        (leaving,) = {shard.site for stage in job.plan.replicas[0].stages for shard in stage.shards}
+        mark(mesh, leaving, trusted=False)
+        mesh.wait(10)
+        assert {worker.site for worker in mesh.simulation.floor.workers} == set("abc") - {leaving}
+
+
+def test_a_training_leaves_a_site_that_loses_its_mark():
+    with running() as mesh:
+        mark(mesh, "ab")
+        asked = ASKED | {"options": ASKED["options"] | {"rounds": 100}}
+        spec = TrainSpec(program=b"toy", asked_json=json.dumps(asked), constraints_json=json.dumps(ONLY))
+        mesh.ask("a", lambda client: client._ask("Train", spec, "train"))
+        assert mesh.served().sites == {"a", "b"}
+        mark(mesh, "b", trusted=False)
+        mesh.wait(10)
+        assert {worker.site for worker in mesh.simulation.floor.workers} == {"a"}
+        mesh.cancel("a", mesh.jobs()[0])

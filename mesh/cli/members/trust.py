@@ -24,7 +24,7 @@ def trust(sites: Sites, *, peer: Peer = None, json: Json = False, debug: Debug =
 def untrust(sites: Sites, *, peer: Peer = None, json: Json = False, debug: Debug = False) -> None:
     """Remove the trust marks of sites.
 
-    Jobs with trusted_only leave those sites at once.
+    Jobs with trusted_only leave those sites within seconds.
 
     Example: mesh untrust fra
     """

@@ -1,0 +1,49 @@
+"""Keeps a job with `trusted_only` from a peer of 0.3, which would own it without knowing the trust marks. Pure.
+
+Such a peer cannot tell whether the cluster has marks, so the client asks a newer member.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+from mesh.common.address import peer_address
+from mesh.errors import MeshError, PeerUnreachable, RequestError
+from mesh.wire.v1 import mesh_pb2 as pb
+
+#: The first protocol with trust marks, and how many members of it are asked.
+MARKS_PROTOCOL, ASKED = 4, 3
+#: The timeout of each of those calls.
+WITNESS_S: Final = 3.0
+
+
+def relies_on_marks(request: object) -> bool:
+    """Whether a request would start a job with `trusted_only`."""
+    with suppress(ValueError, AttributeError):
+        if isinstance(request, pb.JobSpec | pb.TrainSpec) and request.request:
+            return str(json.loads(request.constraints_json).get("trusted_only")).lower() in ("true", "yes", "on", "1")
+    return False
+
+
+def witnesses(status: Mapping[str, Any]) -> list[str]:
+    """The addresses of members that know marks, if the peer with this `status` is in a cluster and does not."""
+    if "trusted" in status.get("identity", ("trusted",)):
+        return []
+    live = (each for each in status["members"] if each["state"] == "alive")
+    return [peer_address(each) for each in live if (each.get("protocols") or [0])[-1] >= MARKS_PROTOCOL][:ASKED]
+
+
+def refusal(status: Mapping[str, Any], witness: Mapping[str, Any], *, is_home: bool) -> MeshError | None:
+    """The error for a peer that knows no marks, if the status of a `witness` shows that the cluster has some.
+
+    For a peer that only a failover has led to, it is one after which the client tries the next.
+    """
+    if witness.get("identity", {}).get("trusted") is None:
+        return None
+    return (RequestError if is_home else PeerUnreachable)(
+        f"{status['site']} is too old to know the cluster's trust marks, so it cannot keep trusted_only: "
+        f"upgrade it, or submit at {witness['site']}"
+    )
