@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -17,6 +17,7 @@ from mesh.app.datadir import DataDir
 from mesh.app.members import InThread, capabilities, listed_by, ports_of, remember_members, trusts_fabric, watch_members
 from mesh.app.peer import Peer
 from mesh.app.reaching import PeerDialer
+from mesh.app.sleeping import work_of_devices, work_of_peer
 from mesh.config import PeerConfig
 from mesh.daemon.host.links import WorkerLinks
 from mesh.daemon.host.loading import Loader
@@ -46,6 +47,9 @@ from mesh.daemon.owner.restart.listed import ListedModels
 from mesh.daemon.owner.restart.store import JobStore
 from mesh.daemon.owner.succession.replication import JobReplicator
 from mesh.daemon.owner.succession.successor import Adopt, Successor
+from mesh.daemon.power.machine import Machine
+from mesh.daemon.power.service import Power
+from mesh.daemon.power.sleep import IN_USE
 from mesh.daemon.services.any_job import AnyJob
 from mesh.daemon.services.mesh_service import MeshServicer, Read
 from mesh.daemon.services.model_directory import ModelDirectory
@@ -95,6 +99,9 @@ class Surroundings:
     refuses: Callable[[str], Awaitable[bool]]
     #: Persists served jobs across a restart.
     store: JobStore
+    machine: Machine
+    #: Why the site's last attempt to sleep has failed, if it has.
+    sleep_failure: str = ""
     keep_paused: Callable[[bool], None] = lambda paused: None
     cluster: Cluster | None = None
     switch: Switching | None = None
@@ -130,6 +137,8 @@ class ControlPlane:
         #: Called after each change with the bytes that jobs leave free on each device, and the spare bytes that they
         #: would give up.
         self.on_load: Callable[[Mapping[str, int], Mapping[str, int]], None] = lambda free_bytes, spare_bytes: None
+        #: Each returns further work that keeps the site awake, or "".
+        self.other_work: list[Callable[[], str]] = []
 
         links = WorkerLinks(
             site=site,
@@ -235,6 +244,20 @@ class ControlPlane:
             proves=proves,
         )
         self.service.leases.owner_of = self.peer.owner_of
+        self.power = self.view.sleepers = Power(
+            config,
+            gossip,
+            self.view,
+            s.machine,
+            wall=s.wall,
+            spawn=s.nursery.start_soon,
+            revoked=self.peer.revoked_others,
+            is_authority=lambda: s.cluster is not None and s.cluster.authority is not None,
+            work=lambda: next(filter(None, self._work()), ""),
+            failure=s.sleep_failure,
+        )
+        self.peer.departure = self.power.departure
+        self.peer.presence.power, self.peer.presence.remembered = self.power.described, self.power.records.last_seen
         self.any_job = AnyJob(
             self.registry,
             self.view,
@@ -249,7 +272,8 @@ class ControlPlane:
         self.directory: ModelDirectory | None = None
         if weights is not None:
             weights.names.is_open = self.registry.is_open
-            self.directory = ModelDirectory(
+            weights.local.asleep = partial(self.power.entries, HELD)
+            self.directory = self.registry.sources = ModelDirectory(
                 self.registry,
                 weights,
                 self.view,
@@ -334,6 +358,7 @@ class ControlPlane:
             self.measuring,
             s.cluster,
             guard=s.guard,
+            power=self.power,
             weights=weights,
             owner=self.owner,
             state_ticket=s.state_ticket,
@@ -352,6 +377,7 @@ class ControlPlane:
         """
         self._around.gossip.remember(known)
         self._around.gossip.publish(RELEASE_KEY, THIS_RELEASE.to_dict())
+        self.power.publish()  # before its devices, so that no site takes it for one that never sleeps
         self._publish_capabilities()
         self._publish_load()
         self.keeper.restore(self.listed.is_wanted)
@@ -376,6 +402,7 @@ class ControlPlane:
         """
         gossip = self._around.gossip
         nursery.start_soon(self.service.run)
+        nursery.start_soon(self.power.run)
         nursery.start_soon(self.owner.run)
         nursery.start_soon(self.delegator.run)
         if self.directory is not None:
@@ -390,6 +417,16 @@ class ControlPlane:
         nursery.start_soon(watch_members, gossip, self.registry, self.view, self.peer.presence)
         remember = partial(remember_members, presence=self.peer.presence)
         nursery.start_soon(remember, gossip, data, self._around.config.site, cluster, self._around.in_thread)
+
+    def _work(self) -> Iterator[str]:
+        """Yield what keeps this site awake. The peer of a site that gives its nodes back stays, and so is no reason."""
+        config = self._around.config
+        yield from work_of_devices(config.site, self.load, self.peer.all_jobs())
+        yield from (work() for work in self.other_work)
+        if config.sleep_command:
+            yield from work_of_peer(self.registry, self.any_job.requests)
+            if self.peer.pause_status() == {"paused": True, "paused_for": ""}:
+                yield IN_USE
 
     def _publish_capabilities(self) -> None:
         # A site that has lost its devices leaves the former ones published; they accept no work.

@@ -38,6 +38,8 @@ from mesh.daemon.network.relaying import keep_detours
 from mesh.daemon.owner.restart.store import JobFolder
 from mesh.daemon.page.documents import Documents
 from mesh.daemon.page.failures import publish_failures
+from mesh.daemon.power.machine import LocalMachine
+from mesh.daemon.power.sleep import IN_USE
 from mesh.daemon.services.audit import Audit
 from mesh.daemon.services.drill_service import DrillServicer
 from mesh.daemon.services.identity_service import IdentityServicer
@@ -67,13 +69,16 @@ logger = logging.getLogger(__name__)
 
 @asynccontextmanager
 async def open_peer(
-    config: PeerConfig, data: DataDir, forks: ForkServer, found: list[LocalDevice]
+    config: PeerConfig, data: DataDir, forks: ForkServer, found: list[LocalDevice], sleep_failure: str = ""
 ) -> AsyncIterator[Peer]:
-    """Run a peer for the block, on the devices that discovery `found`. Raises the MeshError that prevents its start."""
+    """Run a peer for the block, on the devices that discovery `found`. Raises the MeshError that prevents its start.
+
+    `sleep_failure` is why the machine did not stop when this process last left the mesh for that.
+    """
     async with open_foundation(config, data, forks, found) as base:
         audit = Audit(base.cluster)
         guard = Guard(base.proofs.authenticate, audit.refused)
-        control = _control_plane(config, base, guard, data)
+        control = _control_plane(config, base, guard, data, sleep_failure)
         sharing = SharingServicer(config, base.gossip, control, guard)
         if data.is_paused:
             await control.peer.pause(True)
@@ -81,6 +86,10 @@ async def open_peer(
         if base.tasks is not None:
             control.on_load = base.tasks.leave
             control.load.spare.of_tasks = base.tasks.device_bytes
+            control.peer.tasks_idle = base.tasks.idle
+            control.other_work.append(base.tasks.work)
+        control.other_work.append(base.weights.work)
+        control.other_work.append(lambda: IN_USE if sharing.lender.gives_way_to_owner else "")
         events, open_calls = MessageLog(), OpenCalls()
         pacer = GossipPacer(base.gossip, has_jobs=control.peer.knows_jobs, has_users=lambda: open_calls.of_users > 0)
         open_calls.on_user = pacer.wake
@@ -123,7 +132,9 @@ async def open_peer(
             base.nursery.cancel_scope.cancel()
 
 
-def _control_plane(config: PeerConfig, base: Bootstrap, guard: Guard, data: DataDir) -> ControlPlane:
+def _control_plane(
+    config: PeerConfig, base: Bootstrap, guard: Guard, data: DataDir, sleep_failure: str
+) -> ControlPlane:
     """Build the control plane on this machine's real processes and files."""
     reaching, weights, cluster = base.reaching, base.weights, base.cluster
     appointments = Appointments(config.site)
@@ -153,6 +164,8 @@ def _control_plane(config: PeerConfig, base: Bootstrap, guard: Guard, data: Data
             adopt=weights.adopt,
             refuses=reaching.refuses,
             store=JobFolder(config.data_dir / "served"),
+            machine=LocalMachine(config.data_dir, config.exclude_interfaces),
+            sleep_failure=sleep_failure,
             keep_paused=data.keep_paused,
             cluster=cluster,
             switch=base.switch,
@@ -216,6 +229,8 @@ def _more_services(config: PeerConfig, base: Bootstrap, control: ControlPlane, g
         host=base.tasks,
         weights=base.weights,
         everybody=everybody,
+        asleep=partial(control.power.entries, OFFER),
+        spawn=base.nursery.start_soon,
     )
     yield tasks_pb2_grpc.add_TasksServicer_to_server, tasks
 
@@ -289,6 +304,16 @@ async def _keep_nodes(config: PeerConfig, nodes: Nodes, base: Bootstrap, control
         if base.tasks is not None:
             await base.tasks.idle()
 
+    async def keep(wanted: bool, move_s: float) -> None:
+        if not wanted:
+            nodes.announce_leaving()
+            with trio.move_on_after(move_s):
+                await idle()
+            await control.service.vacate("sleeps")
+        nodes.want(wanted)
+
+    control.power.keep_nodes = keep
+    control.other_work.append(lambda: "" if nodes.staying else "it waits for its nodes")
     await nodes.run(base.place, on_change=changed, idle=idle)
 
 

@@ -10,8 +10,10 @@ import importlib
 import logging
 import os
 import signal
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager
+from functools import partial
 from typing import TYPE_CHECKING
 
 import trio
@@ -31,9 +33,9 @@ if TYPE_CHECKING:
 
 
 def run(config: PeerConfig, on_ready: Callable[[], None], tell: Callable[[str], None]) -> None:
-    """Run a peer until SIGTERM or SIGINT. `tell` gets a line for each reason why its start waits.
+    """Run a peer until SIGTERM or SIGINT, and again after each sleep.
 
-    Raises the MeshError that prevented the start.
+    `tell` gets a line for each reason why its start waits. Raises the MeshError that prevented the start.
     """
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
     # Otherwise a thread spins on every core for a tenth of a second, in each process that imports numpy.
@@ -70,16 +72,23 @@ async def _guarded(config: PeerConfig, on_ready: Callable[[], None], tell: Calla
         try:
             async with _started(config, tell) as peer:
                 from mesh.app.greeting import greet, wait_for_hub
+                from mesh.app.sleeping import serve_until_departure, stop_machine, unless_stopped
+                from mesh.daemon.power.machine import LocalMachine
 
+                machine = LocalMachine(config.data_dir)
                 up.set()
                 await wait_for_hub(peer, stop)
                 on_ready()
                 greet(peer)
                 notify("READY=1")
                 nursery.start_soon(keep_alive)
-                await stop.wait()
-                notify("STOPPING=1")
-                await peer.leave()
+                departure = await serve_until_departure(peer, stop)
+            while departure is not None:
+                failure = await unless_stopped(partial(stop_machine, departure, machine, time.time), stop)
+                if failure is None:
+                    break
+                async with _started(config, tell, failure) as peer:
+                    departure = await serve_until_departure(peer, stop)
         except* MeshError:
             # Ctrl-C in a terminal also kills the start-up subprocesses. Their failure is then no error.
             if up.is_set() or not stop.is_set():
@@ -88,7 +97,7 @@ async def _guarded(config: PeerConfig, on_ready: Callable[[], None], tell: Calla
 
 
 @asynccontextmanager
-async def _started(config: PeerConfig, tell: Callable[[str], None]) -> AsyncIterator[Peer]:
+async def _started(config: PeerConfig, tell: Callable[[str], None], sleep_failure: str = "") -> AsyncIterator[Peer]:
     """Wait for the machine, lock the data directory, and run the peer for the block. Raises MeshError."""
     with ExitStack() as locked:  # outermost, because `mesh down` returns as soon as the lock is free
         async with ForkServer.open() as forks:
@@ -106,7 +115,7 @@ async def _started(config: PeerConfig, tell: Callable[[str], None]) -> AsyncIter
                     found = await discover(config, config.data_dir, pytorch=pytorch) if config.has_local_devices else []
             from mesh.app.daemon import open_peer
 
-            async with open_peer(config, data, forks, found) as peer:
+            async with open_peer(config, data, forks, found, sleep_failure) as peer:
                 yield peer
 
 
@@ -125,6 +134,7 @@ async def _signals(
             if stop.is_set():
                 signal.signal(number, signal.SIG_DFL)
                 os.kill(os.getpid(), number)
+            notify("STOPPING=1")
             stop.set()
             if not up.is_set():
                 starting.cancel()

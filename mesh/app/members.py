@@ -19,6 +19,7 @@ from mesh.daemon.network.presence import Presence, processor_name
 from mesh.daemon.network.view import MeshView
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.restart.listed import key_of
+from mesh.daemon.power.entry import POWER, read_power
 from mesh.devices.local import LocalDevice
 from mesh.errors import ConfigError
 from mesh.gossip import Gossip
@@ -95,11 +96,11 @@ def ports_of(gossip: Gossip, site: str) -> str:
 async def watch_members(gossip: Gossip, registry: Registry, view: MeshView, presence: Presence) -> None:
     """Dispatch gossip's events until cancelled.
 
-    Jobs are notified of sites that are suspected, dead or gone, and the view of new link reports. Sites with an
+    Jobs are notified of sites that are suspected, dead, gone or asleep, and the view of new link reports. Sites with an
     incompatible release are logged.
     """
     logged: dict[str, str] = {}
-    with gossip.events(LINKS, RELEASE_KEY) as events:
+    with gossip.events(LINKS, RELEASE_KEY, POWER) as events:
         async for event in events:
             presence.note(event.kind, event.site)
             # A peer of 0.1.0 publishes no release, so any event may be the first sign of it.
@@ -111,6 +112,9 @@ async def watch_members(gossip: Gossip, registry: Registry, view: MeshView, pres
                 logger.warning("%s", reason)
             if (event.kind, event.key) == ("updated", LINKS):
                 view.links_published(event.site)
+            if event.key == POWER and (power := read_power(gossip.entry(event.site, POWER))).is_asleep:
+                for coordinator in () if power.is_preempted else registry:
+                    coordinator.site_sleeps(event.site)
             if event.kind in ("suspect", "dead", "left"):
                 for coordinator in registry:
                     coordinator.site_left(event.site, announced=event.kind == "left")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import asdict, replace
 from typing import Any
 
@@ -27,6 +27,7 @@ from mesh.daemon.owner.job import MAX_KEEP_ALIVE_S, OwnedJob
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.requests.counters import RequestTotals
 from mesh.daemon.owner.succession.claims import FINISHED, WITHDRAWN, Proves, between_owners, by_id, owned, withdrawn
+from mesh.daemon.power.sleep import Departure
 from mesh.daemon.trust.cluster import Cluster
 from mesh.daemon.trust.guard import Guard
 from mesh.gossip import Gossip
@@ -78,7 +79,7 @@ class Peer:
         self._view = view
         self._service = service
         self._state = "serving"
-        self.presence = Presence(gossip, wall, self._revoked_others)
+        self.presence = Presence(gossip, wall, self.revoked_others)
         #: `HOST:PORT` of gossip and control in the site's own network. It stays if the site turns out outbound-only.
         self.local_address = str(gossip.address)
         self._drained = False
@@ -86,6 +87,9 @@ class Peer:
         self._is_paused, self._paused_for = False, ""
         #: Called when the last requests have ended, just before the peer announces that it leaves.
         self.on_leave: Callable[[], None] = lambda: None
+        #: Waits until the site has no unfinished task, and until its peer is to leave for a sleep or after a notice.
+        self.tasks_idle: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+        self.departure: Callable[[], Awaitable[Departure]]
         #: False while the machines of this site are about to go: jobs then move to other sites.
         self.staying = True
         #: Why each address to join through does not answer, while this peer is alone.
@@ -112,7 +116,8 @@ class Peer:
         """The `HOST:PORT` at which this peer receives gossip and gRPC calls."""
         return str(self._gossip.address)
 
-    def _revoked_others(self) -> list[str]:
+    def revoked_others(self) -> list[str]:
+        """The other sites that are shut out."""
         revoked = [] if self._cluster is None else self._cluster.describe()["revoked"]
         return [site for site in revoked if site != self.site]
 
@@ -151,6 +156,18 @@ class Peer:
     def _is_drained(self) -> bool:
         return self._drained or self._service.is_paused
 
+    async def depart(self, departure: Departure) -> None:
+        """Leave for a sleep or after a notice. Work has the departure's time to end or move, tasks included."""
+        self._state = "leaving"
+        self.drain(True)
+        with trio.move_on_after(max(departure.move_s, 0.0 if departure.is_preempted else GRACE_S)):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._registry.close, GRACE_S)
+                with trio.move_on_after(departure.move_s):
+                    await self._service.load.idle()
+                    await self.tasks_idle()
+        await self._announce_leave()
+
     async def leave(self) -> None:
         """Finish the peer's own requests, let other owners move their jobs away, and announce that the peer leaves."""
         self._state = "leaving"
@@ -160,6 +177,9 @@ class Peer:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._registry.close, GRACE_S)
                 await self._service.load.idle()
+        await self._announce_leave()
+
+    async def _announce_leave(self) -> None:
         self.on_leave()
         await self._gossip.leave(LEAVE_S)
         with trio.move_on_after(GRACE_S):
@@ -232,6 +252,11 @@ class Peer:
             return (found[0], PublishedJob()) if member is not None and member.state == "suspect" else found
         lost = owned(self._gossip.lost_entries("jobs", PARKED_S), self._proves, lambda site: not alive(site)).get(job)
         return None if lost is None or job in self.withdrawn() else (lost[0], PublishedJob())
+
+    def all_jobs(self) -> list[tuple[str, PublishedJob]]:
+        """Every job of the mesh that has not ended, with its gossip entry."""
+        own = [(each.job.id, _published(each.job)) for each in self._registry if not each.job.ended]
+        return own + [(job, entry) for job, (_, entry) in self.claimed().items()]
 
     def knows_jobs(self) -> bool:
         """Whether any site has a job that has not ended."""
@@ -331,6 +356,7 @@ class Peer:
             known=self._gossip.known(),
             unanswered=self.unanswered,
             namesakes=self.namesakes(),
+            power=self.presence.power(),
             black_holes={site: each.black_holes for site, each in paths.items() if each is not None},
         )
         if (cluster := self._cluster) is not None:
@@ -429,10 +455,14 @@ def _shortened(model: str) -> str:
 
 def _entry(job: OwnedJob, used_s: float | None = None) -> dict[str, Any]:
     """Build a job's record for the gossip entry "jobs". `used_s` is the Unix time of its last request."""
-    title = job.ownership
     if job.withdrawn:
         state = FINISHED if job.state == FINISHED else WITHDRAWN
-        return PublishedJob(state=state, appointments=title.appointments).to_entry()
+        return PublishedJob(state=state, appointments=job.ownership.appointments).to_entry()
+    return _published(job, used_s).to_entry(always=("model", "epoch", "priority", "user", "held"))
+
+
+def _published(job: OwnedJob, used_s: float | None = None) -> PublishedJob:
+    title = job.ownership
     return PublishedJob(
         model=_shortened(job.model_name),
         fingerprint=job.fingerprint.sampled,
@@ -457,5 +487,7 @@ def _entry(job: OwnedJob, used_s: float | None = None) -> dict[str, Any]:
         workload=job.workload,
         listed=job.listed,
         confined=job.confines_prompts,
-        waiting=job.waiting[:MAX_WAITING_CHARACTERS] if job.lacking or title.dormant else "",
-    ).to_entry(always=("model", "epoch", "priority", "user", "held"))
+        waiting=job.waiting[:MAX_WAITING_CHARACTERS] if job.lacking or (title.dormant and job.wakes is None) else "",
+        waking="" if job.wakes is None else job.waiting[:MAX_WAITING_CHARACTERS],
+        wakes=job.wakes or (),
+    )

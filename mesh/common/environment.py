@@ -21,6 +21,7 @@ KNOWN = tuple(
         *("engine", "nodes", "engine_options", "mdns", "port_mapping", "trusted_fabric", "ucx_dir"),
         *("weights_rate", "reserve", "llama_library", "enforce_eager", "logs"),
         *("inbound", "proxy", "download_drafts", "model_stores", "exclude_interfaces", "price_per_hour"),
+        *("sleep_command", "sleep_after_s", "in_use_command", "wake_users", "wake", "budget_per_day", "notice_command"),
     )
 )
 #: Variables that Kubernetes sets in every pod beside a service called "mesh".

@@ -30,6 +30,7 @@ from mesh.common.environment import PREFIX
 from mesh.common.prefix_folder import PrefixFolder
 from mesh.common.stored_formats import newer_format
 from mesh.common.user_text import EncodingError, decode
+from mesh.config.power import MAX_WOKEN, SLEEP_AFTER_S, Command, WakeMethod
 from mesh.config.served_model import ServedModels
 from mesh.config.values import (
     AUTO,
@@ -56,6 +57,7 @@ from mesh.config.values import (
     Table,
     Target,
     Targets,
+    WakeMethods,
     Words,
     choice,
     patterns_in_file,
@@ -156,6 +158,21 @@ class PeerConfig(BaseSettings):
     device: Devices = ()
     #: What an hour of this machine costs, in the currency that all sites use. A device adds its own with `price=`.
     price_per_hour: float = Field(default=0.0, ge=0.0, le=MAX_PRICE)
+    #: The command with which this machine stops or suspends itself once it has been idle for `sleep_after_s`.
+    sleep_command: Command = ()
+    #: The idle seconds after which the site sleeps; 600 if it has a `sleep_command`. A site with an `engine` needs only
+    #: this setting, and gives its nodes back.
+    sleep_after_s: float | None = Field(default=None, ge=1.0, le=1e7)
+    #: A command that succeeds while the owner uses the machine. The default asks the system for the last input.
+    in_use_command: Command = ()
+    #: Patterns of the users whose work may wake this site. Guests match only their own name, or `@guests`.
+    wake_users: SitePatterns = Field(default=("*",), max_length=256)
+    #: The sites that this one wakes, each with its `mac` or its `command`.
+    wake: WakeMethods = Field(default={}, max_length=MAX_WOKEN)
+    #: What the sites that this one wakes may cost in a day (UTC). Without it, no site with a price is woken.
+    budget_per_day: float | None = Field(default=None, ge=0.0, le=1e12)
+    #: A command that succeeds once this machine is about to be taken away, and may print the seconds that are left.
+    notice_command: Command = ()
     #: For drills: addresses of peers that this one does not reach.
     cut: Targets = ()
     #: For drills: round-trip times in milliseconds that are added on the way to other peers, by their address.
@@ -291,6 +308,18 @@ class PeerConfig(BaseSettings):
         return parse_specs(self.device) if self.has_devices else ()
 
     @property
+    def sleeps_after_s(self) -> float:
+        """The idle seconds after which this site sleeps; 0 if it never does."""
+        return self.sleep_after_s or (SLEEP_AFTER_S if self.sleep_command else 0.0)
+
+    @property
+    def wake_methods(self) -> dict[str, WakeMethod]:
+        """The sites that this one wakes. A site that sleeps by giving its nodes back wakes itself."""
+        is_own_waker = self.sleeps_after_s and not self.sleep_command
+        others = {site: method for site, method in self.wake.items() if site != self.site}
+        return others | ({self.site: self.wake.get(self.site, WakeMethod.model_validate({}))} if is_own_waker else {})
+
+    @property
     def has_devices(self) -> bool:
         """Whether this site offers compute devices: False for `--device none`."""
         return self.device != NO_DEVICE
@@ -371,6 +400,13 @@ def load(
         raise ConfigError("http_certificate and http_key: give both files, or neither")
     if unknown := config.resource_files.keys() - config.resources.keys():
         raise ConfigError(f"resource_files {origins['resource_files']}: declare {min(unknown)!r} in `resources` too")
+    if config.sleep_after_s and not config.sleep_command and config.engine == "local":
+        raise ConfigError(
+            f'sleep_after_s {origins["sleep_after_s"]}: add sleep_command = "systemctl suspend" or the like'
+        )
+    for site, method in config.wake.items():
+        if site != config.site and not (method.mac or method.command):
+            raise ConfigError(f"wake.{site} {origins['wake']}: give the site's mac, or a command that starts it")
     for key in ("listen", "http"):
         address = getattr(config, key)
         if (
@@ -428,6 +464,9 @@ def _read_toml(path: Path, origin: str) -> dict[str, Any]:
     for key in document:
         if key not in KEYS:
             raise ConfigError(f"{key} in {path}: no such key{_nearest(key)}")
+    for site, method in wake.items() if isinstance(wake := document.get("wake"), dict) else ():
+        for key in sorted(set(method).intersection(KEYS) if isinstance(method, dict) else ()):
+            raise ConfigError(f"{key} in {path}: move it above [wake.{site}], or it is a key of that table")
     if isinstance(aliases := document.get("aliases"), dict):
         for name, target in aliases.items():
             if name in KEYS:
@@ -458,7 +497,8 @@ def _explained(error: ValidationError, values: Mapping[str, Any], origins: Mappi
     first = next((detail for detail in details if str(detail["loc"][0]) in values), details[0])
     key = str(first["loc"][0])
     message = first["msg"].removeprefix("Value error, ")
-    shown = key if key == "proxy" else f"{key}={_short(values.get(key))}"  # its URL may have a password
+    shown = ".".join(map(str, first["loc"][:3])) if key == "wake" else f"{key}={_short(values.get(key))}"
+    shown = key if key == "proxy" or key.endswith("_command") else shown  # they may have a password
     return f"{shown} {origins.get(key, 'by default')}: {message}"
 
 

@@ -16,6 +16,7 @@ from pydantic_settings import NoDecode
 
 from mesh.common.address import DEFAULT_ADDRESS, HTTP_PORT, PORT, join_address, split_address, with_port
 from mesh.common.resources import read_resources
+from mesh.config.power import WakeMethod
 from mesh.devices.spec import KINDS, parse_specs
 from mesh.devices.units import parse_bytes, parse_rate
 from mesh.errors import ConfigError
@@ -272,6 +273,7 @@ Aliases = Annotated[dict[str, str], NoDecode, BeforeValidator(_table), AfterVali
 Amounts = Annotated[dict[str, float], NoDecode, BeforeValidator(_amounts)]
 FilePatterns = Annotated[tuple[Annotated[str, AfterValidator(_file_pattern)], ...], BeforeValidator(patterns_in_file)]
 FilesByName = Annotated[dict[str, FilePatterns], NoDecode, BeforeValidator(_table)]
+WakeMethods = Annotated[dict[Name, WakeMethod], NoDecode, BeforeValidator(_table)]
 Table = Annotated[dict[str, Any], NoDecode, BeforeValidator(_table)]
 #: Bytes, such as "200GB", or empty.
 Size = Annotated[str, AfterValidator(_size)]

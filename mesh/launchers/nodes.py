@@ -54,6 +54,9 @@ class Nodes:
         self._on_change: Callable[[], None]
         self._idle: Callable[[], Awaitable[None]]
         self._nodes: dict[str, RemoteNode] = {}
+        #: Set while the site wants nodes, and the scope in which it keeps them.
+        self._wanted, self._keeping = trio.Event(), trio.CancelScope()
+        self._wanted.set()
 
     def __iter__(self) -> Iterator[RemoteNode]:
         """The nodes that the site has now."""
@@ -71,6 +74,19 @@ class Nodes:
             raise WorkerError(f"{device}: its node is gone")
         return node.machine
 
+    def announce_leaving(self) -> None:
+        """Have jobs and tasks move away from the present nodes."""
+        self.staying = False
+        self._on_change()
+
+    def want(self, wanted: bool) -> None:
+        """Ask for nodes again, or give them back and ask for none."""
+        if wanted:
+            self._wanted.set()
+        elif self._wanted.is_set():
+            self._wanted = trio.Event()
+            self._keeping.cancel()
+
     async def run(
         self, place: BindAddress, *, on_change: Callable[[], None], idle: Callable[[], Awaitable[None]]
     ) -> None:
@@ -82,19 +98,26 @@ class Nodes:
         self._on_change, self._idle = on_change, idle
         fabric = open_fabric("tcp")
         acceptor = Acceptor(fabric, fabric.listen(place))
-        pauses = Backoff(PAUSE_S, MOST_PAUSE_S)
         try:
             async with open_driver(fabric) as driver:
                 while True:
-                    served, why = await self._gang(driver, acceptor)
-                    if served:
-                        pauses.reset()
-                    pause_s = pauses.next_s()
-                    logger.warning("this site has no nodes: %s; it asks for others in %g s", why, pause_s)
-                    await trio.sleep(pause_s)
+                    await self._wanted.wait()
+                    with trio.CancelScope() as self._keeping:
+                        if self._wanted.is_set():
+                            await self._keep(driver, acceptor)
         finally:
             acceptor.close()
             fabric.close()
+
+    async def _keep(self, driver: Driver, acceptor: Acceptor) -> None:
+        pauses = Backoff(PAUSE_S, MOST_PAUSE_S)
+        while True:
+            served, why = await self._gang(driver, acceptor)
+            if served:
+                pauses.reset()
+            pause_s = pauses.next_s()
+            logger.warning("this site has no nodes: %s; it asks for others in %g s", why, pause_s)
+            await trio.sleep(pause_s)
 
     async def _gang(self, driver: Driver, acceptor: Acceptor) -> tuple[bool, str]:
         """Request one gang of nodes and manage it until it ends. Returns whether it became usable, and why it ended."""
@@ -152,7 +175,6 @@ class Nodes:
         """Wait for a node's termination warning, then for the jobs to move away. Returns why the gang ends."""
         await node.leaving.wait()
         logger.info("the scheduler ends %s soon: jobs move to other sites", node.name)
-        self.staying = False
-        self._on_change()
+        self.announce_leaving()
         await self._idle()
         return "the scheduler ended its time"

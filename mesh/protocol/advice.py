@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from mesh.errors import JobFailed, ModelError, PlanError, QuotaExceeded, WorkerError
-from mesh.protocol.job_states import MOVING, JobState
+from mesh.protocol.job_states import ASLEEP, MOVING, JobState
 from mesh.protocol.site_states import BY_TERMS, SiteState
 
 if TYPE_CHECKING:
@@ -26,6 +26,10 @@ _REMEDIES: Final = {
 
 def happening(status: JobStatus, progress: Callable[[dict[str, Any]], str] = lambda report: "it trains") -> str:
     """Describe what the job is doing or waiting for. `progress` formats the report of a training job."""
+    if status.condition == ASLEEP:
+        return "its sites sleep, and a request wakes them"
+    if status.state == JobState.PLANNING and status.waiting_for:
+        return f"it waits for {status.waiting_for}"
     if status.state == JobState.FETCHING:
         return f"{status.owner} downloads the model from its hub: {_loaded(status)}"
     if status.state == JobState.PLANNING:
@@ -60,7 +64,15 @@ def happening(status: JobStatus, progress: Callable[[dict[str, Any]], str] = lam
 
 def next_step(status: JobStatus, sites: Mapping[str, Mapping[str, Any]] | None = None) -> str:
     """Suggest what the user can do next, given the job's state, and each site's `state` and `cause`."""
-    if status.state == JobState.RECOVERING and status.waiting_for and (cures := list(_cures(sites or {}))):
+    if status.condition == ASLEEP:
+        return f"`mesh run {status.id}`"
+    is_waking = any(site["state"] == SiteState.WAKING for site in (sites or {}).values())
+    if (
+        status.state == JobState.RECOVERING
+        and status.waiting_for
+        and not is_waking
+        and (cures := list(_cures(sites or {})))
+    ):
         return ", or ".join(cures[:_NAMED])
     if status.workload and status.state in (JobState.READY, JobState.FINISHED):
         return f"`mesh publish {status.id} NAME` makes a model of what it has learnt"

@@ -64,10 +64,12 @@ TRANSITIONS: Final[Mapping[JobState, frozenset[JobState]]] = {
     JobState.FINISHED: frozenset(),
 }
 
-#: A job's condition is its state as people are told it. Only `recovering` has others than itself: these two, and
+#: A job's condition is its state as people are told it. Only `recovering` has others than itself: these, and
 #: `loading` if nothing was lost. A job is waiting while it lacks memory or sites, and moving to a better plan.
 WAITING: Final = "waiting"
 MOVING: Final = "moving"
+#: A job is asleep while its sites are, and nobody asks it. A restored job can also be asleep in the state `planning`.
+ASLEEP: Final = "asleep"
 
 #: The `workload` of a job that trains.
 TRAINING: Final = "training"

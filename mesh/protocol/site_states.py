@@ -17,6 +17,10 @@ class SiteState(StrEnum):
     #: It has missed a probe, and will soon be online or offline.
     SILENT = "silent"
     OFFLINE = "offline"
+    #: It has stopped its machine, or given its nodes back, because nobody needed it.
+    ASLEEP = "asleep"
+    #: A waker has started its machine, and its devices are not there yet.
+    WAKING = "waking"
 
 
 #: The states in which a site's peer answers calls.
@@ -27,3 +31,5 @@ BY_OWNER: Final = "by its owner"
 BY_TERMS: Final = "by its terms of lending"
 #: The cause of `OFFLINE` for a site that announced its departure.
 STOPPED: Final = "stopped"
+#: The cause of `DRAINING` and `OFFLINE` after a notice of preemption.
+PREEMPTED: Final = "preempted"

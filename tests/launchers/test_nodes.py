@@ -72,6 +72,16 @@ async def output(stream):
     return b"".join([data async for data in stream]).decode()
 
 
+async def test_a_site_that_sleeps_gives_its_nodes_back_and_asks_for_none_until_it_wakes(site):
+    assert (await site.changes.receive())[1]
+    site.want(False)
+    assert await site.changes.receive() == ([], False)
+    await trio.sleep(20 * keeping.PAUSE_S)
+    assert site.scheduler.gangs == 1
+    site.want(True)
+    assert (await site.changes.receive())[1] and site.scheduler.gangs == 2
+
+
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR2], ids=["kubernetes", "slurm"])
 async def test_processes_run_at_nodes_until_the_scheduler_takes_them_back(site, number):
     names, staying = await site.changes.receive()

@@ -17,6 +17,7 @@ from mesh.common.codec import decode, encode
 from mesh.daemon.jobs.memory import Claim
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.peers import LoadedShard
+from mesh.daemon.jobs.sleepers import NoSleepers
 from mesh.daemon.owner.coordinator import Coordinator
 from mesh.daemon.owner.helpers import Helpers
 from mesh.errors import DeadlineExceeded, JobNotFound, MeshError, PeerUnreachable, RequestError
@@ -335,6 +336,8 @@ class World:
 
     def reaches(self, one, other):
         return True
+
+    sleepers = NoSleepers()
 
     def look_for(self, site):
         pass

@@ -15,7 +15,8 @@ from mesh.protocol.site_states import SiteState
 
 def show_overview(document: Mapping[str, Any]) -> None:
     """Print a peer's status, to which `mesh.cli.view.status.overview` has added the `served` models."""
-    print_compact([_site(row, document["site"]) for row in document["sites"]], names=("devices",), right=("free",))
+    sites = [_site(row, document["site"]) for row in document["sites"]]
+    print_compact(sites, names=("devices",), right=("free",), notes=list(map(_power_note, document["sites"])))
     say("")
     if served := document["served"]:
         rows, notes = [_model(job) for job in served], [job["note"] for job in served]
@@ -47,9 +48,31 @@ def _state(row: Mapping[str, Any], here: str) -> tuple[str, ...]:
     if row["state"] == SiteState.OFFLINE:
         since = f" since {_moment(row['offline_since'])}" if row["offline_since"] else ""
         return row["state"] + since, row["cause"]
+    if row["state"] == SiteState.ASLEEP and row["power"]["seen_at"]:
+        return (f"{row['state']} since {_moment(row['power']['seen_at'])}",)
     rtt_ms = row["rtt_ms"]
     distance = "" if rtt_ms is None else f"{rtt_ms:.{1 if rtt_ms < 9.95 else 0}f} ms"
     return row["state"], "this site" if row["site"] == here else row["path"], distance
+
+
+def _power_note(row: Mapping[str, Any]) -> str:
+    """What keeps a site awake or who wakes it, and what it has spent as a waker."""
+    if (power := row.get("power")) is None:
+        return ""
+    notes = []
+    if power["awake_for"]:
+        notes.append(f"awake because {power['awake_for']}")
+    elif power["sleeps_at"]:
+        notes.append(f"idle: sleeps at {_moment(power['sleeps_at'])}")
+    elif power["obstacle"]:
+        notes.append(f"passed over: {power['obstacle']}")
+    elif power["waker"]:
+        notes.append(f"{power['waker']} wakes it" + (f", in {power['wake_s']:.0f} s" if power["wake_s"] else ""))
+    elif row["state"] == SiteState.ASLEEP:
+        notes.append("no site that is up can wake it")
+    if "budget_per_day" in power:
+        notes.append(f"has spent {power['spent']:.2f} of today's budget of {power['budget_per_day']:g}")
+    return "; ".join(notes)
 
 
 def _moment(at_s: float) -> str:

@@ -56,7 +56,7 @@ class Leases:
         if entry is not None:
             job.needed_at = now
             # Gossip may still say "waiting" of a job whose next epoch has begun here, and is about to subscribe.
-            waits = entry.waiting and (entry.dormant or entry.epoch) >= job.epoch[0]
+            waits = (entry.waiting or entry.waking) and (entry.dormant or entry.epoch) >= job.epoch[0]
             if (waits or now - job.orphaned_at > self.lease_s) and job.parked != job.reserved_bytes.keys():
                 self._park(job, nursery)
         elif now - max(job.orphaned_at, job.needed_at if self.may_park else -math.inf) > self.lease_s:

@@ -81,9 +81,9 @@ class PeerService:
         self.leases.lease_s, self.leases.may_park = 0.0, False
         await self.load.idle()
 
-    async def vacate(self) -> None:
-        """End all workers for a pause. Their owners recover as from any lost worker."""
-        failure = peer_pb2.FailureEvent(reason=f"{self.site} is paused", fatal=True)
+    async def vacate(self, why: str = "is paused") -> None:
+        """End all workers for a pause or a sleep. Their owners recover as from any lost worker."""
+        failure = peer_pb2.FailureEvent(reason=f"{self.site} {why}", fatal=True)
         async with trio.open_nursery() as nursery:
             for job in self.load.jobs:
                 epoch = peer_pb2.Epoch(counter=job.epoch[0], owner=job.epoch[1])

@@ -8,6 +8,7 @@ from typing import NamedTuple, Protocol
 
 from mesh.daemon.jobs.memory import Claim
 from mesh.daemon.jobs.progress import LoadStep
+from mesh.daemon.jobs.sleepers import SleepingSites
 from mesh.errors import ModelMissing
 from mesh.protocol.assignment import Assignment
 from mesh.version import THIS_RELEASE, Release, common_protocol
@@ -129,6 +130,8 @@ class PeerCalls(Protocol):
 class ClusterView(Protocol):
     """A coordinator's view of the mesh: gossiped state, and access to peers."""
 
+    sleepers: SleepingSites
+
     def snapshot(self) -> Snapshot:
         """A snapshot of all live sites and their links, from the current gossip state."""
         ...
@@ -157,7 +160,7 @@ class ClusterView(Protocol):
         ...
 
     def members(self) -> list[str]:
-        """The names of all sites, also of those that are lost."""
+        """The names of all sites, also of those that are lost or asleep."""
         ...
 
     def alive(self, site: str) -> bool:

@@ -46,6 +46,10 @@ class PublishedJob(Struct, rename={"granted": "for"}):
     workload: str = ""
     listed: str = ""
     waiting: str = ""
+    #: In place of `waiting`, while it sleeps or wakes sites: peers of 0.3 then pass its requests on, as they should.
+    waking: str = ""
+    #: See `OwnedJob.wakes`.
+    wakes: tuple[str, ...] = ()
     #: Only in the entry "failures".
     error: str = ""
     #: See `Constraints.confines_prompts`.

@@ -268,6 +268,15 @@ class RemotePeer(Connection):
         reply = await self._ask(self._peer.DialBack, request, "dial back", CALL_DEADLINE_S)
         return one_line(reply.why)[:200]
 
+    async def wake(self, request: peer_pb2.WakeRequest, timeout_s: float) -> None:
+        """Have the peer wake sites, and wait until they are up."""
+        await self._ask(self._peer.Wake, request, "wake", timeout_s)
+
+    async def site_record(self, site: str) -> bytes:
+        """Fetch the peer's packed record of a site that it wakes."""
+        request = peer_pb2.SiteRecordRequest(site=site)
+        return bytes((await self._ask(self._peer.SiteRecord, request, "a sleeping site", CALL_DEADLINE_S)).data)
+
     async def gossip(self, data: bytes, timeout_s: float) -> bytes:
         """Send one gossip request over gRPC, and return the reply."""
         answer = await self._unary(self._peer.Gossip, identity_pb2.Packet(data=data), "gossip", timeout_s)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from mesh.common.address import outbound_site
 from mesh.gossip.membership.absent import KnownSite
@@ -44,6 +44,8 @@ class Observations:
     #: The seconds by which a site's clock is ahead, where that is too much.
     clocks_off_s: Mapping[str, float] = field(default_factory=dict)
     certificate_days: Mapping[str, float] = field(default_factory=dict)
+    #: See `mesh.daemon.power.service.Power.described`.
+    power: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
 
 
 def problems(seen: Observations) -> list[Problem]:
@@ -52,9 +54,25 @@ def problems(seen: Observations) -> list[Problem]:
         advice = f"to return, move its data directory away, and join with a new `mesh invite --site {seen.site}`"
         return [Problem(seen.site, "revoked", "was revoked, so all other sites ignore it", advice)]
     others = [each for each in seen.known if each.site != seen.site and each.site not in seen.revoked]
+    away = {site for site, each in seen.power.items() if each["is_asleep"] or each["is_waking"]}
+    others = [each for each in others if each.site not in away]
     if seen.site in seen.namesakes and all(each.state != "alive" for each in others):
         return list(clones(seen.namesakes))
-    return [*clones(seen.namesakes), *_missing(seen, others), *_black_holes(seen, others), *_expiring(seen)]
+    return [
+        *clones(seen.namesakes),
+        *_missing(seen, others),
+        *_black_holes(seen, others),
+        *_expiring(seen),
+        *_power(seen),
+    ]
+
+
+def _power(seen: Observations) -> Iterator[Problem]:
+    for site, each in sorted(seen.power.items()):
+        if each["failure"]:
+            yield Problem(site, "sleep", f"did not sleep: {each['failure']}", "see its `mesh logs`")
+        if each["obstacle"] and each["is_asleep"]:
+            yield Problem(site, "wake", f"is passed over: {each['obstacle']}", f"see `mesh logs` at {each['waker']}")
 
 
 def clones(namesakes: Mapping[str, tuple[str, str]]) -> Iterator[Problem]:

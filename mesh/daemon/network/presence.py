@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from mesh.daemon.network.device_entries import each_device
 from mesh.daemon.network.site_entries import MALFORMED, as_mapping
-from mesh.protocol.site_states import BY_OWNER, BY_TERMS, STOPPED, SiteState
+from mesh.protocol.site_states import BY_OWNER, BY_TERMS, PREEMPTED, STOPPED, SiteState
 from topology.network.pair_report import pair_reports
 
 if TYPE_CHECKING:
@@ -35,6 +35,10 @@ class Presence:
         self._revoked = revoked
         #: When this peer saw each site go offline, in Unix time. It is kept across restarts.
         self.offline_since: dict[str, int] = {}
+        #: See `mesh.daemon.power.service.Power.described`.
+        self.power: Callable[[], Mapping[str, Mapping[str, Any]]] = dict
+        #: Returns a site that is not up as it was last seen, with its entry "capabilities"; None if it is unknown.
+        self.remembered: Callable[[str], tuple[Site, Any] | None] = lambda site: None
 
     def note(self, kind: str, site: str) -> None:
         """Record a gossip event about a site."""
@@ -44,13 +48,18 @@ class Presence:
             self.offline_since.pop(site, None)
 
     def states(self) -> dict[str, dict[str, Any]]:
-        """By site: its `state`, the `cause` of that or "", and since when it is offline, or None if that is unknown."""
-        revoked, found = self._revoked(), {}
-        for site, _, _, membership in self._gossip.known():
+        """By site: its `state`, the `cause` of that or "", and since when it is offline, or None if that is unknown.
+
+        A site that sleeps or wakes others also has its `power`.
+        """
+        revoked, power, found = self._revoked(), self.power(), dict[str, dict[str, Any]]()
+        memberships = dict.fromkeys(power, "left") | {each.site: each.state for each in self._gossip.known()}
+        for site, membership in sorted(memberships.items()):
             if site not in revoked:
-                state, cause = site_state(membership, as_mapping(self._gossip.entry(site, "load")))
+                state, cause = site_state(membership, as_mapping(self._gossip.entry(site, "load")), power.get(site, {}))
                 since = self.offline_since.get(site) if state == SiteState.OFFLINE else None
                 found[site] = {"state": str(state), "cause": cause, "offline_since": since}
+                found[site] |= {"power": power[site]} if site in power else {}
         return found
 
     def rows(self, view: MeshView) -> list[dict[str, Any]]:
@@ -64,11 +73,14 @@ class Presence:
         for name, state in self.states().items():
             site = None if state["state"] == SiteState.OFFLINE else sites.get(name)
             report = site and reports.get((min(name, view.site), max(name, view.site)))
+            capabilities = self._gossip.entry(name, "capabilities")
+            if state["state"] in (SiteState.ASLEEP, SiteState.WAKING):
+                site, capabilities = self.remembered(name) or (None, None)
             rows.append(
                 {
                     "site": name,
                     **state,
-                    "devices": devices_of(site, self._gossip.entry(name, "capabilities")) if site else [],
+                    "devices": devices_of(site, capabilities) if site else [],
                     "path": report.path if report else "",
                     "rtt_ms": round(report.rtt_s * 1e3, 2) if report and report.rtt_s is not None else None,
                 }
@@ -76,8 +88,12 @@ class Presence:
         return rows
 
 
-def site_state(membership: str, load: Mapping[str, Any]) -> tuple[SiteState, str]:
-    """A site's state and its cause, from its state in gossip and its entry "load"."""
+def site_state(membership: str, load: Mapping[str, Any], power: Mapping[str, Any]) -> tuple[SiteState, str]:
+    """A site's state and its cause, from its state in gossip, its entry "load", and what is known of its sleep."""
+    if power.get("is_waking") or power.get("is_asleep"):
+        return SiteState.WAKING if power["is_waking"] else SiteState.ASLEEP, ""
+    if power.get("is_preempted"):
+        return SiteState.OFFLINE if membership in ("dead", "left") else SiteState.DRAINING, PREEMPTED
     if membership in ("dead", "left"):
         return SiteState.OFFLINE, STOPPED if membership == "left" else ""
     if membership == "suspect":

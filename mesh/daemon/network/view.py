@@ -18,6 +18,7 @@ from mesh.daemon.host.weights.holdings import HELD
 from mesh.daemon.jobs.ids import job_of_ring
 from mesh.daemon.jobs.memory import LOWEST, Claim
 from mesh.daemon.jobs.peers import PeerCalls, ProgressListener
+from mesh.daemon.jobs.sleepers import NoSleepers, SleepingSites
 from mesh.daemon.network.calls import RemotePeer
 from mesh.daemon.network.nat.paths import (
     PATHS,
@@ -103,6 +104,7 @@ class MeshView:
         `switch` connects to and from outbound-only sites; a peer without an identity has no switch. `trusts` says
         whether jobs with `trusted_only` may use a site.
         """
+        self.sleepers: SleepingSites = NoSleepers()
         self._trusts = trusts
         self._switch = switch
         #: The pairs whose switches had no direct path when the relays were chosen.
@@ -130,6 +132,7 @@ class MeshView:
         present = {member.site for member in self._gossip.members() if member.state in PRESENT} | {self.site}
         present -= self.incompatible().keys()
         loads, weights = self._gossip.entries("load"), self._gossip.entries(HELD)
+        loads = {**loads, **{site: {"drained": True} for site in self.sleepers.asleep()}}
         sites = []
         for name, entry in self._gossip.entries("capabilities").items():
             if name in present:
@@ -322,8 +325,9 @@ class MeshView:
         self._gossip.look_for(site)
 
     def members(self) -> list[str]:
-        """The names of all sites, also of those that are lost."""
-        return [member.site for member in self._gossip.members()]
+        """The names of all sites, also of those that are lost or asleep."""
+        names = [*(member.site for member in self._gossip.members()), *(each.name for each in self.sleepers.known())]
+        return list(dict.fromkeys(names))
 
     def alive(self, site: str) -> bool:
         """Whether gossip considers the site alive."""

@@ -44,6 +44,7 @@ from mesh.daemon.owner.deployment.outcomes import (
     PlannedEnd,
     RingLoss,
     ShardFailed,
+    SiteAsleep,
     StaleHoldings,
 )
 from mesh.daemon.owner.deployment.routes import Routes
@@ -66,10 +67,11 @@ from mesh.daemon.owner.planning.autoscaler import Autoscaler
 from mesh.daemon.owner.planning.capacity import AGAIN_S, LOOK_S, Shortage, missing, turn_s
 from mesh.daemon.owner.planning.drafting import assigned, with_draft, with_drafts_of
 from mesh.daemon.owner.planning.growth import ContextGrowth
-from mesh.daemon.owner.planning.holders import held_up
+from mesh.daemon.owner.planning.holders import has_layers, held_up
 from mesh.daemon.owner.planning.losses import LossVerdict, RingLosses
 from mesh.daemon.owner.planning.moves import Moves
 from mesh.daemon.owner.planning.planning import RingPlanner
+from mesh.daemon.owner.planning.waking import ModelSources, Waking
 from mesh.daemon.owner.recovery import Detection, Recovery
 from mesh.daemon.owner.requests.cache_keys import CacheKeys
 from mesh.daemon.owner.requests.counters import RequestTotals
@@ -113,6 +115,7 @@ class Coordinator(Workload):
         download: Download | None = None,
         cache_keys: CacheKeys | None = None,
         cached_plan: Callable[[ModelInfo], Plan | None] = lambda info: None,
+        sources: ModelSources | None = None,
     ) -> None:
         """Set up the coordinator; `run` starts it.
 
@@ -127,6 +130,7 @@ class Coordinator(Workload):
         - `drafters` finds candidate draft models. Without it, only a draft model named in the constraints is used.
         - `fetch` and `download` get a model from the hub: its outline before the first plan, and its weights after.
         - `cache_keys` are those of the main ring, for a replica. For `cached_plan` see `RingPlanner`.
+        - `sources` tells whether only sleeping sites have the model.
         """
         self.cache_keys = cache_keys = cache_keys or CacheKeys(job, view, spawn)
 
@@ -186,12 +190,23 @@ class Coordinator(Workload):
             quota_left=quota_left,
             cached_plan=cached_plan,
         )
-        self.growth = ContextGrowth(job, view, self.planning, self._serving_epoch)
+        self._sources = sources
+        self.waking = Waking(
+            job, view, self._losses, lambda: self.requests, release=self._release_for_sleep, on_change=self._changed
+        )
+        self.growth = ContextGrowth(job, view, self.planning, self._serving_epoch, self.waking)
         self.requests = RequestRouter(job, self.serving, self.replicas, self.growth.for_request)
         self._autoscaler = Autoscaler(
-            job, view, self.requests, self.replicas, quota_left=quota_left, on_change=self._changed
+            job,
+            view,
+            self.requests,
+            self.replicas,
+            quota_left=quota_left,
+            on_change=self._changed,
+            waking=self.waking,
+            plan_woken=lambda taken, woken: self.planning.replica_with_woken(self._model, taken, woken),
         )
-        moves = Moves(job, view, self.planning, self._losses)
+        moves = Moves(job, view, self.planning, self._losses, self._wake_for_move)
         mirrors = AutoMirrors(helpers, quota_left, self._changed)
         self._maintenance = Maintenance(self.planning, moves, self._detours, mirrors, self._changed)
         #: Whether any epoch of the job has served, here or at a former owner.
@@ -234,7 +249,7 @@ class Coordinator(Workload):
         """Free the job's memory. A job that `_persists` then waits for capacity, and any other ends."""
         if not self._persists:
             await super().evict(reason)
-        elif not self.job.lacking:
+        elif not self.job.lacking and self.job.wakes is None:
             await self._eviction.request(reason)
 
     async def _give_way(self) -> None:
@@ -282,6 +297,7 @@ class Coordinator(Workload):
         A job that `has_served` before a restart, or at a former owner, goes on without a draft that cannot be opened.
         """
         if self.job.plan is None:
+            await self._wake_source()
             await self._fetch(self.job.model, self._report_fetch)
             if self.job.state == JobState.FETCHING:
                 self.job.set_progress(JobProgress())
@@ -300,6 +316,43 @@ class Coordinator(Workload):
             self.job.fingerprint = info.fingerprint
         await self.serving.open(self._info)
         return self._info
+
+    async def _wake_source(self) -> None:
+        """Wake a site with the job's model if only sleeping sites have it. Raises MeshError if none comes."""
+        if self._sources is None:
+            return
+        while await self.waking.for_weights(self._sources):
+            await self._sources.find_root(self.job.model)
+        if holders := await self._sources.only_asleep(self.job.model):
+            error = PlanError(f"only {', '.join(sorted(holders))} has {self.job.model_name}")
+            self.waking.explained(error)
+            raise error
+
+    async def wake_for_plan(self) -> bool:
+        """Wait for sleeping sites with which the job has a plan. See `Waking.for_plan`."""
+        admit = self._admit if self.job.plan is None else lambda plan: None
+        is_woken = self._waits and await self.waking.for_plan(partial(self.planning.with_woken, self._model), admit)
+        if self.job.is_asleep:
+            self._shortage.over()
+        return is_woken
+
+    async def wake_for_weights(self, plan: Plan) -> bool:
+        """As `wake_for_plan`, for a sleeping site with the weights that the sites of `plan` may lack."""
+        former = self.job.plan
+        if self._sources is None or not self._view.sleepers.known() or (former and former.stages == plan.stages):
+            return False
+        return not has_layers(self._view.snapshot(), plan.model) and await self.waking.for_weights(self._sources)
+
+    async def _wake_for_move(self) -> None:
+        """Wake sites for a ring with requests that has to leave its own."""
+        with suppress(MeshError):  # the recovery tells the requests, if it comes to that
+            if self._waits:
+                await self.waking.beside(partial(self.planning.with_woken, self._model), self.requests.users)
+
+    async def _release_for_sleep(self) -> None:
+        while await self.replicas.evict_one() is not None:
+            pass
+        await self._release_workers(self.job.plan)
 
     def _user_error(self, error: Exception) -> MeshError:
         if isinstance(error, ShardFailed):
@@ -368,6 +421,11 @@ class Coordinator(Workload):
             self._live.declare_lost(site, f"{site} left the mesh")
         else:
             self._live.suspect_by_gossip(site)
+
+    def site_sleeps(self, site: str) -> None:
+        """End the epoch without counting a loss, if it has no requests and a site of it goes to sleep."""
+        if self._live is not None and site in self._live.plan.sites and not self.requests.is_busy:
+            self._live.end(SiteAsleep(site))
 
     @property
     def _model(self) -> ModelInfo:
@@ -480,13 +538,17 @@ class Coordinator(Workload):
                 spec = EpochSpec()
             try:
                 plan = spec.plan or await self.planning.following(self._model)
-                if not self.planning.sizing.is_outgrown(plan):
+                if not self.planning.sizing.is_outgrown(plan) and not await self.wake_for_weights(plan):
                     if former is not None:
                         plan = self.planning.compromised(
                             plan, self.job.recovery_log.last_loss, has_served=self._has_served
                         )
                     return plan, spec
             except (PlanError, TopologyError) as error:
+                if await self.wake_for_plan():
+                    spec, is_parked = replace(spec, plan=None, holdings=None), False
+                    continue
+                self.waking.explained(error)
                 if former is None:
                     raise
                 if self._may_wait and self.job.crashes.pardon(self.job.id):
@@ -615,6 +677,7 @@ class Coordinator(Workload):
         self._losses.note_served()
         self.planning.note_deployment(None)
         self._shortage.over()
+        self.waking.served()
         self._has_served = True
         self._transition(JobState.READY)
         self.job.recovery_log.served()

@@ -16,7 +16,7 @@ POLL_S: Final = 0.5
 def ends_in_s(coordinator: Workload) -> float:
     """The seconds until a job that nobody holds ends, if no further request comes."""
     job = coordinator.job
-    if job.held or coordinator.requests.is_busy or not job.is_ready:
+    if job.held or coordinator.requests.is_busy or not (job.is_ready or job.is_asleep):
         return job.keep_alive_s
     return job.keep_alive_s - (trio.current_time() - max(job.used_at_s, job.kept_at_s))
 
@@ -29,7 +29,7 @@ async def end_when_idle(coordinator: Coordinator) -> None:
         if (left_s := ends_in_s(coordinator)) <= 0:
             coordinator.cancel()
             return
-        was_kept = job.held or not job.is_ready
+        was_kept = job.held or not (job.is_ready or job.is_asleep)
         with trio.move_on_after(max(POLL_S, left_s)):
             await job.changed()
         if was_kept:

@@ -21,7 +21,7 @@ from mesh.daemon.owner.state.standbys import StandbyState
 from mesh.daemon.owner.state.successors import Successors
 from mesh.errors import UNLOADED, JobCancelled, JobFailed, MeshError, RequestError
 from mesh.names.fingerprint import UNKNOWN, Fingerprint
-from mesh.protocol.job_states import ENDED, JobState, next_state
+from mesh.protocol.job_states import ASLEEP, ENDED, JobState, next_state
 from mesh.weights.locate import root_of, shown
 from mesh.wire.v1 import mesh_pb2, peer_pb2
 from topology.constraints import Constraints
@@ -90,6 +90,9 @@ class OwnedJob:
     quota_bytes: float = 0.0
     #: What the job waits for, in words for its users; empty if nothing holds it up.
     waiting: str = ""
+    #: While it `waiting` for sleeping sites: the sites of its next plan, which have to stay awake for each other.
+    #: Empty while it is asleep itself, and None at all other times.
+    wakes: tuple[str, ...] | None = None
     #: The error for requests while the job has been waiting for capacity for longer than a request may.
     overdue: MeshError | None = None
     #: When the job was last used, and last held or not ready, on trio's clock (`mesh.daemon.owner.idle`).
@@ -171,11 +174,18 @@ class OwnedJob:
     def lacking(self) -> str:
         """What a model that has served waits for while none of its rings can answer; otherwise empty."""
         is_down = self.state == JobState.RECOVERING and (self.plan is None or not self.plan.replicas)
-        return self.waiting if is_down else ""
+        return self.waiting if is_down and self.wakes is None else ""
+
+    @property
+    def is_asleep(self) -> bool:
+        """Whether the job holds nothing because its sites sleep, and would wake them for a request."""
+        return self.wakes == () and not self.ended
 
     @property
     def condition(self) -> str:
         """The state as people are told it: see `RecoveryLog.condition`."""
+        if self.is_asleep:
+            return ASLEEP
         is_down = self.state == JobState.RECOVERING and not self.workload
         return self.recovery_log.condition(self.waiting) if is_down else str(self.state)
 
@@ -202,7 +212,7 @@ class OwnedJob:
     @property
     def held_bytes(self) -> dict[str, int]:
         """The memory that the plan needs, by `site/device`, with standbys and replicas but without spare memory."""
-        return {} if self.ended or self.plan is None else self.plan.needed_bytes
+        return {} if self.ended or self.plan is None or self.wakes is not None else self.plan.needed_bytes
 
     @property
     def charged_bytes(self) -> int:
@@ -258,6 +268,7 @@ class OwnedJob:
     def begin_epoch(self, plan: Plan) -> None:
         """Start the next epoch, on `plan`. Nothing of it is loaded yet."""
         self.plan, self.counter, self.waiting, self.overdue = plan, self.counter + 1, "", None
+        self.wakes = None
         self.set_progress(JobProgress())
 
     def amend_plan(self, plan: Plan) -> None:
@@ -272,7 +283,12 @@ class OwnedJob:
 
     def set_waiting(self, what: str) -> None:
         """Set the text that shows users what the job waits for; empty when the wait is over."""
-        self.waiting = what
+        self.waiting, self.wakes = what, None
+        self.notify()
+
+    def set_waking(self, what: str, wakes: tuple[str, ...]) -> None:
+        """As `set_waiting`, for a job that waits for sleeping sites, or that sleeps if it `wakes` none."""
+        self.waiting, self.wakes, self.overdue = what, wakes, None if not wakes else self.overdue
         self.notify()
 
     def set_keep_alive(self, seconds: float) -> None:

@@ -30,6 +30,7 @@ from mesh.daemon.owner.deployment.outcomes import (
     PlanChange,
     RingLoss,
     ShardFailed,
+    SiteAsleep,
     StaleHoldings,
 )
 from mesh.daemon.owner.planning.capacity import turn_s
@@ -131,6 +132,8 @@ def next_action(outcome: EpochOutcome, epoch: EndedEpoch) -> NextAction:
             return StartEpoch(EpochSpec(plan, move=epoch.spec.move, reuse_channels=bool(epoch.spec.holdings)))
         case PathChange(move):
             return StartEpoch(EpochSpec(epoch.plan, move=move, reuse_channels=True), renew_plan=True)
+        case SiteAsleep():
+            return StartEpoch(EpochSpec())
         case StaleHoldings():
             return StartEpoch(EpochSpec(epoch.plan, reuse_channels=True, refused_counter=epoch.counter))
         case RingLoss():

@@ -22,6 +22,7 @@ from mesh.daemon.jobs.memory import Claim, outranks, takes_turns
 from mesh.daemon.jobs.model import Inspector, ModelInfo
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.jobs.rights import LOCAL, Rights, User
+from mesh.daemon.jobs.sleepers import awaited, cheapest, passed_over
 from mesh.daemon.owner.coordinator import Coordinator
 from mesh.daemon.owner.deployment.auto_mirrors import MIRRORS_END_S
 from mesh.daemon.owner.helpers import Helpers
@@ -31,6 +32,7 @@ from mesh.daemon.owner.metrics import JobMetrics
 from mesh.daemon.owner.planning.adapters import open_with_adapters
 from mesh.daemon.owner.planning.drafting import with_draft
 from mesh.daemon.owner.planning.holders import held_up
+from mesh.daemon.owner.planning.waking import ModelSources, fitting
 from mesh.daemon.owner.quotas import check_jobs, to_unload
 from mesh.daemon.owner.requests.counters import RequestTotals
 from mesh.daemon.owner.requests.streams import RequestStreams
@@ -51,6 +53,7 @@ MAX_ENDED_JOBS = 64
 #: The maximum number of concurrent plan previews: one fewer than there are helpers, so that a recovery never waits. One
 #: user gets one at a time.
 MAX_PREVIEW_PLANS = 2
+_ANYBODY = User("")
 
 
 #: Whether a job serves the files that `model` names now: see `mesh.daemon.host.weights.weights.SiteWeights.serves`.
@@ -88,6 +91,8 @@ class Registry:
         `is_open()` says whether the cluster's policy lets members use each other's models.
         """
         self.is_open = is_open
+        #: Tells which models only sleeping sites have; None where there are no files.
+        self.sources: ModelSources | None = None
         self._workloads = workloads
         self._token_hex = token_hex
         self._site = site
@@ -188,7 +193,9 @@ class Registry:
         job = self._job(user, model, strategy, constraints, others)
         job.alone = alone
         self._check_new(user, job, name)
-        return self._begin(user, self._coordinate(job, self._inspector, partial(self._admit, user, job, index)))
+        coordinator = self._coordinate(job, self._inspector, partial(self._admit, user, job, index))
+        coordinator.waking.submitter = user
+        return self._begin(user, coordinator)
 
     def begin(
         self, user: User, workload: str, *, model: str, constraints: dict[str, Any], work: bytes, name: str = ""
@@ -267,20 +274,27 @@ class Registry:
                 self._on_change()
             job.raise_if_ended()
 
-    async def plan(self, model: str, strategy: str, constraints: dict[str, Any]) -> Plan:
+    async def plan(self, model: str, strategy: str, constraints: dict[str, Any], user: User = _ANYBODY) -> Plan:
         """Return the plan that a job with this model, strategy and constraints would get, without starting the job.
 
-        Raises PlanError if no plan fits.
+        It counts the sleeping sites that the user's job would wake. Raises PlanError if no plan fits, and the
+        `refusal` of those sites.
         """
+        if self.sources is not None and (holders := await self.sources.only_asleep(model)):
+            raise PlanError(f"only {', '.join(sorted(holders))} has {shown(model)}, and sleeps: a submission wakes it")
         job = self._job(User(""), model, strategy, constraints)
         planning = self._coordinate(job, self._inspector, served=self.metrics.look(shown(model))).planning
         info = await open_with_adapters(model, constraints, self._inspector, self._drafters)
         info = await with_draft(info, constraints, self._inspector, self._helpers)
-        try:
-            async with self.plan_limiter.place():
+        async with self.plan_limiter.place():
+            try:
                 return (await planning.drafted(info, await planning.plan(info)))[1]
-        except TopologyError as error:
-            raise PlanError(held_up(error, self._view, job.id)) from None
+            except TopologyError as error:
+                sleepers, plan_with = self._view.sleepers.known(), partial(planning.with_woken, info)
+                if not (chosen := await cheapest(sleepers, [user], fitting(plan_with))):
+                    raise PlanError("; ".join([held_up(error, self._view, job.id), *passed_over(sleepers)])) from None
+            plan = await plan_with(frozenset(each.name for each in chosen))
+            return replace(plan, why=(f"it would wait for {awaited(chosen)}", *plan.why))
 
     def get(self, job: str) -> Workload:
         """The coordinator of a job of this peer. Raises JobNotFound."""
@@ -447,6 +461,8 @@ class Registry:
     async def _has_files(self, coordinator: Workload, model: str, adapters: Sequence[str]) -> bool:
         """Whether a job runs the files that a submission's `model`, which may be an adapter, and `adapters` are now."""
         job, info = coordinator.job, coordinator.info if isinstance(coordinator, Coordinator) else None
+        if model == job.model and not adapters and self.sources is not None and await self.sources.only_asleep(model):
+            return True  # nobody can tell otherwise before a site with the files is awake
         # A job that is being taken over has its plan before its model is opened.
         spec = info.spec if info is not None else job.plan and job.plan.model
         contents = [each.content for each in spec.adapters] if spec else []
@@ -497,6 +513,7 @@ class Registry:
             fetch=self._fetch,
             download=self._download,
             cached_plan=partial(self._cached_plan, job),
+            sources=self.sources,
         )
         return coordinator
 

@@ -65,6 +65,9 @@ class Workload(ABC):
     def site_left(self, site: str, *, announced: bool = True) -> None:
         """Continue the job without a site that gossip reports as leaving (`announced`) or dead, if the job uses it."""
 
+    def site_sleeps(self, site: str) -> None:  # noqa: B027 - most work keeps its sites awake
+        """Prepare for the sleep of a site that has just announced it."""
+
     @property
     def info(self) -> ModelInfo | None:
         """The model that the job serves; None until it has been inspected, and for a job that serves none."""

@@ -22,6 +22,7 @@ from mesh.daemon.page.failures import FAILURES, read_failures
 from mesh.daemon.page.journal import Journal, Seen
 from mesh.daemon.services.any_job import status_from_gossip
 from mesh.protocol.job_states import MOVING, WAITING, JobState
+from mesh.protocol.site_states import SiteState
 from mesh.protocol.values import JobStatus
 from topology.network.pair_report import PairReport, pair_reports
 
@@ -157,7 +158,8 @@ class Documents:
         """Record gossip's events about sites and other peers' jobs in the journal, until cancelled."""
         with self._gossip.events() as events:
             async for event in events:
-                self.journal.member(event.kind, event.site)
+                is_asleep = event.kind == "left" and self._states().get(event.site, {}).get("state") == SiteState.ASLEEP
+                self.journal.member("asleep" if is_asleep else event.kind, event.site)
                 if event.kind != "updated" or event.key in ("jobs", FAILURES):
                     self.note_jobs()
 

@@ -18,6 +18,7 @@ _MEMBERS = {
     "refuted": "answers again",
     "dead": "is lost",
     "left": "left the mesh",
+    "asleep": "went to sleep",
     "restarted": "was started again",
 }
 #: Events that somebody should look at.

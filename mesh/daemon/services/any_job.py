@@ -104,6 +104,8 @@ class AnyJob:
         """
         #: Called with the user, the prompt's tokens and the answer's when a request that entered the mesh here ends.
         self.on_usage: Callable[[str, int, int], None] = lambda user, prompt_tokens, tokens: None
+        #: How many requests that entered here are being answered.
+        self.requests = 0
         self._has_identity, self._cache_salt = has_identity, cache_salt
         self._direct = direct
         self._restart_wait_s = restart_wait_s
@@ -364,6 +366,7 @@ class AnyJob:
         resumed_at = len(received)
         prompts: dict[int, int] = {}  # tokens by input, because events are repeated after a failover
         direct = None if forwarded else self._from_own_ring(request, caller)
+        self.requests += 1
         try:
             while True:
                 try:
@@ -398,6 +401,7 @@ class AnyJob:
                     await self.abandon(gone, caller, credential)
             raise
         finally:
+            self.requests -= 1
             tokens = len(received) - resumed_at
             if (prompts or tokens) and not (caller.through if self._has_identity else forwarded):
                 self.on_usage(user_of(caller, self._view.site).name, sum(prompts.values()), tokens)
@@ -484,7 +488,7 @@ def status_from_gossip(job: str, owner: str, entry: PublishedJob) -> mesh_pb2.Jo
         submitter=entry.user,
         names=entry.names[:MAX_NAMES],
         successors=entry.successors,
-        waiting_for=entry.waiting,
+        waiting_for=entry.waiting or entry.waking,
         workload=entry.workload,
         sites=sorted({device.partition("/")[0] for held in (entry.held, *entry.scaled.values()) for device in held}),
         adapters=entry.adapters[:MAX_ADAPTERS],

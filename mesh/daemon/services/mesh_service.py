@@ -127,7 +127,7 @@ class MeshServicer:
         await self._resolve_names(request, user)
         await self._check_names(_models(request), user, fetches=caller.role != "observe")
         with self.suggesting(request.model):
-            plan = await self._registry.plan(request.model, request.strategy, _constraints(request))
+            plan = await self._registry.plan(request.model, request.strategy, _constraints(request), user)
         return await _document(plan.to_dict())
 
     async def Models(self, request: mesh_pb2.ModelsRequest, context: CallContext) -> mesh_pb2.Document:

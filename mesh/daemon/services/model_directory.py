@@ -188,7 +188,9 @@ class ModelDirectory:
         """
         names = self._weights.names
         unhashed = [
-            (site, row["name"], row["total_bytes"]) for site, row in names.elsewhere(model) if not row.get("hub")
+            (site, row["name"], row["total_bytes"])
+            for site, row in names.elsewhere(model)
+            if not row.get("hub") and self._view.alive(site)
         ]
         if not unhashed or self._has_root(model) or await on_disk(model, partial(self._can_open, model)):
             return
@@ -203,8 +205,20 @@ class ModelDirectory:
                     logger.debug("%s was asked to hash %s, and answered: %s", site, name, error)
                 await trio.sleep(GOSSIP_S)
 
+    async def only_asleep(self, model: str) -> set[str]:
+        """The sleeping sites with all of a resolved model, if neither this site, the hub nor an awake site has it."""
+        if not self._view.sleepers.known():
+            return set()
+        rows = self._weights.names.elsewhere(model)
+        holders = {site for site, row in rows if row["whole"] and not row.get("hub")}
+        if not holders or any(map(self._view.alive, holders)):
+            return set()
+        own = self._weights.local.rows
+        is_cached = any(row["name"] == rows[0][1]["name"] and row["bytes"] == row["total_bytes"] for row in own)
+        return set() if is_cached or await on_disk(model, partial(self._can_open, model)) else holders
+
     def _has_root(self, model: str) -> bool:
-        return any(row["root"] for _, row in self._weights.names.elsewhere(model))
+        return any(row["root"] and self._view.alive(site) for site, row in self._weights.names.elsewhere(model))
 
     def _can_open(self, model: str) -> bool:
         """Whether a model's files are here, or may come from the hub."""

@@ -10,6 +10,7 @@ from mesh.daemon.jobs.progress import LoadStep
 from mesh.daemon.network.measuring import LinkMeasurer
 from mesh.daemon.owner.direct.rings import DirectRings
 from mesh.daemon.owner.succession.replication import JobReplicator
+from mesh.daemon.power.service import Power
 from mesh.daemon.services.modelfiles import Modelfiles
 from mesh.daemon.services.server import CallContext
 from mesh.daemon.trust.cluster import Cluster
@@ -32,6 +33,7 @@ class PeerServicer:
         cluster: Cluster | None = None,
         *,
         guard: Guard,
+        power: Power,
         weights: SiteWeights | None = None,
         owner: JobReplicator | None = None,
         dial_back: Callable[[str, str], Awaitable[str]] | None = None,
@@ -54,6 +56,7 @@ class PeerServicer:
         self._gossip = gossip
         self._cluster = cluster
         self._guard = guard
+        self._power = power
 
     async def Gossip(self, request: identity_pb2.Packet, context: CallContext) -> identity_pb2.Packet:
         """Answer one gossip request that came over the reliable path."""
@@ -93,6 +96,15 @@ class PeerServicer:
             raise RequestError("this peer has no identity, and so takes no tunnels")
         site = self._guard.caller(context.invocation_metadata()).name
         return peer_pb2.ReachReply(why=await self._dial_back(site, request.address.decode(errors="replace")))
+
+    async def Wake(self, request: peer_pb2.WakeRequest, context: CallContext) -> peer_pb2.Done:
+        """Wake sites for the users that the calling site names, and return when the sites are up."""
+        await self._power.serve_wake(request)
+        return peer_pb2.Done()
+
+    async def SiteRecord(self, request: peer_pb2.SiteRecordRequest, context: CallContext) -> identity_pb2.Packet:
+        """Return this peer's record of a site that sleeps."""
+        return identity_pb2.Packet(data=self._power.records.packed(request.site))
 
     async def Relay(self, request: peer_pb2.RelayRequest, context: CallContext) -> peer_pb2.RelayReply:
         """Open a relay through this site to another site, and return the address to connect to."""

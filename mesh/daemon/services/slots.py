@@ -48,7 +48,7 @@ _METHODS: Mapping[str, tuple[str, ...]] = {
     "generations": ("Mesh/Generate", "Mesh/Abandon", "Tasks/Attend"),
     "plans": ("Mesh/Plan", "Mesh/Submit", "Mesh/Train", "Mesh/Publish", "Mesh/Cancel", "Mesh/Models", "Mesh/Remove"),
     "shards": ("Peer/Prepare", "Peer/Connect"),
-    "owners": ("Peer/HubFiles", "Peer/Publish", "Peer/Events", "Peer/Follow"),
+    "owners": ("Peer/HubFiles", "Peer/Publish", "Peer/Events", "Peer/Follow", "Peer/Wake"),
     "control": ("Peer/Ping", "Peer/Gossip", "Peer/Keys", "Identity/Renew"),
     "strangers": ("Identity/Enrol", "Identity/Reissue"),
 }

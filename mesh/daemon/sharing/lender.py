@@ -76,6 +76,11 @@ class Lender:
         except (OSError, Malformed, ConfigError):
             raise ConfigError(f"{self._path} cannot be read: delete it, and run `mesh lend` again") from None
 
+    @property
+    def gives_way_to_owner(self) -> bool:
+        """Whether the owner's programs need the devices' memory now."""
+        return bool(self._pressure.short)
+
     async def change(self, **changes: str) -> None:
         """Change some fields of the terms, save them and apply them. Raises ConfigError."""
         async with self._lock:

@@ -91,6 +91,8 @@ SERVES: Mapping[str, frozenset[CallerKind]] = MappingProxyType(
             "Peer/Reach": _MEMBERS,
             "Peer/Relay": _MEMBERS,
             "Peer/DialBack": _MEMBERS,
+            "Peer/Wake": _MEMBERS,
+            "Peer/SiteRecord": _MEMBERS,
             "Sharing/Usage": _USERS,
             **{f"Sharing/{method}": _ADMINISTRATORS for method in ("Lend", "OpenGuestPort", "CloseGuestPort")},
             "Drill/Kill": _ADMINISTRATORS,

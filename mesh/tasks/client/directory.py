@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from mesh.common.codec import convert
@@ -34,6 +34,8 @@ class Offers(NamedTuple):
     awaited: frozenset[str] = frozenset()
     #: Sites that accept no new tasks. They stay in `addresses`, for the tasks and data that they still have.
     drained: frozenset[str] = frozenset()
+    #: The sleeping sites that this program may wake, the cheapest first, and of equal ones the quickest to wake.
+    asleep: Sequence[TaskSite] = ()
 
 
 class SiteDirectory:
@@ -47,14 +49,14 @@ class SiteDirectory:
         self._known: dict[str, str] = {}
         self._connection: Connection | None = None
 
-    async def ask(self) -> Offers:
-        """Fetch the sites that currently run tasks, with their resources. Raises MeshError if no peer answers."""
+    async def ask(self, wake: Collection[str] = ()) -> Offers:
+        """Fetch the sites that run tasks, and have those in `wake` woken. Raises MeshError if no peer answers."""
         untried = len(self._others)
         while True:
             if self._connection is None:
                 self._connection = Connection(self._at, for_user(self._token, self._at))
             try:
-                offers = _offers(await self._sites(self._connection))
+                offers = _offers(await self._sites(self._connection, wake))
             except NotAllowed as error:
                 if within.credentials is None:
                     raise
@@ -78,47 +80,46 @@ class SiteDirectory:
             self._connection.close()
             self._connection = None
 
-    async def _sites(self, connection: Connection) -> Any:
+    async def _sites(self, connection: Connection, wake: Collection[str]) -> Any:
         await meet(connection)
         stub = tasks_pb2_grpc.TasksStub(connection.transport)
-        found = await unary(connection, stub.Sites, tasks_pb2.TaskSitesRequest(), "where tasks may run", ASK_S)
+        request = tasks_pb2.TaskSitesRequest(wake=sorted(wake))
+        found = await unary(connection, stub.Sites, request, "where tasks may run", ASK_S)
         return json.loads(found.json)
+
+
+def _task_site(name: str, site: Mapping[str, Any]) -> TaskSite:
+    figures = site["cores"], site["memory"], site["speed"], site["load_s"], site["price"]
+    accelerators = [convert(each, Accelerator) for each in site["accelerators"]]
+    resources = read_resources(site.get("resources", {}))
+    return TaskSite(name, *figures, accelerators, site["machines"], resources)
 
 
 def _offers(document: Any) -> Offers:
     """Parse a peer's list of sites. Raises MeshError if it has the format of another version."""
     try:
         sites, drained = document["sites"], dict(document.get("drained", ()))
-        other = {name: site["python"] for name, site in sites.items() if site["python"] != python_version()}
+        asleep = sorted(
+            dict(document.get("asleep", ())).items(), key=lambda each: (each[1]["price"], each[1]["wake_s"])
+        )
+        other = {name: site["python"] for name, site in (*sites.items(), *asleep) if site["python"] != python_version()}
         return Offers(
             here=document["site"],
-            hosts={
-                name: TaskSite(
-                    name,
-                    site["cores"],
-                    site["memory"],
-                    site["speed"],
-                    site["load_s"],
-                    site["price"],
-                    [convert(each, Accelerator) for each in site["accelerators"]],
-                    site["machines"],
-                    read_resources(site.get("resources", {})),
-                )
-                for name, site in sites.items()
-                if name not in other
-            },
+            hosts={name: _task_site(name, site) for name, site in sites.items() if name not in other},
             paths={
                 (source, target): Path(one_way_s, bandwidth, 2 * one_way_s)
                 for source, target, one_way_s, bandwidth in document["paths"]
             },
             addresses={name: site["address"] for name, site in sites.items() if name not in other} | drained,
             refusals={name: f"{name} is drained" for name in drained}
+            | {name: site["why"] for name, site in asleep if site["why"]}
             | {
                 name: f"{name} has Python {version}, and functions from {python_version()} run on the same only"
                 for name, version in other.items()
             },
             awaited=frozenset(document.get("awaited", ())),
             drained=frozenset(drained),
+            asleep=[_task_site(name, site) for name, site in asleep if not site["why"] and name not in other],
         )
     except (KeyError, TypeError, ValueError) as error:
         raise MeshError(f"this version cannot read the peer's list of sites for tasks: {error!r}") from None

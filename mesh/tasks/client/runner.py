@@ -53,6 +53,8 @@ class Runner:
         self._reported: frozenset[str] = frozenset()
         #: The site names used in `near` options, and whether each has been checked against the known sites.
         self._near: dict[str, bool] = {}
+        #: The sites that calls other than tasks wait for; "" for any.
+        self._wanted: list[str] = []
         self._inbox: deque[Callable[[], object]] = deque()
         self._starting = threading.Lock()
         self._loop: trio.lowlevel.TrioToken | None = None
@@ -248,12 +250,28 @@ class Runner:
         return await self._session(site).read(digest)
 
     async def _found(self, site: str = "") -> Mapping[str, TaskSite]:
-        """Return the sites that run tasks. Waits up to `ASK_S` for one to appear, or for `site` if it is given."""
+        """Return the sites that run tasks. Waits up to `ASK_S` for one to appear, or for `site` if it is given.
+
+        A sleeping site is woken for that, and waited for as long as it is waking.
+        """
         self._wake()
-        with trio.move_on_after(ASK_S):
-            while not self._offers.hosts or (site and site not in self._offers.hosts):
-                await self._learned.wait()
+        self._wanted.append(site)
+        try:
+            with trio.move_on_after(ASK_S) as scope:
+                while not self._offers.hosts or (site and site not in self._offers.hosts):
+                    await self._learned.wait()
+                    if self._offers.awaited & self._to_wake():
+                        scope.relative_deadline = ASK_S
+        finally:
+            self._wanted.remove(site)
         return self._offers.hosts
+
+    def _to_wake(self) -> set[str]:
+        """The sleeping sites that this program needs. Those that are waking already go first."""
+        asleep = sorted(self._offers.asleep, key=lambda host: host.name not in self._offers.awaited)
+        any_site = asleep[:1] if "" in self._wanted and not self._offers.hosts else []
+        named = [host for host in asleep if host.name in self._wanted]
+        return self._scheduler.to_wake(asleep) | {host.name for host in (*any_site, *named)}
 
     async def _at(self, site: str, ask: Callable[[Session], Awaitable[T]]) -> tuple[str, T]:
         hosts = await self._found(site)
@@ -271,7 +289,7 @@ class Runner:
         """Poll a peer for the sites that run tasks, until cancelled."""
         while True:
             try:
-                self._offers = await self._directory.ask()
+                self._offers = await self._directory.ask(self._to_wake())
             except MeshError as error:
                 if not self._offers.hosts and not self._sessions:
                     self._fail(error)
@@ -282,7 +300,10 @@ class Runner:
                 self._learned.set()
                 self._learned = trio.Event()
             known = self._offers.hosts or self._offers.drained
-            await trio.sleep(OFTEN_S if known and not self._avoided else SOON_S)
+            with trio.move_on_after(OFTEN_S if known and not self._avoided else SOON_S):
+                await trio.sleep(SOON_S)
+                while not self._to_wake():  # noqa: ASYNC110 - a task without a site has no event
+                    await trio.sleep(SOON_S if self._offers.asleep else OFTEN_S)
 
     def _offer(self) -> None:
         """Give the scheduler the current list of usable sites."""

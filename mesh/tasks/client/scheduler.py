@@ -10,14 +10,14 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Final
 
 from mesh.common.codec import decode
 from mesh.common.resources import covers
 from mesh.tasks.client.lanes import Lane, Queue
-from mesh.tasks.client.placement import DEFAULT_ESTIMATE_S, Paths, TaskDemand, TaskSite, place
+from mesh.tasks.client.placement import DEFAULT_ESTIMATE_S, Paths, TaskDemand, TaskSite, may_run, place
 from mesh.tasks.client.work import GOOD, Ref, Work
 from mesh.tasks.messages import DROPPED, Accelerator, Needs, TaskEnd, TaskOutcome
 
@@ -61,6 +61,14 @@ class TaskScheduler:
     def waits(self) -> bool:
         """Whether there are tasks that no site can run now."""
         return bool(self._homeless)
+
+    def to_wake(self, asleep: Sequence[TaskSite]) -> set[str]:
+        """For each task that no site can run now, the name of the first of these sleeping sites that could."""
+        found: dict[str, TaskSite] = {}
+        for demand in map(self._demand, self._homeless if asleep else ()):
+            if host := next((each for each in (*found.values(), *asleep) if may_run(demand, each, self._paths)), None):
+                found[host.name] = host
+        return set(found)
 
     def offered(
         self,
@@ -338,7 +346,8 @@ class TaskScheduler:
             return f"{work.name} needs {demand.needs}, and {have}: see `mesh up --resources`"
         offers = {host.name: _offer(host, accelerated=demand.needs.device_bytes > 0) for host in there}
         maximum = max(offers, key=lambda name: (offers[name].device_bytes, offers[name]))
-        return f"{where} needs {demand.needs}: the most that one site can give it is {offers[maximum]}, at {maximum}"
+        most = f"{where} needs {demand.needs}: the most that one site can give it is {offers[maximum]}, at {maximum}"
+        return "; ".join([most, *(why for name, why in self._refusals.items() if not demand.sites or name in allowed)])
 
 
 def _offer(host: TaskSite, *, accelerated: bool) -> Needs:

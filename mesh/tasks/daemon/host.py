@@ -72,6 +72,7 @@ class TaskHost:
         )
         self._sessions: dict[str, ClientSession] = {}
         self._history = TaskHistory()
+        self._had_tasks = False
         self._arriving: dict[tuple[str, bytes], trio.Event] = {}
 
     def use(self, offers: Sequence[TaskResources]) -> None:
@@ -109,6 +110,7 @@ class TaskHost:
         """Accept a batch of tasks for an open session. `proof` is the user's credential. Raises RequestError."""
         session = self._session(name, user.name)
         self._keep_folder()
+        self._had_tasks |= bool(batch.tasks)
         session.proof = proof
         session.learn(batch.functions)
         self.objects.free(user.name, batch.free)
@@ -195,6 +197,11 @@ class TaskHost:
         """Wait up to `CLEARED_S` until the processes evicted from an accelerator have exited."""
         with trio.move_on_after(CLEARED_S):
             await self._processes.cleared(device)
+
+    def work(self) -> str:
+        """What keeps the site awake for tasks; empty if nothing does. A task that has just ended counts too."""
+        had_tasks, self._had_tasks = self._had_tasks, False
+        return "it runs a task" if had_tasks or any(each.tasks for each in self._sessions.values()) else ""
 
     async def idle(self) -> None:
         """Wait until the site has no unfinished task."""

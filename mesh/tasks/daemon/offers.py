@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
 from mesh.common.codec import Malformed, convert
 from mesh.common.resources import read_resources
+from mesh.daemon.jobs.sleepers import Sleeper
 from mesh.tasks.messages import Accelerator
 from topology.network.paths import paths_between
 from topology.snapshot import Snapshot
@@ -17,20 +18,32 @@ _MAX = 1e18
 
 
 def offers(
-    here: str, published: Mapping[str, Mapping[str, Any]], addresses: Mapping[str, str], snapshot: Snapshot
+    here: str,
+    published: Mapping[str, Mapping[str, Any]],
+    addresses: Mapping[str, str],
+    snapshot: Snapshot,
+    sleepers: Sequence[tuple[Sleeper, str]] = (),
 ) -> dict[str, Any]:
     """Build the JSON document that tells a client where it can run tasks.
 
         {"site", "sites": {name: {"address", "cores", ...}}, "paths": [[source, target, one_way_s, bytes_per_s], ...],
-         "drained": {name: address}, "awaited": [name, ...]}
+         "drained": {name: address}, "awaited": [name, ...], "asleep": {name: {"why", "wake_s", "cores", ...}}}
 
     `site` is the answering peer's own. `drained` sites accept no new tasks, but finish those they have and keep their
     data. The `awaited` ones among them have no machines, or will soon lose them, and are requesting new ones.
 
     `published` has the gossip entries that sites published (`TaskHost`). `addresses` has the sites that are up.
+    Each of the `sleepers` comes with the reason `why` the caller cannot wake it, or "". Those that wake are `awaited`.
     """
     known = {site.name: site for site in snapshot.sites}
+    asleep = {
+        each.name: {"why": why, "wake_s": each.wake_s, "price": each.site.price_per_hour, **sound}
+        for each, why in sleepers
+        if (sound := _sound(published.get(each.name, {})))
+    }
+    addresses = {name: address for name, address in addresses.items() if name not in asleep}
     awaited = [name for name in addresses if published[name].get("machines") == 0]
+    awaited += [each.name for each, _ in sleepers if each.is_waking and each.name in asleep]
     drained = {
         name: address
         for name, address in addresses.items()
@@ -41,10 +54,10 @@ def offers(
         for name, address in addresses.items()
         if (sound := _sound(published[name])) and name not in drained
     }
-    names = sorted({here, *sites, *drained} & known.keys())
+    names = sorted({here, *sites, *drained, *asleep} & known.keys())
     paths = paths_between(snapshot, names, False, [])
     rows = [[*pair, path.one_way_s, path.bandwidth] for pair, path in paths.items() if path.reachable]
-    return {"site": here, "sites": sites, "paths": rows, "drained": drained, "awaited": awaited}
+    return {"site": here, "sites": sites, "paths": rows, "drained": drained, "awaited": awaited, "asleep": asleep}
 
 
 def _sound(entry: Mapping[str, Any]) -> dict[str, Any]:

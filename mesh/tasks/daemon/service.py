@@ -7,6 +7,7 @@ with the user's credential.
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -15,10 +16,11 @@ import trio
 
 from mesh.daemon.host.weights.weights import SiteWeights
 from mesh.daemon.jobs.rights import User
+from mesh.daemon.jobs.sleepers import Sleeper, passed_over, refusal
 from mesh.daemon.network.view import MeshView
 from mesh.daemon.services.server import CallContext
 from mesh.daemon.trust.guard import Caller, user_of
-from mesh.errors import NotAllowed, PeerUnreachable, RequestError
+from mesh.errors import MeshError, NotAllowed, PeerUnreachable, RequestError
 from mesh.rpc.channel import ASK_S, Connection
 from mesh.rpc.client_bridge import unary
 from mesh.rpc.credentials import AUTHORIZATION, Credentials
@@ -27,6 +29,8 @@ from mesh.tasks.daemon.offers import offers
 from mesh.tasks.daemon.sessions import Connect
 from mesh.tasks.messages import DIGEST_BYTES, PIECE_BYTES, read_batch
 from mesh.wire.v1 import mesh_pb2, tasks_pb2, tasks_pb2_grpc
+
+logger = logging.getLogger(__name__)
 
 
 class TaskServicer:
@@ -43,13 +47,17 @@ class TaskServicer:
         host: TaskHost | None,
         weights: SiteWeights,
         everybody: bool,
+        asleep: Callable[[], dict[str, Any]],
+        spawn: Callable[..., None],
     ) -> None:
         """`published()` returns the sites' offers for tasks, from gossip. `host` is None if this site runs no tasks.
 
         Large objects travel between sites through `weights`. With `everybody`, users who are not administrators may run
         tasks too. For `forwarding_credentials` see `AnyJob`. `connect` opens the connection for a task's own calls to
-        this peer.
+        this peer. `asleep()` returns the last offers of the sites that sleep, and `spawn` starts a task.
         """
+        self._asleep, self._spawn = asleep, spawn
+        self._waking: set[str] = set()
         self._view = view
         self._published = published
         self._caller = caller
@@ -61,13 +69,30 @@ class TaskServicer:
 
     async def Sites(self, request: tasks_pb2.TaskSitesRequest, context: CallContext) -> mesh_pb2.Document:
         """List the sites where tasks may run, and the network paths between them. See `mesh.tasks.daemon.offers`."""
-        published, snapshot = self._published(), self._view.recent()
+        view, published, snapshot = self._view, self._published(), self._view.recent()
         addresses = {}
-        for site in filter(self._view.alive, published):
+        for site in filter(view.alive, published):
             with suppress(PeerUnreachable):
-                addresses[site] = self._view.client_address(site)
-        document = await trio.to_thread.run_sync(offers, self._view.site, published, addresses, snapshot)
+                addresses[site] = view.client_address(site)
+        if addresses.keys() - {site.name for site in snapshot.sites}:  # it has just come, and would seem to be free
+            snapshot = view.snapshot()
+        user, asleep = user_of(self._caller(context.invocation_metadata()), view.site), self._asleep()
+        sleepers = [(each, _why_not(each, user)) for each in view.sleepers.known() if each.name in asleep]
+        for each, why in sleepers:
+            if each.name in request.wake and not why and each.name not in self._waking:
+                self._waking.add(each.name)
+                self._spawn(self._wake, each, user)
+        snapshot = view.sleepers.added(snapshot, asleep) if asleep else snapshot
+        document = await trio.to_thread.run_sync(offers, view.site, published | asleep, addresses, snapshot, sleepers)
         return mesh_pb2.Document(json=json.dumps(document))
+
+    async def _wake(self, sleeper: Sleeper, user: User) -> None:
+        try:
+            await self._view.sleepers.wake([sleeper], [user])
+        except MeshError as error:
+            logger.warning("the tasks of %s wait in vain: %s", user.name, error)
+        finally:
+            self._waking.discard(sleeper.name)
 
     async def Attend(self, request: tasks_pb2.AttendRequest, context: CallContext) -> None:
         """Open a session, and stream the outcomes of its tasks. The tasks end when this call ends."""
@@ -173,6 +198,11 @@ class TaskServicer:
                     raise RequestError(f"an object arrived damaged from {site}")
         finally:
             connection.close()
+
+
+def _why_not(sleeper: Sleeper, user: User) -> str:
+    """Why the user cannot wake a site now; else empty."""
+    return next(iter(passed_over([sleeper])), "") or str(refusal([sleeper], [user]) or "")
 
 
 def _write(host: TaskHost, user: str, piece: tasks_pb2.ObjectPiece) -> None:

@@ -155,6 +155,16 @@ class PeerStub:
                 request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.DialBackRequest.SerializeToString,
                 response_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.ReachReply.FromString,
                 _registered_method=True)
+        self.Wake = channel.unary_unary(
+                '/mesh.wire.v1.Peer/Wake',
+                request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.WakeRequest.SerializeToString,
+                response_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.Done.FromString,
+                _registered_method=True)
+        self.SiteRecord = channel.unary_unary(
+                '/mesh.wire.v1.Peer/SiteRecord',
+                request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.SiteRecordRequest.SerializeToString,
+                response_deserializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.FromString,
+                _registered_method=True)
         self.Follow = channel.unary_stream(
                 '/mesh.wire.v1.Peer/Follow',
                 request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.FollowRequest.SerializeToString,
@@ -339,6 +349,20 @@ class PeerServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Wake(self, request, context):
+        """start sites that sleep; returns when they are up
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SiteRecord(self, request, context):
+        """a site that this one wakes, as it was when it was last up
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Follow(self, request, context):
         """the record of a job owned there, for its successors
         """
@@ -475,6 +499,16 @@ def add_PeerServicer_to_server(servicer, server):
                     servicer.DialBack,
                     request_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.DialBackRequest.FromString,
                     response_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.ReachReply.SerializeToString,
+            ),
+            'Wake': grpc.unary_unary_rpc_method_handler(
+                    servicer.Wake,
+                    request_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.WakeRequest.FromString,
+                    response_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.Done.SerializeToString,
+            ),
+            'SiteRecord': grpc.unary_unary_rpc_method_handler(
+                    servicer.SiteRecord,
+                    request_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.SiteRecordRequest.FromString,
+                    response_serializer=mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.SerializeToString,
             ),
             'Follow': grpc.unary_stream_rpc_method_handler(
                     servicer.Follow,
@@ -1135,6 +1169,60 @@ class Peer:
             '/mesh.wire.v1.Peer/DialBack',
             mesh_dot_wire_dot_v1_dot_peer__pb2.DialBackRequest.SerializeToString,
             mesh_dot_wire_dot_v1_dot_peer__pb2.ReachReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Wake(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mesh.wire.v1.Peer/Wake',
+            mesh_dot_wire_dot_v1_dot_peer__pb2.WakeRequest.SerializeToString,
+            mesh_dot_wire_dot_v1_dot_peer__pb2.Done.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SiteRecord(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mesh.wire.v1.Peer/SiteRecord',
+            mesh_dot_wire_dot_v1_dot_peer__pb2.SiteRecordRequest.SerializeToString,
+            mesh_dot_wire_dot_v1_dot_identity__pb2.Packet.FromString,
             options,
             channel_credentials,
             insecure,

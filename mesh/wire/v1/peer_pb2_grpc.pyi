@@ -82,6 +82,10 @@ class PeerStub:
     """hand bytes on to a site that another one does not reach as well"""
     DialBack: _grpc.UnaryUnaryMultiCallable[_peer_pb2.DialBackRequest, _peer_pb2.ReachReply]
     """whether this peer reaches the caller; if not, it takes tunnels"""
+    Wake: _grpc.UnaryUnaryMultiCallable[_peer_pb2.WakeRequest, _peer_pb2.Done]
+    """start sites that sleep; returns when they are up"""
+    SiteRecord: _grpc.UnaryUnaryMultiCallable[_peer_pb2.SiteRecordRequest, _identity_pb2.Packet]
+    """a site that this one wakes, as it was when it was last up"""
     Follow: _grpc.UnaryStreamMultiCallable[_peer_pb2.FollowRequest, _peer_pb2.JobRecord]
     """the record of a job owned there, for its successors"""
     Inherit: _grpc.UnaryUnaryMultiCallable[_peer_pb2.InheritRequest, _peer_pb2.Done]
@@ -140,6 +144,10 @@ class PeerAsyncStub(PeerStub):
     """hand bytes on to a site that another one does not reach as well"""
     DialBack: _aio.UnaryUnaryMultiCallable[_peer_pb2.DialBackRequest, _peer_pb2.ReachReply]  # type: ignore[assignment]
     """whether this peer reaches the caller; if not, it takes tunnels"""
+    Wake: _aio.UnaryUnaryMultiCallable[_peer_pb2.WakeRequest, _peer_pb2.Done]  # type: ignore[assignment]
+    """start sites that sleep; returns when they are up"""
+    SiteRecord: _aio.UnaryUnaryMultiCallable[_peer_pb2.SiteRecordRequest, _identity_pb2.Packet]  # type: ignore[assignment]
+    """a site that this one wakes, as it was when it was last up"""
     Follow: _aio.UnaryStreamMultiCallable[_peer_pb2.FollowRequest, _peer_pb2.JobRecord]  # type: ignore[assignment]
     """the record of a job owned there, for its successors"""
     Inherit: _aio.UnaryUnaryMultiCallable[_peer_pb2.InheritRequest, _peer_pb2.Done]  # type: ignore[assignment]
@@ -339,6 +347,22 @@ class PeerServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_peer_pb2.ReachReply, _abc.Awaitable[_peer_pb2.ReachReply]]:
         """whether this peer reaches the caller; if not, it takes tunnels"""
+
+    @_abc_1.abstractmethod
+    def Wake(
+        self,
+        request: _peer_pb2.WakeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_peer_pb2.Done, _abc.Awaitable[_peer_pb2.Done]]:
+        """start sites that sleep; returns when they are up"""
+
+    @_abc_1.abstractmethod
+    def SiteRecord(
+        self,
+        request: _peer_pb2.SiteRecordRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_identity_pb2.Packet, _abc.Awaitable[_identity_pb2.Packet]]:
+        """a site that this one wakes, as it was when it was last up"""
 
     @_abc_1.abstractmethod
     def Follow(

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from mesh.wire.v1 import mesh_pb2 as mesh_dot_wire_dot_v1_dot_mesh__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18mesh/wire/v1/tasks.proto\x12\x0cmesh.wire.v1\x1a\x17mesh/wire/v1/mesh.proto\"\x12\n\x10TaskSitesRequest\"\x11\n\x0fTaskListRequest\"\x0c\n\nTasksTaken\" \n\rAttendRequest\x12\x0f\n\x07session\x18\x01 \x01(\t\"+\n\tTaskBatch\x12\x0f\n\x07session\x18\x01 \x01(\t\x12\r\n\x05\x62\x61tch\x18\x02 \x01(\x0c\"\x1c\n\x08TaskNews\x12\x10\n\x08outcomes\x18\x01 \x01(\x0c\"\x17\n\x07TaskRef\x12\x0c\n\x04task\x18\x01 \x01(\t\")\n\tObjectRef\x12\x0e\n\x06\x64igest\x18\x01 \x01(\x0c\x12\x0c\n\x04path\x18\x02 \x01(\t\"<\n\x0bGiveRequest\x12\x0e\n\x06\x64igest\x18\x01 \x01(\x0c\x12\x0c\n\x04site\x18\x02 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\x0c\"V\n\x0bObjectGiven\x12\x0c\n\x04size\x18\x01 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\x0c\x12\x0b\n\x03key\x18\x04 \x01(\x0c\x12\r\n\x05hello\x18\x05 \x01(\x0c\"X\n\x0bObjectPiece\x12\x0e\n\x06\x64igest\x18\x01 \x01(\x0c\x12\x0c\n\x04size\x18\x02 \x01(\x04\x12\x0e\n\x06offset\x18\x03 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\x12\r\n\x05stays\x18\x05 \x01(\x08\x32\xe5\x04\n\x05Tasks\x12?\n\x05Sites\x12\x1e.mesh.wire.v1.TaskSitesRequest\x1a\x16.mesh.wire.v1.Document\x12?\n\x06\x41ttend\x12\x1b.mesh.wire.v1.AttendRequest\x1a\x16.mesh.wire.v1.TaskNews0\x01\x12\x38\n\x03Run\x12\x17.mesh.wire.v1.TaskBatch\x1a\x18.mesh.wire.v1.TasksTaken\x12<\n\x05Write\x12\x19.mesh.wire.v1.ObjectPiece\x1a\x18.mesh.wire.v1.TasksTaken\x12\x37\n\x04\x46ind\x12\x17.mesh.wire.v1.ObjectRef\x1a\x16.mesh.wire.v1.Document\x12<\n\x04Read\x12\x17.mesh.wire.v1.ObjectRef\x1a\x19.mesh.wire.v1.ObjectPiece0\x01\x12<\n\x04Give\x12\x19.mesh.wire.v1.GiveRequest\x1a\x19.mesh.wire.v1.ObjectGiven\x12=\n\x04List\x12\x1d.mesh.wire.v1.TaskListRequest\x1a\x16.mesh.wire.v1.Document\x12\x37\n\x06Output\x12\x15.mesh.wire.v1.TaskRef\x1a\x16.mesh.wire.v1.Document\x12\x35\n\x04Stop\x12\x15.mesh.wire.v1.TaskRef\x1a\x16.mesh.wire.v1.Documentb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18mesh/wire/v1/tasks.proto\x12\x0cmesh.wire.v1\x1a\x17mesh/wire/v1/mesh.proto\" \n\x10TaskSitesRequest\x12\x0c\n\x04wake\x18\x01 \x03(\t\"\x11\n\x0fTaskListRequest\"\x0c\n\nTasksTaken\" \n\rAttendRequest\x12\x0f\n\x07session\x18\x01 \x01(\t\"+\n\tTaskBatch\x12\x0f\n\x07session\x18\x01 \x01(\t\x12\r\n\x05\x62\x61tch\x18\x02 \x01(\x0c\"\x1c\n\x08TaskNews\x12\x10\n\x08outcomes\x18\x01 \x01(\x0c\"\x17\n\x07TaskRef\x12\x0c\n\x04task\x18\x01 \x01(\t\")\n\tObjectRef\x12\x0e\n\x06\x64igest\x18\x01 \x01(\x0c\x12\x0c\n\x04path\x18\x02 \x01(\t\"<\n\x0bGiveRequest\x12\x0e\n\x06\x64igest\x18\x01 \x01(\x0c\x12\x0c\n\x04site\x18\x02 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\x0c\"V\n\x0bObjectGiven\x12\x0c\n\x04size\x18\x01 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\x0c\x12\x0b\n\x03key\x18\x04 \x01(\x0c\x12\r\n\x05hello\x18\x05 \x01(\x0c\"X\n\x0bObjectPiece\x12\x0e\n\x06\x64igest\x18\x01 \x01(\x0c\x12\x0c\n\x04size\x18\x02 \x01(\x04\x12\x0e\n\x06offset\x18\x03 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\x12\r\n\x05stays\x18\x05 \x01(\x08\x32\xe5\x04\n\x05Tasks\x12?\n\x05Sites\x12\x1e.mesh.wire.v1.TaskSitesRequest\x1a\x16.mesh.wire.v1.Document\x12?\n\x06\x41ttend\x12\x1b.mesh.wire.v1.AttendRequest\x1a\x16.mesh.wire.v1.TaskNews0\x01\x12\x38\n\x03Run\x12\x17.mesh.wire.v1.TaskBatch\x1a\x18.mesh.wire.v1.TasksTaken\x12<\n\x05Write\x12\x19.mesh.wire.v1.ObjectPiece\x1a\x18.mesh.wire.v1.TasksTaken\x12\x37\n\x04\x46ind\x12\x17.mesh.wire.v1.ObjectRef\x1a\x16.mesh.wire.v1.Document\x12<\n\x04Read\x12\x17.mesh.wire.v1.ObjectRef\x1a\x19.mesh.wire.v1.ObjectPiece0\x01\x12<\n\x04Give\x12\x19.mesh.wire.v1.GiveRequest\x1a\x19.mesh.wire.v1.ObjectGiven\x12=\n\x04List\x12\x1d.mesh.wire.v1.TaskListRequest\x1a\x16.mesh.wire.v1.Document\x12\x37\n\x06Output\x12\x15.mesh.wire.v1.TaskRef\x1a\x16.mesh.wire.v1.Document\x12\x35\n\x04Stop\x12\x15.mesh.wire.v1.TaskRef\x1a\x16.mesh.wire.v1.Documentb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,27 +33,27 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'mesh.wire.v1.tasks_pb2', _g
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_TASKSITESREQUEST']._serialized_start=67
-  _globals['_TASKSITESREQUEST']._serialized_end=85
-  _globals['_TASKLISTREQUEST']._serialized_start=87
-  _globals['_TASKLISTREQUEST']._serialized_end=104
-  _globals['_TASKSTAKEN']._serialized_start=106
-  _globals['_TASKSTAKEN']._serialized_end=118
-  _globals['_ATTENDREQUEST']._serialized_start=120
-  _globals['_ATTENDREQUEST']._serialized_end=152
-  _globals['_TASKBATCH']._serialized_start=154
-  _globals['_TASKBATCH']._serialized_end=197
-  _globals['_TASKNEWS']._serialized_start=199
-  _globals['_TASKNEWS']._serialized_end=227
-  _globals['_TASKREF']._serialized_start=229
-  _globals['_TASKREF']._serialized_end=252
-  _globals['_OBJECTREF']._serialized_start=254
-  _globals['_OBJECTREF']._serialized_end=295
-  _globals['_GIVEREQUEST']._serialized_start=297
-  _globals['_GIVEREQUEST']._serialized_end=357
-  _globals['_OBJECTGIVEN']._serialized_start=359
-  _globals['_OBJECTGIVEN']._serialized_end=445
-  _globals['_OBJECTPIECE']._serialized_start=447
-  _globals['_OBJECTPIECE']._serialized_end=535
-  _globals['_TASKS']._serialized_start=538
-  _globals['_TASKS']._serialized_end=1151
+  _globals['_TASKSITESREQUEST']._serialized_end=99
+  _globals['_TASKLISTREQUEST']._serialized_start=101
+  _globals['_TASKLISTREQUEST']._serialized_end=118
+  _globals['_TASKSTAKEN']._serialized_start=120
+  _globals['_TASKSTAKEN']._serialized_end=132
+  _globals['_ATTENDREQUEST']._serialized_start=134
+  _globals['_ATTENDREQUEST']._serialized_end=166
+  _globals['_TASKBATCH']._serialized_start=168
+  _globals['_TASKBATCH']._serialized_end=211
+  _globals['_TASKNEWS']._serialized_start=213
+  _globals['_TASKNEWS']._serialized_end=241
+  _globals['_TASKREF']._serialized_start=243
+  _globals['_TASKREF']._serialized_end=266
+  _globals['_OBJECTREF']._serialized_start=268
+  _globals['_OBJECTREF']._serialized_end=309
+  _globals['_GIVEREQUEST']._serialized_start=311
+  _globals['_GIVEREQUEST']._serialized_end=371
+  _globals['_OBJECTGIVEN']._serialized_start=373
+  _globals['_OBJECTGIVEN']._serialized_end=459
+  _globals['_OBJECTPIECE']._serialized_start=461
+  _globals['_OBJECTPIECE']._serialized_end=549
+  _globals['_TASKS']._serialized_start=552
+  _globals['_TASKS']._serialized_end=1165
 # @@protoc_insertion_point(module_scope)

@@ -5,8 +5,10 @@ Functions that users run at sites. A client calls each site itself: a site takes
 Tasks, outcomes and objects are described in `mesh/tasks/messages.py`.
 """
 
+from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -22,12 +24,19 @@ DESCRIPTOR: _descriptor.FileDescriptor
 class TaskSitesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    WAKE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def wake(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """sleeping sites that the caller has tasks for"""
+
     def __init__(
         self,
+        *,
+        wake: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["wake", b"wake"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

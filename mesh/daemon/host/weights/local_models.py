@@ -69,6 +69,8 @@ class LocalModels:
         self._borrowed: set[str] = set()
         #: Whether a site is in the mesh now.
         self.alive: Callable[[str], bool] = lambda site: False
+        #: Returns the last entries of the sites that sleep. Their models are listed, and nothing is fetched by them.
+        self.asleep: Callable[[], Mapping[str, Any]] = dict
 
     def publish_folder(self, folder: Path) -> None:
         """Announce in gossip the models that are in the site's `models` folder."""
@@ -88,11 +90,8 @@ class LocalModels:
 
     def holdings(self) -> list[dict[str, Any]]:
         """List the models that each site holds, for the command `mesh models`: this site first, then the others."""
-        others = [
-            described(site, entry)
-            for site, entry in sorted(self._held().items())
-            if site != self.site and self.alive(site)
-        ]
+        entries = {**self.asleep(), **{site: entry for site, entry in self._held().items() if self.alive(site)}}
+        others = [described(site, entry) for site, entry in sorted(entries.items()) if site != self.site]
         own = described(self.site, self._announcement())
         for name in sorted(self.found.keys() - {row["name"] for row in own["models"]}):  # too many, or withheld
             file = self.found[name]
@@ -108,7 +107,8 @@ class LocalModels:
 
     def files_elsewhere(self) -> set[str]:
         """The `files` of the other sites."""
-        return {name for site, entry in self._held().items() if site != self.site for name in read_files(entry)}
+        entries = {**self.asleep(), **self._held()}
+        return {name for site, entry in entries.items() if site != self.site for name in read_files(entry)}
 
     def knows_modelfiles(self) -> bool:
         """Whether any model of the mesh may have a Modelfile."""

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from typing import TypeVar
+
+import trio
 
 from mesh.common.codec import convert
 from mesh.errors import DeadlineExceeded, ModelError, ModelMissing, WorkerError
@@ -32,6 +35,8 @@ class StoreProcess(PipeCalls):
         self._on_held = on_held
         self._on_sent = on_sent
         self._on_gave = on_gave
+        #: When the store last reported on weights that it is sending, on trio's clock.
+        self.sent_at = -math.inf
 
     async def call(
         self, request: ChildRequest[_R], deadline_s: float, on_event: Callable[[StoreEvent], None] = lambda event: None
@@ -61,4 +66,5 @@ class StoreProcess(PipeCalls):
             case BytesSent(site, count, None):
                 self._on_gave(site, count)
             case BytesSent(site, count, float(seconds)):
+                self.sent_at = trio.current_time()
                 self._on_sent(site, count, seconds)

@@ -66,6 +66,8 @@ RATE_LIMIT_S = 30.0
 MAX_ORIGIN_BYTES = 56 << 10
 #: How often to check whether workers are generating tokens, and notify the store of a change.
 TOKENS_S = 1.0
+#: A site counts as sending weights for this long after its store's last report of that.
+SENDING_S = 10.0
 
 
 class ModelLocation(NamedTuple):
@@ -199,6 +201,10 @@ class SiteWeights:
                     warned = not warned
                 except MeshError as error:
                     logger.warning("%s", error)
+
+    def work(self) -> str:
+        """What keeps the site awake for its weights; empty if nothing does."""
+        return "it sends weights" if trio.current_time() < self._store.sent_at + SENDING_S else ""
 
     async def drop_revoked(self, site: str) -> None:
         """A site's key was revoked: end all transfers to and from it."""

@@ -4,6 +4,7 @@
 |---|---|---|
 | `PlanChange` | serving or deploying | the ring migrates, or its KV caches change their size |
 | `PathChange` | serving | two of its sites have a better path to each other |
+| `SiteAsleep` | serving | one of its sites goes to sleep, and it has no requests |
 | `RingLoss` | serving | a site, a worker or a channel was lost |
 | `DeployFailure` | deploying | a shard could not be brought up |
 | `StaleHoldings` | deploying | a fast failover was refused, though every site answers |
@@ -40,6 +41,13 @@ class PathChange:
     """A planned end of an epoch: the same ring continues over other network paths."""
 
     move: Move
+
+
+@dataclass(frozen=True, slots=True)
+class SiteAsleep:
+    """A planned end of an epoch: the job plans without a site that goes to sleep, or sleeps too."""
+
+    site: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +100,6 @@ class StaleHoldings:
     shard: ShardFailed
 
 
-PlannedEnd = PlanChange | PathChange
+PlannedEnd = PlanChange | PathChange | SiteAsleep
 Loss = RingLoss | DeployFailure
 EpochOutcome = PlannedEnd | Loss | StaleHoldings

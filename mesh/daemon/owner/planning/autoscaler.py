@@ -1,14 +1,15 @@
 """Adds a replica to a job while its requests queue and devices are idle, and removes one when the load has gone.
 
 Such a *scaled* replica takes only idle devices, first those of the site where most requests enter. It may evict idle
-models that nobody holds, and any other job may evict it (`mesh.daemon.jobs.memory`).
+models that nobody holds, and any other job may evict it (`mesh.daemon.jobs.memory`). Without idle devices it wakes
+a site, once requests have queued for as long as the quickest site takes to wake.
 """
 
 from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 import trio
@@ -18,9 +19,10 @@ from mesh.daemon.jobs.memory import MIN_IDLE_S, Purpose, is_idle
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.demand import Demand
+from mesh.daemon.owner.planning.waking import Waking
 from mesh.daemon.owner.requests.replicas import Replicas
 from mesh.daemon.owner.requests.router import RequestRouter
-from mesh.errors import PlanError, QuotaExceeded
+from mesh.errors import MeshError, PlanError, QuotaExceeded
 from topology import Constraints, Plan
 from topology.network.eligible import allowed_sites
 from topology.plan import device_of
@@ -34,10 +36,15 @@ DEFAULT_MAX_REPLICAS: Final = 8
 MAX_SLOWDOWN: Final = 3.0
 #: The first and the longest pause after a replica has found no place, or has failed.
 AGAIN_FIRST_S, AGAIN_LONGEST_S = 1.0, 15.0
+#: The pause after sites were woken for a replica, or none could be.
+WAKE_AGAIN_S: Final = 60.0
 
 
 class Autoscaler:
-    """Scales the `replicas` of `job` by the load of its `requests`. `quota_left` returns the bytes that it may add."""
+    """Scales the `replicas` of `job` by the load of its `requests`. `quota_left` returns the bytes that it may add.
+
+    For `plan_woken` see `RingPlanner.replica_with_woken`.
+    """
 
     def __init__(
         self,
@@ -48,7 +55,12 @@ class Autoscaler:
         *,
         quota_left: Callable[[], float],
         on_change: Callable[[], None],
+        waking: Waking,
+        plan_woken: Callable[[frozenset[str], frozenset[str]], Awaitable[Plan]],
     ) -> None:
+        self._waking, self._plan_woken = waking, plan_woken
+        #: Since when requests queue without a break, and when sites may be woken for that again.
+        self._queued_since, self._wakes_at = math.inf, -math.inf
         self._job = job
         self._view = view
         self._requests = requests
@@ -78,17 +90,19 @@ class Autoscaler:
         while self._max_rings == 1 and not self._job.keep_alive_s:
             await self._job.changed()
         try:
-            await self._follow()
+            async with trio.open_nursery() as nursery:
+                await self._follow(nursery)
         finally:
             self._job.scaled.idle = []  # nothing keeps it current until the next epoch serves
 
-    async def _follow(self) -> None:
+    async def _follow(self, nursery: trio.Nursery) -> None:
         began = trio.current_time()
         demand, requests, replicas = Demand(trio.current_time()), self._requests, self._replicas
         while True:
             await trio.sleep(SAMPLE_S)
             now, scaled = trio.current_time(), replicas.scaled()
             demand.sample(now, queued=requests.queued, running=requests.running)
+            self._queued_since = min(self._queued_since, now) if demand.wants_more else math.inf
             self._publish_idle(now - began)
             rings = 1 + len(replicas.managers())
             if any(ring.job is self._starting and ring.job.is_ready for ring in scaled):
@@ -106,7 +120,31 @@ class Autoscaler:
             elif demand.wants_more and requests.queued and rings < self._max_rings and now >= self._again_at:
                 if await self._add():
                     demand.changed()
+                elif self._is_worth_waking(now):
+                    self._wakes_at = math.inf
+                    nursery.start_soon(self._wake)
                 self._again_at = trio.current_time() + self._backoff.next_s()
+
+    def _is_worth_waking(self, now: float) -> bool:
+        """Whether the queue has lasted as long as a wake would, so that the site is likely to come in time for it."""
+        times_s = [each.wake_s for each in self._view.sleepers.known() if not each.obstacle]
+        return now >= self._wakes_at and now - self._queued_since >= min(times_s, default=math.inf)
+
+    async def _wake(self) -> None:
+        """Wake the sites for one more replica, which `_add` then places there."""
+
+        async def plan_with(woken: frozenset[str]) -> Plan:
+            taken = self._taken()
+            self._admit(plan := await self._plan_woken(taken, woken), taken)
+            return plan
+
+        try:
+            if await self._waking.beside(plan_with, self._requests.users):
+                self._again_at = -math.inf
+        except MeshError as error:
+            logger.info("job %s wakes no site for a replica: %s", self._job.id, error)
+        finally:
+            self._wakes_at = trio.current_time() + WAKE_AGAIN_S
 
     def _must_end(self, replica: OwnedJob) -> bool:
         """Whether a replica's quota is needed for a later job, or it would have to move, perhaps to busy devices."""

@@ -11,6 +11,7 @@ from typing import Final
 import trio
 
 from mesh.daemon.jobs.peers import ClusterView
+from mesh.daemon.jobs.sleepers import Sleeper, passed_over
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.losses import RingLosses
 from mesh.errors import MeshError, PlanError, WorkerError, is_without_source
@@ -100,7 +101,8 @@ class Shortage:
             reason = missing(error, {site: trio.current_time() - at for site, at in self._lost_s.items()}, sources)
             if drained := [site.name for site in self._view.recent().sites if site.drained]:
                 reason += f"; paused or drained: {', '.join(drained[:4])}"
-            if reason != self._job.waiting:
+            reason = "; ".join([reason, *passed_over(sleepers := self._view.sleepers.known())[:4]])
+            if reason != self._job.waiting or self._job.wakes is not None:
                 logger.warning("job %s waits for %s", self._job.id, reason)
                 self._job.set_waiting(reason)
                 self._on_change()
@@ -113,6 +115,7 @@ class Shortage:
             free = free_units(self._view.recent())
             has_changed = bool(free.keys() - self._seen.keys()) if sources else free != self._seen
             has_changed = has_changed or any(map(self._view.alive, dead))
+            has_changed = has_changed or bool(_wakeable(self._view.sleepers.known()) - _wakeable(sleepers))
             if pause_s or has_changed or await self._somebody_is_back(sources) or trio.current_time() > again_s:
                 self._seen = free
                 return
@@ -136,6 +139,10 @@ class Shortage:
         for site in back:
             self._lost_s.pop(site, None)
         return bool(back)
+
+
+def _wakeable(sleepers: Iterable[Sleeper]) -> set[str]:
+    return {each.name for each in sleepers if not each.obstacle}
 
 
 def missing(error: TopologyError | MeshError, lost_ago_s: Mapping[str, float], sources: Iterable[str] = ()) -> str:

@@ -1,7 +1,8 @@
 """Grows the context of a job that was given none, when a request or a submission needs more.
 
 The KV caches take free memory on the ring's devices, then that of models without requests there, and then the model
-spreads to further devices. Each is a new epoch. What requests add stays spare memory, which other jobs may reclaim.
+spreads to further devices, which are woken if the prompt does not fit without them. Each is a new epoch. What requests
+add stays spare memory, which other jobs may reclaim.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import logging
 import math
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 import trio
@@ -24,6 +26,7 @@ from mesh.daemon.owner.deployment.outcomes import PlanChange
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.planning import RingPlanner
 from mesh.daemon.owner.planning.sizing import LOOK_S
+from mesh.daemon.owner.planning.waking import Waking
 from mesh.daemon.owner.requests.context_need import wanted_contexts
 from mesh.daemon.owner.requests.manager import HEARTBEAT_S
 from mesh.daemon.owner.requests.request import EventSink
@@ -47,7 +50,9 @@ class ContextGrowth:
         view: ClusterView,
         planning: RingPlanner,
         serving: Callable[[], tuple[LiveEpoch, ModelInfo] | None],
+        waking: Waking,
     ) -> None:
+        self._waking = waking
         self._job = job
         self._view = view
         self._planning = planning
@@ -72,15 +77,26 @@ class ContextGrowth:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_beat, emit)
             async with self._lock:
-                for context in contexts:
-                    await self._wait_settled()
-                    if self._plan.context < context and await self._grow(context, user, is_firm=False):
-                        await self._wait_settled()
-                    if self._plan.context >= context:
-                        break
-                    self._again_at = trio.current_time() + AGAIN_S
+                if not await self._grow_to_any(contexts, user) and (serving := self._serving()) is not None:
+                    plan_with = partial(self._planning.with_woken, serving[1], context=contexts[-1], replicas=1)
+                    try:
+                        if self._job.context_may_grow and await self._waking.beside(plan_with, [user]):
+                            await self._grow_to_any(contexts, user)
+                    except MeshError as error:
+                        logger.info("job %s wakes no site for context %d: %s", self._job.id, contexts[-1], error)
             nursery.cancel_scope.cancel()
         self._job.raise_if_unavailable()
+
+    async def _grow_to_any(self, contexts: list[int], user: User) -> bool:
+        """Grow to the first of these contexts that has room. Returns whether one has."""
+        for context in contexts:
+            await self._wait_settled()
+            if self._plan.context < context and await self._grow(context, user, is_firm=False):
+                await self._wait_settled()
+            if self._plan.context >= context:
+                return True
+            self._again_at = trio.current_time() + AGAIN_S
+        return False
 
     async def for_submission(self, context: int, user: User) -> bool:
         """Make a longer `context` the job's constraint, and begin an epoch with it. False if there is no room now."""

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
@@ -42,9 +42,20 @@ class Cause(NamedTuple):
 
 
 class Moves:
-    """Decides when one ring should migrate to other devices, and to which plan, over all of the ring's epochs."""
+    """Decides when one ring should migrate to other devices, and to which plan, over all of the ring's epochs.
 
-    def __init__(self, job: OwnedJob, view: ClusterView, planning: RingPlanner, losses: RingLosses) -> None:
+    `wake()` wakes sites for a ring that has to leave its own and has nowhere to go.
+    """
+
+    def __init__(
+        self,
+        job: OwnedJob,
+        view: ClusterView,
+        planning: RingPlanner,
+        losses: RingLosses,
+        wake: Callable[[], Awaitable[None]],
+    ) -> None:
+        self._wake = wake
         self._job = job
         self._view = view
         self._planning = planning
@@ -75,7 +86,10 @@ class Moves:
                 if logged != str(error):
                     logger.warning("job %s stays for now although %s: %s", job.id, cause.why, error)
                 logged = str(error)
-                await trio.sleep(AGAIN_S)
+                again_at = trio.current_time() + AGAIN_S
+                if cause.how == DRAIN:
+                    await self._wake()
+                await trio.sleep_until(again_at)
                 continue
             if cause.how == DRAIN:
                 self._goal = following, job.counter + 1

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from itertools import product
 from types import MappingProxyType
+from typing import Any
 
 import trio
 
@@ -199,9 +200,27 @@ class RingPlanner:
         found = await self._spread(found, job.plan, snapshot) if holds and not self._serving.ready else found
         return with_former_codes(found, job.plan, snapshot) if self._serving.live and not constraints.codes else found
 
-    def _usable(self, avoid: frozenset[str], taken: frozenset[str]) -> Snapshot:
-        """The mesh without these sites and devices, and without those that are lost or faulty."""
+    async def with_woken(self, info: ModelInfo, woken: frozenset[str], **more: Any) -> Plan:
+        """The plan that the job would get if these sleeping sites were awake, with `more` constraints.
+
+        It changes nothing. Raises TopologyError and MeshError.
+        """
+        job = self._job
+        previous = job.plan and by_device(smallest(job.standbys.without_failed(job.plan)))
+        snapshot = self._usable(frozenset(), frozenset(), woken).with_freed(job.plan.memory_bytes if job.plan else {})
+        info = replace(info, draft=None) if self.has_optional_draft(info) else info
+        return await self._partition(info, snapshot, replace(Constraints.parse(job.constraints), **more), previous)
+
+    async def replica_with_woken(self, info: ModelInfo, taken: frozenset[str], woken: frozenset[str]) -> Plan:
+        """As `with_woken`, for a further ring on other devices than those `taken`. It evicts nothing."""
+        snapshot = self._usable(frozenset(), taken, woken)
+        alone = replace(Constraints.parse(self._job.constraints), replicas=1, standbys=0, mirror=False)
+        return await self._partition(replace(info, draft=None), snapshot, alone, None, ())
+
+    def _usable(self, avoid: frozenset[str], taken: frozenset[str], woken: frozenset[str] = frozenset()) -> Snapshot:
+        """The mesh without these sites and devices and those that are lost or faulty, and with the `woken` sites."""
         snapshot = self._view.snapshot().without(avoid | self._losses.sites(trio.current_time()))
+        snapshot = self._view.sleepers.added(snapshot, woken) if woken else snapshot
         return snapshot.without_devices(taken.union(self._job.feedback.faulty, self._fallbacks.of(DEVICE)))
 
     async def longer(self, info: ModelInfo, context: int, evictable: Sequence[RunningJob], *, exactly: bool) -> Plan:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Hashable, Iterable, Sequence
 from functools import partial
 from typing import Any
 
@@ -23,6 +23,7 @@ from mesh.daemon.owner.requests.context_need import ContextNeed
 from mesh.daemon.owner.requests.manager import RequestManager
 from mesh.daemon.owner.requests.replicas import Replicas
 from mesh.daemon.owner.requests.request import EventSink, Request, check_options
+from mesh.errors import MeshError
 from mesh.wire.v1 import mesh_pb2, peer_pb2
 
 #: The maximum inputs of one pooling request in flight: enough for full batches, while half of a ring's sequences remain
@@ -92,8 +93,9 @@ class RequestRouter:
         #: The requests that are leaving a long queue for another ring, and that ring.
         self._leaving: dict[Request, RequestManager] = {}
         self._entries: deque[str] = deque(maxlen=RECENT_CALLERS)
-        #: The number of messages being served, by whether their users may start jobs.
-        self._accepted: Counter[bool] = Counter()
+        #: The user of each message that is being served, and the error with which some are being refused.
+        self._accepted: dict[trio.CancelScope, User] = {}
+        self._refused: dict[trio.CancelScope, MeshError] = {}
         #: How many of them have not reached a ring yet.
         self._preparing = 0
         self._held_back_until = -math.inf
@@ -117,12 +119,30 @@ class RequestRouter:
             emit(mesh_pb2.GenerateEvent(working=True, waiting_for="another model's turn"))
             with trio.move_on_after(left_s):
                 await self.job.changed()
-        self._accepted[user.quota.allows_jobs] += 1
+        scope = trio.CancelScope()
+        self._accepted[scope] = user
+        if self.job.is_asleep:
+            self.job.notify()
         try:
-            await self._serve(message, emit, spend, user)
+            with scope:
+                await self._serve(message, emit, spend, user)
         finally:
-            self._accepted[user.quota.allows_jobs] -= 1
-            self.job.used_at_s = trio.current_time()
+            del self._accepted[scope]
+            refused, self.job.used_at_s = self._refused.pop(scope, None), trio.current_time()
+        if refused is not None and scope.cancelled_caught:
+            raise refused.reworded(str(refused))
+
+    @property
+    def users(self) -> Collection[User]:
+        """The users whose requests are being served."""
+        return set(self._accepted.values())
+
+    def refuse(self, users: Collection[User], error: MeshError) -> None:
+        """End the requests of these users with an error."""
+        for scope, user in self._accepted.items():
+            if user in users:
+                self._refused[scope] = error
+                scope.cancel()
 
     def hold_back(self) -> None:
         """Accept no new request for `HOLD_BACK_S`, because another job waits for this job's memory."""
@@ -136,7 +156,8 @@ class RequestRouter:
     @property
     def is_load_of_guests(self) -> bool:
         """Whether no request would queue without those of guests."""
-        return self._accepted[False] > 0 and self._accepted[True] <= 1
+        others = sum(user.quota.allows_jobs for user in self._accepted.values())
+        return others < len(self._accepted) and others <= 1
 
     async def _serve(self, message: mesh_pb2.GenerateRequest, emit: EventSink, spend: Spend, user: User) -> None:
         self._entries.append(entry := user.through or self.job.owner)
@@ -144,7 +165,8 @@ class RequestRouter:
         try:
             while not self.choose().admits:
                 self.job.raise_if_ended()
-                emit(mesh_pb2.GenerateEvent(waiting_for=self.job.waiting))
+                if not self.job.is_asleep:  # a refusal is still to come as the response's status
+                    emit(mesh_pb2.GenerateEvent(waiting_for=self.job.waiting))
                 await self._own.changed()
             requests = await self._own.prepare(message, user.name, partial(self._grow, message, user, emit))
         finally:

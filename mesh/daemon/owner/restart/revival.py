@@ -90,7 +90,7 @@ class Revival:
     async def _wait_for_sites(self, coordinator: Coordinator) -> None:
         """Wait for the job's former sites. They have its layers on disk, and may know that it has moved or ended."""
         with trio.move_on_after(self._wait_s):
-            while absent := sorted(set(self._sites) - {site.name for site in self._view.recent().sites}):
+            while absent := self._absent():
                 more = f" and {len(absent) - 4} more" if len(absent) > 4 else ""
                 self._set_waiting(
                     coordinator, f"{', '.join(absent[:4])}{more} to start again, {self._wait_s:g} s at most"
@@ -99,6 +99,11 @@ class Revival:
         self._set_waiting(coordinator, "")
         if self._sites or self._stored.listed:
             await trio.sleep(SETTLE_S)
+
+    def _absent(self) -> list[str]:
+        """The job's former sites that are neither there nor asleep."""
+        there = {site.name for site in self._view.recent().sites} | {each.name for each in self._view.sleepers.known()}
+        return sorted(set(self._sites) - there)
 
     async def _wait_for_plan(self, coordinator: Coordinator, info: ModelInfo) -> Plan:
         """Return the job's stored plan if it still fits, so that no weights are transferred, or else a new plan.
@@ -121,6 +126,9 @@ class Revival:
             except (TopologyError, PlanError, PeerBusy) as error:
                 if fitting is not None:
                     return fitting  # it served without some of its constraints before, too
+                if not isinstance(error, PeerBusy) and await coordinator.wake_for_plan():
+                    continue
+                coordinator.waking.explained(error)
                 self._set_waiting(coordinator, self._lacking(error, snapshot))
             with trio.move_on_after(AGAIN_S):
                 await trio.sleep(LOOK_S)
@@ -133,7 +141,7 @@ class Revival:
         return "; ".join([what, *(f"{site} has not started again" for site in absent[:4])])
 
     def _set_waiting(self, coordinator: Coordinator, waiting: str) -> None:
-        if waiting != coordinator.job.waiting:
+        if waiting != coordinator.job.waiting or coordinator.job.wakes is not None:
             if waiting:
                 logger.warning("job %s waits for %s", coordinator.job.id, waiting)
             coordinator.job.set_waiting(waiting)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from hashlib import blake2b
 from typing import Any, Final
 
@@ -25,12 +25,25 @@ def first(job: str, sites: Iterable[str], count: int = SUCCESSORS) -> tuple[str,
 
 
 def successors(
-    job: str, owner: str, submitted: Mapping[str, Any], snapshot: Snapshot, plan: Plan | None = None
+    job: str,
+    owner: str,
+    submitted: Mapping[str, Any],
+    snapshot: Snapshot,
+    plan: Plan | None = None,
+    *,
+    sleeping: Collection[str] = (),
 ) -> tuple[str, ...]:
     """Choose a job's successors (backup owners), in takeover order.
 
     Successors see prompts and answers. So a `private` job has none, and with `trusted_sites` they are among those.
-    Sites of earlier releases are left out if they could not continue the job.
+    Sites of earlier releases are left out if they could not continue the job. Sites that are `sleeping` when idle come
+    last, and one successor is outside the owner's region if any site is.
     """
     may = prompt_sites(snapshot, Constraints.parse(submitted)) - {owner}
-    return first(job, may - compat.unable_to_own(snapshot, submitted, plan))
+    may -= compat.unable_to_own(snapshot, submitted, plan)
+    order = sorted(first(job, may, len(may)), key=lambda site: site in sleeping)
+    regions = {site.name: site.region for site in snapshot.sites}
+    outside = [site for site in order if regions[site] != regions.get(owner)]
+    if outside and outside[0] not in order[:SUCCESSORS]:
+        return (*order[: SUCCESSORS - 1], outside[0])
+    return tuple(order[:SUCCESSORS])

@@ -73,13 +73,13 @@ class JobReplicator:
         sites = frozenset((s.name, s.region, s.trusted, s.ggml_shards) for s in snapshot.sites)
         if (sites, has_marks := self._view.has_marks()) != self._seen:
             self._seen, self._appointed = (sites, has_marks), set()
-        changed = False
+        changed, sleeping = False, self._view.sleepers.when_idle()
         needs = {(name, compat.is_new_plan(job.plan)) for name, job in jobs.items()}
         for job in [jobs[name] for name, _ in needs - self._appointed]:
             able = snapshot
             if Constraints.parse(job.constraints).trusted_only and has_marks:
                 able = snapshot.without(compat.without_marks(snapshot, self._view.release))
-            wanted = successors(job.id, job.owner, job.constraints, able, job.plan)
+            wanted = successors(job.id, job.owner, job.constraints, able, job.plan, sleeping=sleeping)
             if wanted != job.successors.sites:
                 job.successors.sites = wanted
                 job.notify()

@@ -10,7 +10,7 @@ export function Losses({ sites, jobs }) {
   const [lost, setLost] = useState([]);
   const [result, setResult] = useState({});
   const latest = useRef(0);
-  const there = sites.filter((each) => each.state !== "offline").map((each) => each.site);
+  const there = sites.filter((each) => !["offline", "asleep", "waking"].includes(each.state)).map((each) => each.site);
   const name = (id) => called(jobs.find((each) => each.job === id) || { names: [], model: id });
 
   /** Ask for the loss of these sites, or of every one. An answer that came too late is dropped. */

@@ -117,7 +117,7 @@ function Sites({ here, sites, jobs, counts, chosen, choose, controls }) {
     cells: [
       html`<button type="button" class="name" aria-pressed=${site.site === chosen} onClick=${() => choose(site.site)}>
         <i class="dot ${colour(sites, site.site)}"></i>${site.site}</button>${site.site === here.site && html` <small>here</small>`}`,
-      html`<${State} of=${site.state} />${site.offline_since && ` since ${dated(site.offline_since)}`}${site.cause && html` <small>${site.cause}</small>`}`,
+      html`<${State} of=${site.state} />${site.offline_since && ` since ${dated(site.offline_since)}`}${site.cause && html` <small>${site.cause}</small>`}${site.power?.awake_for && html`<br /><small>awake because ${site.power.awake_for}</small>`}`,
       html`${site.region || none}${site.price_per_hour > 0 && html`<br /><small>${amount(site.price_per_hour)} an hour</small>`}`,
       lines(site, (device) => html`${device.processor} <small>${device.name}</small><br />${speed(device)}`),
       lines(site, (device) => html`<span class="load">${load(`${site.site}/${device.name}`, jobs, counts)}</span>`),

@@ -11,7 +11,7 @@ from mesh.daemon.jobs.peers import ClusterView
 from mesh.errors import RequestError
 from topology import ConstraintError, Constraints
 from topology.network.eligible import WARNING, check_names, unmatched, with_members
-from topology.snapshot import Site
+from topology.snapshot import Site, Snapshot
 
 #: The constraints that apply to a training. All others are about serving.
 KEPT: Final = (
@@ -41,7 +41,7 @@ async def check(constraints: Constraints, view: ClusterView, *, pipeline: bool =
         await trio.sleep(UNKNOWN_S)
         if why := _unknown(constraints, view):
             raise RequestError(why)
-    return [line.removeprefix(WARNING) for line in unmatched(view.snapshot(), constraints)]
+    return [line.removeprefix(WARNING) for line in unmatched(_with_sleepers(view), constraints)]
 
 
 def why_leaving(site: Site, constraints: Constraints) -> str:
@@ -51,9 +51,13 @@ def why_leaving(site: Site, constraints: Constraints) -> str:
     return "it is drained" if site.drained else ""
 
 
+def _with_sleepers(view: ClusterView) -> Snapshot:
+    return view.sleepers.added(view.snapshot(), [each.name for each in view.sleepers.known()])
+
+
 def _unknown(constraints: Constraints, view: ClusterView) -> str:
     try:
-        check_names(with_members(view.snapshot(), constraints, view.members()), constraints)
+        check_names(with_members(_with_sleepers(view), constraints, view.members()), constraints)
     except ConstraintError as error:
         return str(error)
     return ""

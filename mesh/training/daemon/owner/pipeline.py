@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Mapping
+from copy import copy
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
@@ -34,6 +35,7 @@ from mesh.training.daemon.owner.constraints import why_leaving
 from mesh.training.daemon.owner.placement import StagePlacer, Stages, described
 from mesh.training.daemon.owner.report import TrainingReport
 from mesh.training.daemon.owner.spec import TrainingSpec
+from mesh.training.daemon.owner.waking import TrainingWaker
 from mesh.training.pipeline.position import StagePosition
 from mesh.wire.v1 import peer_pb2
 from topology import Constraints, Snapshot
@@ -68,6 +70,7 @@ class PipelineSupervisor:
         self._job, self._spec, self._view, self._placer = job, spec, view, placer
         self._report, self._transition = report, transition
         self._constraints = Constraints.parse(job.constraints)
+        self._waker = TrainingWaker(job, view, lambda: transition(job.state))
         self._last_step = spec.options.rounds * spec.options.steps
         #: Whether the stages have ever been connected, here or at a former owner.
         self._began = bool(job.workers)
@@ -164,6 +167,9 @@ class PipelineSupervisor:
                 try:
                     stages = await self._placer.place(snapshot, self._holders)
                 except PlanError as error:
+                    if await self._waker.wake(self._has_pipeline):
+                        until, tried = trio.current_time() + patience_s, None
+                        continue
                     why = "; ".join([str(error), *(f"{site}: {each}" for site, each in sorted(left_out.items()))])
                 else:
                     self._job.set_waiting("")
@@ -172,6 +178,15 @@ class PipelineSupervisor:
                 raise JobFailed(f"the training cannot go on: {why}") if self._began else PlanError(why)
             self._job.set_waiting(f"a site or memory: {why}")
             await trio.sleep(POLL_S)
+
+    async def _has_pipeline(self, snapshot: Snapshot) -> bool:
+        """Whether stages could be placed in a mesh. It changes nothing."""
+        avoided = [site for site, (_, until) in self._avoided.items() if trio.current_time() < until]
+        try:
+            await copy(self._placer).place(self._placer.usable(snapshot, avoided), self._holders)
+        except PlanError:
+            return False
+        return True
 
     # -- an epoch
 

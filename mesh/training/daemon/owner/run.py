@@ -47,9 +47,10 @@ from mesh.training.daemon.owner.report import TrainingReport
 from mesh.training.daemon.owner.site_groups import SiteGroups
 from mesh.training.daemon.owner.spec import TrainingSpec
 from mesh.training.daemon.owner.strategy import pipeline_for
+from mesh.training.daemon.owner.waking import TrainingWaker
 from mesh.training.options import PIPELINE
 from mesh.wire.v1 import peer_pb2
-from topology import Constraints
+from topology import Constraints, Snapshot
 from topology.training import TrainingStep, choose, forecast
 
 logger = logging.getLogger(__name__)
@@ -93,6 +94,7 @@ class TrainingRun(Workload):
         self._view = view
         self._report = TrainingReport(self._spec.options.rounds, self._spec.options.strategy, job.report)
         self._groups = SiteGroups(job, self._spec, view, self._report.warn)
+        self._waker = TrainingWaker(job, view, self._changed)
         self._members: dict[str, TrainingMember] = {}
         #: The invited sites, each with the cancel scope of its task.
         self._invited: dict[str, trio.CancelScope] = {}
@@ -150,6 +152,7 @@ class TrainingRun(Workload):
             may_pipe = bool(spec.model and spec.options.lora) and spec.options.strategy in ("auto", PIPELINE)
             for warning in await check(self._constraints, self._view, pipeline=may_pipe):
                 self._report.warn(warning)
+            await self._waker.wake_named(spec.sites)
             await self._check_pytorch()
         if spec.model and not spec.weights:
             self._transition(JobState.FETCHING)
@@ -177,6 +180,8 @@ class TrainingRun(Workload):
                 if self._members:
                     empty_by = math.inf
                     await self._reconnect()
+                elif not self._invited and await self._wake():
+                    self._since = trio.current_time()
                 elif not self._invited:
                     self._check_hopeless()
                     empty_by = min(empty_by, trio.current_time() + (self._constraints.recovery_timeout or EMPTY_S))
@@ -187,6 +192,19 @@ class TrainingRun(Workload):
             nursery.cancel_scope.cancel()
         if self._error is not None:
             raise self._error
+
+    async def _wake(self) -> bool:
+        """Wake a site for a training that has none. Returns whether one has come."""
+
+        async def has_a_site(snapshot: Snapshot) -> bool:
+            groups = SiteGroups(self.job, self._spec, self._view, lambda warning: None)
+            return bool(groups.choose(snapshot.without(self._refused), ()))
+
+        try:
+            return await self._waker.wake(has_a_site)
+        except MeshError as refused:
+            self._error = refused
+            return True
 
     @property
     def _connecting_state(self) -> JobState:
@@ -203,7 +221,8 @@ class TrainingRun(Workload):
         """Raise PlanError in a mesh of slim installations, whose devices have no speed in PyTorch."""
 
         def is_offered() -> bool:
-            return any(each.flops for site in self._view.recent().sites for each in site.devices)
+            sites = (*self._view.recent().sites, *(each.site for each in self._view.sleepers.known()))
+            return any(each.flops for site in sites for each in site.devices)
 
         if not (has_pytorch() or is_offered()):
             await trio.sleep(FREED_S)  # a site that has it may be joining

@@ -1,0 +1,189 @@
+"""Wakes sleeping sites for a job while users wait for it, and lets the job sleep with its sites while none does.
+
+`mesh.daemon.jobs.sleepers` decides which sites.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from dataclasses import replace
+from typing import Final, Protocol
+
+import trio
+
+from mesh.daemon.jobs.peers import ClusterView
+from mesh.daemon.jobs.rights import User
+from mesh.daemon.jobs.sleepers import Fits, Sleeper, awaited, cheapest, passed_over
+from mesh.daemon.owner.job import OwnedJob
+from mesh.daemon.owner.planning.capacity import LOOK_S, free_units
+from mesh.daemon.owner.planning.losses import RingLosses
+from mesh.errors import MeshError
+from topology import Plan, TopologyError
+
+logger = logging.getLogger(__name__)
+
+#: Within this time the requests that were refused have ended.
+REFUSED_S: Final = 0.1
+
+#: Plans as if the sites of these names were awake. Raises TopologyError and MeshError.
+PlanWith = Callable[[frozenset[str]], Awaitable[Plan]]
+
+
+class Requests(Protocol):
+    """The methods of `mesh.daemon.owner.requests.router.RequestRouter` that `Waking` needs."""
+
+    @property
+    def users(self) -> Collection[User]: ...
+    def refuse(self, users: Collection[User], error: MeshError) -> None: ...
+
+
+class ModelSources(Protocol):
+    """The methods of `mesh.daemon.services.model_directory.ModelDirectory` that `Waking` needs."""
+
+    async def only_asleep(self, model: str) -> Collection[str]: ...
+    async def find_root(self, model: str) -> None: ...
+
+
+def fitting(plan_with: PlanWith) -> Fits:
+    """Turn a way to plan into the question whether there is a plan."""
+
+    async def fits(names: frozenset[str]) -> bool:
+        try:
+            await plan_with(names)
+        except (MeshError, TopologyError):
+            return False
+        return True
+
+    return fits
+
+
+class Waking:
+    """The sleep and wake of one job. `release()` ends its workers, and `on_change` publishes what it waits for."""
+
+    def __init__(
+        self,
+        job: OwnedJob,
+        view: ClusterView,
+        losses: RingLosses,
+        requests: Callable[[], Requests],
+        *,
+        release: Callable[[], Awaitable[None]],
+        on_change: Callable[[], None],
+    ) -> None:
+        self._job, self._view, self._losses = job, view, losses
+        self._requests, self._release, self._on_change = requests, release, on_change
+        #: The user who waits for the job's first ring without a request; None once that has served.
+        self.submitter: User | None = None
+        #: Why each site has failed this job since it last served or gave up.
+        self._failed: dict[str, str] = {}
+
+    def _sleepers(self) -> list[Sleeper]:
+        known = self._view.sleepers.known()
+        return [replace(each, obstacle=each.obstacle or self._failed.get(each.name, "")) for each in known]
+
+    def served(self) -> None:
+        """Record that the job's ring serves."""
+        self.submitter = None
+        self._failed.clear()
+
+    def explained(self, error: TopologyError | MeshError) -> None:
+        """Add to the message of an error which sites were passed over, and why. The job may try them again."""
+        if lines := passed_over(self._sleepers()):
+            error.args = ("; ".join((str(error), *lines)),)
+        self._failed.clear()
+
+    async def for_plan(self, plan_with: PlanWith, admit: Callable[[Plan], None] = lambda plan: None) -> bool:
+        """Wait for sleeping sites with which the job has a plan. Returns False at once if there are none.
+
+        True means that planning is worth another try. `admit` checks the plan before a site is woken for it. Raises
+        MeshError if the job's submitter may not wake the sites.
+        """
+
+        async def sites(names: frozenset[str]) -> Collection[str]:
+            plan = await plan_with(names)
+            admit(plan)
+            return plan.sites
+
+        return await self._for(fitting(plan_with), sites)
+
+    async def for_weights(self, sources: ModelSources) -> bool:
+        """As `for_plan`, for a sleeping site with the job's model if no awake site has it."""
+        holders = await sources.only_asleep(self._job.model) if self._view.sleepers.known() else ()
+
+        async def fits(names: frozenset[str]) -> bool:
+            return not names.isdisjoint(holders)
+
+        async def sites(names: frozenset[str]) -> Collection[str]:
+            return names
+
+        return bool(holders) and await self._for(fits, sites)
+
+    async def beside(self, plan_with: PlanWith, users: Collection[User]) -> Sequence[Sleeper]:
+        """Wake sites for a ring that serves meanwhile. Returns them once they are up; empty if none would help.
+
+        Raises MeshError if the users may not wake them, or they do not come.
+        """
+        if chosen := await cheapest(self._view.sleepers.known(), users, fitting(plan_with)) if users else ():
+            logger.info("job %s waits for %s", self._job.id, awaited(chosen))
+            await self._view.sleepers.wake(chosen, users)
+            self._losses.pardon([each.name for each in chosen])
+        return chosen
+
+    async def _for(self, fits: Fits, sites: Callable[[frozenset[str]], Awaitable[Collection[str]]]) -> bool:
+        sleepers, users = self._sleepers(), {*self._requests().users, *filter(None, [self.submitter])}
+        if not sleepers:
+            return False
+        if not users:
+            usable = frozenset(each.name for each in sleepers if not each.obstacle)
+            if not usable or not await fits(usable) or await fits(frozenset()):
+                return False
+            await self._sleep()
+            return True
+        try:
+            chosen = await cheapest(sleepers, users, fits)
+        except MeshError as refused:
+            if self.submitter is not None:
+                raise
+            logger.warning("job %s refuses its requests: %s", self._job.id, refused)
+            self._requests().refuse(users, refused)
+            await trio.sleep(REFUSED_S)
+            return True
+        if chosen:
+            await self._wake(chosen, users, await sites(frozenset(each.name for each in chosen)))
+        return bool(chosen)
+
+    async def _wake(self, chosen: Sequence[Sleeper], users: Collection[User], sites: Collection[str]) -> None:
+        names = [each.name for each in chosen]
+        logger.info("job %s waits for %s", self._job.id, awaited(chosen))
+        self._job.set_waking(awaited(chosen), tuple(sorted({*names, *sites, *(self._job.wakes or ())})))
+        self._on_change()
+        try:
+            await self._view.sleepers.wake(chosen, users)
+        except MeshError as error:
+            logger.warning("job %s: %s", self._job.id, error)
+            await trio.sleep(LOOK_S)  # gossip brings the waker's word on which of them it was
+            waiting = [each for each in self._view.sleepers.known() if each.name in names]
+            if not any(each.obstacle for each in waiting):
+                self._failed |= {each.name: str(error).rpartition("passed over: ")[2] for each in waiting}
+            self._failed |= {each.name: each.obstacle for each in waiting if each.obstacle}
+        self._losses.pardon(names)
+
+    async def _sleep(self) -> None:
+        """Hold nothing until a request comes, or until the sites that are awake or can be woken have changed."""
+
+        def mesh() -> object:
+            return free_units(self._view.recent()), [(each.name, each.obstacle) for each in self._view.sleepers.known()]
+
+        if not self._job.is_asleep:
+            logger.info("job %s sleeps until its next request", self._job.id)
+            self._job.set_waking("a request, which wakes its sites", ())
+            self._on_change()
+            await self._release()
+        self._failed.clear()
+        before = mesh()
+        while not self._requests().users and mesh() == before:
+            with trio.move_on_after(LOOK_S):
+                while not self._requests().users:
+                    await self._job.changed()
+        self._losses.pardon([site for site in self._losses.sites(trio.current_time()) if self._view.alive(site)])

@@ -1,0 +1,138 @@
+"""When this site goes to sleep.
+
+1. It sleeps once nothing has kept it awake for `sleep_after_s`. A model without requests keeps nothing awake.
+2. Work keeps it awake: requests, loading, tasks, a training, and a job that waits for further sites to wake.
+3. So do its owner and the sites that need it, unless only the nodes of an engine go: see `mesh.daemon.power.service`.
+4. A site with a price sleeps when its lease ends, whatever keeps it awake (`mesh.daemon.power.budget`). If it has
+   a waker, and hears nothing from it after a start, it takes its idle time for its lease, unless its owner uses it.
+5. After a notice of preemption it leaves in the time that is left.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import re
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+import trio
+
+from mesh.common import codec
+from mesh.config import PeerConfig
+from mesh.daemon.power.entry import PowerEntry
+from mesh.daemon.power.machine import ASK_S, Machine
+
+logger = logging.getLogger(__name__)
+
+#: The wakers that this site has heard of.
+FILE: Final = "wakers"
+#: How often to ask whether the machine is in use, and whether it has a notice. AWS recommends the second.
+USE_S, NOTICE_S = 10.0, 5.0
+#: The time left after a notice that names none: that of GCP and Azure.
+USUAL_NOTICE_S: Final = 30.0
+#: Leaving takes this long after the jobs have had their time to move.
+LEAVING_S: Final = 5.0
+#: After its start a site waits this long for its waker to extend a lease that has ended.
+STARTED_S: Final = 20.0
+IN_USE: Final = "its owner uses it"
+
+
+class Departure(NamedTuple):
+    """Why a site leaves, how long its work has to move away, and the command that then stops its machine."""
+
+    why: str
+    move_s: float
+    command: tuple[str, ...]
+    #: After a notice of preemption, the Unix time at which its machine is taken away.
+    taken_at: float = 0.0
+
+    @property
+    def is_preempted(self) -> bool:
+        """Whether the site leaves after a notice."""
+        return self.taken_at > 0
+
+
+class SleepTimer:
+    """Decides when this site sleeps. Run `ask_owner` and `watch_notices` as tasks, and call `look` each second."""
+
+    def __init__(self, config: PeerConfig, machine: Machine, wall: Callable[[], float]) -> None:
+        self._config, self._machine, self._wall = config, machine, wall
+        self.is_in_use = False
+        self._notice: Departure | None = None
+        #: Until when each waker pays, on trio's clock.
+        self._leases: dict[str, float] = {}
+        #: The wakers that this site has, and those of them that it has not heard since its start.
+        self._wakers: set[str] = set()
+        if config.sleeps_after_s:
+            with suppress(OSError, codec.Malformed):
+                self._wakers = codec.decode(machine.read(FILE) or codec.encode([]), set[str])
+        self._unheard = set(self._wakers)
+        self._began_at = self._needed_at = trio.current_time()
+
+    def restart(self) -> None:
+        """Begin anew, because the site has woken without a restart of its peer."""
+        self._began_at = self._needed_at = trio.current_time()
+        self._leases.clear()
+
+    @property
+    def sleeps_at(self) -> float:
+        """The Unix time at which the site sleeps if it stays idle."""
+        return self._wall() + self._needed_at + self._config.sleeps_after_s - trio.current_time()
+
+    async def hear(self, live: Mapping[str, PowerEntry], present: Collection[str]) -> None:
+        """Take the leases from the `live` entries. The `present` sites have published all their entries."""
+        site, before = self._config.site, set(self._wakers)
+        for waker in self._wakers.intersection(present).union(live):
+            state = live[waker].wakes.get(site) if waker in live else None
+            self._unheard.discard(waker)
+            self._leases.pop(waker, None)
+            (self._wakers.discard if state is None else self._wakers.add)(waker)
+            if state is not None and state.lease_until is not None:
+                self._leases[waker] = trio.current_time() + state.lease_until - self._wall()
+        if self._wakers != before:
+            with suppress(OSError):
+                await self._machine.write(FILE, codec.encode(sorted(self._wakers)))
+
+    def look(self, awake_for: str, *, has_price: bool) -> Departure | None:
+        """The site's departure if it is due. `awake_for` is what keeps the site awake, or empty."""
+        config, now = self._config, trio.current_time()
+        if self._notice is not None or not config.sleeps_after_s:
+            return self._notice
+        if awake_for:
+            self._needed_at = now
+        if now >= self._needed_at + config.sleeps_after_s:
+            return Departure(f"it has been idle for {config.sleeps_after_s:g} s", 0.0, config.sleep_command)
+        if not has_price or now < self._began_at + STARTED_S:
+            return None
+        for waker, until in self._leases.items():
+            if now >= until - config.move_s - LEAVING_S:
+                return Departure(f"{waker} pays for it no longer", config.move_s, config.sleep_command)
+        is_unheard = self._unheard and self._unheard == self._wakers
+        if is_unheard and now >= self._began_at + config.sleeps_after_s and not self.is_in_use:
+            return Departure(f"its waker {min(self._unheard)} does not answer", config.move_s, config.sleep_command)
+        return None
+
+    async def ask_owner(self) -> None:
+        """Keep `is_in_use` current, until cancelled."""
+        while True:
+            if command := self._config.in_use_command:
+                result = await self._machine.run(command, ASK_S)
+                if not result.has_answered and not self.is_in_use:
+                    logger.warning("this site stays awake, because its in_use_command %s", result.failure)
+                self.is_in_use = not (result.failure and result.has_answered)
+            else:
+                self.is_in_use = await self._machine.is_in_use()
+            await trio.sleep(min(USE_S, self._config.sleeps_after_s / 2))
+
+    async def watch_notices(self) -> None:
+        """Run the `notice_command` until it succeeds, which makes `look` return a departure."""
+        logged = ""
+        while (result := await self._machine.run(self._config.notice_command, ASK_S)).failure:
+            if not result.has_answered and logged != (logged := result.failure):
+                logger.warning("this site would miss a notice of preemption: its notice_command %s", result.failure)
+            await trio.sleep(NOTICE_S)
+        left_s = float(result.output) if re.fullmatch(r"\d{1,5}(\.\d+)?", result.output) else USUAL_NOTICE_S
+        why = f"its machine is taken away in {math.ceil(left_s)} s"
+        self._notice = Departure(why, max(0.0, left_s - LEAVING_S), (), taken_at=math.ceil(self._wall() + left_s))
