@@ -16,6 +16,9 @@ ROLLING_UPGRADE = Drill(
 )
 #: So does this one: see `simulations.drills.two_homes`.
 TWO_HOMES = Drill("two-homes", "two homes and a hub share a model through reboots, new addresses and a night", ())
+#: And these: see `simulations.drills.sleep_and_wake` and `simulations.drills.lose_region`.
+SLEEP_AND_WAKE = Drill("sleep-and-wake", "a PC and a priced machine sleep, wake for requests, and one is preempted", ())
+LOSE_REGION = Drill("lose-region", "kill -9 of the region with the job's owner and the authority, under load", ())
 
 DRILLS = {
     drill.name: drill
@@ -131,6 +134,8 @@ DRILLS = {
         ),
         ROLLING_UPGRADE,
         TWO_HOMES,
+        SLEEP_AND_WAKE,
+        LOSE_REGION,
         Drill(
             "partition",
             "a site is cut off from all others, and comes back 15 s later",

@@ -6,23 +6,22 @@ import contextlib
 import json
 import ssl
 import time
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable
+from functools import partial
 from http import HTTPStatus
-from http.client import HTTPException
 from pathlib import Path
 from typing import Final
 from urllib.request import Request, urlopen
 
 import mesh
 from mesh.daemon.owner.planning.capacity import RECOVERY_TIMEOUT_S
-from mesh.protocol.values import JobStatus
+from simulations.drills.asking import complete, expect, in_mid_answers, ready_job
 from simulations.drills.catalogue import TWO_HOMES
 from simulations.drills.prompts import COUNTING
 from simulations.drills.record import DrillEvent, DrillRecord, ObservedRequest
 from simulations.nat.homes import ADA, HUB, KIM, Homes
 from simulations.nat.internet import Internet
-from simulations.processes import POLL_S, DrillError, ending_on_signals
+from simulations.processes import DrillError, ending_on_signals
 
 #: SmolLM2-135M in four bits needs two such devices under these constraints.
 DEVICE, CONSTRAINTS = "cpu,threads=1,memory=600MiB", ("-c", "context=8192", "-c", "concurrency=3")
@@ -47,12 +46,12 @@ class TwoHomes:
     def __init__(self, homes: Homes, model: Path) -> None:
         self._homes = homes
         homes.type(ADA, "submit", str(model.absolute()), "--name", NAME, *CONSTRAINTS)
-        first = homes.call(ADA, _ready)
+        first = homes.call(ADA, ready_job)
         if first.plan is None or set(first.plan.sites) != {ADA, KIM}:
             raise DrillError(f"{model.name} does not need both homes: give SmolLM2-135M in four bits")
         self._record = DrillRecord(TWO_HOMES, {}, first.plan, first.epoch)
         whole = self._ask(ADA, ObservedRequest(()), LONG)
-        _expect(not whole.error, whole.error)
+        expect(not whole.error, whole.error)
         self._expected = whole.tokens
 
     def run(self) -> DrillRecord:
@@ -63,7 +62,7 @@ class TwoHomes:
                 self._note("drill", what)
                 fault()
                 self._ask_everywhere()
-            self._record.ended(self._homes.call(KIM, _ready))
+            self._record.ended(self._homes.call(KIM, ready_job))
             self._part()
         except (mesh.MeshError, OSError) as error:
             self._record.problems.append(str(error))
@@ -92,7 +91,7 @@ class TwoHomes:
             self._homes.router(ADA).restart(new_address=True)
 
     def _readdress_hub(self) -> None:
-        owner = self._homes.call(KIM, _ready).owner
+        owner = self._homes.call(KIM, ready_job).owner
         self._homes.machines[HUB].change_address()
         time.sleep(OFF_S / 2)
         self._homes.publish_hub()
@@ -104,9 +103,9 @@ class TwoHomes:
         self._ask_everywhere(ADA, KIM)
         self._homes.type(KIM, "down")
         said = self._homes.type(KIM, "up", "-d")
-        _expect(f"{HUB} is the hub" in said, f"`mesh up` does not miss the hub: {said}")
+        expect(f"{HUB} is the hub" in said, f"`mesh up` does not miss the hub: {said}")
         said = self._homes.type(KIM, "reach", check=False)
-        _expect(HUB in said and "all sites answer" not in said, f"`mesh reach` does not miss the hub: {said}")
+        expect(HUB in said and "all sites answer" not in said, f"`mesh reach` does not miss the hub: {said}")
         self._homes.type(HUB, "up", "-d")
 
     def _sleep(self, home: str, seconds: float) -> None:
@@ -116,7 +115,7 @@ class TwoHomes:
         for site in self._homes.machines.keys() - {home}:
             with self._homes.post(site, "/v1/completions", {"model": NAME, "prompt": COUNTING}) as response:
                 is_told = response.status == HTTPStatus.SERVICE_UNAVAILABLE and "Retry-After" in response.headers
-                _expect(is_told, f"{site} got {response.status} while the model waits: {response.read().decode()}")
+                expect(is_told, f"{site} got {response.status} while the model waits: {response.read().decode()}")
         self._homes.router(home).restart()
         self._homes.resume(home)
         self._note("drill", f"{home} wakes")
@@ -157,23 +156,11 @@ class TwoHomes:
 
     def _expect_owner(self, owner: str) -> None:
         self._ask_everywhere()
-        found = {self._homes.call(site, _ready).owner for site in self._homes.machines}
-        _expect(found == {owner}, f"{owner} went on with the job, and now it is at {' and '.join(sorted(found))}")
+        found = {self._homes.call(site, ready_job).owner for site in self._homes.machines}
+        expect(found == {owner}, f"{owner} went on with the job, and now it is at {' and '.join(sorted(found))}")
 
-    @contextlib.contextmanager
-    def _in_mid_answer(self, site: str) -> Iterator[None]:
-        """Run the block once an answer at `site` has begun, and then wait for the rest of it."""
-        answer = ObservedRequest(self._expected)
-        self._record.answers.append(answer)
-        with ThreadPoolExecutor(1) as thread:
-            asking = thread.submit(self._ask, site, answer, LONG)
-            while len(answer.tokens) < SHORT and not asking.done():
-                time.sleep(POLL_S / 10)
-            if not self._record.struck_s:
-                self._record.events[-1] = struck = self._record.events[-1]._replace(at_s=time.time())
-                self._record.struck_s = struck.at_s
-            yield
-            asking.result()
+    def _in_mid_answer(self, site: str) -> contextlib.AbstractContextManager[None]:
+        return in_mid_answers(self._record, partial(self._ask, site, tokens=LONG), [ObservedRequest(self._expected)])
 
     def _ask_everywhere(self, *sites: str) -> None:
         """Ask as the account of each of these sites, or of all, until it has an answer. Raises DrillError."""
@@ -181,37 +168,13 @@ class TwoHomes:
         for site in sites or self._homes.machines:
             while (answer := self._ask(site, ObservedRequest(self._expected[:SHORT]), SHORT)).error:
                 is_refused = answer.error.startswith(("401", "403"))
-                _expect(time.monotonic() < deadline and not is_refused, f"{site} gets no answer: {answer.error}")
+                expect(time.monotonic() < deadline and not is_refused, f"{site} gets no answer: {answer.error}")
                 time.sleep(1.0)
             self._record.answers.append(answer)
             self._note(site, "has an answer")
 
     def _ask(self, site: str, answer: ObservedRequest, tokens: int) -> ObservedRequest:
-        body = {"model": NAME, "prompt": COUNTING, "max_tokens": tokens, "temperature": 0, "stream": True}
-        try:
-            with self._homes.post(site, "/v1/completions", body) as response:
-                if response.status != HTTPStatus.OK:
-                    answer.error = f"{response.status} {response.read().decode()}"
-                for event in (json.loads(line[5:]) for line in response if line.startswith(b"data: {")):
-                    answer.error = str(event.get("error", answer.error))
-                    text = "".join(choice["text"] for choice in event.get("choices", ()))
-                    answer.arrivals += [time.time()] * len(text)
-                    answer.tokens += map(ord, text)
-        except (OSError, HTTPException) as error:
-            answer.error = repr(error)
-        return answer
+        return complete(self._homes, site, NAME, answer, tokens)
 
     def _note(self, who: str, what: str) -> None:
         self._record.events.append(DrillEvent(time.time(), who, what))
-
-
-def _ready() -> JobStatus:
-    """The status of the mesh's only job, once it is ready."""
-    with mesh.Mesh() as client:
-        (job,) = client.jobs()
-        return client.job(job.id).wait(BACK_S).refresh()
-
-
-def _expect(holds: bool, otherwise: str) -> None:
-    if not holds:
-        raise DrillError(otherwise)

@@ -1,4 +1,4 @@
-"""The drill `two-homes`, which takes a quarter of an hour: one home sleeps for longer than a request may wait."""
+"""The drills whose sites are set up by commands. `two-homes` takes a quarter of an hour, and the others minutes."""
 
 import json
 
@@ -9,7 +9,8 @@ from mesh.cli import main
 
 @pytest.mark.long
 @pytest.mark.timeout(2400)
-def test_a_model_that_two_homes_share_answers_every_site_after_every_fault(namespaces, capsys):
-    code = main(["drill", "run", "two-homes", "--json"])
+@pytest.mark.parametrize("name", ["two-homes", "sleep-and-wake", "lose-region"])
+def test_every_answer_is_whole_through_the_faults_of_the_drill(namespaces, capsys, name):
+    code = main(["drill", "run", name, "--json"])
     (drill,) = json.loads(capsys.readouterr().out)["drills"]
     assert (code, drill["runs"][0]["faults"]) == (0, [])
