@@ -23,6 +23,7 @@ from mesh.errors import (
     PeerBusy,
     PeerUnreachable,
     PlanError,
+    QuotaExceeded,
     RequestError,
     WorkerError,
 )
@@ -32,6 +33,7 @@ from simulations.clock import VirtualClock
 from simulations.peers.accounts import SiteAccount
 from simulations.peers.faults import CLOCKS
 from simulations.peers.peer import PeerWorld, SimulatedSite
+from simulations.peers.power import PowerSwitches
 from simulations.peers.scenario import Scenario
 from simulations.peers.tasks import Tasks
 from simulations.peers.user import RequestOutcome, SimulatedUser
@@ -61,6 +63,8 @@ RACES = 3
 RECOVERY_S = 5.0
 #: Maximum messages per second and site, including rings' frames and heartbeats. A message storm has thousands.
 MAX_MESSAGES = 400.0
+#: Work that its user has given up ends within this time, with the wakes that it has begun.
+SETTLING_S = 150.0
 
 
 class CheckedRun(ABC):
@@ -72,6 +76,7 @@ class CheckedRun(ABC):
     world: PeerWorld
     floor: WorkerRegistry
     tasks: Tasks
+    switches: PowerSwitches
     sites: dict[str, SimulatedSite]
     users: list[SimulatedUser]
     accounts: list[SiteAccount]
@@ -89,6 +94,8 @@ class CheckedRun(ABC):
         self.owned: set[tuple[str, int, str]] = set()
         self.owners: dict[str, tuple[SimulatedSite, OwnedJob]] = {}
         self.sent_before = 0
+        #: When a user last waited for something, or a fault last went on.
+        self.needed_s = 0.0
 
     @abstractmethod
     def calm(self, one: str, other: str) -> bool:
@@ -134,6 +141,8 @@ def errors_are_clear(simulation: CheckedRun) -> Iterator[str]:
 def _is_clear(error: MeshError, scenario: Scenario) -> bool:
     if isinstance(error, IdentityError):  # a local token is out of date if its peer restarts during the call
         return str(error).startswith("local token") or ("clock" in str(error) and scenario.has(CLOCKS))
+    if isinstance(error, QuotaExceeded):
+        return "budget_per_day" in str(error) and scenario.budget_per_day is not None
     return isinstance(error, CLEAR) and not any(words in str(error) for words in OF_OURS)
 
 
@@ -271,7 +280,7 @@ def recoveries_have_a_reason(simulation: CheckedRun) -> Iterator[str]:
     now_s, breaks = simulation.clock.now_s, simulation.floor.breaks.total()
     begun = [fault for fault in simulation.scenario.faults if fault.at_s <= now_s]
     lasted_s = sum(min(fault.for_s, now_s - fault.at_s) for fault in begun)
-    maximum = RACES + breaks + 2 * len(begun) + lasted_s / RECOVERY_S
+    maximum = RACES + breaks + simulation.switches.wakes.total() + 2 * len(begun) + lasted_s / RECOVERY_S
     for site in simulation.sites.values():
         for coordinator in site.registry or ():
             if coordinator.job.recovery_log.losses > maximum:
@@ -302,6 +311,38 @@ def messages_are_bounded(simulation: CheckedRun) -> Iterator[str]:
     rate = (sent - before - 2 * awaited) / len(simulation.sites)
     if rate > MAX_MESSAGES:
         yield f"{rate:.0f} messages a second for each site"
+
+
+def sites_are_awake_for_a_reason(simulation: CheckedRun) -> Iterator[str]:
+    """No peer of a site that sleeps runs for long after the last request, task, training or fault.
+
+    A model may move to it when another site goes to sleep, so two idle times may pass.
+    """
+    now_s, switches = simulation.clock.now_s, simulation.switches
+    if not switches.machines:
+        return
+    is_faulty = any(fault.at_s <= now_s <= fault.ends_s for fault in simulation.scenario.faults)
+    is_asked = any(each.process.alive and not each.is_pausing for each in simulation.users)
+    if is_faulty or is_asked or any(each.process.alive and each.unanswered() for each in simulation.accounts):
+        simulation.needed_s = now_s
+    longest_s = SETTLING_S + 2 * max(each.idle_s for each in switches.machines.values())
+    for name, since_s in switches.on_since.items():
+        site = simulation.sites[name]
+        if site.runs and not site.machine.has_user and now_s > max(simulation.needed_s, since_s) + longest_s:
+            yield f"{name} is awake {now_s - simulation.needed_s:.0f} s after anybody needed a site"
+
+
+def budgets_hold(simulation: CheckedRun) -> Iterator[str]:
+    """Woken machines cost no more than the budget and one site's idle time. A run is shorter than a day."""
+    switches, budget = simulation.switches, simulation.scenario.budget_per_day or 0.0
+    margin = max((each.price_per_hour * each.idle_s / 3600 for each in switches.machines.values()), default=0.0)
+    if (cost := switches.cost(woken=True)) > budget + margin:
+        yield f"woken sites have cost {cost:.3f}, and the budget is {budget:.3f}"
+
+
+def all_sleep(simulation: CheckedRun) -> Iterator[str]:
+    """Without users, every machine that can sleep is off."""
+    yield from (f"{name} is on" for name in simulation.switches.on_since)
 
 
 def sites_are_back(simulation: CheckedRun) -> Iterator[str]:
@@ -429,6 +470,8 @@ ALWAYS: tuple[Check, ...] = (
     recoveries_have_a_reason,
     failures_are_of_their_epoch,
     messages_are_bounded,
+    sites_are_awake_for_a_reason,
+    budgets_hold,
 )
 HEALED: tuple[Check, ...] = (
     sites_are_back,
@@ -439,3 +482,5 @@ HEALED: tuple[Check, ...] = (
     workers_are_those_of_plans,
 )
 AT_THE_END: tuple[Check, ...] = (nothing_is_left,)
+#: In place of those two, where sites sleep.
+WITH_SLEEPERS: tuple[Check, Check] = (users_are_served, all_sleep)

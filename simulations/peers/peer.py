@@ -19,6 +19,7 @@ import trio
 from mesh.app.control_plane import ControlPlane, Surroundings
 from mesh.app.datadir import DataDir
 from mesh.app.peer import Peer
+from mesh.app.sleeping import serve_until_departure, stop_machine
 from mesh.common.address import outbound_address
 from mesh.config import PeerConfig
 from mesh.config.values import OFF
@@ -26,6 +27,7 @@ from mesh.daemon.host.places import CONNECT_S
 from mesh.daemon.host.workers import WorkerPool
 from mesh.daemon.jobs.appointments import Appointments
 from mesh.daemon.owner.registry import Registry
+from mesh.daemon.power.sleep import Departure
 from mesh.daemon.services.audit import Audit
 from mesh.daemon.services.identity_service import IdentityServicer
 from mesh.daemon.trust.guard import Guard
@@ -38,6 +40,7 @@ from mesh.wire.v1 import identity_pb2_grpc
 from simulations.peers.dialer import VirtualDialer
 from simulations.peers.identities import CLUSTER, Identities
 from simulations.peers.lies import distort
+from simulations.peers.machine import SimulatedMachine
 from simulations.peers.stand_ins import DECODING, MODEL, Disk, Planner, adopt, at_once, inspect, serves
 from simulations.peers.switch import SimulatedSwitch
 from simulations.peers.tasks import Tasks
@@ -75,6 +78,7 @@ class SimulatedSite:
     def __init__(self, world: PeerWorld, name: str, memory_bytes: int, seeds: Sequence[str]) -> None:
         self.name = name
         self.disk = Disk()
+        self.machine = SimulatedMachine(lambda: self.disk)
         self.process: VirtualProcess | None = None
         self.peer: Peer | None = None
         self.registry: Registry | None = None
@@ -156,7 +160,15 @@ class SimulatedSite:
             self.faults.append(error)
 
     async def _run(self) -> None:
-        """Run a real peer's control plane for this site, on simulated processes, network and files."""
+        """Run the site's peer, and again whenever its machine has not stopped for a sleep, as `mesh.app.main` does."""
+        failure = ""
+        while (departure := await self._run_peer(failure)) is not None:
+            self.peer = self.registry = None
+            failure = await stop_machine(departure, self.machine, partial(self._world.identities.wall_s, self.name))
+            self.starts += 1
+
+    async def _run_peer(self, sleep_failure: str) -> Departure | None:
+        """Run a real peer's control plane on simulated processes, network and files. Returns its departure, if any."""
         process, network = self.process, self._world.network
         assert process is not None
         switch = SimulatedSwitch(network, self.name, self._world.names) if network.routers else None
@@ -210,6 +222,8 @@ class SimulatedSite:
                     adopt=adopt,
                     refuses=self._refuses,
                     store=self.disk,
+                    machine=self.machine,
+                    sleep_failure=sleep_failure,
                     in_thread=at_once,
                     wall=cluster.wall,
                     refusal=self._refusal,
@@ -228,9 +242,7 @@ class SimulatedSite:
             )
             services.append((identity_pb2_grpc.add_IdentityServicer_to_server, issuing))
             if self._world.tasks is not None:
-                serve = partial(
-                    self._world.tasks.serve, self.name, process, gossip, control.view, reaching, guard=guard
-                )
+                serve = partial(self._world.tasks.serve, self.name, process, gossip, control, reaching, guard=guard)
                 services.append(await nursery.start(serve))
             self._server = VirtualServer(
                 network,
@@ -250,9 +262,9 @@ class SimulatedSite:
             self.peer, self.registry = control.peer, control.registry
             await trio.sleep(INSIDE_S)
             self.idle_tasks = process.tasks
-            await self._leave.wait()
-            await control.peer.leave()
+            departure = await serve_until_departure(control.peer, self._leave)
             nursery.cancel_scope.cancel()
+        return departure
 
     def _device(self) -> LocalDevice:
         size_bytes, speeds = self.memory_bytes, ({MODEL.dtype: DECODING.flops}, DECODING.bandwidth)

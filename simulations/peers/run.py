@@ -16,11 +16,12 @@ from mesh.daemon.owner.planning import capacity
 from mesh.gossip.core import GossipCore
 from simulations.clock import VirtualClock
 from simulations.peers.accounts import SiteAccount
-from simulations.peers.checks import ALWAYS, AT_THE_END, HEALED, Check, CheckedRun
+from simulations.peers.checks import ALWAYS, AT_THE_END, HEALED, WITH_SLEEPERS, Check, CheckedRun
 from simulations.peers.faults import FORGETFUL, Fault
 from simulations.peers.identities import Identities
 from simulations.peers.peer import GIB, PeerWorld, SimulatedSite
-from simulations.peers.scenario import TOKENS, Scenario
+from simulations.peers.power import PowerSwitches
+from simulations.peers.scenario import AMPLE_BUDGET, TOKENS, Scenario
 from simulations.peers.stand_ins import Planner
 from simulations.peers.tasks import Tasks, TaskUser
 from simulations.peers.training import TrainingUser
@@ -39,6 +40,8 @@ LEAVING_S = 60.0
 TOKEN_S = 0.3
 #: Sites reach each other again this long after a fault: connections retransmit after up to five seconds.
 CALM_S = 8.0
+#: Where sites sleep: the mean of users' gaps, and how long it may take until a site is tried again, or is stopped.
+GAP_S, WAKING_S = 150.0, 1500.0
 #: The interval between checks.
 LOOK_S = 1.0
 #: The interval between garbage collections, which happen at the same moments in every run of a seed.
@@ -95,6 +98,8 @@ class Simulation(CheckedRun):
         self.sites = {
             name: SimulatedSite(world, name, int(gib * GIB), seeds) for name, gib in scenario.memory_gib.items()
         }
+        chance = chance_of(scenario.seed, "switches")
+        self.switches = PowerSwitches(self, scenario.sleepers, scenario.hub, scenario.budget_per_day, chance)
         self.users, self.accounts = [], []
         self._wrongs: dict[str, Wrong] = {}
         self._collect_s = COLLECT_S
@@ -118,6 +123,7 @@ class Simulation(CheckedRun):
             "plans": self.planner.plans,
             "rounds": len(self.floor.rounds.models),
             "tasks": self.tasks.results,
+            **({"wakes": self.switches.wakes.total()} if self.scenario.sleepers else {}),
             **{name: count for name, count in sorted(self.floor.counts.items()) if count},
         }
         return RunOutcome(self.scenario, list(self._wrongs.values()), self.network.trace, figures)
@@ -149,12 +155,15 @@ class Simulation(CheckedRun):
         for number in range(self.scenario.visitors):
             name, chance = f"visitor{number}", chance_of(self.scenario.seed, "visitor", number)
             self.users.append(RemoteUser(self.identities, name, names[-1 - number % len(names)], chance, tokens=5))
+        last = next(name for name in reversed(names) if name not in self.scenario.sleepers)
         if self.scenario.trains:
             chance = chance_of(self.scenario.seed, "trainer")
-            self.users.append(TrainingUser(self.identities, "trainer", names[-1], chance))
+            self.users.append(TrainingUser(self.identities, "trainer", last, chance))
         if self.scenario.tasks:
             chance = chance_of(self.scenario.seed, "program")
-            self.users.append(TaskUser(self.tasks, self.identities, "program", names[-1], chance))
+            self.users.append(TaskUser(self.tasks, self.identities, "program", last, chance))
+        for user in self.users:
+            user.gap_s = GAP_S if self.scenario.sleepers else 0.0
         for fault in self.scenario.faults:
             self.clock.at(fault.at_s, self._begin, fault)
             if self.scenario.asks_between and fault.ends_s < self.healed_s:
@@ -162,11 +171,27 @@ class Simulation(CheckedRun):
         if not self._passes(self.healed_s):
             return
         self._heal()
+        if self.scenario.sleepers:
+            self._end_with_sleepers()
+            return
         longer_s = TOKEN_S * max(0, self.scenario.tokens - TOKENS)
         if self._comes_good(HEALED, HEALING_S + 2 * longer_s):  # for the answers under way, and the next ones
             for user in (*self.users, *self.accounts):
                 user.close()
             self._comes_good(AT_THE_END, LEAVING_S + longer_s)
+
+    def _end_with_sleepers(self) -> None:
+        """Have every user served if the budget allows it, and then have every site sleep while the jobs stay."""
+        served, asleep = WITH_SLEEPERS
+        self.switches.machines = {
+            name: replace(each, fails=0, preempted=0) for name, each in self.scenario.sleepers.items()
+        }
+        for user in self.users:
+            user.gap_s = 0.0
+        if self.scenario.budget_per_day != AMPLE_BUDGET or self._comes_good([served], WAKING_S):
+            for user in (*self.users, *self.accounts):
+                user.process.kill()
+            self._comes_good([asleep], WAKING_S)
 
     def _passes(self, until_s: float) -> bool:
         """Run the simulation until `until_s`. Returns False as soon as one of the invariants in `ALWAYS` fails."""
@@ -223,14 +248,16 @@ class Simulation(CheckedRun):
         self.clock.at(self.clock.now_s + seconds, work, *arguments)
 
     def restart(self, sites: Sequence[str]) -> None:
-        """Power on these sites' machines, and start their peers unless they run."""
-        for name in sites:
+        """Power on these sites' machines, and start their peers unless they run or sleep."""
+        for name in (name for name in sites if name not in self.switches.down):
             self.network.dark.discard(name)
             if not self.sites[name].runs:
                 self.sites[name].start()
 
     def calm(self, one: str, other: str) -> bool:
         """Whether no fault has recently kept these two sites from reaching each other."""
+        if one in self.scenario.sleepers or other in self.scenario.sleepers:
+            return False
         now_s = self.clock.now_s
         # Sites behind routers meet through the hub, and expired ones need it.
         third = self.scenario.hub if self.scenario.routers or self.scenario.has({"year"}) else other

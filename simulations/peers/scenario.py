@@ -26,6 +26,7 @@ from mesh.common.user_text import decode
 from mesh.daemon.owner.planning.capacity import RECOVERY_TIMEOUT_S
 from mesh.errors import ConfigError
 from simulations.peers.faults import JOIN, Fault, draw, draw_join
+from simulations.peers.power import SleepingMachine
 from simulations.peers.virtual.network import HOME, SYMMETRIC
 from simulations.peers.virtual.process import chance_of
 from topology import ConstraintError, Constraints
@@ -41,6 +42,8 @@ ROOMY_GIB = 12.0
 TOKENS = 50
 #: The share of users who are their site's account, and that of seeds in which only the hub can be dialled.
 ACCOUNTS, HOMES = 2 / 3, 1 / 3
+#: A budget that no run spends, and the faults that are drawn where sites sleep.
+AMPLE_BUDGET, BESIDE_SLEEP = 100.0, ("crash", "power", "hub", "cut-off", "partition", "pair", "crowd", "worker", "loss")
 #: A seed draws the constraints of its first user's job from these.
 CONSTRAINTS: tuple[Mapping[str, Any], ...] = (
     {},
@@ -91,6 +94,10 @@ class Scenario:
     #: How long requests wait for capacity. A short time lets a sleep of seconds stand for a night.
     recovery_timeout_s: float = RECOVERY_TIMEOUT_S
 
+    #: The sites that sleep when idle, and that the hub wakes. Users then leave long gaps between their requests.
+    sleepers: Mapping[str, SleepingMachine] = field(default_factory=dict)
+    budget_per_day: float | None = None
+
     @property
     def hub(self) -> str:
         """The site that created the cluster: the first that others can dial."""
@@ -128,6 +135,29 @@ def of_seed(seed: int, sites: int = 8, faulty_s: float = FAULTY_S, kinds: Sequen
     return behind_routers(drawn, sites) if chance.random() < HOMES else drawn
 
 
+def with_sleepers(seed: int, sites: int, faulty_s: float) -> Scenario:
+    """Draw a scenario in which all sites but the hub sleep, some have prices, and starts may fail."""
+    chance, names = chance_of(seed, "sleepers"), [f"s{number}" for number in range(sites)]
+    sleepers = {
+        name: SleepingMachine(
+            price_per_hour=chance.choice((0.0, 1.0, 3.0)),
+            idle_s=chance.choice((60.0, 90.0)),
+            boot_s=chance.uniform(5.0, 30.0),
+            fails=chance.choice((0.0, 0.0, 0.4)),
+            preempted=chance.choice((0.0, 0.3)),
+        )
+        for name in names[1:]
+    }
+    memory_gib = {name: float(chance.choice((6, 8, 12))) if name in sleepers else 1.0 for name in names}
+    memory_gib[names[1]] = ROOMY_GIB
+    faults = draw(chance, names, faulty_s, BESIDE_SLEEP)[: chance.randint(0, 4)]
+    budget = chance.choice((AMPLE_BUDGET, chance.uniform(0.05, 0.4)))
+    trains, tasks = (chance.random() < 0.15 for _ in range(2))
+    return Scenario(
+        seed, memory_gib, faults, 1, faulty_s, trains=trains, tasks=tasks, sleepers=sleepers, budget_per_day=budget
+    )
+
+
 def behind_routers(scenario: Scenario, count: int) -> Scenario:
     """The scenario with `count` sites behind NAT, chosen by its seed. The hub stays public."""
     chance = chance_of(scenario.seed, "routers")
@@ -144,10 +174,11 @@ def read(path: Path, seed: int) -> Scenario:
         faults = tuple(Fault(**{**each, "sites": tuple(each.get("sites", ()))}) for each in found)
         if unknown := document.keys() - {each.name for each in fields(Scenario)}:
             raise ConfigError(f"{', '.join(sorted(unknown))}: no such key")
-        scenario = Scenario(seed, faults=faults, **document)
+        sleepers = {name: SleepingMachine(**each) for name, each in document.pop("sleepers", {}).items()}
+        scenario = Scenario(seed, faults=faults, sleepers=sleepers, **document)
         Constraints.parse(scenario.constraints)
         if (
-            absent := {name for fault in faults for name in fault.sites}.union(scenario.accounts)
+            absent := {name for fault in faults for name in fault.sites}.union(scenario.accounts, sleepers)
             - scenario.memory_gib.keys()
         ):
             raise ConfigError(f"{', '.join(sorted(absent))}: such a site is not in memory_gib")

@@ -14,7 +14,7 @@ from multiprocessing import get_context
 from pathlib import Path
 
 from simulations.peers.run import RunOutcome, Simulation
-from simulations.peers.scenario import FAULTY_S, TOKENS, Scenario, behind_routers, of_seed, read
+from simulations.peers.scenario import FAULTY_S, TOKENS, Scenario, behind_routers, of_seed, read, with_sleepers
 
 #: A run leaves about 3 MB behind, so a process is replaced after so many.
 SEEDS_A_PROCESS = 100
@@ -37,11 +37,15 @@ class ScenarioSource:
     recurrent: bool = False
     #: See `Scenario.draft_model`.
     draft_model: bool = False
+    #: Whether all sites but the hub sleep.
+    sleep: bool = False
 
     def scenario(self, seed: int) -> Scenario:
         """Return the scenario to simulate for a random seed. Raises ConfigError."""
         if self.file is not None:
             return read(self.file, seed)
+        if self.sleep:
+            return with_sleepers(seed, self.sites, self.faulty_s)
         drawn = of_seed(seed, self.sites, self.faulty_s, self.kinds)
         drawn = replace(drawn, tokens=self.tokens, recurrent=self.recurrent, draft_model=self.draft_model)
         return behind_routers(drawn, self.routers) if self.routers else drawn

@@ -47,6 +47,8 @@ class Disk:
     known: list[KnownSite] = field(default_factory=list)
     served: dict[str, bytes] = field(default_factory=dict)
     ended: dict[str, bytes] = field(default_factory=dict)
+    #: The files of sleep and wake, by name.
+    power: dict[str, bytes] = field(default_factory=dict)
     full: bool = False
 
     def load(self) -> StoredJobs:

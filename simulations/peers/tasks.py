@@ -18,8 +18,8 @@ from typing import Any, Final, Self, cast
 
 import trio
 
+from mesh.app.control_plane import ControlPlane
 from mesh.app.reaching import PeerDialer
-from mesh.daemon.network.view import MeshView
 from mesh.daemon.services.server import Service
 from mesh.daemon.trust.guard import Guard
 from mesh.errors import MeshError, PeerUnreachable, RequestError
@@ -83,7 +83,7 @@ class Tasks:
         site: str,
         process: VirtualProcess,
         gossip: Gossip,
-        view: MeshView,
+        control: ControlPlane,
         reaching: PeerDialer,
         *,
         guard: Guard,
@@ -97,12 +97,14 @@ class Tasks:
             await trio.sleep(FORK_S)
             return SimulatedTaskProcess(process, site, self.network.clock, self.chance, self.wrongs)
 
-        async with open_host(self._folder / site, None, gossip.publish) as host:
+        async with open_host(self._folder / site, None, gossip.publish) as host, trio.open_nursery() as nursery:
+            control.other_work.append(host.work)
+            control.peer.tasks_idle = host.idle
             host.use(
                 [TaskResources("", CORES, CORES * NEEDS.memory_bytes, 1e9, confined=True, open_process=open_process)]
             )
             servicer = TaskServicer(
-                view,
+                control.view,
                 partial(gossip.entries, OFFER),
                 guard.caller,
                 reaching.passing_on,
@@ -110,6 +112,8 @@ class Tasks:
                 host=host,
                 weights=cast("Any", None),  # for objects larger than those here
                 everybody=True,
+                asleep=partial(control.power.entries, OFFER),
+                spawn=nursery.start_soon,
             )
             task_status.started((tasks_pb2_grpc.add_TasksServicer_to_server, servicer))
             await trio.sleep_forever()

@@ -32,6 +32,8 @@ IDLE_S, WAIT_S = 30.0, 60.0
 LOOK_S = 10.0
 #: The share of prompts that reuse a prefix of the previous request, for the prefix cache; and its maximum length.
 SHARED_PREFIXES, MAX_PREFIX = 0.4, 80
+#: The share of a user's pauses that are gaps, if the user leaves some.
+GAPS = 0.2
 
 
 @dataclass
@@ -132,6 +134,9 @@ class SimulatedUser:
         self.fault: BaseException | None = None
         #: How many requests it sends at a time.
         self.at_once = 1
+        #: The mean length of the gaps that the user leaves now and then; 0 for none.
+        self.gap_s = 0.0
+        self.is_pausing = False
         #: The constraints of the user's jobs, unless no plan meets them.
         self.constraints: Mapping[str, Any] = {}
         self.process = VirtualProcess(identities.network.clock, name, site, self._run, on_end=self._ended)
@@ -223,8 +228,12 @@ class SimulatedUser:
                 await (await client.job(status.id)).cancel()
 
     async def _pause(self, mean_s: float) -> None:
+        if self.gap_s and self._chance.random() < GAPS:
+            mean_s = self.gap_s
+        self.is_pausing = True
         with trio.move_on_after(self._chance.expovariate(1.0 / mean_s)):
             await self._closing.wait()
+        self.is_pausing = False
 
     async def _ask_at_once(self, job: aio.Job) -> None:
         failed: list[MeshError] = []

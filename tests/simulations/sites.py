@@ -17,8 +17,8 @@ SITES = ("a", "b", "c")
 class Sites:
     """Sites with 6 GiB each, of which the model needs two. Every second is checked as in any simulation."""
 
-    def __init__(self, memory_gib):
-        self.simulation = Simulation(Scenario(1, memory_gib, users=0))
+    def __init__(self, memory_gib, **scenario):
+        self.simulation = Simulation(Scenario(1, memory_gib, users=0, **scenario))
         self.sites = self.simulation.sites
         self._chance = chance_of(1, "client")
 
