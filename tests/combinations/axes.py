@@ -158,6 +158,7 @@ AXES = {
         "killed-owner": _FAULT._replace(weight=0.5),
         "stopped-site": _FAULT,
         "drained-site": _FAULT,
+        "slept-site": _FAULT._replace(weight=0.5),
         "restart": Value(weight=0.5),
         "longer-context": Value(took_effect=lambda trial: trial.plans[-1].context > trial.plan.context),
     },

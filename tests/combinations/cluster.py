@@ -3,6 +3,7 @@
 import contextlib
 import os
 import time
+from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 import mesh
@@ -11,6 +12,8 @@ from tests import vulkan
 
 #: The site that submits, and a site without devices that no fault hits.
 OWNER, LAPTOP = "home", "laptop"
+#: The site that sleeps when its owner goes away, and that the laptop wakes.
+SLEEPER = "far"
 WAIT_S = 180.0
 #: By site, the MiB and the relative speed of each CPU device. They differ, so that stages and shards do.
 _DEVICES = {OWNER: ((128, 4), (96, 2)), "near": ((256, 4), (192, 3)), "far": ((128, 4), (96, 2))}
@@ -52,11 +55,19 @@ class Cluster(Fleet):
 
         (empty := models.with_name("no-models")).mkdir(exist_ok=True)
         own = {OWNER: {"models": str(models)}, "near": {"tasks": "trusted"}}
+        self._away, self._woken = models.with_name("away"), models.with_name("woken")
+        own[SLEEPER] = {
+            "sleep_command": ["sh", "-c", "kill $PPID"],
+            "sleep_after_s": 3,
+            "in_use_command": ["test", "!", "-e", str(self._away)],
+        }
         sites = [
             SiteSpec(name, tuple(spec("cpu,threads=1", *each) for each in devices), settings=own.get(name, {}))
             for name, devices in _DEVICES.items()
         ]
-        sites.append(SiteSpec(LAPTOP, ("none",)))
+        sites.append(
+            SiteSpec(LAPTOP, ("none",), settings={"wake": {SLEEPER: {"command": ["touch", str(self._woken)]}}})
+        )
         if gpu:
             sites.append(SiteSpec("gpu", (spec("vulkan:0", 128, 12),), settings={"llama_library": str(vulkan.PREFIX)}))
         settings = {"models": str(empty), "training": "trusted", "probes": False}
@@ -75,6 +86,22 @@ class Cluster(Fleet):
     def client(self, site):
         """A client with the rights of the site's own account."""
         return mesh.Mesh(self.address(site))
+
+    def asleep_during(self, ask):
+        """Let the sleeper go to sleep, call `ask`, and start the sleeper when it is woken. Returns what `ask` does."""
+        self._woken.unlink(missing_ok=True)
+        self._away.touch()
+        try:
+            until(lambda: not self.alive(SLEEPER), f"{SLEEPER} to sleep")
+        finally:
+            self._away.unlink()
+        with ThreadPoolExecutor(1) as thread:
+            asking = thread.submit(ask)
+            try:
+                until(lambda: asking.done() or self._woken.exists(), f"an answer, or {SLEEPER} to be woken")
+            finally:
+                self.start(SLEEPER)
+            return asking.result()
 
     def heal(self):
         """Start or resume each site that was killed or stopped."""

@@ -72,6 +72,8 @@ class Trial:
         self._ask_together([turn, self._prompt(5), self._prompt(150)])
         for site in self._restarted:
             self._cluster.kill(site)
+        if case.fault == "slept-site":
+            self.answers.append(self._cluster.asleep_during(lambda: self._ask(turn, _SHORT)))
         if case.fault != "none":
             self._cluster.heal()
             self._wait_ready()
@@ -180,7 +182,7 @@ class Trial:
 
     def _ask_together(self, prompts):
         """Ask all at once, and let the fault strike at the first token."""
-        tokens = _SHORT if self.case.fault == "none" or self._restarted else _LONG
+        tokens = _SHORT if self.case.fault in ("none", "slept-site") or self._restarted else _LONG
         self._streaming.clear()
         with ThreadPoolExecutor() as threads:
             kinds = {}, {"adapted": False}, {"logprobs": 0}
