@@ -41,6 +41,7 @@ nav:
       - guide/sharing.md
       - guide/faster.md
       - guide/keep-it-running.md
+      - guide/save-power-and-money.md
       - guide/run-tasks.md
       - guide/train.md
   - Reference:
@@ -58,6 +59,7 @@ nav:
       - reference/hardware.md
       - reference/networks.md
       - reference/clusters.md
+      - reference/power.md
       - reference/deployment.md
       - reference/upgrading.md
       - reference/tasks.md
