@@ -120,3 +120,11 @@ def test_a_task_goes_to_the_fastest_accelerator_that_has_what_it_needs():
     ):
         chosen = place(TaskDemand(needs, operations=1e15), there, PATHS)
         assert (None if chosen is None else chosen.name) == site
+
+
+def test_a_task_pays_for_an_accelerator_only_if_it_needs_one():
+    gpu = [Accelerator("gpu0", GIB, GIB, 1e12)]
+    ams = TaskSite("ams", 8, GIB, 1e9, price=1.0, accelerators=gpu, device_prices=[("gpu0", 5.0)])
+    there = [(ams, 0.0), (TaskSite("fra", 8, GIB, 1e9, price=2.0, accelerators=gpu), 0.0)]
+    chosen = [place(TaskDemand(Needs(device_bytes=size), prefer="price"), there, PATHS).name for size in (0, GIB)]
+    assert chosen == ["ams", "fra"]

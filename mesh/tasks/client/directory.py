@@ -92,7 +92,8 @@ def _task_site(name: str, site: Mapping[str, Any]) -> TaskSite:
     figures = site["cores"], site["memory"], site["speed"], site["load_s"], site["price"]
     accelerators = [convert(each, Accelerator) for each in site["accelerators"]]
     resources = read_resources(site.get("resources", {}))
-    return TaskSite(name, *figures, accelerators, site["machines"], resources)
+    prices = tuple(dict(site.get("device_prices", ())).items())
+    return TaskSite(name, *figures, accelerators, site["machines"], resources, prices)
 
 
 def _offers(document: Any) -> Offers:

@@ -38,6 +38,13 @@ class TaskSite(NamedTuple):
     machines: int = 1
     #: What each machine declares.
     resources: Resources = ()
+    #: The names and prices of the accelerators that have a price of their own.
+    device_prices: Sequence[tuple[str, float]] = ()
+
+    def price_for(self, needs: Needs) -> float:
+        """Return the price an hour of the site, and of the dearest accelerator that a task with these needs may get."""
+        suitable = {each.name for each in self.accelerators if needs.device_bytes and each.suits(needs)}
+        return self.price + max((price for name, price in self.device_prices if name in suitable), default=0.0)
 
     def speed_for(self, needs: Needs) -> float:
         """Return the FLOP/s that a task with these needs gets: of one core, or of the fastest suitable accelerator."""
@@ -103,12 +110,12 @@ def place(demand: TaskDemand, hosts: Iterable[tuple[TaskSite, float]], paths: Pa
     if demand.prefer == "data":
         able = _lowest(able, lambda host: sum(datum.size for datum in demand.data if datum.site != host.name))
     if demand.prefer == "price":
-        able = _lowest(able, lambda host: host.price)
+        able = _lowest(able, lambda host: host.price_for(demand.needs))
     ends = [(_end_s(demand, host, wait_s, paths), host) for host, wait_s in able]
     if not ends:
         return None
     bound_s = min(end_s for end_s, _ in ends) * (1 + SAME) + SAME_S
-    good = [(host.price, end_s, host.name, host) for end_s, host in ends if end_s <= bound_s]
+    good = [(host.price_for(demand.needs), end_s, host.name, host) for end_s, host in ends if end_s <= bound_s]
     return min(good)[3]
 
 

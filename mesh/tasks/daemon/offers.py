@@ -11,7 +11,7 @@ from mesh.common.resources import read_resources
 from mesh.daemon.jobs.sleepers import Sleeper
 from mesh.tasks.messages import Accelerator
 from topology.network.paths import paths_between
-from topology.snapshot import Snapshot
+from topology.snapshot import Site, Snapshot
 
 #: An upper bound for validating the figures that other sites publish.
 _MAX = 1e18
@@ -37,7 +37,7 @@ def offers(
     """
     known = {site.name: site for site in snapshot.sites}
     asleep = {
-        each.name: {"why": why, "wake_s": each.wake_s, "price": each.site.price_per_hour, **sound}
+        each.name: {"why": why, "wake_s": each.wake_s, "price": each.price_per_hour, **sound}
         for each, why in sleepers
         if (sound := _sound(published.get(each.name, {})))
     }
@@ -50,7 +50,7 @@ def offers(
         if name in awaited or (name in known and known[name].drained)
     }
     sites = {
-        name: {"address": address, "price": known[name].price_per_hour if name in known else 0.0, **sound}
+        name: {"address": address, **_prices(known.get(name)), **sound}
         for name, address in addresses.items()
         if (sound := _sound(published[name])) and name not in drained
     }
@@ -58,6 +58,14 @@ def offers(
     paths = paths_between(snapshot, names, False, [])
     rows = [[*pair, path.one_way_s, path.bandwidth] for pair, path in paths.items() if path.reachable]
     return {"site": here, "sites": sites, "paths": rows, "drained": drained, "awaited": awaited, "asleep": asleep}
+
+
+def _prices(site: Site | None) -> dict[str, Any]:
+    """The prices an hour of a site, and of its devices that have one."""
+    if site is None:
+        return {"price": 0.0}
+    priced = {each.name: each.price_per_hour for each in site.devices if each.price_per_hour}
+    return {"price": site.price_per_hour, **({"device_prices": priced} if priced else {})}
 
 
 def _sound(entry: Mapping[str, Any]) -> dict[str, Any]:
