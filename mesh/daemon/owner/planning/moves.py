@@ -23,6 +23,7 @@ from mesh.daemon.owner.planning.planning import RingPlanner
 from mesh.errors import MeshError
 from topology import Constraints, Plan, TopologyError
 from topology.replan.keep import STAY
+from topology.snapshot import Snapshot
 
 logger = logging.getLogger(__name__)
 
@@ -120,13 +121,17 @@ class Moves:
         snapshot, now = self._view.recent(), trio.current_time()
         lost = self._losses.sites(now) | self._job.standbys.failed
         change = requested.rebalance and self._changes.look(snapshot, plan, lost, now, requested.standbys)
-        if drained := [site.name for site in snapshot.sites if site.drained and site.name in self._job.sites]:
+        # The cached snapshot may be from before a site woke.
+        if self._drained(snapshot) and (drained := self._drained(self._view.snapshot())):
             return Cause(f"{_are(drained)} drained", DRAIN)
         if calibrated := self._planning.calibrated():
             return Cause(f"{_are(calibrated)} calibrated now", CALIBRATION)
         if requested.rebalance and not change and (link := self._planning.slow_link(plan)):
             return Cause(f"{link} is slow", CALIBRATION)
         return Cause(change, REBALANCING) if change else None
+
+    def _drained(self, snapshot: Snapshot) -> list[str]:
+        return [site.name for site in snapshot.sites if site.drained and site.name in self._job.sites]
 
     def _pays(self, plan: Plan, following: Plan, requested: Constraints) -> bool:
         """Whether migrating from `plan` to `following` is worthwhile.
