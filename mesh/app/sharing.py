@@ -26,12 +26,7 @@ class SharingServicer:
         self._peer = control.peer
         self.lender = Lender(config.data_dir, control.load, control.peer.give_way, Sensors())
         self.usage = UsageKeeper(
-            config.site,
-            config.data_dir,
-            gossip,
-            control.load,
-            price_per_hour=config.price_per_hour,
-            is_asleep=lambda: control.power.has_given_nodes_back,
+            config.site, config.data_dir, gossip, control.load, price_per_hour=control.power.price_per_hour
         )
         #: None at a peer that has no identity or serves no HTTP.
         self.guests: GuestPort | None = None

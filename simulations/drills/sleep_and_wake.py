@@ -38,8 +38,8 @@ MAC: Final = "02:00:00:00:0a:01"
 DEVICE, LARGE = "cpu,threads=1,memory=600MiB", ("large", "-c", "context=8192", "-c", "concurrency=3")
 IDLE_S, NOTICE_S = 20.0, 6.0
 PRICE_PER_HOUR, BUDGET_PER_DAY = 36.0, 20.0
-#: A peer is not charged in `mesh usage` for the time that it takes to start and to stop: at most this long each wake.
-UNBILLED_S: Final = 20.0
+#: `mesh usage` cannot count the seconds in which a machine stops, and may count those in which its peer joins twice.
+MISCOUNTED_S: Final = 8.0
 LONG, SHORT = 900, 8
 
 
@@ -173,11 +173,11 @@ class SleepAndWake:
     def _check_bill(self) -> None:
         provider = self._provider
         billed = sum(day["cost"] for day in json.loads(self._fleet.type(LAPTOP, "usage", "--json"))["costs"])
-        real, unbilled = (seconds * PRICE_PER_HOUR / 3600 for seconds in (provider.on_s, provider.starts * UNBILLED_S))
+        real, error = (seconds * PRICE_PER_HOUR / 3600 for seconds in (provider.on_s, provider.starts * MISCOUNTED_S))
         spent = self._sites()[LAPTOP]["power"]["spent"]
         told = f"{CLOUD} has cost {real:.2f} in {provider.starts} runs; `mesh usage` says {billed:.2f}"
         self._note("drill", f"{told}, and the budget has paid {spent:.2f} for the woken ones")
-        expect(real - unbilled <= billed <= real and 0 < spent <= BUDGET_PER_DAY, told)
+        expect(abs(billed - real) <= error and 0 < spent <= BUDGET_PER_DAY, told)
 
     def _all_asleep(self) -> None:
         def are_off() -> bool:

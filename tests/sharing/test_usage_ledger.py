@@ -37,7 +37,7 @@ async def test_a_site_costs_while_it_runs_and_a_device_while_it_is_held_also_thr
     for held in (set(), {"cuda0"}):
         host = SimpleNamespace(stepping=False, devices=[gpu], devices_in_use=held.copy)
         gossip = Mock(members=list, events=lambda key: trio.open_memory_channel(0)[1])
-        keeper = UsageKeeper("hub", tmp_path, gossip, host, lambda: 0.0, price_per_hour=0.1)
+        keeper = UsageKeeper("hub", tmp_path, gossip, host, lambda: 0.0, price_per_hour=lambda: 0.1)
         keeper.count("sam", 10, 1000)
         with trio.move_on_after(360.5):
             await keeper.run()

@@ -66,6 +66,7 @@ class Power:
         self._is_authority, self._work, self._failure = is_authority, work, failure
         #: At a site with an engine: asks for its nodes, or gives them back once their work has had so long to move.
         self.keep_nodes: Callable[[bool, float], Awaitable[None]] | None = None
+        self._nodes_lock = trio.Lock()
         self.records = SiteRecords(gossip, view, machine, wall, revoked)
         self._timer = SleepTimer(config, machine, wall)
         self._waker = Waker(
@@ -115,10 +116,10 @@ class Power:
         await trio.sleep(LOOK_S)  # so that other sites hear why before they hear that it leaves
         return self._departure
 
-    @property
-    def has_given_nodes_back(self) -> bool:
-        """Whether this site sleeps while its peer runs."""
-        return self._departure is not None and not self._departs.is_set()
+    def price_per_hour(self) -> float:
+        """This site's price unless it has given its nodes back, and that of the machines that it is starting."""
+        has_given_nodes_back = self._departure is not None and not self._departs.is_set()
+        return (0.0 if has_given_nodes_back else self._config.price_per_hour) + self._waker.starting_price_per_hour
 
     @property
     def _has_entry(self) -> bool:
@@ -148,14 +149,17 @@ class Power:
             self._departs.set()
         elif self.keep_nodes is not None:
             await trio.sleep(LOOK_S)  # the owners of idle jobs let go first
-            await self.keep_nodes(False, departure.move_s)
+            async with self._nodes_lock:
+                if self._departure is departure:  # else it was woken meanwhile
+                    await self.keep_nodes(False, departure.move_s)
 
     async def _own_nodes(self, wanted: bool) -> None:
-        if self.keep_nodes is not None and not self._departs.is_set():
-            self._departure = None if wanted else Departure("its nodes did not come", 0.0, ())
-            self._timer.restart()
-            self.publish()
-            await self.keep_nodes(wanted, 0.0)
+        async with self._nodes_lock:
+            if self.keep_nodes is not None and not self._departs.is_set():
+                self._departure = None if wanted else Departure("its nodes did not come", 0.0, ())
+                self._timer.restart()
+                self.publish()
+                await self.keep_nodes(wanted, 0.0)
 
     def _duty(self, live: Mapping[str, PowerEntry]) -> str:
         """Who needs this machine, apart from work; empty if nobody does."""

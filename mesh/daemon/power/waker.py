@@ -107,6 +107,12 @@ class Waker:
         self._account.budget.settle(self._wall())
         return self._account.budget
 
+    @property
+    def starting_price_per_hour(self) -> float:
+        """The price of the other machines that are starting, whose peers cannot count it yet."""
+        starting = {site for site, target in self._targets.items() if target.attempt is not None} - {self._site}
+        return sum(lease.price_per_hour for site, lease in self._account.budget.leases.items() if site in starting)
+
     def states(self) -> dict[str, WakeState]:
         """What other sites are told of each of this waker's sites."""
         return {site: self._state(site, target) for site, target in self._targets.items()}

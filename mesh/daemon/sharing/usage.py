@@ -48,8 +48,7 @@ class WorkingDevices(Protocol):
 class UsageKeeper:
     """The usage of the whole mesh at one peer. Start `run` in a nursery. `wall` returns seconds since 1970.
 
-    The site's `price_per_hour` counts while the peer runs, unless the site `is_asleep`, and a device's price while
-    work holds the device.
+    `price_per_hour()` is what the site costs now without its devices, whose prices count while work holds them.
     """
 
     def __init__(
@@ -60,10 +59,8 @@ class UsageKeeper:
         host: WorkingDevices,
         wall: Callable[[], float] = time.time,
         *,
-        price_per_hour: float = 0.0,
-        is_asleep: Callable[[], bool] = lambda: False,
+        price_per_hour: Callable[[], float] = lambda: 0.0,
     ) -> None:
-        self._is_asleep = is_asleep
         self._price_per_hour = price_per_hour
         self._ledger = UsageLedger(site)
         self._folder = data_dir / USAGE
@@ -112,8 +109,7 @@ class UsageKeeper:
             before, devices = devices, len(held := self._host.devices_in_use())
             prices = (each.device.price_per_hour for each in self._host.devices if each.device.name in held)
             hours, counted_s = (trio.current_time() - counted_s) / 3600, trio.current_time()
-            price = sum(prices, 0.0 if self._is_asleep() else self._price_per_hour)
-            millionths, owed = divmod(owed + price * hours * MILLION, 1)
+            millionths, owed = divmod(owed + sum(prices, self._price_per_hour()) * hours * MILLION, 1)
             if devices or millionths:
                 self._ledger.add(self._today(), DEVICES, (devices, devices * self._host.stepping, int(millionths)))
             self._is_active |= self._host.stepping or devices != before
