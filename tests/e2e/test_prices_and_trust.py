@@ -2,6 +2,8 @@
 
 import contextlib
 import json
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import httpx
 import pytest
@@ -65,6 +67,27 @@ def test_plans_tasks_and_usage_follow_the_prices(fleet, tiny_gguf, capsys):
     until(costs)
     assert main(["usage", "--peer", fleet.address("kim")]) == 0
     assert "cost of all sites" in capsys.readouterr().out
+
+
+def test_load_adds_a_replica_within_the_price_limit_and_not_at_its_dear_callers(fleet, tiny_gguf):
+    limits = {"objective": "cost", "max_replicas": 2, "max_price_per_hour": 12, "concurrency": 1}
+    over = threading.Event()
+
+    def ask():
+        while not over.is_set():
+            job.generate("hi", max_tokens=100, ignore_eos=True)
+
+    with mesh.connect(fleet.address("kim")) as peer, ThreadPoolExecutor(6) as pool:
+        job = peer.submit(str(tiny_gguf), "auto", limits)
+        assert job.wait(WAIT_S).plan.sites == ("sam",)
+        askers = [pool.submit(ask) for _ in range(6)]
+        try:
+            until(lambda: job.refresh().plan.replicas)
+        finally:
+            over.set()
+        assert not any(each.exception() for each in askers)
+        assert [ring.stages[0].shards[0].site for ring in job.refresh().plan.replicas] == ["lee"]
+        job.cancel()
 
 
 def test_a_job_follows_the_trust_marks_also_after_a_restart(fleet, tiny_gguf, capsys):
