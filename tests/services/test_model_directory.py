@@ -127,7 +127,7 @@ async def test_a_site_that_alone_holds_a_model_is_asked_for_its_root(tmp_path, m
             row["root"] = b"r" * 32
         raise ModelError("nothing of that root is here")
 
-    view = SimpleNamespace(remote=lambda site: SimpleNamespace(weights=ticket))
+    view = SimpleNamespace(alive=lambda site: True, remote=lambda site: SimpleNamespace(weights=ticket))
     if not answers:
         monkeypatch.setattr("mesh.daemon.services.model_directory.HASH_S", 0.0)
     await ModelDirectory([], SimpleNamespace(site="here", names=names), view, dict, models=None, aliases={}).find_root(
