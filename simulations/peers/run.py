@@ -86,7 +86,8 @@ class Simulation(CheckedRun):
         pairs = {(a, b): latency_s[frozenset((a, b))] for a in names for b in names if a != b}
         self.network = PeerNetwork(self.clock, chance, pairs, jitter=chance.uniform(0.0, 0.3), note=note)
         self.floor = WorkerRegistry(self.network)
-        planner = Planner(self.misplaced.append, self.dead)
+        # A plan with a lost site that can be woken tells whether waking it would help.
+        planner = Planner(self.misplaced.append, lambda site: set(self.dead(site)).difference(scenario.sleepers))
         self.identities = identities = Identities(self.network, names, scenario.hub)
         self.tasks = Tasks(self.network, identities, chance_of(scenario.seed, "tasks"))
         tasks = self.tasks if scenario.tasks else None
@@ -190,6 +191,7 @@ class Simulation(CheckedRun):
             user.gap_s = 0.0
         if self.scenario.budget_per_day != AMPLE_BUDGET or self._comes_good([served], WAKING_S):
             for user in (*self.users, *self.accounts):
+                user.answers[:] = [each for each in user.answers if each.ended_s is not None]  # the others are given up
                 user.process.kill()
             self._comes_good([asleep], WAKING_S)
 
