@@ -68,7 +68,7 @@ TRANSITIONS: Final[Mapping[JobState, frozenset[JobState]]] = {
 #: `loading` if nothing was lost. A job is waiting while it lacks memory or sites, and moving to a better plan.
 WAITING: Final = "waiting"
 MOVING: Final = "moving"
-#: A job is asleep while its sites are, and nobody asks it. A restored job can also be asleep in the state `planning`.
+#: A job is asleep while its sites are, and nobody asks it. Clients are told the state `ready` with it.
 ASLEEP: Final = "asleep"
 
 #: The `workload` of a job that trains.

@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from mesh.errors import BY_CODE, JobCancelled, JobFailed, MeshError
-from mesh.protocol.job_states import JobState
+from mesh.protocol.job_states import ASLEEP, JobState
 from mesh.wire.v1 import mesh_pb2 as pb
 
 if TYPE_CHECKING:
@@ -78,8 +78,9 @@ class JobStatus:
 
     @property
     def condition(self) -> str:
-        """The state as every view shows it. It tells recovering from waiting, moving and loading."""
-        return (self.state == JobState.RECOVERING and self.told_condition) or self.state
+        """The state as every view shows it: recovering may be waiting, moving or loading, and ready may be asleep."""
+        is_told = self.state == JobState.RECOVERING or self.told_condition == ASLEEP
+        return (is_told and self.told_condition) or self.state
 
     @property
     def plan(self) -> Plan | None:

@@ -3,6 +3,7 @@
 import json
 from concurrent.futures import Future
 from contextlib import contextmanager
+from functools import partial
 from hashlib import sha256
 
 import pytest
@@ -89,6 +90,10 @@ def sleeping(gib=WHOLE, *, budget=100.0, others=None, machines=None, settings=No
                 mesh.simulation._end()
 
 
+async def ready(job, client):
+    return await (await (await client.job(job.id)).wait(5)).refresh()
+
+
 def test_a_model_wakes_the_cheapest_site_sleeps_with_it_and_a_request_wakes_both_again():
     with sleeping() as mesh:
         row = mesh.row("pc")
@@ -101,6 +106,8 @@ def test_a_model_wakes_the_cheapest_site_sleeps_with_it_and_a_request_wakes_both
         mesh.all_asleep()
         mesh.wait(700)  # longer than a job waits for a lost site
         assert (job.condition, job.recovery_log.losses, job.overdue, mesh.on) == ("asleep", 0, None, set())
+        waited = mesh.ask("a", partial(ready, job))
+        assert (waited.state, waited.condition, mesh.on) == ("ready", "asleep", set())
         assert 5 < mesh.row("pc")["power"]["wake_s"] < 10
         assert mesh.answers("a", job) and mesh.switches.wakes == {"pc": 2}
 

@@ -77,7 +77,7 @@ def _show(found: _Explained, *, verbose: bool) -> None:
     from mesh.protocol.advice import happening, next_step
 
     status, plan = found.status, found.status.plan
-    is_served = plan is not None and status.state == JobState.READY
+    is_served = plan is not None and status.condition == JobState.READY
     if plan is not None and is_served:
         for label, line in summary(status, plan, found.described).items():
             say(f"{label + ':':<{_LABEL}}{line}", indent=_LABEL)

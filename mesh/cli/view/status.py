@@ -64,7 +64,7 @@ def _served(mesh: Mesh, job: JobStatus, sites: Mapping[str, Mapping[str, Any]]) 
 
     found = {"job": job.id, "name": next(iter(job.names), job.model), "condition": job.condition}
     found["note"] = f"{happening(job)}; next: {next_step(job, sites)}" if job.waiting_for else job.workload
-    if job.state == JobState.READY and sites.get(job.owner, {}).get("state") in ANSWERING:
+    if job.condition == JobState.READY and sites.get(job.owner, {}).get("state") in ANSWERING:
         with suppress(MeshError):
             return {**found, **described_figures(mesh.describe(job.id))}
     return found

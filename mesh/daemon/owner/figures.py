@@ -61,7 +61,7 @@ def advice(job: OwnedJob, sites: Mapping[str, Mapping[str, Any]] | None = None) 
         return None
     message = job.status()
     message.ClearField("plan_json")  # it is large, and not needed here
-    return advice_for(JobStatus.from_wire(message), sites)
+    return advice_for(JobStatus.from_wire(message), sites) | {"state": job.state}
 
 
 def advice_for(status: JobStatus, sites: Mapping[str, Mapping[str, Any]] | None) -> dict[str, str]:

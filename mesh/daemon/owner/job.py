@@ -383,19 +383,21 @@ class OwnedJob:
 
     def status(self) -> mesh_pb2.JobStatus:
         """Build the job's status message for clients."""
+        # Only a request wakes a job, so a client that waited for it to be ready first would wait for ever.
+        state = JobState.READY if self.is_asleep else self.state
         return mesh_pb2.JobStatus(
             job=self.id,
             model=self.model_name,  # every user sees it
-            state=self.state,
+            state=state,
             condition=self.condition,
             owner=self.owner,
             epoch=self.counter,
             plan_json=self._plan_json(),
             loaded_bytes=self.progress.loaded_bytes,
             total_bytes=self.progress.total_bytes,
-            verifying=self.progress.is_verifying and self.state in (JobState.LOADING, JobState.RECOVERING),
+            verifying=self.progress.is_verifying and state in (JobState.LOADING, JobState.RECOVERING),
             progress=[mesh_pb2.SiteProgress(**each._asdict()) for each in self.progress.steps if not self.ended],
-            recovering_from=self.recovery_log.cause if self.state == JobState.RECOVERING else "",
+            recovering_from=self.recovery_log.cause if state == JobState.RECOVERING else "",
             error=str(self.error or ""),
             error_code=self.error.code if self.error else "",
             submitter=self.rights.submitter,
