@@ -117,7 +117,9 @@ def plan(
         from topology.constraints import Constraints
         from topology.explain.left_out import left_out
 
-        return _Planned(made, document, left_out(snapshot, Constraints.parse(constraints)))
+        excluded = left_out(snapshot, Constraints.parse(constraints))
+        # A site that has given its nodes back is drained, and the plan would wake it.
+        return _Planned(made, document, [each for each in excluded if each.what not in made.sites])
 
     try:
         found = present(ask, _show, _document, json=json, watch=watch)

@@ -67,7 +67,8 @@ def _power_note(row: Mapping[str, Any]) -> str:
     elif power["obstacle"]:
         notes.append(f"passed over: {power['obstacle']}")
     elif power["waker"]:
-        notes.append(f"{power['waker']} wakes it" + (f", in {power['wake_s']:.0f} s" if power["wake_s"] else ""))
+        who = "it asks for nodes when needed" if power["waker"] == row["site"] else f"{power['waker']} wakes it"
+        notes.append(who + (f", in {power['wake_s']:.0f} s" if power["wake_s"] else ""))
     elif row["state"] == SiteState.ASLEEP:
         notes.append("no site that is up can wake it")
     if "budget_per_day" in power:

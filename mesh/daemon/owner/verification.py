@@ -55,6 +55,8 @@ async def verify(
 
     Raises RequestError unless the ring is ready, and PeerBusy if it changes meanwhile.
     """
+    if job.is_asleep:
+        raise RequestError(f"job {job.id} is asleep: wake it with `mesh run {job.id}`, and then verify it")
     if (plan := job.plan) is None or not serving.ready:
         raise RequestError(f"job {job.id} is {job.state}: verify it when it is ready")
     if old := [site for site in plan.sites if not view.release(site).speaks(_PROTOCOL)]:
