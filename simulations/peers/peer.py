@@ -261,7 +261,7 @@ class SimulatedSite:
             control.run_in(nursery, cast("DataDir", self.disk), CLUSTER)
             self.peer, self.registry = control.peer, control.registry
             await trio.sleep(INSIDE_S)
-            self.idle_tasks = process.tasks
+            self.idle_tasks = process.tasks + 1  # the next line starts the task that waits for a departure
             departure = await serve_until_departure(control.peer, self._leave)
             nursery.cancel_scope.cancel()
         return departure
