@@ -16,7 +16,7 @@ from mesh.common.codec import Malformed
 from mesh.common.concurrency import run_all
 from mesh.config import PeerConfig
 from mesh.daemon.jobs.rights import User
-from mesh.daemon.jobs.sleepers import Sleeper
+from mesh.daemon.jobs.sleepers import Sleeper, full_price
 from mesh.daemon.network.view import MeshView
 from mesh.daemon.power.entry import POWER, PowerEntry, WakeState
 from mesh.daemon.power.machine import Machine
@@ -134,8 +134,7 @@ class Power:
             await self._timer.hear(live, [site for site in self._view.members() if self.records.is_up(site)])
             awake_for = self._work() or (self._duty(live) if config.sleep_command else "")
         own = next((site for site in self._view.recent().sites if site.name == config.site), None)
-        has_price = own is not None and bool(own.price_per_hour or any(each.price_per_hour for each in own.devices))
-        departure = self._timer.look(awake_for, has_price=has_price)
+        departure = self._timer.look(awake_for, has_price=own is not None and full_price(own) > 0)
         if config.sleeps_after_s and trio.current_time() >= self._shown_at + PUBLISH_S:
             sleeps_at = 0.0 if awake_for else round(self._timer.sleeps_at)
             if awake_for != self._shown[0] or abs(sleeps_at - self._shown[1]) > PUBLISH_S:
