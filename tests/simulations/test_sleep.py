@@ -90,6 +90,10 @@ def sleeping(gib=WHOLE, *, budget=100.0, others=None, machines=None, settings=No
                 mesh.simulation._end()
 
 
+async def submit_and_wait(client):
+    await (await client.submit("toy")).wait()
+
+
 async def ready(job, client):
     return await (await (await client.job(job.id)).wait(5)).refresh()
 
@@ -155,12 +159,8 @@ def test_a_site_that_does_not_come_is_stopped_passed_over_and_tried_again_later(
 def test_where_no_site_comes_the_error_is_that_of_too_little_memory_with_the_reason():
     with sleeping(machines={"pc": PC}) as mesh:
         mesh.switches.failing["pc"] = REFUSED
-
-        async def submit(client):
-            await (await client.submit("toy")).wait()
-
         with pytest.raises(PlanError, match=r"no feasible plan.*pc is passed over: its peer did not come within 15 s"):
-            mesh.ask("a", submit)
+            mesh.ask("a", submit_and_wait)
 
 
 def test_a_priced_site_is_not_woken_without_a_budget():
@@ -168,6 +168,27 @@ def test_a_priced_site_is_not_woken_without_a_budget():
         with pytest.raises(PlanError, match="give a a `budget_per_day`"):
             mesh.submit()
         assert not mesh.on
+
+
+def test_a_waker_with_a_full_disk_wakes_no_priced_site_until_it_has_room():
+    with sleeping(machines={"cloud": CLOUD}) as mesh:
+        mesh.sites["a"].disk.full = True
+        with pytest.raises(PlanError, match="cannot save its budget"):
+            mesh.ask("a", submit_and_wait)
+        assert not mesh.switches.wakes
+        mesh.sites["a"].disk.full = False
+        assert mesh.submit().plan.sites == ("cloud",)
+
+
+def test_a_damaged_budget_counts_as_spent():
+    with sleeping(machines={"cloud": CLOUD}) as mesh:
+        mesh.sites["a"].kill()
+        mesh.sites["a"].disk.power["budget.json"] = b'{"budget": {"spe'
+        mesh.simulation.restart(["a"])
+        mesh.wait(6)
+        with pytest.raises(QuotaExceeded, match="budget of a is spent"):
+            mesh.submit()
+        assert not mesh.switches.wakes
 
 
 def test_only_the_users_whom_its_owner_allows_wake_a_site():
