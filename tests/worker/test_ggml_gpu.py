@@ -1,5 +1,6 @@
 """llama.cpp on a GPU, and in another release than the wheel's: what is its own beside the contract."""
 
+import gc
 import sys
 from dataclasses import replace
 
@@ -126,12 +127,14 @@ def test_a_device_that_the_library_lacks_is_refused_with_those_that_it_has(model
 def test_taking_the_states_of_a_stage_costs_as_many_python_calls_for_three_layers_as_for_one(model):
     def calls(layers):
         stage, found = GgmlStage.load(assignment(model, 0, layers, ggml_device="")), []
+        gc.disable()  # a collection calls Hypothesis's callback twice, and whatever finalizers are due
         sys.setprofile(lambda frame, event, _: event == "call" and found.append(frame.f_code.co_name))
         try:
             for position, count in ((0, 5), (5, 1), (6, 1), (7, 1)):
                 stage.forward([BatchSlice(1, position, count)], tokens=TOKENS[:count])
         finally:
             sys.setprofile(None)
+            gc.enable()
             stage.close()
         return found
 
