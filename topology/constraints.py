@@ -219,14 +219,8 @@ class Constraints:
 
     @property
     def pinned(self) -> bool:
-        """Whether the trust constraints restrict some stages to certain sites (`topology.network.trust`)."""
+        """Whether the trust constraints restrict some stages to certain sites (`topology.placement`)."""
         return self.private or bool(self.trusted_sites)
-
-    @property
-    def confines_prompts(self) -> bool:
-        """Whether some sites may be barred from seeing prompts (`topology.network.trust.prompt_sites`)."""
-        places = self.sites, self.exclude_sites, self.regions, self.exclude_regions
-        return self.pinned or self.trusted_only or any(places)
 
     def without(self, name: str) -> Constraints:
         """A copy without the constraint `name`, which is "private" or "trusted_sites".

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 from topology.errors import NoFeasiblePlan, TopologyError
 from topology.explain.plan_reasons import USES_RESERVE
 from topology.model import GGML, DraftHeadSpec, ModelSpec
+from topology.placement import may_run_head
 from topology.units import format_bytes
 
 if TYPE_CHECKING:
@@ -72,7 +73,7 @@ def _allows_ggml(model: ModelSpec, requested: Constraints) -> bool:
 def head_obstacle(plan: Plan, requested: Constraints) -> str:
     """Why a plan's rings cannot run the head; empty if they can."""
     rings = (plan.stages, *(replica.stages for replica in plan.replicas))
-    if requested.pinned and any(len(stages) > 2 for stages in rings):
+    if not all(may_run_head(len(stages), requested) for stages in rings):
         return "it needs the prompt's token ids, which would pass the stages in between"
     if any(len(stages[-1].shards) > 1 for stages in rings):
         return "the last stage is split over several devices"

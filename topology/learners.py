@@ -6,9 +6,10 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import replace
 
 from topology.constraints import Constraints
-from topology.network.eligible import allowed_sites, computes
+from topology.network.eligible import computes
 from topology.network.needs import meeting
 from topology.network.nodes import plausible_devices
+from topology.placement import placement
 from topology.snapshot import Device, Snapshot
 from topology.units import format_bytes
 
@@ -32,7 +33,7 @@ def device_groups(
     The result is by site, fastest first. `named`, if given, restricts the sites. The caller enforces `max_sites`,
     because it knows which sites already take part.
     """
-    allowed = allowed_sites(snapshot, constraints)
+    allowed = placement(snapshot, constraints).weights
     candidates = []
     for site in snapshot.sites:
         if site.name in allowed and (not named or site.name in named):
@@ -92,7 +93,7 @@ def why_not(
         return "it offers no device now"
     if site.drained:
         return "it is drained"
-    if name not in allowed_sites(snapshot, constraints):
+    if name not in placement(snapshot, constraints).weights:
         return f"the constraints do not allow it (its region is {site.region!r})"
     relaxed = replace(constraints, needs=())
     if device_groups(snapshot, relaxed, memory_bytes, [name], limit):

@@ -15,7 +15,7 @@ from topology.cache_size import smallest
 from topology.constraints import Constraints
 from topology.cost.weights import spanned_bytes
 from topology.errors import TopologyError
-from topology.network.eligible import allowed_sites
+from topology.placement import may_change_owner, placement
 from topology.plan import Plan, Replica, Shard, Stage, device_of
 from topology.planner import partition
 from topology.snapshot import Snapshot
@@ -224,9 +224,9 @@ def _fate(left: Snapshot, job: PlacedJob, lost: Collection[str]) -> Fate:
 
 def _ends_with_owner(left: Snapshot, job: PlacedJob, lost: Collection[str]) -> str:
     """Why no site can take over a job whose owner is lost; empty if one can."""
-    if job.constraints.private:
+    if not may_change_owner(job.constraints):
         return f"it is private to {job.owner}, and ends with it"
-    successors = allowed_sites(left, job.constraints) if job.successors is None else set(job.successors) - set(lost)
+    successors = placement(left, job.constraints).text if job.successors is None else set(job.successors) - set(lost)
     return "" if successors else f"no successor of its owner {job.owner} is left, so it ends"
 
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from contextlib import suppress
 from typing import Any, Final
 
 from mesh.common.address import peer_address
@@ -22,10 +21,14 @@ WITNESS_S: Final = 3.0
 
 def relies_on_marks(request: object) -> bool:
     """Whether a request would start a job with `trusted_only`."""
-    with suppress(ValueError, AttributeError):
-        if isinstance(request, pb.JobSpec | pb.TrainSpec) and request.request:
-            return str(json.loads(request.constraints_json).get("trusted_only")).lower() in ("true", "yes", "on", "1")
-    return False
+    if not isinstance(request, pb.JobSpec | pb.TrainSpec) or not request.request:
+        return False
+    if not (given := json.loads(request.constraints_json or "{}")):
+        return False
+    from topology.constraints import Constraints
+    from topology.placement import needs_marks
+
+    return needs_marks(Constraints.parse(given))
 
 
 def witnesses(status: Mapping[str, Any]) -> list[str]:

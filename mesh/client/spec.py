@@ -56,8 +56,9 @@ def confines_prompts(spec: pb.JobSpec) -> bool:
     if not (given := json.loads(spec.constraints_json or "{}")):
         return False
     from topology.constraints import Constraints
+    from topology.placement import is_confined
 
-    return Constraints.parse(given).confines_prompts
+    return is_confined(Constraints.parse(given))
 
 
 def model_name(model: str | Path) -> str:

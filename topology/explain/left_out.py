@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import NamedTuple
 
 from topology.constraints import Constraints
-from topology.network.eligible import allowed_device, matches
-from topology.snapshot import Site, Snapshot
+from topology.network.eligible import allowed_device
+from topology.placement import Exclusion, exclusion
+from topology.snapshot import Snapshot
+
+_DRAINED = Exclusion("drained", "it takes no new shards until `mesh undrain`")
 
 
 class LeftOut(NamedTuple):
@@ -24,7 +26,7 @@ def left_out(snapshot: Snapshot, constraints: Constraints) -> tuple[LeftOut, ...
     """The sites and devices that no plan may use, in site order. Merely slow or distant devices are not listed."""
     found: list[LeftOut] = []
     for site in snapshot.sites:
-        reason = next(_site(site, constraints), None)
+        reason = _DRAINED if site.drained else exclusion(site, constraints)
         if reason is not None:
             found.append(LeftOut(site.name, *reason))
             continue
@@ -35,19 +37,3 @@ def left_out(snapshot: Snapshot, constraints: Constraints) -> tuple[LeftOut, ...
             elif device.free_bytes <= 0:
                 found.append(LeftOut(name, "memory", "none of it is free"))
     return tuple(found)
-
-
-def _site(site: Site, constraints: Constraints) -> Iterator[tuple[str, str]]:
-    """The names of the constraints that exclude a site from planning, with the reason for the user."""
-    if site.drained:
-        yield "drained", "it takes no new shards until `mesh undrain`"
-    if constraints.sites and site.name not in constraints.sites:
-        yield "sites", "it is not among them"
-    if site.name in constraints.exclude_sites:
-        yield "exclude_sites", "it is among them"
-    if constraints.regions and not matches(site.region, constraints.regions):
-        yield "regions", f"its region is {site.region or 'not known'}"
-    if matches(site.region, constraints.exclude_regions):
-        yield "exclude_regions", f"its region is {site.region}"
-    if constraints.trusted_only and not site.trusted:
-        yield "trusted_only", "it is not trusted"

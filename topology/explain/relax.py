@@ -15,7 +15,7 @@ from typing import Any, Final
 from topology.constraints import PYTORCH, Constraints
 from topology.errors import Relaxation
 from topology.model import DTYPE_BYTES
-from topology.network.eligible import matches
+from topology.placement import in_regions
 from topology.solve import PlanRequest, Solution, solve
 
 #: Search budgets for one try and for all tries (`Assembler.work`: about 0.1 ms a unit), the most tries, and the most
@@ -176,11 +176,11 @@ def _tightened(
         ),
         "regions": lambda: (
             *requested.regions,
-            *(site.region for site in used if site.region and not matches(site.region, requested.regions)),
+            *(site.region for site in used if site.region and not in_regions(site.region, requested.regions)),
         ),
         "exclude_regions": lambda: (
             result.exclude_regions
-            or tuple(p for p in requested.exclude_regions if not any(matches(site.region, (p,)) for site in used))
+            or tuple(p for p in requested.exclude_regions if not any(in_regions(site.region, (p,)) for site in used))
         ),
         "vendors": lambda: (*requested.vendors, *vendors),
     }

@@ -17,8 +17,8 @@ from topology.cost.memory import needed_bytes
 from topology.cost.weights import states_bytes
 from topology.errors import Shortfall
 from topology.model import JAX, ModelSpec
-from topology.network.eligible import allowed_sites
 from topology.network.network_model import NetworkModel, Node, build_network_model
+from topology.placement import placement
 from topology.search.formats import smallest, unable
 from topology.search.rings.candidate import Candidate
 from topology.search.site_search import SearchOutcome, SiteSearch
@@ -141,7 +141,7 @@ def unshardable(model: ModelSpec, held: Collection[str], asked: Constraints) -> 
 
 
 def _allowed(snapshot: Snapshot, constraints: Constraints) -> list[Device]:
-    sites = allowed_sites(snapshot, constraints)
+    sites = placement(snapshot, constraints).weights
     return [device for site in snapshot.sites if site.name in sites for device in site.devices]
 
 

@@ -1,8 +1,7 @@
-"""Selects the sites and devices that the constraints allow, and refuses unknown names in them."""
+"""Selects the devices that the constraints allow, and refuses unknown names in them."""
 
 from __future__ import annotations
 
-import fnmatch
 import re
 from collections.abc import Iterable
 
@@ -10,6 +9,7 @@ from topology.checks import nearest
 from topology.constraints import Constraints
 from topology.errors import ConstraintError
 from topology.model import GGML, JAX
+from topology.placement import in_regions, placement
 from topology.snapshot import Device, Site, Snapshot
 
 _WILD = frozenset("*?[")
@@ -89,16 +89,7 @@ def computes(device: Device, held: str, constraints: Constraints) -> bool:
 
 def allowed_sites(snapshot: Snapshot, constraints: Constraints) -> frozenset[str]:
     """Names of the sites on which the constraints let a model run."""
-    return frozenset(
-        site.name
-        for site in snapshot.sites
-        if not site.drained
-        and (not constraints.sites or site.name in constraints.sites)
-        and (not constraints.regions or matches(site.region, constraints.regions))
-        and not matches(site.region, constraints.exclude_regions)
-        and (site.trusted or not constraints.trusted_only)
-        and site.name not in constraints.exclude_sites
-    )
+    return placement(snapshot, constraints).weights
 
 
 def allowed_device(device: Device, constraints: Constraints) -> bool:
@@ -107,10 +98,5 @@ def allowed_device(device: Device, constraints: Constraints) -> bool:
     return not vendors or device.vendor.casefold() in vendors
 
 
-def matches(region: str, patterns: Iterable[str]) -> bool:
-    """Whether a region matches any of the names or glob patterns, ignoring case."""
-    return any(fnmatch.fnmatchcase(region.casefold(), pattern.casefold()) for pattern in patterns)
-
-
 def _matches_any(regions: Iterable[str], pattern: str) -> bool:
-    return any(matches(region, (pattern,)) for region in regions)
+    return any(in_regions(region, (pattern,)) for region in regions)

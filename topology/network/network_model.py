@@ -14,11 +14,11 @@ from functools import cached_property
 
 from topology.constraints import Constraints
 from topology.model import ModelSpec
-from topology.network.eligible import allowed_sites, computes
+from topology.network.eligible import computes
 from topology.network.needs import meeting
 from topology.network.nodes import Group, Node, node_of, plausible_devices, within
 from topology.network.paths import Path, paths_between
-from topology.network.trust import Trust
+from topology.placement import placement
 from topology.snapshot import MAX_PRICE, Snapshot
 
 __all__ = ["Group", "NetworkModel", "Node", "Path", "build_network_model"]
@@ -91,14 +91,8 @@ def build_network_model(
     `reserve` keeps each device's reserve free. `ignore_unreachable` treats unreachable pairs as unmeasured, to find out
     whether they prevent a plan. Raises TopologyError if the snapshot names a site or a device twice.
     """
-    allowed = allowed_sites(snapshot, constraints)
-    notes: list[str] = []
-    if model.boundary_has_tokens and constraints.pinned:
-        trusted = Trust.of(constraints, origin).early
-        notes += [
-            f"{name} left out: every stage of this model sees the token ids" for name in sorted(allowed - trusted)
-        ]
-        allowed &= trusted
+    may_hold, allowed, _ = placement(snapshot, constraints, origin, states_have_tokens=model.boundary_has_tokens)
+    notes = [f"{name} left out: every stage of this model sees the token ids" for name in sorted(may_hold - allowed)]
     sites = [site for site in snapshot.sites if site.name in allowed]
     sound = [(site, device) for site in sites for device in plausible_devices(site, constraints, notes)]
     if constraints.needs:

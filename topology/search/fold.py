@@ -1,7 +1,7 @@
 """Puts the first and the last stage of a job on the same device, so that token ids stay at the submitting site.
 
 Each stage gets half of the device's memory, because the embedding and the LM head are equally large. If the first
-layers must be there as well (`topology.network.trust`), the first stage may get more. The second half has a slot number
+layers must be there as well (`topology.placement`), the first stage may get more. The second half has a slot number
 in its name (`topology.plan.SLOT`). It adds no price and runs at full speed, because a token is never in both stages at
 once.
 """

@@ -18,7 +18,8 @@ from typing import Final
 from topology.constraints import LOSSLESS, PYTORCH, Constraints
 from topology.errors import ConstraintError
 from topology.model import GGML, JAX, QUANTISED_CACHE, Format, ModelSpec
-from topology.network.eligible import allowed_sites, computes
+from topology.network.eligible import computes
+from topology.placement import placement
 from topology.plan import Plan, device_of
 from topology.search.dtypes import allowed
 from topology.search.rings.candidate import Candidate
@@ -77,7 +78,7 @@ def backend_choices(
     is_float32 = any(name in _FLOAT32 for name in stored)
     if not is_float32 or asked.backends or asked.formats or asked.dtype not in (None, "auto", "float32"):
         return [asked]
-    sites, by_ggml = allowed_sites(snapshot, asked), replace(asked, backend=GGML)
+    sites, by_ggml = placement(snapshot, asked).weights, replace(asked, backend=GGML)
     devices = [device for site in snapshot.sites if site.name in sites for device in site.devices]
     has_ggml = [device for device in devices if has(GGML, device)]
     if has_ggml and not any(device.flops for device in devices):
@@ -89,7 +90,7 @@ def backend_choices(
 
 def unable(snapshot: Snapshot, model: ModelSpec, held: Mapping[str, str], asked: Constraints) -> dict[str, str]:
     """Why each allowed device, by `site/device`, has no backend for the model. `held` is from `roomiest`."""
-    sites, found = allowed_sites(snapshot, asked), {}
+    sites, found = placement(snapshot, asked).weights, {}
     for site in (site for site in snapshot.sites if site.name in sites):
         for device in site.devices:
             key = f"{site.name}/{device.name}"

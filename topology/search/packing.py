@@ -11,7 +11,8 @@ from typing import Final
 
 from topology.constraints import Constraints
 from topology.model import GGML, ModelSpec
-from topology.network.eligible import allowed_device, allowed_sites
+from topology.network.eligible import allowed_device
+from topology.placement import placement
 from topology.plan import Plan
 from topology.search.formats import quantised
 from topology.snapshot import Snapshot
@@ -28,7 +29,7 @@ def variants(snapshot: Snapshot, model: ModelSpec, asked: Constraints, previous:
     packed, wide = model.with_packing(model.packing), model.with_packing(None)
     if asked.dtype not in (None, "auto"):
         return [wide]
-    names = allowed_sites(snapshot, asked)
+    names = placement(snapshot, asked).weights
     sites = [site for site in snapshot.sites if site.name in names]
     devices = [each for site in sites for each in site.devices if each.kind != "cpu" and allowed_device(each, asked)]
     wants_ggml = asked.formats is not None or GGML in asked.backends or asked.kv_cache != "auto"

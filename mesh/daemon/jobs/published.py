@@ -52,7 +52,7 @@ class PublishedJob(Struct, rename={"granted": "for"}):
     wakes: tuple[str, ...] = ()
     #: Only in the entry "failures".
     error: str = ""
-    #: See `Constraints.confines_prompts`.
+    #: See `topology.placement.is_confined`.
     confined: bool = False
     #: See `JobStatus.condition`. Empty if it is the `state`.
     condition: str = ""

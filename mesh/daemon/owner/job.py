@@ -25,6 +25,7 @@ from mesh.protocol.job_states import ASLEEP, ENDED, JobState, next_state
 from mesh.weights.locate import root_of, shown
 from mesh.wire.v1 import mesh_pb2, peer_pb2
 from topology.constraints import Constraints
+from topology.placement import is_confined
 from topology.plan import Plan
 from topology.recovery.mirror_offer import PlacedMirror
 
@@ -150,8 +151,8 @@ class OwnedJob:
 
     @property
     def confines_prompts(self) -> bool:
-        """See `Constraints.confines_prompts`."""
-        return bool(self.constraints) and Constraints.parse(self.constraints).confines_prompts
+        """See `topology.placement.is_confined`."""
+        return bool(self.constraints) and is_confined(Constraints.parse(self.constraints))
 
     @property
     def context_may_grow(self) -> bool:

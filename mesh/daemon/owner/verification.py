@@ -28,8 +28,7 @@ from mesh.weights.locate import shown
 from mesh.wire.v1 import mesh_pb2, peer_pb2
 from topology import Constraints, Plan
 from topology.model import GGML
-from topology.network.eligible import allowed_sites
-from topology.network.trust import Trust
+from topology.placement import StageTrust, placement
 
 logger = logging.getLogger(__name__)
 
@@ -172,8 +171,9 @@ def _verifiers(
     The weights go only to sites that the job's constraints allow.
     """
     snapshot = view.snapshot()
-    others = allowed_sites(snapshot, constraints) - {shard.site for shard in plan.stages[index].shards}
-    trusted = Trust.of(constraints, job.owner).early
+    allowed = placement(snapshot, constraints, job.owner)
+    others = allowed.weights - {shard.site for shard in plan.stages[index].shards}
+    trusted = StageTrust.of(constraints, job.owner).early
     sites = [site for site in snapshot.sites if site.name in others and view.release(site.name).speaks(_PROTOCOL)]
     for site in sorted(sites, key=lambda each: (each.name != job.owner, each.name not in trusted)):
         able = [

@@ -38,7 +38,7 @@ from mesh.rpc.errors import ConnectionLost
 from mesh.wire.v1 import mesh_pb2
 from topology.constraints import PRIORITIES, Constraints
 from topology.model import MAX_ADAPTERS
-from topology.network.trust import prompt_sites
+from topology.placement import placement
 
 #: The pause after a refresh of the jobs' owners: in a large mesh gossip always has an update for some job.
 REFRESH_S = 0.05
@@ -233,7 +233,7 @@ class AnyJob:
         if entry is not None and entry.confined:
             sites = frozenset(entry.successors)
         elif status.job in self._registry and (job := self._registry.get(status.job).job).confines_prompts:
-            sites = prompt_sites(self._view.recent(), Constraints.parse(job.constraints))
+            sites = placement(self._view.recent(), Constraints.parse(job.constraints)).text
         else:
             return status
         addresses = self._view.addresses_of(lambda site: site == status.owner or site in sites)

@@ -36,7 +36,7 @@ from mesh.wire.v1 import mesh_pb2
 from topology.constraints import Constraints
 from topology.errors import ConstraintError
 from topology.model import MAX_ADAPTERS
-from topology.network.trust import prompt_sites
+from topology.placement import is_confined, placement
 
 #: The size limit of a job's constraints as JSON. They name a few sites, each with up to 63 characters.
 MAX_CONSTRAINTS_CHARACTERS = 1 << 18
@@ -189,7 +189,7 @@ class MeshServicer:
         """Raise PeerUnreachable, so that the client tries the next peer, if this site must not see the prompts."""
         with suppress(ConstraintError):  # the registry refuses those
             asked, site = Constraints.parse(_constraints(request)), self._view.site
-            if asked.confines_prompts and site not in prompt_sites(self._view.recent(), asked):
+            if is_confined(asked) and site not in placement(self._view.recent(), asked).text:
                 raise PeerUnreachable(
                     f"your peer was lost, and the constraints keep prompts from {site}: connect again"
                 )

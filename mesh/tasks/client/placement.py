@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from mesh.common.resources import Resources, covers
 from mesh.tasks.messages import Accelerator, Needs
 from topology.network.paths import Path
+from topology.placement import may_run_task
 
 #: The assumed run time of a function that has not been timed yet.
 DEFAULT_ESTIMATE_S: Final = 0.05
@@ -88,7 +89,11 @@ class TaskDemand(NamedTuple):
     @property
     def contradicts_itself(self) -> bool:
         """Whether no site can ever run the task: its data is pinned to several sites, or to one that is not allowed."""
-        return len(self.fixed) > 1 or bool(self.sites and not self.fixed <= self.sites)
+        return not all(map(self.allows, self.fixed))
+
+    def allows(self, site: str) -> bool:
+        """Whether the task and its data may go to a site."""
+        return not (self.sites or self.data) or may_run_task(site, self.sites, self.fixed)
 
     def seconds(self, host: TaskSite) -> float:
         """Estimate the task's run time at a site."""
@@ -134,12 +139,9 @@ def may_run(demand: TaskDemand, host: TaskSite, paths: Paths) -> bool:
         and host.memory_bytes >= demand.needs.memory_bytes
         and (not demand.needs.device_bytes or any(each.suits(demand.needs) for each in host.accelerators))
         and covers(host.resources, demand.needs.resources)
-        and (not demand.sites or host.name in demand.sites)
+        and demand.allows(host.name)
         and (
-            not demand.data
-            or all(
-                datum.site == host.name or (datum.movable and (datum.site, host.name) in paths) for datum in demand.data
-            )
+            not demand.data or all(datum.site == host.name or (datum.site, host.name) in paths for datum in demand.data)
         )
     )
 

@@ -19,7 +19,7 @@ from topology.model import ModelSpec
 from topology.network.encodings import coded_bytes, link_code
 from topology.network.network_model import Group, NetworkModel, Path
 from topology.network.paths import relay_busy_s
-from topology.network.trust import Trust
+from topology.placement import StageTrust
 from topology.plan import device_of
 from topology.search.rings.candidate import Candidate
 from topology.search.rings.objective import LIMITED_SLACKS, SLACKS, excess, sort_key
@@ -41,7 +41,7 @@ class Assembler:
     def __init__(self, network: NetworkModel, model: ModelSpec, context: int, constraints: Constraints) -> None:
         self.network, self.model, self.context, self.constraints = network, model, context, constraints
         self.least_bytes = least_bytes(model, context, constraints.requests)
-        self.trust = Trust.of(constraints, network.origin)
+        self.trust = StageTrust.of(constraints, network.origin)
         self.archive = Archive(constraints.effective_objective)
         self.work = 0.0
         self._fits: dict[tuple[Group, str, bool, bool, int], Fit | None] = {}

@@ -34,6 +34,7 @@ from mesh.wire.v1 import peer_pb2
 from topology.constraints import Constraints
 from topology.model import PREFILL_CHUNK
 from topology.network.encodings import coded_bytes
+from topology.placement import disk_sites
 from topology.plan import Plan, Shard, Standby
 
 #: The name prefix of relayed channels.
@@ -209,9 +210,9 @@ def _ring_assignments(live: LiveEpoch, spec: EpochSpec, draft: Assignment | None
     constraints, protocol = Constraints.parse(job.constraints), ring_protocol(view, plan)
     parts = assignments(plan, job=job.id, epoch=live.epoch, model=shown(job.model), content=job.content)
     parts = {key: replace(part, tells_held=constraints.mirror, protocol=protocol) for key, part in parts.items()}
-    trusted = plan.ring[:1] if constraints.private else constraints.trusted_sites or plan.sites
-    for shard in plan.shards if constraints.disk_cache else ():
-        parts[shard.key] = replace(parts[shard.key], disk_tier=shard.site in trusted)
+    on_disk = disk_sites(plan.sites, constraints, job.owner)
+    for shard in plan.shards:
+        parts[shard.key] = replace(parts[shard.key], disk_tier=shard.site in on_disk)
     snapshot = view.recent() if spec.holdings else view.snapshot()
     slowest_bytes_per_s = _LOCAL_BYTES_PER_S
     for stage, following in zip(plan.stages, (*plan.stages[1:], plan.stages[0]), strict=True):

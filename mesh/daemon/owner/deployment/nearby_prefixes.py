@@ -25,7 +25,7 @@ from mesh.protocol.disk_tier import MIN_DISK_TOKENS
 from mesh.wire.v1 import peer_pb2
 from topology import Constraints, Plan
 from topology.model import PREFILL_CHUNK
-from topology.network.trust import prompt_sites
+from topology.placement import disk_sites, placement
 
 logger = logging.getLogger(__name__)
 
@@ -75,7 +75,7 @@ class NearbyPrefixes:
     async def gather(self, start: peer_pb2.StartRequest, plan: Plan) -> None:
         """Copy what the stages lack of a new request's prompt, where that is faster than computing it."""
         asked, rows = Constraints.parse(self._job.constraints), len(start.tokens)
-        is_confined = asked.private or (asked.trusted_sites and not set(plan.sites) <= set(asked.trusted_sites))
+        is_confined = not disk_sites(plan.sites, asked, self._job.owner).issuperset(plan.sites)
         if is_confined or plan.replicas or self._job.scaled.plans or not self._near(plan, asked, rows):
             return
         keys = KeyChain(start.cache_key, start.tokens[:], to_request(start).images)
@@ -97,7 +97,7 @@ class NearbyPrefixes:
         snapshot, owner = self._view.recent(), self._job.owner
         rtts_s = {owner: 0.0} | {link.target: link.rtt_s for link in snapshot.links if link.source == owner}
         limit_s = max(NEAR_S, RTT_SHARE * _prefill_s(plan, rows))
-        sites = (prompt_sites(snapshot, asked) & rtts_s.keys()).difference(plan.sites)
+        sites = (placement(snapshot, asked).text & rtts_s.keys()).difference(plan.sites)
         return [site for rtt_s, site in sorted((rtts_s[each], each) for each in sites)[:MAX_SITES] if rtt_s <= limit_s]
 
     async def _list(self, sites: Sequence[str], folders: list[str], keys: KeyChain, rows: int) -> list[StoredEntry]:

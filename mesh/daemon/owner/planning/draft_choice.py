@@ -24,6 +24,7 @@ from topology import Constraints, Plan, TopologyError
 from topology.cache_size import PREALLOCATED_CONTEXT
 from topology.explain.plan_reasons import USES_RESERVE
 from topology.model import GGML
+from topology.placement import may_fetch_draft
 from topology.plan import device_of
 from topology.search.drafted import assumed_chance, billions, rough_gain
 from topology.snapshot import Snapshot
@@ -236,13 +237,10 @@ class DraftChoice:
         return ranked((each for each in await self._drafters.candidates(info) if each.name not in self._refused), plain)
 
     def _may_fetch(self, candidate: DraftCandidate, plain: Plan) -> bool:
-        """Whether a candidate's files may be moved for the job.
-
-        A job that restricts who sees its prompts runs no stranger's files on them, and tells the hub nothing.
-        """
-        constraints = Constraints.parse(self._job.constraints)
-        is_guarded = constraints.pinned or constraints.trusted_only
-        return is_large(plain) and (self._job.owner in candidate.sites or not is_guarded)
+        """Whether a candidate's files may be moved for the job."""
+        return is_large(plain) and may_fetch_draft(
+            candidate.sites, Constraints.parse(self._job.constraints), self._job.owner
+        )
 
     async def _tried(self, info: ModelInfo, plain: Plan, candidate: DraftCandidate) -> tuple[ModelInfo, Plan, str]:
         """Inspect a candidate and plan with it. Returns the model, the plan, and any objection to them."""

@@ -52,6 +52,7 @@ from topology.cache_size import CacheSize, enlarged, fits, free_beside, longer_c
 from topology.cost.computing import PREFILL_TOKENS
 from topology.explain.eviction import RunningJob, held_by
 from topology.network.eligible import WARNING, with_members
+from topology.placement import withheld_sites
 from topology.plan import device_of
 from topology.snapshot import Snapshot
 
@@ -297,7 +298,7 @@ class RingPlanner:
     ) -> Plan:
         job = self._job
         if info.is_withheld:  # other sites come last: they may have a copy that they withhold too
-            holders = {job.owner, *(previous.sites if previous else ()), *_holders(snapshot, info.spec.name)}
+            holders = withheld_sites(snapshot, info.spec.name, [job.owner, *(previous.sites if previous else ())])
             with contextlib.suppress(TopologyError):
                 there, info = snapshot.computing_at(holders), replace(info, is_withheld=False)
                 return await self._partition(info, there, constraints, previous, evictable)
@@ -515,10 +516,3 @@ class RingPlanner:
         for line in lines:
             logger.warning("job %s: %s", self._job.id, line)
         return replace(plan, why=(*(line for line in plan.why if line not in lines), *lines))
-
-
-def _holders(snapshot: Snapshot, model: str) -> set[str]:
-    """The sites that announce layers of a model."""
-    return {
-        site.name for site in snapshot.sites for device in site.devices for held in device.held if held.model == model
-    }

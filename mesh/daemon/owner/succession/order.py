@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from mesh import compat
 from topology import Constraints, Plan
-from topology.network.trust import prompt_sites
+from topology.placement import placement
 from topology.snapshot import Snapshot
 
 #: How many sites keep the record of a job beside its owner: two of three may be lost at once.
@@ -35,11 +35,11 @@ def successors(
 ) -> tuple[str, ...]:
     """Choose a job's successors (backup owners), in takeover order.
 
-    Successors see prompts and answers. So a `private` job has none, and with `trusted_sites` they are among those.
+    Successors see prompts and answers, so they are among the sites that may (`topology.placement`).
     Sites of earlier releases are left out if they could not continue the job. Sites that are `sleeping` when idle come
     last, and one successor is outside the owner's region if any site is.
     """
-    may = prompt_sites(snapshot, Constraints.parse(submitted)) - {owner}
+    may = placement(snapshot, Constraints.parse(submitted)).text - {owner}
     may -= compat.unable_to_own(snapshot, submitted, plan)
     order = sorted(first(job, may, len(may)), key=lambda site: site in sleeping)
     regions = {site.name: site.region for site in snapshot.sites}

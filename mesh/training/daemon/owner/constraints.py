@@ -11,7 +11,8 @@ from mesh.daemon.jobs.peers import ClusterView
 from mesh.errors import RequestError
 from topology import ConstraintError, Constraints
 from topology.network.eligible import WARNING, check_names, unmatched, with_members
-from topology.snapshot import Site, Snapshot
+from topology.placement import to_leave
+from topology.snapshot import Snapshot
 
 #: The constraints that apply to a training. All others are about serving.
 KEPT: Final = (
@@ -44,11 +45,12 @@ async def check(constraints: Constraints, view: ClusterView, *, pipeline: bool =
     return [line.removeprefix(WARNING) for line in unmatched(_with_sleepers(view), constraints)]
 
 
-def why_leaving(site: Site, constraints: Constraints) -> str:
-    """Why a running training has to leave a site; empty if it may stay."""
-    if constraints.trusted_only and not site.trusted:
-        return "it is no longer trusted"
-    return "it is drained" if site.drained else ""
+def leaving(view: ClusterView, constraints: Constraints) -> dict[str, str]:
+    """The sites that a running training may not stay at, each with the reason."""
+    snapshot = view.recent()
+    drained = {site.name: "drained" for site in snapshot.sites if site.drained}
+    excluded = to_leave((site.name for site in snapshot.sites), snapshot, constraints, view.trusts)
+    return {site: f"it is {what}" for site, what in (drained | excluded).items()}
 
 
 def _with_sleepers(view: ClusterView) -> Snapshot:

@@ -31,7 +31,7 @@ from mesh.daemon.owner.workload_job import WorkloadJob
 from mesh.errors import JobFailed, MeshError, ModelError, NotAllowed, PeerUnreachable, PlanError, RequestError
 from mesh.protocol.job_states import JobState
 from mesh.training.daemon.owner.calls import TrainingMember, connect, find_silent, has_no_data, release, request_for
-from mesh.training.daemon.owner.constraints import why_leaving
+from mesh.training.daemon.owner.constraints import leaving
 from mesh.training.daemon.owner.placement import StagePlacer, Stages, described
 from mesh.training.daemon.owner.report import TrainingReport
 from mesh.training.daemon.owner.spec import TrainingSpec
@@ -311,9 +311,8 @@ class PipelineSupervisor:
         """End the epoch when one of its sites is drained or dead, also while the stages load."""
         while True:
             await trio.sleep(POLL_S)
-            for site in self._view.recent().sites:
-                if why := why_leaving(site, self._constraints):
-                    self._lose(site.name, why)
+            for site, why in leaving(self._view, self._constraints).items():
+                self._lose(site, why)
             if not all(map(self._view.alive, self._job.sites)):  # gossip also doubts sites that are only slow
                 await find_silent(self._view, sorted(self._job.sites), self._lose)
 

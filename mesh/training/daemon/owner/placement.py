@@ -17,8 +17,9 @@ from topology import Constraints, ModelSpec, Plan, Snapshot, TopologyError
 from topology.constraints import CODES, DEFAULT_CODE, PYTORCH
 from topology.explain.eviction import RunningJob
 from topology.learners import device_groups
-from topology.network.eligible import allowed_sites, computes
+from topology.network.eligible import computes
 from topology.network.nodes import plausible_devices
+from topology.placement import placement, with_data_at
 from topology.training_stages import TrainingCosts, TrainingStage
 from topology.units import format_bytes
 
@@ -67,7 +68,7 @@ class StagePlacer:
 
     def usable(self, snapshot: Snapshot, without: Collection[str] = ()) -> Snapshot:
         """The snapshot with only the devices that PyTorch trains on and the constraints allow. Relays stay."""
-        allowed = allowed_sites(snapshot, self._constraints).difference(without)
+        allowed = placement(snapshot, self._constraints).weights.difference(without)
         sites = [
             replace(site, devices=tuple(each for each in devices if computes(each, "float32", self._constraints)))
             for site in snapshot.sites
@@ -77,13 +78,13 @@ class StagePlacer:
 
     def lacking(self, snapshot: Snapshot) -> str:
         """Say why no device of a site with data holds the whole model; empty if one does, or if there is none."""
-        named, trusted, costs = self._spec.sites, frozenset(self._constraints.trusted_sites), self.costs
-        named = (named & trusted) or named or trusted
+        readers = placement(snapshot, with_data_at(self._spec.sites, self._constraints)).text
+        named, costs = (self._spec.sites & readers) or readers, self.costs
         found = [
             (costs.whole_bytes(costs.dtype_on(device)) - device.free_bytes, site.name, device)
             for site in self.usable(snapshot).sites
             for device in site.devices
-            if not named or site.name in named
+            if site.name in named
         ]
         if not found or min(missing for missing, *_ in found) <= 0:
             return ""
@@ -104,11 +105,11 @@ class StagePlacer:
         Raises PlanError, with what is missing.
         """
         present = frozenset(site.name for site in snapshot.sites if site.devices)
-        named, trusted = self._spec.sites, frozenset(self._constraints.trusted_sites)
-        ends = present & (trusted or named or present)
+        ends = present & placement(snapshot, with_data_at(self._spec.sites, self._constraints)).text
         readers = [site for site in self._readers(present) if site in ends]
         if not readers:
-            raise PlanError(f"no {'trusted ' if trusted else ''}site with data is there for the first stage")
+            kind = "trusted site" if self._constraints.trusted_sites else "site"
+            raise PlanError(f"no {kind} with data is there for the first stage")
         if holders and present.isdisjoint(holders):
             raise PlanError(f"the checkpoint is at {', '.join(sorted(holders))}, of which none is there")
         adjusted, model = self.costs.for_planner(snapshot)

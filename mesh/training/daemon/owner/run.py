@@ -40,7 +40,7 @@ from mesh.training.daemon.owner.calls import (
     release,
     request_for,
 )
-from mesh.training.daemon.owner.constraints import check, why_leaving
+from mesh.training.daemon.owner.constraints import check, leaving
 from mesh.training.daemon.owner.pipeline import PipelineSupervisor
 from mesh.training.daemon.owner.placement import Planner
 from mesh.training.daemon.owner.report import TrainingReport
@@ -259,10 +259,10 @@ class TrainingRun(Workload):
         """
         now = trio.current_time()
         snapshot = self._view.recent().with_freed(self.job.workers)
-        for left in snapshot.sites:
-            if (reason := why_leaving(left, self._constraints)) and left.name in self._invited:
-                self._failed[left.name] = reason
-                self._invited[left.name].cancel()
+        for site, reason in leaving(self._view, self._constraints).items():
+            if site in self._invited:
+                self._failed[site] = reason
+                self._invited[site].cancel()
         snapshot = snapshot.without(self._refused)  # `needs` compares with the best site that would take part
         found = self._groups.choose(snapshot, self._invited)
         room = (self._constraints.max_sites or math.inf) - len(self._invited)

@@ -14,6 +14,7 @@ from mesh.training.sharded.part import DEVICES
 from mesh.wire.v1 import peer_pb2
 from topology import Constraints
 from topology.learners import device_groups, why_not
+from topology.placement import StageTrust
 from topology.snapshot import Snapshot
 from topology.units import format_bytes
 
@@ -55,7 +56,7 @@ class SiteGroups:
 
     def _is_untrusted(self, site: str) -> bool:
         """A site with the whole model is its first and last stage, and gets the program."""
-        return bool(self._constraints.trusted_sites) and site not in self._constraints.trusted_sites
+        return not StageTrust.of(self._constraints, None).may_end([site])
 
     def _most_devices(self, site: str) -> int:
         """Return how many devices a site may use; 0 for all."""

@@ -11,7 +11,7 @@ from mesh.daemon.jobs.sleepers import awaited, cheapest
 from mesh.daemon.owner.workload_job import WorkloadJob
 from mesh.errors import MeshError
 from topology import Constraints, Snapshot
-from topology.network.eligible import allowed_sites
+from topology.placement import placement
 
 logger = logging.getLogger(__name__)
 
@@ -27,7 +27,7 @@ class TrainingWaker:
         sleepers = {each.name for each in self._view.sleepers.known() if not each.obstacle}.intersection(named)
         if sleepers:
             snapshot = self._view.sleepers.added(self._view.snapshot(), sleepers)
-            wanted = sleepers & allowed_sites(snapshot, Constraints.parse(self._job.constraints))
+            wanted = sleepers & placement(snapshot, Constraints.parse(self._job.constraints)).weights
 
             async def has_all(snapshot: Snapshot) -> bool:
                 return wanted <= {site.name for site in snapshot.sites if not site.drained}
