@@ -23,7 +23,8 @@ from mesh.daemon.network.nat.paths import PATHS, read_paths
 from mesh.daemon.network.presence import Presence
 from mesh.daemon.network.view import MeshView
 from mesh.daemon.owner import figures
-from mesh.daemon.owner.job import MAX_KEEP_ALIVE_S, OwnedJob
+from mesh.daemon.owner.idle import is_pinned
+from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.requests.counters import RequestTotals
 from mesh.daemon.owner.succession.claims import FINISHED, WITHDRAWN, Proves, between_owners, by_id, owned, withdrawn
@@ -479,7 +480,7 @@ def _published(job: OwnedJob, used_s: float | None = None) -> PublishedJob:
         scaled=job.scaled.needed_bytes,
         idle=tuple(job.scaled.idle),
         used=used_s,
-        pinned=not job.held and job.keep_alive_s >= MAX_KEEP_ALIVE_S,
+        pinned=is_pinned(job),
         successors=job.successors.sites,
         appointments=title.appointments,
         names=tuple(job.names),

@@ -40,7 +40,7 @@ async def served(tmp_path):
 
 async def test_a_job_that_was_taken_back_ends_once_it_was_idle(tmp_path, autojump_clock):
     async with served(tmp_path) as (registry, job):
-        registry.cancel(ADA, job.id, unless_shared=True, keep_alive_s=300)
+        registry.take_back(ADA, job.id, keep_alive_s=300)
         assert job.status().keep_alive_s == 300
         await trio.sleep(290)
         assert job.state == "ready"
@@ -75,13 +75,13 @@ async def test_a_job_that_may_stay_for_next_to_nothing_does_not_keep_the_loop_bu
 
 async def test_whoever_submits_the_model_again_finds_and_holds_it(tmp_path, autojump_clock):
     async with served(tmp_path) as (registry, job):
-        registry.cancel(ADA, job.id, unless_shared=True, keep_alive_s=300)
+        registry.take_back(ADA, job.id, keep_alive_s=300)
         await trio.sleep(200)
         assert await registry.share(ADA, *ASKED) == (job, True)
         assert job.status().keep_alive_s == 0
         await trio.sleep(1000)
         assert job.state == "ready"
-        registry.cancel(ADA, job.id, unless_shared=True)
+        registry.take_back(ADA, job.id)
         await job.changed()
         assert job.ended
 
@@ -91,7 +91,7 @@ async def test_it_gives_way_to_any_other_job_without_counting_as_failed(tmp_path
         other = peer_pb2.DisplaceRequest(job=job.id, by="x", priority=0, owner="b")
         with pytest.raises(RequestError, match="has priority 0"):
             await registry.evict(other)
-        registry.cancel(ADA, job.id, unless_shared=True, keep_alive_s=300)
+        registry.take_back(ADA, job.id, keep_alive_s=300)
         await registry.evict(other)
         assert job.state == "cancelled"
 
@@ -100,7 +100,7 @@ async def test_it_gives_way_to_any_other_job_without_counting_as_failed(tmp_path
 async def test_a_time_that_is_none_is_refused(tmp_path, autojump_clock, seconds):
     async with served(tmp_path) as (registry, job):
         with pytest.raises(RequestError, match="keep_alive_s"):
-            registry.cancel(ADA, job.id, unless_shared=True, keep_alive_s=seconds)
+            registry.take_back(ADA, job.id, keep_alive_s=seconds)
         assert job.rights.submissions.total() == 1
 
 

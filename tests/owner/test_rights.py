@@ -31,7 +31,7 @@ async def test_another_user_neither_ends_uses_nor_grants_a_job_and_is_told_whom_
         with pytest.raises(NotAllowed, match=f"job {job} is ada's: ask ada or an administrator to end it"):
             made.cancel(BOB, job)
         with pytest.raises(NotAllowed, match="ask ada or an administrator to end it"):
-            made.cancel(BOB, job, unless_shared=True)
+            made.take_back(BOB, job)
         with pytest.raises(NotAllowed, match=f"ask ada for `mesh grant {job} bob`"):
             await generate(made, BOB, job)
         with pytest.raises(NotAllowed, match="to grant it"):
@@ -47,9 +47,9 @@ async def test_a_grant_lets_a_user_send_requests_and_no_more(tmp_path, autojump_
         made.grant(ADA, job, ["bob"])
         made.grant(OPS, job, ["eve"])
         assert await generate(made, BOB, job) and await generate(made, User("eve"), job)
-        for unless_shared in (False, True, True):
+        for end in (made.cancel, made.take_back, made.take_back):
             with pytest.raises(NotAllowed):
-                made.cancel(BOB, job, unless_shared=unless_shared)
+                end(BOB, job)
         made.cancel(OPS, job)
         with trio.fail_after(60):
             await made.get(job).job.changed()
@@ -68,11 +68,11 @@ async def test_a_model_that_is_served_is_shared_only_with_those_who_may_use_the_
         third, shared = await made.share(eve, *ASKED, others=["bob"])
         assert not shared and third.rights.submitter == "eve" and third.rights.granted == {"bob"}
         # Each takes back what each submitted; the last submission takes the job with it.
-        made.cancel(eve, first.id, unless_shared=True)
+        made.take_back(eve, first.id)
         with pytest.raises(NotAllowed):
-            made.cancel(eve, first.id, unless_shared=True)
+            made.take_back(eve, first.id)
         assert made.get(first.id).may_be_shared
-        made.cancel(ADA, first.id, unless_shared=True)
+        made.take_back(ADA, first.id)
         assert not made.get(first.id).may_be_shared
 
 
@@ -113,7 +113,7 @@ async def test_a_users_idle_model_makes_room_in_the_quota(tmp_path, autojump_clo
         job = made.submit(user, *asked)
         await made.wait_planned(user, job)
         await job.wait_ready()
-        made.cancel(user, job.id, unless_shared=True, keep_alive_s=1000)
+        made.take_back(user, job.id, keep_alive_s=1000)
         return job
 
     async with registry(tmp_path) as made:

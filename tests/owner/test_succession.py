@@ -368,7 +368,7 @@ async def test_a_job_that_a_user_ends_on_one_side_of_a_partition_ends_on_both(tm
 async def test_a_job_that_nobody_wants_any_more_ends_on_both_sides_of_a_partition(tmp_path, autojump_clock):
     async with three_sites(tmp_path) as (world, job):
         heir = await parted(world, job)
-        world.registries["a"].cancel(ADA, job.id, unless_shared=True)
+        world.registries["a"].take_back(ADA, job.id)
         await trio.sleep(1)
         world.cut.clear()
         world.told()

@@ -18,7 +18,7 @@ from mesh.daemon.services.on_demand import OnDemand
 from mesh.daemon.trust.guard import user_of
 from mesh.errors import DeadlineExceeded, QuotaExceeded, RequestError
 from mesh.frontend.bodies import read
-from mesh.identity.users.quota import GUEST_BYTES, Quota
+from mesh.identity.users.quota import Quota
 from mesh.identity.users.tokens import LOCAL
 from mesh.protocol.job_states import JobState
 from mesh.wire.v1 import mesh_pb2
@@ -75,7 +75,7 @@ async def test_a_keep_alive_of_zero_offers_no_model(nursery):
 
 
 async def test_a_guest_is_offered_no_model_and_starts_no_job(nursery):
-    starter, guest = on_demand(nursery)[0], replace(SAM, quota=Quota(memory_bytes=GUEST_BYTES))
+    starter, guest = on_demand(nursery)[0], replace(SAM, quota=Quota.of_guest())
     assert (await starter.names(SAM), await starter.names(guest)) == (["gull"], [])
     with pytest.raises(QuotaExceeded, match="mesh grant"):
         check_jobs(user_of(guest, "a"), 0)

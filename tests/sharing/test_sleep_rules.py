@@ -14,17 +14,17 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from mesh.config import load
-from mesh.daemon.jobs.rights import User
-from mesh.daemon.jobs.sleepers import Sleeper, cheapest, may_wake
+from mesh.daemon.jobs.rights import User, may_wake
+from mesh.daemon.jobs.sleepers import Sleeper, cheapest
 from mesh.daemon.owner.succession.order import successors
 from mesh.daemon.power.budget import DAY_S, LEASE_S, Budget
 from mesh.daemon.power.entry import PowerEntry, read_power
 from mesh.daemon.power.machine import LocalMachine, hid_idle_s, magic_packet
 from mesh.errors import ConfigError, QuotaExceeded
-from mesh.identity.users.quota import GUEST_BYTES, Quota
+from mesh.identity.users.quota import Quota
 from topology.snapshot import Site, Snapshot
 
-KIM, GUEST = User("kim"), User("sam", quota=Quota(memory_bytes=GUEST_BYTES))
+KIM, GUEST = User("kim"), User("sam", quota=Quota.of_guest())
 
 
 def sleeper(name, price=0.0, **more):

@@ -35,14 +35,13 @@ def add(
     """
     from mesh.client.admin import Admin
     from mesh.client.blocking import Mesh
-    from mesh.identity.users.quota import GUEST_BYTES
     from mesh.rpc.credentials import api_key
     from mesh.wire.v1.identity_pb2 import Quota
 
     ttl_s = seconds(ttl)
     with Admin(peer) as admin, Mesh(peer) as mesh:
         # The token comes first: no port opens at a site that cannot create one.
-        key = api_key(admin.create_token(name, "submit", ttl_s, Quota(memory_bytes=GUEST_BYTES)), mesh.address)
+        key = api_key(admin.create_token(name, "submit", ttl_s, Quota.of_guest()), mesh.address)
         port = admin.open_guest_port(address)
         models = _grant_shared(mesh, name)
     if json:

@@ -2,7 +2,7 @@
 
 The site publishes spare memory as free, so planners of any release count on it. A new worker or task that needs the
 memory waits, while the owners of the jobs that hold it get a `ReclaimEvent` each second and shrink their KV caches.
-The memory of parked workers (`mesh.daemon.host.leases`) is spare too. They end if the caches do not free enough.
+The memory of parked workers (`mesh.daemon.host.leases`) is spare too. `mesh.daemon.jobs.memory` has the order.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import trio
 
 from mesh.daemon.host.hosted import HostedJob, HostedJobs
 from mesh.daemon.host.site_devices import SiteDevices
+from mesh.daemon.jobs.memory import Claim, Claimant, Purpose, Rank, victims
 from mesh.daemon.jobs.peers import ProgressListener
 from mesh.daemon.jobs.progress import LoadStep
 from mesh.errors import PlanError
@@ -93,7 +94,8 @@ class SpareMemory:
                 else:
                     progress(0, lacking, LoadStep.WAITING_FOR_MEMORY)
                 reminded = now
-                self._reclaim(device, holders, lacking if now - began < SHARING_S else sum(holders.values()))
+                wanted = lacking if now - began < SHARING_S else sum(holders.values())
+                self._reclaim(device, Claimant(job.name, job.epoch[1], Purpose.WORKER), wanted)
             await trio.sleep(LOOK_S)
 
     def follow_tasks(self) -> bool:
@@ -105,17 +107,22 @@ class SpareMemory:
         free = self._devices.free_bytes() if self._tasks_bytes else {}
         for device, wanted in self._tasks_bytes.items():
             if wanted > free.get(device, wanted):
-                self._reclaim(device, self._holders(device), wanted - free[device])
+                self._reclaim(device, Claimant("", "", Purpose.TASK), wanted - free[device])
         return before != self._tasks_bytes
 
-    def _reclaim(self, device: str, holders: Mapping[str, int], lacking: int) -> None:
+    def _claim(self, job: HostedJob, device: str) -> Claim:
+        rank = Rank.PARKED if self._devices.parked_bytes(job, device) else Rank.SPARE
+        return Claim(job.name, job.epoch[1], used_s=job.orphaned_at or 0.0, rank=rank)
+
+    def _reclaim(self, device: str, claimant: Claimant, lacking: int) -> None:
         """Free `lacking` bytes plus the device's reserve: limit the holders' spare memory, and end parked workers."""
-        parked = [job for job in self._jobs if job.name in holders and self._devices.parked_bytes(job, device)]
-        caches = {name: size for name, size in holders.items() if all(job.name != name for job in parked)}
-        for job in sorted(parked, key=lambda job: job.orphaned_at or 0.0):
-            if lacking > sum(caches.values()):
-                lacking -= holders[job.name]
-                job.expire()
+        holders, caches = self._holders(device), {}
+        for claim in victims(claimant, [self._claim(self._jobs.by_name[name], device) for name in holders]):
+            if claim.rank is Rank.SPARE:
+                caches[claim.id] = holders[claim.id]
+            elif lacking > sum(caches.values()):
+                lacking -= holders[claim.id]
+                self._jobs.by_name[claim.id].expire()
         known = self._devices.of(device).device
         kept = max(0, sum(caches.values()) - lacking - int(known.reserve * known.memory_bytes))
         for name in caches if lacking > 0 else ():

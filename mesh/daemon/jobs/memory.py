@@ -1,26 +1,35 @@
-"""Which job yields its memory to which. Pure.
+"""Who yields a device's memory to whom. Pure.
 
-1. Free memory goes first, and with it the spare part of other jobs' KV caches (`mesh.daemon.host.spare_memory`),
-   and then the memory of parked workers (`mesh.daemon.host.leases`).
-2. A job evicts only jobs of a lower priority. A site sets the priorities of its own jobs, so against another site's
-   jobs a priority counts as 0 at most. Models that nobody holds, and replicas that follow load, have the `LOWEST`.
-3. Among those, idle replicas go first, and then the least recently used model. A busy replica goes after the idle
-   models, because its answers continue on another ring. A model with `keep_alive: -1` goes last.
-4. A request holds its model from the moment that the owner accepts it. A new job waits for those answers, and the model
+Every use of memory is a `Claim` with a `Rank`, and `victims` lists those that yield, in order. No more of them go than
+are needed (`topology.explain.eviction`).
+
+1. Free memory goes first. Then go the spare parts of KV caches, with automatic mirrors, and then parked workers, the
+   longest parked first. They yield to every job, training and task, so sites publish their memory as free.
+2. Task processes yield to every job and training: the longest unused first, then the lowest priority, then the latest
+   started. To a task yield only unused processes, and its own user's tasks of a lower priority.
+3. A job evicts only jobs and trainings of a lower priority. A site sets the priorities of its own jobs, so against
+   another site's a priority counts as 0 at most. A training evicts no job.
+4. Models that nobody holds, and replicas that follow load, have the `LOWEST` priority. Idle replicas go first, and then
+   the least recently used model. A busy replica goes after the idle models, because its answers continue on another
+   ring. A model with `keep_alive: -1` goes last. A user's models make room in a quota in the same order.
+5. A ring is idle once it has had no request for twice as long as it took to load, and at least for 5 s.
+6. A request holds its model from the moment that the owner accepts it. A new job waits for those answers, and the model
    accepts no further request meanwhile, so that the job gets its turn. A held job that recovers, or has a positive
    priority, does not wait.
-5. Memory that nobody submitted a job for evicts only the `LOWEST`, and waits for no turn. A longer context evicts
+7. Memory that nobody submitted a job for evicts only the `LOWEST`, and waits for no turn. A longer context evicts
    what has no request. A replica, or the recovery of a model that nobody holds, evicts only what is idle.
-6. Memory that guests' requests ask for evicts nothing.
+8. A longer context or a replica is its callers' claim. It evicts no job if it exceeds their memory quota, and so never
+   for guests.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
-from enum import Enum, auto
+from collections.abc import Iterable, Sequence
+from enum import Enum, IntEnum, auto
 from typing import Final, NamedTuple
 
+from mesh.identity.users.quota import Quota
 from topology.constraints import PRIORITIES
 
 LOWEST: Final = PRIORITIES[0]
@@ -29,17 +38,29 @@ _MAX_REMOTE_PRIORITY: Final = 0
 IDLE_LOADS, MIN_IDLE_S = 2.0, 5.0
 
 
+class Rank(IntEnum):
+    """The kinds of claim, in the order in which they yield."""
+
+    SPARE = auto()
+    PARKED = auto()
+    TASK = auto()
+    JOB = auto()
+
+
 class Claim(NamedTuple):
-    """The memory that a running job or replica holds, as its owner publishes it."""
+    """One use of memory. A job's owner publishes the job's claim, and a device's site knows those of lower rank."""
 
     id: str
+    #: The site that owns a job, or the user of a task.
     owner: str
-    priority: int
+    priority: int = 0
     is_replica: bool = False
     is_idle: bool = False
     is_pinned: bool = False
-    #: The Unix time of its last request, up to `MIN_IDLE_S` behind. None from owners of 0.3.
+    #: When it was last used, on one clock for each rank; for a running task, when that began. Owners publish the Unix
+    #: time, up to `MIN_IDLE_S` behind, and those of 0.3 None.
     used_s: float | None = None
+    rank: Rank = Rank.JOB
 
 
 class Purpose(Enum):
@@ -51,11 +72,15 @@ class Purpose(Enum):
     CONTEXT = auto()
     #: A replica that follows load, or a ring of a model that nobody holds.
     OPTIONAL = auto()
+    #: What guests ask for, or other callers beyond their quotas.
     GUEST = auto()
+    #: A worker of a job or training that is placed already.
+    WORKER = auto()
+    TASK = auto()
 
 
 class Claimant(NamedTuple):
-    """A job that wants memory, with the `priority` of its constraints."""
+    """A job or task that wants memory, with the `priority` that its user gave. For `owner` see `Claim`."""
 
     id: str
     owner: str
@@ -67,7 +92,7 @@ class Claimant(NamedTuple):
         """The priority by which it evicts."""
         if self.purpose in (Purpose.START, Purpose.RECOVERY):
             return self.priority
-        return LOWEST if self.purpose is Purpose.GUEST else LOWEST + 1
+        return LOWEST + 1 if self.purpose in (Purpose.CONTEXT, Purpose.OPTIONAL) else LOWEST
 
     def spares_answers(self, priority: int) -> bool:
         """Whether it leaves a job of this priority alone while that has requests."""
@@ -90,16 +115,41 @@ def takes_turns(priority: int) -> bool:
     return priority > LOWEST + 1
 
 
+def context_purpose(quota: Quota, more_bytes: int) -> Purpose:
+    """The purpose of so many more bytes of KV cache, for a caller with this quota."""
+    return Purpose.CONTEXT if quota.covers(more_bytes) else Purpose.GUEST
+
+
+def replica_purpose(quotas: Sequence[Quota], ring_bytes: int) -> Purpose:
+    """The purpose of a replica, given the quota of each request's caller. One request alone would not queue."""
+    covered = sum(quota.covers(ring_bytes) for quota in quotas)
+    return Purpose.OPTIONAL if covered > 1 or covered == len(quotas) else Purpose.GUEST
+
+
 def victims(claimant: Claimant, claims: Iterable[Claim]) -> list[Claim]:
     """The claims that yield to `claimant`, in the order in which they do."""
-    lower = [each for each in claims if outranks(claimant.evicting_priority, claimant.owner, each)]
-    last_idle_s = max((each.used_s or 0.0 for each in lower if each.is_idle), default=0.0)
+    yielding = [each for each in claims if _yields(each, claimant)]
+    last_idle_s = max((each.used_s or 0.0 for each in yielding if each.is_idle and each.rank is Rank.JOB), default=0.0)
+    return sorted(yielding, key=lambda each: (each.rank, _order(each, last_idle_s), each.id))
 
-    def order(claim: Claim) -> tuple[int, bool, float, bool, str]:
-        if claim.is_replica:
-            used_s = -math.inf if claim.is_idle else last_idle_s
-        else:
-            used_s = claim.used_s or (0.0 if claim.is_idle else math.inf)
-        return claim.priority, claim.is_pinned, used_s, claim.is_replica, claim.id
 
-    return sorted((each for each in lower if each.is_idle or claimant.purpose is not Purpose.OPTIONAL), key=order)
+def _yields(claim: Claim, to: Claimant) -> bool:
+    if claim.rank is Rank.JOB:
+        return outranks(to.evicting_priority, to.owner, claim) and (claim.is_idle or to.purpose is not Purpose.OPTIONAL)
+    if claim.rank is Rank.TASK and to.purpose is Purpose.TASK:
+        return claim.is_idle or (claim.owner == to.owner and claim.priority < to.priority)
+    return claim.id != to.id
+
+
+def _order(claim: Claim, last_idle_s: float) -> tuple[float, ...]:
+    """The sort key within a rank. `last_idle_s` is the latest use of an idle model."""
+    if claim.rank is Rank.TASK:
+        since_s = claim.used_s or 0.0
+        return (-math.inf, since_s) if claim.is_idle else (claim.priority, -since_s)
+    if claim.is_replica:
+        used_s = -math.inf if claim.is_idle else last_idle_s
+    elif claim.used_s is None:
+        used_s = 0.0 if claim.is_idle else math.inf
+    else:
+        used_s = claim.used_s
+    return claim.priority, claim.is_pinned, used_s, claim.is_replica

@@ -1,10 +1,22 @@
-"""Who may do what with a job.
+"""Who may use, share, stop or load a job, and who pays. Pure.
 
-A job belongs to the user who submitted it. That user may end it, use it and let others use it; administrators may do
-the same with every job. A user is a name in a token: two tokens with the same name belong to the same user.
+A user is the name in a token, or `local@SITE` for a site's OS account. A token's role admits it to a call
+(`mesh.daemon.trust.guard`), and these rules decide the rest. They read a job's submissions and grants and the present
+policy (`mesh.identity.policy`), and never the policy at the time of a command, so the order of commands does not count.
 
-The OS account of a site is the user `local@SITE` at every peer. In an open cluster (`mesh.identity.policy`) all these
-accounts may use a job of one of them, unless it was submitted for named users.
+1. Stop and grant. A job or training belongs to its first submitter. That user and administrators may end it, grant it,
+   publish its result and raise a request's priority. A request or a task belongs to its user and administrators.
+2. Use. They may use it, and so may those whom a submission or a grant names. While the cluster is open, all accounts
+   may use an account's job whose submission named nobody. A model that a request has loaded is for all who could have
+   loaded it at that peer, until a submission names its users. A grant takes nobody's access away.
+3. Share. A submission that names users joins only a job for the same users, or the submitter's own job that has named
+   none. Any other joins a job that its user may use, and an account's only a job that is for all accounts.
+4. Withdraw. Users withdraw only their own submissions. The job ends with the last, or after its keep-alive, which
+   those who have only joined cannot change.
+5. Load. Everybody but a guest may load a model. Only administrators may pull one, set a positive priority, give a task
+   the network, or run code at a site that takes only trusted code. A site's `wake_users` say who may wake it.
+6. Pay. Requests and tokens count against the caller's quota, and a job against its first submitter's. Memory that
+   requests add to a job evicts others only within their callers' quotas (`mesh.daemon.jobs.memory`).
 """
 
 from __future__ import annotations
@@ -12,6 +24,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
 
 from mesh.errors import NotAllowed, RequestError
 from mesh.identity.certificate import NAME
@@ -27,6 +40,8 @@ LOCAL = "local@"
 MEMBERS = "@members"
 #: The same, but only while the cluster is open.
 MEMBERS_IF_OPEN = "@members-if-open"
+#: The name that stands for all guests in `wake_users`.
+GUESTS = "@guests"
 
 
 @dataclass(frozen=True)
@@ -42,6 +57,41 @@ class User:
     quota: Quota = UNBOUNDED
     through: str = ""
 
+    @property
+    def may_load(self) -> bool:
+        """Whether the user may start jobs. A guest may not."""
+        return self.quota.allows_jobs
+
+    @property
+    def may_pull(self) -> bool:
+        """Whether the user may download into the hub's cache, which has no limit."""
+        return self.administrator
+
+    @property
+    def has_trusted_code(self) -> bool:
+        """Whether the user's tasks and trainings run at sites that take only trusted code, and may use the network."""
+        return self.administrator
+
+    def acts_for(self, name: str) -> bool:
+        """Whether the user may see and end the work of the user with this name."""
+        return self.administrator or self.name == name
+
+    def check_priority(self, priority: int) -> None:
+        """Raise NotAllowed unless the user may give a job this priority."""
+        if priority > 0 and not self.administrator:
+            raise NotAllowed(
+                f"priority {priority} may end other users' jobs, so only administrators may set it: "
+                f"leave it out, or make it negative, so that other jobs may evict this one"
+            )
+
+
+def may_wake(allowed: Collection[str], user: User) -> bool:
+    """Whether the `wake_users` of a site admit a user."""
+    if not user.may_load:
+        return user.name in allowed or GUESTS in allowed
+    is_member = MEMBERS in allowed and user.name.startswith(LOCAL)
+    return is_member or any(fnmatchcase(user.name, pattern) for pattern in allowed)
+
 
 @dataclass
 class Rights:
@@ -53,6 +103,13 @@ class Rights:
     submissions: Counter[str] = field(default_factory=Counter)
     #: By user, the submissions that last only as long as a command runs, such as `mesh serve`.
     foreground: Counter[str] = field(default_factory=Counter)
+    #: Whether a request has loaded the job at this peer, and no submission has named its users since.
+    is_on_request: bool = False
+
+    @classmethod
+    def from_published(cls, submitter: str, published: Collection[str] | None) -> Rights:
+        """The accounts' rights to another peer's job. `published` is None without grants, and omits token holders."""
+        return cls(submitter, set() if published is None else {submitter, *published})
 
     @property
     def lasting(self) -> Counter[str]:
@@ -61,7 +118,7 @@ class Rights:
 
     def owned_by(self, user: User) -> bool:
         """Whether the user may end the job and give other users access to it."""
-        return user.administrator or user.name == self.submitter
+        return user.acts_for(self.submitter)
 
     @property
     def _follows_policy(self) -> bool:
@@ -81,6 +138,14 @@ class Rights:
         """Whether the user may send requests to the job. `is_open` is the cluster's policy."""
         for_members = self.is_for_members(is_open=is_open)
         return self.owned_by(user) or user.name in self.granted or (for_members and user.name.startswith(LOCAL))
+
+    def grants_on_request(self, user: User) -> bool:
+        """Whether a request for the job's model is enough for the user to get a grant."""
+        return self.is_on_request and user.may_load
+
+    def may_resize(self, user: User) -> bool:
+        """Whether the user's submission may grow the job. Only a new job's memory is checked against a quota."""
+        return self.owned_by(user) and not user.quota.memory_bytes
 
     def check_use(self, job: str, user: User, *, is_open: bool = False) -> None:
         """Raise NotAllowed if the user may not send requests to the job."""
@@ -107,10 +172,13 @@ class Rights:
         is_for_members = self.is_for_members(is_open=True)
         if not others:
             return is_for_members or not user.name.startswith(LOCAL)
-        wanted, present = {user.name, *others}, {self.submitter, *self.granted}
+        wanted, present = _users(user.name, *others), _users(self.submitter, *self.granted)
+        names_users = MEMBERS in self.granted or (bool(self.granted) and not self._follows_policy)
+        if names_users:
+            return present == wanted
         if is_for_members:
-            return MEMBERS in others and all(name.startswith((MEMBERS, LOCAL)) for name in present - wanted)
-        return present == wanted if self.granted else present <= wanted
+            present = _users(MEMBERS, *present)
+        return user.name == self.submitter and present <= wanted
 
     def grant(self, users: Iterable[str], *, is_later: bool = False) -> None:
         """Let other users send requests to the job too. Raises RequestError for an invalid user name.
@@ -130,8 +198,10 @@ class Rights:
             raise RequestError(f"a job can be granted to {MAX_GRANTED} users at most")
         self.granted |= named
 
-    def submitted(self, user: User) -> None:
-        """Count one more submission of this job by the user."""
+    def submitted(self, user: User, others: Collection[str] = ()) -> None:
+        """Count one more submission of this job by the user, for `others` too. Raises as `grant`."""
+        self.grant(others)
+        self.is_on_request = self.is_on_request and not others
         self.submissions[user.name] += 1
 
     def decides_keep_alive(self, user: User) -> bool:
@@ -153,6 +223,13 @@ class Rights:
         self.submissions[name] -= 1
         self.foreground -= Counter([name])
         return not self.submissions.total()
+
+
+def _users(*names: str) -> set[str]:
+    """These names, without those that `MEMBERS` among them stands for."""
+    if MEMBERS not in names:
+        return set(names)
+    return {MEMBERS, *(name for name in names if not name.startswith((MEMBERS, LOCAL)))}
 
 
 def _direct(user: User) -> str:

@@ -13,16 +13,13 @@ from __future__ import annotations
 import heapq
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
-from fnmatch import fnmatchcase
 from itertools import islice
 from typing import Final, Protocol
 
-from mesh.daemon.jobs.rights import LOCAL, MEMBERS, User
+from mesh.daemon.jobs.rights import User, may_wake
 from mesh.errors import MeshError, NotAllowed, PlanError, QuotaExceeded
 from topology.snapshot import Site, Snapshot
 
-#: The name that stands for all guests in `wake_users`.
-GUESTS: Final = "@guests"
 #: So many sets are tried in the order of their cost, which is all sets of four sites. Each takes a plan.
 MAX_SETS: Final = 15
 
@@ -111,14 +108,6 @@ Fits = Callable[[frozenset[str]], Awaitable[bool]]
 def full_price(site: Site) -> float:
     """The price of an hour of a site with all its devices."""
     return site.price_per_hour + sum(device.price_per_hour for device in site.devices)
-
-
-def may_wake(allowed: Collection[str], user: User) -> bool:
-    """Whether the `wake_users` of a site admit a user."""
-    if not user.quota.allows_jobs:
-        return user.name in allowed or GUESTS in allowed
-    is_member = MEMBERS in allowed and user.name.startswith(LOCAL)
-    return is_member or any(fnmatchcase(user.name, pattern) for pattern in allowed)
 
 
 def refusal(sleepers: Sequence[Sleeper], users: Collection[User]) -> MeshError | None:

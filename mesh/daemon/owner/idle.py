@@ -1,4 +1,4 @@
-"""Ends idle jobs that have no submissions left, like Ollama's `keep_alive`."""
+"""Ends a job without submissions some time after its last request, like Ollama's `keep_alive`."""
 
 from __future__ import annotations
 
@@ -6,11 +6,16 @@ from typing import Final
 
 import trio
 
-from mesh.daemon.owner.coordinator import Coordinator
+from mesh.daemon.owner.job import MAX_KEEP_ALIVE_S, OwnedJob
 from mesh.daemon.owner.workload import Workload
 
 #: The minimum polling interval: a tiny `keep_alive_s` must not keep the daemon's loop busy.
 POLL_S: Final = 0.5
+
+
+def is_pinned(job: OwnedJob) -> bool:
+    """Whether only `keep_alive: -1` keeps the job."""
+    return not job.held and job.keep_alive_s >= MAX_KEEP_ALIVE_S
 
 
 def ends_in_s(coordinator: Workload) -> float:
@@ -21,7 +26,7 @@ def ends_in_s(coordinator: Workload) -> float:
     return job.keep_alive_s - (trio.current_time() - max(job.used_at_s, job.kept_at_s))
 
 
-async def end_when_idle(coordinator: Coordinator) -> None:
+async def end_when_idle(coordinator: Workload) -> None:
     """Cancel the job once it has had no submissions and no requests for `keep_alive_s`. Returns when it has ended."""
     job = coordinator.job
     job.kept_at_s = trio.current_time()  # a successor does not know when it was used

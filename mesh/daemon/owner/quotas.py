@@ -27,7 +27,7 @@ class Spend(Protocol):
 
 def check_jobs(user: User, jobs: int) -> None:
     """Raise QuotaExceeded if the user's quota allows no job beyond those that the user already has."""
-    if not user.quota.allows_jobs:
+    if not user.may_load:
         raise QuotaExceeded(f"{user.name} has no quota of memory for a job: ask a member for `mesh grant`")
     maximum = user.quota.jobs
     if maximum and jobs >= maximum:
@@ -47,10 +47,10 @@ def check_memory(user: User, held_bytes: int, more_bytes: int) -> None:
         )
 
 
-def to_unload(user: User, taken: Mapping[str, int], idle: Sequence[str], more_bytes: int) -> Sequence[str]:
-    """The first of the user's `idle` jobs, as many as must end for one more job to fit the quota.
+def to_unload(user: User, taken: Mapping[str, int], unused: Sequence[str], more_bytes: int) -> Sequence[str]:
+    """The first of the user's `unused` jobs, as many as must end for one more job to fit the quota.
 
-    `taken` is the memory of each of the user's jobs. Raises QuotaExceeded if ending all idle jobs would not do.
+    `taken` is the memory of each of the user's jobs. Raises QuotaExceeded if ending all unused jobs would not do.
     """
 
     def check_without(ended: Sequence[str]) -> Sequence[str]:
@@ -58,10 +58,10 @@ def to_unload(user: User, taken: Mapping[str, int], idle: Sequence[str], more_by
         check_memory(user, sum(size for job, size in taken.items() if job not in ended), more_bytes)
         return ended
 
-    for count in range(len(idle)):
+    for count in range(len(unused)):
         with suppress(QuotaExceeded):
-            return check_without(idle[:count])
-    return check_without(idle)
+            return check_without(unused[:count])
+    return check_without(unused)
 
 
 @dataclass

@@ -18,7 +18,7 @@ from mesh.common.fair_limiter import FairLimiter
 from mesh.daemon.jobs.drafts import Drafters
 from mesh.daemon.jobs.fetch import Download, Fetch, nothing_to_fetch
 from mesh.daemon.jobs.ids import job_of_ring, new_id
-from mesh.daemon.jobs.memory import Claim, outranks, takes_turns
+from mesh.daemon.jobs.memory import Claim, Claimant, Purpose, outranks, takes_turns, victims
 from mesh.daemon.jobs.model import Inspector, ModelInfo
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.jobs.rights import LOCAL, Rights, User
@@ -26,7 +26,7 @@ from mesh.daemon.jobs.sleepers import awaited, cheapest, passed_over
 from mesh.daemon.owner.coordinator import Coordinator
 from mesh.daemon.owner.deployment.auto_mirrors import MIRRORS_END_S
 from mesh.daemon.owner.helpers import Helpers
-from mesh.daemon.owner.idle import end_when_idle
+from mesh.daemon.owner.idle import end_when_idle, is_pinned
 from mesh.daemon.owner.job import MAX_KEEP_ALIVE_S, OwnedJob
 from mesh.daemon.owner.metrics import JobMetrics
 from mesh.daemon.owner.planning.adapters import open_with_adapters
@@ -39,7 +39,7 @@ from mesh.daemon.owner.requests.streams import RequestStreams
 from mesh.daemon.owner.shutdown import hand_over_or_end
 from mesh.daemon.owner.workload import Workload
 from mesh.daemon.owner.workload_job import WorkloadJob
-from mesh.errors import JobNotFound, NotAllowed, PeerUnreachable, PlanError, RequestError
+from mesh.errors import JobNotFound, PeerUnreachable, PlanError, RequestError
 from mesh.protocol.job_states import JobState
 from mesh.weights.locate import shown
 from mesh.wire.v1 import peer_pb2
@@ -157,8 +157,7 @@ class Registry:
                         serves = await coordinator.growth.for_submission(longer, user)
                     if serves and may_join(job.rights) and coordinator.may_be_shared and not self._closing:
                         job.add_name(name)
-                        job.rights.grant(others)
-                        job.rights.submitted(user)  # last: whoever is refused does not hold the job
+                        job.rights.submitted(user, others)  # last: whoever is refused does not hold the job
                         if not requested.auto_mirror:
                             job.forbid_mirrors()
                         job.notify()  # its successors need to know
@@ -226,13 +225,9 @@ class Registry:
         if self._closing:
             raise PeerUnreachable(f"{self._site} is leaving the mesh: submit to another peer")
         job.add_name(name)
-        if job.priority > 0 and not user.administrator:
-            raise NotAllowed(
-                f"priority {job.priority} may end other users' jobs, so only administrators may set it: "
-                f"leave it out, or make it negative, so that other jobs may evict this one"
-            )
-        idle = [] if job.workload else self._idle_jobs_of(user)  # `_admit` ends them once the job has a plan
-        check_jobs(user, len(self._jobs_of(user)) - len(idle))
+        user.check_priority(job.priority)
+        unused = [] if job.workload else self._unused_jobs_of(user)  # `_admit` ends them once the job has a plan
+        check_jobs(user, len(self._jobs_of(user)) - len(unused))
 
     def _begin(self, user: User, coordinator: Workload) -> OwnedJob:
         coordinator.job.rights.submitted(user)
@@ -323,43 +318,38 @@ class Registry:
             raise RequestError(f"job {job} answers no requests: it runs a {coordinator.job.workload}")
         return coordinator
 
-    def cancel(
-        self, user: User, job: str, *, unless_shared: bool = False, keep_alive_s: float = 0.0, request: str = ""
-    ) -> Workload:
-        """End a job of the user. `Coordinator.cancelled` says whether it ends.
+    def cancel(self, user: User, job: str) -> Workload:
+        """End a job of the user for everybody. Raises JobNotFound and NotAllowed."""
+        coordinator = self.get(job)
+        coordinator.job.rights.check_own(job, user, "end")
+        self.withdraw(job)
+        return coordinator
 
-        `unless_shared` takes one submission of the user back. The job ends with the last one, or once it had no
-        requests for `keep_alive_s` after that. A retry with the same `request` id changes nothing. Raises JobNotFound,
-        NotAllowed, and RequestError for a time out of bounds.
+    def take_back(self, user: User, job_id: str, *, keep_alive_s: float = 0.0, request: str = "") -> Workload:
+        """Withdraw one submission of the user. `Workload.cancelled` says whether the job ends.
+
+        It ends with the last submission, or once it had no requests for `keep_alive_s` after that. A retry with the
+        same `request` id changes nothing. Raises JobNotFound, NotAllowed, and RequestError for a time out of bounds.
         """
         if not 0 <= keep_alive_s <= MAX_KEEP_ALIVE_S:
             raise RequestError(f"keep_alive_s is {keep_alive_s:g}: it must lie between 0 and {MAX_KEEP_ALIVE_S:g}")
-        coordinator = self.get(job)
-        if unless_shared and request in coordinator.job.idempotency_keys:
-            return coordinator
-        rights = coordinator.job.rights
-        if not unless_shared:
-            rights.check_own(job, user, "end")
-            self.withdraw(job)
-        else:
-            self._take_back(coordinator, user, keep_alive_s)
-        self.remember_call(request, coordinator.job)
-        return coordinator
-
-    def _take_back(self, coordinator: Workload, user: User, keep_alive_s: float) -> None:
-        """Withdraw one submission. The keep-alive that its submitter gave a job outlasts those of other users."""
+        coordinator = self.get(job_id)
         job, rights = coordinator.job, coordinator.job.rights
+        if request in job.idempotency_keys:
+            return coordinator
         if not rights.decides_keep_alive(user):
             keep_alive_s = job.keep_alive_s or keep_alive_s
         is_last = rights.take_back(job.id, user)
         has_let_go = user.name == rights.submitter and not rights.submissions[user.name]
         if keep_alive_s and (is_last or has_let_go) and not job.ended and isinstance(coordinator, Coordinator):
-            self._keep_alive(coordinator, keep_alive_s)
+            self.keep_for(job.id, keep_alive_s)
         elif is_last:
             self.withdraw(job.id)
         else:
             job.notify()  # its successors need to know how many submissions are left
             self._on_change()
+        self.remember_call(request, job)
+        return coordinator
 
     def withdraw(self, job: str, *, finished: bool = False) -> None:
         """End a job for good, because a user cancelled it here or at another site that also owned it.
@@ -374,7 +364,9 @@ class Registry:
         coordinator.cancel()
         self._on_change()
 
-    def _keep_alive(self, coordinator: Coordinator, seconds: float) -> None:
+    def keep_for(self, job: str, seconds: float) -> None:
+        """Let a model stay so long after each request, once no submission holds it. Raises JobNotFound."""
+        coordinator = self.get(job)
         if not coordinator.job.keep_alive_s:
             self._nursery.start_soon(end_when_idle, coordinator)
         coordinator.job.set_keep_alive(seconds)
@@ -385,23 +377,27 @@ class Registry:
         jobs = (coordinator.job for coordinator in self)
         return [job for job in jobs if job.rights.submitter == user.name and not job.ended]
 
-    def _idle_jobs_of(self, user: User) -> list[OwnedJob]:
-        """The user's jobs that nobody holds or asks."""
-        unheld = (self.get(job.id) for job in self._jobs_of(user) if not job.held)
-        return [each.job for each in unheld if not each.requests.is_busy]
+    def _unused_jobs_of(self, user: User) -> list[str]:
+        """The ids of the user's jobs that make room in the quota, in the order in which they do."""
+        claims = [
+            Claim(job.id, self._site, job.priority, is_pinned=is_pinned(job), used_s=job.used_at_s)
+            for job in self._jobs_of(user)
+            if not job.held and not self.get(job.id).requests.is_busy
+        ]
+        return [each.id for each in victims(Claimant("", self._site, Purpose.START), claims)]
 
     def _admit(self, user: User, job: OwnedJob, index: str, plan: Plan) -> None:
         """Check that a job's first plan is the one that the user requested, if any, and fits the user's memory quota.
 
-        The user's idle jobs end as far as the quota requires it. Raises PlanError and QuotaExceeded.
+        The user's unused jobs end as far as the quota requires it. Raises PlanError and QuotaExceeded.
         """
         if index not in ("", *compat.plan_indices(plan)):
             raise PlanError(f"the plan has changed, and its index is now {plan.index}: see `mesh plan`")
         needed_bytes = sum(plan.needed_bytes.values())
         others = [other for other in self._jobs_of(user) if other is not job]
         taken = {other.id: other.charged_bytes for other in others}
-        idle = sorted(self._idle_jobs_of(user), key=lambda each: (each.id not in plan.displaces, each.used_at_s))
-        for other in to_unload(user, taken, [each.id for each in idle if each is not job], needed_bytes):
+        unused = sorted(self._unused_jobs_of(user), key=lambda each: each not in plan.displaces)  # those go anyway
+        for other in to_unload(user, taken, [each for each in unused if each != job.id], needed_bytes):
             self.withdraw(other)
         job.claimed_bytes, job.quota_bytes = needed_bytes, user.quota.memory_bytes or math.inf
 
@@ -595,8 +591,8 @@ class Registry:
 
 
 def _longer_context(job: OwnedJob, requested: Constraints, user: User) -> int:
-    """The context that a submission may grow `job` to, or 0. Only a new job's memory is checked against a quota."""
-    if job.plan is None or not job.context_may_grow or not job.rights.owned_by(user) or user.quota.memory_bytes:
+    """The context that a submission may grow `job` to, or 0."""
+    if job.plan is None or not job.context_may_grow or not job.rights.may_resize(user):
         return 0
     context = requested.context or 0
     return context if job.plan.context < context <= job.plan.model.context else 0

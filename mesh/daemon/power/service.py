@@ -25,7 +25,7 @@ from mesh.daemon.power.sleep import IN_USE, Departure, SleepTimer
 from mesh.daemon.power.waker import Waker
 from mesh.errors import MeshError, PlanError, RequestError
 from mesh.gossip import Gossip
-from mesh.identity.users.quota import GUEST_BYTES, UNBOUNDED, Quota
+from mesh.identity.users.quota import UNBOUNDED, Quota
 from mesh.wire.v1 import peer_pb2
 from topology.snapshot import Snapshot
 
@@ -269,7 +269,7 @@ class Power:
     async def wake(self, sleepers: Sequence[Sleeper], users: Collection[User]) -> None:
         """See `SleepingSites.wake`."""
         names = {each.name for each in sleepers}
-        asking = {(user.name, not user.quota.allows_jobs) for user in users}
+        asking = {(user.name, not user.may_load) for user in users}
 
         async def ask(waker: str) -> None:
             request = peer_pb2.WakeRequest(
@@ -303,7 +303,7 @@ class Power:
         if unknown := set(request.sites).difference(self._waker.sites):
             raise RequestError(f"{self._config.site} does not wake {min(unknown)!r:.80}: see its `wake`")
         users = [User(name, quota=UNBOUNDED) for name in request.users]
-        users += [User(name, quota=Quota(memory_bytes=GUEST_BYTES)) for name in request.guests]
+        users += [User(name, quota=Quota.of_guest()) for name in request.guests]
 
         def sleepers() -> list[Sleeper]:
             limit, states = self._waker.limit, self._waker.states()

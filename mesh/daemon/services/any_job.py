@@ -16,6 +16,7 @@ import grpc
 import trio
 
 from mesh.daemon.jobs.ids import mark
+from mesh.daemon.jobs.memory import LOWEST
 from mesh.daemon.jobs.published import Elsewhere, PublishedJob
 from mesh.daemon.jobs.rights import Rights, User
 from mesh.daemon.network.view import MeshView
@@ -36,7 +37,7 @@ from mesh.rpc.client_bridge import ReplyStream, unary
 from mesh.rpc.credentials import Credentials
 from mesh.rpc.errors import ConnectionLost
 from mesh.wire.v1 import mesh_pb2
-from topology.constraints import PRIORITIES, Constraints
+from topology.constraints import Constraints
 from topology.model import MAX_ADAPTERS
 from topology.placement import placement
 
@@ -182,7 +183,7 @@ class AnyJob:
                 continue
             mine = entry.user == user.name
             is_account = caller.kind == "local" and self._has_identity
-            usable = self._account_may_use(user.name, entry) if is_account else mine or user.administrator
+            usable = self._account_may_use(user.name, entry) if is_account else user.acts_for(entry.user)
             yield JobLocation(
                 job_id,
                 (*entry.names[:MAX_NAMES], entry.model),
@@ -192,7 +193,7 @@ class AnyJob:
                 mine,
                 usable,
                 lacking=entry.waiting if entry.state == JobState.RECOVERING else "",
-                gives_way=entry.priority == PRIORITIES[0],
+                gives_way=entry.priority == LOWEST,
                 adapters=entry.adapters[:MAX_ADAPTERS],
                 expected_by=self._expected_by(is_dormant=entry.dormant is not None),
                 fingerprint=Fingerprint(sampled=entry.fingerprint),
@@ -204,8 +205,7 @@ class AnyJob:
 
     def _account_may_use(self, account: str, entry: PublishedJob) -> bool:
         """Whether an account may use another peer's job, going by its gossip entry. The owner decides."""
-        rights = Rights(entry.user, set(entry.granted or ()))
-        return rights.may_use(User(account), is_open=entry.granted != [] and self._registry.is_open())
+        return Rights.from_published(entry.user, entry.granted).may_use(User(account), is_open=self._registry.is_open())
 
     async def submitted(self, request: str) -> mesh_pb2.JobStatus | None:
         """The status of the job that was submitted earlier with the idempotency key `request`; None if there is none.

@@ -267,13 +267,13 @@ class MeshServicer:
             if owner is not None:
                 ended: mesh_pb2.JobStatus = await unary(owner, owner.stub.Cancel, request, "cancel", CANCEL_S)
                 return ended
-            coordinator = self._registry.cancel(
-                user_of(caller, self._view.site),
-                request.job,
-                unless_shared=request.unless_shared,
-                keep_alive_s=request.keep_alive_s,
-                request=request.request,
-            )
+            user = user_of(caller, self._view.site)
+            if request.unless_shared:
+                coordinator = self._registry.take_back(
+                    user, request.job, keep_alive_s=request.keep_alive_s, request=request.request
+                )
+            else:
+                coordinator = self._registry.cancel(user, request.job)
             with trio.move_on_after(CANCEL_S):
                 while coordinator.cancelled and not coordinator.job.ended:
                     await coordinator.job.changed()

@@ -82,7 +82,8 @@ class OnDemand:
         if job is None or job.ended or job.id not in self._registry or (job.held and job.id not in self.loading):
             return ""
         if not job.rights.may_use(user):
-            if is_path(job.model):  # an administrator's own file may have the name of a model that the caller may load
+            # An administrator's own file may have the name of a model that the caller may load.
+            if is_path(job.model) or not job.rights.grants_on_request(user):
                 return ""
             self._registry.grant(User(job.rights.submitter), job.id, [user.name])
         return job.id
@@ -98,7 +99,7 @@ class OnDemand:
         if job_id in self.loading:
             self.loading[job_id] = seconds
         elif not job.held and seconds != job.keep_alive_s:
-            self._registry.cancel(user, job_id, unless_shared=True, keep_alive_s=seconds)
+            self._registry.keep_for(job_id, seconds)
 
     async def start(self, name: str, caller: Caller) -> str:
         """Start a job for one of `names`, and return its id. Waits for busy models whose memory it needs.
@@ -143,6 +144,7 @@ class OnDemand:
         job = self._registry.get(status.job).job
         if not status.shared:
             job.is_requested, self.loading[job.id] = True, self.keep_alive_s
+            job.rights.is_on_request = not job.rights.granted
         if job.is_requested:  # perhaps under another name of the same files
             self._started[name] = job
         self._nursery.start_soon(self._hold_until_ready, job, user_of(caller, self._site))
@@ -157,4 +159,4 @@ class OnDemand:
         self._loaded = trio.Event()
         if not job.ended:
             with suppress(MeshError):
-                self._registry.cancel(user, job.id, unless_shared=True, keep_alive_s=keep_alive_s)
+                self._registry.take_back(user, job.id, keep_alive_s=keep_alive_s)

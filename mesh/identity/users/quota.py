@@ -12,7 +12,7 @@ from mesh.errors import ConfigError
 #: The largest allowed limit: above any real need, and still exact as a double or a 64-bit integer.
 MOST = 1 << 53
 #: The memory quota of a guest. No model fits it, so peers of every release refuse to load one.
-GUEST_BYTES = 1
+_GUEST_BYTES = 1
 
 
 @dataclass(frozen=True)
@@ -28,10 +28,19 @@ class Quota:
     #: Device memory that the user's jobs occupy across the mesh.
     memory_bytes: int = 0
 
+    @classmethod
+    def of_guest(cls) -> Quota:
+        """The quota of a user who may only use others' jobs."""
+        return cls(memory_bytes=_GUEST_BYTES)
+
     @property
     def allows_jobs(self) -> bool:
         """Whether the user may start jobs, and not only use those of others."""
-        return self.memory_bytes != GUEST_BYTES
+        return self.memory_bytes != _GUEST_BYTES
+
+    def covers(self, size_bytes: int) -> bool:
+        """Whether the user may ask for so much device memory."""
+        return self.allows_jobs and (not self.memory_bytes or size_bytes <= self.memory_bytes)
 
     def check(self) -> Quota:
         """Validate the limits and return self. Raises ConfigError if one is out of bounds."""

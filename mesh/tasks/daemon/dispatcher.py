@@ -13,13 +13,14 @@ need it. A preempted task is returned to its client, which schedules it again.
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from mesh.common.resources import Resources, overlap
+from mesh.daemon.jobs.memory import Claim, Claimant, Purpose, Rank, victims
 from mesh.tasks.daemon.capacity import TaskCapacity
-from mesh.tasks.messages import Needs, Task
+from mesh.tasks.messages import MAX_PRIORITY, Needs, Task
 
 #: A process is sent this many seconds of tasks in advance, so that it does not wait for the daemon after each short
 #: one.
@@ -227,8 +228,9 @@ class Dispatcher:
             best = min(mine, key=lambda process: len(process.tasks), default=None)
             if best is not None and not best.tasks:
                 return [self._feed(best, now)]
-            ends = self._less_urgent(first) if waited_s >= PREEMPT_S else []
-            if (place := self._place(kind.needs, [*self._idle(), *ends])) is not None:
+            priority = first.task.priority if waited_s >= PREEMPT_S else -MAX_PRIORITY
+            yielding = _yielding(Claimant("", kind.user, Purpose.TASK, priority), self._processes.values())
+            if (place := self._place(kind.needs, yielding)) is not None:
                 capacity, ended = place
                 stopped = [action for process in ended for action in self._stop(process)]
                 started = self._start(kind, capacity, now)
@@ -243,27 +245,16 @@ class Dispatcher:
 
     def _awaits_resources(self, needs: Needs) -> bool:
         """Whether, on every machine, running tasks hold declared resources that a task needs."""
-        idle = self._idle()
+        idle = [each for each in self._processes.values() if not each.tasks]
         return not any(room.has_resources(needs, (each for each in idle if each.room is room)) for room in self.rooms)
 
     def _clear(self) -> list[Action]:
-        """Evict processes from accelerators whose memory a job has claimed: idle ones first, then by lowest
-        priority.
-        """
+        """Evict processes from accelerators whose memory a job has claimed."""
         actions: list[Action] = []
         while crowded := [name for capacity in self.rooms for name in capacity.crowded()]:
             there = [process for process in self._processes.values() if process.device in crowded]
-            actions += self._stop(min(there, key=_worth))
+            actions += self._stop(_yielding(Claimant("", "", Purpose.WORKER), there)[0])
         return actions
-
-    def _idle(self) -> list[ProcessState]:
-        """List the idle processes, the longest idle first."""
-        return sorted((each for each in self._processes.values() if not each.tasks), key=lambda each: each.since_s)
-
-    def _less_urgent(self, first: QueuedTask) -> list[ProcessState]:
-        """List the processes that a task may preempt: those running a lower-priority task of the same user."""
-        found = [each for each in self._processes.values() if each.tasks and each.kind.user == first.kind.user]
-        return sorted((each for each in found if each.tasks[0].task.priority < first.task.priority), key=_worth)
 
     def _stop(self, process: ProcessState) -> list[Action]:
         running = self.gone(process)
@@ -335,8 +326,12 @@ class Dispatcher:
             del self._waiting[kind]
 
 
-def _worth(process: ProcessState) -> tuple[bool, int, float]:
-    """Return the sort key for eviction: idle processes first, then lowest priority, then most recently started task."""
-    if not process.tasks:
-        return False, 0, process.since_s
-    return True, process.tasks[0].task.priority, -process.since_s
+def _yielding(claimant: Claimant, processes: Iterable[ProcessState]) -> list[ProcessState]:
+    """List the processes that yield to a claimant, in the order in which they do."""
+    by_claim = {_claim(each): each for each in processes}
+    return [by_claim[claim] for claim in victims(claimant, by_claim)]
+
+
+def _claim(process: ProcessState) -> Claim:
+    name, priority = f"{process.number:012}", process.tasks[0].task.priority if process.tasks else 0
+    return Claim(name, process.kind.user, priority, is_idle=not process.tasks, used_s=process.since_s, rank=Rank.TASK)

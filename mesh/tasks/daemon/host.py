@@ -125,7 +125,7 @@ class TaskHost:
             missing = [
                 each for each in task.inputs if isinstance(each, list) and not self.objects.has(user.name, each[0])
             ]
-            if task.needs.network and not user.administrator:
+            if task.needs.network and not user.has_trusted_code:
                 why = f"{user.name} may run tasks, but only an administrator's may use the network"
                 session.tell(TaskOutcome(task.number, TaskEnd.REFUSED, why.encode()))
             elif capacities and not any(

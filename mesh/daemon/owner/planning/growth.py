@@ -16,7 +16,7 @@ from typing import Final
 
 import trio
 
-from mesh.daemon.jobs.memory import Claimant, Purpose
+from mesh.daemon.jobs.memory import Claimant, context_purpose
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.jobs.rights import User
@@ -115,7 +115,7 @@ class ContextGrowth:
     async def _grow(self, context: int, user: User, *, is_firm: bool) -> bool:
         """End the epoch for a plan with at least `context` tokens. Returns whether there is such a plan."""
         job = self._job
-        claimant = Claimant(job.id, job.owner, Purpose.CONTEXT if user.quota.allows_jobs else Purpose.GUEST)
+        claimant = Claimant(job.id, job.owner, context_purpose(user.quota, 0))
         evictable = self._planning.victims(claimant)
         while (serving := self._serving()) is not None:
             live, info = serving
@@ -124,7 +124,11 @@ class ContextGrowth:
             except (MeshError, TopologyError) as error:
                 logger.info("job %s has no room for context %d: %s", job.id, context, error)
                 return False
-            if answering := await evict_for(self._view, claimant, plan.displaces):
+            more_bytes = sum(plan.needed_bytes.values()) - sum(live.plan.needed_bytes.values())
+            claimant = claimant._replace(purpose=context_purpose(user.quota, more_bytes))
+            if spared := set(plan.displaces).difference(each.id for each in self._planning.victims(claimant)):
+                evictable = [each for each in evictable if each.id not in spared]
+            elif answering := await evict_for(self._view, claimant, plan.displaces):
                 evictable = [each for each in evictable if each.id not in answering]
             elif self._serving() == serving:
                 if is_firm:

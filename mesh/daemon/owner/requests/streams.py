@@ -261,7 +261,7 @@ class RequestStreams:
     def _own(self, user: User, request_id: str) -> RequestStream | None:
         """Look up the stream of the user's request with this id. Raises NotAllowed if it is another user's."""
         stream = self.get(request_id)
-        if stream is not None and stream.user != user.name and not user.administrator:
+        if stream is not None and not user.acts_for(stream.user):
             raise NotAllowed(f"request {request_id} is another user's")
         return stream
 

@@ -132,7 +132,7 @@ async def read_submission(
     program: bytes, asked: dict[str, Any], user: User, members: Sequence[str], resolve: Callable[[str], Awaitable[str]]
 ) -> tuple[str, bytes]:
     """Check a user's training, as `mesh.daemon.owner.workload.ReadWork` says. Raises MeshError."""
-    spec = TrainingSpec.parse(program, asked, trusted=user.administrator)
+    spec = TrainingSpec.parse(program, asked, trusted=user.has_trusted_code)
     for site in sorted(spec.sites.difference(members)):
         raise RequestError(f"data names the site {site!r:.80}, which is unknown: {nearest(site, members, 'known')}")
     if spec.model:
