@@ -12,11 +12,12 @@ from job_fakes import SPEC, World, helpers_here, write_tokenizer
 from mesh.daemon.jobs.drafts import DraftCandidate
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.owner.coordinator import Coordinator
-from mesh.daemon.owner.job import OwnedJob, wire_epoch
+from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning import head_choice
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.restart.revival import Revival
 from mesh.daemon.owner.restart.stored import StoredJob
+from mesh.daemon.owner.ring_state import wire_epoch
 from mesh.errors import NO_SOURCE, ModelError, QuotaExceeded, WorkerError
 from mesh.wire.v1 import peer_pb2
 from topology.model import DraftHeadSpec

@@ -84,7 +84,7 @@ async def test_one_that_was_found_gives_way_where_it_gains_little_after_a_loss(
         for constraints, drafts in (({}, worth), ({"draft": "small"}, True)):
             planning = coordinator(OwnedJob("j", "toy", "auto", constraints, owner="a"), world).planning
             plan = await planning.plan(info)
-            planning._job.amend_plan(replace(plan, stages=plan.stages[::-1]))
+            planning._ring.amend_plan(replace(plan, stages=plan.stages[::-1]))
 
             async def make(found, avoid, taken, freed, plan=plan):
                 rate = 7.0 if found.draft is None else drafted

@@ -81,7 +81,7 @@ from mesh.daemon.owner.requests.router import RequestRouter
 from mesh.daemon.owner.workload import FREED_S, Workload
 from mesh.errors import JobFailed, MeshError, ModelError, PlanError, QuotaExceeded, WorkerError, is_device_fault
 from mesh.protocol.job_states import JobState
-from topology import Constraints, Plan, TopologyError
+from topology import Plan, TopologyError
 from topology.plan import device_of
 
 logger = logging.getLogger(__name__)
@@ -447,7 +447,7 @@ class Coordinator(Workload):
         if self.job.plan is None:
             plan, downloaded = await self._admit_first(plan)
         self._info = self.planning.for_plan(self._model, plan)
-        plan = with_drafts_of(self._model, plan, Constraints.parse(self.job.constraints))
+        plan = with_drafts_of(self._model, plan, self.job.wanted)
         await self._begin_epoch(plan, spec, downloaded)
         live = self._live = LiveEpoch(self.job, plan, self._view, self.serving, self._delays_s)
         async with trio.open_nursery() as nursery:
@@ -569,13 +569,13 @@ class Coordinator(Workload):
 
     def _untrusted(self, plan: Plan) -> list[str]:
         """The sites of a plan and of its standbys that `trusted_only` forbids now."""
-        if not Constraints.parse(self.job.constraints).trusted_only:
+        if not self.job.wanted.trusted_only:
             return []
         return sorted(filterfalse(self._view.trusts, {*plan.sites, *(each.site for each in plan.standbys)}))
 
     async def _leave_untrusted(self, live: LiveEpoch) -> None:
         """End the epoch as if a site were lost once it loses its trust mark. A migration would go on using the site."""
-        while Constraints.parse(self.job.constraints).trusted_only:
+        while self.job.wanted.trusted_only:
             await trio.sleep(LOOK_S)
             for site in self._untrusted(self.job.standbys.with_mirrors(live.plan)):
                 live.declare_lost(site, f"{site} is no longer trusted")
@@ -735,7 +735,7 @@ class Coordinator(Workload):
             return LossVerdict(), plan
         if crash.is_external:  # the memory may come free
             return self._count_loss(loss, spec), None
-        line = crashes.dead_end(crash, live.plan, Constraints.parse(job.constraints))
+        line = crashes.dead_end(crash, live.plan, job.wanted)
         if live.is_loading:
             crashes.pardon(job.id)
             return LossVerdict(fatal=ShardFailed("", WorkerError(line))), None

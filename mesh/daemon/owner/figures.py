@@ -14,7 +14,6 @@ from mesh.protocol.advice import happening, next_step
 from mesh.protocol.figures import ModelFigures, model_figures
 from mesh.protocol.job_states import JobState
 from mesh.protocol.values import JobStatus
-from topology.constraints import Constraints
 from topology.explain.left_out import left_out
 
 if TYPE_CHECKING:
@@ -78,7 +77,7 @@ def progress(job: OwnedJob) -> dict[str, Any]:
 def described(coordinator: Workload, snapshot: Snapshot, wall: Callable[[], float] = time.time) -> str:
     """A job's plan, settings and statistics as JSON. `at` is when the tokens were counted, in seconds of any clock."""
     job = coordinator.job
-    excluded, used = left_out(snapshot, Constraints.parse(job.constraints)), job.held_bytes
+    excluded, used = left_out(snapshot, job.wanted), job.held_bytes
     rest = {
         "at": trio.current_time(),
         "serving": serving(coordinator),

@@ -1,35 +1,27 @@
-"""A job as its owner sees it: its state, and notifications when that changes."""
+"""A job as its owner sees it: what was submitted, its rings, and its status for clients."""
 
 from __future__ import annotations
 
 import json
-import logging
 from collections.abc import AsyncGenerator
 from dataclasses import dataclass, field, replace
 
 import trio
 
 from mesh.daemon.jobs.memory import LOWEST, Claimant, Purpose
-from mesh.daemon.jobs.progress import JobProgress
 from mesh.daemon.jobs.rights import Rights
-from mesh.daemon.owner.crashes import CrashRecord
-from mesh.daemon.owner.recovery import RecoveryLog
-from mesh.daemon.owner.state.feedback import DeviceFeedback
+from mesh.daemon.owner.ring_state import RingState
 from mesh.daemon.owner.state.ownership import Ownership
 from mesh.daemon.owner.state.scaled import ScaledReplicas
-from mesh.daemon.owner.state.standbys import StandbyState
 from mesh.daemon.owner.state.successors import Successors
-from mesh.errors import UNLOADED, JobCancelled, JobFailed, MeshError, RequestError
+from mesh.errors import UNLOADED, RequestError
 from mesh.names.fingerprint import UNKNOWN, Fingerprint
-from mesh.protocol.job_states import ASLEEP, ENDED, JobState, next_state
+from mesh.protocol.job_states import ASLEEP, ENDED, JobState
 from mesh.weights.locate import root_of, shown
-from mesh.wire.v1 import mesh_pb2, peer_pb2
-from topology.constraints import Constraints
+from mesh.wire.v1 import mesh_pb2
 from topology.placement import is_confined
 from topology.plan import Plan
 from topology.recovery.mirror_offer import PlacedMirror
-
-logger = logging.getLogger(__name__)
 
 #: Length and number of a job's names: gossip publishes them.
 NAME_CHARACTERS, MAX_NAMES = 64, 4
@@ -40,22 +32,11 @@ MAX_IDEMPOTENCY_KEYS = 4
 
 
 @dataclass
-class OwnedJob:
-    """The owner's state of one job. Its methods change the state, and wake the tasks that wait in `changed`.
-
-    `state` changes only in `transition`: see `mesh.protocol.job_states`. Workers are named `site/device`.
-    """
+class OwnedJob(RingState):
+    """The owner's state of one job. It extends the state of its main ring, whose id, epoch and status are the job's."""
 
     # What was submitted.
 
-    id: str
-    model: str
-    strategy: str
-    constraints: dict[str, object]
-    #: The site that coordinates the job.
-    owner: str
-    #: Identifies the model's files, once they were inspected: see `ModelInfo.content`.
-    content: str = ""
     #: See `ModelInfo.fingerprint`. Also unknown for a job that is named after an adapter.
     fingerprint: Fingerprint = UNKNOWN
     #: Identifies the model of a job that began at another site: see `SiteWeights.offer`.
@@ -81,51 +62,19 @@ class OwnedJob:
 
     # Its status.
 
-    state: JobState = JobState.PLANNING
-    #: The number of the present epoch; 0 before the first.
-    counter: int = 0
-    plan: Plan | None = None
-    #: The total memory that the first plan needs, set once the quota check has passed.
-    claimed_bytes: int = 0
-    #: The submitter's memory quota: infinite if there is none, and 0 if it is unknown.
-    quota_bytes: float = 0.0
-    #: What the job waits for, in words for its users; empty if nothing holds it up.
-    waiting: str = ""
-    #: While it `waiting` for sleeping sites: the sites of its next plan, which have to stay awake for each other.
-    #: Empty while it is asleep itself, and None at all other times.
-    wakes: tuple[str, ...] | None = None
-    #: The error for requests while the job has been waiting for capacity for longer than a request may.
-    overdue: MeshError | None = None
     #: When the job was last used, and last held or not ready, on trio's clock (`mesh.daemon.owner.idle`).
     used_at_s: float = 0.0
     kept_at_s: float = 0.0
-    #: Why the job has failed.
-    error: MeshError | None = None
     #: Whether a user has ended the job, or it has done its work. That also ends it at every other site that owns it.
     withdrawn: bool = False
-    #: By sorted pair of sites: which of the two opens the connections between their workers (`deployment.routes`).
-    dials: dict[tuple[str, str], str] = field(default_factory=dict)
-    #: By request: how often in a row the ring broke under it, and how many tokens it had then.
-    breaks: dict[str, tuple[int, int]] = field(default_factory=dict)
 
     # Its parts, most of them in `mesh.daemon.owner.state`.
 
-    progress: JobProgress = field(default_factory=JobProgress)
-    feedback: DeviceFeedback = field(default_factory=DeviceFeedback, repr=False)
-    crashes: CrashRecord = field(default_factory=CrashRecord, repr=False, compare=False)
     scaled: ScaledReplicas = field(default_factory=ScaledReplicas)
-    standbys: StandbyState = field(default_factory=StandbyState)
-    recovery_log: RecoveryLog = field(default_factory=RecoveryLog, repr=False)
     ownership: Ownership = field(default_factory=Ownership)
     successors: Successors = field(default_factory=Successors)
 
-    _changed: trio.Event = field(default_factory=trio.Event, repr=False)
     _plan_cache: tuple[Plan | None, tuple[PlacedMirror, ...], str] = field(default=(None, (), ""), repr=False)
-
-    @property
-    def epoch(self) -> tuple[int, str]:
-        """The totally ordered (counter, owner) pair by which workers refuse old messages."""
-        return (self.counter, self.owner)
 
     @property
     def model_name(self) -> str:
@@ -146,18 +95,12 @@ class OwnedJob:
             return self.plan.model.drafting.name
         if self.plan is not None and self.plan.model.head is not None and self.plan.model.head.name:
             return self.plan.model.head.name
-        draft = str(self.constraints.get("draft", "auto"))
-        return "" if draft in ("auto", "off") else shown(draft)
+        return shown(draft) if (draft := self.wanted.draft_model) else ""
 
     @property
     def confines_prompts(self) -> bool:
         """See `topology.placement.is_confined`."""
-        return bool(self.constraints) and is_confined(Constraints.parse(self.constraints))
-
-    @property
-    def context_may_grow(self) -> bool:
-        """Whether the job's context follows its requests: see `mesh.daemon.owner.planning.growth`."""
-        return self.plan is not None and self.plan.elastic is not None and self.constraints.get("context") is None
+        return is_confined(self.wanted)
 
     @property
     def held(self) -> bool:
@@ -169,7 +112,7 @@ class OwnedJob:
     @property
     def is_desired(self) -> bool:
         """Whether the job outlasts any lack of capacity: a submission holds it, and it has no `recovery_timeout`."""
-        return self.held and not self.constraints.get("recovery_timeout")
+        return self.held and not self.wanted.recovery_timeout
 
     @property
     def lacking(self) -> str:
@@ -195,10 +138,7 @@ class OwnedJob:
         """The job's eviction priority: the one in its constraints, or the lowest if only its keep-alive keeps it
         running.
         """
-        if not self.held:
-            return LOWEST
-        wanted = self.constraints.get("priority", 0)
-        return wanted if isinstance(wanted, int) else 0
+        return self.wanted.priority if self.held else LOWEST
 
     def claimant(self, purpose: Purpose) -> Claimant:
         """The job as it asks for the memory of a ring. `purpose` counts only if somebody holds the job."""
@@ -209,47 +149,6 @@ class OwnedJob:
     def is_scaled(self) -> bool:
         """Whether this is one of another job's `scaled` replicas."""
         return self.scaled_for is not None
-
-    @property
-    def held_bytes(self) -> dict[str, int]:
-        """The memory that the plan needs, by `site/device`, with standbys and replicas but without spare memory."""
-        return {} if self.ended or self.plan is None or self.wakes is not None else self.plan.needed_bytes
-
-    @property
-    def charged_bytes(self) -> int:
-        """The memory that counts against the submitter's quota, without automatic mirrors and scaled replicas."""
-        return max(self.claimed_bytes, sum(self.held_bytes.values()))
-
-    @property
-    def sites(self) -> frozenset[str]:
-        """The sites that have workers of the job, standbys included."""
-        if self.plan is None:
-            return frozenset()
-        return frozenset((*self.plan.sites, *(standby.site for standby in self.plan.standbys)))
-
-    @property
-    def is_ready(self) -> bool:
-        """Whether the job's ring serves requests."""
-        return self.state == JobState.READY
-
-    @property
-    def ended(self) -> bool:
-        """Whether the job has ended for good."""
-        return self.state in ENDED
-
-    def transition(self, wanted: JobState) -> None:
-        """Enter a state, unless the job has ended. Raises TransitionError where `TRANSITIONS` does not allow it."""
-        before, self.state = self.state, next_state(self.state, wanted)
-        if self.state != before:
-            why = f" with {self.model}: {self.error}" if self.state == JobState.FAILED and self.error else ""
-            logger.info("job %s, epoch %d: %s%s", self.id, self.counter, self.state, why)
-        self.notify()
-
-    def fail(self, error: MeshError) -> None:
-        """End the job with an error, unless it has ended."""
-        if not self.ended:
-            self.error = error
-            self.transition(JobState.FAILED)
 
     def finish(self) -> None:
         """End the job, here and at every other site that owns it, because it has done its work."""
@@ -264,27 +163,6 @@ class OwnedJob:
     def activate(self) -> None:
         """Mark a job restored from disk as no longer dormant, so that its ownership claim counts."""
         self.ownership.dormant = False
-        self.notify()
-
-    def begin_epoch(self, plan: Plan) -> None:
-        """Start the next epoch, on `plan`. Nothing of it is loaded yet."""
-        self.plan, self.counter, self.waiting, self.overdue = plan, self.counter + 1, "", None
-        self.wakes = None
-        self.set_progress(JobProgress())
-
-    def amend_plan(self, plan: Plan) -> None:
-        """Replace the plan within an epoch: the same ring, with other standbys, replicas or predictions."""
-        self.plan = plan
-        self.notify()
-
-    def set_progress(self, progress: JobProgress) -> None:
-        """Record how far the weights are fetched or loaded."""
-        self.progress = progress
-        self.notify()
-
-    def set_waiting(self, what: str) -> None:
-        """Set the text that shows users what the job waits for; empty when the wait is over."""
-        self.waiting, self.wakes = what, None
         self.notify()
 
     def set_waking(self, what: str, wakes: tuple[str, ...]) -> None:
@@ -311,23 +189,6 @@ class OwnedJob:
         self.idempotency_keys = (*self.idempotency_keys, key)[-MAX_IDEMPOTENCY_KEYS:]
         self.notify()
 
-    def note_loss(self, reason: str) -> None:
-        """Record that the job has lost a site, a worker or a connection, and enter the recovering state."""
-        self.recovery_log.note_loss(reason)
-        self.transition(JobState.RECOVERING)
-
-    def set_breaks(self, breaks: dict[str, tuple[int, int]]) -> None:
-        """Record, for each live request, how often in a row the ring failed while running it, and its token
-        count then.
-        """
-        self.breaks = breaks
-        self.notify()
-
-    def set_standbys(self, standbys: StandbyState) -> None:
-        """Replace the state of the job's standbys and automatic mirrors."""
-        self.standbys = standbys
-        self.notify()
-
     def set_scaled(self, plans: dict[str, Plan]) -> None:
         """Replace the plans of the replicas that follow load."""
         if plans != self.scaled.plans:
@@ -336,38 +197,12 @@ class OwnedJob:
 
     def forbid_mirrors(self) -> None:
         """Turn the job's automatic mirrors off, as if it had been submitted with `mirror` = false."""
-        others = {key: value for key, value in self.constraints.items() if key != "auto_mirror"}
-        self.constraints = {**others, "mirror": False}
+        self.constrain(auto_mirror=None, mirror=False)
         self.notify()
 
-    def notify(self) -> None:
-        """Wake the tasks that wait for a change. Call it after changing `rights`, `successors` or `recovery_log`."""
-        self._changed.set()
-        self._changed = trio.Event()
-
-    async def changed(self) -> None:
-        """Wait for the next change of the job's state. The caller sets the timeout."""
-        await self._changed.wait()
-
-    async def wait_ready(self) -> None:
-        """Wait until requests can start. Raises the job's error once it has ended. The caller sets the timeout."""
-        while not self.is_ready:
-            self.raise_if_ended()
-            await self.changed()
-
-    def raise_if_unavailable(self) -> None:
-        """Raise the error for a request that is not to wait for the job: it has ended, or is `overdue`."""
-        self.raise_if_ended()
-        if self.overdue is not None:
-            raise type(self.overdue)(str(self.overdue))
-
-    def raise_if_ended(self) -> None:
-        """If the job has ended, raise its error as a new exception of the same class."""
-        if self.state == JobState.CANCELLED:
-            raise JobCancelled(f"job {self.id} was cancelled", reason="" if self.withdrawn or self.held else UNLOADED)
-        if self.state == JobState.FAILED:
-            error = self.error or JobFailed(f"job {self.id} failed")
-            raise type(error)(str(error))
+    @property
+    def _cancel_reason(self) -> str:
+        return "" if self.withdrawn or self.held else UNLOADED
 
     async def watch(self) -> AsyncGenerator[mesh_pb2.JobStatus, None]:
         """Yield the job's current status, and then each new status, until the job has ended."""
@@ -423,8 +258,3 @@ class OwnedJob:
             plan = plan and self.scaled.added_to(plan)
             self._plan_cache = (self.plan, mirrors, json.dumps(plan.to_dict()) if plan else "")
         return self._plan_cache[2]
-
-
-def wire_epoch(epoch: tuple[int, str]) -> peer_pb2.Epoch:
-    """The epoch as a protobuf message."""
-    return peer_pb2.Epoch(counter=epoch[0], owner=epoch[1])

@@ -25,12 +25,12 @@ from mesh.daemon.owner.deployment.outcomes import (
 )
 from mesh.daemon.owner.deployment.routes import Routes
 from mesh.daemon.owner.deployment.standbys import Addresses, Standbys
-from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.moves import DRAIN, Cause, Moves
 from mesh.daemon.owner.planning.planning import RingPlanner
 from mesh.daemon.owner.recovery import Detection, Recovery
+from mesh.daemon.owner.ring_state import RingState
 from mesh.errors import MeshError
-from topology import Constraints, Plan
+from topology import Plan
 from topology.cache_size import CacheSize, resized
 
 logger = logging.getLogger(__name__)
@@ -61,20 +61,20 @@ class Maintenance:
 
         Runs until cancelled.
         """
-        job = live.job
+        ring = live.ring
         standbys = Standbys(
             live.view,
             live.plan,
-            job,
+            ring,
             deployment.addresses,
-            job.dials,
+            ring.dials,
             resumed=deployment.resumed,
             holdings=live.holdings,
         )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._keep_standbys, live, standbys, info)
             nursery.start_soon(self._change_paths, live)
-            if job.counter > 1:
+            if ring.counter > 1:
                 await _release_unused(live)  # before a migration loads anything that this would end
             async with trio.open_nursery() as mirroring:
                 mirroring.start_soon(self._keep_mirrors, live, standbys)
@@ -89,7 +89,10 @@ class Maintenance:
         """
         plan = await self._planning.sizing.wait(lambda: live.plan)
         logger.info(
-            "job %s resizes its KV caches to context %d and concurrency %d", live.job.id, plan.context, plan.concurrency
+            "job %s resizes its KV caches to context %d and concurrency %d",
+            live.ring.id,
+            plan.context,
+            plan.concurrency,
         )
         live.end(PlanChange(plan))
 
@@ -98,20 +101,20 @@ class Maintenance:
 
         If a standby has taken over a stage, the planner chooses a replacement.
         """
-        job, former = live.job, live.plan
+        ring, former = live.ring, live.plan
         with trio.move_on_after(STAND_BY_S):
-            await wait_recovered(job)
+            await wait_recovered(ring)
         await _probe_routes(live, standbys.addresses)
-        if len(live.plan.standbys) < Constraints.parse(job.constraints).standbys:
+        if len(live.plan.standbys) < ring.wanted.standbys:
             renewed = await self._planning.renewed(info, live.plan)
             if CacheSize.of(renewed) != CacheSize.of(live.plan):
                 await _wait_for_token(live)
                 live.end(PlanChange(renewed))
                 return
             live.plan = standbys.plan = self._planning.compromised(renewed, "", has_served=True)
-            job.amend_plan(live.plan)
+            ring.amend_plan(live.plan)
             self._on_change()
-            await release(live.view, former, live.plan, job=job.id, epoch=live.epoch, lost=())
+            await release(live.view, former, live.plan, job=ring.id, epoch=live.epoch, lost=())
         async with trio.open_nursery() as nursery:
             nursery.start_soon(standbys.keep)
             with suppress(MeshError):  # the channels are opened after a loss then
@@ -119,7 +122,7 @@ class Maintenance:
 
     async def _keep_mirrors(self, live: LiveEpoch, standbys: Standbys) -> None:
         """Place and maintain the automatic mirrors, once requests have resumed."""
-        await wait_recovered(live.job)
+        await wait_recovered(live.ring)
         await self._mirrors.run(live, standbys)
 
     async def _change_paths(self, live: LiveEpoch) -> None:
@@ -134,21 +137,21 @@ class Maintenance:
         """Migrate the ring off drained sites or to a better placement, and end the epoch once the new plan is
         prepared.
         """
-        job = live.job
+        ring = live.ring
         must = cause.how == DRAIN
         if must and (smaller := self._planning.sizing.shrunk(live.plan, *CacheSize.of(following))):
             # Live layer migration needs KV caches of the same size in both plans, and free memory for the layers.
             await _wait_for_token(live)
             live.end(PlanChange(smaller))
             return
-        logger.info("job %s migrates because %s", job.id, cause.why)
+        logger.info("job %s migrates because %s", ring.id, cause.why)
         # Each step brings the ring closer to the target. After the last step, the rest loads while requests wait.
-        steps = sum(each.failed == cause.why for each in job.recovery_log.last)
+        steps = sum(each.failed == cause.why for each in ring.recovery_log.last)
         in_steps = must and steps < len(live.plan.stages)
         plan = await prepare_migration(standbys, following, nursery, in_steps=in_steps, must=must)
         await _wait_for_token(live)
-        migration = Recovery(job.counter + 1, cause.why, (), Detection(cause.how, job.owner), is_move=True)
-        job.recovery_log.begin(live.plan, migration, trio.current_time())
+        migration = Recovery(ring.counter + 1, cause.why, (), Detection(cause.how, ring.owner), is_move=True)
+        ring.recovery_log.begin(live.plan, migration, trio.current_time())
         # An intermediate plan has other layer ranges than both ends, and so other spare bytes.
         live.end(PlanChange(plan if plan.elastic is None else resized(plan, CacheSize.of(plan))))
 
@@ -156,16 +159,16 @@ class Maintenance:
 async def _release_unused(live: LiveEpoch) -> None:
     """End the workers that earlier epochs have left behind."""
     with trio.move_on_after(TOKEN_S):
-        await wait_recovered(live.job)
+        await wait_recovered(live.ring)
     with trio.move_on_after(PING_DEADLINE_S):
-        await release_unused(live.view, live.plan, job=live.job.id, epoch=live.epoch)
+        await release_unused(live.view, live.plan, job=live.ring.id, epoch=live.epoch)
 
 
 async def _probe_routes(live: LiveEpoch, addresses: Addresses) -> None:
     """Probe which site can connect to which for all pairs of stages, because a loss may make any pair adjacent."""
     ends = [stage.rank0 for stage in live.plan.stages]
     with suppress(MeshError):
-        await Routes(live.view, dials=live.job.dials).look_ahead(
+        await Routes(live.view, dials=live.ring.dials).look_ahead(
             (one.site, other.site, addresses[one.key], addresses[other.key]) for one, other in combinations(ends, 2)
         )
 
@@ -176,7 +179,7 @@ async def _wait_for_token(live: LiveEpoch) -> None:
         await live.serving.next_token()
 
 
-async def wait_recovered(job: OwnedJob) -> None:
+async def wait_recovered(ring: RingState) -> None:
     """Wait until no recovery is under way: a request has its next token, or none waits for one."""
-    while job.recovery_log.ongoing is not None:
-        await job.changed()
+    while ring.recovery_log.ongoing is not None:
+        await ring.changed()

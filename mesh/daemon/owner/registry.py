@@ -144,7 +144,7 @@ class Registry:
             may_join = partial(Rights.may_join, user=user, others=others, adds_name=bool(name))
             for coordinator in (each for each in self if each.may_be_shared):
                 job = coordinator.job
-                present = Constraints.parse(job.constraints)
+                present = job.wanted
                 longer = 0 if index else _longer_context(job, requested, user)
                 if (
                     (not index or (job.plan is not None and job.plan.index == index))

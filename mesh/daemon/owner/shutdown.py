@@ -9,7 +9,6 @@ import trio
 
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.workload import Workload
-from topology import Constraints
 from topology.placement import may_change_owner
 
 #: How often to check whether a job is still busy.
@@ -34,7 +33,7 @@ async def hand_over_or_end(
 
     async def one(coordinator: Workload) -> None:
         job = coordinator.job
-        if may_change_owner(Constraints.parse(job.constraints)) and not is_alone():
+        if may_change_owner(job.wanted) and not is_alone():
             await _wait_for_sync(job, grace_s)
         if job.successors.in_sync(job.counter):
             with trio.move_on_after(grace_s):

@@ -17,8 +17,9 @@ from typing import Any, Final
 from mesh.common.codec import Malformed, decode, encode
 from mesh.daemon.jobs.peers import ClusterView, load_shard, unheard
 from mesh.daemon.owner.deployment.deploy import pack
-from mesh.daemon.owner.job import OwnedJob, wire_epoch
+from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.requests.manager import RequestManager
+from mesh.daemon.owner.ring_state import wire_epoch
 from mesh.errors import MeshError, PeerBusy, RequestError, WorkerError
 from mesh.protocol.assignment import Assignment, assignments
 from mesh.protocol.pooling import pooling_request

@@ -37,7 +37,6 @@ from mesh.rpc.client_bridge import ReplyStream, unary
 from mesh.rpc.credentials import Credentials
 from mesh.rpc.errors import ConnectionLost
 from mesh.wire.v1 import mesh_pb2
-from topology.constraints import Constraints
 from topology.model import MAX_ADAPTERS
 from topology.placement import placement
 
@@ -233,7 +232,7 @@ class AnyJob:
         if entry is not None and entry.confined:
             sites = frozenset(entry.successors)
         elif status.job in self._registry and (job := self._registry.get(status.job).job).confines_prompts:
-            sites = placement(self._view.recent(), Constraints.parse(job.constraints)).text
+            sites = placement(self._view.recent(), job.wanted).text
         else:
             return status
         addresses = self._view.addresses_of(lambda site: site == status.owner or site in sites)
@@ -329,7 +328,7 @@ class AnyJob:
                 raise PeerBusy(f"job {request.job} is being verified already")
             self._verifying.add(request.job)
             try:
-                constraints = Constraints.parse(main.job.constraints)
+                constraints = main.job.wanted
                 stages = await verify(main.job, main.serving, self._view, user.name, constraints)
                 for ring in [ring for ring in main.replicas if ring.serving.ready]:
                     stages += await verify(ring.job, ring.serving, self._view, user.name, constraints)

@@ -58,7 +58,7 @@ class AutoMirrors:
 
     async def run(self, live: LiveEpoch, standbys: Standbys) -> None:
         """Keep the mirrors of an epoch that serves. Runs until cancelled, which leaves their workers to the next."""
-        job, requested = live.job, Constraints.parse(live.job.constraints)
+        job, requested = live.ring, live.ring.wanted
         if requested.standbys or not requested.auto_mirror:
             await self.release_all(live)  # they may have been turned off between two epochs
             return
@@ -78,11 +78,11 @@ class AutoMirrors:
 
     async def release_all(self, live: LiveEpoch) -> None:
         """End the mirrors' workers after `run` was cancelled, because the ring may move to their devices."""
-        for mirror in live.job.standbys.mirrors:
+        for mirror in live.ring.standbys.mirrors:
             await self._release(live, mirror)
 
     async def _place(self, live: LiveEpoch, requested: Constraints, positions: int) -> list[PlacedMirror]:
-        job, plan = live.job, live.job.standbys.with_mirrors(live.plan)
+        job, plan = live.ring, live.ring.standbys.with_mirrors(live.plan)
         if _is_forbidden(live) or len(job.standbys.mirrors) == len(plan.stages) or self._quota_left() <= 0:
             return []
         if not (idle := self._idle_devices(live)):
@@ -119,7 +119,7 @@ class AutoMirrors:
 
     async def _keep(self, live: LiveEpoch, standbys: Standbys, mirror: PlacedMirror) -> None:
         """Run a mirror until it fails or has to go, and then end its worker."""
-        job, key, reason = live.job, mirror.offer.standby.key, "it has failed"
+        job, key, reason = live.ring, mirror.offer.standby.key, "it has failed"
         standby = mirror.standby_in(live.plan)
         assert standby is not None, "an epoch begins by dropping the mirrors of other stages"
 
@@ -152,7 +152,7 @@ class AutoMirrors:
         standby, now = mirror.offer.standby, trio.current_time()
         if live.serving.positions >= mirror.offer.positions:
             self._needed_at[standby.key] = now
-        if standby.key in live.job.feedback.spare_limits(since=began) or standby.key in _used_devices(live):
+        if standby.key in live.ring.feedback.spare_limits(since=began) or standby.key in _used_devices(live):
             return "another job or a task needs the device"
         if not any(site.name == standby.site and not site.drained for site in live.view.recent().sites):
             return "its site is drained or gone"
@@ -163,7 +163,7 @@ class AutoMirrors:
         return "the job has no long texts" if now - self._needed_at[standby.key] >= KEEP_S else ""
 
     async def _release(self, live: LiveEpoch, mirror: PlacedMirror) -> None:
-        job, former = live.job, replace(live.plan, standbys=(mirror.offer.standby,))
+        job, former = live.ring, replace(live.plan, standbys=(mirror.offer.standby,))
         job.set_standbys(job.standbys.mirrored(each for each in job.standbys.mirrors if each is not mirror))
         self._on_change()
         with trio.move_on_after(PING_DEADLINE_S, shield=True):
@@ -172,7 +172,7 @@ class AutoMirrors:
 
 def _is_forbidden(live: LiveEpoch) -> bool:
     """Whether a submission has turned the mirrors off since the epoch began (`OwnedJob.forbid_mirrors`)."""
-    return live.job.constraints.get("mirror") is False and not live.job.constraints.get("auto_mirror")
+    return live.ring.constraints.get("mirror") is False and not live.ring.constraints.get("auto_mirror")
 
 
 def _used_devices(live: LiveEpoch) -> set[str]:

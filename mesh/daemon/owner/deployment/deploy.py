@@ -26,12 +26,11 @@ from mesh.daemon.owner.deployment.live_epoch import LiveEpoch
 from mesh.daemon.owner.deployment.outcomes import ShardFailed
 from mesh.daemon.owner.deployment.resumption import resume
 from mesh.daemon.owner.deployment.routes import Route, Routes, carries
-from mesh.daemon.owner.job import wire_epoch
+from mesh.daemon.owner.ring_state import wire_epoch
 from mesh.errors import DeadlineExceeded, MeshError
 from mesh.protocol.assignment import Assignment, assignments
 from mesh.weights.locate import shown
 from mesh.wire.v1 import peer_pb2
-from topology.constraints import Constraints
 from topology.model import PREFILL_CHUNK
 from topology.network.encodings import coded_bytes
 from topology.placement import disk_sites
@@ -148,15 +147,15 @@ async def deploy(
     `draft` is the draft model beside the first stage. `downloaded` is the progress of a download that came before,
     which loading continues. Raises ShardFailed for the first shard that cannot be brought up.
     """
-    job, plan, view = live.job, live.plan, live.view
+    ring, plan, view = live.ring, live.plan, live.view
     parts = _ring_assignments(live, spec, draft)
     shards = {shard.key: shard for stage in plan.stages for shard in stage.shards}
     loaded = dict(spec.holdings or {})
-    progress = downloaded or LoadProgress(job.owner, weight_sizes(plan))
+    progress = downloaded or LoadProgress(ring.owner, weight_sizes(plan))
 
     def publish() -> None:
-        job.set_progress(progress.snapshot())
-        job.set_waiting(progress.waiting_for)
+        ring.set_progress(progress.snapshot())
+        ring.set_waiting(progress.waiting_for)
 
     def report(key: str, done: int, total: int, step: LoadStep = LoadStep.LOADING) -> None:
         progress.report(key, done, total, step)
@@ -164,7 +163,7 @@ async def deploy(
 
     async def prepare(key: str) -> None:
         request = peer_pb2.PrepareRequest(
-            job=job.id, epoch=wire_epoch(live.epoch), device=shards[key].device, assignment=pack(parts[key])
+            job=ring.id, epoch=wire_epoch(live.epoch), device=shards[key].device, assignment=pack(parts[key])
         )
         loaded[key] = await load_shard(view, shards[key].site, request, parts[key], partial(report, key))
         progress.finish(key)
@@ -172,7 +171,7 @@ async def deploy(
 
     async def connect(key: str) -> None:
         request = peer_pb2.ConnectRequest(
-            job=job.id,
+            job=ring.id,
             epoch=wire_epoch(live.epoch),
             device=shards[key].device,
             neighbours=neighbours[key],
@@ -186,29 +185,31 @@ async def deploy(
         try:
             await on_all(shards, prepare, PREPARE_DEADLINE_S, "loading its weights")
         finally:
-            if job.waiting:
-                job.set_waiting("")
+            if ring.waiting:
+                ring.set_waiting("")
         await live.listening.wait()
-    job.recovery_log.step("loaded", trio.current_time())
+    ring.recovery_log.step("loaded", trio.current_time())
     addresses = {key: each.addresses for key, each in loaded.items()}
     still_open = OpenChannels({key: each.channels for key, each in loaded.items()} if spec.reuse_channels else {})
-    neighbours = await neighbours_of(shard_channels(plan), job.id, live.epoch, addresses, routes, still_open=still_open)
+    neighbours = await neighbours_of(
+        shard_channels(plan), ring.id, live.epoch, addresses, routes, still_open=still_open
+    )
     texts = live.serving.texts()
     resumed = resume(plan, {key: each.held for key, each in loaded.items()}, texts, spec.refused_counter)
     positions = [len(text) * len(plan.stages) for text in texts.values()]
-    job.recovery_log.replays(positions, sum(sum(each.starts) for each in resumed))
+    ring.recovery_log.replays(positions, sum(sum(each.starts) for each in resumed))
     starts = live.begin_requests()
     connect_s = CONNECT_DEADLINE_S if spec.move is None else MOVE_DEADLINE_S
     await on_all(shards, connect, connect_s, "connecting to its neighbours")
-    job.recovery_log.step("connected", trio.current_time())
+    ring.recovery_log.step("connected", trio.current_time())
     return Deployment(addresses, resumed)
 
 
 def _ring_assignments(live: LiveEpoch, spec: EpochSpec, draft: Assignment | None) -> dict[str, Assignment]:
     """Build the `Assignment` (what to load and compute) of each shard in an epoch's ring, keyed by worker."""
-    job, plan, view = live.job, live.plan, live.view
-    constraints, protocol = Constraints.parse(job.constraints), ring_protocol(view, plan)
-    parts = assignments(plan, job=job.id, epoch=live.epoch, model=shown(job.model), content=job.content)
+    ring, plan, view = live.ring, live.plan, live.view
+    constraints, protocol = ring.wanted, ring_protocol(view, plan)
+    parts = assignments(plan, job=ring.id, epoch=live.epoch, model=shown(ring.model), content=ring.content)
     parts = {key: replace(part, tells_held=constraints.mirror, protocol=protocol) for key, part in parts.items()}
     on_disk = disk_sites(plan.sites, constraints, job.owner)
     for shard in plan.shards:

@@ -16,7 +16,7 @@ import trio
 from mesh.daemon.jobs.peers import load_shard, ring_protocol, unheard
 from mesh.daemon.owner.deployment.deploy import ShardChannel, pack
 from mesh.daemon.owner.deployment.standbys import Standbys
-from mesh.daemon.owner.job import wire_epoch
+from mesh.daemon.owner.ring_state import wire_epoch
 from mesh.errors import MeshError
 from mesh.protocol.assignment import Assignment, assignments, cache_bytes
 from mesh.protocol.stage_changes import extends, lacking, shortens
@@ -34,9 +34,9 @@ async def migrate_layers(present: Standbys, following: Plan, name: str = "growth
 
     `name` distinguishes this migration's channels from the epoch's other channels.
     """
-    job, plan = present.job, present.plan
+    ring, plan = present.ring, present.plan
     now, then = (
-        assignments(each, job=job.id, epoch=job.epoch, model=shown(job.model), content=job.content)
+        assignments(each, job=ring.id, epoch=ring.epoch, model=shown(ring.model), content=ring.content)
         for each in (plan, following)
     )
     protocol = min(ring_protocol(present.view, each) for each in (plan, following))  # workers talk to stages of both
@@ -53,7 +53,7 @@ async def migrate_layers(present: Standbys, following: Plan, name: str = "growth
     async def one(key: str, part: Assignment) -> None:
         site, _, _ = key.partition("/")
         request = peer_pb2.PrepareRequest(
-            job=job.id, epoch=wire_epoch(job.epoch), device=part.device, assignment=pack(part), grows=True
+            job=ring.id, epoch=wire_epoch(ring.epoch), device=part.device, assignment=pack(part), grows=True
         )
         try:
             await load_shard(present.view, site, request, part, unheard)
@@ -62,14 +62,14 @@ async def migrate_layers(present: Standbys, following: Plan, name: str = "growth
                 await load_shard(present.view, site, request, part, unheard)
             ready.add(key)
         except MeshError as error:
-            job.feedback.note_refusal(key, error)
+            ring.feedback.note_refusal(key, error)
             logger.info("no layers migrate to %s while it serves: %s", key, error)
         answered[key].set()
 
     try:
         await present.open_channels(channels, present.addresses, name)
     except MeshError as error:
-        logger.info("job %s: migrated layers will have to prefill its requests again: %s", job.id, error)
+        logger.info("job %s: migrated layers will have to prefill its requests again: %s", ring.id, error)
     async with trio.open_nursery() as nursery:
         for key, part in receivers.items():
             nursery.start_soon(one, key, part)

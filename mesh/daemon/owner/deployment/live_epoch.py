@@ -23,9 +23,9 @@ from mesh.daemon.owner.deployment.deadlines import TICK_S, AnswerTimeout, TokenD
 from mesh.daemon.owner.deployment.failure_detector import CHECK_S, REPORT_TIMEOUT_S, STALL_S, FailureDetector
 from mesh.daemon.owner.deployment.holdings import Holdings
 from mesh.daemon.owner.deployment.outcomes import PlannedEnd, RingLoss, ShardFailed
-from mesh.daemon.owner.job import OwnedJob, wire_epoch
 from mesh.daemon.owner.recovery import Detection
 from mesh.daemon.owner.requests.manager import RequestManager
+from mesh.daemon.owner.ring_state import RingState, wire_epoch
 from mesh.errors import DeadlineExceeded, MeshError, PeerBusy, PeerUnreachable, WorkerError
 from mesh.wire.v1 import peer_pb2
 from topology import Plan
@@ -82,15 +82,15 @@ class LiveEpoch:
     """
 
     def __init__(
-        self, job: OwnedJob, plan: Plan, view: ClusterView, serving: RequestManager, delays_s: dict[str, float]
+        self, ring: RingState, plan: Plan, view: ClusterView, serving: RequestManager, delays_s: dict[str, float]
     ) -> None:
         """`delays_s` has each site's recent heartbeat delay, for `FailureDetector`. All epochs of a job share it."""
         now = trio.current_time()
-        self.epoch = job.epoch
+        self.epoch = ring.epoch
         self.plan = plan
         self.ready_at = math.inf
         self.holdings = Holdings(plan)
-        self.job = job
+        self.ring = ring
         self.view = view
         self.serving = serving
         self._sites = FailureDetector(plan.sites, now, delays_s)
@@ -138,7 +138,7 @@ class LiveEpoch:
         """
         now, suspicion = trio.current_time(), self._last
         last_s = self.serving.last_token_s if self.serving.decoding else self._sites.last_report_s(suspicion.site, now)
-        return Detection(suspicion.how.value, suspicion.by or self.job.owner, max(0.0, now - last_s))
+        return Detection(suspicion.how.value, suspicion.by or self.ring.owner, max(0.0, now - last_s))
 
     def suspect_by_gossip(self, site: str) -> None:
         """Ping a site of the plan that gossip has declared dead. Gossip may be wrong, if the fault is at our
@@ -251,7 +251,7 @@ class LiveEpoch:
             sites,
             self.served_s,
             hung_worker=ending.worker,
-            replaceable_worker=accused if self.job.standbys.covers(self.job.plan, accused) else "",
+            replaceable_worker=accused if self.ring.standbys.covers(self.ring.plan, accused) else "",
             reports_missing=ending.reports_missing,
         )
 
@@ -316,7 +316,7 @@ class LiveEpoch:
 
     async def _listen(self, site: str, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Read the events of one site's workers, and suspect the site when the stream ends."""
-        request = peer_pb2.EventsRequest(job=self.job.id, epoch=wire_epoch(self.epoch))
+        request = peer_pb2.EventsRequest(job=self.ring.id, epoch=wire_epoch(self.epoch))
         reason = f"the peer at {site} stopped reporting"
         started = False
         try:
@@ -342,7 +342,7 @@ class LiveEpoch:
         if (event.epoch.counter, event.epoch.owner) != self.epoch:
             return  # from an older epoch, or from the peer itself, which sends no epoch
         if event.HasField("reclaim"):
-            self.job.feedback.note_reclaim(site, event, trio.current_time())
+            self.ring.feedback.note_reclaim(site, event, trio.current_time())
             return
         worker, now = f"{site}/{event.device}", trio.current_time()
         self._workers.reported(worker, now)
@@ -380,9 +380,9 @@ class LiveEpoch:
         """
         sites = self._broken
         ready = sites and all(
-            self.job.standbys.covers(self.job.plan, shard.key) for shard in self.plan.shards if shard.site in sites
+            self.ring.standbys.covers(self.ring.plan, shard.key) for shard in self.plan.shards if shard.site in sites
         )
-        covered = self.job.standbys.with_mirrors(self.job.standbys.without_failed(self.plan), ready=True)
+        covered = self.ring.standbys.with_mirrors(self.ring.standbys.without_failed(self.plan), ready=True)
         return sites if ready and covered.promoted(sites) is not None else set()
 
     def _is_standby(self, worker: str) -> bool:

@@ -89,7 +89,7 @@ async def _connect_ahead(present: Standbys, following: Plan, addresses: Addresse
     try:
         await present.open_channels(channels, addresses, "next")
     except MeshError as error:
-        logger.info("job %s opens its next channels only when it migrates: %s", present.job.id, error)
+        logger.info("job %s opens its next channels only when it migrates: %s", present.ring.id, error)
 
 
 def _twin(stage: Stage, plan: Plan) -> int | None:

@@ -74,7 +74,7 @@ class NearbyPrefixes:
 
     async def gather(self, start: peer_pb2.StartRequest, plan: Plan) -> None:
         """Copy what the stages lack of a new request's prompt, where that is faster than computing it."""
-        asked, rows = Constraints.parse(self._job.constraints), len(start.tokens)
+        asked, rows = self._job.wanted, len(start.tokens)
         is_confined = not disk_sites(plan.sites, asked, self._job.owner).issuperset(plan.sites)
         if is_confined or plan.replicas or self._job.scaled.plans or not self._near(plan, asked, rows):
             return

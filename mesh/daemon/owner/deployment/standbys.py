@@ -22,12 +22,11 @@ from mesh.daemon.owner.deployment.deploy import ShardChannel, WorkerLocation, bo
 from mesh.daemon.owner.deployment.holdings import Holdings
 from mesh.daemon.owner.deployment.resumption import followed
 from mesh.daemon.owner.deployment.routes import Pair, Routes, pair_of
-from mesh.daemon.owner.job import OwnedJob, wire_epoch
+from mesh.daemon.owner.ring_state import RingState, wire_epoch
 from mesh.errors import MeshError, WorkerError
 from mesh.protocol.assignment import assignments
 from mesh.weights.locate import shown
 from mesh.wire.v1 import peer_pb2
-from topology.constraints import Constraints
 from topology.plan import Plan, Standby
 
 logger = logging.getLogger(__name__)
@@ -60,7 +59,7 @@ class Standbys:
         self,
         view: ClusterView,
         plan: Plan,
-        job: OwnedJob,
+        ring: RingState,
         addresses: Addresses,
         dials: dict[Pair, str] | None = None,
         *,
@@ -69,21 +68,21 @@ class Standbys:
     ) -> None:
         self.view = view
         self.plan = plan
-        self.job = job
+        self.ring = ring
         self.addresses = addresses
         self._dials = dials
         self._resumed = resumed
         self._holdings = holdings or Holdings(plan)
-        self._mirror = Constraints.parse(job.constraints).mirror
+        self._mirror = ring.wanted.mirror
         self._connecting = trio.Lock()  # a worker obeys one Connect at a time
 
     def of(self, plan: Plan) -> Standbys:
         """Create a supervisor of the same job's standbys for another plan, whose workers have no addresses yet."""
-        return Standbys(self.view, plan, self.job, {})
+        return Standbys(self.view, plan, self.ring, {})
 
     async def keep(self) -> None:
         """Keep every standby running. Runs until cancelled."""
-        self.job.set_standbys(self.job.standbys.planned({each.key for each in self.plan.standbys}))
+        self.ring.set_standbys(self.ring.standbys.planned({each.key for each in self.plan.standbys}))
         async with trio.open_nursery() as nursery:
             for standby in self.plan.standbys:
                 nursery.start_soon(self._keep, standby)
@@ -93,18 +92,18 @@ class Standbys:
             failed = False
             try:
                 follow = self._mirror and standby == self.plan.follower(standby.stage)
-                await self.hold(standby, follow=follow, task_status=_StandbyListener(self.job, standby.key))
+                await self.hold(standby, follow=follow, task_status=_StandbyListener(self.ring, standby.key))
             except (MeshError, trio.TooSlowError) as error:
-                logger.warning("job %s: no standby on %s for now: %s", self.job.id, standby.key, error)
+                logger.warning("job %s: no standby on %s for now: %s", self.ring.id, standby.key, error)
                 failed = True
             finally:
-                self.job.set_standbys(self.job.standbys.stopped(standby.key, failed=failed))
+                self.ring.set_standbys(self.ring.standbys.stopped(standby.key, failed=failed))
             self._holdings.forget(standby.key)
             await trio.sleep(RETRY_S)
 
     async def mirror(self, standby: Standby) -> None:
         """Run a mirror that the plan does not list, and report when it is ready. Ends like `hold`."""
-        await self.hold(standby, follow=True, task_status=_StandbyListener(self.job, standby.key))
+        await self.hold(standby, follow=True, task_status=_StandbyListener(self.ring, standby.key))
 
     async def hold(
         self,
@@ -118,8 +117,8 @@ class Standbys:
         With `follow` the standby mirrors its stage, which it must be able to compute alone. Once it is loaded and has
         caught up, `task_status.started` gets its addresses. Raises MeshError only before that point.
         """
-        peer, epoch = self.view.peer(standby.site), wire_epoch(self.job.epoch)
-        async with peer.events(peer_pb2.EventsRequest(job=self.job.id, epoch=epoch)) as events:
+        peer, epoch = self.view.peer(standby.site), wire_epoch(self.ring.epoch)
+        async with peer.events(peer_pb2.EventsRequest(job=self.ring.id, epoch=epoch)) as events:
             with trio.fail_after(PREPARE_DEADLINE_S):
                 loaded = await self._load(standby)
             self._holdings.addresses[standby.key] = loaded.addresses
@@ -139,12 +138,12 @@ class Standbys:
         failed.
         """
         if event.HasField("reclaim"):
-            self.job.feedback.note_reclaim(standby.site, event, trio.current_time())
+            self.ring.feedback.note_reclaim(standby.site, event, trio.current_time())
         if event.device != standby.device:
             return False
         if event.HasField("failure"):
             raise WorkerError(f"{standby.device}: {event.failure.reason}")
-        if event.HasField("holds") and event.epoch == wire_epoch(self.job.epoch):
+        if event.HasField("holds") and event.epoch == wire_epoch(self.ring.epoch):
             self._holdings.take(standby.key, event.holds)
         return True
 
@@ -160,18 +159,18 @@ class Standbys:
                         return
 
     async def _load(self, standby: Standby) -> LoadedShard:
-        job, then = self.job, self.plan.taken_over_by(standby)
-        parts = assignments(then, job=job.id, epoch=job.epoch, model=shown(job.model), content=job.content)
+        ring, then = self.ring, self.plan.taken_over_by(standby)
+        parts = assignments(then, job=ring.id, epoch=ring.epoch, model=shown(ring.model), content=ring.content)
         part = replace(parts[standby.key], memory_bytes=standby.memory_bytes, tells_held=self._mirror)
         spare_bytes = max(part.spare_bytes, standby.spare_bytes)
         part = replace(part, spare_bytes=spare_bytes, protocol=ring_protocol(self.view, self.plan))
         request = peer_pb2.PrepareRequest(
-            job=job.id, epoch=wire_epoch(job.epoch), device=standby.device, assignment=pack(part)
+            job=ring.id, epoch=wire_epoch(ring.epoch), device=standby.device, assignment=pack(part)
         )
         try:
             return await load_shard(self.view, standby.site, request, part, unheard)
         except MeshError as error:
-            job.feedback.note_refusal(standby.key, error)
+            ring.feedback.note_refusal(standby.key, error)
             raise
 
     async def _probe_routes(self, standby: Standby, offered: Mapping[str, bytes]) -> None:
@@ -204,7 +203,7 @@ class Standbys:
             spare(each) for each in self._future_channels(standby, addresses) if each.connector.key != source.key
         )
         await self.open_channels(
-            channels, addresses, standby.key, followed(loaded.held, self._resumed, self.job.counter)
+            channels, addresses, standby.key, followed(loaded.held, self._resumed, self.ring.counter)
         )
 
     async def bypass(self) -> None:
@@ -228,21 +227,21 @@ class Standbys:
 
         `name` distinguishes them from other channels. `kept` has the positions from which a mirror resumes.
         """
-        job, routes = self.job, Routes(self.view, dials=self._dials)
+        ring, routes = self.ring, Routes(self.view, dials=self._dials)
         neighbours: dict[str, list[peer_pb2.Neighbour]] = {}
         ends: dict[str, WorkerLocation] = {}
         for number, channel in enumerate(channels):
             one, other = channel.connector, channel.acceptor
             route = await routes.find(one.site, other.site, addresses[one.key], addresses[other.key])
-            hello = f"{job.id}/{job.epoch[0]}/{name}/{number}"
+            hello = f"{ring.id}/{ring.epoch[0]}/{name}/{number}"
             for end, neighbour in zip((one, other), both_ends(channel, route, hello), strict=True):
                 ends[end.key] = end
                 neighbours.setdefault(end.key, []).append(neighbour)
 
         async def connect(key: str) -> None:
             request = peer_pb2.ConnectRequest(
-                job=job.id,
-                epoch=wire_epoch(job.epoch),
+                job=ring.id,
+                epoch=wire_epoch(ring.epoch),
                 device=ends[key].device,
                 neighbours=neighbours[key],
                 resumed=kept,
@@ -257,12 +256,12 @@ class Standbys:
 class _StandbyListener:
     """A `trio.TaskStatus` that marks a standby as ready in the job's status."""
 
-    job: OwnedJob
+    ring: RingState
     worker: str
 
     def started(self, value: object = None) -> None:
         """Mark the standby as ready in the job's status."""
-        self.job.set_standbys(self.job.standbys.loaded(self.worker))
+        self.ring.set_standbys(self.ring.standbys.loaded(self.worker))
 
 
 def spare(channel: ShardChannel) -> ShardChannel:

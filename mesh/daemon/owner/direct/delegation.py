@@ -16,8 +16,9 @@ import trio
 
 from mesh.daemon.jobs.peers import ClusterView, unheard
 from mesh.daemon.owner.coordinator import Coordinator
-from mesh.daemon.owner.job import OwnedJob, wire_epoch
+from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.registry import Registry
+from mesh.daemon.owner.ring_state import wire_epoch
 from mesh.daemon.owner.succession.record import pack_job
 from mesh.errors import MeshError
 from mesh.wire.v1 import peer_pb2

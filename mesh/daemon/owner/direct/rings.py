@@ -20,7 +20,7 @@ from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.owner.deployment.failure_detector import STALL_S
 from mesh.daemon.owner.helpers import Helpers
-from mesh.daemon.owner.job import OwnedJob, wire_epoch
+from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.quotas import Spend
 from mesh.daemon.owner.requests.affinity import ELSEWHERE, HERE, PrefixIndex
 from mesh.daemon.owner.requests.cache_keys import CacheKeys
@@ -28,6 +28,7 @@ from mesh.daemon.owner.requests.manager import RequestManager
 from mesh.daemon.owner.requests.request import EventSink, Request, check_options
 from mesh.daemon.owner.requests.router import serve_all
 from mesh.daemon.owner.requests.streams import Events, JobMoved, RequestStreams
+from mesh.daemon.owner.ring_state import wire_epoch
 from mesh.daemon.owner.succession.record import RecordedJob
 from mesh.daemon.owner.succession.successor import Adopt
 from mesh.errors import JobFailed, MeshError, RequestError

@@ -23,7 +23,7 @@ from mesh.daemon.owner.planning.waking import Waking
 from mesh.daemon.owner.requests.replicas import Replicas
 from mesh.daemon.owner.requests.router import RequestRouter
 from mesh.errors import MeshError, PlanError, QuotaExceeded
-from topology import Constraints, Plan
+from topology import Plan
 from topology.network.eligible import allowed_sites
 from topology.plan import device_of
 
@@ -170,7 +170,7 @@ class Autoscaler:
     async def _add(self) -> bool:
         """Start a replica at the callers' site, or else anywhere. Returns whether one has a plan."""
         snapshot, taken = self._view.recent(), self._taken()
-        allowed = allowed_sites(snapshot, Constraints.parse(self._job.constraints))
+        allowed = allowed_sites(snapshot, self._job.wanted)
         idle = {
             site.name
             for site in snapshot.sites
@@ -203,7 +203,7 @@ class Autoscaler:
         if plan.predicted.token_ms > MAX_SLOWDOWN * own.predicted.token_ms:
             raise PlanError("the idle devices are too slow")
         price = sum(each.predicted.price_per_hour for each in (own, plan, *self._job.scaled.plans.values()))
-        if price > (Constraints.parse(self._job.constraints).max_price_per_hour or math.inf):
+        if price > (self._job.wanted.max_price_per_hour or math.inf):
             raise PlanError("it would exceed max_price_per_hour")
         if sum(plan.needed_bytes.values()) > self._quota_left():
             raise QuotaExceeded("its user's memory quota has no room for it")

@@ -15,7 +15,7 @@ from mesh.daemon.jobs.sleepers import Sleeper, passed_over
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.losses import RingLosses
 from mesh.errors import MeshError, PlanError, WorkerError, is_without_source
-from topology import Constraints, Plan, TopologyError
+from topology import Plan, TopologyError
 from topology.explain.eviction import held_by
 from topology.snapshot import Snapshot
 from topology.units import format_bytes
@@ -91,7 +91,7 @@ class Shortage:
         if self._since is None:
             self._since, self._seen, self._lost_s = trio.current_time(), free_units(self._view.recent()), {}
         self._lost_s |= self._losses.lost_s(trio.current_time())
-        timeout_s = Constraints.parse(self._job.constraints).recovery_timeout or RECOVERY_TIMEOUT_S
+        timeout_s = self._job.wanted.recovery_timeout or RECOVERY_TIMEOUT_S
         sources = frozenset(self._losses.absent if is_without_source(error) else ())
         earliest_s = trio.current_time() + pause_s
         backoff_s = min(trio.current_time() - self._since, MAX_BACKOFF_S) if sources else 0.0

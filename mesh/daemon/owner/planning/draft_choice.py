@@ -15,12 +15,12 @@ from mesh.daemon.jobs.peers import ClusterView, load_shard, unheard
 from mesh.daemon.jobs.progress import weight_sizes
 from mesh.daemon.owner.deployment.deploy import pack
 from mesh.daemon.owner.helpers import Helpers
-from mesh.daemon.owner.job import OwnedJob, wire_epoch
 from mesh.daemon.owner.planning.drafting import assigned, backend_of, with_draft
+from mesh.daemon.owner.ring_state import RingState, wire_epoch
 from mesh.errors import MeshError
 from mesh.weights.locate import shown
 from mesh.wire.v1 import peer_pb2
-from topology import Constraints, Plan, TopologyError
+from topology import Plan, TopologyError
 from topology.cache_size import PREALLOCATED_CONTEXT
 from topology.explain.plan_reasons import USES_RESERVE
 from topology.model import GGML
@@ -124,7 +124,7 @@ class DraftChoice:
 
     def __init__(
         self,
-        job: OwnedJob,
+        ring: RingState,
         view: ClusterView,
         drafters: Drafters | None,
         *,
@@ -133,7 +133,7 @@ class DraftChoice:
         make: Callable[[ModelInfo], Awaitable[Plan]],
         quota_left: Callable[[], float],
     ) -> None:
-        self._job = job
+        self._ring = ring
         self._view = view
         self._drafters = drafters
         self._inspector = inspector
@@ -170,7 +170,7 @@ class DraftChoice:
         """
         candidates = await self._candidates(info, plain)
         sites = set(plain.sites) if is_large(plain) else {plain.ring[0]}
-        here = [each for each in candidates if self._job.owner in each.sites and each.sites & sites]
+        here = [each for each in candidates if self._ring.owner in each.sites and each.sites & sites]
         reason, absent = "", [each for each in candidates if each not in here]
         for candidate in here[:_MAX]:
             found, drafted, problem = await self._tried(info, plain, candidate)
@@ -186,7 +186,7 @@ class DraftChoice:
     def would_wait(self, former: Plan, following: Plan) -> bool:
         """Whether a large model would have to wait for its draft model's files to change from one plan to another."""
         had = former.ring[:1] if former.model.drafting is not None else ()
-        return is_large(following) and following.ring[0] not in {self._job.owner, *self._sites, *had}
+        return is_large(following) and following.ring[0] not in {self._ring.owner, *self._sites, *had}
 
     async def fetch(self, info: ModelInfo, plan: Plan) -> None:
         """Look for a draft model while a job serves without one, bring it to the first stage's site, and set `fetched`.
@@ -211,24 +211,24 @@ class DraftChoice:
                 self._sites, self.fetched = candidate.sites | {drafted.ring[0]}, found.draft
                 self._attempts += 1
                 return
-            logger.info("%s does not draft for job %s: %s", shown(candidate.name), self._job.id, problem)
+            logger.info("%s does not draft for job %s: %s", shown(candidate.name), self._ring.id, problem)
         self._attempts += bool(candidates)
-        if (now := self._job.plan) is not None and any(line.endswith(_ON_ITS_WAY) for line in now.why):
+        if (now := self._ring.plan) is not None and any(line.endswith(_ON_ITS_WAY) for line in now.why):
             why = (line.replace(_ON_ITS_WAY, "does not draft: the owner's log says why") for line in now.why)
-            self._job.amend_plan(replace(now, why=tuple(why)))
+            self._ring.amend_plan(replace(now, why=tuple(why)))
 
     async def _send(self, info: ModelInfo, plan: Plan) -> None:
         """Have the site of a plan's first stage get the files of its draft model. Raises MeshError."""
-        job, first, part = self._job, plan.stages[0].rank0, assigned(info, plan, self._job)
+        ring, first, part = self._ring, plan.stages[0].rank0, assigned(info, plan, self._ring)
         assert part is not None, "the plan was made with the draft model"
-        part = replace(part, epoch=job.epoch)
+        part = replace(part, epoch=ring.epoch)
         request = peer_pb2.PrepareRequest(
-            job=job.id, epoch=wire_epoch(job.epoch), device=first.device, assignment=pack(part), workload=FILES
+            job=ring.id, epoch=wire_epoch(ring.epoch), device=first.device, assignment=pack(part), workload=FILES
         )
         await load_shard(self._view, first.site, request, part, unheard)
 
     async def _candidates(self, info: ModelInfo, plain: Plan) -> list[DraftCandidate]:
-        constraints = Constraints.parse(self._job.constraints)
+        constraints = self._ring.wanted
         for_one_stream = is_large(plain) and constraints.effective_objective in ("latency", "fewest_sites", "balanced")
         if self._drafters is None or constraints.draft != "auto" or not (_is_far(plain) or for_one_stream):
             return []
@@ -238,9 +238,7 @@ class DraftChoice:
 
     def _may_fetch(self, candidate: DraftCandidate, plain: Plan) -> bool:
         """Whether a candidate's files may be moved for the job."""
-        return is_large(plain) and may_fetch_draft(
-            candidate.sites, Constraints.parse(self._job.constraints), self._job.owner
-        )
+        return is_large(plain) and may_fetch_draft(candidate.sites, self._ring.wanted, self._ring.owner)
 
     async def _tried(self, info: ModelInfo, plain: Plan, candidate: DraftCandidate) -> tuple[ModelInfo, Plan, str]:
         """Inspect a candidate and plan with it. Returns the model, the plan, and any objection to them."""
@@ -266,7 +264,7 @@ class DraftChoice:
 
     def _over_quota(self, drafted: Plan) -> str:
         """An objection if a job that has had an epoch may not grow to `drafted`. A new job is checked on admission."""
-        job = self._job
-        more_bytes = sum(drafted.needed_bytes.values()) - job.charged_bytes
-        is_over = job.counter > 0 and more_bytes > self._quota_left()
+        ring = self._ring
+        more_bytes = sum(drafted.needed_bytes.values()) - ring.charged_bytes
+        is_over = ring.counter > 0 and more_bytes > self._quota_left()
         return "its user's memory quota has no room for it" if is_over else ""

@@ -9,9 +9,9 @@ from typing import Any, Final
 
 from mesh.daemon.jobs.model import Inspector, ModelInfo
 from mesh.daemon.owner.helpers import Helpers
-from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.head_choice import with_head
 from mesh.daemon.owner.requests.counters import DraftCounts
+from mesh.daemon.owner.ring_state import RingState
 from mesh.errors import ModelError
 from mesh.models.files import weight_files
 from mesh.models.gguf_parts import gguf_of, part_files
@@ -112,7 +112,7 @@ def token_bytes(info: ModelInfo) -> int:
     return 0 if info.draft is None else _bytes(info.draft, 1)[1]
 
 
-def assigned(info: ModelInfo, plan: Plan, job: OwnedJob) -> Assignment | None:
+def assigned(info: ModelInfo, plan: Plan, ring: RingState) -> Assignment | None:
     """The assignment of the whole draft model, for the first stage's worker; None if the plan has no draft model.
 
     It is identical in every epoch, so a worker keeps the draft model through a recovery.
@@ -121,7 +121,7 @@ def assigned(info: ModelInfo, plan: Plan, job: OwnedJob) -> Assignment | None:
         return None
     spec = info.draft.spec
     return Assignment(
-        job=job.id,
+        job=ring.id,
         epoch=(0, ""),
         model=shown(info.draft.named),
         dtype=spec.dtype,

@@ -32,7 +32,7 @@ from mesh.daemon.owner.requests.manager import HEARTBEAT_S
 from mesh.daemon.owner.requests.request import EventSink
 from mesh.errors import MeshError
 from mesh.wire.v1 import mesh_pb2
-from topology import Constraints, Plan, TopologyError
+from topology import Plan, TopologyError
 from topology.cache_size import CacheSize, explained, without_spare
 
 logger = logging.getLogger(__name__)
@@ -132,8 +132,8 @@ class ContextGrowth:
                 evictable = [each for each in evictable if each.id not in answering]
             elif self._serving() == serving:
                 if is_firm:
-                    job.constraints = {**job.constraints, "context": context}
-                    plan = explained(without_spare(plan), Constraints.parse(job.constraints))
+                    job.constrain(context=context)
+                    plan = explained(without_spare(plan), job.wanted)
                 logger.info("job %s grows to context %d at %s", job.id, plan.context, ", ".join(plan.sites))
                 live.end(PlanChange(replace(plan, displaces=())))
                 while job.epoch == live.epoch and not (job.ended or job.waiting):

@@ -8,9 +8,9 @@ from typing import Final
 
 import trio
 
-from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.changes import FACTOR
 from mesh.daemon.owner.requests.manager import RequestManager
+from mesh.daemon.owner.ring_state import RingState
 from topology.cache_size import smallest
 from topology.replan.measured import MeasuredRing
 
@@ -23,8 +23,8 @@ FORGET_S: Final = 600.0
 class Learning:
     """What one ring has learnt from its own steps, over all of its epochs."""
 
-    def __init__(self, job: OwnedJob, serving: RequestManager) -> None:
-        self._job = job
+    def __init__(self, ring: RingState, serving: RequestManager) -> None:
+        self._ring = ring
         self._serving = serving
         self._amended_s = -math.inf
         self._has_compared = False
@@ -40,14 +40,14 @@ class Learning:
 
         Returns True at most once: if the first measurements are so far off that another placement may be better.
         """
-        plan, passes, totals, now = self._job.plan, self._serving.passes, self._serving.totals, trio.current_time()
+        plan, passes, totals, now = self._ring.plan, self._serving.passes, self._serving.totals, trio.current_time()
         is_due = now >= self._amended_s + AMEND_S and self._serving.last_token_s > self._amended_s
         if plan is None or not is_due or not (steps := passes.steps):
             return False
         self._amended_s = totals.measured_s = now
         totals.measured = MeasuredRing(replace(smallest(plan), why=(), pareto=(), alternatives=(), replicas=()), steps)
         learnt = passes.applied(plan)
-        self._job.amend_plan(learnt)
+        self._ring.amend_plan(learnt)
         is_first, self._has_compared = not self._has_compared, True
         before, after = plan.predicted, learnt.predicted
         pairs = (before.compute_ms, after.compute_ms), (before.drafted_tokens_per_s, after.drafted_tokens_per_s)

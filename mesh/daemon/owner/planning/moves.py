@@ -15,11 +15,11 @@ import trio
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.owner.deployment.migration import by_device, in_place
-from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.changes import Changes
 from mesh.daemon.owner.planning.dropped import dropped
 from mesh.daemon.owner.planning.losses import RingLosses
 from mesh.daemon.owner.planning.planning import RingPlanner
+from mesh.daemon.owner.ring_state import RingState
 from mesh.errors import MeshError
 from topology import Constraints, Plan, TopologyError
 from topology.replan.keep import STAY
@@ -50,14 +50,14 @@ class Moves:
 
     def __init__(
         self,
-        job: OwnedJob,
+        ring: RingState,
         view: ClusterView,
         planning: RingPlanner,
         losses: RingLosses,
         wake: Callable[[], Awaitable[None]],
     ) -> None:
         self._wake = wake
-        self._job = job
+        self._ring = ring
         self._view = view
         self._planning = planning
         self._losses = losses
@@ -67,11 +67,11 @@ class Moves:
 
     async def wait(self, info: ModelInfo) -> tuple[Plan, Cause]:
         """Wait until the ring should migrate. Returns the next plan, and the cause of the migration."""
-        job, requested, logged = self._job, Constraints.parse(self._job.constraints), ""
+        ring, requested, logged = self._ring, self._ring.wanted, ""
         while True:
             await trio.sleep(LOOK_S)
             was_wrong = self._planning.learning.update() and requested.rebalance
-            plan = job.plan
+            plan = ring.plan
             assert plan is not None, "a job that serves has a plan"
             mispredicted = Cause("its steps take other times than predicted", REBALANCING) if was_wrong else None
             if (cause := self._cause(plan, requested) or mispredicted) is None:
@@ -85,7 +85,7 @@ class Moves:
                 following = goal or await self._planning.elsewhere(info, must=cause.how == DRAIN)
             except (TopologyError, MeshError) as error:
                 if logged != str(error):
-                    logger.warning("job %s stays for now although %s: %s", job.id, cause.why, error)
+                    logger.warning("job %s stays for now although %s: %s", ring.id, cause.why, error)
                 logged = str(error)
                 again_at = trio.current_time() + AGAIN_S
                 if cause.how == DRAIN:
@@ -93,7 +93,7 @@ class Moves:
                 await trio.sleep_until(again_at)
                 continue
             if cause.how == DRAIN:
-                self._goal = following, job.counter + 1
+                self._goal = following, ring.counter + 1
                 return following, cause
             if cause.how == CALIBRATION and (following.index != own.index or _codes(following) != _codes(own)):
                 return following, cause
@@ -102,7 +102,7 @@ class Moves:
                 return following, cause
             if cause.how == CALIBRATION:
                 renewed = own.judged_as(following)
-                job.amend_plan(self._planning.with_replicas(renewed))
+                ring.amend_plan(self._planning.with_replicas(renewed))
 
     def _on_the_way(self, plan: Plan) -> Plan | None:
         """The final plan of an unfinished migration off a drained site, if `plan` is an intermediate step towards it.
@@ -110,7 +110,7 @@ class Moves:
         All sites of that final plan must still be usable. Planning again might choose another target, and waste the
         step already taken.
         """
-        if self._goal is None or self._goal[1] != self._job.counter:
+        if self._goal is None or self._goal[1] != self._ring.counter:
             return None
         goal = in_place(by_device(self._goal[0]), plan)
         there = {site.name for site in self._view.recent().sites if not site.drained}
@@ -119,7 +119,7 @@ class Moves:
 
     def _cause(self, plan: Plan, requested: Constraints) -> Cause | None:
         snapshot, now = self._view.recent(), trio.current_time()
-        lost = self._losses.sites(now) | self._job.standbys.failed
+        lost = self._losses.sites(now) | self._ring.standbys.failed
         change = requested.rebalance and self._changes.look(snapshot, plan, lost, now, requested.standbys)
         # The cached snapshot may be from before a site woke.
         if self._drained(snapshot) and (drained := self._drained(self._view.snapshot())):
@@ -131,7 +131,7 @@ class Moves:
         return Cause(change, REBALANCING) if change else None
 
     def _drained(self, snapshot: Snapshot) -> list[str]:
-        return [site.name for site in snapshot.sites if site.drained and site.name in self._job.sites]
+        return [site.name for site in snapshot.sites if site.drained and site.name in self._ring.sites]
 
     def _pays(self, plan: Plan, following: Plan, requested: Constraints) -> bool:
         """Whether migrating from `plan` to `following` is worthwhile.
@@ -141,7 +141,7 @@ class Moves:
         """
 
         def lacks(each: Plan) -> tuple[int, int]:
-            working = self._job.standbys.without_failed(each)
+            working = self._ring.standbys.without_failed(each)
             return len(dropped(requested, working, rings=1)), -len(working.standbys)
 
         is_too_short = following.context < plan.context and self._planning.sizing.keeps_context

@@ -22,7 +22,6 @@ from mesh.daemon.owner.crashes import DEVICE, Crash, Fallbacks
 from mesh.daemon.owner.deployment.migration import by_device, in_place
 from mesh.daemon.owner.deployment.outcomes import ShardFailed
 from mesh.daemon.owner.helpers import Helpers
-from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.draft_choice import DraftChoice, objection
 from mesh.daemon.owner.planning.drafting import chance_of, planned, token_bytes, with_counted_head
 from mesh.daemon.owner.planning.dropped import dropped
@@ -34,6 +33,7 @@ from mesh.daemon.owner.planning.losses import RingLosses
 from mesh.daemon.owner.planning.sizing import RECLAIMED_S, CacheSizer
 from mesh.daemon.owner.requests.manager import RequestManager
 from mesh.daemon.owner.requests.replicas import Replicas
+from mesh.daemon.owner.ring_state import RingState
 from mesh.daemon.owner.workload import FREED_S
 from mesh.errors import (
     MeshError,
@@ -73,7 +73,7 @@ class RingPlanner:
 
     def __init__(
         self,
-        job: OwnedJob,
+        ring: RingState,
         view: ClusterView,
         helpers: Helpers,
         *,
@@ -97,11 +97,11 @@ class RingPlanner:
         self._trial: Fallbacks | None = None
         self._quota_left = quota_left
         self._slow_in: int | None = None
-        self.sizing = CacheSizer(job, view, serving, replicas)
-        self.learning = Learning(job, serving)
+        self.sizing = CacheSizer(ring, view, serving, replicas)
+        self.learning = Learning(ring, serving)
         self._preliminary: frozenset[str] = frozenset()
         self._planned_draft: ModelInfo | None = None
-        self._job = job
+        self._ring = ring
         self._view = view
         self._helpers = helpers
         self._losses = losses
@@ -112,7 +112,7 @@ class RingPlanner:
         self._cached_plan = cached_plan
         self._inspector, self._drafters = inspector, drafters
         self.drafts = DraftChoice(
-            job, view, drafters, inspector=inspector, helpers=helpers, make=self._with_draft, quota_left=quota_left
+            ring, view, drafters, inspector=inspector, helpers=helpers, make=self._with_draft, quota_left=quota_left
         )
 
     def note_deployment(self, failure: ShardFailed | None) -> None:
@@ -154,7 +154,7 @@ class RingPlanner:
             if not spare:
                 raise
             return await self._plan(replace(info, draft=None), avoid, taken, freed)
-        former = self._job.plan
+        former = self._ring.plan
         if not spare or former is None or found.stages == former.stages:
             return found
         alone = await self._plan(replace(info, draft=None), avoid, taken, freed)
@@ -162,7 +162,7 @@ class RingPlanner:
 
     def has_optional_draft(self, info: ModelInfo) -> bool:
         """Whether the model has a draft model that the planner chose, and that the job can do without."""
-        return info.draft is not None and not Constraints.parse(self._job.constraints).draft_model
+        return info.draft is not None and not self._ring.wanted.draft_model
 
     async def _with_draft(self, info: ModelInfo) -> Plan:
         """Plan the model with its draft model in any case. Raises TopologyError."""
@@ -171,12 +171,12 @@ class RingPlanner:
     async def _plan(
         self, info: ModelInfo, avoid: frozenset[str], taken: frozenset[str], freed: Mapping[str, int]
     ) -> Plan:
-        job = self._job
-        constraints = Constraints.parse(job.constraints)
+        ring = self._ring
+        constraints = ring.wanted
         # The memory of the job's current shards counts as free. That of its replicas does not, except for `freed`.
-        present = job.plan and smallest(job.standbys.without_failed(job.plan))
+        present = ring.plan and smallest(ring.standbys.without_failed(ring.plan))
         previous = present and by_device(present)
-        holds = not (job.waiting or self._doubts_memory)
+        holds = not (ring.waiting or self._doubts_memory)
         held = self._held_bytes(present) if present and holds else {}
         self._preliminary = self._view.recent().preliminary
         snapshot = self._usable(avoid, taken).with_freed(held).with_freed(freed)
@@ -184,7 +184,7 @@ class RingPlanner:
             found = await self._partition(info, snapshot, constraints, previous)
             found, context = await self._holding_requests(found, info, snapshot, previous)
         except PeerBusy:
-            if job.plan is None:
+            if ring.plan is None:
                 raise  # its user is told, and can submit it again
             # After the loss of a site many jobs plan at once. This one has waited for a minute, and goes on waiting.
             return await self._plan(info, avoid, taken, freed)
@@ -192,47 +192,47 @@ class RingPlanner:
             error.args = ("; ".join((str(error), *self._left_out())),)
             raise
         found = replace(found, why=(*found.why, *self._left_out()))
-        if job.plan is None and (former := self._cached_plan(info)) is not None:
+        if ring.plan is None and (former := self._cached_plan(info)) is not None:
             found = former_if_alike(former, found, snapshot)
         found = self.sizing.sized(found, snapshot, at_least=context, draft_token_bytes=token_bytes(info), holds=holds)
-        if job.plan is None:
+        if ring.plan is None:
             return found
-        found = in_place(found, job.plan)
-        found = await self._spread(found, job.plan, snapshot) if holds and not self._serving.ready else found
-        return with_former_codes(found, job.plan, snapshot) if self._serving.live and not constraints.codes else found
+        found = in_place(found, ring.plan)
+        found = await self._spread(found, ring.plan, snapshot) if holds and not self._serving.ready else found
+        return with_former_codes(found, ring.plan, snapshot) if self._serving.live and not constraints.codes else found
 
     async def with_woken(self, info: ModelInfo, woken: frozenset[str], **more: Any) -> Plan:
         """The plan that the job would get if these sleeping sites were awake, with `more` constraints.
 
         It changes nothing. Raises TopologyError and MeshError.
         """
-        job = self._job
-        previous = job.plan and by_device(smallest(job.standbys.without_failed(job.plan)))
-        snapshot = self._usable(frozenset(), frozenset(), woken).with_freed(job.plan.memory_bytes if job.plan else {})
+        ring = self._ring
+        previous = ring.plan and by_device(smallest(ring.standbys.without_failed(ring.plan)))
+        snapshot = self._usable(frozenset(), frozenset(), woken).with_freed(ring.plan.memory_bytes if ring.plan else {})
         info = replace(info, draft=None) if self.has_optional_draft(info) else info
-        return await self._partition(info, snapshot, replace(Constraints.parse(job.constraints), **more), previous)
+        return await self._partition(info, snapshot, replace(ring.wanted, **more), previous)
 
     async def replica_with_woken(self, info: ModelInfo, taken: frozenset[str], woken: frozenset[str]) -> Plan:
         """As `with_woken`, for a further ring on other devices than those `taken`. It evicts nothing."""
         snapshot = self._usable(frozenset(), taken, woken)
-        alone = replace(Constraints.parse(self._job.constraints), replicas=1, standbys=0, mirror=False)
+        alone = replace(self._ring.wanted, replicas=1, standbys=0, mirror=False)
         return await self._partition(replace(info, draft=None), snapshot, alone, None, ())
 
     def _usable(self, avoid: frozenset[str], taken: frozenset[str], woken: frozenset[str] = frozenset()) -> Snapshot:
         """The mesh without these sites and devices and those that are lost or faulty, and with the `woken` sites."""
         snapshot = self._view.snapshot().without(avoid | self._losses.sites(trio.current_time()))
         snapshot = self._view.sleepers.added(snapshot, woken) if woken else snapshot
-        return snapshot.without_devices(taken.union(self._job.feedback.faulty, self._fallbacks.of(DEVICE)))
+        return snapshot.without_devices(taken.union(self._ring.feedback.faulty, self._fallbacks.of(DEVICE)))
 
     async def longer(self, info: ModelInfo, context: int, evictable: Sequence[RunningJob], *, exactly: bool) -> Plan:
         """A plan for the serving ring with at least `context` tokens, on its own devices if evictions allow that.
 
         Raises TopologyError and MeshError.
         """
-        job, requested = self._job, Constraints.parse(self._job.constraints)
-        assert job.plan is not None, "a ring that serves has a plan"
-        own = replace(job.standbys.without_failed(job.plan), replicas=())
-        others = self._replicas.taken(job).difference(own.needed_bytes)
+        ring, requested = self._ring, self._ring.wanted
+        assert ring.plan is not None, "a ring that serves has a plan"
+        own = replace(ring.standbys.without_failed(ring.plan), replicas=())
+        others = self._replicas.taken(ring).difference(own.needed_bytes)
         snapshot = self._usable(frozenset(), others).with_freed(own.needed_bytes)
         contexts = [context] if exactly else longer_contexts(context, own.model.context)
         neighbours = [each for each in evictable if each.held_bytes.keys() & own.needed_bytes.keys()]
@@ -252,13 +252,13 @@ class RingPlanner:
 
     def _left_out(self) -> list[str]:
         """A line about each site and device that no plan of this job may use."""
-        faulty = (f"{WARNING}{device} is left out: {why}" for device, why in sorted(self._job.feedback.faulty.items()))
+        faulty = (f"{WARNING}{device} is left out: {why}" for device, why in sorted(self._ring.feedback.faulty.items()))
         return [*left_out(self._view), *faulty]
 
     async def on_measured_links(self, info: ModelInfo, plan: Plan) -> Plan:
         """A job's first `plan`, or a new one if its encodings depend on links that had to be measured first."""
         with contextlib.suppress(TopologyError):
-            for _ in range(0 if Constraints.parse(self._job.constraints).codes else _MEASURED_PLANS):
+            for _ in range(0 if self._ring.wanted.codes else _MEASURED_PLANS):
                 if not await measure_hops(plan, self._view):
                     break
                 plan = await self.following(info)
@@ -266,22 +266,22 @@ class RingPlanner:
 
     def slow_link(self, plan: Plan) -> str:
         """Name a lossless link of the ring that has turned out slow, once an epoch. Empty while requests run."""
-        if self._serving.live or self._slow_in == self._job.counter or Constraints.parse(self._job.constraints).codes:
+        if self._serving.live or self._slow_in == self._ring.counter or self._ring.wanted.codes:
             return ""
         if link := slow_lossless_hop(plan, self._view.recent()):
-            self._slow_in = self._job.counter
+            self._slow_in = self._ring.counter
         return link
 
     async def _spread(self, plain: Plan, former: Plan, snapshot: Snapshot) -> Plan:
         """The plan after a loss that recomputes long texts soonest: `plain`, or one that spreads the lost layers."""
-        job, positions = self._job, self._serving.positions
+        ring, positions = self._ring, self._serving.positions
         if positions < PREFILL_TOKENS or self._trial is not None:
             return plain
-        requested, origin = self._fallbacks.constraints(Constraints.parse(job.constraints)), job.owner
+        requested, origin = self._fallbacks.constraints(ring.wanted), ring.owner
         try:
             found = await self._helpers.spread(snapshot, former, plain, requested, positions=positions, origin=origin)
         except MeshError as error:
-            logger.warning("job %s does not spread its lost layers: %s", job.id, error)
+            logger.warning("job %s does not spread its lost layers: %s", ring.id, error)
             return plain
         if found is None:
             return plain
@@ -296,9 +296,9 @@ class RingPlanner:
         previous: Plan | None,
         evictable: Sequence[RunningJob] | None = None,
     ) -> Plan:
-        job = self._job
+        ring = self._ring
         if info.is_withheld:  # other sites come last: they may have a copy that they withhold too
-            holders = withheld_sites(snapshot, info.spec.name, [job.owner, *(previous.sites if previous else ())])
+            holders = withheld_sites(snapshot, info.spec.name, [ring.owner, *(previous.sites if previous else ())])
             with contextlib.suppress(TopologyError):
                 there, info = snapshot.computing_at(holders), replace(info, is_withheld=False)
                 return await self._partition(info, there, constraints, previous, evictable)
@@ -309,16 +309,16 @@ class RingPlanner:
             snapshot if previous else with_members(snapshot, constraints, self._view.members()),
             planned(info, constraints, chance_of(info, self._serving.draft_counts)),
             self._fallbacks.constraints(constraints),
-            strategy=self._fallbacks.strategy(job.strategy),
+            strategy=self._fallbacks.strategy(ring.strategy),
             previous=previous,
-            origin=job.owner,
+            origin=ring.owner,
             measured=self.learning.measured,
-            running=self.victims(job.claimant(Purpose.START)) if evictable is None else evictable,
+            running=self.victims(ring.claimant(Purpose.START)) if evictable is None else evictable,
         )
 
     def victims(self, claimant: Claimant) -> list[RunningJob]:
         """The other jobs that a plan may evict, in the order of `mesh.daemon.jobs.memory`."""
-        own, running = (self._job.id, *(ring.job.id for ring in self._replicas)), self._view.running()
+        own, running = (self._ring.id, *(each.job.id for each in self._replicas)), self._view.running()
         return [running[each.id][1] for each in victims(claimant, self._view.claims()) if each.id not in own]
 
     async def _holding_requests(
@@ -335,7 +335,7 @@ class RingPlanner:
             free_bytes = free_beside(minimum, snapshot, reserve=False)
             if context <= minimum.context or (info.draft is None and fits(longer, free_bytes)):
                 return minimum, context
-            requested = replace(Constraints.parse(self._job.constraints), context=context)
+            requested = replace(self._ring.wanted, context=context)
             return await self._partition(info, snapshot, requested, previous), context
 
         need = self.sizing.need
@@ -363,7 +363,7 @@ class RingPlanner:
             except TopologyError:
                 if self._doubts_memory:
                     self._doubts_memory = False  # the other shards of that plan may have got theirs
-                elif self._job.plan is None and self._freeing():
+                elif self._ring.plan is None and self._freeing():
                     await trio.sleep(FREED_S / 10)
                 elif (held_bytes := await self._replicas.evict_one()) is not None:
                     freed.update(held_bytes)
@@ -377,7 +377,7 @@ class RingPlanner:
         """
         if self._serving.closing:
             raise PlanError("it ends with its last requests")
-        replicas = self._replicas.taken(self._job)
+        replicas = self._replicas.taken(self._ring)
         try:
             return await self.plan(info, taken=self._taken() | replicas)
         except TopologyError:
@@ -408,7 +408,7 @@ class RingPlanner:
         try:
             plan = await self.elsewhere(replace(info, draft=draft), must=False)
         except (MeshError, TopologyError) as error:
-            logger.info("job %s has no place for its draft model: %s", self._job.id, error)
+            logger.info("job %s has no place for its draft model: %s", self._ring.id, error)
             return None
         return None if plan.model.drafting is None else plan
 
@@ -423,7 +423,7 @@ class RingPlanner:
 
         Returns the model's description and the plan, both unchanged otherwise.
         """
-        is_auto = Constraints.parse(self._job.constraints).draft == "auto"
+        is_auto = self._ring.wanted.draft == "auto"
         if is_auto and info.spec.head is None and self._drafters is not None:
             found = await with_head_beside(info, self._drafters, self._inspector, self._helpers)
             if found is not info:
@@ -448,7 +448,7 @@ class RingPlanner:
         may_be_draft = isinstance(failure.error, ModelError | NotAllowed | RequestError | WorkerError)
         head = plan.model.head
         if head is not None and may_be_draft and (head.taps or failure.worker == plan.stages[-1].rank0.key):
-            logger.warning("job %s goes on without its model's draft head: %s", self._job.id, failure)
+            logger.warning("job %s goes on without its model's draft head: %s", self._ring.id, failure)
             with contextlib.suppress(TopologyError):
                 return await self.without_head(info, plan, f"{failure.worker} could not start with it")
         if info.draft is None or not (is_beside and may_be_draft and self.has_optional_draft(info)):
@@ -458,20 +458,20 @@ class RingPlanner:
         except TopologyError:
             return None
         name = shown(info.draft.named)
-        logger.warning("job %s goes on without its draft model %s: %s", self._job.id, name, failure)
+        logger.warning("job %s goes on without its draft model %s: %s", self._ring.id, name, failure)
         self.drafts.refuse(info.draft.named)
         return replace(plain, why=(*plain.why, f"{name} does not draft: {failure.worker} could not start with it"))
 
     @property
     def _fallbacks(self) -> Fallbacks:
-        return self._trial or self._job.crashes.fallbacks
+        return self._trial or self._ring.crashes.fallbacks
 
     async def without_suspect(self, info: ModelInfo, plan: Plan, crash: Crash, *, has_served: bool) -> Plan | None:
         """The best plan without a suspect of a repeated crash, which later plans avoid too. None if there is none."""
-        job = self._job
+        ring = self._ring
         self.note_deployment(None)
-        limit_bytes = job.charged_bytes + self._quota_left() if job.quota_bytes else math.inf
-        for fallbacks in job.crashes.candidates(crash, plan, Constraints.parse(job.constraints)):
+        limit_bytes = ring.charged_bytes + self._quota_left() if ring.quota_bytes else math.inf
+        for fallbacks in ring.crashes.candidates(crash, plan, ring.wanted):
             self._trial = fallbacks
             try:
                 found = await self.plan(info, taken=self._taken())
@@ -481,8 +481,8 @@ class RingPlanner:
             finally:
                 self._trial = None
             if sum(found.needed_bytes.values()) <= limit_bytes:
-                logger.warning("job %s goes on without %s", job.id, fallbacks.taken[-1][0])
-                job.crashes.adopt(job.id, fallbacks)
+                logger.warning("job %s goes on without %s", ring.id, fallbacks.taken[-1][0])
+                ring.crashes.adopt(ring.id, fallbacks)
                 return found
         return None
 
@@ -496,7 +496,7 @@ class RingPlanner:
             now = await self.plan(info)
         except TopologyError:
             return plan
-        parts = [assignments(smallest(each), job=self._job.id, epoch=(0, ""), model="") for each in (plan, now)]
+        parts = [assignments(smallest(each), job=self._ring.id, epoch=(0, ""), model="") for each in (plan, now)]
         if parts[0] != parts[1]:
             return plan
         if CacheSize.of(now) != CacheSize.of(plan):
@@ -508,11 +508,11 @@ class RingPlanner:
 
         For a job that has not served yet, raises PlanError instead, which quotes the `last` loss.
         """
-        rings = 1 + sum(not ring.job.ended for ring in self._replicas)
-        lines = dropped(Constraints.parse(self._job.constraints), plan, rings)
+        rings = 1 + sum(not each.job.ended for each in self._replicas)
+        lines = dropped(self._ring.wanted, plan, rings)
         if lines and not has_served:
             raise self._losses.no_way or PlanError(f"{last}; no other plan meets the constraints: {'; '.join(lines)}")
         lines = tuple(f"dropped by a recovery: {line}" for line in lines)
         for line in lines:
-            logger.warning("job %s: %s", self._job.id, line)
+            logger.warning("job %s: %s", self._ring.id, line)
         return replace(plan, why=(*(line for line in plan.why if line not in lines), *lines))

@@ -16,13 +16,13 @@ from typing import Final
 import trio
 
 from mesh.daemon.jobs.peers import ClusterView
-from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.capacity import turn_s
 from mesh.daemon.owner.requests.context_need import ContextNeed
 from mesh.daemon.owner.requests.manager import RequestManager
 from mesh.daemon.owner.requests.replicas import Replicas
+from mesh.daemon.owner.ring_state import RingState
 from mesh.errors import context_exceeded
-from topology import Constraints, Plan
+from topology import Plan
 from topology.cache_size import CacheSize, enlarged, explained, fits, free_beside, is_elastic, resized
 from topology.explain.eviction import held_by
 from topology.plan import Elastic
@@ -42,8 +42,8 @@ KEEP_LONG_S: Final = 600.0
 class CacheSizer:
     """Chooses the size of one ring's KV caches, over all of its epochs."""
 
-    def __init__(self, job: OwnedJob, view: ClusterView, serving: RequestManager, replicas: Replicas) -> None:
-        self._job = job
+    def __init__(self, ring: RingState, view: ClusterView, serving: RequestManager, replicas: Replicas) -> None:
+        self._ring = ring
         self._view = view
         self._serving = serving
         self._replicas = replicas
@@ -58,7 +58,7 @@ class CacheSizer:
     @property
     def is_reclaimed(self) -> bool:
         """Whether a site has lately asked for the ring's spare memory."""
-        is_limited = self._job.plan is not None and self.context < self._job.plan.context
+        is_limited = self._ring.plan is not None and self.context < self._ring.plan.context
         return is_limited or bool(self._limits(trio.current_time()))
 
     @property
@@ -69,10 +69,6 @@ class CacheSizer:
     def note_long_request(self) -> None:
         """Record a request that needs more than the minimum context."""
         self._long_until = trio.current_time() + KEEP_LONG_S
-
-    @property
-    def _requested(self) -> Constraints:
-        return Constraints.parse(self._job.constraints)
 
     @property
     def need(self) -> ContextNeed:
@@ -88,7 +84,7 @@ class CacheSizer:
 
         `holds` says whether the workers of the job's current plan still have their memory.
         """
-        requested, former = self._requested, self._job.plan
+        requested, former = self._ring.wanted, self._ring.plan
         minimum = CacheSize.least(plan)
         if former is not None and requested.context is None:  # the planner may have been asked for a longer context
             minimum = minimum._replace(context=min(minimum.context, CacheSize.least(former).context))
@@ -114,17 +110,17 @@ class CacheSizer:
 
     def kept(self, plan: Plan, snapshot: Snapshot) -> Plan | None:
         """Mark the spare memory of a new plan that has the job's present cache size. None if sites cannot lend it."""
-        if self._job.plan is None or self._job.plan.elastic is None:
+        if self._ring.plan is None or self._ring.plan.elastic is None:
             return plan
-        plan = explained(resized(replace(plan, elastic=self._job.plan.elastic), CacheSize.of(plan)), self._requested)
+        plan = explained(resized(replace(plan, elastic=self._ring.plan.elastic), CacheSize.of(plan)), self._ring.wanted)
         return plan if fits(plan, self._spare_bytes(plan, snapshot, holds=True, reserve=False)) else None
 
     def _spare_bytes(self, plan: Plan, snapshot: Snapshot, *, holds: bool, reserve: bool = True) -> dict[str, int]:
         """The spare memory that the plan may take, by `site/device`. Sites that could not reclaim it allow no spare."""
-        job, now = self._job, trio.current_time()
+        ring, now = self._ring, trio.current_time()
         own = (
-            replace(job.standbys.without_failed(job.plan), replicas=()).spare_bytes
-            if job.plan is not None and holds
+            replace(ring.standbys.without_failed(ring.plan), replicas=()).spare_bytes
+            if ring.plan is not None and holds
             else {}
         )
         free_bytes, lent_at = {}, cache(self._view.lent_bytes)
@@ -136,14 +132,14 @@ class CacheSizer:
 
     def _vacated(self, plan: Plan, snapshot: Snapshot) -> dict[str, int]:
         """The spare memory on the devices whose jobs `plan` all evicts, by `site/device`."""
-        running = [job for _, job in self._view.running().values()] if plan.displaces else []
-        freed = held_by(job for job in running if job.id in plan.displaces)
-        kept = held_by(job for job in running if job.id not in plan.displaces)
+        running = [ring for _, ring in self._view.running().values()] if plan.displaces else []
+        freed = held_by(ring for ring in running if ring.id in plan.displaces)
+        kept = held_by(ring for ring in running if ring.id not in plan.displaces)
         free_bytes = free_beside(plan, snapshot.with_freed(freed))
         return {key: max(0, size) for key, size in free_bytes.items() if key in freed and key not in kept}
 
     def _limits(self, now: float) -> dict[str, int]:
-        return self._job.feedback.spare_limits(since=now - RECLAIMED_S)
+        return self._ring.feedback.spare_limits(since=now - RECLAIMED_S)
 
     def shrunk(self, plan: Plan, context: int = 0, concurrency: int = 0) -> Plan | None:
         """Shrink the plan's KV caches to the given size, by default the minimum, but not below what running requests
@@ -156,17 +152,17 @@ class CacheSizer:
             min(plan.context, max(context, minimum.context, self.need.whole)),
             min(plan.concurrency, max(concurrency, minimum.concurrency)),
         )
-        return None if size == CacheSize.of(plan) else explained(resized(plan, size), self._requested)
+        return None if size == CacheSize.of(plan) else explained(resized(plan, size), self._ring.wanted)
 
     def is_outgrown(self, plan: Plan) -> bool:
         """Whether `plan` has a shorter context than the job's current plan, and too short for the requests
         running now.
         """
-        return self._job.plan is not None and plan.context < min(self._job.plan.context, self.need.present)
+        return self._ring.plan is not None and plan.context < min(self._ring.plan.context, self.need.present)
 
     def fail_long_requests(self) -> bool:
         """Fail the requests that exceed the minimum context, as no plan fits them. Returns whether there were any."""
-        minimum = 0 if self._job.plan is None else CacheSize.least(self._job.plan).context
+        minimum = 0 if self._ring.plan is None else CacheSize.least(self._ring.plan).context
         long = [each for each in self._serving.accepted if ContextNeed.of([each]).present > minimum]
         for request in long:
             request.fail(
@@ -190,7 +186,9 @@ class CacheSizer:
             elif now - compared >= COMPARE_S:
                 compared, own = now, replace(plan, replicas=())
                 free_bytes = self._spare_bytes(
-                    own, self._view.recent().with_freed(self._job.standbys.without_failed(own).needed_bytes), holds=True
+                    own,
+                    self._view.recent().with_freed(self._ring.standbys.without_failed(own).needed_bytes),
+                    holds=True,
                 )
                 if seen != (plan, free_bytes):  # trying sizes takes long with hundreds of shards
                     seen, before, better = (plan, free_bytes), better, self._better(plan, free_bytes)
@@ -210,7 +208,7 @@ class CacheSizer:
         free_bytes = own.spare_bytes | dict(limits)
         if fits(own, free_bytes):
             return None
-        goal = enlarged(own, self._requested, free_bytes, at_most=CacheSize.of(plan))
+        goal = enlarged(own, self._ring.wanted, free_bytes, at_most=CacheSize.of(plan))
         self._serving.limit_context(goal.context, RECLAIMED_S)
         smaller = self.shrunk(plan, goal.context, goal.concurrency)
         if smaller is None or (smaller.context > goal.context and smaller.concurrency == plan.concurrency):
@@ -220,12 +218,12 @@ class CacheSizer:
     def _better(self, plan: Plan, free_bytes: Mapping[str, int]) -> Plan | None:
         """The plan with its KV caches resized to the spare `free_bytes`; None if that is not worth a new epoch."""
         own = replace(plan, replicas=())
-        best = enlarged(own, self._requested, free_bytes)
+        best = enlarged(own, self._ring.wanted, free_bytes)
         grows = best.context > plan.context or (
             best.context == plan.context and best.concurrency > plan.concurrency == 1
         )
         worth = grows or (free_bytes.keys() >= own.spare_bytes.keys() and not fits(own, free_bytes))
-        return explained(resized(plan, CacheSize.of(best)), self._requested) if worth else None
+        return explained(resized(plan, CacheSize.of(best)), self._ring.wanted) if worth else None
 
     def _is_idle(self) -> bool:
         return self._serving.ready and not (self.need.whole or self._serving.load > len(self._serving.live))
@@ -236,4 +234,4 @@ class CacheSizer:
         Jittered, so that jobs do not all take the same memory.
         """
         self._changes_s = [at for at in self._changes_s if now - at < REMEMBERED_S]
-        return float(STEADY_S * 2 ** len(self._changes_s) + 3 * turn_s(self._job.id, self._job.counter))
+        return float(STEADY_S * 2 ** len(self._changes_s) + 3 * turn_s(self._ring.id, self._ring.counter))

@@ -22,7 +22,7 @@ from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.requests.request import Request
 from mesh.errors import MeshError, RequestError
 from mesh.protocol.disk_tier import MIN_DISK_TOKENS, MODEL_BYTES, QUICK_HASH_BYTES, derive
-from topology import Constraints, Plan
+from topology import Plan
 
 logger = logging.getLogger(__name__)
 
@@ -48,12 +48,7 @@ class CacheKeys:
 
     async def prepare(self, salt: bytes, prompt_tokens: int, *, waits: bool) -> None:
         """Find the model's root hash at the first prompt that is long enough for the disk tier."""
-        if (
-            self._root
-            or not salt
-            or prompt_tokens < MIN_DISK_TOKENS
-            or self._job.constraints.get("disk_cache") is False
-        ):
+        if self._root or not salt or prompt_tokens < MIN_DISK_TOKENS or not self._job.wanted.disk_cache:
             return
         with suppress(RequestError):  # a job that was taken over has an offer
             self._root = WeightsOffer.read(self._job.offer).root
@@ -71,7 +66,7 @@ class CacheKeys:
         if not (self._root and request.message.cache_salt):
             return b""
         formats = sorted({(each.backend, each.format, each.dtype or plan.model.dtype) for each in plan.shards})
-        numerics = formats, plan.model.dtype, plan.model.kv_cache, Constraints.parse(self._job.constraints).codes
+        numerics = formats, plan.model.dtype, plan.model.kv_cache, self._job.wanted.codes
         # The salt tells the sites' accounts apart. Without identities their names change with the job's owner.
         user = LOCAL if request.caller.startswith(LOCAL) else request.caller, request.message.user
         secret = derive(request.message.cache_salt, user, self._root, numerics, *sorted(request.adapters))

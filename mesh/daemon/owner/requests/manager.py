@@ -20,13 +20,13 @@ import trio
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.peers import ClusterView, ring_protocol
 from mesh.daemon.owner.helpers import Helpers
-from mesh.daemon.owner.job import OwnedJob, wire_epoch
 from mesh.daemon.owner.requests.adapters import chosen, with_scales
 from mesh.daemon.owner.requests.cache_keys import CacheKeys
 from mesh.daemon.owner.requests.counters import DraftCounts, RequestTotals
 from mesh.daemon.owner.requests.pass_log import PassLog
 from mesh.daemon.owner.requests.quarantine import MAX_BREAKS, PROOF_TOKENS, count_break, startable, unproven
 from mesh.daemon.owner.requests.request import EventSink, PoolingRequest, Request, TextRequest, request_name
+from mesh.daemon.owner.ring_state import RingState, wire_epoch
 from mesh.errors import (
     CONTEXT_EXCEEDED,
     DeadlineExceeded,
@@ -72,7 +72,7 @@ class RequestManager:
 
     def __init__(
         self,
-        job: OwnedJob,
+        ring: RingState,
         view: ClusterView,
         helpers: Helpers,
         totals: RequestTotals | None = None,
@@ -105,7 +105,7 @@ class RequestManager:
         self._direct_running = self._direct_queued = 0
         #: When a request last ended here, or the ring's site reported one.
         self._used_at = -math.inf
-        self._job = job
+        self._ring = ring
         self._view = view
         self._helpers = helpers
         self._cache_keys = cache_keys
@@ -161,7 +161,7 @@ class RequestManager:
     @property
     def ready(self) -> bool:
         """Whether the ring accepts requests now."""
-        return self._job.state == JobState.READY
+        return self._ring.state == JobState.READY
 
     @property
     def live(self) -> tuple[Request, ...]:
@@ -237,7 +237,7 @@ class RequestManager:
     @property
     def cache_share(self) -> float:
         """The fraction of the ring's KV cache capacity that is reserved for requests."""
-        plan = self._job.plan
+        plan = self._ring.plan
         return 0.0 if plan is None else min(1.0, self._reserved.total() / (plan.context * plan.concurrency))
 
     @property
@@ -248,7 +248,7 @@ class RequestManager:
     @property
     def cache_id(self) -> tuple[str, int]:
         """Identifies the ring's prefix cache, which ends with its epoch."""
-        return self._job.id, self._job.counter
+        return self._ring.id, self._ring.counter
 
     def has_room(self, request: Request) -> bool:
         """Whether the ring, which must be ready, would admit a request without making it wait."""
@@ -256,8 +256,8 @@ class RequestManager:
 
     @property
     def _plan(self) -> Plan:
-        assert self._job.plan is not None, "a job that is ready has a plan"
-        return self._job.plan
+        assert self._ring.plan is not None, "a job that is ready has a plan"
+        return self._ring.plan
 
     async def idle(self) -> None:
         """Wait until no request is admitted or waiting. The caller sets the timeout."""
@@ -300,15 +300,15 @@ class RequestManager:
         A chat that `drops_turns` loses them only where the context does not grow.
         """
         if self.closing:
-            raise PeerUnreachable(f"{self._job.owner}, which owns job {self._job.id}, is leaving the mesh")
+            raise PeerUnreachable(f"{self._ring.owner}, which owns job {self._ring.id}, is leaving the mesh")
         assert self._info is not None
         info, context, pools = self._info, self.context, message.HasField("inputs")
-        if pools or not self._job.context_may_grow:
+        if pools or not self._ring.context_may_grow:
             grow = None
         if grow is not None:
             context = info.spec.context
         self._serial += 1
-        name = request_name(self._job.id, message.request or str(self._serial))
+        name = request_name(self._ring.id, message.request or str(self._serial))
         try:
             if pools:
                 prompts = await self._helpers.prepare_inputs(info.tokenizer, message, context)
@@ -331,7 +331,7 @@ class RequestManager:
             prompt["sampling"] = with_scales(prompt["sampling"], scales)
         if prompts[0].get("images") and not self._plan.model.vision_elements:
             raise RequestError(
-                f"job {self._job.id} was planned without a vision encoder: serve the model with `-c images=true`",
+                f"job {self._ring.id} was planned without a vision encoder: serve the model with `-c images=true`",
                 field="prompt",
             )
         requests: list[Request]
@@ -344,7 +344,7 @@ class RequestManager:
         for request in requests:
             request.adapters = [(info.spec.adapters[index].root, scale) for index, scale in scales]
             request.context = context if self._plan.elastic else 0
-            breaks, tokens = self._job.breaks.get(request.name, (0, 0))  # under a former owner
+            breaks, tokens = self._ring.breaks.get(request.name, (0, 0))  # under a former owner
             request.breaks = breaks if len(request.tokens) < tokens + PROOF_TOKENS else 0
         return requests
 
@@ -369,9 +369,9 @@ class RequestManager:
 
     async def tokenize(self, message: mesh_pb2.GenerateRequest) -> mesh_pb2.Tokenized:
         """Tokenise a request's prompt, after waiting until the job has a plan. Raises RequestError."""
-        while self._job.plan is None:
-            self._job.raise_if_ended()
-            await self._job.changed()
+        while self._ring.plan is None:
+            self._ring.raise_if_ended()
+            await self._ring.changed()
         assert self._info is not None
         found = await self._helpers.tokenize(self._info.tokenizer, message)
         found.context, found.reads_images = self.context, bool(self._plan.model.vision_elements)
@@ -412,9 +412,9 @@ class RequestManager:
             self._used_at = trio.current_time()
             if request.finished or not should_move():
                 self.recoveries[request.recoveries] += 1
-                report = request.report("job ended" if self._job.ended else "client left")
+                report = request.report("job ended" if self._ring.ended else "client left")
                 self.reports.append((trio.current_time(), report))
-                logger.debug("request %s ended in epoch %d: %s", request.name, self._job.counter, report["ended"])
+                logger.debug("request %s ended in epoch %d: %s", request.name, self._ring.counter, report["ended"])
                 if unproven(request):
                     self._left.append((trio.current_time() + BREAKS_S, request))
             self._notify()
@@ -423,7 +423,7 @@ class RequestManager:
 
     async def _wait_for_capacity(self, request: Request, emit: EventSink, should_move: Callable[[], bool]) -> bool:
         """Queue a request until the ring can admit it. Returns False if it should move to another ring instead."""
-        queued_at, steps = trio.current_time(), self._job.progress.steps
+        queued_at, steps = trio.current_time(), self._ring.progress.steps
         self._queue.append(request)
         self._totals.waiting += 1
         self._next = None
@@ -431,10 +431,10 @@ class RequestManager:
             while not self._has_capacity(request):
                 if should_move():
                     return False
-                self._job.raise_if_unavailable()
-                loads, steps = self._job.progress.steps != steps, self._job.progress.steps
+                self._ring.raise_if_unavailable()
+                loads, steps = self._ring.progress.steps != steps, self._ring.progress.steps
                 works = self.worked_s > trio.current_time() - HEARTBEAT_S  # on the requests ahead of this one
-                emit(mesh_pb2.GenerateEvent(working=loads or works, waiting_for=self._job.waiting))
+                emit(mesh_pb2.GenerateEvent(working=loads or works, waiting_for=self._ring.waiting))
                 await self.changed()
         finally:
             self._queue.remove(request)
@@ -483,18 +483,18 @@ class RequestManager:
                 return
             if should_move():
                 return
-            self._job.raise_if_unavailable()
-            if self._job.waiting != waiting_for:
-                waiting_for = self._job.waiting
+            self._ring.raise_if_unavailable()
+            if self._ring.waiting != waiting_for:
+                waiting_for = self._ring.waiting
                 emit(mesh_pb2.GenerateEvent(waiting_for=waiting_for))
-            began, steps = trio.current_time(), self._job.progress.steps
+            began, steps = trio.current_time(), self._ring.progress.steps
             with trio.move_on_after(HEARTBEAT_S) as scope:
                 await request.wait()
             if scope.cancelled_caught:
                 started = request.started_with is not None and not request.breaks
                 # Weights that travel for a recovery count too: a large model's take longer than a client's timeout.
-                working = (started and self.worked_s > began) or self._job.progress.steps != steps
-                emit(mesh_pb2.GenerateEvent(working=working, waiting_for=self._job.waiting))
+                working = (started and self.worked_s > began) or self._ring.progress.steps != steps
+                emit(mesh_pb2.GenerateEvent(working=working, waiting_for=self._ring.waiting))
 
     # -- from the workers
 
@@ -526,9 +526,9 @@ class RequestManager:
         if self._token.statistics().tasks_waiting:
             self._token.set()
             self._token = trio.Event()
-        if self._job.recovery_log.ongoing is not None:
-            self._job.recovery_log.first_token(request.progress_at, request.timeline.computed_s)
-            self._job.notify()
+        if self._ring.recovery_log.ongoing is not None:
+            self._ring.recovery_log.first_token(request.progress_at, request.timeline.computed_s)
+            self._ring.notify()
         if request.breaks and not unproven(request):
             request.breaks = 0
         if self._held_back:  # the result may prove that others can start
@@ -550,7 +550,7 @@ class RequestManager:
         """Fail a request that the workers have ended with an error that concerns only that request."""
         request = self._requests.get(name)
         if request is not None and not request.finished:
-            logger.warning("request %s failed in epoch %d: %s", name, self._job.counter, reason)
+            logger.warning("request %s failed in epoch %d: %s", name, self._ring.counter, reason)
             request.ended_by_worker = True
             request.fail(RequestError(reason))
 
@@ -601,7 +601,7 @@ class RequestManager:
         """
         self._direct_running = self._direct_queued = 0
         poisoned = [] if blameless else count_break(self.live)
-        self._job.set_breaks({each.name: (each.breaks, len(each.tokens)) for each in self.live if each.breaks})
+        self._ring.set_breaks({each.name: (each.breaks, len(each.tokens)) for each in self.live if each.breaks})
         for request in self.live:
             if request.started_with is not None:
                 request.recoveries += 1
@@ -625,7 +625,7 @@ class RequestManager:
     def _begin(self, request: Request) -> peer_pb2.StartRequest:
         """Mark a request as started in the current epoch, and return its message for rank 0 of the first stage."""
         request.start_on(self._plan)
-        message = request.start_message(self._job.id, wire_epoch(self._job.epoch), self._plan.stages[0].rank0.device)
+        message = request.start_message(self._ring.id, wire_epoch(self._ring.epoch), self._plan.stages[0].rank0.device)
         if request.message.HasField("penalty_window"):
             message.sampling = self._with_window(message.sampling, request.message.penalty_window)
         if self._cache_keys is not None:
@@ -700,9 +700,9 @@ class RequestManager:
 
     async def _send_stop(self, name: str) -> None:
         rank0 = self._plan.stages[0].rank0
-        epoch = wire_epoch(self._job.epoch)
+        epoch = wire_epoch(self._ring.epoch)
         await self._view.peer(rank0.site).stop_request(
-            peer_pb2.StopRequest(job=self._job.id, epoch=epoch, device=rank0.device, request=name)
+            peer_pb2.StopRequest(job=self._ring.id, epoch=epoch, device=rank0.device, request=name)
         )
         self._unstopped.discard(name)
 

@@ -23,7 +23,7 @@ from mesh.daemon.owner.planning.dropped import dropped
 from mesh.daemon.owner.planning.former import fits
 from mesh.daemon.owner.restart.stored import StoredJob
 from mesh.errors import PeerBusy, PlanError
-from topology import Constraints, Plan, TopologyError
+from topology import Plan, TopologyError
 from topology.snapshot import Snapshot
 
 logger = logging.getLogger(__name__)
@@ -80,10 +80,10 @@ class Revival:
         download.
         """
         job.model = await self._resolve(job.model)
-        if draft := Constraints.parse(job.constraints).draft_model:
-            job.constraints["draft"] = await self._resolve(draft)
-        if adapters := Constraints.parse(job.constraints).adapters:
-            job.constraints["adapters"] = [await self._resolve(each) for each in adapters]
+        if draft := job.wanted.draft_model:
+            job.constrain(draft=await self._resolve(draft))
+        if adapters := job.wanted.adapters:
+            job.constrain(adapters=[await self._resolve(each) for each in adapters])
         job.activate()
         self._on_change()
 
@@ -110,7 +110,7 @@ class Revival:
 
         A job whose named draft is back is planned again. Waits until a plan is possible.
         """
-        stored, constraints = self._stored, Constraints.parse(coordinator.job.constraints)
+        stored, constraints = self._stored, coordinator.job.wanted
         is_same_model = stored.info is not None and stored.info.spec == info.spec
         former = replace(stored.plan, displaces=()) if stored.plan is not None and is_same_model else None
         while True:

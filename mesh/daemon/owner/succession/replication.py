@@ -20,7 +20,6 @@ from mesh.daemon.owner.succession.record import SuccessorCursor, pack_job
 from mesh.daemon.owner.workload import Workload
 from mesh.errors import JobNotFound, MeshError, NotAllowed
 from mesh.wire.v1 import peer_pb2
-from topology import Constraints
 from topology.placement import needs_marks
 
 logger = logging.getLogger(__name__)
@@ -78,7 +77,7 @@ class JobReplicator:
         needs = {(name, compat.is_new_plan(job.plan)) for name, job in jobs.items()}
         for job in [jobs[name] for name, _ in needs - self._appointed]:
             able = snapshot
-            if needs_marks(Constraints.parse(job.constraints)) and has_marks:
+            if needs_marks(job.wanted) and has_marks:
                 able = snapshot.without(compat.without_marks(snapshot, self._view.release))
             wanted = successors(job.id, job.owner, job.constraints, able, job.plan, sleeping=sleeping)
             if wanted != job.successors.sites:

@@ -27,8 +27,8 @@ from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.jobs.published import Elsewhere
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.owner.helpers import Helpers
-from mesh.daemon.owner.job import wire_epoch
 from mesh.daemon.owner.registry import Registry
+from mesh.daemon.owner.ring_state import wire_epoch
 from mesh.daemon.owner.succession.claims import FINISHED, Claim, claim_of, own_claim
 from mesh.daemon.owner.succession.record import JobRecord, RecordedJob
 from mesh.daemon.owner.succession.verdict import SuccessionVerdict, judge

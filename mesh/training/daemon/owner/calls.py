@@ -17,7 +17,7 @@ from mesh.daemon.jobs.deadlines import CONNECT_DEADLINE_S
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.owner.deployment.deploy import ShardChannel, neighbours_of, on_all
 from mesh.daemon.owner.deployment.routes import Pair, Routes
-from mesh.daemon.owner.job import wire_epoch
+from mesh.daemon.owner.ring_state import wire_epoch
 from mesh.daemon.owner.workload_job import WorkloadJob
 from mesh.errors import EMPTY_DATA, MeshError, ModelError, PeerUnreachable, RequestError
 from mesh.models.adapters import PUBLISHED_SUFFIX

@@ -25,7 +25,7 @@ from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.jobs.progress import JobProgress, LoadProgress, LoadStep
 from mesh.daemon.owner.deployment.deploy import on_all
 from mesh.daemon.owner.deployment.outcomes import ShardFailed
-from mesh.daemon.owner.job import wire_epoch
+from mesh.daemon.owner.ring_state import wire_epoch
 from mesh.daemon.owner.workload import FREED_S
 from mesh.daemon.owner.workload_job import WorkloadJob
 from mesh.errors import JobFailed, MeshError, ModelError, NotAllowed, PeerUnreachable, PlanError, RequestError
@@ -38,7 +38,7 @@ from mesh.training.daemon.owner.spec import TrainingSpec
 from mesh.training.daemon.owner.waking import TrainingWaker
 from mesh.training.pipeline.position import StagePosition
 from mesh.wire.v1 import peer_pb2
-from topology import Constraints, Snapshot
+from topology import Snapshot
 from topology.learners import why_not
 from topology.training_stages import TrainingStage
 
@@ -69,7 +69,7 @@ class PipelineSupervisor:
     ) -> None:
         self._job, self._spec, self._view, self._placer = job, spec, view, placer
         self._report, self._transition = report, transition
-        self._constraints = Constraints.parse(job.constraints)
+        self._constraints = job.wanted
         self._waker = TrainingWaker(job, view, lambda: transition(job.state))
         self._last_step = spec.options.rounds * spec.options.steps
         #: Whether the stages have ever been connected, here or at a former owner.

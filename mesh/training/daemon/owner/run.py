@@ -24,8 +24,8 @@ from mesh.daemon.jobs.model import Inspector
 from mesh.daemon.jobs.peers import ClusterView, unheard
 from mesh.daemon.owner.deployment.outcomes import ShardFailed
 from mesh.daemon.owner.deployment.routes import Pair
-from mesh.daemon.owner.job import wire_epoch
 from mesh.daemon.owner.requests.router import NoRequests
+from mesh.daemon.owner.ring_state import wire_epoch
 from mesh.daemon.owner.workload import FREED_S, Workload
 from mesh.daemon.owner.workload_job import WorkloadJob
 from mesh.errors import JobFailed, MeshError, NotAllowed, PeerUnreachable, PlanError, RequestError
@@ -50,7 +50,7 @@ from mesh.training.daemon.owner.strategy import pipeline_for
 from mesh.training.daemon.owner.waking import TrainingWaker
 from mesh.training.options import PIPELINE
 from mesh.wire.v1 import peer_pb2
-from topology import Constraints, Snapshot
+from topology import Snapshot
 from topology.training import TrainingStep, choose, forecast
 
 logger = logging.getLogger(__name__)
@@ -90,7 +90,7 @@ class TrainingRun(Workload):
         self._pipeline: PipelineSupervisor | None = None
         self.requests = NoRequests()
         self._spec = TrainingSpec.read(job.work)
-        self._constraints = Constraints.parse(job.constraints)
+        self._constraints = job.wanted
         self._view = view
         self._report = TrainingReport(self._spec.options.rounds, self._spec.options.strategy, job.report)
         self._groups = SiteGroups(job, self._spec, view, self._report.warn)

@@ -12,7 +12,6 @@ from mesh.errors import EMPTY_DATA, MeshError, NotAllowed, PeerUnreachable, Requ
 from mesh.training.daemon.owner.spec import TrainingSpec
 from mesh.training.sharded.part import DEVICES
 from mesh.wire.v1 import peer_pb2
-from topology import Constraints
 from topology.learners import device_groups, why_not
 from topology.placement import StageTrust
 from topology.snapshot import Snapshot
@@ -31,7 +30,7 @@ class SiteGroups:
         self._spec = spec
         self._view = view
         self._warn = warn
-        self._constraints = Constraints.parse(job.constraints)
+        self._constraints = job.wanted
         #: By site, the bytes to reserve on each device.
         self._groups: dict[str, Mapping[str, int]] = {}
         #: The sites at which the training has failed on several devices.

@@ -17,7 +17,7 @@ from mesh.training.daemon.owner.placement import Planner, StagePlacer
 from mesh.training.daemon.owner.report import TrainingReport
 from mesh.training.daemon.owner.spec import TrainingSpec
 from mesh.training.options import PIPELINE
-from topology import Constraints, ModelSpec
+from topology import ModelSpec
 
 
 async def pipeline_for(
@@ -34,7 +34,7 @@ async def pipeline_for(
     `model` is the model's shape if it was just inspected, and None at a later owner, which finds the choice in
     `job.work`. Raises PlanError or RequestError if a pipeline was asked for and cannot be had.
     """
-    spec, constraints = TrainingSpec.read(job.work), Constraints.parse(job.constraints)
+    spec, constraints = TrainingSpec.read(job.work), job.wanted
 
     def supervisor(chosen: TrainingSpec, shape: ModelSpec) -> PipelineSupervisor:
         placer = StagePlacer(chosen, shape, constraints, planner, job.owner)

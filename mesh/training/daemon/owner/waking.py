@@ -10,7 +10,7 @@ from mesh.daemon.jobs.rights import User
 from mesh.daemon.jobs.sleepers import awaited, cheapest
 from mesh.daemon.owner.workload_job import WorkloadJob
 from mesh.errors import MeshError
-from topology import Constraints, Snapshot
+from topology import Snapshot
 from topology.placement import placement
 
 logger = logging.getLogger(__name__)
@@ -27,7 +27,7 @@ class TrainingWaker:
         sleepers = {each.name for each in self._view.sleepers.known() if not each.obstacle}.intersection(named)
         if sleepers:
             snapshot = self._view.sleepers.added(self._view.snapshot(), sleepers)
-            wanted = sleepers & placement(snapshot, Constraints.parse(self._job.constraints)).weights
+            wanted = sleepers & placement(snapshot, self._job.wanted).weights
 
             async def has_all(snapshot: Snapshot) -> bool:
                 return wanted <= {site.name for site in snapshot.sites if not site.drained}
