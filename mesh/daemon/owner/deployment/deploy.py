@@ -211,7 +211,7 @@ def _ring_assignments(live: LiveEpoch, spec: EpochSpec, draft: Assignment | None
     constraints, protocol = ring.wanted, ring_protocol(view, plan)
     parts = assignments(plan, job=ring.id, epoch=live.epoch, model=shown(ring.model), content=ring.content)
     parts = {key: replace(part, tells_held=constraints.mirror, protocol=protocol) for key, part in parts.items()}
-    on_disk = disk_sites(plan.sites, constraints, job.owner)
+    on_disk = disk_sites(plan.sites, constraints, ring.owner)
     for shard in plan.shards:
         parts[shard.key] = replace(parts[shard.key], disk_tier=shard.site in on_disk)
     snapshot = view.recent() if spec.holdings else view.snapshot()
