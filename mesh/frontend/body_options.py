@@ -16,11 +16,11 @@ from pydantic import BaseModel, Field, StrictBool, StrictInt
 from mesh.errors import RequestError
 from mesh.frontend.forms import unsupported
 from mesh.models.text.chat_prompt import EFFORTS, SWITCHES
-from mesh.protocol.options import KEYS
+from mesh.protocol.options import KEYS, NO_MAX_TOKENS
 from mesh.wire.v1 import mesh_pb2
 
 #: No limit: the job's context ends the answer.
-UNBOUNDED = 2**32 - 1
+UNBOUNDED = NO_MAX_TOKENS
 #: Options that are not supported, with the values that change nothing (besides null, zero and empty ones).
 _UNSUPPORTED: Mapping[str, tuple[object, ...]] = {
     **dict.fromkeys(("functions", "previous_response_id", "conversation", "background", "suffix", "audio"), ()),

@@ -26,6 +26,8 @@ MESSAGE_KEYS = ("name", "tool_calls", "tool_call_id", "reasoning_content")
 
 #: The longest name of a user, and the highest priority (as of jobs).
 MAX_USER_CHARACTERS, MAX_PRIORITY = 512, 100
+#: The `max_tokens` of a request that gives none.
+NO_MAX_TOKENS = 2**32 - 1
 #: Values of `draft`.
 DRAFTS = ("auto", "off")
 #: Values of `think` beside True and False.

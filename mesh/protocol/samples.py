@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Annotated, Final, NamedTuple
 
 from msgspec import Meta
 
-from mesh.common.codec import Natural, Positive
+from mesh.common.codec import Natural, Positive, decode
 
 #: The workload of a `PrepareRequest` that recomputes a sample.
 RECOMPUTE: Final = "recompute"
@@ -16,6 +17,16 @@ SAMPLE_MARK: Final = ".verify:"
 SAMPLE_ROWS, DECODED_ROWS = 32, 8
 #: The largest packed sample: input and output, 4 bytes an element, for rows of 30,000 elements.
 MAX_SAMPLE_BYTES: Final = 15 << 19
+
+
+def verdict_as_addresses(verdict: bytes) -> dict[str, bytes]:
+    """The reply to a `RECOMPUTE`. It takes the place of a shard's addresses, because only those end the call."""
+    return {RECOMPUTE: verdict}
+
+
+def verdict_in(addresses: Mapping[str, bytes]) -> tuple[float, float]:
+    """The distance and the tolerance in such a reply. Raises Malformed."""
+    return decode(addresses.get(RECOMPUTE, b""), tuple[float, float])
 
 
 class StageSample(NamedTuple):

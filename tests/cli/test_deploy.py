@@ -175,3 +175,10 @@ def test_systemd_hears_that_the_peer_is_ready_and_lives(tmp_path, monkeypatch):
         trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
         manager.setblocking(False)
         assert [manager.recv(100) for _ in range(4)] == [b"READY=1", *[b"WATCHDOG=1"] * 3]
+
+
+def test_a_line_break_in_a_folder_does_not_get_into_the_compose_file(capsys, monkeypatch):
+    monkeypatch.setenv("HF_HOME", "/models\nname: other")
+    assert main(["deploy", "compose"]) != 0
+    out, error = capsys.readouterr()
+    assert not out and "set HF_HOME" in error

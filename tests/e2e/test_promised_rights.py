@@ -1,5 +1,6 @@
 """What the manual promises about who uses a job, who ends it and who sees its prompts. Public interfaces only."""
 
+import json
 import shutil
 from contextlib import contextmanager
 
@@ -13,6 +14,8 @@ from mesh.cli import main
 from mesh.client import aio
 from mesh.client.admin import Admin
 from mesh.rpc.channel import Connection
+from mesh.rpc.credentials import api_key
+from mesh.wire.v1.identity_pb2 import Quota
 from simulations.processes import SiteSpec
 
 pytestmark = pytest.mark.e2e
@@ -124,6 +127,55 @@ def test_joining_a_job_and_withdrawing_does_not_end_it_for_others(fleet):
                 joined.cancel(**how)
                 assert joined.id == job.id and len(stream.result().token_ids) == 200
             assert (job.refresh().state, job.last.keep_alive_s) == ("ready", 300)
+
+
+def key_of(fleet, name, quota=None):
+    """The header with a new user's API key for the hub."""
+    with Admin(fleet.address("hub")) as admin:
+        key = api_key(admin.create_token(name, "submit", 3600, quota), fleet.address("hub"))
+    return {"authorization": f"Bearer {key}"}
+
+
+def complete(fleet, site, headers=None, **body):
+    url, body = f"http://{fleet.http_address(site)}/v1/completions", {"model": "tiny", "prompt": "hello", **body}
+    return httpx.stream("POST", url, json=body, headers=headers, timeout=WAIT_S)
+
+
+def usage(*arguments, **body):
+    with complete(*arguments, **body) as reply:
+        return json.loads(reply.read())["usage"]
+
+
+def test_an_answer_without_max_tokens_ends_with_a_minute_of_its_quota(fleet):
+    key = key_of(fleet, "max", Quota(tokens_per_minute=50))
+    assert usage(fleet, "hub", key, max_tokens=-1, ignore_eos=True)["completion_tokens"] == 50
+
+
+def test_a_stream_whose_token_is_revoked_ends_with_an_error_that_the_audit_explains(fleet, capsys, monkeypatch):
+    monkeypatch.setenv("MESH_PEER", fleet.address("hub"))
+    key = key_of(fleet, "eve")
+    assert main(["token", "list", "--json"]) == 0
+    (token,) = (each["id"] for each in json.loads(capsys.readouterr().out)["tokens"] if each["name"] == "eve")
+    with complete(fleet, "hub", key, stream=True, n=8, **LONG) as reply:
+        next(lines := reply.iter_lines())
+        assert main(["revoke", "--token-id", token]) == 0
+        last = [line for line in lines if line.startswith("data: {")][-1]
+    assert "token of eve was revoked" in json.loads(last.removeprefix("data: "))["error"]["message"]
+    capsys.readouterr()
+    assert main(["cluster", "audit", "--json"]) == 0 and token in capsys.readouterr().out
+
+
+def test_only_requests_with_the_same_cache_salt_share_a_prefix(fleet):
+    with mesh.connect(fleet.address("hub")) as hub:
+        assert status_at(fleet, "kim", hub.submit("tiny")) == 200
+    used = [usage(fleet, "kim", prompt=SECRET * 20, max_tokens=1, cache_salt=salt) for salt in ("ann", "bob", "ann")]
+    assert [each["prompt_tokens_details"]["cached_tokens"] > 0 for each in used] == [False, False, True]
+
+
+def test_undraining_a_paused_site_says_that_it_stays_paused(fleet, capsys):
+    for command, told in (("pause", "stays paused"), ("resume", "takes new work again")):
+        assert main([command, "--peer", fleet.address("hub")]) == 0
+        assert main(["undrain", "hub", "--peer", fleet.address("hub")]) == 0 and told in capsys.readouterr().err
 
 
 def test_a_client_that_loses_its_peer_takes_prompts_only_where_the_constraints_allow(fleet, monkeypatch):

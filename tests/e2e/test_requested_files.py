@@ -4,6 +4,7 @@ import hashlib
 import json
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 
 import httpx
 import pytest
@@ -13,6 +14,8 @@ from ollama_store import create
 
 import mesh
 from mesh.cli import main
+from mesh.client.admin import Admin
+from mesh.wire.v1.identity_pb2 import Quota
 from simulations.processes import Fleet, SiteSpec, wait_converged
 
 pytestmark = pytest.mark.e2e
@@ -139,6 +142,44 @@ def test_the_context_follows_the_prompt_and_num_ctx_as_far_as_there_is_room(flee
     assert "the model allows 32768, but the mesh has no room" in ask(fleet, "b", "laptop", "x" * 30_000)["error"]
 
 
+def test_a_model_that_has_evicted_another_takes_the_same_long_prompt(fleet):
+    for name in "aba":
+        assert ask(fleet, name, "laptop", "x" * 2970, num_ctx=4096) == name
+        assert loaded(fleet, "laptop").keys() == {name}
+
+
+def test_keep_alive_0_unloads_a_pinned_model(fleet):
+    assert [ask(fleet, "a", keep_alive=seconds) for seconds in (-1, 0)] == [*"aa"]
+    until(lambda: not loaded(fleet))
+
+
+def test_a_longer_context_grows_a_submitted_job_and_starts_no_second_copy(fleet):
+    assert ask(fleet, "b") == "b"
+    with mesh.connect(fleet.address("home")) as home:
+        job = home.submit("a", name="granite").wait(WAIT_S)
+        assert job.plan.context < 4096
+        assert home.submit("granite", constraints={"context": 4096}).wait(WAIT_S).id == job.id
+    until(lambda: list(loaded(fleet, "laptop").values()) == [4096])
+    assert ask(fleet, "granite", "laptop", "x" * 2920) == "a"
+
+
+def test_a_prompt_evicts_only_within_its_callers_quota(fleet):
+    assert [ask(fleet, name) for name in "ab"] == [*"ab"]
+    with Admin(address := fleet.address("home")) as admin, mesh.connect(address) as home:
+        for name, quota, left in (
+            ("guest", Quota(memory_bytes=1), {"a", "b"}),
+            ("poor", Quota(memory_bytes=1 << 20), {"a", "b"}),
+            ("rich", Quota(memory_bytes=1 << 30), {"b"}),
+        ):
+            (job := home.job("b")).grant(name)
+            with (
+                mesh.connect(address, token=admin.create_token(name, "submit", 3600, quota)) as user,
+                pytest.raises(mesh.RequestError, match="context") if "a" in left else nullcontext(),
+            ):
+                user.job(job.id).generate("x" * 3500, max_tokens=1)
+            assert loaded(fleet).keys() == left
+
+
 def test_of_two_files_of_one_name_the_named_file_answers(fleet, root):
     for name in ("bob/Law/same", "ann/Poet/same"):
         assert ask(fleet, root / "home" / f"{name}.gguf") == ask(fleet, f"{name}.gguf") == FILES[name]
@@ -206,13 +247,17 @@ def test_a_chat_loses_turns_only_where_the_context_cannot_grow(fleet):
 
 
 def test_a_withheld_model_is_listed_and_runs_at_home_although_another_site_is_faster(root):
-    own = {"models": str(root / "laptop"), "withhold": ["own*"]}
-    fast = SiteSpec("fast", (DEVICE,), settings={"models": str(root / "ollama")})
+    names, weights = {"own", *(f"more{number}" for number in range(60))}, write(root / "many" / "own.gguf", "i")
+    for name in names - {"own"}:  # more than gossip announces
+        weights.with_stem(name).write_bytes((root / "pirates.gguf").read_bytes())
+    own, fast = {"models": str(weights.parent), "withhold": ["own*"]}, SiteSpec("fast", (DEVICE,))
     sites = [SiteSpec("home", ("cpu,threads=1,memory=20MiB,flops=1e7,bandwidth=1e7",), settings=own), fast]
     with Fleet(sites, http=True, identities=True, settings={"probes": False}) as fleet:
         wait_converged(fleet, "home", WAIT_S)
         with mesh.connect(fleet.address("home")) as home:
-            assert [each["name"] for each in home.models()["sites"][0]["models"]] == ["own"]
+            assert {each["name"] for each in home.models()["sites"][0]["models"]} == names
+            with pytest.raises(mesh.MeshError, match="home withholds"):  # although the file is on the same machine
+                home.submit("own", "auto", {"sites": "fast"}).wait(WAIT_S)
             assert home.submit("own", "auto", {"min_latency": "low"}).wait(WAIT_S).plan.sites == ("home",)
         until(lambda: loaded(fleet, "fast"))
         assert ask(fleet, "own", "fast") == "i"

@@ -177,7 +177,7 @@ def audit(
     from mesh.identity.authority.audit import AuditLog
     from mesh.identity.folders import AUTHORITY, has_authority
 
-    where = _data_dir(site, data_dir)
+    where = _authority_dir(site, data_dir)
     if not has_authority(where):
         raise ConfigError(f"{where}: the cluster's authority is not here; `mesh members` shows where it is")
     log = AuditLog(where / AUTHORITY)
@@ -211,6 +211,21 @@ def _data_dir(site: str | None, data_dir: str | None) -> Path:
         site = recalled({}, _without_listeners(), None).get("site")
     given = {"site": site, "data_dir": data_dir}
     return load({key: value for key, value in given.items() if value is not None}, _without_listeners()).data_dir
+
+
+def _authority_dir(site: str | None, data_dir: str | None) -> Path:
+    """As `_data_dir`; but if the default holds no authority, the directory of the running peer that does."""
+    from mesh.identity.folders import has_authority
+    from mesh.rpc.address import resolve
+    from mesh.rpc.running import running, running_at
+
+    where = _data_dir(site, data_dir)
+    if data_dir is not None or has_authority(where):
+        return where
+    peers = [running_at(resolve(None))] if os.environ.get("MESH_PEER") else running()
+    folders = [Path(each.data_dir) for each in peers if each is not None and site in (None, each.site)]
+    folders = list(filter(has_authority, folders))
+    return folders[0] if len(folders) == 1 else where
 
 
 def _without_listeners() -> dict[str, str]:

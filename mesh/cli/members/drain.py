@@ -39,10 +39,16 @@ def _set(site: str, peer: str | None, *, drained: bool, json: bool) -> None:
     from mesh.cli.members.administrator import Administrator
     from mesh.client.blocking import Mesh
 
+    def change(other: Mesh) -> bool:
+        other.drain(drained)
+        return not drained and bool(other.status().get("paused"))
+
     with Mesh(peer) as mesh:
-        Administrator(mesh, "drain").at(_address(mesh, site), lambda other: other.drain(drained))
+        stays_paused = Administrator(mesh, "drain").at(_address(mesh, site), change)
     if json:
         print_json({"site": site, "drained": drained})
+    elif stays_paused:
+        note(f"{site} is not drained, but stays paused: `mesh status` there says until when")
     else:
         note(f"{site} is drained: its jobs move away" if drained else f"{site} takes new work again")
 

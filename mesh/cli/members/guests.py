@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -35,13 +36,15 @@ def add(
     """
     from mesh.client.admin import Admin
     from mesh.client.blocking import Mesh
+    from mesh.identity.users.quota import Quota
     from mesh.rpc.credentials import api_key
-    from mesh.wire.v1.identity_pb2 import Quota
+    from mesh.wire.v1 import identity_pb2
 
     ttl_s = seconds(ttl)
     with Admin(peer) as admin, Mesh(peer) as mesh:
         # The token comes first: no port opens at a site that cannot create one.
-        key = api_key(admin.create_token(name, "submit", ttl_s, Quota.of_guest()), mesh.address)
+        quota = identity_pb2.Quota(**asdict(Quota.of_guest()))
+        key = api_key(admin.create_token(name, "submit", ttl_s, quota), mesh.address)
         port = admin.open_guest_port(address)
         models = _grant_shared(mesh, name)
     if json:

@@ -122,6 +122,9 @@ def _account() -> dict[str, object]:
     """
     data = Path(os.environ.get("XDG_DATA_HOME") or Path.home() / ".local/share") / "isthmus"
     hub = Path(os.environ.get("HF_HOME") or Path.home() / ".cache/huggingface")
+    for variable, folder in (("XDG_DATA_HOME", data), ("HF_HOME", hub)):
+        if not str(folder).isprintable():  # a line break would end the comment that names it
+            raise ConfigError(f"{str(folder)!r} has a control character: set {variable} to another folder")
     return {
         "uid": os.getuid(),
         "gid": os.getgid(),

@@ -34,7 +34,7 @@ from mesh.daemon.jobs.drafts import FILES
 from mesh.daemon.jobs.peers import LoadedShard, ProgressListener, unheard
 from mesh.devices.local import LocalDevice
 from mesh.errors import MeshError, PeerUnreachable, PlanError, WorkerError, is_device_fault
-from mesh.protocol.samples import RECOMPUTE
+from mesh.protocol.samples import RECOMPUTE, verdict_as_addresses
 from mesh.protocol.worker import BACKGROUND_ROLES
 from mesh.wire.v1 import peer_pb2
 
@@ -110,7 +110,7 @@ class PeerService:
             )
             return LoadedShard({FILES: b""})  # an event with addresses ends the call
         if request.workload == RECOMPUTE:
-            return LoadedShard({RECOMPUTE: await self._recompute(request, job, local, progress)})
+            return LoadedShard(verdict_as_addresses(await self._recompute(request, job, local, progress)))
         if request.workload:
             reserve = partial(self._reserved_for_workload, request, job, progress)
             return await self._supervisor.workload(request.workload).prepare(request, job, reserve, progress)

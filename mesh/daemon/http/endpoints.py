@@ -19,7 +19,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from mesh.common.concurrency import run_all
 from mesh.daemon.http import models
 from mesh.daemon.http.choice import ChoiceState, Piece
-from mesh.daemon.http.events import LAST_EVENT_ID, Event, EventIds, EventStream, Framing, response_id_of
+from mesh.daemon.http.events import LAST_EVENT_ID, OPEN_STREAM, Event, EventIds, EventStream, Framing, response_id_of
 from mesh.daemon.http.middleware import AuthenticatedRequest, AuthMiddleware
 from mesh.daemon.http.monitoring.traces import traced
 from mesh.daemon.http.slow_answers import SlowAnswer
@@ -333,6 +333,7 @@ class ApiHandlers:
             for count, piece in enumerate(new, start=1):
                 await write(index, response.part(index, piece, choice.finish_reason if count == len(new) else None))
 
+        call.request.scope[OPEN_STREAM] = stream
         failure = None
         async with trio.open_nursery() as nursery:
             nursery.start_soon(stream.beat)

@@ -19,6 +19,8 @@ from starlette.types import Send
 from mesh.errors import RequestError
 
 LAST_EVENT_ID = "last-event-id"
+#: The key of a request's ASGI scope that holds its `EventStream`, so that a revocation can end that with an error.
+OPEN_STREAM = "isthmus.stream"
 _EVENT_ID = re.compile(r"([0-9a-f]{24}):([0-9]{1,9}(?:\.[0-9]{1,9})*)")
 UNBUFFERED = [
     (b"cache-control", b"no-cache"),
@@ -124,6 +126,11 @@ class EventStream:
             await trio.sleep_until(self._due_s)
             if trio.current_time() >= self._due_s:
                 await self.waiting()
+
+    async def fail(self, error: Exception) -> None:
+        """Finish the response with an error event."""
+        await self.event(self._framing.error(error))
+        await self.end()
 
     async def end(self) -> None:
         """Finish the streamed HTTP response."""

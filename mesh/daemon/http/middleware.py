@@ -18,11 +18,12 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from mesh.daemon.http.errors import BodyLate, BodyTooLarge, Describe, described, failure
+from mesh.daemon.http.events import BEAT_S, OPEN_STREAM
 from mesh.daemon.http.server import HTTP_CLIENT, HttpClient
 from mesh.daemon.services.open_calls import OpenCalls
 from mesh.daemon.services.slots import Slots
 from mesh.daemon.trust.guard import Caller, Guard, check
-from mesh.errors import MeshError, NotAllowed
+from mesh.errors import IdentityError, MeshError, NotAllowed
 from mesh.identity.users.access import BEARER, KEY_PREFIX
 from mesh.identity.users.tokens import LOCAL
 from mesh.rpc.credentials import AUTHORIZATION
@@ -139,6 +140,9 @@ class GuardedRoute:
                 _log.exception("a request over HTTP failed")
             if not begun:
                 await failure(error, self._describe)(scope, receive, send)
+            elif isinstance(error, IdentityError) and OPEN_STREAM in scope:
+                with trio.move_on_after(BEAT_S):
+                    await scope[OPEN_STREAM].fail(error)
 
 
 async def _unless_gone(receive: Receive, work: Callable[[], Awaitable[None]]) -> None:

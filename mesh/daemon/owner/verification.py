@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any, Final
 
-from mesh.common.codec import Malformed, decode, encode
+from mesh.common.codec import Malformed, encode
 from mesh.daemon.jobs.peers import ClusterView, load_shard, unheard
 from mesh.daemon.owner.deployment.deploy import pack
 from mesh.daemon.owner.job import OwnedJob
@@ -23,7 +23,7 @@ from mesh.daemon.owner.ring_state import wire_epoch
 from mesh.errors import MeshError, PeerBusy, RequestError, WorkerError
 from mesh.protocol.assignment import Assignment, assignments
 from mesh.protocol.pooling import pooling_request
-from mesh.protocol.samples import DECODED_ROWS, RECOMPUTE, SAMPLE_MARK, SAMPLE_ROWS, StageSample
+from mesh.protocol.samples import DECODED_ROWS, RECOMPUTE, SAMPLE_MARK, SAMPLE_ROWS, StageSample, verdict_in
 from mesh.sampling import SamplingParams
 from mesh.weights.locate import shown
 from mesh.wire.v1 import mesh_pb2, peer_pb2
@@ -203,8 +203,8 @@ async def _recomputed(
     async with view.peer(site).events(peer_pb2.EventsRequest(job=part.job, epoch=epoch)):  # the worker's lease
         reply = await load_shard(view, site, request, part, unheard)
     try:
-        distance, tolerance = decode(reply.addresses[RECOMPUTE], tuple[float, float])
-    except (KeyError, Malformed):
+        distance, tolerance = verdict_in(reply.addresses)
+    except Malformed:
         raise WorkerError("its answer is malformed") from None
     # JSON has no infinity.
     return {"differs": not distance <= tolerance, "distance": min(1e9, distance), "tolerance": min(1e9, tolerance)}

@@ -136,7 +136,7 @@ class Library:
         Raises ModelError, and NotAllowed for all but administrators, because that cache has no limit.
         """
         user, site = user_of(caller, self._view.site), self._view.site
-        if not user.administrator:
+        if not user.may_pull:
             raise NotAllowed(f"only an administrator may pull a model to {site}: `mesh submit {name:.200}` serves it")
         model = await self._directory.resolve(name, user)
         if not (repository_of(model) and self._weights.hub_models.online):

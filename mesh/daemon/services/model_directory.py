@@ -16,7 +16,8 @@ import trio
 
 from mesh.daemon.host.prefixes import SitePrefixes
 from mesh.daemon.host.weights.contents import on_disk
-from mesh.daemon.host.weights.holdings import ROOT_BYTES, models_below
+from mesh.daemon.host.weights.hashing import hashing_request
+from mesh.daemon.host.weights.holdings import models_below
 from mesh.daemon.host.weights.weights import SiteWeights
 from mesh.daemon.jobs.published import Elsewhere
 from mesh.daemon.jobs.rights import User
@@ -36,7 +37,6 @@ from mesh.processes.libraries import has_pytorch
 from mesh.protocol.job_states import JobState
 from mesh.weights.calls import RemoveModels
 from mesh.weights.locate import places, root_of, shown, there
-from mesh.wire.v1 import peer_pb2
 
 logger = logging.getLogger(__name__)
 
@@ -121,7 +121,7 @@ class ModelDirectory:
 
     async def on_request(self, user: User) -> list[str]:
         """The names of the models that a request of the user loads at this peer."""
-        return sorted(await self.held(user)) if self.keep_alive_s and user.quota.allows_jobs else []
+        return sorted(await self.held(user)) if self.keep_alive_s and user.may_load else []
 
     def lacking_pytorch(self) -> set[str]:
         """The held models that cannot be submitted here, because it takes PyTorch to inspect them."""
@@ -195,8 +195,7 @@ class ModelDirectory:
         if not unhashed or self._has_root(model) or await on_disk(model, partial(self._can_open, model)):
             return
         site, name, size_bytes = unhashed[0]
-        # Asked for an unknown root hash, a site hashes its folders of that name, and then refuses the request.
-        request = peer_pb2.WeightsRequest(root=bytes(ROOT_BYTES), site=self._weights.site, name=name)
+        request = hashing_request(self._weights.site, name)
         with trio.move_on_after(min(HASH_S + size_bytes / HASH_BYTES_PER_S, MAX_HASH_S)):
             while not self._has_root(model):
                 try:

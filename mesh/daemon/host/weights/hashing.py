@@ -8,15 +8,25 @@ from collections.abc import Awaitable, Callable, Sequence
 import trio
 
 from mesh.daemon.host.weights.fetches import SCAN_S
+from mesh.daemon.host.weights.holdings import ROOT_BYTES
 from mesh.daemon.host.weights.local_models import LocalModels
 from mesh.daemon.host.weights.store_process import StoreProcess
 from mesh.errors import MeshError
 from mesh.weights.calls import ScanFolder
+from mesh.wire.v1 import peer_pb2
 
 logger = logging.getLogger(__name__)
 
 #: How soon a found file is inspected again. A site that waits for its root asks twice a second.
 AGAIN_S = 30.0
+
+
+def hashing_request(site: str, name: str) -> peer_pb2.WeightsRequest:
+    """The request by which `site` has another site hash its model of this name.
+
+    It asks for a root that no model has. Sites of every release hash their files of that name, and then refuse it.
+    """
+    return peer_pb2.WeightsRequest(root=bytes(ROOT_BYTES), site=site, name=name)
 
 
 class FolderHasher:

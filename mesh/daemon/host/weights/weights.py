@@ -25,8 +25,8 @@ from mesh.daemon.host.weights.contents import InspectedModels, ModelContent, Wei
 from mesh.daemon.host.weights.draft_search import DraftSearch
 from mesh.daemon.host.weights.fetches import SCAN_S, TICKET_S, Fetches, HolderView, Remote
 from mesh.daemon.host.weights.files import FileExchange
-from mesh.daemon.host.weights.hashing import FolderHasher
-from mesh.daemon.host.weights.holdings import MAX_HELD, ROOT_BYTES, has_root, size_of
+from mesh.daemon.host.weights.hashing import FolderHasher, hashing_request
+from mesh.daemon.host.weights.holdings import MAX_HELD, has_root, size_of
 from mesh.daemon.host.weights.hub_models import HubModels, load_outline
 from mesh.daemon.host.weights.local_models import LocalModels, matches
 from mesh.daemon.host.weights.names import ModelNames
@@ -322,7 +322,7 @@ class SiteWeights:
                 f"the files of {content.path} change while they are read: try again when they are complete"
             )
         self._contents.note(content)
-        if content.path and self._beside is not None:
+        if content.path and self._beside is not None and not info.is_withheld:
             await trio.to_thread.run_sync(self._beside.note, content.word, content.path)
         return replace(info, content=content.word, tokenizer=tokenizer)
 
@@ -335,11 +335,9 @@ class SiteWeights:
         return root
 
     async def _ask_to_hash(self, site: str, name: str) -> None:
-        """Have another site hash its model of this name, by asking for an unknown root hash. Raises MeshError."""
+        """Have another site hash its model of this name. Raises MeshError."""
         assert self._peer is not None, "a job is planned after the network is there"
-        await self._peer(site).weights(
-            peer_pb2.WeightsRequest(root=bytes(ROOT_BYTES), site=self.site, name=name), TICKET_S
-        )
+        await self._peer(site).weights(hashing_request(self.site, name), TICKET_S)
 
     async def adopt(self, model: str, info: ModelInfo, offer: bytes) -> ModelInfo:
         """Find or fetch the model of a job that this site takes over (`mesh.daemon.owner.succession`).

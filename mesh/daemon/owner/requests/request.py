@@ -26,6 +26,7 @@ from mesh.models.text.reasoning import ReasoningParser, ThinkTags
 from mesh.models.text.stop_strings import StopStrings
 from mesh.protocol.content import image_files
 from mesh.protocol.images import PromptImage, read_images
+from mesh.protocol.options import NO_MAX_TOKENS
 from mesh.wire.v1 import mesh_pb2, peer_pb2
 from topology.constraints import PRIORITIES
 from topology.plan import Plan
@@ -124,6 +125,7 @@ class Request(ABC):
         self.context = 0
         #: Workers' events that `drain` has not taken yet, each with the timings of its pass through the ring.
         self.pending: list[tuple[peer_pb2.TokenEvent, dict[str, Any]]] = []
+        self._longest = message.max_tokens
         self._sampling = prompt["sampling"]
         self._stop_tokens: frozenset[int] = frozenset()
         self._plan: Plan | None = None
@@ -140,8 +142,12 @@ class Request(ABC):
     @property
     def max_tokens(self) -> int:
         """The maximum length of the answer, within the context that the request was admitted with."""
-        wanted = self.message.max_tokens
-        return min(wanted, self.context - len(self.prompt)) if self.context else wanted
+        return min(self._longest, self.context - len(self.prompt)) if self.context else self._longest
+
+    def limit_to(self, tokens_per_minute: int) -> None:
+        """Let an answer without `max_tokens` end with a minute of its user's quota, if the user has one."""
+        if tokens_per_minute and self._longest == NO_MAX_TOKENS:
+            self._longest = max(tokens_per_minute, len(self.tokens) + 1)
 
     @property
     def finished(self) -> bool:
@@ -324,7 +330,7 @@ class TextRequest(Request):
         self.finish_reason, self.pending = event.finish_reason, []
         del self.tokens[self._num_drained :]
         event.timings_json = json.dumps(self._timings())
-        if self.finish_reason == "length" and len(self.tokens) < self.message.max_tokens:
+        if self.finish_reason == "length" and len(self.tokens) < self._longest:
             event.full_context = len(self.prompt) + len(self.tokens)
 
     def _prompt_scores(self, packed: bytes) -> list[list[tuple[int, float]]]:

@@ -171,6 +171,8 @@ class RequestRouter:
             requests = await self._own.prepare(message, user.name, partial(self._grow, message, user, emit))
         finally:
             self._preparing -= 1
+        for request in requests:
+            request.limit_to(user.quota.tokens_per_minute)
         budget = sum(map(self._own.budget, requests))
         spend(budget)
         try:
