@@ -8,7 +8,6 @@ import functools
 import multiprocessing
 import os
 from concurrent.futures import BrokenExecutor, ProcessPoolExecutor
-from dataclasses import replace
 from pathlib import Path
 
 import gguf
@@ -84,7 +83,7 @@ def assignment(path, start=0, end=LAYERS, **changes):
 
     stage = int(start > 0)
     layers = layers_of(str(path), start, end, stage=stage, stages=stage + 1 + (end < LAYERS))
-    return replace(layers, **{"backend": "ggml", "context": 128, "ggml_device": DEVICE, **changes})
+    return layers.changed(**{"backend": "ggml", "context": 128, "ggml_device": DEVICE, **changes})
 
 
 def cpu_tokens(path, prompt, count):

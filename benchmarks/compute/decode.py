@@ -62,7 +62,7 @@ def main() -> None:
 def whole(model: str, dtype: str, threads: int) -> Assignment:
     """The assignment of one CPU that holds the whole model."""
     config: dict[str, Any] = json.loads((Path(model) / "config.json").read_text())
-    return Assignment(
+    return Assignment.of(
         job="benchmark",
         epoch=(1, "benchmark"),
         model=model,

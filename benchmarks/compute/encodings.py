@@ -54,7 +54,7 @@ def predictions(whole: Assignment, tokens: Sequence[int], stages: int, code: str
     outputs = dict.fromkeys(chunks, BatchOutput())
     for index in range(stages):
         first, end = (whole.end * each // stages for each in (index, index + 1))
-        part = replace(whole, stage=index, stages=stages, start=first, end=end, code=code, code_in=code)
+        part = whole.changed(stage=index, stages=stages, start=first, end=end, code=code, code_in=code)
         with closing(GgmlStage.load(part)) as stage:
             for start, chunk in chunks.items():
                 rows = [BatchSlice(1, start, len(chunk), len(chunk), whole.context)]
@@ -79,7 +79,7 @@ def main() -> int:
     options = parser.parse_args()
     config = json.loads((options.folder / "config.json").read_text())
     tokens = Tokenizer.from_file(str(options.folder / "tokenizer.json")).encode(CHAT).ids[: options.tokens]
-    whole = Assignment(
+    whole = Assignment.of(
         job="", epoch=(1, ""), model=str(options.file), dtype="float32", device="cpu", threads=1, memory_bytes=0,
         context=512, stage=0, stages=1, start=0, end=config["num_hidden_layers"], rank=0, size=1,
         kv_heads=(0, config["num_key_value_heads"]), columns=(0, config["intermediate_size"]),

@@ -106,7 +106,7 @@ def _measure(folder: str, options: argparse.Namespace) -> list[dict[str, Any]]:
     found = []
     for steps, way in (("eager", lambda *_: Accelerations()), ("CUDA graphs", graphs), ("as chosen", choose)):
         for stage, last in (("layers", False), ("whole", True)):
-            shard = a if last else replace(a, stages=2, vocabulary=(0, 0))
+            shard = a if last else a.changed(stages=2, vocabulary=(0, 0))
             model = StageModel.load(shard, choose=way)
             step_s = _step_s(model, options, wanted=int(last))
             read_bytes = model.weight_bytes + model.kv_bytes

@@ -154,8 +154,8 @@ def _used_ms(path: str, dtype: str, thirds: int) -> float:
     from mesh.worker.backends.pytorch.stage import StageModel
 
     a = whole(path, dtype, 1)
-    cuts = {key: (0, getattr(a, key)[1] * thirds // 3) for key in ("kv_heads", "columns", "vocabulary")}
-    stage = StageModel.load(replace(a, **cuts))  # type: ignore[arg-type]
+    cuts = {key: (0, getattr(a.shard, key)[1] * thirds // 3) for key in ("kv_heads", "columns", "vocabulary")}
+    stage = StageModel.load(a.changed(**cuts))
     group: Any = None if thirds == 3 else _Nobody()
     times = []
     with torch.inference_mode():

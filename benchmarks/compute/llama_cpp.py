@@ -184,7 +184,7 @@ def whole(path: Path, threads: int, batch: int) -> Assignment:
     place: dict[str, Any] = {"stage": 0, "stages": 1, "start": 0, "end": layers, "device": "cpu", "threads": threads}
     memory: dict[str, Any] = {"memory_bytes": 0, "context": CONTEXT, "requests": batch}
     # The KV cache is float16, as in llama.cpp.
-    return Assignment(job="", epoch=(1, ""), model=str(path), dtype="float16", **shard, **place, **memory)
+    return Assignment.of(job="", epoch=(1, ""), model=str(path), dtype="float16", **shard, **place, **memory)
 
 
 def as_file(model: Path, format: str, folder: Path) -> Path:

@@ -178,13 +178,13 @@ class EmulatedRing:
         whole = _whole(context, requests)
         known_bytes_per_s = link.bytes_per_s if math.isfinite(link.bytes_per_s) else 0.0
         for stage, (cost, process) in enumerate(zip(costs, self.processes, strict=True)):
-            assignment = replace(whole, stage=stage, stages=len(costs), start=stage, end=stage + 1, drafts=drafts)
-            assignment = replace(assignment, onward_s=link.one_way_s, onward_bytes_per_s=known_bytes_per_s)
+            assignment = whole.changed(stage=stage, stages=len(costs), start=stage, end=stage + 1, drafts=drafts)
+            assignment = assignment.changed(onward_s=link.one_way_s, onward_bytes_per_s=known_bytes_per_s)
             backends = {whole.model: TimedBackend(assignment, model, cost, process.compute)}
             self.backends.append(backends[whole.model])
             self.backends[-1].shares_forks &= trees
             if draft is not None and draft.is_head:
-                assignment = replace(assignment, head=True)
+                assignment = assignment.changed(head=True)
                 self.backends[-1].head = (
                     TimedHead(draft.model, draft.cost, process.compute) if assignment.last else None
                 )
@@ -244,4 +244,6 @@ def _whole(context: int, requests: int) -> Assignment:
     shard: dict[str, Any] = {"rank": 0, "size": 1, "kv_heads": (0, 0), "columns": (0, 0), "vocabulary": (0, 0)}
     place: dict[str, Any] = {"stage": 0, "stages": 1, "start": 0, "end": 1, "device": "cpu", "threads": 1}
     memory: dict[str, Any] = {"memory_bytes": 0, "context": context, "requests": requests}
-    return Assignment("emulated", _EPOCH, "target", "float16", protocol=PROTOCOL, **shard, **place, **memory)
+    return Assignment.of(
+        job="emulated", epoch=_EPOCH, model="target", dtype="float16", protocol=PROTOCOL, **shard, **place, **memory
+    )

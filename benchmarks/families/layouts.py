@@ -164,7 +164,7 @@ def _together(stage: list[NativeModel], held: list[Any], x: torch.Tensor, parts:
 
 def assignments(folder: Path, spec: ModelSpec, layout: str) -> list[list[Assignment]]:
     """The layout's assignments, by stage and rank. Raises ModelError if the planner would make no such plan."""
-    whole = Assignment(
+    whole = Assignment.of(
         job="", epoch=(1, ""), model=str(folder), dtype="float32", device="cpu", threads=1, memory_bytes=0, context=64,
         stage=0, stages=1, start=0, end=spec.layers, rank=0, size=1, kv_heads=(0, spec.kv_heads),
         columns=(0, spec.intermediate), vocabulary=(0, spec.vocab), requests=STREAMS,
@@ -175,8 +175,8 @@ def assignments(folder: Path, spec: ModelSpec, layout: str) -> list[list[Assignm
         if spec.layers == 1:
             raise ModelError("cannot be cut between its layers")
         middle = spec.layers // 2
-        first = Assignment(**{**whole.to_dict(), "stages": 2, "end": middle, "vocabulary": (0, 0)})
-        return [[first], [Assignment(**{**whole.to_dict(), "stages": 2, "stage": 1, "start": middle})]]
+        first = Assignment.of(**{**whole.to_dict(), "stages": 2, "end": middle, "vocabulary": (0, 0)})
+        return [[first], [Assignment.of(**{**whole.to_dict(), "stages": 2, "stage": 1, "start": middle})]]
     if spec.heads == 1:
         raise ModelError("its layers are not cut")
     part = 2 if layout == "shards" else 4
@@ -190,4 +190,4 @@ def assignments(folder: Path, spec: ModelSpec, layout: str) -> list[list[Assignm
         {"rank": rank, "size": 2, "heads": q, "kv_heads": kv_span(q, group), "columns": c, "vocabulary": v}
         for rank, (q, c, v) in enumerate(spans)
     ]
-    return [[Assignment(**{**whole.to_dict(), **shard}) for shard in shards]]
+    return [[Assignment.of(**{**whole.to_dict(), **shard}) for shard in shards]]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
 from typing import Any, Final
 
 from mesh.protocol.assignment import Assignment
@@ -28,9 +27,9 @@ def shards_of(whole: Assignment, sharding: Sharding, vocab: int, shares: Sequenc
         return [(first * unit, end * unit) for first, end in cut(total // unit, shares)]
 
     parts = spans(sharding.kv_heads, sharding.kv_head_unit), spans(sharding.columns, sharding.column_unit)
-    whole = replace(whole, size=len(shares), totals=(sharding.kv_heads, sharding.columns))
+    whole = whole.changed(size=len(shares), totals=(sharding.kv_heads, sharding.columns))
     return [
-        replace(whole, rank=rank, kv_heads=heads, columns=columns, vocabulary=tokens)
+        whole.changed(rank=rank, kv_heads=heads, columns=columns, vocabulary=tokens)
         for rank, (heads, columns, tokens) in enumerate(zip(*parts, cut(vocab, shares, unit=32), strict=True))
     ]
 

@@ -11,7 +11,6 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -150,7 +149,7 @@ def load(path: Path, cuts: Sequence[int], **changes: Any) -> list[GgmlStage]:
     """Load a stage between each two of `cuts`, the last with the head. `changes` are those of their assignments."""
     count = len(cuts) - 1
     parts = (layers_of(str(path), cuts[stage], cuts[stage + 1], stage=stage, stages=count) for stage in range(count))
-    return [GgmlStage.load(replace(each, **{"context": 64, "head": True, **changes})) for each in parts]
+    return [GgmlStage.load(each.changed(**{"context": 64, "head": True, **changes})) for each in parts]
 
 
 def own_drafts(stages: Sequence[Backend], count: int = TOKENS) -> tuple[list[int], list[list[int]]]:

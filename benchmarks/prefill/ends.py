@@ -130,7 +130,7 @@ def main() -> None:
                 loop.links.wait(0.02)
         return replies.popleft().check()
 
-    a = Assignment(
+    a = Assignment.of(
         job="benchmark", epoch=_EPOCH, model="", dtype="bfloat16", device="cpu", threads=1, memory_bytes=0,
         context=_CONTEXT, stage=int(stage), stages=2, start=int(stage), end=int(stage) + 1, rank=0, size=1,
         kv_heads=(0, 1), columns=(0, 1), vocabulary=(0, 1), onward_bytes_per_s=float(rate),

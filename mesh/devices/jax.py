@@ -12,7 +12,6 @@ import math
 import sys
 import time
 from collections.abc import Callable
-from dataclasses import replace
 from typing import Final
 
 from mesh.devices import stacks
@@ -107,7 +106,7 @@ class EqualLayers:
             return Layer(input_norm=norm, post_norm=norm, q_norm=None, k_norm=None, **matrices)
 
         weights = JaxWeights(tuple(layer() for _ in range(layers)), None, None, None)
-        own = replace(assignment, dtype=self._dtype, wire_dtype="float32")
+        own = assignment.changed(dtype=self._dtype, wire_dtype="float32")
         return JaxStage(own, stacks.shape(size, layers), weights, device)
 
 

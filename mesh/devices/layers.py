@@ -228,7 +228,7 @@ def stack(  # noqa: PLR0917 - what to build, and one thing to do with it
 
     groups, columns = sample.kv_heads // sample.share, sample.columns // sample.share
     shape = stacks.shape(stacks.Size(sample.hidden, sample.kv_heads, sample.columns), layers)
-    assignment = Assignment(
+    assignment = Assignment.of(
         job="calibration",
         epoch=(0, ""),
         model="",

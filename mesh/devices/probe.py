@@ -79,8 +79,7 @@ def write_model(folder: Path) -> None:
 
 def logits(request: ProbeRequest) -> list[float]:
     """Run the self-test's tiny model, and return its logits after prefill and each decode step as one flat list."""
-    whole = replace(
-        stacks.middle_stage(_LAYERS, request.torch_device, request.threads, request.ggml_device),
+    whole = stacks.middle_stage(_LAYERS, request.torch_device, request.threads, request.ggml_device).changed(
         model=request.model,
         stage=0,
         stages=1,

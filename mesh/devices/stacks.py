@@ -139,7 +139,7 @@ def step_s(stage: Backend, rows: int, clock: Callable[[], float]) -> float:
 def middle_stage(layers: int, device: str, threads: int, ggml_device: str = "") -> Assignment:
     """The assignment of a middle pipeline stage for calibration: layers only, with no embedding or LM head."""
     nothing = (0, 0)
-    return Assignment(
+    return Assignment.of(
         job="calibration",
         epoch=(0, ""),
         model="",

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, field, fields, replace
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields, replace
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from msgspec import Meta
@@ -33,9 +34,89 @@ _Figure = Annotated[float, Meta(ge=0, le=1e18)]
 
 
 @dataclass(frozen=True, slots=True)
+class ShardSlices:
+    """The parts of each layer, and of the vocabulary, that one shard of a stage computes."""
+
+    kv_heads: _Span
+    columns: _Span
+    vocabulary: _Span
+    #: The range of query heads. None means all query heads that use the shard's KV heads.
+    heads: _Span | None = None
+    #: For one of llama.cpp's shards: the totals of which `kv_heads` and `columns` are ranges. Otherwise empty.
+    totals: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class LinkSettings:
+    """How a stage's hidden states travel, and how fast."""
+
+    #: The dtype of the tensors that shards and stages exchange; empty for `dtype`.
+    wire_dtype: _Word = ""
+    #: The lossy quantisation of the hidden states that the stage sends; empty for none.
+    code: _Word = ""
+    #: The lossy quantisation of the hidden states that the stage receives; empty for none.
+    code_in: _Word = ""
+    #: The bandwidth of the link to the next stage; 0 within a site or if unknown.
+    onward_bytes_per_s: _Figure = 0.0
+    #: Half the round-trip time of that link. The stage after the last one is the first.
+    onward_s: Annotated[float, Meta(ge=0, le=MAX_DELAY_S)] = 0.0
+    #: For the first stage: the seconds of one row on the ring's slowest link; 0 if unknown.
+    link_row_s: _Figure = field(default=0.0, compare=False)
+
+
+@dataclass(frozen=True, slots=True)
+class DraftSettings:
+    """A worker's part in speculative decoding."""
+
+    #: Whether speculative decoding is enabled.
+    drafts: bool = True
+    #: Whether the draft model may be trained on completions. The site's operator decides that.
+    learns: bool = False
+    #: Whether the ring drafts with the model's own head. Its last stage then runs that.
+    head: bool = False
+    #: For the last stage, if that head is in a file of its own: its `model` and its `content`.
+    head_model: Annotated[str, Meta(max_length=1024)] = ""
+    head_content: _Content = ""
+    #: The layers, ascending, whose inputs the head reads. Each row carries those behind it to the last stage.
+    taps: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class CacheSettings:
+    """The format of a shard's KV cache, and the disk tier of its prefix cache."""
+
+    #: The format of a ggml stage's KV cache: "q8_0", or empty for float16.
+    cache_format: _Word = ""
+    #: Whether the job lets this shard use the prefix cache's disk tier.
+    disk_tier: bool = field(default=False, compare=False)
+    #: The fields of the site's `mesh.common.prefix_folder.PrefixFolder`; empty if it has none. The host fills it in.
+    prefix_folder: tuple[Any, ...] = field(default=(), compare=False)
+    #: The bytes that the ring's slowest link carries while the ring prefills one position.
+    fetch_bytes_per_row: _Figure = field(default=0.0, compare=False)
+
+
+_GROUPS: Final = {"shard": ShardSlices, "link": LinkSettings, "drafting": DraftSettings, "cache": CacheSettings}
+_GROUP_OF: Final = {each.name: group for group, kind in _GROUPS.items() for each in fields(kind)}
+#: The keys of release 0.2, in its order. Any other is sent only if it is set, so its default has to be empty.
+_ALWAYS_SENT: Final = (
+    "job", "epoch", "model", "dtype", "device", "threads", "memory_bytes", "context", "stage", "stages", "start", "end",
+    "rank", "size", "kv_heads", "columns", "vocabulary", "requests", "wire_dtype", "code", "code_in", "heads",
+    "onward_bytes_per_s", "onward_s", "content", "backend", "format", "draft", "drafts", "learns", "tells_held",
+    "protocol", "spare_bytes", "all_on_gpus",
+)  # fmt: skip
+
+
+def grouped(flat: Mapping[str, Any]) -> dict[str, Any]:
+    """Move the wire's keys into one dict for each group of `Assignment`. Other keys stay where they are."""
+    groups = {group: {key: flat[key] for key in flat if _GROUP_OF.get(key) == group} for group in _GROUPS}
+    return {key: value for key, value in flat.items() if key not in _GROUP_OF} | groups
+
+
+@dataclass(frozen=True, slots=True)
 class Assignment:
     """What one worker loads and computes: one shard of one stage. Ranges are half open, as in `topology.plan.Shard`.
 
+    On the wire the groups' fields lie beside the others, in one map. `of` and `changed` take those keys.
     The bounds in the types hold for what an owner sends to a site (`mesh.daemon.host.requests.read_assignment`).
     """
 
@@ -57,23 +138,12 @@ class Assignment:
     #: The shard's index among the `size` shards of its stage.
     rank: Annotated[int, Meta(ge=0)]
     size: Annotated[int, Meta(ge=1, le=1024)]
-    kv_heads: _Span
-    columns: _Span
-    vocabulary: _Span
+    shard: ShardSlices
+    link: LinkSettings = LinkSettings()
+    drafting: DraftSettings = DraftSettings()
+    cache: CacheSettings = CacheSettings()
     #: How many sequences of `context` tokens fit in the KV cache at once.
     requests: Annotated[int, Meta(ge=1, le=1 << 20)] = 1
-    #: The dtype of the tensors that shards and stages exchange; empty for `dtype`.
-    wire_dtype: _Word = ""
-    #: The lossy quantisation of the hidden states that the stage sends; empty for none.
-    code: _Word = ""
-    #: The lossy quantisation of the hidden states that the stage receives; empty for none.
-    code_in: _Word = ""
-    #: The range of query heads. None means all query heads that use the shard's KV heads.
-    heads: _Span | None = None
-    #: The bandwidth of the link to the next stage; 0 within a site or if unknown.
-    onward_bytes_per_s: _Figure = 0.0
-    #: Half the round-trip time of that link. The stage after the last one is the first.
-    onward_s: Annotated[float, Meta(ge=0, le=MAX_DELAY_S)] = 0.0
     #: Identifies the model's files at the job's owner when the job began (`mesh.daemon.jobs.model.ModelInfo`).
     content: _Content = ""
     #: The backend that computes the stage: "ggml", "jax" or "pytorch". Empty means "pytorch".
@@ -83,10 +153,6 @@ class Assignment:
     format: _Word = ""
     #: A whole draft model, which runs beside rank 0 of the first stage. Its `memory_bytes` are part of the shard's.
     draft: Assignment | None = None
-    #: Whether speculative decoding is enabled.
-    drafts: bool = True
-    #: Whether the draft model may be trained on completions. The site's operator decides that.
-    learns: bool = False
     #: Whether the worker keeps reporting its cached requests and open channels (`mesh.protocol.worker.HoldsEvent`).
     tells_held: bool = False
     #: The protocol version of the whole ring (`mesh.version`): a worker uses no feature of a later version. The version
@@ -102,44 +168,37 @@ class Assignment:
     host_experts: _Layers = 0
     #: The host memory that is granted for those experts, beside `memory_bytes` of the device.
     host_bytes: _Bytes = 0
-    #: The format of a ggml stage's KV cache: "q8_0", or empty for float16.
-    cache_format: _Word = ""
     #: Whether all shards of the stage are on GPUs that NCCL may connect. They then set that up before any request.
     all_on_gpus: bool = field(default=False, compare=False)
     #: Whether the ring takes images. Rank 0 of its first stage then runs the model's vision encoder.
     images: bool = False
-    #: Whether the ring drafts with the model's own head. Its last stage then runs that.
-    head: bool = False
-    #: For the last stage, if that head is in a file of its own: its `model` and its `content`.
-    head_model: Annotated[str, Meta(max_length=1024)] = ""
-    head_content: _Content = ""
-    #: The layers, ascending, whose inputs the head reads. Each row carries those behind it to the last stage.
-    taps: tuple[int, ...] = ()
-    #: For one of llama.cpp's shards: the totals of which `kv_heads` and `columns` are ranges. Otherwise empty.
-    totals: tuple[int, ...] = ()
-    #: Whether the job lets this shard use the prefix cache's disk tier.
-    disk_tier: bool = field(default=False, compare=False)
-    #: The fields of the site's `mesh.common.prefix_folder.PrefixFolder`; empty if it has none. The host fills it in.
-    prefix_folder: tuple[Any, ...] = field(default=(), compare=False)
-    #: The bytes that the ring's slowest link carries while the ring prefills one position.
-    fetch_bytes_per_row: _Figure = field(default=0.0, compare=False)
-    #: For the first stage: the seconds of one row on the ring's slowest link; 0 if unknown.
-    link_row_s: _Figure = field(default=0.0, compare=False)
     #: The `model` and the `content` of each LoRA adapter that requests may choose.
     adapters: Annotated[tuple[_Adapter, ...], Meta(max_length=MAX_ADAPTERS)] = ()
+
+    @classmethod
+    def of(cls, **flat: Any) -> Assignment:
+        """Build an assignment from the wire's keys. Raises TypeError if one is unknown or missing."""
+        values = grouped(flat)
+        return cls(**values | {group: kind(**values[group]) for group, kind in _GROUPS.items()})
+
+    def changed(self, **flat: Any) -> Assignment:
+        """Return a copy with other values for some of the wire's keys. Raises TypeError if one is unknown."""
+        return self.of(**self._flat() | flat)
+
+    def _flat(self) -> dict[str, Any]:
+        return {key: getattr(getattr(self, _GROUP_OF[key]) if key in _GROUP_OF else self, key) for key in _KEYS}
 
     def query_heads(self, group: int) -> tuple[int, int]:
         """The shard's range of query heads, where `group` query heads share each KV head.
 
         Raises ModelError if that range does not match the shard's KV heads.
         """
-        if self.heads is None:
-            return whole_groups(self.kv_heads, group)
-        if not belong(self.heads, self.kv_heads, group):
-            raise ModelError(
-                f"query heads {self.heads} need KV heads {kv_span(self.heads, group)}, not {self.kv_heads}: plan again"
-            )
-        return self.heads
+        heads, kv_heads = self.shard.heads, self.shard.kv_heads
+        if heads is None:
+            return whole_groups(kv_heads, group)
+        if not belong(heads, kv_heads, group):
+            raise ModelError(f"query heads {heads} need KV heads {kv_span(heads, group)}, not {kv_heads}: plan again")
+        return heads
 
     @property
     def first(self) -> bool:
@@ -167,7 +226,7 @@ class Assignment:
     @property
     def head_file(self) -> Assignment | None:
         """An assignment that stands for all of the head's own file, to find or fetch that; None if there is none."""
-        return self._whole(self.head_model, self.head_content) if self.head_model else None
+        return self._whole(self.drafting.head_model, self.drafting.head_content) if self.drafting.head_model else None
 
     @property
     def adapter_files(self) -> list[Assignment]:
@@ -176,14 +235,14 @@ class Assignment:
 
     def _whole(self, model: str, content: str) -> Assignment:
         whole = replace(self, model=model, content=content, start=0, end=_ALL_LAYERS, stage=0, stages=1)
-        return replace(whole, head=False, head_model="", head_content="", adapters=())
+        return whole.changed(head=False, head_model="", head_content="", adapters=())
 
     def same_shard(self, other: Assignment) -> bool:
         """Whether a backend loaded for this assignment can also serve `other` and keep its KV caches.
 
         The epoch and the number of stages do not matter.
         """
-        layers = (self.start, self.end, self.vocabulary) == (other.start, other.end, other.vocabulary)
+        layers = (self.start, self.end, self.shard.vocabulary) == (other.start, other.end, other.shard.vocabulary)
         return layers and self.memory_bytes <= other.memory_bytes and self.computes_like(other)
 
     def computes_like(self, other: Assignment) -> bool:
@@ -191,29 +250,26 @@ class Assignment:
         names: tuple[str, ...] = ("epoch", "stage", "stages", "start", "end", "vocabulary", "memory_bytes")
         names += ("onward_bytes_per_s", "onward_s", "draft", "drafts", "tells_held", "spare_bytes", "host_bytes")
         names += ("head", "head_model", "head_content")
-        return replace(self, **{name: getattr(other, name) for name in names}) == other
+        theirs = other._flat()
+        return self.changed(**{name: theirs[name] for name in names}) == other
 
     def to_dict(self) -> dict[str, Any]:
         """The assignment as a dict that msgpack can serialise: the inverse of `from_dict`."""
-        return asdict(self, dict_factory=_without_unset)
+        flat = self._flat() | {"draft": self.draft and self.draft.to_dict()}
+        return {key: flat[key] for key in _ALWAYS_SENT} | {key: value for key, value in flat.items() if value}
 
     @classmethod
     def from_dict(cls, document: dict[str, Any]) -> Assignment:
         """Rebuild an assignment of this site's own peer, without bounds. Raises TypeError if a field is missing."""
-        values: dict[str, Any] = {f.name: document[f.name] for f in fields(cls) if f.name in document}
+        values: dict[str, Any] = {key: document[key] for key in _KEYS if key in document}
         values |= {key: tuple(value) for key, value in values.items() if isinstance(value, list)}
         values["adapters"] = tuple(map(tuple, values.get("adapters", ())))
         if values.get("draft") is not None:
             values["draft"] = cls.from_dict(values["draft"])
-        return cls(**values)
+        return cls.of(**values)
 
 
-def _without_unset(items: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Build an assignment's dict, omitting fields that later releases added if they have their default values."""
-    later: tuple[str, ...] = ("ggml_device", "host_experts", "host_bytes", "cache_format", "images", "head")
-    later += ("head_model", "head_content", "taps", "totals", "disk_tier", "prefix_folder", "fetch_bytes_per_row")
-    later += ("link_row_s", "whole_models", "adapters")
-    return {name: value for name, value in items if value or name not in later}
+_KEYS: Final = (*(each.name for each in fields(Assignment) if each.name not in _GROUPS), *_GROUP_OF)
 
 
 def _totals(model: ModelSpec, shard: Shard) -> tuple[int, ...]:
@@ -234,7 +290,7 @@ def weight_bytes(model: ModelSpec, a: Assignment) -> int:
 
     The worker holds less if it has a slice of the output head and looks tied embeddings up in the file.
     """
-    spans = (a.query_heads(model.heads // model.kv_heads), a.kv_heads, a.columns, a.vocabulary)
+    spans = (a.query_heads(model.heads // model.kv_heads), a.shard.kv_heads, a.shard.columns, a.shard.vocabulary)
     heads, kv_heads, columns, rows = (stop - start for start, stop in spans)
     layer = layer_bytes(model, heads=heads, kv_heads=kv_heads, columns=columns, rank0=a.rank0)
     return model.layers_between(a.start, a.end) * layer + end_bytes(
@@ -244,7 +300,9 @@ def weight_bytes(model: ModelSpec, a: Assignment) -> int:
 
 def cache_bytes(model: ModelSpec, a: Assignment) -> int:
     """The size of the shard's KV caches in bytes with all contexts full, computed as the planner does."""
-    return model.layers_between(a.start, a.end) * kv_bytes(model, a.kv_heads[1] - a.kv_heads[0], a.context * a.requests)
+    return model.layers_between(a.start, a.end) * kv_bytes(
+        model, a.shard.kv_heads[1] - a.shard.kv_heads[0], a.context * a.requests
+    )
 
 
 def assignments(
@@ -258,7 +316,7 @@ def assignments(
         start, end = plan.model.file_layer(stage.start), plan.model.file_layer(stage.end)
         on_gpus = len(stage.shards) > 1 and all(each.kind in ("cuda", "rocm") for each in stage.shards)
         for rank, shard in enumerate(stage.shards):
-            result[shard.key] = Assignment(
+            result[shard.key] = Assignment.of(
                 job=job,
                 epoch=epoch,
                 model=model,

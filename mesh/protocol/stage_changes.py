@@ -30,12 +30,12 @@ def _may_change(before: Assignment, after: Assignment) -> bool:
     It cannot with several shards, or if a cut that stays gets another encoding. Workers of earlier releases, which know
     the encodings other than the default one, cannot with those.
     """
-    had, then = ({a.start: a.code_in, a.end: a.code} for a in (before, after))
+    had, then = ({a.start: a.link.code_in, a.end: a.link.code} for a in (before, after))
     if {*had.values(), *then.values()} - {"", DEFAULT_CODE} or any(
         had.get(cut, code) != code for cut, code in then.items()
     ):
         return False
-    return after.size == 1 and before.computes_like(replace(after, code=before.code, code_in=before.code_in))
+    return after.size == 1 and before.computes_like(after.changed(code=before.link.code, code_in=before.link.code_in))
 
 
 def lacking(before: Assignment, after: Assignment) -> list[Assignment]:
@@ -47,7 +47,7 @@ def lacking(before: Assignment, after: Assignment) -> list[Assignment]:
     stages, found = after.stages + 1, []
     after = replace(after, host_experts=0)  # the layers that stay keep as many in host memory as are granted
     if after.start < before.start:
-        found.append(replace(after, end=before.start, stages=stages, vocabulary=(0, 0), code=before.code_in))
+        found.append(after.changed(end=before.start, stages=stages, vocabulary=(0, 0), code=before.link.code_in))
     if before.end < after.end:
-        found.append(replace(after, start=before.end, stage=after.stage + 1, stages=stages, code_in=before.code))
+        found.append(after.changed(start=before.end, stage=after.stage + 1, stages=stages, code_in=before.link.code))
     return found

@@ -67,11 +67,11 @@ def step_work(a: Assignment, config: dict[str, Any], hidden: int, head_dim: int)
     shared = config.get("num_key_value_heads") or every
     if not (isinstance(every, int) and isinstance(shared, int) and 0 < shared <= every):
         return None
-    kv_heads = a.kv_heads[1] - a.kv_heads[0]
+    kv_heads = a.shard.kv_heads[1] - a.shard.kv_heads[0]
     heads = a.query_heads(every // shared)
-    queries, columns = heads[1] - heads[0], a.columns[1] - a.columns[0]
+    queries, columns = heads[1] - heads[0], a.shard.columns[1] - a.shard.columns[0]
     layers, element = a.end - a.start, DTYPE_BYTES[a.dtype]
-    head_rows = a.vocabulary[1] - a.vocabulary[0] if a.last else 0
+    head_rows = a.shard.vocabulary[1] - a.shard.vocabulary[0] if a.last else 0
     rows = layers * ((queries + 2 * kv_heads) * head_dim + 2 * columns + 2 * hidden) + head_rows
     weights = layers * hidden * (2 * (queries + kv_heads) * head_dim + 3 * columns) + head_rows * hidden
     return DecodingWork(layers, rows, weights * element), 2.0 * layers * kv_heads * head_dim * element

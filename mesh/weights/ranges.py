@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
-from typing import Protocol
 
 from mesh.models.blocks.manifest import BLOCK_BYTES, SETTINGS, Manifest, TensorRange
 from mesh.models.files import IMAGE_FILES
 from mesh.models.gguf_names import PROJECTOR
 from mesh.models.vision.projector import OUTLINES
+from mesh.protocol.assignment import Assignment
 
 _LAYER = re.compile(r"(?:^|\.)(?:layers|blk|h|blocks)\.(\d+)\.")
 _BY_HEADS = re.compile(r"\.(?:self_attn\.|attn_)([qkv])(?:_proj)?\.(?:weight|bias)$")
@@ -34,49 +34,13 @@ _MTP = re.compile(r"(?:model\.)?mtp\.")
 _MTP_READ = re.compile(_MTP.pattern + r"(?:fc|norm|pre_fc_norm_\w+|layers\.0)\.")
 
 
-class ShardRanges(Protocol):
-    """The fields of a shard's assignment that decide which weights it reads.
-
-    A subset of `mesh.protocol.assignment.Assignment`.
-    """
-
-    @property
-    def start(self) -> int: ...
-    @property
-    def end(self) -> int: ...
-    @property
-    def size(self) -> int: ...
-    @property
-    def kv_heads(self) -> tuple[int, int]: ...
-    @property
-    def heads(self) -> tuple[int, int] | None: ...
-    @property
-    def columns(self) -> tuple[int, int]: ...
-    @property
-    def vocabulary(self) -> tuple[int, int]: ...
-    @property
-    def first(self) -> bool: ...
-    @property
-    def last(self) -> bool: ...
-    @property
-    def rank0(self) -> bool: ...
-    @property
-    def images(self) -> bool: ...
-    @property
-    def head(self) -> bool: ...
-    @property
-    def head_model(self) -> str: ...
-    @property
-    def totals(self) -> tuple[int, ...]: ...
-
-
 def layer_of(name: str) -> int | None:
     """The layer a tensor belongs to, or None."""
     found = None if _VISION.match(name) or _MTP.match(name) else _LAYER.search(name)
     return int(found[1]) if found else None
 
 
-def wanted(manifest: Manifest, part: ShardRanges | None, *, cut: bool = True) -> list[int]:
+def wanted(manifest: Manifest, part: Assignment | None, *, cut: bool = True) -> list[int]:
     """The sorted blocks that the shard `part` needs. With no shard, only the headers and the configuration files.
 
     With `cut=False`, all tensors of the shard's layers, and all tensors outside the layers, are taken whole.
@@ -88,7 +52,7 @@ def wanted(manifest: Manifest, part: ShardRanges | None, *, cut: bool = True) ->
     return sorted(needed)
 
 
-def read_by(manifest: Manifest, part: ShardRanges | None) -> list[int]:
+def read_by(manifest: Manifest, part: Assignment | None) -> list[int]:
     """The blocks that a shard's worker could read: settings and the unsliced weights. With no shard, every block.
 
     Tokenizer and template files are left out, because only the job's owner reads them.
@@ -100,17 +64,17 @@ def read_by(manifest: Manifest, part: ShardRanges | None) -> list[int]:
     return [block for block in wanted_blocks if manifest.files[manifest.place(block)[0]].name in read]
 
 
-def suits(own: Manifest, part: ShardRanges | None, theirs: Manifest) -> bool:
+def suits(own: Manifest, part: Assignment | None, theirs: Manifest) -> bool:
     """Whether the worker of shard `part` would read identical bytes from the models `own` and `theirs`."""
     return own.weight_files == theirs.weight_files and all(
         theirs.found_in(own, block) is not None for block in read_by(theirs, part)
     )
 
 
-def spans(manifest: Manifest, part: ShardRanges, *, cut: bool = True) -> Iterator[tuple[int, int, int]]:
+def spans(manifest: Manifest, part: Assignment, *, cut: bool = True) -> Iterator[tuple[int, int, int]]:
     """Yield (file index, start, end) for each byte range of tensor data that the shard `part` reads."""
     tied = not any(_HEAD.search(tensor.name) for tensor in manifest.tensors)
-    if cut and part.totals:
+    if cut and part.shard.totals:
         yield from _ggml_shard_spans(manifest, part, tied)
         return
     head = _draft_head(manifest, part)
@@ -130,9 +94,9 @@ def spans(manifest: Manifest, part: ShardRanges, *, cut: bool = True) -> Iterato
             yield tensor.file, first, end
 
 
-def _ggml_shard_spans(manifest: Manifest, part: ShardRanges, tied: bool) -> Iterator[tuple[int, int, int]]:
+def _ggml_shard_spans(manifest: Manifest, part: Assignment, tied: bool) -> Iterator[tuple[int, int, int]]:
     """`spans` for one of llama.cpp's shards: see `mesh.worker.backends.ggml.files.shards`."""
-    (kv_heads, columns), names = part.totals, {tensor.name for tensor in manifest.tensors}
+    (kv_heads, columns), names = part.shard.totals, {tensor.name for tensor in manifest.tensors}
     for tensor in manifest.tensors:
         name, matrices, total = tensor.name, 1, tensor.rows
         share = _uncut(tensor, part)
@@ -141,15 +105,15 @@ def _ggml_shard_spans(manifest: Manifest, part: ShardRanges, tied: bool) -> Iter
         if name.endswith(".bias"):
             pass  # it is read whole
         elif _HEAD.search(name):
-            share = part.vocabulary if part.last else None
+            share = part.shard.vocabulary if part.last else None
         elif name in ("token_embd.weight", "per_layer_token_embd.weight"):
-            share = part.vocabulary if part.first or (part.last and tied and _EMBEDDING.search(name)) else None
+            share = part.shard.vocabulary if part.first or (part.last and tied and _EMBEDDING.search(name)) else None
         elif _BY_HEADS.search(name):
-            share, total = part.kv_heads, kv_heads
+            share, total = part.shard.kv_heads, kv_heads
         elif _BY_COLUMNS.search(name) and tensor.rows == columns:
-            share = part.columns
+            share = part.shard.columns
         elif _has_large_experts(tensor, names):
-            share, total, matrices = part.columns, columns, tensor.rows
+            share, total, matrices = part.shard.columns, columns, tensor.rows
         if share is not None:
             size = tensor.size // matrices
             first, end = (size * min(border, total) // max(total, 1) for border in share)
@@ -173,26 +137,26 @@ def _is_plain(manifest: Manifest) -> bool:
     return len(widths) == 1 and all(_PLAIN.search(tensor.name) for tensor in inside)
 
 
-def _draft_head(manifest: Manifest, part: ShardRanges) -> set[str]:
+def _draft_head(manifest: Manifest, part: Assignment) -> set[str]:
     """The tensors that a shard reads for the model's draft head: its layer, and an embedding."""
-    if not (part.last and part.head):
+    if not (part.last and part.drafting.head):
         return set()
     layers = {tensor.name: layer_of(tensor.name) for tensor in manifest.tensors if not _MTP.match(tensor.name)}
     names = {name for name, layer in layers.items() if layer == part.end and not _UNREAD_COPY.search(name)}
     names |= {tensor.name for tensor in manifest.tensors if _MTP_READ.match(tensor.name)}
-    if part.head_model:  # it is in a file of its own
+    if part.drafting.head_model:  # it is in a file of its own
         names = set()
     if any(_EMBEDDING.search(name) for name in names):
         return names
     return names | {name for name, layer in layers.items() if layer is None and _EMBEDDING.search(name)}
 
 
-def _uncut(tensor: TensorRange, part: ShardRanges) -> tuple[int, int] | None:
+def _uncut(tensor: TensorRange, part: Assignment) -> tuple[int, int] | None:
     layer = layer_of(tensor.name)
     return (0, tensor.rows) if layer is None or part.start <= layer < part.end else None
 
 
-def _rows(tensor: TensorRange, part: ShardRanges, manifest: Manifest, tied: bool) -> tuple[int, int] | None:
+def _rows(tensor: TensorRange, part: Assignment, manifest: Manifest, tied: bool) -> tuple[int, int] | None:
     """The range of a tensor's rows that the shard reads, or None if it does not read the tensor."""
     name, rows = tensor.name, tensor.rows
     layer = layer_of(name)
@@ -201,11 +165,11 @@ def _rows(tensor: TensorRange, part: ShardRanges, manifest: Manifest, tied: bool
             return None
         found = _BY_HEADS.search(name)
         if found is not None:
-            queries = part.heads if found[1] == "q" else None
-            span, of = (part.kv_heads, manifest.kv_heads) if queries is None else (queries, manifest.heads)
+            queries = part.shard.heads if found[1] == "q" else None
+            span, of = (part.shard.kv_heads, manifest.kv_heads) if queries is None else (queries, manifest.heads)
             return _within(span, of, rows) if of and rows % of == 0 else (0, rows)
-        if _BY_COLUMNS.search(name) and rows >= part.columns[1]:
-            return part.columns
+        if _BY_COLUMNS.search(name) and rows >= part.shard.columns[1]:
+            return part.shard.columns
         return 0, rows
     if _HEAD.search(name):
         return _vocabulary(part, rows)
@@ -223,10 +187,10 @@ def _within(heads: tuple[int, int], of: int, rows: int) -> tuple[int, int]:
     return min(heads[0] * each, rows), min(heads[1] * each, rows)
 
 
-def _vocabulary(part: ShardRanges, rows: int) -> tuple[int, int] | None:
-    if not part.last or part.vocabulary[0] >= part.vocabulary[1]:
+def _vocabulary(part: Assignment, rows: int) -> tuple[int, int] | None:
+    if not part.last or part.shard.vocabulary[0] >= part.shard.vocabulary[1]:
         return None
-    return min(part.vocabulary[0], rows), min(part.vocabulary[1], rows)
+    return min(part.shard.vocabulary[0], rows), min(part.shard.vocabulary[1], rows)
 
 
 def layers_present(manifest: Manifest, has: Callable[[int], bool]) -> list[tuple[int, int]]:

@@ -59,7 +59,7 @@ def _within_memory(
 def _loader(assignment: Assignment, former: Backend | None) -> Callable[[Assignment, Progress], Backend]:
     """Return the load function for the assignment's backend. A `former` backend that cannot be reused is closed."""
     load: Callable[[Assignment, Progress], Backend]
-    if assignment.taps and assignment.backend != "ggml":
+    if assignment.drafting.taps and assignment.backend != "ggml":
         raise WorkerError("only llama.cpp hands on the states that the draft head reads: plan again")
     if assignment.backend == "ggml" and _is_encoder(assignment):
         from mesh.worker.backends.ggml.encoder import GgmlEncoder

@@ -82,7 +82,7 @@ def test_a_job_leaves_a_device_on_which_it_crashes_and_explains_that(crashing, c
 
 
 def test_a_forced_option_that_crashes_while_loading_is_named_after_two_attempts(crashing):
-    job = crashing("__init__", "a.cache_format", kv_cache="q8_0")
+    job = crashing("__init__", "a.cache.cache_format", kv_cache="q8_0")
     with pytest.raises(mesh.errors.WorkerError, match=r"^kv_cache=q8_0 .* leave that constraint out: .* SIGABRT"):
         job.wait(READY_TIMEOUT_S)
     assert (job.last.epoch, job.last.fallbacks) == (2, ())

@@ -57,7 +57,7 @@ class TimedRing:
     def _load(self, a, model, cost, spend):
         is_draft, layers = a.model == "draft", LAYERS // a.stages
         shard = {"kv_heads": (0, 3), "columns": (0, COLUMNS), "vocabulary": (0, VOCAB if a.last else 0)}
-        a = replace(a, model=str(self._folder), dtype="float32", start=a.start * layers, end=a.end * layers, **shard)
+        a = a.changed(model=str(self._folder), dtype="float32", start=a.start * layers, end=a.end * layers, **shard)
         stage = LOADERS[self._backends[a.stage]](a)
         compute, pool = stage.forward, stage._model.pool if isinstance(stage, StageModel) else None
         self.pools += [pool] if pool else []

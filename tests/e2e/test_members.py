@@ -82,7 +82,7 @@ def epoch(owner, counter=HIGHEST):
 
 
 def prepare(job, memory_bytes):
-    assignment = Assignment(
+    assignment = Assignment.of(
         job=job, epoch=(HIGHEST, "fra"), model="m", dtype="float32", device="cpu0", threads=1, context=8, stage=0,
         stages=1, start=0, end=1, rank=0, size=1, kv_heads=(0, 1), columns=(0, 8), vocabulary=(0, 8),
         memory_bytes=memory_bytes,

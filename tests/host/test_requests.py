@@ -105,7 +105,7 @@ def test_a_site_speaks_for_itself_alone():
 )  # fmt: skip
 def test_an_assignment_that_cannot_be_is_refused(changes):
     good = Assignment.from_dict(msgpack.unpackb(prepare().assignment))
-    packed = msgpack.packb(replace(good, **changes).to_dict())
+    packed = msgpack.packb(good.changed(**changes).to_dict())
     with pytest.raises(RequestError):
         read_assignment(packed, "owner/j", (1, "owner"))
 

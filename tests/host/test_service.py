@@ -128,7 +128,7 @@ def epoch(counter):
 
 
 def prepare(job="j", counter=1, device="cpu0", memory=600, model="m"):
-    assignment = Assignment(
+    assignment = Assignment.of(
         job=job, epoch=(counter, "owner"), model=model, dtype="float32", device=device, threads=0, memory_bytes=memory,
         context=8, stage=0, stages=1, start=0, end=1, rank=0, size=1, kv_heads=(0, 1), columns=(0, 8),
         vocabulary=(0, 8),

@@ -63,7 +63,7 @@ def test_a_file_s_experts_and_the_cache_s_format_reach_the_worker_through_the_pl
     devices = device("vulkan0", 3 * experts, 1e12, host="cpu0"), device("cpu0", GIB, 1e9)
     plan = partition(Snapshot((Site("a", "", devices),), ()), spec_of(parts(path), path), {"kv_cache": "q8_0"})
     own = assignments(plan, job="x", epoch=(0, "a"), model=str(path))["a/vulkan0"]
-    assert (own.end - own.start, own.cache_format, own.host_bytes) == (
+    assert (own.end - own.start, own.cache.cache_format, own.host_bytes) == (
         vulkan.LAYERS,
         "q8_0",
         own.host_experts * experts,
@@ -84,7 +84,12 @@ def test_a_tpu_chip_takes_one_worker():
 def test_the_host_names_the_device_for_the_backend_of_the_stage_and_of_its_draft_model():
     card = replace(local("cuda0", 24), ggml_device="CUDA1")
     own = placed(replace(STAGE, backend="", draft=STAGE), card, learns=True)
-    assert (own.device, own.ggml_device, own.draft.ggml_device, own.draft.learns) == ("cuda:0", "", "CUDA1", False)
+    assert (own.device, own.ggml_device, own.draft.ggml_device, own.draft.drafting.learns) == (
+        "cuda:0",
+        "",
+        "CUDA1",
+        False,
+    )
     assert placed(replace(STAGE, backend="", draft=STAGE), local("cuda0", 24), learns=True).draft.device == "cpu"
     with pytest.raises(RequestError, match=r"only llama\.cpp computes on cuda0"):
         placed(replace(STAGE, backend=""), replace(card, device=replace(card.device, flops={})), learns=False)

@@ -30,7 +30,7 @@ EPOCH = (3, "owner")
 
 
 def assignment(job="job", epoch=EPOCH) -> Assignment:
-    return Assignment(
+    return Assignment.of(
         job=job, epoch=epoch, model="m", dtype="float32", device="cpu", threads=1, memory_bytes=0, context=64, stage=0,
         stages=1, start=0, end=1, rank=0, size=1, kv_heads=(0, 1), columns=(0, 1), vocabulary=(0, 1),
     )  # fmt: skip

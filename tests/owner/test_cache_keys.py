@@ -66,7 +66,7 @@ async def test_only_the_sites_that_a_job_trusts_write_entries(tmp_path, monkeypa
     monkeypatch.setattr(deploy, "_ring_assignments", lambda *args: parts.update(build(*args)) or parts)
     await keys_of(tmp_path, constraints={"context": 128, **constraints}, memory_bytes=ALL_NEEDED)
     assert len({key[0] for key in parts}) > 1
-    assert {key[0] for key, part in parts.items() if part.disk_tier} == set(sites) & {key[0] for key in parts}
+    assert {key[0] for key, part in parts.items() if part.cache.disk_tier} == set(sites) & {key[0] for key in parts}
 
 
 @pytest.mark.parametrize(("slower", "is_gone", "returns"), [(1.1, False, True), (3, False, False), (1.1, True, False)])

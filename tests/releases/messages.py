@@ -18,7 +18,7 @@ from mesh.daemon.owner.succession.record import RecordedJob, pack_job
 from mesh.gossip.protocol import codec, messages
 from mesh.gossip.protocol.members import Claim
 from mesh.protocol import serialization, worker
-from mesh.protocol.assignment import Assignment
+from mesh.protocol.assignment import Assignment, ShardSlices
 from mesh.protocol.images import PromptImage
 from mesh.tasks import messages as tasks
 from mesh.worker.backends.contract import BatchSlice
@@ -83,9 +83,8 @@ def pipe():
 
 
 def peers():
-    part = Assignment(
-        "j", EPOCH, "toy", "float32", "", 0, 1 << 20, 64, 0, 1, 0, 2, 0, 1, (0, 2), (0, 8), (0, 9), protocol=2
-    )
+    shard = ShardSlices((0, 2), (0, 8), (0, 9))
+    part = Assignment("j", EPOCH, "toy", "float32", "", 0, 1 << 20, 64, 0, 1, 0, 2, 0, 1, shard, protocol=2)
     yield part, pack(part), lambda data: read_assignment(data, "j", EPOCH)
     offer = WeightsOffer(DIGEST, "toy", "ams", ("fra",), "main", True, b"listing")
     yield offer, offer.packed(), WeightsOffer.read

@@ -7,6 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from mesh.models.blocks.manifest import BLOCK_BYTES, FileEntry, Manifest, TensorRange
+from mesh.protocol.assignment import DraftSettings, ShardSlices
 from mesh.weights.ranges import layer_of, layers_present, spans, suits, wanted
 from mesh.weights.transfer.near import nearest
 from topology.snapshot import Link
@@ -38,8 +39,8 @@ def manifest(style="transformers", *, tied=False):
 
 def part(start=0, end=LAYERS, kv=(0, KV), columns=(0, COLUMNS), vocabulary=(0, VOCAB), rank0=True, heads=None):
     return SimpleNamespace(
-        start=start, end=end, kv_heads=kv, heads=heads, columns=columns, vocabulary=vocabulary,
-        first=start == 0, last=end == LAYERS, rank0=rank0, head=False, size=2, totals=(),
+        start=start, end=end, shard=ShardSlices(kv, columns, vocabulary, heads),
+        first=start == 0, last=end == LAYERS, rank0=rank0, drafting=DraftSettings(), size=2,
     )  # fmt: skip
 
 

@@ -1,7 +1,6 @@
 """Rings of real step loops whose stages have a disk tier, each in a folder of its own."""
 
 import random
-from dataclasses import replace
 from itertools import pairwise
 
 import ring_fakes
@@ -30,10 +29,10 @@ def ring(folder, cuts, whole=None, *, sample=ring_fakes.argmax, sizes=None, **ch
     for seat in cast.seats:
         a = seat.a
         if whole is not None:
-            a = replace(whole, stage=a.stage, stages=a.stages, vocabulary=whole.vocabulary if a.last else (0, 0))
+            a = whole.changed(stage=a.stage, stages=a.stages, vocabulary=whole.shard.vocabulary if a.last else (0, 0))
         tier = {"disk_tier": True, "protocol": PROTOCOL, "fetch_bytes_per_row": 1e9}
         tier["prefix_folder"] = (str(folder / f"site{a.stage}.{a.rank}"), 0, DAY_S)
-        seat.a = replace(a, start=spans[a.stage][0], end=spans[a.stage][1], **tier | changes)
+        seat.a = a.changed(start=spans[a.stage][0], end=spans[a.stage][1], **tier | changes)
     return cast
 
 

@@ -1,6 +1,5 @@
 """Stages of a GGUF model in one process, loaded as workers load them."""
 
-from dataclasses import replace
 from itertools import pairwise
 
 import numpy as np
@@ -15,7 +14,7 @@ FIRST_TOKEN = {"max_tokens": 1, "temperature": 0, "logprobs": True, "top_logprob
 def load(folder, cuts, **more):
     shards = (layers_of(str(folder), *span, stage=at, stages=len(cuts) - 1) for at, span in enumerate(pairwise(cuts)))
     more = {"backend": "ggml", "context": 512, "requests": 2, **more}
-    return [load_stage(replace(each, **more), None, lambda done, total: None) for each in shards]
+    return [load_stage(each.changed(**more), None, lambda done, total: None) for each in shards]
 
 
 def through(stages, parts, tokens):

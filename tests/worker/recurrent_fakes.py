@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 from contextlib import contextmanager
-from dataclasses import replace
 
 from ring_fakes import Cast, FakeBackend
 
@@ -75,7 +74,7 @@ def connected(sizes, *, protocol=PROTOCOL, **changes):
     """A ring whose assignments have `changes`."""
     cast = Cast(sizes)
     for seat in cast.seats:
-        seat.a = replace(seat.a, protocol=protocol, **changes)
+        seat.a = seat.a.changed(protocol=protocol, **changes)
     cast.connect()
     return cast
 

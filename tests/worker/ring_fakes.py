@@ -197,7 +197,7 @@ def argmax(logits, *params) -> int:
 
 
 def assignment(stage=0, stages=1, rank=0, size=1, *, epoch=EPOCH, context=4096) -> Assignment:
-    return Assignment(
+    return Assignment.of(
         job="job", epoch=epoch, model="fake", dtype="float32", device="cpu", threads=0, memory_bytes=0, context=context,
         stage=stage, stages=stages, start=stage, end=stage + 1, rank=rank, size=size, kv_heads=(0, 1), columns=(0, 1),
         vocabulary=(0, VOCAB if stage == stages - 1 else 0),
@@ -376,7 +376,7 @@ class Cast:
         for stage, seat in enumerate(self.seats):
             last = stage == len(self.seats) - 1
             vocabulary = (0, VOCAB if last else 0)
-            seat.a = replace(seat.a, stage=stage, stages=len(self.seats), vocabulary=vocabulary)
+            seat.a = seat.a.changed(stage=stage, stages=len(self.seats), vocabulary=vocabulary)
 
     def stand_by(self, stage: int, standby: Seat | None = None, resumed=()) -> Seat:
         """A standby that follows a stage: a new one, or one of before the ring `resumed`. It turns with the others."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import threading
-from dataclasses import replace
 from pathlib import Path
 
 import torch
@@ -75,7 +74,7 @@ def build(name: str, **changes):
 
 def whole(path: Path, **changes) -> Assignment:
     """The assignment of one device that holds all of a tiny model; `changes` make it a shard."""
-    assignment = Assignment(
+    assignment = Assignment.of(
         job="job",
         epoch=(1, "a"),
         model=str(path),
@@ -94,7 +93,7 @@ def whole(path: Path, **changes) -> Assignment:
         columns=(0, COLUMNS),
         vocabulary=(0, VOCAB),
     )
-    return replace(assignment, **changes)
+    return assignment.changed(**changes)
 
 
 def whole_real(**changes) -> Assignment:
@@ -107,8 +106,7 @@ def shards(a: Assignment, *, cuts: list[int], columns: list[int], vocabulary: li
     """Cut one stage into shards at the given KV heads, columns and vocabulary rows (first and last included)."""
     size = len(cuts) - 1
     return [
-        replace(
-            a,
+        a.changed(
             rank=rank,
             size=size,
             kv_heads=(cuts[rank], cuts[rank + 1]),
@@ -124,7 +122,7 @@ def head_shards(a: Assignment, *, heads: list[int], group: int, columns: list[in
     size = len(heads) - 1
     cut = shards(a, cuts=[0] * (size + 1), columns=columns, vocabulary=vocabulary)
     spans = [(heads[rank], heads[rank + 1]) for rank in range(size)]
-    return [replace(each, heads=span, kv_heads=kv_span(span, group)) for each, span in zip(cut, spans, strict=True)]
+    return [each.changed(heads=span, kv_heads=kv_span(span, group)) for each, span in zip(cut, spans, strict=True)]
 
 
 class Meeting:

@@ -158,9 +158,7 @@ def test_a_device_of_pytorch_is_checked_alike(tmp_path, capfd, shards):
 
     write_model(tmp_path)
     cuts = {"kv_heads": (0, 2 // shards), "columns": (0, 512 // shards), "vocabulary": (0, 256 // shards)}
-    a = replace(
-        layers_of(str(tmp_path), 0, 2, stage=0, stages=1), device="cpu:0", dtype="bfloat16", size=shards, **cuts
-    )
+    a = layers_of(str(tmp_path), 0, 2, stage=0, stages=1).changed(device="cpu:0", dtype="bfloat16", size=shards, **cuts)
     check_device(a, load_unchecked)
     assert "cpu:0 agrees with the CPU within 0." in capfd.readouterr().err
     with pytest.raises(WorkerError, match="through layer 0 differs from the CPU's"):

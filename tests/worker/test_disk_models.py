@@ -19,7 +19,7 @@ from mesh.worker.loader.source import open_model
 from mesh.worker.loading import load_stage
 
 PROMPT = text(300)
-WHOLE = replace(ring_fakes.assignment(context=512), threads=1, drafts=False)
+WHOLE = ring_fakes.assignment(context=512).changed(threads=1, drafts=False)
 
 
 def cases(always, at_length):
@@ -105,7 +105,7 @@ def test_pytorch_goes_on_from_disk(tmp_path, monkeypatch, family):
     source = open_model(str(path))
     spec = look(source, torch.float32, family).spec(name=family, dtype="float32", tied=source.tied, where=family)
     shape = {"kv_heads": (0, spec.kv_heads), "columns": (0, spec.intermediate), "vocabulary": (0, VOCAB)}
-    check(Model(tmp_path, replace(WHOLE, model=str(path), **shape)), 4, 1, 3)
+    check(Model(tmp_path, WHOLE.changed(model=str(path), **shape)), 4, 1, 3)
 
 
 @pytest.mark.long

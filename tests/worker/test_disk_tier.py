@@ -5,7 +5,6 @@ import os
 import random
 import shutil
 import time
-from dataclasses import replace
 from pathlib import Path
 
 import msgpack
@@ -53,7 +52,7 @@ def start(tmp_path, monkeypatch):
     def start(cuts=CUTS, without=(), **changes):
         casts.append(cast := ring(tmp_path, cuts, **changes))
         for stage in without:
-            cast.seats[stage].a = replace(cast.seats[stage].a, disk_tier=False)
+            cast.seats[stage].a = cast.seats[stage].a.changed(disk_tier=False)
         cast.connect()
         return cast
 

@@ -60,7 +60,7 @@ def ring(monkeypatch):
             layers_of(str(path), *span, stage=stage, stages=len(cuts) - 1) for stage, span in enumerate(pairwise(cuts))
         ]
         return ring_of(
-            monkeypatch, [replace(each, backend="ggml", context=128, requests=4, head=head) for each in parts]
+            monkeypatch, [each.changed(backend="ggml", context=128, requests=4, head=head) for each in parts]
         )
 
     return connected

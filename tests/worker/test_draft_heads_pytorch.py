@@ -82,7 +82,7 @@ def test_tokens_and_first_drafts_are_those_of_transformers(tmp_path, monkeypatch
     del theirs[-1]
     assert len(theirs) > 8 and theirs == {index: drafts[index][:1] for index in theirs}
     assert stages[-1].weight_bytes + stages[-1].kv_bytes <= parts[-1].memory_bytes
-    plain, drafting = (sum(fetched(tmp_path, replace(parts[-1], head=head)).values()) for head in (False, True))
+    plain, drafting = (sum(fetched(tmp_path, parts[-1].changed(head=head)).values()) for head in (False, True))
     assert drafting - plain == stages[-1].head.nbytes
 
 
@@ -96,7 +96,7 @@ def test_a_qwen_head_drafts_as_in_llama_cpp_and_only_the_last_stage_fetches_it(t
     stored = load_file(tmp_path / "model.safetensors")
     assert plan.model.head.weight_bytes == sum(each.nbytes for name, each in stored.items() if name.startswith("mtp."))
     assert stages[-1].weight_bytes + stages[-1].kv_bytes <= last.memory_bytes
-    plain = fetched(tmp_path, replace(last, head=False))
+    plain = fetched(tmp_path, last.changed(head=False))
     assert not any(name.startswith("mtp.") for name in (*plain, *fetched(tmp_path, first)))
     assert sum(fetched(tmp_path, last).values()) - sum(plain.values()) == stages[-1].head.nbytes
 
@@ -109,7 +109,7 @@ def test_a_qwen_head_drafts_with_a_tied_embedding_and_behind_a_recurrent_layer(t
     tokens, drafts = own_drafts(split, 3)
     assert (tokens, drafts) == own_drafts(alone, 3) and all(drafts)
     last = split[-1].assignment
-    plain, drafting = (sum(fetched(tmp_path, replace(last, head=head)).values()) for head in (False, True))
+    plain, drafting = (sum(fetched(tmp_path, last.changed(head=head)).values()) for head in (False, True))
     assert drafting - plain == split[-1].head.nbytes
 
 

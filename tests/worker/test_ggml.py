@@ -3,7 +3,6 @@
 import json
 import subprocess
 import sys
-from dataclasses import replace
 
 import gguf
 import numpy as np
@@ -193,11 +192,11 @@ def test_states_travel_in_narrow_dtypes_too(tmp_path):
 def test_a_stage_that_takes_over_its_neighbour_keeps_the_encoding_of_their_cut(tmp_path, heir):
     alone = whole(write_gguf(tmp_path / "tiny.gguf"), backend="ggml")
     halves = [
-        replace(alone, stages=2, end=2, code=DEFAULT_CODE),
-        replace(alone, stage=1, stages=2, start=2, code_in=DEFAULT_CODE),
+        alone.changed(stages=2, end=2, code=DEFAULT_CODE),
+        alone.changed(stage=1, stages=2, start=2, code_in=DEFAULT_CODE),
     ]
     before = halves[heir]
-    assert extends(before, alone) and not extends(before, replace(before, code="", code_in=""))
+    assert extends(before, alone) and not extends(before, before.changed(code="", code_in=""))
     grown = extend(GgmlStage.load(before), before, alone, load_stage, lambda done, total: None)
     expected = _logits(map(GgmlStage.load, halves), [5, 6, 7])
     assert np.array_equal(_logits([grown], [5, 6, 7]), expected)

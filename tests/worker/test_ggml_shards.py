@@ -241,7 +241,7 @@ def test_a_border_inside_a_block_is_refused(tmp_path):
     path = vulkan.write_model(tmp_path / "q4_0.gguf", kind=GGMLQuantizationType.Q4_0)
     whole = vulkan.assignment(path, ggml_device="", kv_heads=(0, 1), vocabulary=(0, 64))
     with pytest.raises(ModelError, match=r"units of 32 of 96, not \(0, 48\)"):
-        GgmlShard.load(replace(whole, size=2, columns=(0, 48)))
+        GgmlShard.load(whole.changed(size=2, columns=(0, 48)))
 
 
 @pytest.mark.parametrize("failing", [0, 1])

@@ -66,7 +66,7 @@ def ring(monkeypatch, model):
             for stage, span in enumerate(pairwise(cuts))
         )
         more = assigned(head) if head else {}
-        return ring_of(monkeypatch, [replace(each, backend="ggml", context=128, requests=4, **more) for each in stages])
+        return ring_of(monkeypatch, [each.changed(backend="ggml", context=128, requests=4, **more) for each in stages])
 
     return connected
 

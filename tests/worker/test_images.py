@@ -71,7 +71,7 @@ def stages(folder, *cuts):
         folder, context=512, requests=4, kv_heads=(0, 2), columns=(0, 96), images=True, protocol=2, stages=len(cuts) + 1
     )
     return [
-        replace(a, stage=stage, start=start, end=end, vocabulary=(0, VOCAB * (end == LAYERS)))
+        a.changed(stage=stage, start=start, end=end, vocabulary=(0, VOCAB * (end == LAYERS)))
         for stage, (start, end) in enumerate(pairwise(bounds))
     ]
 
@@ -265,5 +265,5 @@ def test_the_encoder_is_planned_and_sent_to_the_first_stage_alone(models, name, 
 @pytest.mark.parametrize("name", KINDS)
 def test_narrow_numbers_stay_close_to_the_logits_of_transformers(models, name, changes):
     folder, ask = models(name)
-    ring, answer = Ring([[replace(a, **changes)] for a in stages(folder, 1)]), ask(CHAT)
+    ring, answer = Ring([[a.changed(**changes)] for a in stages(folder, 1)]), ask(CHAT)
     assert np.corrcoef(logits_of(ring, [answer], 64).ravel(), answer.logits.ravel())[0, 1] > 0.99

@@ -46,7 +46,7 @@ def test_a_plan_of_two_stages_in_two_dtypes_runs(folder, exact):
     plan = partition(snapshot, model, {"dtype": "auto", "stages": 2, "shards": 1, "objective": "latency"})
     made = assignments(plan, job="job", epoch=(1, "a"), model=str(folder))
     assert {a.dtype for a in made.values()} == {"float32", "bfloat16"}
-    assert {a.wire_dtype for a in made.values()} == {"bfloat16"}
+    assert {a.link.wire_dtype for a in made.values()} == {"bfloat16"}
     stages = [[replace(made[shard.key], device="cpu", threads=1) for shard in stage.shards] for stage in plan.stages]
     ring = Ring(stages)
     assert near(ring.step(0, PROMPT), exact)

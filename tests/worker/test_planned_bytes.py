@@ -92,8 +92,8 @@ def _check(stage, spec):
     a = stage.assignment
     counted = weight_bytes(spec, a)
     looks_up = stage._model is not None and getattr(stage._model, "_looks_up", False)
-    if looks_up and a.vocabulary != (0, VOCAB):  # rows of the head, and embeddings from the file
-        counted -= (VOCAB - a.vocabulary[1] + a.vocabulary[0]) * spec.row_bytes
+    if looks_up and a.shard.vocabulary != (0, VOCAB):  # rows of the head, and embeddings from the file
+        counted -= (VOCAB - a.shard.vocabulary[1] + a.shard.vocabulary[0]) * spec.row_bytes
     assert stage.weight_bytes == counted, (a, stage.weight_bytes, counted)
     assert stage._model.spec.layer_bytes == spec.layer_bytes
     assert stage._model.spec.kv_bytes_per_token(1) == spec.kv_bytes_per_token(1)

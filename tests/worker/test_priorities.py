@@ -136,7 +136,7 @@ class Ring(Cast):
     def __init__(self, stages, backend="memory", link_row_s=0.0):
         super().__init__([1] * stages, backend=backend)
         for seat in self.seats:
-            seat.a = replace(seat.a, onward_bytes_per_s=SLOW, link_row_s=link_row_s)
+            seat.a = seat.a.changed(onward_bytes_per_s=SLOW, link_row_s=link_row_s)
         self.connect()
 
     def until(self, done, within_s=60.0):

@@ -1,7 +1,5 @@
 """A recorded stage agrees with its recomputation in small windows, in each backend and encoding, unless it is wrong."""
 
-from dataclasses import replace
-
 import numpy as np
 import pytest
 import tiny_files
@@ -40,9 +38,9 @@ def two_stages(folder, backend, code):
     else:
         write_model(folder)
         whole = {"kv_heads": (0, 2), "columns": (0, 512), "context": 64, "dtype": "bfloat16"}
-        first, last = (replace(layers_of(str(folder), at, at + 1, stage=at, stages=2), **whole) for at in (0, 1))
-        last = replace(last, vocabulary=(0, 256))
-    return replace(first, code=code), replace(last, code_in=code)
+        first, last = (layers_of(str(folder), at, at + 1, stage=at, stages=2).changed(**whole) for at in (0, 1))
+        last = last.changed(vocabulary=(0, 256))
+    return first.changed(code=code), last.changed(code_in=code)
 
 
 @pytest.mark.parametrize("code", ["", DEFAULT_CODE])

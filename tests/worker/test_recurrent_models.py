@@ -1,7 +1,6 @@
 """Tiny hybrid and recurrent models in a ring: drafts, a second turn and a lost stage leave their logits as they are."""
 
 import random
-from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -53,14 +52,14 @@ class Recorder:
 
 def two_stages(monkeypatch, layers=4, cut=2, **model):
     """A ring of two stages of a model, and the assignment of the whole model."""
-    whole = replace(ring_fakes.assignment(context=256), end=layers, protocol=PROTOCOL, threads=1, **model)
+    whole = ring_fakes.assignment(context=256).changed(end=layers, protocol=PROTOCOL, threads=1, **model)
     monkeypatch.setattr(ring_fakes.Seat, "_load", lambda seat, *args: load_stage(*args))
     always_draft(monkeypatch)
     cast = Cast([1, 1], sample=Recorder())
     for stage, seat in enumerate(cast.seats):
-        vocabulary = whole.vocabulary if stage else (0, 0)
-        seat.a = replace(
-            whole, stage=stage, stages=2, start=cut * stage, end=(cut, layers)[stage], vocabulary=vocabulary
+        vocabulary = whole.shard.vocabulary if stage else (0, 0)
+        seat.a = whole.changed(
+            stage=stage, stages=2, start=cut * stage, end=(cut, layers)[stage], vocabulary=vocabulary
         )
     cast.connect()
     return cast, whole

@@ -252,7 +252,7 @@ def test_a_change_of_epoch_without_a_loss_computes_next_to_nothing_again():
     ring.cast.until(lambda: len(ring.cast.last.tokens()) > 10)
     ring.hear()
     for seat in ring.cast.seats:  # what lies around a shard is not its own
-        seat.a = replace(seat.a, onward_s=0.1, onward_bytes_per_s=1e6, memory_bytes=1 << 30)
+        seat.a = seat.a.changed(onward_s=0.1, onward_bytes_per_s=1e6, memory_bytes=1 << 30)
     ring.recover([])
     ring.finish()
     assert all(sum(seat.model.chunks) < len(PROMPT) / 2 for seat in ring.cast.seats)

@@ -101,7 +101,7 @@ def test_one_kv_head_over_three_shards_equals_the_whole_model(one_kv_head, gener
     folder, logits, tokens = one_kv_head
     cut = {"heads": [0, 3, 4, 6], "group": 6, "columns": [0, 50, 60, COLUMNS], "vocabulary": [0, 40, 70, VOCAB]}
     ring = Ring([head_shards(whole(folder, kv_heads=(0, 1), dtype=dtype), **cut)], general=general)
-    assert all(stage.assignment.kv_heads == (0, 1) for stage in ring.stages[0])  # the one KV head lies on all
+    assert all(stage.assignment.shard.kv_heads == (0, 1) for stage in ring.stages[0])  # the one KV head lies on all
     if dtype == "float32":
         torch.testing.assert_close(ring.step(0, PROMPT), logits, atol=1e-4, rtol=1e-4)
         assert ring.greedy(PROMPT, 20) == tokens

@@ -161,7 +161,7 @@ def test_a_stage_that_gave_its_first_layers_away_goes_on_from_the_caches_of_the_
 def test_the_first_layers_of_a_stage_are_loaded_beside_it_without_reading_them(folder, reads, in_parts):
     everything = whole(folder)
     expected = step(StageModel.load(everything), 0, PROMPT)
-    one, first = (replace(everything, end=end, stages=2, vocabulary=(0, 0)) for end in (1, 3))
+    one, first = (everything.changed(end=end, stages=2, vocabulary=(0, 0)) for end in (1, 3))
     stage = StageModel.load(everything)
     if in_parts:
         stage = extend(StageModel.load(one), one, everything, load_stage, lambda *_: None)
@@ -274,4 +274,4 @@ def test_layers_the_model_does_not_have_are_refused(folder):
 
 def test_a_model_that_does_not_fit_its_settings_is_refused(folder):
     with pytest.raises(ModelError, match="gate_proj"):
-        StageModel.load(replace(whole(folder), columns=(0, 200)))
+        StageModel.load(whole(folder).changed(columns=(0, 200)))

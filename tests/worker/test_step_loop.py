@@ -229,7 +229,7 @@ def test_a_draft_model_that_has_learnt_takes_the_place_of_the_former_and_stays_t
     )
     ring = Cast([1, 1])
     first = ring.first
-    first.a = replace(first.a, draft=replace(first.a, model="small", stages=1, memory_bytes=0, learns=learns))
+    first.a = replace(first.a, draft=first.a.changed(model="small", stages=1, memory_bytes=0, learns=learns))
     ring.connect()
     ring.start(PROMPT, 50).check()
     assert ring.finish() == expected(PROMPT, 50)

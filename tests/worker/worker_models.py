@@ -89,7 +89,7 @@ class Crew:
             split = (shards or [WHOLE] * stages)[stage]
             for rank, (kv_heads, columns) in enumerate(split):
                 rows = (VOCAB * rank // len(split), VOCAB * (rank + 1) // len(split))
-                self.plan[next(names)] = Assignment(
+                self.plan[next(names)] = Assignment.of(
                     job=self.job, epoch=self.epoch, model=str(self.model), dtype="float32", device="cpu", threads=1,
                     memory_bytes=64 << 20, context=context, stage=stage, stages=stages, start=cuts[stage],
                     end=cuts[stage + 1], rank=rank, size=len(split), kv_heads=kv_heads, columns=columns,

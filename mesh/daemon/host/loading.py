@@ -89,7 +89,7 @@ class Loader:
         draft = own.draft or own.head_file
 
         def at(path: str) -> Assignment:
-            return replace(own, draft=replace(own.draft, model=path)) if own.draft else replace(own, head_model=path)
+            return replace(own, draft=replace(own.draft, model=path)) if own.draft else own.changed(head_model=path)
 
         if draft is None:
             yield own
@@ -182,7 +182,7 @@ def _as_loaded(own: Assignment, had: Assignment) -> Assignment | None:
     draft = own.draft and had.draft and replace(own.draft, model=had.draft.model)
     paths = {content: path for path, content in had.adapters}
     adapters = tuple((paths.get(content, name), content) for name, content in own.adapters)
-    same = replace(own, model=had.model, draft=draft, head_model=had.head_model, adapters=adapters)
+    same = own.changed(model=had.model, draft=draft, head_model=had.drafting.head_model, adapters=adapters)
     return same if had.same_shard(same) and draft == had.draft and bool(draft) == bool(own.draft) else None
 
 

@@ -32,7 +32,7 @@ class SitePrefixes:
     """Looks after a site's disk tier. Unless it `is_on`, workers get no folder, and earlier entries are deleted."""
 
     def __init__(self, folder: PrefixFolder, *, is_on: bool) -> None:
-        #: The value of `Assignment.prefix_folder`.
+        #: The value of `CacheSettings.prefix_folder`.
         self.for_workers = tuple(folder) if is_on else ()
         self._folder = folder if is_on else folder._replace(ttl_s=0.0)
         self._secret = self._read_secret()

@@ -22,7 +22,7 @@ from mesh.errors import NotAllowed, RequestError
 from mesh.gossip.config import MAX_COUNTER, MAX_STREAM_BYTES
 from mesh.models.head_files import MAX_LAYERS, MAX_TAPS
 from mesh.models.vision.families import MAX_TILES
-from mesh.protocol.assignment import Assignment
+from mesh.protocol.assignment import Assignment, grouped
 from mesh.protocol.limits import MAX_DELAY_S, MAX_IMAGE_BYTES, MAX_IMAGES, MAX_PROGRAM_BYTES, MAX_TOKENS
 from mesh.protocol.prefixes import HASH_BYTES, MAX_SENT
 from mesh.protocol.samples import MAX_SAMPLE_BYTES
@@ -197,7 +197,7 @@ def read_assignment(packed: bytes, job: str, epoch: tuple[int, str], *, files_on
         found = _assignment(document, job, epoch)
         if document.get("draft") is not None:
             found = replace(found, draft=_assignment(document["draft"], job, (0, "")))
-        if found.draft is not None and (found.head_model or found.draft.head_model):
+        if found.draft is not None and (found.drafting.head_model or found.draft.drafting.head_model):
             raise ValueError("it has both a draft model and a head's file")
     except (ValueError, TypeError) as error:
         raise RequestError(f"the assignment is invalid: {error}") from None
@@ -208,13 +208,25 @@ def read_assignment(packed: bytes, job: str, epoch: tuple[int, str], *, files_on
 def _assignment(document: Mapping[str, Any], job: str, epoch: tuple[int, str]) -> Assignment:
     """Parse and validate one worker's shard assignment, ignoring the draft model's assignment nested in it."""
     local = {"device": "", "ggml_device": "", "threads": 0, "learns": False, "prefix_folder": (), "whole_models": False}
-    found = convert({**document, "job": job, "epoch": epoch, "draft": None, **local}, Assignment)
-    spans = ((found.start, found.end), found.kv_heads, found.columns, found.vocabulary, found.heads or (0, 0))
+    found = convert(grouped({**document, "job": job, "epoch": epoch, "draft": None, **local}), Assignment)
+    spans = (
+        (found.start, found.end),
+        found.shard.kv_heads,
+        found.shard.columns,
+        found.shard.vocabulary,
+        found.shard.heads or (0, 0),
+    )
     if any(start > stop for start, stop in spans) or found.stage >= found.stages or found.rank >= found.size:
         raise ValueError("its layers, stage or rank lie outside the plan")
-    if len(found.taps) > MAX_TAPS or not all(1 <= layer <= MAX_LAYERS for layer in found.taps):
+    if len(found.drafting.taps) > MAX_TAPS or not all(1 <= layer <= MAX_LAYERS for layer in found.drafting.taps):
         raise ValueError("its taps lie outside the model")
-    names = (found.model, found.content, found.head_model, found.head_content, *map("".join, found.adapters))
+    names = (
+        found.model,
+        found.content,
+        found.drafting.head_model,
+        found.drafting.head_content,
+        *map("".join, found.adapters),
+    )
     if not all(text.isprintable() for text in names):
         raise ValueError("its model has characters that names cannot have")
     return found

@@ -52,8 +52,8 @@ def placed(
     if draft is not None and draft.backend == GGML:
         draft = draft if draft.ggml_device else replace(draft, device="cpu")
     elif draft is not None:
-        draft = replace(draft, learns=learns)
-    return replace(here(assignment), draft=draft, prefix_folder=prefix_folder)
+        draft = draft.changed(learns=learns)
+    return here(assignment).changed(draft=draft, prefix_folder=prefix_folder)
 
 
 class SiteDevices:

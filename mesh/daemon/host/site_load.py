@@ -74,7 +74,7 @@ class SiteLoad:
             (job, device)
             for job in self.jobs
             for device, own in job.shards.items()
-            if own.draft is not None and own.draft.learns and device in job.reserved_bytes
+            if own.draft is not None and own.draft.drafting.learns and device in job.reserved_bytes
         ]
 
     async def idle(self) -> None:

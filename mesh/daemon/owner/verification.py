@@ -11,7 +11,6 @@ from __future__ import annotations
 import logging
 import secrets
 from collections.abc import Iterator
-from dataclasses import replace
 from typing import Any, Final
 
 from mesh.common.codec import Malformed, encode
@@ -143,10 +142,10 @@ def _unsharded(job: OwnedJob, plan: Plan, index: int) -> Assignment:
     shards = [parts[shard.key] for shard in stage.shards]
     total_bytes = sum(each.memory_bytes - each.spare_bytes + each.host_bytes for each in shards)
     spans: dict[str, Any] = {
-        span: (0, max(getattr(each, span)[1] for each in shards)) for span in ("kv_heads", "columns", "vocabulary")
+        span: (0, max(getattr(each.shard, span)[1] for each in shards))
+        for span in ("kv_heads", "columns", "vocabulary")
     }
-    return replace(
-        shards[0],
+    return shards[0].changed(
         **spans,
         size=1,
         heads=None,

@@ -50,7 +50,7 @@ class StagePosition:
 
     def as_shard(self) -> Assignment:
         """Describe the stage as a shard with whole layers, by which the weight store knows which blocks it needs."""
-        return Assignment(
+        return Assignment.of(
             job="",
             epoch=(0, ""),
             model="",

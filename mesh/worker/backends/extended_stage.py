@@ -9,7 +9,6 @@ are known, because the stage stored what it sent.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from typing import Any, NamedTuple, cast
 
 from mesh.protocol.assignment import Assignment
@@ -33,10 +32,10 @@ def without_first(former: Backend, before: Assignment, after: Assignment) -> tup
     the backend cannot drop layers without a reload.
     """
     if before.start >= after.start:
-        return None if before.start == after.start and before.code_in != after.code_in else (former, before)
+        return None if before.start == after.start and before.link.code_in != after.link.code_in else (former, before)
     # A stage now precedes this one, even if this one was the first.
-    left = replace(
-        before.alone, start=after.start, stage=before.stage + 1, stages=before.stages + 1, code_in=after.code_in
+    left = before.alone.changed(
+        start=after.start, stage=before.stage + 1, stages=before.stages + 1, code_in=after.link.code_in
     )
     kept = former.narrow(left)
     return None if kept is None else (kept, left)

@@ -23,10 +23,10 @@ class BoundaryStates:
     """Converts hidden states between float32 inside a stage and the wire's dtype or quantisation outside."""
 
     def __init__(self, assignment: Assignment, hidden: int) -> None:
-        self._dtype = assignment.wire_dtype or assignment.dtype
-        self._code, self._code_in = assignment.code, assignment.code_in
+        self._dtype = assignment.link.wire_dtype or assignment.dtype
+        self._code, self._code_in = assignment.link.code, assignment.link.code_in
         self._hidden = hidden
-        self._coder = ActivationQuantiser(assignment.code)
+        self._coder = ActivationQuantiser(assignment.link.code)
 
     @property
     def quantisation_error(self) -> tuple[float, float]:

@@ -102,7 +102,7 @@ def compare_with_cpu(
 
     Raises NoReference, and whatever the device's backend raises.
     """
-    a = replace(a, rank=0, wire_dtype="float32", code_in="", images=False)
+    a = a.changed(rank=0, wire_dtype="float32", code_in="", images=False)
     window = joined(windows)
     own, whole = window.of(a), BatchSlice(0, 0, _ROWS, max_len=_ROWS, prompt_len=_ROWS, pooled=pooled)
     expected = _on_cpu(a, windows, whole, load)

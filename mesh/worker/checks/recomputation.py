@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import numpy as np
 
 from mesh.errors import WorkerError
@@ -35,12 +33,12 @@ def recompute(a: Assignment, sample: StageSample, load: Load) -> Comparison:
     if sample.is_pooled:
         expected = at_each_position(output.rows, count)
     else:
-        expected = some_logits(output.rows) if a.last else output.values(replace(a, code=""))
+        expected = some_logits(output.rows) if a.last else output.values(a.changed(code=""))
     if not np.isfinite(expected).all():
         raise WorkerError("the numbers here are not finite either")
     found, slack = _claimed(a, sample, output, expected.shape), 0.0
-    if a.code and not a.last:
-        states = BoundaryStates(replace(a, code_in=a.code), expected.shape[1])
+    if a.link.code and not a.last:
+        states = BoundaryStates(a.changed(code_in=a.link.code), expected.shape[1])
         slack = float(distances(states.unpack(states.pack(expected), count), expected).max())
     phases = (slice(sample.prompt_tokens), slice(sample.prompt_tokens, count))
     return max(compare(found[each], expected[each], joined(windows), slack) for each in phases if len(found[each]))
@@ -63,4 +61,4 @@ def _table(rows: bytes, count: int, tap_bytes: int) -> np.ndarray:
 
 def _tap_bytes(a: Assignment, cut: int, hidden: int) -> int:
     """The bytes for a draft head at the end of each row that crosses a cut (`mesh.worker.backends.ggml.taps`)."""
-    return 2 * hidden * sum(layer <= cut for layer in a.taps)
+    return 2 * hidden * sum(layer <= cut for layer in a.drafting.taps)

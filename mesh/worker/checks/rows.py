@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing
-from dataclasses import replace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -33,7 +32,7 @@ class StageOutput(NamedTuple):
         if self.layout is None:
             return self.rows
         floats = np.ascontiguousarray(self.rows[:, : self.rows.shape[1] - self.layout.exact_bytes])
-        states = BoundaryStates(replace(a, code_in=a.code), self.layout.floats)
+        states = BoundaryStates(a.changed(code_in=a.link.code), self.layout.floats)
         return states.unpack(floats.data.cast("B"), len(floats))
 
 

@@ -35,7 +35,7 @@ class Verdict(Struct, frozen=True):
 
 def verdict_path(a: Assignment) -> Path:
     """The file of the verdict on a shard's device and model. Opens the device, so that its driver is loaded."""
-    model = (a.content or a.model, a.backend, a.dtype, a.format, a.cache_format, a.size > 1, a.host_experts > 0)
+    model = (a.content or a.model, a.backend, a.dtype, a.format, a.cache.cache_format, a.size > 1, a.host_experts > 0)
     key = json.dumps([_device(a.backend, a.device, a.ggml_device), model])
     name = hashlib.sha256(key.encode()).hexdigest()[:16]
     return platformdirs.user_cache_path("isthmus", appauthor=False) / "checks" / f"{name}.json"

@@ -6,7 +6,6 @@ import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
-from dataclasses import replace
 from itertools import pairwise
 from typing import Final, NamedTuple
 
@@ -41,19 +40,18 @@ class Window(NamedTuple):
         first, last = a.first and self.start == a.start, a.last and self.end == a.end
         # llama.cpp chooses LongRoPE's factors by the size of its cache.
         keeps_size = any("rope_factors_long" in trait for trait in self.traits)
-        return replace(
-            a,
+        return a.changed(
             start=self.start,
             end=self.end,
             stage=int(not first),
             stages=3 - first - last,
-            vocabulary=a.vocabulary if last else (0, 0),
+            vocabulary=a.shard.vocabulary if last else (0, 0),
             context=max(a.context, _CONTEXT) if keeps_size else _CONTEXT,
             requests=max(a.requests, 2) if keeps_size else 2,
             memory_bytes=2 * self.weight_bytes + max(_SCRATCH_BYTES, a.memory_bytes * keeps_size),
             host_experts=max(0, min(a.start + a.host_experts, self.end) - self.start),
             code="",
-            code_in=a.code_in if self.start == a.start else "",
+            code_in=a.link.code_in if self.start == a.start else "",
             draft=None,
             head=False,
             head_model="",

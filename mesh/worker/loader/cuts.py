@@ -117,7 +117,11 @@ class ShardingRules:
         way = self.way(path, shape)
         if way.rank0 and not a.rank0:
             return None  # a bias of a summed output is added only once
-        spans = {"heads": a.query_heads(self.heads // self.kv_heads), "kv_heads": a.kv_heads, "columns": a.columns}
+        spans = {
+            "heads": a.query_heads(self.heads // self.kv_heads),
+            "kv_heads": a.shard.kv_heads,
+            "columns": a.shard.columns,
+        }
         cuts = []
         for part in way.parts:
             each, (first, last) = part.size // self.count(part.by), spans[part.by]

@@ -106,11 +106,11 @@ def cut_of(
         return Cut()  # added once, by rank 0
     dim = 0 if plan == "colwise" else 1
     if module.startswith("self_attn."):
-        span, count = a.kv_heads, kv_heads
+        span, count = a.shard.kv_heads, kv_heads
         if module in _BY_QUERY_HEAD:
             span, count = a.query_heads(group), kv_heads * group
-        elif module not in _BY_KV_HEAD and a.query_heads(group) != whole_groups(a.kv_heads, group):
+        elif module not in _BY_KV_HEAD and a.query_heads(group) != whole_groups(a.shard.kv_heads, group):
             raise ModelError(f"{module} can be cut between KV heads only: ask for no more shards than KV heads")
         each = whole[dim] // count
         return Cut(dim, span[0] * each, span[1] * each)
-    return Cut(dim, *a.columns)
+    return Cut(dim, *a.shard.columns)

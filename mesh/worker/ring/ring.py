@@ -65,16 +65,18 @@ def seq_id_base(epoch: Epoch, resumed: Sequence[ResumeRequest] = ()) -> int:
 
 def _row_bytes(a: Assignment, backend: Backend) -> int:
     """Return roughly the bytes of one row's hidden state on the way to the next stage."""
-    tap_bytes = TAP_BYTES * sum(layer <= a.end for layer in a.taps)
-    return backend.hidden * (tap_bytes + (1 if a.code else 4 if (a.wire_dtype or a.dtype) == "float32" else 2))
+    tap_bytes = TAP_BYTES * sum(layer <= a.end for layer in a.drafting.taps)
+    return backend.hidden * (
+        tap_bytes + (1 if a.link.code else 4 if (a.link.wire_dtype or a.dtype) == "float32" else 2)
+    )
 
 
 def _disk_tier(a: Assignment, backend: Backend) -> DiskTier | None:
     """Return the scheduler's disk tier; None on a shard without a scheduler, and in a ring that cannot have one."""
-    if not (a.rank0 and a.first and a.disk_tier and a.protocol >= DISK_PROTOCOL and backend.can_rewind):
+    if not (a.rank0 and a.first and a.cache.disk_tier and a.protocol >= DISK_PROTOCOL and backend.can_rewind):
         return None
     snapshots = snapshots_of(backend)
-    return DiskTier(None if snapshots is None else snapshots.restore_point, a.fetch_bytes_per_row)
+    return DiskTier(None if snapshots is None else snapshots.restore_point, a.cache.fetch_bytes_per_row)
 
 
 class Ring:
@@ -125,7 +127,7 @@ class Ring:
             open_group=open_group,
         )
         self._sampler = Sampler(sample, assignment.context, clock, assignment.model)
-        head = head_of(backend) if assignment.head else None
+        head = head_of(backend) if assignment.drafting.head else None
         self._head = None if head is None else HeadDrafter(head, sample, context=assignment.context, clock=clock)
         # PyTorch's shards may differ in whether they share forks.
         alike = assignment.size == 1 or assignment.backend == GGML
@@ -133,7 +135,7 @@ class Ring:
         self._takes_trees = alike and shares_forks(backend)
         #: Whether this stage has sent a branch in this epoch.
         self._has_branched = False
-        self._priorities = BulkClassifier(assignment.onward_bytes_per_s)
+        self._priorities = BulkClassifier(assignment.link.onward_bytes_per_s)
         #: Ended sequences for which the previous stage still has steps in flight.
         self._ended: set[int] = set()
         self._mirrors: dict[Follower, Mirror] = {}
@@ -152,9 +154,9 @@ class Ring:
                 max_sequences=min(getattr(backend, "max_sequences", MAX_SEQUENCES), MAX_SEQUENCES - bool(self._disk)),
                 disk=self._disk,
                 prefix_ttl_rows=backend.prefix_ttl_rows,
-                speculates=assignment.drafts,
-                link_row_s=assignment.link_row_s
-                or _row_bytes(assignment, backend) / (assignment.onward_bytes_per_s or math.inf),
+                speculates=assignment.drafting.drafts,
+                link_row_s=assignment.link.link_row_s
+                or _row_bytes(assignment, backend) / (assignment.link.onward_bytes_per_s or math.inf),
                 drafts=self._drafts,
                 completions=completions,
                 resumed=resumed,
@@ -289,12 +291,12 @@ class Ring:
             self._end(seq_id)
         if work is None:
             return self._scheduler.draft() or bool(ended) or uses_disk
-        takes_trees = self._takes_trees and (self._drafts is not None or (self._a.head and not self._a.last))
+        takes_trees = self._takes_trees and (self._drafts is not None or (self._a.drafting.head and not self._a.last))
         step, tokens = work.step._replace(spent=[StageTimes()], takes_trees=takes_trees), work.tokens
         if not self._has_branched and any(is_branch(fork.seq_id) for fork in step.forks):
             self._has_branched = True
             tell("rows are cheap in this ring: a request that is alone gets draft trees")
-        step = self._scheduler.for_head(step) if self._a.head else step
+        step = self._scheduler.for_head(step) if self._a.drafting.head else step
         lacking, held = self._resumption.sorted(step, self._a.stage)
         if not held:
             self._step(step, tokens)
@@ -431,7 +433,7 @@ class Ring:
         """Return the step with this stage's compute, collective and link times added to its queueing time."""
         step, _, busy_s, network_s = computed
         *before, here = step.spent
-        here = StageTimes(here.waited_s, busy_s - network_s, network_s, self._a.onward_s)
+        here = StageTimes(here.waited_s, busy_s - network_s, network_s, self._a.link.onward_s)
         return step._replace(spent=[*before, here], takes_trees=step.takes_trees and self._takes_trees)
 
     def _replay_cached(self, step: StepFrame) -> None:

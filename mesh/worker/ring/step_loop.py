@@ -384,7 +384,7 @@ class StepLoop(EpochLoop):
             self.links.drop_standby(follower)
 
     def _met(self, command: Connect) -> None:
-        self.links.spare_lines(self._prepared().onward_bytes_per_s)
+        self.links.spare_lines(self._prepared().link.onward_bytes_per_s)
         if not is_background(command):
             self._ring = self._opened(command)
         elif isinstance(self._ring, Ring):

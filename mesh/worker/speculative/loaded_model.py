@@ -32,7 +32,7 @@ class LoadedDraftModel:
         self._close()
         self._assignment, self.completions = assignment, None
         if assignment is not None:
-            self.completions = CompletionBuffer() if assignment.learns else None
+            self.completions = CompletionBuffer() if assignment.drafting.learns else None
             self._open(assignment.model)
 
     def exchange(self, path: str) -> Backend:

@@ -485,7 +485,7 @@ class SiteWeights:
                 yield ModelLocation(path, cached=False, files=a.content)
                 name = without_gguf(Path(a.model).name) if known is None else known.name
                 self.local.note_opened(path, name, for_shard=True)
-                if known is not None and a.disk_tier and await on_disk(path, partial(_hashes_ahead, path, a)):
+                if known is not None and a.cache.disk_tier and await on_disk(path, partial(_hashes_ahead, path, a)):
                     self._hashing.begin([path], known.name)
                 return
         if offer:
@@ -651,4 +651,6 @@ def _made_of(folder: str, path: str) -> bool:
 
 def _hashes_ahead(path: str, a: Assignment) -> bool:
     """Whether to hash a model before a prompt needs its root for the disk tier: it is large, or entries may wait."""
-    return bool(a.prefix_folder) and (size_of(path) > QUICK_HASH_BYTES or any(Path(a.prefix_folder[0]).glob("*/*")))
+    return bool(a.cache.prefix_folder) and (
+        size_of(path) > QUICK_HASH_BYTES or any(Path(a.cache.prefix_folder[0]).glob("*/*"))
+    )

@@ -213,7 +213,7 @@ def _ring_assignments(live: LiveEpoch, spec: EpochSpec, draft: Assignment | None
     parts = {key: replace(part, tells_held=constraints.mirror, protocol=protocol) for key, part in parts.items()}
     on_disk = disk_sites(plan.sites, constraints, ring.owner)
     for shard in plan.shards:
-        parts[shard.key] = replace(parts[shard.key], disk_tier=shard.site in on_disk)
+        parts[shard.key] = parts[shard.key].changed(disk_tier=shard.site in on_disk)
     snapshot = view.recent() if spec.holdings else view.snapshot()
     slowest_bytes_per_s = _LOCAL_BYTES_PER_S
     for stage, following in zip(plan.stages, (*plan.stages[1:], plan.stages[0]), strict=True):
@@ -222,12 +222,16 @@ def _ring_assignments(live: LiveEpoch, spec: EpochSpec, draft: Assignment | None
         slowest_bytes_per_s = min(slowest_bytes_per_s, bytes_per_s or _LOCAL_BYTES_PER_S)
         if following is plan.stages[0]:
             bytes_per_s = 0.0  # the last one sends only tokens
-        parts[key] = replace(parts[key], onward_bytes_per_s=bytes_per_s, onward_s=onward_s)
+        parts[key] = parts[key].changed(onward_bytes_per_s=bytes_per_s, onward_s=onward_s)
     first = plan.stages[0].rank0.key
     row_bytes = slowest_bytes_per_s * plan.predicted.first_token_ms / 1000 / PREFILL_CHUNK
-    parts[first] = replace(parts[first], fetch_bytes_per_row=row_bytes, draft=draft, drafts=constraints.draft != "off")
-    rows_s = (coded_bytes(plan.model, a.code) / a.onward_bytes_per_s for a in parts.values() if a.onward_bytes_per_s)
-    parts[first] = replace(parts[first], link_row_s=max(rows_s, default=0.0))
+    parts[first] = parts[first].changed(fetch_bytes_per_row=row_bytes, draft=draft, drafts=constraints.draft != "off")
+    rows_s = (
+        coded_bytes(plan.model, a.link.code) / a.link.onward_bytes_per_s
+        for a in parts.values()
+        if a.link.onward_bytes_per_s
+    )
+    parts[first] = parts[first].changed(link_row_s=max(rows_s, default=0.0))
     return parts
 
 

@@ -108,7 +108,7 @@ def inputs(plan: Plan, following: Plan, now: Parts, receivers: Parts) -> list[Sh
             continue
         # A stage of the present ring that ends there, or the first one, which has the tokens.
         ends = [0, *(each.end for each in plan.stages)]
-        if stage.start in ends and plan.stages[ends.index(stage.start) - 1].code == receivers[end.key].code_in:
+        if stage.start in ends and plan.stages[ends.index(stage.start) - 1].code == receivers[end.key].link.code_in:
             position = ends.index(stage.start)
             source = plan.stages[max(0, position - 1)].rank0
             found.append(ShardChannel(source, end, "shadow", "inputs", connector_rank=position))

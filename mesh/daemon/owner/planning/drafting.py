@@ -120,7 +120,7 @@ def assigned(info: ModelInfo, plan: Plan, ring: RingState) -> Assignment | None:
     if info.draft is None or plan.model.drafting is None:
         return None
     spec = info.draft.spec
-    return Assignment(
+    return Assignment.of(
         job=ring.id,
         epoch=(0, ""),
         model=shown(info.draft.named),

@@ -73,7 +73,7 @@ class GraphSums:
 
     def own_tokens(self, tokens: np.ndarray) -> np.ndarray:
         """Translate the next batch's token ids to rows of this shard's embedding. Other shards' tokens add nothing."""
-        first, end = self._a.vocabulary
+        first, end = self._a.shard.vocabulary
         self._foreign = (tokens < first) | (tokens >= end)
         return np.where(self._foreign, 0, tokens - first)
 

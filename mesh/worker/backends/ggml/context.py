@@ -96,7 +96,7 @@ class Context:
         self._head_model: int | None = None
         #: The weights of a head `beside` the slice.
         self.head_bytes = 0 if beside is None else beside.weights.weight_bytes
-        tapped = [layer for layer in a.taps if a.start < layer <= a.end] if beside or not a.last else []
+        tapped = [layer for layer in a.drafting.taps if a.start < layer <= a.end] if beside or not a.last else []
         self._taps = GraphTaps(lib, tapped, held.hidden, held.layers)
         self._reads_final_states = held.has_head
         # Else llama.cpp computes the last layer only for the rows that get logits.
@@ -277,10 +277,10 @@ class Context:
         params.n_batch = params.n_ubatch = max_rows
         set_present(params, n_outputs_max=MAX_SEQUENCES if a.last else self.sequences)  # one for each at least
         params.n_threads = params.n_threads_batch = max(1, a.threads)
-        params.type_k = params.type_v = GGMLQuantizationType[CACHE_FORMATS[a.cache_format]]
+        params.type_k = params.type_v = GGMLQuantizationType[CACHE_FORMATS[a.cache.cache_format]]
         # Where a GPU has no flash attention for these heads, forcing it would move attention to the CPU. A quantised
         # cache cannot do without.
-        optional = self.backend and not a.cache_format and not attends_by_place(held.stream.settings)
+        optional = self.backend and not a.cache.cache_format and not attends_by_place(held.stream.settings)
         params.flash_attn_type = _FLASH_ATTENTION_AUTO if optional else _FLASH_ATTENTION_ON
         params.offload_kqv = params.op_offload = bool(self.backend)
         params.pooling_type = _POOLING_RANK if self.ranks else _POOLING_NONE

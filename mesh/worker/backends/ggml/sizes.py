@@ -109,4 +109,4 @@ def layers_of(model: str, start: int, end: int, *, stage: int, stages: int) -> A
     place: dict[str, Any] = {"stage": stage, "stages": stages, "start": start, "end": end, "rank": 0, "size": 1}
     ranges: dict[str, Any] = {"kv_heads": none, "columns": none, "vocabulary": none}
     memory: dict[str, Any] = {"threads": 1, "memory_bytes": 0, "context": 1}
-    return Assignment(job="", epoch=(0, ""), model=model, dtype="float32", device="cpu", **place, **ranges, **memory)
+    return Assignment.of(job="", epoch=(0, ""), model=model, dtype="float32", device="cpu", **place, **ranges, **memory)

@@ -65,7 +65,7 @@ class GgmlStage(WholeStage):
         self.max_sequences = context.sequences - bool(self._cache.window)  # one for `keeping_windows`
         self.numeric_class = f"ggml {held.kind.lower()}"
         self.numeric_class += f" on {context.backend}" if context.backend else ""
-        self.numeric_class += f" with a {a.cache_format} KV cache" if a.cache_format else ""
+        self.numeric_class += f" with a {a.cache.cache_format} KV cache" if a.cache.cache_format else ""
         self.cache_layout = _cache_layout(a, held, context)
         #: The state slots of a recurrent model that `export_cache` borrows, so that no snapshot may have them.
         self.scratch_slots = 2
@@ -97,10 +97,12 @@ class GgmlStage(WholeStage):
         try:
             held = cut(model, a, None if is_plain(model.settings) else survey(lib, model, a.model))
             held = shard_of(held, a) if a.size > 1 else held
-            if wrong := cache_refusal(model.settings, a.cache_format):
+            if wrong := cache_refusal(model.settings, a.cache.cache_format):
                 raise ModelError(f"{a.model}: {wrong}")
             _check_memory(lib, held, a)
-            loaded = _loaded_with_head(lib, held, head, a, progress) if a.head and a.last and a.size == 1 else None
+            loaded = (
+                _loaded_with_head(lib, held, head, a, progress) if a.drafting.head and a.last and a.size == 1 else None
+            )
             held, context = loaded or (held, Context(lib, held, a, progress))
             progress(held.weight_bytes, held.weight_bytes)  # llama.cpp reads in any order
             if context.backend:
@@ -145,7 +147,7 @@ class GgmlStage(WholeStage):
             return output._replace(states=self._taps.joined(output.states, taps, states_for_head))
         if self.head is None or rows.pooled:
             return output
-        if self._a.taps:
+        if self._a.drafting.taps:
             states_for_head = self._taps.gathered(taps, states_for_head)
         each = np.split(states_for_head, np.flatnonzero(rows.within == 0)[1:])
         return output._replace(head_states={part.seq_id: own for part, own in zip(parts, each, strict=True)})
@@ -320,12 +322,12 @@ def _loaded_with_head(
     Returns None if there is none, and also, after logging why, if it cannot be loaded.
     """
     try:
-        headers, mtp = parts_and_head(_head_path(a)) if a.head_model else ([], own)
+        headers, mtp = parts_and_head(_head_path(a)) if a.drafting.head_model else ([], own)
         tapping = tapping_head_file(headers) if headers else None
         if (header := tapping.header if tapping else mtp) is None:
             return None
         nextn_functions(lib)
-        if a.taps != (tapping.taps if tapping else ()):
+        if a.drafting.taps != (tapping.taps if tapping else ()):
             raise ModelError("it reads other layers than the ring carries")
         with closing(GGUFModel([header], "")) as files:
             beside = None if tapping is None else head_slice(tapping, files)
@@ -343,7 +345,7 @@ def _loaded_with_head(
 
 
 def _head_path(a: Assignment) -> Path:
-    path = resolve(a.head_model)
+    path = resolve(a.drafting.head_model)
     if (file := path if path.is_file() else gguf_of(path)) is None:
         raise ModelError("it is no GGUF file")
     return file
@@ -367,7 +369,7 @@ def _cache_layout(a: Assignment, held: GgufSlice, context: Context) -> str:
 
 
 def _cache_bytes(a: Assignment, held: GgufSlice) -> int:
-    elements, size = GGML_QUANT_SIZES[GGMLQuantizationType[CACHE_FORMATS[a.cache_format]]]
+    elements, size = GGML_QUANT_SIZES[GGMLQuantizationType[CACHE_FORMATS[a.cache.cache_format]]]
     sequences = sequence_slots(held, a)
     positions = a.context * (sequences if held.outline.separate_caches else a.requests)
     return int(positions * held.cache_width * size // elements) + sequences * held.state_bytes

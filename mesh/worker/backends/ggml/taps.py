@@ -58,7 +58,7 @@ class CarriedTaps:
     """The taps at the end of the rows that the stage `a` receives and sends, as uint16 [rows, elements]."""
 
     def __init__(self, a: Assignment, hidden: int) -> None:
-        self._incoming = hidden * sum(layer <= a.start for layer in a.taps)
+        self._incoming = hidden * sum(layer <= a.start for layer in a.drafting.taps)
 
     def split(self, payload: memoryview | None, rows: int) -> tuple[memoryview | None, np.ndarray]:
         """Separate received rows into their states and their taps. Raises ProtocolError."""

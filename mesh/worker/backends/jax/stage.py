@@ -6,7 +6,6 @@ See `mesh.worker.backends.contract.Backend`.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -56,7 +55,7 @@ class JaxStage(WholeStage):
         """
         if a.size > 1:
             raise WorkerError(f"JAX computes whole stages here, not {a.size} shards of one: plan with pytorch")
-        a = replace(a, dtype=a.format or a.dtype, wire_dtype=a.wire_dtype or a.dtype)
+        a = a.changed(dtype=a.format or a.dtype, wire_dtype=a.link.wire_dtype or a.dtype)
         device = open_device(a.device, a.threads)
         from mesh.worker.backends.jax.weights import read
 

@@ -18,10 +18,10 @@ class Activations:
     """
 
     def __init__(self, assignment: Assignment, hidden: int, exact: int = 0) -> None:
-        self._coder = ActivationQuantiser(assignment.code)
+        self._coder = ActivationQuantiser(assignment.link.code)
         self._a = assignment
         self._hidden, self._exact = hidden, exact
-        self._dtype = TORCH_DTYPES[assignment.wire_dtype or assignment.dtype]
+        self._dtype = TORCH_DTYPES[assignment.link.wire_dtype or assignment.dtype]
 
     @property
     def quantisation_error(self) -> tuple[float, float]:
@@ -41,7 +41,7 @@ class Activations:
         return rows if rows.is_cuda else rows.numpy().data
 
     def _pack_floats(self, states: torch.Tensor, *, on_device: bool) -> memoryview | torch.Tensor:
-        if not self._a.code:
+        if not self._a.link.code:
             if states.is_cuda and on_device:
                 return states.detach().to(self._dtype).contiguous().view(-1).view(torch.uint8)
             # The view keeps the tensor alive until the frame has left.
@@ -62,7 +62,7 @@ class Activations:
         return torch.cat((floats, table[:, -self._exact :].to(self._dtype)), 1)
 
     def _unpack_floats(self, data: torch.Tensor, rows: int) -> torch.Tensor:
-        if self._a.code_in:
+        if self._a.link.code_in:
             return torch.from_numpy(decode(data.numpy(), rows, self._hidden)).to(self._dtype)
         if data.numel() != rows * self._hidden * self._dtype.itemsize:
             raise ProtocolError(f"{data.numel()} bytes of activations arrived for {rows} positions")

@@ -155,7 +155,7 @@ def cut_to(a: Assignment, shape: Shape) -> tuple[object, ...]:
     """Return what determines a shard's slice of a layer: query heads, KV heads, MLP columns, and whether it adds
     biases.
     """
-    return (a.query_heads(shape.group), a.kv_heads, a.columns, a.rank0)
+    return (a.query_heads(shape.group), a.shard.kv_heads, a.shard.columns, a.rank0)
 
 
 class FusedStack:
@@ -175,7 +175,7 @@ class FusedStack:
         self._windows = shape.windows[a.start : a.end]
         heads = a.query_heads(shape.group)
         self._queries = heads[1] - heads[0]
-        self._kv_heads = a.kv_heads[1] - a.kv_heads[0]
+        self._kv_heads = a.shard.kv_heads[1] - a.shard.kv_heads[0]
         self._blocks = blocks(heads, shape.group)
         self._layout = CacheLayout.of(a, shape.head_dim)
         paged = self._device.type != "cpu" if paged is None else paged

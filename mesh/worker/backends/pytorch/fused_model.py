@@ -164,7 +164,7 @@ class FusedModel:
 
     @property
     def _heads(self) -> bool:
-        return self._a.last and self._a.vocabulary[0] < self._a.vocabulary[1]
+        return self._a.last and self._a.shard.vocabulary[0] < self._a.shard.vocabulary[1]
 
     @property
     def _tied_here(self) -> bool:
@@ -201,7 +201,7 @@ class FusedModel:
 
     def _load_head(self) -> None:
         a = self._a
-        low, high = a.vocabulary
+        low, high = a.shard.vocabulary
         self._load_norm()
         if not self._heads:
             self._head = None

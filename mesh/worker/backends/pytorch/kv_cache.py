@@ -31,7 +31,7 @@ class CacheLayout(NamedTuple):
     @classmethod
     def of(cls, a: Assignment, head_dim: int) -> CacheLayout:
         """Return the KV cache layout for an assignment."""
-        low, high = a.kv_heads
+        low, high = a.shard.kv_heads
         return cls(a.end - a.start, high - low, head_dim, TORCH_DTYPES[a.dtype], torch.device(a.device))
 
     @property

@@ -65,7 +65,7 @@ class StageModel:
         self._source = source
         self._model, self._images = model, images
         # Shards of a stage may hold weights in different dtypes: they exchange what they compute in one.
-        self._wire = TORCH_DTYPES[a.wire_dtype or a.dtype]
+        self._wire = TORCH_DTYPES[a.link.wire_dtype or a.dtype]
         spec, extra = model.spec, 0 if images is None else images.extra_columns
         self.row_layout = RowLayout(spec.boundary_width + extra, spec.boundary_exact_bytes)
         self._activations = Activations(a, *self.row_layout)
@@ -444,7 +444,7 @@ def _images(
 
 def _draft_head(a: Assignment, source: ModelSource, model: FusedModel | GeneralModel) -> TransformersHead | None:
     """Load the model's draft head, if this shard is to run it. Returns None, and logs why, if that fails."""
-    if not (a.head and a.last and a.size == 1) or isinstance(model, FusedModel):
+    if not (a.drafting.head and a.last and a.size == 1) or isinstance(model, FusedModel):
         return None
     try:
         from mesh.worker.backends.pytorch.draft_head import TransformersHead

@@ -185,7 +185,7 @@ class NativeModel:
         plan = self._plan
         group = plan.heads // plan.kv_heads
         first, last = self._a.query_heads(group)
-        for name, heads, count in (("q", (first, last), plan.heads), ("k", self._a.kv_heads, plan.kv_heads)):
+        for name, heads, count in (("q", (first, last), plan.heads), ("k", self._a.shard.kv_heads, plan.kv_heads)):
             norm, matrix = getattr(attention, f"{name}_norm", None), getattr(attention, f"{name}_proj", None)
             weight = getattr(norm, "weight", None)
             if weight is not None and matrix is not None:
@@ -199,7 +199,7 @@ class NativeModel:
         if hasattr(attention, "qkv_proj"):  # it finds keys and values by the numbers of heads
             attention.config = copy.copy(attention.config)
             attention.config.num_attention_heads = last - first
-            attention.num_key_value_heads = self._a.kv_heads[1] - self._a.kv_heads[0]
+            attention.num_key_value_heads = self._a.shard.kv_heads[1] - self._a.shard.kv_heads[0]
         found = blocks((first, last), group)
         groups = {block.group for block in found}
         if hasattr(attention, "kv_b_proj") or groups <= {group}:
@@ -253,7 +253,7 @@ class NativeModel:
             progress(done, total)
         self._kept = {}
         if self._one_tensor:
-            low, high = self._a.vocabulary
+            low, high = self._a.shard.vocabulary
             self._output.weight = nn.Parameter(self._embedding.weight[low:high], requires_grad=False)
         self._experts = ExpertsChoice(self._parts.layers[slice(*self._own)], self._pool.device)
         progress(total, total)
@@ -329,7 +329,7 @@ class NativeModel:
                     elif module is self._output:
                         if kind == "weight" and self._one_tensor:
                             continue
-                        cuts = (Cut(0, *a.vocabulary),)
+                        cuts = (Cut(0, *a.shard.vocabulary),)
                     if cuts is None:
                         tensors[kind] = None
                         continue

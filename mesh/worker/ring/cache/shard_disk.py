@@ -27,11 +27,11 @@ class ShardDisk:
         self._backend = cast("StoringBackend", backend)
         self._store: EntryStore | None = None
         layout = ""
-        if a.disk_tier and a.prefix_folder and cache_layout(backend):
-            self._store = EntryStore(PrefixFolder(*a.prefix_folder))
-            share = (a.kv_heads, a.heads, a.columns) if a.size > 1 else ()
+        if a.cache.disk_tier and a.cache.prefix_folder and cache_layout(backend):
+            self._store = EntryStore(PrefixFolder(*a.cache.prefix_folder))
+            share = (a.shard.kv_heads, a.shard.heads, a.shard.columns) if a.size > 1 else ()
             layout = name_of(_FORMAT, backend.numeric_class, cache_layout(backend), share)
-        rows_layout = name_of(layout, a.wire_dtype or a.dtype, a.code, a.taps, a.images)
+        rows_layout = name_of(layout, a.link.wire_dtype or a.dtype, a.link.code, a.drafting.taps, a.images)
         self._own = Inventory(a.start, a.end, layout, rows_layout, a.size > 1, {})
 
     def close(self) -> None:

@@ -74,10 +74,10 @@ class BlockSplit(NamedTuple):
 def shard_of(held: GgufSlice, a: Assignment) -> GgufSlice:
     """Return the part of a stage's slice that the assignment's shard holds. Raises ModelError."""
     stream, kv_heads = held.stream, kv_head_count(held)
-    blocks = [(mlp_split(held), a.columns)]
-    if a.kv_heads != (0, kv_heads):
-        blocks.append((attention_split(held), a.kv_heads))
-    tokens = a.vocabulary if a.first or a.last else (0, held.vocab)
+    blocks = [(mlp_split(held), a.shard.columns)]
+    if a.shard.kv_heads != (0, kv_heads):
+        blocks.append((attention_split(held), a.shard.kv_heads))
+    tokens = a.shard.vocabulary if a.first or a.last else (0, held.vocab)
     if not 0 <= tokens[0] < tokens[1] <= held.vocab:
         raise ModelError(f"{a.model} has {held.vocab} tokens, not {tokens[0]} to {tokens[1]}: plan again")
 
@@ -86,7 +86,7 @@ def shard_of(held: GgufSlice, a: Assignment) -> GgufSlice:
             return _part(tensor, len(tensor.shape) - 1, [tokens])
         return next((block.part(tensor, share) for block, share in blocks if tensor.name in block.tensors), tensor)
 
-    vocab, own_heads = tokens[1] - tokens[0], a.kv_heads[1] - a.kv_heads[0]
+    vocab, own_heads = tokens[1] - tokens[0], a.shard.kv_heads[1] - a.shard.kv_heads[0]
     settings = {**stream.settings, f"{stream.settings['general.architecture']}.vocab_size": vocab}
     return held._replace(
         stream=GGUFStream(settings, list(map(part, stream.tensors)), list(map(part, stream.placeholders))),
