@@ -124,7 +124,7 @@ class ContextGrowth:
             except (MeshError, TopologyError) as error:
                 logger.info("job %s has no room for context %d: %s", job.id, context, error)
                 return False
-            more_bytes = sum(plan.needed_bytes.values()) - sum(live.plan.needed_bytes.values())
+            more_bytes = sum(plan.memory_bytes.values()) - sum(live.plan.needed_bytes.values())
             claimant = claimant._replace(purpose=context_purpose(user.quota, more_bytes))
             if spared := set(plan.displaces).difference(each.id for each in self._planning.victims(claimant)):
                 evictable = [each for each in evictable if each.id not in spared]
