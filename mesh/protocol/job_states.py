@@ -26,7 +26,7 @@ A job can end in any state:
 - `finished`: it has done its work, which only a training does. That is also true of a training that failed or was
   cancelled on one side of a partition and finished on the other, so `finished` may follow the other two.
 
-Nothing else follows an end. Only the job's owner changes its state, in `OwnedJob.transition`, which checks the table.
+Nothing else follows an end. Only the job's owner changes its state, in `RingState.transition`, which checks the table.
 The values are what the wire, gossip and the public API carry, as plain strings.
 """
 

@@ -421,7 +421,7 @@ def workers_are_those_of_plans(simulation: CheckedRun) -> Iterator[str]:
     ]
     planned = Counter(
         (job.id, each.key)
-        for job in (ring.job for first in owned for ring in (first, *first.replicas))
+        for job in (ring for first in owned for ring in first.job.rings)
         if job.plan is not None and job.state == "ready"
         for each in (*job.plan.shards, *job.standbys.without_failed(job.plan).standbys)
     )

@@ -319,6 +319,9 @@ class World:
     def incompatible(self):
         return self.left_out
 
+    def busy_devices(self):
+        return frozenset()
+
     def lent_bytes(self, site):
         return self.lent.get(site)
 
@@ -373,8 +376,8 @@ class World:
 
     def job(self, name):
         """The job of that name, or the one that a replica of that name is."""
-        rings = (self.coordinator, *self.coordinator.replicas)
-        return next((ring.job for ring in rings if ring.job.id == name), self.coordinator.job)
+        rings = [each.ring for each in self.coordinator.replicas]
+        return next((ring for ring in rings if ring.id == name), self.coordinator.job)
 
     async def ring(self, request: peer_pb2.StartRequest):
         job = self.job(request.job)

@@ -11,8 +11,8 @@ from job_fakes import SPEC, World, coordinator, token_at, write_tokenizer
 from test_coordinator import request
 
 from mesh.daemon.jobs.model import ModelInfo
-from mesh.daemon.owner.deployment import auto_mirrors
 from mesh.daemon.owner.job import OwnedJob
+from mesh.daemon.owner.rings import wanted
 from mesh.daemon.owner.succession.record import RecordedJob, pack_job
 from mesh.wire.v1 import peer_pb2
 from topology import Constraints
@@ -121,7 +121,7 @@ async def test_the_mirror_goes_without_a_new_epoch(tmp_path, autojump_clock, cau
 
 
 async def test_a_mirror_that_is_forbidden_before_it_is_placed_never_comes(tmp_path, autojump_clock, monkeypatch):
-    monkeypatch.setattr(auto_mirrors, "STEADY_S", 12)
+    monkeypatch.setattr(wanted, "STEADY_S", 12)
     async with streaming(tmp_path) as (world, job, _):
         job.forbid_mirrors()
         await trio.sleep(10)
@@ -138,7 +138,7 @@ async def test_a_device_that_other_programs_use_gets_no_mirror(tmp_path, autojum
 
 
 async def test_the_mirror_stays_for_the_next_turn_and_then_goes(tmp_path, autojump_clock, monkeypatch):
-    monkeypatch.setattr(auto_mirrors, "KEEP_S", KEEP_S)
+    monkeypatch.setattr(wanted, "KEEP_S", KEEP_S)
     async with streaming(tmp_path) as (_, job, _):
         await trio.sleep(KEEP_S / 2)
         assert job.standbys.mirrors

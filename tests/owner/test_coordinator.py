@@ -145,7 +145,7 @@ async def test_a_lost_site_costs_no_token_and_repeats_none(tmp_path, autojump_cl
 
 async def test_a_job_recovers_also_if_its_plan_waits_for_minutes_behind_those_of_others(tmp_path, autojump_clock):
     async with running(tmp_path) as world:
-        job, helpers, waits_s = world.coordinator.job, world.coordinator._helpers, [60.0, 60.0]
+        job, helpers, waits_s = world.coordinator.job, world.coordinator.main._helpers, [60.0, 60.0]
         await job.wait_ready()
         call = helpers._call
 

@@ -281,7 +281,7 @@ async def restarted(folder, stored, drafts):
         more = {"helpers": helpers_here(), "drafters": shelf, "serves": serves}
         registry = Registry("c", world, shelf, nursery, lambda: None, **more)
         revival = Revival(stored, world, lambda: None, resolve=shelf.located, sites=(), wait_s=0)
-        registry.revive(stored.job(), shelf, revival)
+        registry.resume(stored, shelf, revival)
         world.coordinator = registry.get(stored.id)
         await trio.sleep(30)
         yield world.coordinator

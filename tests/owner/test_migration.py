@@ -195,7 +195,7 @@ async def test_a_drain_in_steps_keeps_its_goal_while_that_can_be_reached(
         world.drained |= {chosen} if drained_too else set()
         return present.plan
 
-    monkeypatch.setattr("mesh.daemon.owner.maintenance.prepare_migration", in_two_steps)
+    monkeypatch.setattr("mesh.daemon.owner.rings.maintenance.prepare_migration", in_two_steps)
     async with running(tmp_path, memory_bytes=2 * MEMORY) as world:
         await world.coordinator.job.wait_ready()
         world.drained |= set(world.coordinator.job.plan.sites)

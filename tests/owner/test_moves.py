@@ -5,8 +5,8 @@ import trio
 from test_coordinator import MEMORY, expected, request, running, tokens_of
 
 from mesh.common.backoff import QUARANTINE_S
-from mesh.daemon.owner.deployment.standbys import RETRY_S
 from mesh.daemon.owner.planning.changes import STEADY_S
+from mesh.daemon.owner.rings.wanted import RETRY_S
 from mesh.errors import ModelError, PlanError
 from topology.explain.eviction import RunningJob
 

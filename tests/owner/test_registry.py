@@ -10,7 +10,7 @@ from job_fakes import World, helpers_here
 
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.owner.job import OwnedJob
-from mesh.daemon.owner.registry import Registry
+from mesh.daemon.owner.registry import Registry, Takeover
 from mesh.daemon.owner.requests.router import NoRequests
 from mesh.daemon.owner.succession.record import RecordedJob, pack_job
 from mesh.daemon.owner.workload import Workload
@@ -141,10 +141,10 @@ async def test_a_successor_goes_on_with_what_its_record_says(registry, autojump_
     job = begin(registry)
     await trio.sleep(1.5)
     kept = RecordedJob.read(pack_job(job, None, b"appointment"), job.id, "b")
-    assert (kept.info, kept.job.sites, kept.job.report) == (None, {"a", "b"}, {"number": 1})
+    assert (kept.record.info, kept.job.sites, kept.job.report) == (None, {"a", "b"}, {"number": 1})
     registry.give_up(job.id, "b")
-    registry.inherit(kept.job, None, "a", 0.1)
+    resumed = registry.resume(kept.record, None, Takeover("a", 0.1))
     assert registry.get(job.id).lost == "a"
     assert isinstance(registry.get(job.id).job, OwnedJob) and registry.get(job.id).job.owner == "b"
     await trio.sleep(4)
-    assert kept.job.state == "finished"
+    assert resumed.state == "finished"

@@ -26,7 +26,7 @@ async def two_rings(tmp_path, names="abc"):
         nursery.start_soon(world.coordinator.run)
         await job.wait_ready()
         (replica,) = world.coordinator.replicas
-        await replica.job.wait_ready()
+        await replica.ring.wait_ready()
         yield world, replica
         world.coordinator.cancel()
         nursery.cancel_scope.cancel()
@@ -35,9 +35,9 @@ async def two_rings(tmp_path, names="abc"):
 @pytest.mark.parametrize("broken", ["own", "replica"])
 async def test_streams_of_a_ring_that_recovers_go_on_at_the_other(tmp_path, autojump_clock, broken):
     async with two_rings(tmp_path) as (world, replica):
-        ring = world.coordinator if broken == "own" else replica
+        runner = world.coordinator.main if broken == "own" else replica
         other = replica if broken == "own" else world.coordinator
-        (site,) = ring.job.plan.sites
+        (site,) = runner.ring.plan.sites
         said = []
 
         async def one():
@@ -48,12 +48,12 @@ async def test_streams_of_a_ring_that_recovers_go_on_at_the_other(tmp_path, auto
             for _ in range(4):
                 nursery.start_soon(one)
             await trio.sleep(1)
-            assert len(ring.serving.live) == len(other.serving.live) == 2
+            assert len(runner.serving.live) == len(other.serving.live) == 2
             world.peers[site].prepare_error = WorkerError("the device is busy")
-            world.fail(site, "the worker died", world.epoch(ring.job))
+            world.fail(site, "the worker died", world.epoch(runner.ring))
             await trio.sleep(0.1)
-            assert ring.job.state == "recovering"
-            assert not ring.serving.live
+            assert runner.ring.state == "recovering"
+            assert not runner.serving.live
             assert len(other.serving.live) == 4
             nursery.start_soon(one)
             await trio.sleep(0.1)
@@ -63,7 +63,7 @@ async def test_streams_of_a_ring_that_recovers_go_on_at_the_other(tmp_path, auto
 
 async def test_a_replica_that_fails_is_begun_again_and_its_streams_go_on_at_the_jobs_own_ring(tmp_path, autojump_clock):
     async with two_rings(tmp_path, "ab") as (world, replica):
-        (site,) = replica.job.plan.sites
+        (site,) = replica.ring.plan.sites
         said = []
 
         async def one():
@@ -78,8 +78,8 @@ async def test_a_replica_that_fails_is_begun_again_and_its_streams_go_on_at_the_
             world.memory_bytes = 0  # no other place for the ring
             world.peers[site].kill()
             with trio.fail_after(30):
-                while not replica.job.ended:
-                    await replica.job.changed()
+                while not replica.ring.ended:
+                    await replica.ring.changed()
             assert world.coordinator.job.state == "ready"
         assert said == [expected(100)] * 2
         assert world.coordinator.requests.tokens_total > tokens_before
@@ -87,7 +87,7 @@ async def test_a_replica_that_fails_is_begun_again_and_its_streams_go_on_at_the_
         await trio.sleep(60)
         (again,) = world.coordinator.replicas
         assert again is not replica
-        assert (again.job.state, again.job.plan.sites) == ("ready", (site,))
+        assert (again.ring.state, again.ring.plan.sites) == ("ready", (site,))
 
 
 async def test_a_request_that_breaks_its_ring_breaks_no_other(tmp_path, autojump_clock):
@@ -95,7 +95,7 @@ async def test_a_request_that_breaks_its_ring_breaks_no_other(tmp_path, autojump
         world.poison[9, 8] = 0
         with pytest.raises(RequestError, match="broke 3 times"):
             await tokens_of(world, request(text="w9 w8"))
-        assert sorted((world.coordinator.job.recovery_log.losses, replica.job.recovery_log.losses)) == [0, 3]
+        assert sorted((world.coordinator.job.recovery_log.losses, replica.ring.recovery_log.losses)) == [0, 3]
 
 
 async def test_a_loss_ends_no_more_replicas_than_it_takes_although_gossip_is_late(tmp_path, autojump_clock):
@@ -105,7 +105,7 @@ async def test_a_loss_ends_no_more_replicas_than_it_takes_although_gossip_is_lat
         world.coordinator = coordinator(job, world)
         nursery.start_soon(world.coordinator.run)
         await job.wait_ready()
-        rings = [ring.job for ring in world.coordinator.replicas]
+        rings = [each.ring for each in world.coordinator.replicas]
         for each in rings:
             await each.wait_ready()
             world.held[each.id] = "a", RunningJob(each.id, 0, dict.fromkeys(each.held_bytes, MEMORY))
@@ -132,9 +132,9 @@ async def test_the_plan_of_a_job_has_all_its_rings_where_they_are_after_a_move(t
     async with two_rings(tmp_path, "abcd") as (world, replica):
         job = world.coordinator.job
         before = job.plan
-        world.drained.update((job if moved == "own" else replica.job).plan.sites)
+        world.drained.update((job if moved == "own" else replica.ring).plan.sites)
         await trio.sleep(10)
-        assert [each.stages for each in job.plan.replicas] == [replica.job.plan.stages]
+        assert [each.stages for each in job.plan.replicas] == [replica.ring.plan.stages]
         assert len(job.held_bytes) == 2
         assert {key.partition("/")[0] for key in job.held_bytes}.isdisjoint(world.drained)
         assert job.plan.predicted.saturated_tokens_per_s == pytest.approx(before.predicted.saturated_tokens_per_s)
@@ -158,7 +158,7 @@ async def test_a_second_turn_goes_to_the_ring_that_has_its_prefix_for_the_same_u
         await tokens_of(world, _turn(0, 90, user="another"))
         await tokens_of(world, _turn(1, 90))
         assert replica.serving.tokens_total == 4
-        world.fail(replica.job.plan.sites[0], "the worker died", world.epoch(replica.job))
+        world.fail(replica.ring.plan.sites[0], "the worker died", world.epoch(replica.ring))
         await trio.sleep(30)
         assert replica.serving.ready
         await tokens_of(world, _turn(0, 100))

@@ -1,9 +1,16 @@
 """Requests are split over the rings of a job, and a replica is evicted where its devices are needed."""
 
+from dataclasses import replace
+
+from test_replica_streams import two_rings
+
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.requests.replicas import Replicas
 from mesh.daemon.owner.requests.router import RequestRouter
+from mesh.daemon.owner.ring_state import ReplicaState
+from mesh.daemon.owner.rings.reconciler import _slots_of
 from mesh.protocol.job_states import JobState
+from topology import Constraints
 from topology.model import ModelSpec
 from topology.plan import Plan, Predicted, Replica, Shard, Stage
 
@@ -38,52 +45,42 @@ def ready(*live):
 
 
 class Ring:
-    def __init__(self, job, ring_plan, taken, admit):
-        self.job, self.plan = job, ring_plan
-        self.serving = Ready(job)
-        self.run = object()
+    def __init__(self, ring):
+        self.ring, self.serving = ring, Ready(ring)
 
     def cancel(self):
-        self.job.transition(JobState.CANCELLED)
-
-    def site_left(self, site):
-        pass
+        self.ring.transition(JobState.CANCELLED)
 
     async def wait_released(self):
         pass
 
 
-def rings(*shares, ready=True, missing=0):
-    spawned = []
-    job = OwnedJob("j", "toy", "auto", {"replicas": 1 + len(shares) + missing, "context": 64}, "a", plan=plan(*shares))
-    replicas = Replicas(job, Ring, spawned.append)
-    replicas.start_all(plan(*shares))
-    for ring in replicas:
-        ring.job.transition(JobState.LOADING)
-        if ready:
-            ring.job.transition(JobState.READY)
-    return replicas, spawned
+def rings(*shares, ready=True):
+    job = OwnedJob("j", "toy", "auto", {}, "a", plan=plan(*shares))
+    replicas, state = Replicas(job), JobState.READY if ready else JobState.LOADING
+    for share in shares:
+        replicas.add(Ring(ReplicaState(replicas.next_id(), "toy", "auto", {}, "a", state=state, share=share)))
+    return replicas, job
 
 
 def test_the_replicas_of_a_later_owner_have_new_names():
-    replicas = Replicas(OwnedJob("j", "toy", "auto", {}, "a", counter=4), Ring, [].append)
-    replicas.start_all(plan(0.5))
-    assert [ring.job.id for ring in replicas] == ["j-r1e4"]
+    replicas = Replicas(OwnedJob("j", "toy", "auto", {}, "a", counter=4))
+    assert replicas.next_id() == "j-r1e4"
 
 
-def test_every_replica_runs_its_ring_under_a_name_of_its_own():
-    replicas, spawned = rings(0.25, 0.25)
-    assert [ring.job.id for ring in replicas] == ["j-r1", "j-r2"]
-    assert len(spawned) == 2
-    assert all(ring.plan.stages == STAGES and not ring.plan.replicas for ring in replicas)
-    assert all(ring.job.constraints == {"context": 64} for ring in replicas)
+async def test_every_replica_runs_its_ring_under_a_name_of_its_own(tmp_path, autojump_clock):
+    async with two_rings(tmp_path) as (world, replica):
+        job, ring = world.coordinator.job, replica.ring
+        assert [each.id for each in job.rings] == ["j", "j-r1"]
+        assert ring.plan.stages == job.plan.replicas[0].stages and not ring.plan.replicas
+        assert ring.wanted == replace(job.wanted, replicas=None)
 
 
 def test_requests_go_where_the_fewest_are_for_the_share():
-    replicas, _ = rings(0.25)
+    replicas, job = rings(0.25)
     own = ready(1, 2)
     (ring,) = replicas
-    router = RequestRouter(replicas._job, own, replicas, grow=None)
+    router = RequestRouter(job, own, replicas, grow=None)
     assert router.choose() is own  # three over 0.75 and one over 0.25 are alike: the own ring first
     ring.serving.live = (1,)
     assert router.choose() is own
@@ -92,20 +89,19 @@ def test_requests_go_where_the_fewest_are_for_the_share():
 
 
 def test_a_replica_that_is_not_ready_gets_no_request():
-    replicas, _ = rings(0.9, ready=False)
+    replicas, job = rings(0.9, ready=False)
     own = ready(*range(50))
-    assert RequestRouter(replicas._job, own, replicas, grow=None).choose() is own
+    assert RequestRouter(job, own, replicas, grow=None).choose() is own
 
 
 async def test_replicas_are_evicted_one_by_one_until_none_is_left():
     replicas, _ = rings(0.25, 0.25)
     first, second = replicas
     assert await replicas.evict_one() is not None
-    assert (first.job.state, second.job.state) == ("ready", "cancelled")
+    assert (first.ring.state, second.ring.state) == ("ready", "cancelled")
     assert await replicas.evict_one() is not None
     assert await replicas.evict_one() is None
 
 
 def test_a_successor_starts_the_replicas_that_had_no_ring_when_the_owner_was_lost():
-    replicas, _ = rings(0.25, missing=1)
-    assert [ring.plan is None for ring in replicas] == [False, True]
+    assert [slot.plan is None for slot in _slots_of(plan(0.25), Constraints(replicas=3))] == [False, True]

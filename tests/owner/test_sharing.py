@@ -7,8 +7,8 @@ import trio
 from job_fakes import World, helpers_here, write_tokenizer
 
 from mesh.daemon.jobs.rights import User
-from mesh.daemon.owner.deployment.auto_mirrors import MIRRORS_END_S
 from mesh.daemon.owner.registry import Registry
+from mesh.daemon.owner.rings.reconciler import MIRRORS_END_S
 from mesh.errors import NotAllowed, PeerUnreachable, RequestError
 from topology.plan import Standby
 from topology.recovery.mirror_offer import MirrorOffer, PlacedMirror

@@ -13,7 +13,7 @@ from mesh.daemon.jobs.appointments import MAX_APPOINTMENTS, Appointments, shorte
 from mesh.daemon.jobs.ids import new_id
 from mesh.daemon.owner.succession.claims import WITHDRAWN, owned
 from mesh.daemon.owner.succession.order import SUCCESSORS, first, successors
-from mesh.daemon.owner.succession.record import MAX_JOB_BYTES, MAX_REQUESTS, MAX_TOKENS, JobRecord, SuccessorCursor
+from mesh.daemon.owner.succession.record import MAX_JOB_BYTES, MAX_REQUESTS, MAX_TOKENS, RecordCopy, SuccessorCursor
 from mesh.daemon.owner.succession.verdict import SuccessionVerdict, judge
 from mesh.sampling import SamplingParams
 from mesh.wire.limits import MAX_REPLY_BYTES
@@ -150,7 +150,7 @@ def stream(name, **sampling):
 
 @given(st.lists(st.tuples(st.sampled_from("pqr"), st.sampled_from(["token", "end", "tell"])), max_size=60))
 def test_a_record_is_what_its_owner_had_when_it_told_it(happenings):
-    live, told, record = {}, SuccessorCursor(), JobRecord()
+    live, told, record = {}, SuccessorCursor(), RecordCopy()
     for name, what in happenings:
         if what == "token":
             live.setdefault(name, stream(name)).tokens.append(len(live[name].tokens) if name in live else 0)
@@ -174,7 +174,7 @@ def test_a_record_is_bounded_and_an_answer_with_probabilities_is_computed_again(
     delta = SuccessorCursor().delta(b"job", [scored, long, *many])
     assert len(delta.requests) == MAX_REQUESTS and {"long"}.isdisjoint(each.id for each in delta.requests)
     assert not delta.requests[0].tokens
-    record = JobRecord()
+    record = RecordCopy()
     record.apply(delta)
     with pytest.raises(ValueError, match="more requests"):
         record.apply(peer_pb2.JobRecord(requests=[peer_pb2.RequestRecord(id="one too many")]))
@@ -183,7 +183,7 @@ def test_a_record_is_bounded_and_an_answer_with_probabilities_is_computed_again(
 
 
 def test_many_requests_with_images_reach_a_new_successor_in_messages_that_it_takes():
-    many, cursor, record = [stream(f"r{number}") for number in range(40)], SuccessorCursor(), JobRecord()
+    many, cursor, record = [stream(f"r{number}") for number in range(40)], SuccessorCursor(), RecordCopy()
     for each in many:
         each.message.chat.messages.add().images.add(file=bytes(1_000_000))
     while (delta := cursor.delta(b"job", many)) is not None:

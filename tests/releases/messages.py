@@ -106,7 +106,11 @@ def succession():
 
     def read(data):
         found = RecordedJob.read(data, "j", "fra")
-        return {key: getattr(found.job, key) for key in said}, found.info.spec, found.job.plan.sites
+        return (
+            {key: getattr(found.job, key) for key in said},
+            getattr(found, "record", found).info.spec,
+            found.job.plan.sites,
+        )
 
     yield (said, spec, ("ams",)), pack_job(job, ModelInfo(spec, Path(), frozenset({2})), b"appointment"), read
 

@@ -9,7 +9,7 @@ from topology.checks import nearest
 from topology.constraints import Constraints
 from topology.errors import ConstraintError
 from topology.model import GGML, JAX
-from topology.placement import in_regions, placement
+from topology.placement import in_regions
 from topology.snapshot import Device, Site, Snapshot
 
 _WILD = frozenset("*?[")
@@ -85,11 +85,6 @@ def computes(device: Device, held: str, constraints: Constraints) -> bool:
     if held.startswith(f"{JAX} "):
         return device.kind != "cpu" or JAX in constraints.backends
     return device.kind != "tpu" and (bool(device.flops) or held.startswith(f"{GGML} "))
-
-
-def allowed_sites(snapshot: Snapshot, constraints: Constraints) -> frozenset[str]:
-    """Names of the sites on which the constraints let a model run."""
-    return placement(snapshot, constraints).weights
 
 
 def allowed_device(device: Device, constraints: Constraints) -> bool:

@@ -10,14 +10,14 @@ import trio
 
 from mesh.daemon.jobs.memory import LOWEST, Claimant, Purpose
 from mesh.daemon.jobs.rights import Rights
-from mesh.daemon.owner.ring_state import RingState
+from mesh.daemon.owner.ring_state import ReplicaState, RingState
 from mesh.daemon.owner.state.ownership import Ownership
 from mesh.daemon.owner.state.scaled import ScaledReplicas
 from mesh.daemon.owner.state.successors import Successors
 from mesh.errors import UNLOADED, RequestError
 from mesh.names.fingerprint import UNKNOWN, Fingerprint
 from mesh.protocol.job_states import ASLEEP, ENDED, JobState
-from mesh.weights.locate import root_of, shown
+from mesh.weights.locate import shown
 from mesh.wire.v1 import mesh_pb2
 from topology.placement import is_confined
 from topology.plan import Plan
@@ -55,10 +55,6 @@ class OwnedJob(RingState):
     listed_by: str = ""
     #: What the job does if it serves no model, such as `TRAINING`: see `WorkloadJob`.
     workload: str = ""
-    #: For one of another job's `scaled` replicas: whether only guests' requests have started it.
-    scaled_for: Purpose | None = None
-    #: Whether an HTTP request started it. Such a job fails rather than cut off another model's answers.
-    is_requested: bool = False
 
     # Its status.
 
@@ -70,18 +66,12 @@ class OwnedJob(RingState):
 
     # Its parts, most of them in `mesh.daemon.owner.state`.
 
+    replicas: tuple[ReplicaState, ...] = field(default=(), repr=False, compare=False)
     scaled: ScaledReplicas = field(default_factory=ScaledReplicas)
     ownership: Ownership = field(default_factory=Ownership)
     successors: Successors = field(default_factory=Successors)
 
     _plan_cache: tuple[Plan | None, tuple[PlacedMirror, ...], str] = field(default=(None, (), ""), repr=False)
-
-    @property
-    def model_name(self) -> str:
-        """The model's name as users see it: never a path, and not a root hash once the model's own name is known."""
-        if self.plan is None or not root_of(self.model):
-            return shown(self.model)
-        return (self.plan.model.default_adapter or self.plan.model).name
 
     @property
     def adapter_names(self) -> tuple[str, ...]:
@@ -121,11 +111,6 @@ class OwnedJob(RingState):
         return self.waiting if is_down and self.wakes is None else ""
 
     @property
-    def is_asleep(self) -> bool:
-        """Whether the job holds nothing because its sites sleep, and would wake them for a request."""
-        return self.wakes == () and not self.ended
-
-    @property
     def condition(self) -> str:
         """The state as people are told it: see `RecoveryLog.condition`."""
         if self.is_asleep:
@@ -142,13 +127,17 @@ class OwnedJob(RingState):
 
     def claimant(self, purpose: Purpose) -> Claimant:
         """The job as it asks for the memory of a ring. `purpose` counts only if somebody holds the job."""
-        purpose = self.scaled_for or (purpose if self.held else Purpose.OPTIONAL)
-        return Claimant(self.id, self.owner, purpose, self.priority)
+        return Claimant(self.id, self.owner, purpose if self.held else Purpose.OPTIONAL, self.priority)
 
     @property
-    def is_scaled(self) -> bool:
-        """Whether this is one of another job's `scaled` replicas."""
-        return self.scaled_for is not None
+    def rings(self) -> tuple[RingState, ...]:
+        """The main ring, and then the replicas."""
+        return (self, *self.replicas)
+
+    @property
+    def mirrors(self) -> tuple[PlacedMirror, ...]:
+        """The automatic mirrors of all rings."""
+        return tuple(mirror for ring in self.rings for mirror in ring.standbys.mirrors)
 
     def finish(self) -> None:
         """End the job, here and at every other site that owns it, because it has done its work."""
@@ -189,10 +178,13 @@ class OwnedJob(RingState):
         self.idempotency_keys = (*self.idempotency_keys, key)[-MAX_IDEMPOTENCY_KEYS:]
         self.notify()
 
-    def set_scaled(self, plans: dict[str, Plan]) -> None:
-        """Replace the plans of the replicas that follow load."""
+    def set_replicas(self, replicas: tuple[ReplicaState, ...]) -> None:
+        """Replace the job's replicas, or report that one of them has changed."""
+        plans = {each.id: each.plan for each in replicas if each.is_scaled and each.plan}
         if plans != self.scaled.plans:
             self.scaled.plans, self._plan_cache = plans, (None, (), "")
+        if replicas or self.replicas:
+            self.replicas = replicas
             self.notify()
 
     def forbid_mirrors(self) -> None:
@@ -246,13 +238,13 @@ class OwnedJob(RingState):
             successors=self.successors.in_sync(self.counter),
             keep_alive_s=0.0 if self.held else self.keep_alive_s,
             workload=self.workload,
-            standing_by=sorted(self.standbys.ready),
+            standing_by=sorted(worker for ring in self.rings for worker in ring.standbys.ready),
         )
 
     def _plan_json(self) -> str:
         """The job's plan as JSON. Cached, because every change of the job is sent to every watcher."""
-        mirrors = self.standbys.mirrors
-        if self.plan is not self._plan_cache[0] or mirrors is not self._plan_cache[1]:
+        mirrors = self.mirrors
+        if self.plan is not self._plan_cache[0] or mirrors != self._plan_cache[1]:
             plan = self.plan and self.standbys.with_mirrors(self.plan)
             plan = plan and replace(plan, why=(*plan.why, *(mirror.offer.why for mirror in mirrors)))
             plan = plan and self.scaled.added_to(plan)

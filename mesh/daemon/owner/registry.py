@@ -9,7 +9,7 @@ from copy import copy
 from dataclasses import replace
 from functools import partial
 from types import MappingProxyType
-from typing import Any
+from typing import Any, NamedTuple
 
 import trio
 
@@ -23,11 +23,11 @@ from mesh.daemon.jobs.model import Inspector, ModelInfo
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.jobs.rights import LOCAL, Rights, User
 from mesh.daemon.jobs.sleepers import awaited, cheapest, passed_over
-from mesh.daemon.owner.coordinator import Coordinator
-from mesh.daemon.owner.deployment.auto_mirrors import MIRRORS_END_S
+from mesh.daemon.owner.coordinator import Coordinator, Revive
 from mesh.daemon.owner.helpers import Helpers
 from mesh.daemon.owner.idle import end_when_idle, is_pinned
 from mesh.daemon.owner.job import MAX_KEEP_ALIVE_S, OwnedJob
+from mesh.daemon.owner.job_record import JobRecord
 from mesh.daemon.owner.metrics import JobMetrics
 from mesh.daemon.owner.planning.adapters import open_with_adapters
 from mesh.daemon.owner.planning.drafting import with_draft
@@ -36,6 +36,7 @@ from mesh.daemon.owner.planning.waking import ModelSources, fitting
 from mesh.daemon.owner.quotas import check_jobs, to_unload
 from mesh.daemon.owner.requests.counters import RequestTotals
 from mesh.daemon.owner.requests.streams import RequestStreams
+from mesh.daemon.owner.rings.reconciler import MIRRORS_END_S
 from mesh.daemon.owner.shutdown import hand_over_or_end
 from mesh.daemon.owner.workload import Workload
 from mesh.daemon.owner.workload_job import WorkloadJob
@@ -62,6 +63,14 @@ Serves = Callable[[str, OwnedJob], Awaitable[bool]]
 
 #: Creates the `Workload` for a job that does not serve a model.
 Begin = Callable[[WorkloadJob], Workload]
+
+
+class Takeover(NamedTuple):
+    """The loss of a job's owner, whose last message came `quiet_s` ago. See `Ownership.provisional`."""
+
+    lost: str
+    quiet_s: float
+    is_provisional: bool = False
 
 
 class Registry:
@@ -154,7 +163,7 @@ class Registry:
                 ):
                     serves = await self._has_files(coordinator, model, requested.adapters)
                     if serves and longer and isinstance(coordinator, Coordinator):
-                        serves = await coordinator.growth.for_submission(longer, user)
+                        serves = await coordinator.main.growth.for_submission(longer, user)
                     if serves and may_join(job.rights) and coordinator.may_be_shared and not self._closing:
                         job.add_name(name)
                         job.rights.submitted(user, others)  # last: whoever is refused does not hold the job
@@ -165,7 +174,7 @@ class Registry:
                         break
             else:
                 return self.submit(user, model, strategy, constraints, others=others, name=name, index=index), False
-        if job.standbys.mirrors and not requested.auto_mirror:
+        if job.mirrors and not requested.auto_mirror:
             with trio.CancelScope(shield=True):  # the caller has to learn of the job, which it holds by now
                 await trio.sleep(MIRRORS_END_S)
         return job, True
@@ -193,7 +202,7 @@ class Registry:
         job.alone = alone
         self._check_new(user, job, name)
         coordinator = self._coordinate(job, self._inspector, partial(self._admit, user, job, index))
-        coordinator.waking.submitter = user
+        coordinator.main.waking.submitter = user
         return self._begin(user, coordinator)
 
     def begin(
@@ -407,7 +416,7 @@ class Registry:
         if math.isinf(job.quota_bytes) or (not job.quota_bytes and submitter.startswith(LOCAL)):
             return math.inf
         jobs = self._jobs_of(User(submitter))
-        mirrored = sum(mirror.offer.standby.memory_bytes for each in jobs for mirror in each.standbys.mirrors)
+        mirrored = sum(mirror.offer.standby.memory_bytes for each in jobs for mirror in each.mirrors)
         taken = sum(each.charged_bytes for each in jobs)
         scaled = sum(sum(plan.needed_bytes.values()) for each in jobs for plan in each.scaled.plans.values())
         return job.quota_bytes - taken - mirrored - scaled
@@ -529,43 +538,34 @@ class Registry:
         """Whether this peer is shutting down, and so accepts no new jobs."""
         return self._closing
 
-    def inherit(self, job: OwnedJob, info: ModelInfo | None, lost: str, quiet_s: float) -> None:
-        """Take over a job from its `lost` owner. `job` has that owner's plan and epoch.
+    def resume(self, record: JobRecord, find: Inspector, how: Takeover | Revive) -> OwnedJob:
+        """Go on with a job from its record, after its owner's loss or this peer's restart. `find` opens its model.
 
-        `info` is the local copy of the model, if the job serves one. `quiet_s` is the time since the owner's last
-        message.
+        The job replaces a dormant copy, which knows less than a successor, or an attempt that has failed.
         """
-        if job.id in self:  # it has just been restored from disk, with less than a successor knows
+
+        async def inspector(model: str) -> ModelInfo:
+            return await (find if model == record.model else self._inspector)(model)
+
+        job = record.job(is_deployed=isinstance(how, Takeover))
+        if job.id in self and isinstance(how, Takeover):
             self.give_up(job.id, self._site)
+        elif job.id in self:
+            self._forget(job.id)
         if isinstance(job, WorkloadJob):
             coordinator = self._workloads[job.workload](job)
         else:
-            assert info is not None, "a job that serves has a model"
-            coordinator = self._inherited(job, info)
+            coordinator = serving = self._coordinate(job, inspector)
+            serving.revival = None if isinstance(how, Takeover) else how
         self._coordinators[job.id] = coordinator
-        coordinator.take_over(lost, quiet_s)
+        if isinstance(how, Takeover):
+            job.ownership.provisional = how.is_provisional
+            coordinator.take_over(how.lost, how.quiet_s)
         self._nursery.start_soon(coordinator.run)
-        if job.keep_alive_s and isinstance(coordinator, Coordinator):
+        if job.keep_alive_s and not job.workload:
             self._nursery.start_soon(end_when_idle, coordinator)
         self._on_change()
-
-    def _inherited(self, job: OwnedJob, info: ModelInfo) -> Coordinator:
-
-        async def known(model: str) -> ModelInfo:
-            return info if model == job.model else await self._inspector(model)
-
-        return self._coordinate(job, known)
-
-    def revive(self, job: OwnedJob, inspector: Inspector, revival: Callable[[Coordinator], Awaitable[None]]) -> None:
-        """Start a job that was restored from disk after a restart, replacing any failed attempt to start it."""
-        if job.id in self:
-            self._forget(job.id)
-        coordinator = self._coordinators[job.id] = self._coordinate(job, inspector)
-        coordinator.revival = revival
-        self._nursery.start_soon(coordinator.run)
-        if job.keep_alive_s:
-            self._nursery.start_soon(end_when_idle, coordinator)
-        self._on_change()
+        return job
 
     def set_provisional(self, job: OwnedJob, provisional: bool) -> None:
         """Weaken this site's claim to a job, or let it count in full again."""

@@ -16,6 +16,7 @@ from mesh.daemon.owner.state.feedback import DeviceFeedback
 from mesh.daemon.owner.state.standbys import StandbyState
 from mesh.errors import JobCancelled, JobFailed, MeshError
 from mesh.protocol.job_states import ENDED, JobState, next_state
+from mesh.weights.locate import root_of, shown
 from mesh.wire.v1 import peer_pb2
 from topology.constraints import Constraints
 from topology.plan import Plan
@@ -40,6 +41,8 @@ class RingState:
     owner: str
     #: Identifies the model's files, once they were inspected: see `ModelInfo.content`.
     content: str = ""
+    #: Whether an HTTP request started it. Such a job fails rather than cut off another model's answers.
+    is_requested: bool = False
 
     state: JobState = JobState.PLANNING
     #: The number of the present epoch; 0 before the first.
@@ -56,6 +59,8 @@ class RingState:
     wakes: tuple[str, ...] | None = None
     #: The error for requests while the job has been waiting for capacity for longer than a request may.
     overdue: MeshError | None = None
+    #: Whether a mirror is taking over, with the KV caches of the ring's requests.
+    is_failing_over: bool = False
     #: Why the ring has failed.
     error: MeshError | None = None
     #: By sorted pair of sites: which of the two opens the connections between their workers (`deployment.routes`).
@@ -90,6 +95,13 @@ class RingState:
         return (self.counter, self.owner)
 
     @property
+    def model_name(self) -> str:
+        """The model's name as users see it: never a path, and not a root hash once the model's own name is known."""
+        if self.plan is None or not root_of(self.model):
+            return shown(self.model)
+        return (self.plan.model.default_adapter or self.plan.model).name
+
+    @property
     def context_may_grow(self) -> bool:
         """Whether the ring's context follows its requests: see `mesh.daemon.owner.planning.growth`."""
         return self.plan is not None and self.plan.elastic is not None and self.wanted.context is None
@@ -115,6 +127,11 @@ class RingState:
     def is_ready(self) -> bool:
         """Whether the ring serves requests."""
         return self.state == JobState.READY
+
+    @property
+    def is_asleep(self) -> bool:
+        """Whether the ring holds nothing because its sites sleep, and would wake them for a request."""
+        return self.wakes == () and not self.ended
 
     @property
     def ended(self) -> bool:
@@ -205,6 +222,28 @@ class RingState:
     @property
     def _cancel_reason(self) -> str:
         return ""
+
+
+@dataclass
+class ReplicaState(RingState):
+    """The state of a job's further ring. The job's plan lists it, unless it `is_scaled`."""
+
+    #: For a listed replica: its share of the requests, and the plan to begin with if the job's plan gave it one.
+    share: float = 0.0
+    first_plan: Plan | None = None
+    #: For a replica that follows load: whose requests have started it.
+    scaled_for: Purpose | None = None
+    #: Whether it has had a loss that no mirror made up for.
+    has_to_move: bool = False
+
+    @property
+    def is_scaled(self) -> bool:
+        """Whether the replica follows load."""
+        return self.scaled_for is not None
+
+    def claimant(self, purpose: Purpose) -> Claimant:
+        """The replica as it asks for memory."""
+        return super().claimant(self.scaled_for or purpose)
 
 
 def wire_epoch(epoch: tuple[int, str]) -> peer_pb2.Epoch:

@@ -16,9 +16,8 @@ from typing import Any, Final
 from mesh.common.codec import Malformed, encode
 from mesh.daemon.jobs.peers import ClusterView, load_shard, unheard
 from mesh.daemon.owner.deployment.deploy import pack
-from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.requests.manager import RequestManager
-from mesh.daemon.owner.ring_state import wire_epoch
+from mesh.daemon.owner.ring_state import RingState, wire_epoch
 from mesh.errors import MeshError, PeerBusy, RequestError, WorkerError
 from mesh.protocol.assignment import Assignment, assignments
 from mesh.protocol.pooling import pooling_request
@@ -46,7 +45,7 @@ _MAX_VERIFIERS: Final = 3
 
 
 async def verify(
-    job: OwnedJob, serving: RequestManager, view: ClusterView, user: str, constraints: Constraints
+    ring: RingState, serving: RequestManager, view: ClusterView, user: str, constraints: Constraints
 ) -> list[dict[str, Any]]:
     """Verify each stage of one ring, and return a document for each: see `mesh.client.blocking.Job.verify`.
 
@@ -54,37 +53,37 @@ async def verify(
 
     Raises RequestError unless the ring is ready, and PeerBusy if it changes meanwhile.
     """
-    if job.is_asleep:
-        raise RequestError(f"job {job.id} is asleep: wake it with `mesh run {job.id}`, and then verify it")
-    if (plan := job.plan) is None or not serving.ready:
-        raise RequestError(f"job {job.id} is {job.state}: verify it when it is ready")
+    if ring.is_asleep:
+        raise RequestError(f"job {ring.id} is asleep: wake it with `mesh run {ring.id}`, and then verify it")
+    if (plan := ring.plan) is None or not serving.ready:
+        raise RequestError(f"job {ring.id} is {ring.state}: verify it when it is ready")
     if old := [site for site in plan.sites if not view.release(site).speaks(_PROTOCOL)]:
         raise RequestError(f"the release at {old[0]} gives no samples: upgrade it")
-    samples = await _samples(job, plan, serving, view, user)
+    samples = await _samples(ring, plan, serving, view, user)
     return [
-        await _report(job, plan, index, sample, view, constraints=constraints) for index, sample in enumerate(samples)
+        await _report(ring, plan, index, sample, view, constraints=constraints) for index, sample in enumerate(samples)
     ]
 
 
 async def _samples(
-    job: OwnedJob, plan: Plan, serving: RequestManager, view: ClusterView, user: str
+    ring: RingState, plan: Plan, serving: RequestManager, view: ClusterView, user: str
 ) -> list[StageSample]:
     """Run a request through the ring, and collect each stage's rows."""
-    epoch, nonce = job.epoch, secrets.token_hex(8)
+    epoch, nonce = ring.epoch, secrets.token_hex(8)
     message = await _message(plan, serving)
     message.user = nonce  # so that it shares no cached prefix
     message.request = SAMPLE_MARK.removeprefix(".") + nonce
     [request] = await serving.prepare(message, user)
-    await serving.serve(request, lambda event: None, lambda: job.epoch != epoch)
+    await serving.serve(request, lambda event: None, lambda: ring.epoch != epoch)
     decoded = 0 if message.HasField("inputs") else DECODED_ROWS
     tokens, rows = [*request.prompt, *request.tokens[:decoded]], [b""]
-    if job.epoch != epoch:
-        raise PeerBusy(f"job {job.id} has changed its ring meanwhile: try again")
+    if ring.epoch != epoch:
+        raise PeerBusy(f"job {ring.id} has changed its ring meanwhile: try again")
     if decoded and len(request.tokens) <= decoded:
-        raise RequestError(f"job {job.id} has too short a context for a sample of {SAMPLE_ROWS + 1} tokens")
+        raise RequestError(f"job {ring.id} has too short a context for a sample of {SAMPLE_ROWS + 1} tokens")
     for stage in plan.stages:
         asked = peer_pb2.SampleRequest(
-            job=job.id, epoch=wire_epoch(epoch), device=stage.rank0.device, request=request.name, end=len(tokens)
+            job=ring.id, epoch=wire_epoch(epoch), device=stage.rank0.device, request=request.name, end=len(tokens)
         )
         rows.append(await view.peer(stage.rank0.site).sample(asked))
     return [StageSample(tokens, len(request.prompt), *rows[index : index + 2]) for index in range(len(plan.stages))]
@@ -111,13 +110,13 @@ async def _message(plan: Plan, serving: RequestManager) -> mesh_pb2.GenerateRequ
 
 
 async def _report(
-    job: OwnedJob, plan: Plan, index: int, sample: StageSample, view: ClusterView, *, constraints: Constraints
+    ring: RingState, plan: Plan, index: int, sample: StageSample, view: ClusterView, *, constraints: Constraints
 ) -> dict[str, Any]:
     """Have one stage recomputed. A difference gets a second opinion, because the other site may be the faulty one."""
-    stage, part = plan.stages[index], _unsharded(job, plan, index)
+    stage, part = plan.stages[index], _unsharded(ring, plan, index)
     opinions: list[dict[str, Any]] = []
     failures: list[str] = []
-    for site, device in list(_verifiers(job, plan, index, part, view, constraints=constraints))[:_MAX_VERIFIERS]:
+    for site, device in list(_verifiers(ring, plan, index, part, view, constraints=constraints))[:_MAX_VERIFIERS]:
         try:
             opinions.append({"by": f"{site}/{device}", **await _recomputed(view, site, device, part, sample)})
         except MeshError as error:
@@ -125,20 +124,20 @@ async def _report(
         if len(opinions) == 2 or (opinions and not opinions[-1]["differs"]):
             break
     workers = [shard.key for shard in stage.shards]
-    report = {"ring": job.id, "stage": index, "layers": [part.start, part.end], "workers": workers}
+    report = {"ring": ring.id, "stage": index, "layers": [part.start, part.end], "workers": workers}
     if not opinions:
         why = "; ".join(failures) or "no other site that the job may use has its backend and the free memory"
         return {**report, "verdict": "unverified", "why": why, "opinions": []}
     differs = opinions[-1]["differs"]
     if differs:
-        logger.warning("job %s: stage %d on %s differs from %s", job.id, index, ", ".join(workers), opinions[-1]["by"])
+        logger.warning("job %s: stage %d on %s differs from %s", ring.id, index, ", ".join(workers), opinions[-1]["by"])
     return {**report, "verdict": "differs" if differs else "agrees", "why": "", "opinions": opinions}
 
 
-def _unsharded(job: OwnedJob, plan: Plan, index: int) -> Assignment:
+def _unsharded(ring: RingState, plan: Plan, index: int) -> Assignment:
     """The assignment of a whole stage for one device, under a job id of its own, with the memory for a few layers."""
     stage, name = plan.stages[index], f"verify-{secrets.token_hex(6)}"
-    parts = assignments(plan, job=name, epoch=job.epoch, model=shown(job.model), content=job.content)
+    parts = assignments(plan, job=name, epoch=ring.epoch, model=shown(ring.model), content=ring.content)
     shards = [parts[shard.key] for shard in stage.shards]
     total_bytes = sum(each.memory_bytes - each.spare_bytes + each.host_bytes for each in shards)
     spans: dict[str, Any] = {
@@ -164,18 +163,18 @@ def _unsharded(job: OwnedJob, plan: Plan, index: int) -> Assignment:
 
 
 def _verifiers(
-    job: OwnedJob, plan: Plan, index: int, part: Assignment, view: ClusterView, *, constraints: Constraints
+    ring: RingState, plan: Plan, index: int, part: Assignment, view: ClusterView, *, constraints: Constraints
 ) -> Iterator[tuple[str, str]]:
     """Yield a device of each site that may recompute a stage, the owner and trusted sites first, and CPUs first.
 
     The weights go only to sites that the job's constraints allow.
     """
     snapshot = view.snapshot()
-    allowed = placement(snapshot, constraints, job.owner)
+    allowed = placement(snapshot, constraints, ring.owner)
     others = allowed.weights - {shard.site for shard in plan.stages[index].shards}
-    trusted = StageTrust.of(constraints, job.owner).early
+    trusted = StageTrust.of(constraints, ring.owner).early
     sites = [site for site in snapshot.sites if site.name in others and view.release(site.name).speaks(_PROTOCOL)]
-    for site in sorted(sites, key=lambda each: (each.name != job.owner, each.name not in trusted)):
+    for site in sorted(sites, key=lambda each: (each.name != ring.owner, each.name not in trusted)):
         able = [
             device
             for device in site.devices

@@ -31,6 +31,15 @@ ReadWork = Callable[
 ]
 
 
+def user_error(job: str, error: Exception) -> MeshError:
+    """The error that users see for an exception that ends a job or a ring."""
+    if isinstance(error, MeshError):
+        return error
+    # An internal error must end this job only, not the daemon with all others.
+    logger.error("job %s failed", job, exc_info=error)
+    return JobFailed(f"an internal error at its owner: {type(error).__name__}: {error}")
+
+
 class Workload(ABC):
     """The base class of an owner's control loop for one job. Start `run` in a nursery of the daemon."""
 
@@ -90,22 +99,21 @@ class Workload(ABC):
         except Exception as error:
             # Caught outside the cancel scope, which first strips its own cancellation from an exception group. Inside,
             # a group with a cancellation would not match.
-            user_error = self._user_error(error)
-            if not self.cancelled:
-                self._fail(user_error)
+            self._fail_with(error)
         if not self.job.ended:
             self._transition(JobState.CANCELLED)
         await self._release()
         self._released_at = trio.current_time()
         self._released.set()
 
+    def _fail_with(self, error: Exception) -> None:
+        failure = self._user_error(error)
+        if not self.cancelled:
+            self._fail(failure)
+
     def _user_error(self, error: Exception) -> MeshError:
         """Convert an exception that ends the job into the error that users see."""
-        if isinstance(error, MeshError):
-            return error
-        # An internal error must end this job only, not the daemon with all others.
-        logger.error("job %s failed", self.job.id, exc_info=error)
-        return JobFailed(f"an internal error at its owner: {type(error).__name__}: {error}")
+        return user_error(self.job.id, error)
 
     @property
     def may_be_shared(self) -> bool:

@@ -330,8 +330,8 @@ class AnyJob:
             try:
                 constraints = main.job.wanted
                 stages = await verify(main.job, main.serving, self._view, user.name, constraints)
-                for ring in [ring for ring in main.replicas if ring.serving.ready]:
-                    stages += await verify(ring.job, ring.serving, self._view, user.name, constraints)
+                for replica in [each for each in main.replicas if each.serving.ready]:
+                    stages += await verify(replica.ring, replica.serving, self._view, user.name, constraints)
             finally:
                 self._verifying.discard(request.job)
             return mesh_pb2.Document(json=json.dumps({"stages": stages}))

@@ -11,7 +11,7 @@ import trio
 from mesh.daemon.jobs.deadlines import DISPLACE_DEADLINE_S
 from mesh.daemon.jobs.memory import Claim, Claimant, Purpose
 from mesh.daemon.jobs.peers import ClusterView
-from mesh.daemon.owner.job import OwnedJob
+from mesh.daemon.owner.ring_state import RingState
 from mesh.errors import DeadlineExceeded, MeshError, RequestError
 from mesh.wire.v1 import peer_pb2
 
@@ -23,7 +23,7 @@ POLL_S: Final = 0.5
 
 
 class Eviction:
-    """The next eviction of a served model. Its coordinator runs in `scope`, and sets `done` when the memory is free."""
+    """The next eviction of a served model. Its main ring runs in `scope`, and sets `done` when the memory is free."""
 
     def __init__(self) -> None:
         self.reason = ""
@@ -31,7 +31,7 @@ class Eviction:
         self.done = trio.Event()
 
     async def request(self, reason: str) -> None:
-        """Interrupt the coordinator, and wait until its workers are gone. The caller sets the timeout."""
+        """Interrupt the main ring, and wait until its workers are gone. The caller sets the timeout."""
         self.reason = reason
         self.scope.cancel()
         await self.done.wait()
@@ -65,7 +65,7 @@ async def evict_for(view: ClusterView, by: Claimant, jobs: Sequence[str]) -> lis
     return sorted(answering)
 
 
-async def evict_when_idle(view: ClusterView, by: OwnedJob, jobs: Sequence[str], on_change: Callable[[], None]) -> None:
+async def evict_when_idle(view: ClusterView, by: RingState, jobs: Sequence[str], on_change: Callable[[], None]) -> None:
     """Evict each of the `jobs` once it has no request, and after `FINISH_S` in any case.
 
     A job that `is_requested` raises DeadlineExceeded then.

@@ -9,10 +9,9 @@ With the constraint `mirror` a standby also follows its stage: it receives the s
 
 from __future__ import annotations
 
-import logging
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 import trio
 
@@ -29,10 +28,6 @@ from mesh.weights.locate import shown
 from mesh.wire.v1 import peer_pb2
 from topology.plan import Plan, Standby
 
-logger = logging.getLogger(__name__)
-
-#: The delay before a failed standby is restarted.
-RETRY_S = 10.0
 #: A mirror has caught up when it reports so, or when this many reports, half a second apart, show no newly computed
 #: layer. `CATCH_UP_S` limits the wait for a mirror that is slower than its stage.
 IDLE_REPORTS = 3
@@ -48,7 +43,7 @@ Addresses = Mapping[str, Mapping[str, bytes]]
 
 
 class Standbys:
-    """Starts and supervises the standbys of `plan` in the job's current epoch.
+    """Loads and connects standbys of `plan` in the ring's current epoch.
 
     `addresses` are those of the ring's workers, and `resumed` the positions from which the ring resumed. The standbys'
     reports go into `holdings`. The connection directions that a takeover needs are probed in advance and stored in
@@ -77,33 +72,8 @@ class Standbys:
         self._connecting = trio.Lock()  # a worker obeys one Connect at a time
 
     def of(self, plan: Plan) -> Standbys:
-        """Create a supervisor of the same job's standbys for another plan, whose workers have no addresses yet."""
+        """The same ring's `Standbys` for another plan, whose workers have no addresses yet."""
         return Standbys(self.view, plan, self.ring, {})
-
-    async def keep(self) -> None:
-        """Keep every standby running. Runs until cancelled."""
-        self.ring.set_standbys(self.ring.standbys.planned({each.key for each in self.plan.standbys}))
-        async with trio.open_nursery() as nursery:
-            for standby in self.plan.standbys:
-                nursery.start_soon(self._keep, standby)
-
-    async def _keep(self, standby: Standby) -> None:
-        while True:
-            failed = False
-            try:
-                follow = self._mirror and standby == self.plan.follower(standby.stage)
-                await self.hold(standby, follow=follow, task_status=_StandbyListener(self.ring, standby.key))
-            except (MeshError, trio.TooSlowError) as error:
-                logger.warning("job %s: no standby on %s for now: %s", self.ring.id, standby.key, error)
-                failed = True
-            finally:
-                self.ring.set_standbys(self.ring.standbys.stopped(standby.key, failed=failed))
-            self._holdings.forget(standby.key)
-            await trio.sleep(RETRY_S)
-
-    async def mirror(self, standby: Standby) -> None:
-        """Run a mirror that the plan does not list, and report when it is ready. Ends like `hold`."""
-        await self.hold(standby, follow=True, task_status=_StandbyListener(self.ring, standby.key))
 
     async def hold(
         self,
@@ -250,18 +220,6 @@ class Standbys:
 
         async with self._connecting:
             await on_all(ends, connect, CONNECT_DEADLINE_S, "connecting beside the ring")
-
-
-@dataclass(frozen=True, slots=True)
-class _StandbyListener:
-    """A `trio.TaskStatus` that marks a standby as ready in the job's status."""
-
-    ring: RingState
-    worker: str
-
-    def started(self, value: object = None) -> None:
-        """Mark the standby as ready in the job's status."""
-        self.ring.set_standbys(self.ring.standbys.loaded(self.worker))
 
 
 def spare(channel: ShardChannel) -> ShardChannel:

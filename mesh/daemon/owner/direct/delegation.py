@@ -16,10 +16,10 @@ import trio
 
 from mesh.daemon.jobs.peers import ClusterView, unheard
 from mesh.daemon.owner.coordinator import Coordinator
-from mesh.daemon.owner.job import OwnedJob
+from mesh.daemon.owner.job_record import JobRecord
 from mesh.daemon.owner.registry import Registry
-from mesh.daemon.owner.ring_state import wire_epoch
-from mesh.daemon.owner.succession.record import pack_job
+from mesh.daemon.owner.ring_state import RingState, wire_epoch
+from mesh.daemon.owner.succession.record import pack_record
 from mesh.errors import MeshError
 from mesh.wire.v1 import peer_pb2
 
@@ -62,17 +62,17 @@ class Delegator:
                         self._delegated.add((ring.id, ring.counter))
                         nursery.start_soon(self._keep, coordinator, ring, ring.counter)
 
-    def _rings(self) -> Iterator[tuple[Coordinator, OwnedJob]]:
+    def _rings(self) -> Iterator[tuple[Coordinator, RingState]]:
         """The ready rings that lie wholly at one other site, of the jobs that have several."""
         for each in self._registry:
-            if isinstance(each, Coordinator) and (replicas := [ring.job for ring in each.replicas]):
-                for ring in (each.job, *replicas):
+            if isinstance(each, Coordinator) and each.job.replicas:
+                for ring in each.job.rings:
                     sites = ring.plan.sites if ring.plan is not None and ring.is_ready else ()
                     is_whole = len(sites) == 1 and sites[0] != ring.owner
                     if is_whole and self._view.release(sites[0]).speaks(DIRECT_PROTOCOL):
                         yield each, ring
 
-    async def _keep(self, coordinator: Coordinator, ring: OwnedJob, counter: int) -> None:
+    async def _keep(self, coordinator: Coordinator, ring: RingState, counter: int) -> None:
         """Send a ring's site every change of the job's rights and prefixes, until the epoch `counter` ends."""
         job, prefixes = coordinator.job, coordinator.requests.prefixes
         offer, version = job.offer, 0
@@ -87,7 +87,9 @@ class Delegator:
                 request = peer_pb2.DelegateRequest(job=ring.id, epoch=wire_epoch(ring.epoch))
                 request.prefixes.extend(prefixes.since(version, here=(ring.id, counter)))
                 if sending[0] != granted:
-                    request.record = pack_job(replace(ring, rights=job.rights), coordinator.info, b"", offer)
+                    record = JobRecord.running(job, coordinator.info)
+                    record = replace(record, id=ring.id, counter=counter, plan=ring.plan, constraints=ring.constraints)
+                    request.record = pack_record(record, b"", offer)
                 try:
                     await self._delegate(site, request)
                     granted, version = sending

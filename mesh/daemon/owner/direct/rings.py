@@ -143,7 +143,7 @@ class DirectRings:
                 raise RequestError(f"the delegation is invalid: {error}") from None
             job, plan = recorded.job, recorded.job.plan
             if (
-                recorded.info is None
+                recorded.record.info is None
                 or plan is None
                 or (job.counter, *plan.sites) != (request.epoch.counter, self._site)
             ):
@@ -152,7 +152,9 @@ class DirectRings:
                 events, keys = self._host.observe(request), CacheKeys(job, self._view, self._nursery.start_soon)
                 ring = _DirectRing(job, RequestManager(job, self._view, self._helpers, None, keys))
                 self._rings[job.owner, job.id] = ring
-                self._nursery.start_soon(self._run, ring, recorded.info, events, partial(self._host.report, request))
+                self._nursery.start_soon(
+                    self._run, ring, recorded.record.info, events, partial(self._host.report, request)
+                )
             ring.job.rights = job.rights
         if ring is not None:
             ring.prefixes.learn(HERE, (each for each in request.prefixes if each.here))

@@ -23,12 +23,15 @@ class Demand:
         self._sampled_at = self._needed_at = now
         self._queued_s = 0.0
         self._running = 0.0
+        #: For how long it has wanted more without a break.
+        self.lasting_s = 0.0
 
     def sample(self, now: float, *, queued: int, running: int) -> None:
         """Count the time since the last sample, with so many requests `queued` behind others and `running`."""
         passed_s, self._sampled_at = min(now - self._sampled_at, 1.0), now  # a sleep of the machine is no load
         self._queued_s = self._queued_s * math.exp(-passed_s / QUEUE_WINDOW_S) + queued * passed_s
         self._running += (running - self._running) * (1 - math.exp(-passed_s / LOAD_WINDOW_S))
+        self.lasting_s = self.lasting_s + passed_s if self.wants_more else 0.0
         if self.wants_more:
             self._needed_at = now
 

@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from typing import Final
+
 from topology import Constraints, Plan
+
+#: Begins each such line among a plan's reasons.
+DROPPED: Final = "dropped by a recovery: "
 
 
 def dropped(requested: Constraints, plan: Plan, rings: int) -> tuple[str, ...]:
@@ -27,6 +33,13 @@ def dropped(requested: Constraints, plan: Plan, rings: int) -> tuple[str, ...]:
     if requested.min_tokens_per_s is not None and rate < requested.min_tokens_per_s:
         found.append(("min_tokens_per_s", f"{requested.min_tokens_per_s:g}", f"{rate:.3g}"))
     return tuple(f"{name}={value} was asked, {have} is left" for name, value, have in found)
+
+
+def without_restored(requested: Constraints, plan: Plan) -> Plan:
+    """The plan without its line about dropped replicas, once it lists all that were requested."""
+    if requested.replicas != 1 + len(plan.replicas):
+        return plan
+    return replace(plan, why=tuple(line for line in plan.why if not line.startswith(f"{DROPPED}replicas=")))
 
 
 def _listed(widths: tuple[object, ...]) -> str:

@@ -7,7 +7,7 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import product
 from types import MappingProxyType
 from typing import Any
@@ -24,7 +24,7 @@ from mesh.daemon.owner.deployment.outcomes import ShardFailed
 from mesh.daemon.owner.helpers import Helpers
 from mesh.daemon.owner.planning.draft_choice import DraftChoice, objection
 from mesh.daemon.owner.planning.drafting import chance_of, planned, token_bytes, with_counted_head
-from mesh.daemon.owner.planning.dropped import dropped
+from mesh.daemon.owner.planning.dropped import DROPPED, dropped
 from mesh.daemon.owner.planning.encodings import measure_hops, slow_lossless_hop, with_former_codes
 from mesh.daemon.owner.planning.former import former_if_alike
 from mesh.daemon.owner.planning.head_choice import with_head_beside
@@ -62,14 +62,25 @@ logger = logging.getLogger(__name__)
 _MEASURED_PLANS = 3
 
 
-class RingPlanner:
-    """Plans one ring of a job from the current snapshot, taking its losses, replicas and running requests into account.
+@dataclass(frozen=True, slots=True)
+class PlanningAids:
+    """What a ring's plans depend on beyond the snapshot and the ring itself."""
 
-    `taken` returns the devices (`site/device`) to leave to other rings if possible. `freeing` says whether other jobs
-    are about to free memory, which the first plan waits for if necessary. `drafters` finds candidate draft models;
-    without it, only a draft model named in the constraints is used. `cached_plan` returns the plan of an equal job that
-    has ended and left prefixes on disk.
-    """
+    inspector: Inspector
+    #: Returns the bytes that the job's user may still take.
+    quota_left: Callable[[], float]
+    #: Finds candidate draft models. Without it, only a draft model named in the constraints is used.
+    drafters: Drafters | None = None
+    #: Returns the devices (`site/device`) to leave to other rings if possible.
+    taken: Callable[[], frozenset[str]] = frozenset
+    #: Says whether other jobs are about to free memory, which the first plan waits for if necessary.
+    freeing: Callable[[], bool] = lambda: False
+    #: Returns the plan of an equal job that has ended and left prefixes on disk.
+    cached_plan: Callable[[ModelInfo], Plan | None] = lambda info: None
+
+
+class RingPlanner:
+    """Plans one ring of a job from the current snapshot, given its losses, replicas and running requests."""
 
     def __init__(
         self,
@@ -80,12 +91,7 @@ class RingPlanner:
         losses: RingLosses,
         serving: RequestManager,
         replicas: Replicas,
-        taken: Callable[[], frozenset[str]],
-        freeing: Callable[[], bool],
-        inspector: Inspector,
-        drafters: Drafters | None,
-        quota_left: Callable[[], float],
-        cached_plan: Callable[[ModelInfo], Plan | None],
+        aids: PlanningAids,
     ) -> None:
         #: The worker of the last plan whose memory another job took first; else empty.
         self.outraced = ""
@@ -95,7 +101,6 @@ class RingPlanner:
         self._no_head = ""
         #: The fallbacks that `without_suspect` is trying.
         self._trial: Fallbacks | None = None
-        self._quota_left = quota_left
         self._slow_in: int | None = None
         self.sizing = CacheSizer(ring, view, serving, replicas)
         self.learning = Learning(ring, serving)
@@ -107,12 +112,15 @@ class RingPlanner:
         self._losses = losses
         self._serving = serving
         self._replicas = replicas
-        self._taken = taken
-        self._freeing = freeing
-        self._cached_plan = cached_plan
-        self._inspector, self._drafters = inspector, drafters
+        self._aids = aids
         self.drafts = DraftChoice(
-            ring, view, drafters, inspector=inspector, helpers=helpers, make=self._with_draft, quota_left=quota_left
+            ring,
+            view,
+            aids.drafters,
+            inspector=aids.inspector,
+            helpers=helpers,
+            make=self._with_draft,
+            quota_left=aids.quota_left,
         )
 
     def note_deployment(self, failure: ShardFailed | None) -> None:
@@ -166,7 +174,7 @@ class RingPlanner:
 
     async def _with_draft(self, info: ModelInfo) -> Plan:
         """Plan the model with its draft model in any case. Raises TopologyError."""
-        return await self._plan(info, frozenset(), self._taken(), {})
+        return await self._plan(info, frozenset(), self._aids.taken(), {})
 
     async def _plan(
         self, info: ModelInfo, avoid: frozenset[str], taken: frozenset[str], freed: Mapping[str, int]
@@ -192,7 +200,7 @@ class RingPlanner:
             error.args = ("; ".join((str(error), *self._left_out())),)
             raise
         found = replace(found, why=(*found.why, *self._left_out()))
-        if ring.plan is None and (former := self._cached_plan(info)) is not None:
+        if ring.plan is None and (former := self._aids.cached_plan(info)) is not None:
             found = former_if_alike(former, found, snapshot)
         found = self.sizing.sized(found, snapshot, at_least=context, draft_token_bytes=token_bytes(info), holds=holds)
         if ring.plan is None:
@@ -318,7 +326,7 @@ class RingPlanner:
 
     def victims(self, claimant: Claimant) -> list[RunningJob]:
         """The other jobs that a plan may evict, in the order of `mesh.daemon.jobs.memory`."""
-        own, running = (self._ring.id, *(each.job.id for each in self._replicas)), self._view.running()
+        own, running = (self._ring.id, *(each.ring.id for each in self._replicas)), self._view.running()
         return [running[each.id][1] for each in victims(claimant, self._view.claims()) if each.id not in own]
 
     async def _holding_requests(
@@ -352,7 +360,7 @@ class RingPlanner:
 
     async def following(self, info: ModelInfo) -> Plan:
         """Plan the job's next epoch. If nothing fits, end replicas one by one to free memory. Raises TopologyError."""
-        refusing, taken = self._losses.refusing, self._taken()
+        refusing, taken = self._losses.refusing, self._aids.taken()
         if refusing or taken:
             with contextlib.suppress(TopologyError):
                 return await self.plan(info, avoid=refusing, taken=taken)
@@ -363,7 +371,7 @@ class RingPlanner:
             except TopologyError:
                 if self._doubts_memory:
                     self._doubts_memory = False  # the other shards of that plan may have got theirs
-                elif self._ring.plan is None and self._freeing():
+                elif self._ring.plan is None and self._aids.freeing():
                     await trio.sleep(FREED_S / 10)
                 elif (held_bytes := await self._replicas.evict_one()) is not None:
                     freed.update(held_bytes)
@@ -379,11 +387,11 @@ class RingPlanner:
             raise PlanError("it ends with its last requests")
         replicas = self._replicas.taken(self._ring)
         try:
-            return await self.plan(info, taken=self._taken() | replicas)
+            return await self.plan(info, taken=self._aids.taken() | replicas)
         except TopologyError:
             if not (must and replicas):
                 raise
-        return await self.plan(info, taken=self._taken())
+        return await self.plan(info, taken=self._aids.taken())
 
     def with_replicas(self, plan: Plan) -> Plan:
         """Return the main ring's plan, updated to list the job's current replicas."""
@@ -424,10 +432,10 @@ class RingPlanner:
         Returns the model's description and the plan, both unchanged otherwise.
         """
         is_auto = self._ring.wanted.draft == "auto"
-        if is_auto and info.spec.head is None and self._drafters is not None:
-            found = await with_head_beside(info, self._drafters, self._inspector, self._helpers)
+        if is_auto and info.spec.head is None and self._aids.drafters is not None:
+            found = await with_head_beside(info, self._aids.drafters, self._aids.inspector, self._helpers)
             if found is not info:
-                info, plan = found, await self.plan(found, taken=self._taken())
+                info, plan = found, await self.plan(found, taken=self._aids.taken())
         return await self.drafts.at_hand(info, plan)
 
     async def without_head(self, info: ModelInfo, plan: Plan, why: str) -> Plan:
@@ -470,11 +478,11 @@ class RingPlanner:
         """The best plan without a suspect of a repeated crash, which later plans avoid too. None if there is none."""
         ring = self._ring
         self.note_deployment(None)
-        limit_bytes = ring.charged_bytes + self._quota_left() if ring.quota_bytes else math.inf
+        limit_bytes = ring.charged_bytes + self._aids.quota_left() if ring.quota_bytes else math.inf
         for fallbacks in ring.crashes.candidates(crash, plan, ring.wanted):
             self._trial = fallbacks
             try:
-                found = await self.plan(info, taken=self._taken())
+                found = await self.plan(info, taken=self._aids.taken())
                 self.compromised(found, crash.cause, has_served=has_served)
             except (MeshError, TopologyError):
                 continue
@@ -508,11 +516,11 @@ class RingPlanner:
 
         For a job that has not served yet, raises PlanError instead, which quotes the `last` loss.
         """
-        rings = 1 + sum(not each.job.ended for each in self._replicas)
+        rings = 1 + sum(not each.ring.ended for each in self._replicas)
         lines = dropped(self._ring.wanted, plan, rings)
         if lines and not has_served:
             raise self._losses.no_way or PlanError(f"{last}; no other plan meets the constraints: {'; '.join(lines)}")
-        lines = tuple(f"dropped by a recovery: {line}" for line in lines)
+        lines = tuple(DROPPED + line for line in lines)
         for line in lines:
             logger.warning("job %s: %s", self._ring.id, line)
         return replace(plan, why=(*(line for line in plan.why if line not in lines), *lines))

@@ -164,6 +164,11 @@ class RequestManager:
         return self._ring.state == JobState.READY
 
     @property
+    def is_failing_over(self) -> bool:
+        """See `RingState.is_failing_over`."""
+        return self._ring.is_failing_over
+
+    @property
     def live(self) -> tuple[Request, ...]:
         """The requests that have been admitted to the ring and have not ended."""
         return tuple(self._requests.values())

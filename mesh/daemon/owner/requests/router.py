@@ -24,6 +24,7 @@ from mesh.daemon.owner.requests.manager import RequestManager
 from mesh.daemon.owner.requests.replicas import Replicas
 from mesh.daemon.owner.requests.request import EventSink, Request, check_options
 from mesh.errors import MeshError
+from mesh.identity.users.quota import Quota
 from mesh.wire.v1 import mesh_pb2, peer_pb2
 
 #: The maximum inputs of one pooling request in flight: enough for full batches, while half of a ring's sequences remain
@@ -154,10 +155,9 @@ class RequestRouter:
         return bool(self._preparing or self.waiting or self.running)
 
     @property
-    def is_load_of_guests(self) -> bool:
-        """Whether no request would queue without those of guests."""
-        others = sum(user.quota.allows_jobs for user in self._accepted.values())
-        return others < len(self._accepted) and others <= 1
+    def callers_quotas(self) -> list[Quota]:
+        """The quota of the user of each request that is being served."""
+        return [user.quota for user in self._accepted.values()]
 
     async def _serve(self, message: mesh_pb2.GenerateRequest, emit: EventSink, spend: Spend, user: User) -> None:
         self._entries.append(entry := user.through or self.job.owner)
@@ -222,16 +222,17 @@ class RequestRouter:
     def _should_move(self, ring: RequestManager, request: Request) -> bool:
         """Whether a request should move to another replica, because its ring is gone, not ready, too short or crowded.
 
-        A request that may have crashed its ring stays while that ring recovers.
+        A request that may have crashed its ring stays while that ring recovers. So does one whose KV caches a mirror
+        has, since another ring would prefill its text again.
         """
-        if ring is not self._own and ring not in [each.serving for each in self._replicas if not each.job.ended]:
+        if ring is not self._own and ring not in [each.serving for each in self._replicas if not each.ring.ended]:
             return True
         if ring is not self._own and ring.ready and ContextNeed.of([request]).present > ring.context:
             return True
         if request.breaks:
             return False
         if not ring.ready:
-            return self.choose(request).ready
+            return not (request.tokens and ring.is_failing_over) and self.choose(request).ready
         if not request.tokens and len(self._managers()) > 1 and (ahead := ring.ahead_of(request)) >= STAYING:
             other = self.choose(request)
             if other is not ring and other.has_room(request) and other.starting + other.queued + STAYING <= ahead:

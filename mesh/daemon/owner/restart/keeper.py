@@ -147,7 +147,7 @@ class JobKeeper:
         stored = entry.stored
 
         async def find(model: str) -> ModelInfo:
-            if model != stored.model or stored.info is None or not stored.appointments:
+            if stored.info is None or not stored.appointments:
                 return await self._inspect(model)
             # The job began at another site, and its model's name may mean nothing here.
             try:
@@ -167,8 +167,7 @@ class JobKeeper:
             pause_s=pause_s,
             failure=failure,
         )
-        entry.job = stored.job()
-        self._registry.revive(entry.job, find, revival)
+        entry.job = self._registry.resume(stored, find, revival)
 
     def note_change(self) -> None:
         """Wake the task that writes job records to disk, because this peer's jobs have changed."""

@@ -15,13 +15,13 @@ import trio
 
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.peers import ClusterView
-from mesh.daemon.owner.coordinator import Coordinator
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.capacity import AGAIN_S, LOOK_S, free_units, missing
 from mesh.daemon.owner.planning.drafting import is_draft_back
 from mesh.daemon.owner.planning.dropped import dropped
 from mesh.daemon.owner.planning.former import fits
 from mesh.daemon.owner.restart.stored import StoredJob
+from mesh.daemon.owner.rings.main_ring import MainRing
 from mesh.errors import PeerBusy, PlanError
 from topology import Plan, TopologyError
 from topology.snapshot import Snapshot
@@ -63,17 +63,17 @@ class Revival:
         self._pause_s = pause_s
         self._failure = failure
 
-    async def __call__(self, coordinator: Coordinator) -> None:
+    async def __call__(self, main: MainRing) -> None:
         """Prepare the stored job for deployment: return once it has its model and its first plan. Raises MeshError."""
         if self._failure:
-            self._set_waiting(coordinator, f"another attempt, after: {self._failure}")
+            self._set_waiting(main, f"another attempt, after: {self._failure}")
             await trio.sleep(self._pause_s)
-        await self._wait_for_sites(coordinator)
+        await self._wait_for_sites(main)
         has_served = self._stored.plan is not None
         if not has_served:
-            await self._begin_listed(coordinator.job)
-        plan = await self._wait_for_plan(coordinator, await coordinator.open_model(has_served=has_served))
-        coordinator.begin_with(plan, has_served=has_served)
+            await self._begin_listed(main.job)
+        plan = await self._wait_for_plan(main, await main.open_model(has_served=has_served))
+        main.begin_with(plan, has_served=has_served)
 
     async def _begin_listed(self, job: OwnedJob) -> None:
         """Resolve the configured model names, and activate the job, so that no site that starts later ends its
@@ -87,16 +87,14 @@ class Revival:
         job.activate()
         self._on_change()
 
-    async def _wait_for_sites(self, coordinator: Coordinator) -> None:
+    async def _wait_for_sites(self, main: MainRing) -> None:
         """Wait for the job's former sites. They have its layers on disk, and may know that it has moved or ended."""
         with trio.move_on_after(self._wait_s):
             while absent := self._absent():
                 more = f" and {len(absent) - 4} more" if len(absent) > 4 else ""
-                self._set_waiting(
-                    coordinator, f"{', '.join(absent[:4])}{more} to start again, {self._wait_s:g} s at most"
-                )
+                self._set_waiting(main, f"{', '.join(absent[:4])}{more} to start again, {self._wait_s:g} s at most")
                 await trio.sleep(LOOK_S / 2)
-        self._set_waiting(coordinator, "")
+        self._set_waiting(main, "")
         if self._sites or self._stored.listed:
             await trio.sleep(SETTLE_S)
 
@@ -105,12 +103,12 @@ class Revival:
         there = {site.name for site in self._view.recent().sites} | {each.name for each in self._view.sleepers.known()}
         return sorted(set(self._sites) - there)
 
-    async def _wait_for_plan(self, coordinator: Coordinator, info: ModelInfo) -> Plan:
+    async def _wait_for_plan(self, main: MainRing, info: ModelInfo) -> Plan:
         """Return the job's stored plan if it still fits, so that no weights are transferred, or else a new plan.
 
         A job whose named draft is back is planned again. Waits until a plan is possible.
         """
-        stored, constraints = self._stored, coordinator.job.wanted
+        stored, constraints = self._stored, main.job.wanted
         is_same_model = stored.info is not None and stored.info.spec == info.spec
         former = replace(stored.plan, displaces=()) if stored.plan is not None and is_same_model else None
         while True:
@@ -122,14 +120,14 @@ class Revival:
             ):
                 return fitting
             try:
-                return await coordinator.planning.plan(info)
+                return await main.planning.plan(info)
             except (TopologyError, PlanError, PeerBusy) as error:
                 if fitting is not None:
                     return fitting  # it served without some of its constraints before, too
-                if not isinstance(error, PeerBusy) and await coordinator.wake_for_plan():
+                if not isinstance(error, PeerBusy) and await main.wake_for_plan():
                     continue
-                coordinator.waking.explained(error)
-                self._set_waiting(coordinator, self._lacking(error, snapshot))
+                main.waking.explained(error)
+                self._set_waiting(main, self._lacking(error, snapshot))
             with trio.move_on_after(AGAIN_S):
                 await trio.sleep(LOOK_S)
                 while free_units(self._view.recent()) == free_units(snapshot):  # noqa: ASYNC110 - as `Shortage` does
@@ -140,10 +138,10 @@ class Revival:
         what = missing(error, {}) if getattr(error, "missing_bytes", 0) else f"a plan: {error}"
         return "; ".join([what, *(f"{site} has not started again" for site in absent[:4])])
 
-    def _set_waiting(self, coordinator: Coordinator, waiting: str) -> None:
-        if waiting != coordinator.job.waiting or coordinator.job.wakes is not None:
+    def _set_waiting(self, main: MainRing, waiting: str) -> None:
+        if waiting != main.job.waiting or main.job.wakes is not None:
             if waiting:
-                logger.warning("job %s waits for %s", coordinator.job.id, waiting)
-            coordinator.job.set_waiting(waiting)
-            coordinator.requests.wake()
+                logger.warning("job %s waits for %s", main.job.id, waiting)
+            main.job.set_waiting(waiting)
+            main.requests.wake()
             self._on_change()

@@ -1,4 +1,4 @@
-"""The replicas of a job that follow load, which its plan does not list (`planning.autoscaler`)."""
+"""The replicas of a job that follow load, which its plan does not list (`rings.scaling`)."""
 
 from __future__ import annotations
 

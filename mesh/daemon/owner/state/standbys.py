@@ -16,7 +16,7 @@ class StandbyState:
     #: The standbys that would take a lost shard over at once, and those whose last attempt failed.
     ready: frozenset[str] = frozenset()
     failed: frozenset[str] = frozenset()
-    #: The mirrors on idle devices (`deployment.auto_mirrors`).
+    #: The mirrors on idle devices (`rings.spares`).
     mirrors: tuple[PlacedMirror, ...] = ()
 
     def loaded(self, worker: str) -> StandbyState:

@@ -7,28 +7,31 @@ last tokens. Those are recomputed, and come out the same.
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from itertools import islice
-from pathlib import Path
-from typing import Annotated, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
 from google.protobuf.message import DecodeError
-from msgspec import Meta, Struct
+from msgspec import Struct
 
 from mesh.common.codec import decode, encode
 from mesh.daemon.jobs.model import ModelInfo
-from mesh.daemon.jobs.rights import Rights
-from mesh.daemon.owner.job import MAX_IDEMPOTENCY_KEYS, MAX_KEEP_ALIVE_S, MAX_NAMES, NAME_CHARACTERS, OwnedJob
-from mesh.daemon.owner.workload_job import WorkloadJob
-from mesh.gossip.config import MAX_COUNTER
-from mesh.protocol.job_states import JobState
+from mesh.daemon.owner.job import MAX_IDEMPOTENCY_KEYS, NAME_CHARACTERS, OwnedJob
+from mesh.daemon.owner.job_record import (
+    InfoDocument,
+    JobRecord,
+    Quota,
+    check_job,
+    info_document,
+    quota_document,
+    read_info,
+    read_quota,
+)
 from mesh.sampling import SamplingParams
 from mesh.weights.locate import shown
 from mesh.wire.v1 import mesh_pb2, peer_pb2
-from topology import Constraints, Plan
-from topology.model import ModelSpec
+from topology import Plan
 
 #: The limits of a record: requests per job, bytes of a request message, and tokens of an answer. Requests beyond these
 #: limits still resume if their client sends the tokens that it has received.
@@ -39,10 +42,6 @@ MAX_TOKENS: Final = 1 << 15
 DELTA_BYTES: Final = 8 << 20
 #: The maximum size of a packed job, with its plan and program: another site sends it, and parsing blocks the daemon.
 MAX_JOB_BYTES: Final = 8 << 20
-#: The maximum memory of one device, the same bound as in gossip.
-MAX_BYTES: Final = 1 << 46
-#: A larger quota is recorded as this, which msgpack can carry.
-_MAX_QUOTA_BYTES: Final = 1 << 62
 
 
 class RecordedStream(Protocol):
@@ -54,22 +53,8 @@ class RecordedStream(Protocol):
     over: bool
 
 
-#: None stands for no limit.
-Quota = Annotated[int, Meta(ge=0, le=_MAX_QUOTA_BYTES)] | None
-
-
-class InfoDocument(Struct):
-    """A `ModelInfo` without its local paths."""
-
-    spec: dict[str, Any]
-    eos: list[int]
-    content: str
-    draft: InfoDocument | None
-    named: str
-
-
 class _SentJob(Struct, kw_only=True):
-    """A job as its successors get it. Most fields are those of `OwnedJob` and its `Rights`."""
+    """A job as its successors get it. Most fields are those of `JobRecord`."""
 
     id: str
     model: str
@@ -106,34 +91,40 @@ def pack_job(job: OwnedJob, info: ModelInfo | None, appointment: bytes, weights:
     `info` is the served model, if any, and `weights` the offer that identifies it (`SiteWeights.offer`). `appointment`
     is the signed statement that names the successors.
     """
+    plan = job.plan and _with_owners_mirrors(job, job.plan)
+    return pack_record(replace(JobRecord.running(job, info), plan=plan), appointment, weights)
+
+
+def pack_record(record: JobRecord, appointment: bytes, weights: bytes) -> bytes:
+    """Serialise a record for another site. See `pack_job`."""
     sent = _SentJob(
-        id=job.id,
-        model=shown(job.model),
-        strategy=job.strategy,
-        constraints=job.constraints,
-        names=job.names,
-        alone=job.alone,
-        submitter=job.rights.submitter,
-        granted=sorted(job.rights.granted),
-        submissions=dict(job.rights.submissions),
-        keep_alive_s=job.keep_alive_s,
-        claimed_bytes=job.claimed_bytes,
-        quota_bytes=quota_document(job.quota_bytes),
-        counter=job.counter,
-        plan=None if job.plan is None else _with_owners_mirrors(job, job.plan).to_dict(),
-        dials=[(*pair, site) for pair, site in job.dials.items()],
-        successors=job.successors.sites,
-        info=None if info is None else info_document(info),
-        workload=job.workload,
-        work=job.work if isinstance(job, WorkloadJob) else b"",
-        workers=job.workers if isinstance(job, WorkloadJob) else {},
-        report=job.report if isinstance(job, WorkloadJob) else {},
-        asked=job.idempotency_keys,
-        breaks=dict(islice(job.breaks.items(), MAX_REQUESTS)),
-        appointments=(*job.ownership.appointments, appointment),
+        id=record.id,
+        model=shown(record.model),
+        strategy=record.strategy,
+        constraints=record.constraints,
+        names=list(record.names),
+        alone=record.alone,
+        submitter=record.submitter,
+        granted=sorted(record.granted),
+        submissions=dict(record.submissions),
+        keep_alive_s=record.keep_alive_s,
+        claimed_bytes=record.claimed_bytes,
+        quota_bytes=quota_document(record.quota_bytes),
+        counter=record.counter,
+        plan=None if record.plan is None else record.plan.to_dict(),
+        dials=[(*pair, site) for pair, site in record.dials.items()],
+        successors=record.successors,
+        info=None if record.info is None else info_document(record.info),
+        workload=record.workload,
+        work=record.work,
+        workers=record.workers,
+        report=record.report,
+        asked=record.idempotency_keys,
+        breaks=dict(islice(record.breaks.items(), MAX_REQUESTS)),
+        appointments=(*record.appointments, appointment),
         weights=weights,
-        foreground=dict(job.rights.foreground),
-        listed=(job.listed, job.listed_by),
+        foreground=dict(record.foreground),
+        listed=(record.listed, record.listed_by),
     )
     return encode(sent)
 
@@ -145,33 +136,15 @@ def _with_owners_mirrors(job: OwnedJob, plan: Plan) -> Plan:
     return replace(plan, standbys=(*plan.standbys, *own))
 
 
-def info_document(info: ModelInfo) -> InfoDocument:
-    """Describe a model without its local paths, for a successor or the disk."""
-    draft = None if info.draft is None else info_document(info.draft)
-    return InfoDocument(
-        info.spec.to_dict(), sorted(info.eos), info.content, draft, shown(info.named) if info.named else ""
-    )
-
-
-def read_info(document: InfoDocument) -> ModelInfo:
-    """The inverse of `info_document`. The result has no local paths: `SiteWeights.adopt` finds those."""
-    draft = None if document.draft is None else read_info(document.draft)
-    spec, eos = ModelSpec.from_dict(document.spec), frozenset(document.eos)
-    return ModelInfo(spec, Path(), eos, content=document.content, draft=draft, named=document.named)
-
-
 @dataclass(frozen=True)
 class RecordedJob:
-    """A successor's copy of a job, as its owner last sent it.
+    """A successor's copy of a `record`, as its owner last sent it, and the `job` that it describes.
 
-    The last of the `appointments` is the one that makes this site a successor.
+    The last of the record's `appointments` is the one that makes this site a successor.
     """
 
+    record: JobRecord
     job: OwnedJob
-    info: ModelInfo | None
-    successors: tuple[str, ...]
-    appointments: tuple[bytes, ...]
-    weights: bytes
 
     @classmethod
     def read(cls, packed: bytes, job: str, owner: str) -> RecordedJob:
@@ -187,63 +160,45 @@ class RecordedJob:
             if constraints.get("priority", 0) > 0:
                 del constraints["priority"]
             info = None if sent.info is None else read_info(sent.info)
-            rights = Rights(
-                sent.submitter, set(sent.granted), Counter(sent.submissions), foreground=Counter(sent.foreground)
-            )
             listed, listed_by = (each[:NAME_CHARACTERS] for each in sent.listed)
-            recorded = (WorkloadJob if sent.workload else OwnedJob)(
+            record = JobRecord(
                 job,
                 sent.model,
                 sent.strategy,
                 constraints,
                 owner,
-                content="" if info is None else info.content,
+                info=info,
                 alone=sent.alone,
-                names=sent.names,
-                rights=rights,
+                names=tuple(sent.names),
+                submitter=sent.submitter,
+                granted=frozenset(sent.granted),
+                submissions=sent.submissions,
+                foreground=sent.foreground,
                 keep_alive_s=sent.keep_alive_s,
                 claimed_bytes=sent.claimed_bytes,
                 quota_bytes=read_quota(sent.quota_bytes),
-                state=JobState.RECOVERING,
+                successors=sent.successors,
+                appointments=sent.appointments,
                 counter=sent.counter,
                 plan=None if sent.plan is None else Plan.from_dict(sent.plan),
                 dials={(one, other): site for one, other, site in sent.dials},
                 workload=sent.workload,
+                work=sent.work,
+                workers=sent.workers,
+                report=sent.report,
                 idempotency_keys=sent.asked[:MAX_IDEMPOTENCY_KEYS],
                 breaks=sent.breaks,
                 offer=sent.weights,
                 listed=listed,
                 listed_by=listed_by,
             )
-            if isinstance(recorded, WorkloadJob):
-                recorded.work, recorded.workers, recorded.report = sent.work, sent.workers, sent.report
+            recorded = record.job(is_deployed=True)
             if (info is None) == (not recorded.workload) or not recorded.sites:
                 raise ValueError("a job that neither serves nor does anything else")
             check_job(recorded)
-            return cls(recorded, info, sent.successors, sent.appointments, sent.weights)
+            return cls(record, recorded)
         except (KeyError, TypeError, AttributeError, IndexError, OverflowError) as error:
             raise ValueError(f"not the record of a job: {error!r}") from None
-
-
-def check_job(job: OwnedJob) -> None:
-    """Raise ValueError if a received job has out-of-bounds values, before this site plans by it and publishes it."""
-    Constraints.parse(job.constraints)
-    if len(job.names) > MAX_NAMES or any(len(name) > NAME_CHARACTERS for name in job.names):
-        raise ValueError("a job with more names, or longer ones, than it can have")
-    if not (0 <= job.counter < MAX_COUNTER and all(0 <= size <= MAX_BYTES for size in job.held_bytes.values())):
-        raise ValueError("a job with an epoch or with memory that cannot be")
-    if not 0 <= job.keep_alive_s <= MAX_KEEP_ALIVE_S:
-        raise ValueError(f"a job cannot stay for {job.keep_alive_s} s without requests")
-
-
-def quota_document(quota_bytes: float) -> Quota:
-    """Convert `OwnedJob.quota_bytes` to a record's value, which is None for no limit."""
-    return None if math.isinf(quota_bytes) else min(int(quota_bytes), _MAX_QUOTA_BYTES)
-
-
-def read_quota(value: Quota) -> float:
-    """The inverse of `quota_document`."""
-    return math.inf if value is None else float(value)
 
 
 class SuccessorCursor:
@@ -301,7 +256,7 @@ class RecordedRequest:
     tokens: list[int] = field(default_factory=list)
 
 
-class JobRecord:
+class RecordCopy:
     """A successor's copy of one job's replicated state: the job itself and its running requests."""
 
     def __init__(self) -> None:

@@ -16,6 +16,7 @@ import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
+from dataclasses import replace
 from itertools import takewhile
 from typing import Any, Final
 
@@ -27,10 +28,10 @@ from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.jobs.published import Elsewhere
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.owner.helpers import Helpers
-from mesh.daemon.owner.registry import Registry
+from mesh.daemon.owner.registry import Registry, Takeover
 from mesh.daemon.owner.ring_state import wire_epoch
 from mesh.daemon.owner.succession.claims import FINISHED, Claim, claim_of, own_claim
-from mesh.daemon.owner.succession.record import JobRecord, RecordedJob
+from mesh.daemon.owner.succession.record import RecordCopy, RecordedJob
 from mesh.daemon.owner.succession.verdict import SuccessionVerdict, judge
 from mesh.errors import JobFailed, JobNotFound, MeshError, ModelMissing, NotAllowed, PeerUnreachable, RequestError
 from mesh.identity.errors import says_revoked
@@ -264,7 +265,7 @@ class Successor:
 
         Returns True if the job needs no successor now, and False if the owner may be lost.
         """
-        record = JobRecord()
+        record = RecordCopy()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._prepare, followed)
             nursery.start_soon(self._keep_connections_warm, followed)
@@ -272,7 +273,7 @@ class Successor:
             nursery.cancel_scope.cancel()
         return over
 
-    async def _read(self, followed: _FollowedJob, record: JobRecord) -> bool:
+    async def _read(self, followed: _FollowedJob, record: RecordCopy) -> bool:
         request = peer_pb2.FollowRequest(
             job=followed.id, wants_weights=followed.wants_weights, preparing=followed.is_preparing
         )
@@ -293,8 +294,8 @@ class Successor:
                     if delta.job:
                         followed.job = RecordedJob.read(record.job, followed.id, self._site)
                         followed.record_received.set()
-                        if followed.job.weights:
-                            followed.offer = followed.job.weights
+                        if followed.job.record.offer:
+                            followed.offer = followed.job.record.offer
                             followed.offer_received.set()
                     followed.record = record
         except NotAllowed:
@@ -356,8 +357,8 @@ class Successor:
     async def _model(self, followed: _FollowedJob) -> ModelInfo | None:
         """The local copy of the job's model, located on first use; None if the job serves no model."""
         assert followed.job is not None
-        if followed.info is None and followed.job.info is not None:
-            followed.info = await self._adopt(followed.job.job.model, followed.job.info, followed.offer)
+        if followed.info is None and followed.job.record.info is not None:
+            followed.info = await self._adopt(followed.job.job.model, followed.job.record.info, followed.offer)
         return followed.info
 
     async def _handle_lost_record(self, followed: _FollowedJob) -> bool:
@@ -366,7 +367,7 @@ class Successor:
         Returns True to resubscribe to the owner, and False to stop following the job.
         """
         assert followed.job is not None
-        successors, earlier_until = followed.job.successors, trio.current_time() + EARLIER_S
+        successors, earlier_until = followed.job.record.successors, trio.current_time() + EARLIER_S
         earlier = tuple(takewhile(self._site.__ne__, successors))
         while self._may_take(followed.id):
             too_late = trio.current_time() >= earlier_until
@@ -457,15 +458,18 @@ class Successor:
     def _take_over(self, followed: _FollowedJob, info: ModelInfo | None, *, provisional: bool) -> None:
         """Become the job's owner, and resume its recorded requests."""
         assert followed.job is not None
-        job = followed.job.job
-        job.offer = followed.offer
-        job.ownership.appointments = shortened(followed.job.appointments, self._site)
-        now = trio.current_time()
-        if provisional and not job.workload:  # a training that yields loses its rounds
-            job.ownership.provisional, self._alone_at = True, now
+        record, now = followed.job.record, trio.current_time()
+        record = replace(record, offer=followed.offer, appointments=shortened(record.appointments, self._site))
+        if provisional := provisional and not record.workload:  # a training that yields loses its rounds
+            self._alone_at = now
         self._taken = {taken: epoch for taken, epoch in self._taken.items() if taken in self._registry}
-        self._taken[job.id] = job.counter, followed.owner
-        self._registry.inherit(job, info, followed.owner, now - followed.received_at)
+        self._taken[record.id] = record.counter, followed.owner
+
+        async def found(model: str) -> ModelInfo:
+            assert info is not None, "a job that serves has a model"
+            return info
+
+        job = self._registry.resume(record, found, Takeover(followed.owner, now - followed.received_at, provisional))
         for request in followed.record.requests():
             try:
                 stream = self._registry.requests.begin(User(request.user, administrator=True), request.message)
@@ -488,7 +492,7 @@ class Successor:
         request = peer_pb2.InheritRequest(
             job=job.id,
             epoch=wire_epoch((job.counter + 1, self._site)),
-            appointment=followed.job.appointments[-1],
+            appointment=followed.job.record.appointments[-1],
             only_silent=only_silent,
         )
         used, held = list[str](), list[str]()
@@ -521,7 +525,7 @@ class _FollowedJob:
     def __init__(self, job: str, owner: str) -> None:
         self.id = job
         self.owner = owner
-        self.record = JobRecord()
+        self.record = RecordCopy()
         self.job: RecordedJob | None = None
         self.info: ModelInfo | None = None
         self.wants_weights = False

@@ -1,4 +1,4 @@
-"""Background work for a serving ring: keeps standbys, and looks for better paths, placements and cache sizes.
+"""Background work for a serving ring: plans standbys, and looks for better paths, placements and cache sizes.
 
 On finding an improvement, it ends the epoch at a good moment with a `PathChange` or a `PlanChange`.
 """
@@ -6,7 +6,6 @@ On finding an improvement, it ends the epoch at a good moment with a `PathChange
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 from contextlib import suppress
 from itertools import combinations
 from typing import Final
@@ -14,7 +13,6 @@ from typing import Final
 import trio
 
 from mesh.daemon.jobs.model import ModelInfo
-from mesh.daemon.owner.deployment.auto_mirrors import AutoMirrors
 from mesh.daemon.owner.deployment.deploy import Deployment, release, release_unused
 from mesh.daemon.owner.deployment.detours import Detours, next_move
 from mesh.daemon.owner.deployment.live_epoch import PING_DEADLINE_S, LiveEpoch
@@ -29,6 +27,8 @@ from mesh.daemon.owner.planning.moves import DRAIN, Cause, Moves
 from mesh.daemon.owner.planning.planning import RingPlanner
 from mesh.daemon.owner.recovery import Detection, Recovery
 from mesh.daemon.owner.ring_state import RingState
+from mesh.daemon.owner.rings.context import JobContext
+from mesh.daemon.owner.rings.spares import MirrorHistory, Spares
 from mesh.errors import MeshError
 from topology import Plan
 from topology.cache_size import CacheSize, resized
@@ -42,22 +42,19 @@ TOKEN_S: Final = 1.0
 
 
 class Maintenance:
-    """Runs a ring's background tasks in each epoch: standbys, KV cache resizing, rerouting and migration.
+    """Runs a ring's background tasks in each epoch: standbys, KV cache resizing, rerouting and migration."""
 
-    `on_change` publishes a change of the job.
-    """
-
-    def __init__(
-        self, planning: RingPlanner, moves: Moves, detours: Detours, mirrors: AutoMirrors, on_change: Callable[[], None]
-    ) -> None:
-        self._mirrors = mirrors
+    def __init__(self, context: JobContext, planning: RingPlanner, moves: Moves, detours: Detours) -> None:
+        self._context = context
         self._planning = planning
         self._moves = moves
         self._detours = detours
-        self._on_change = on_change
+        self._mirror_history = MirrorHistory()
+        #: Those of the epoch that `run` maintains.
+        self.spares: Spares | None = None
 
     async def run(self, live: LiveEpoch, deployment: Deployment, info: ModelInfo) -> None:
-        """Keep the standbys running, and reroute or migrate the ring when needed, while it serves the model `info`.
+        """Let spares start, and reroute or migrate the ring when needed, while it serves the model `info`.
 
         Runs until cancelled.
         """
@@ -72,16 +69,20 @@ class Maintenance:
             holdings=live.holdings,
         )
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._keep_standbys, live, standbys, info)
-            nursery.start_soon(self._change_paths, live)
-            if ring.counter > 1:
-                await _release_unused(live)  # before a migration loads anything that this would end
-            async with trio.open_nursery() as mirroring:
-                mirroring.start_soon(self._keep_mirrors, live, standbys)
-                move = await self._moves.wait(info)
-                mirroring.cancel_scope.cancel()
-            await self._mirrors.release_all(live)
-            await self._migrate(live, standbys, *move, nursery)
+            spares = self.spares = Spares(self._context, live, standbys, self._mirror_history, nursery)
+            try:
+                nursery.start_soon(self._plan_standbys, live, standbys, spares, info)
+                nursery.start_soon(self._change_paths, live)
+                if ring.counter > 1:
+                    await _release_unused(live)  # before a migration loads anything that this would end
+                async with trio.open_nursery() as mirroring:
+                    mirroring.start_soon(_allow_mirrors, ring, spares)
+                    move = await self._moves.wait(info)
+                    mirroring.cancel_scope.cancel()
+                await spares.end_mirrors()
+                await self._migrate(live, standbys, *move, nursery)
+            finally:
+                self.spares = None
 
     async def resize_caches(self, live: LiveEpoch) -> None:
         """Wait until the ring's KV caches should have another size, and then end the epoch, even if it is still
@@ -96,8 +97,8 @@ class Maintenance:
         )
         live.end(PlanChange(plan))
 
-    async def _keep_standbys(self, live: LiveEpoch, standbys: Standbys, info: ModelInfo) -> None:
-        """Start and maintain the standbys once requests have resumed, because standbys' work would delay them.
+    async def _plan_standbys(self, live: LiveEpoch, standbys: Standbys, spares: Spares, info: ModelInfo) -> None:
+        """Let the standbys start once requests have resumed, because standbys' work would delay them.
 
         If a standby has taken over a stage, the planner chooses a replacement.
         """
@@ -113,17 +114,11 @@ class Maintenance:
                 return
             live.plan = standbys.plan = self._planning.compromised(renewed, "", has_served=True)
             ring.amend_plan(live.plan)
-            self._on_change()
+            self._context.on_change()
             await release(live.view, former, live.plan, job=ring.id, epoch=live.epoch, lost=())
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(standbys.keep)
-            with suppress(MeshError):  # the channels are opened after a loss then
-                await standbys.bypass()
-
-    async def _keep_mirrors(self, live: LiveEpoch, standbys: Standbys) -> None:
-        """Place and maintain the automatic mirrors, once requests have resumed."""
-        await wait_recovered(live.ring)
-        await self._mirrors.run(live, standbys)
+        spares.allow_standbys()
+        with suppress(MeshError):  # the channels are opened after a loss then
+            await standbys.bypass()
 
     async def _change_paths(self, live: LiveEpoch) -> None:
         """Wait until the ring has better network paths available, and then end the epoch to switch to them."""
@@ -154,6 +149,11 @@ class Maintenance:
         ring.recovery_log.begin(live.plan, migration, trio.current_time())
         # An intermediate plan has other layer ranges than both ends, and so other spare bytes.
         live.end(PlanChange(plan if plan.elastic is None else resized(plan, CacheSize.of(plan))))
+
+
+async def _allow_mirrors(ring: RingState, spares: Spares) -> None:
+    await wait_recovered(ring)  # their work would delay the requests that resume
+    spares.allow_mirrors()
 
 
 async def _release_unused(live: LiveEpoch) -> None:

@@ -1,0 +1,194 @@
+"""The record from which a job resumes, after a restart or at a successor. Pure.
+
+It has two encodings: `restart.stored` for the owner's disk, and `succession.record` for other sites.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Annotated, Any, Final, Self
+
+from msgspec import Meta, Struct
+
+from mesh.daemon.jobs.model import ModelInfo
+from mesh.daemon.jobs.rights import Rights
+from mesh.daemon.owner.job import MAX_KEEP_ALIVE_S, MAX_NAMES, NAME_CHARACTERS, OwnedJob
+from mesh.daemon.owner.state.ownership import Ownership
+from mesh.daemon.owner.state.successors import Successors
+from mesh.daemon.owner.workload_job import WorkloadJob
+from mesh.gossip.config import MAX_COUNTER
+from mesh.protocol.job_states import JobState
+from mesh.weights.locate import shown
+from topology import Constraints, Plan
+from topology.model import ModelSpec
+
+#: The maximum memory of one device, the same bound as in gossip.
+MAX_BYTES: Final = 1 << 46
+#: A larger quota is recorded as this, which msgpack can carry.
+_MAX_QUOTA_BYTES: Final = 1 << 62
+#: None stands for no limit.
+Quota = Annotated[int, Meta(ge=0, le=_MAX_QUOTA_BYTES)] | None
+
+
+@dataclass(frozen=True)
+class JobRecord:
+    """What outlasts the owner of a job. Most fields are those of `OwnedJob`, its `Rights`, and `WorkloadJob`."""
+
+    id: str
+    model: str
+    strategy: str
+    constraints: dict[str, Any]
+    owner: str
+    alone: bool = False
+    names: tuple[str, ...] = ()
+    submitter: str = ""
+    granted: frozenset[str] = frozenset()
+    submissions: dict[str, int] = field(default_factory=dict)
+    keep_alive_s: float = 0.0
+    counter: int = 0
+    successors: tuple[str, ...] = ()
+    appointments: tuple[bytes, ...] = ()
+    offer: bytes = b""
+    listed: str = ""
+    listed_by: str = ""
+    plan: Plan | None = None
+    #: The model's description, without file paths.
+    info: ModelInfo | None = None
+    quota_bytes: float = 0.0
+
+    # Only a successor gets the following: they concern workers and calls, which do not outlast a restart.
+
+    foreground: dict[str, int] = field(default_factory=dict)
+    claimed_bytes: int = 0
+    dials: dict[tuple[str, str], str] = field(default_factory=dict)
+    breaks: dict[str, tuple[int, int]] = field(default_factory=dict)
+    idempotency_keys: tuple[str, ...] = ()
+    workload: str = ""
+    work: bytes = b""
+    workers: dict[str, int] = field(default_factory=dict)
+    report: dict[str, Any] = field(default_factory=dict)
+
+    @classmethod
+    def lasting(cls, job: OwnedJob, info: ModelInfo | None) -> Self:
+        """What outlasts a restart of a job. Foreground submissions, which end with their commands, are left out."""
+        return cls(
+            job.id,
+            job.model,
+            job.strategy,
+            dict(job.constraints),
+            job.owner,
+            alone=job.alone,
+            names=tuple(job.names),
+            submitter=job.rights.submitter,
+            granted=frozenset(job.rights.granted),
+            submissions=dict(job.rights.lasting),
+            keep_alive_s=job.keep_alive_s,
+            counter=job.counter,
+            successors=job.successors.sites,
+            appointments=job.ownership.appointments,
+            offer=job.offer,
+            listed=job.listed,
+            listed_by=job.listed_by,
+            plan=job.plan,
+            info=info,
+            quota_bytes=job.quota_bytes,
+        )
+
+    @classmethod
+    def running(cls, job: OwnedJob, info: ModelInfo | None) -> Self:
+        """The whole record of a job whose workers and clients go on."""
+        record = replace(
+            cls.lasting(job, info),
+            submissions=dict(job.rights.submissions),
+            foreground=dict(job.rights.foreground),
+            claimed_bytes=job.claimed_bytes,
+            dials=job.dials,
+            breaks=job.breaks,
+            idempotency_keys=job.idempotency_keys,
+        )
+        if not isinstance(job, WorkloadJob):
+            return record
+        return replace(record, workload=job.workload, work=job.work, workers=job.workers, report=job.report)
+
+    def job(self, *, is_deployed: bool = False) -> OwnedJob:
+        """Rebuild the job. Unless its workers still run (`is_deployed`), it is dormant, and has no plan yet."""
+        job = (WorkloadJob if self.workload else OwnedJob)(
+            self.id,
+            self.model,
+            self.strategy,
+            dict(self.constraints),
+            self.owner,
+            alone=self.alone,
+            names=list(self.names),
+            rights=Rights(
+                self.submitter, set(self.granted), Counter(self.submissions), foreground=Counter(self.foreground)
+            ),
+            keep_alive_s=self.keep_alive_s,
+            state=JobState.RECOVERING if is_deployed or self.plan else JobState.PLANNING,
+            counter=self.counter,
+            successors=Successors(() if is_deployed else self.successors),  # a new owner appoints its own
+            ownership=Ownership(self.appointments, dormant=not is_deployed),
+            offer=self.offer,
+            listed=self.listed,
+            listed_by=self.listed_by,
+            quota_bytes=self.quota_bytes,
+            plan=self.plan if is_deployed else None,
+            content=self.info.content if is_deployed and self.info else "",
+            claimed_bytes=self.claimed_bytes,
+            dials=dict(self.dials),
+            breaks=self.breaks,
+            idempotency_keys=self.idempotency_keys,
+            workload=self.workload,
+        )
+        if isinstance(job, WorkloadJob):
+            job.work, job.workers, job.report = self.work, self.workers, self.report
+        return job
+
+
+class InfoDocument(Struct):
+    """A `ModelInfo` without its local paths."""
+
+    spec: dict[str, Any]
+    eos: list[int]
+    content: str
+    draft: InfoDocument | None
+    named: str
+
+
+def info_document(info: ModelInfo) -> InfoDocument:
+    """Describe a model without its local paths, for a successor or the disk."""
+    draft = None if info.draft is None else info_document(info.draft)
+    return InfoDocument(
+        info.spec.to_dict(), sorted(info.eos), info.content, draft, shown(info.named) if info.named else ""
+    )
+
+
+def read_info(document: InfoDocument) -> ModelInfo:
+    """The inverse of `info_document`. The result has no local paths: `SiteWeights.adopt` finds those."""
+    draft = None if document.draft is None else read_info(document.draft)
+    spec, eos = ModelSpec.from_dict(document.spec), frozenset(document.eos)
+    return ModelInfo(spec, Path(), eos, content=document.content, draft=draft, named=document.named)
+
+
+def check_job(job: OwnedJob) -> None:
+    """Raise ValueError if a received job has out-of-bounds values, before this site plans by it and publishes it."""
+    Constraints.parse(job.constraints)
+    if len(job.names) > MAX_NAMES or any(len(name) > NAME_CHARACTERS for name in job.names):
+        raise ValueError("a job with more names, or longer ones, than it can have")
+    if not (0 <= job.counter < MAX_COUNTER and all(0 <= size <= MAX_BYTES for size in job.held_bytes.values())):
+        raise ValueError("a job with an epoch or with memory that cannot be")
+    if not 0 <= job.keep_alive_s <= MAX_KEEP_ALIVE_S:
+        raise ValueError(f"a job cannot stay for {job.keep_alive_s} s without requests")
+
+
+def quota_document(quota_bytes: float) -> Quota:
+    """Convert `OwnedJob.quota_bytes` to a record's value, which is None for no limit."""
+    return None if math.isinf(quota_bytes) else min(int(quota_bytes), _MAX_QUOTA_BYTES)
+
+
+def read_quota(value: Quota) -> float:
+    """The inverse of `quota_document`."""
+    return math.inf if value is None else float(value)

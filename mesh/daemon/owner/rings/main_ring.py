@@ -1,0 +1,326 @@
+"""A job's main ring: it opens the model, and waits for capacity or wakes sites where a replica would fail."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import TypeVar
+
+import trio
+
+from mesh.daemon.jobs.deadlines import DISPLACE_DEADLINE_S
+from mesh.daemon.jobs.fetch import Download, Fetch
+from mesh.daemon.jobs.model import ModelInfo
+from mesh.daemon.jobs.progress import JobProgress, LoadProgress
+from mesh.daemon.owner.deployment.deploy import EpochSpec
+from mesh.daemon.owner.deployment.download import download_for
+from mesh.daemon.owner.deployment.eviction import Eviction
+from mesh.daemon.owner.deployment.nearby_prefixes import NearbyPrefixes
+from mesh.daemon.owner.deployment.outcomes import (
+    RingLoss,
+    SiteAsleep,
+)
+from mesh.daemon.owner.next_action import (
+    NextAction,
+    RetryLater,
+    WaitForCapacity,
+)
+from mesh.daemon.owner.planning.adapters import open_with_adapters, with_roots
+from mesh.daemon.owner.planning.capacity import AGAIN_S, Shortage, missing
+from mesh.daemon.owner.planning.drafting import with_draft
+from mesh.daemon.owner.planning.growth import ContextGrowth
+from mesh.daemon.owner.planning.holders import has_layers
+from mesh.daemon.owner.planning.planning import PlanningAids
+from mesh.daemon.owner.planning.waking import ModelSources, Waking
+from mesh.daemon.owner.recovery import Detection, Recovery
+from mesh.daemon.owner.requests.replicas import Replicas
+from mesh.daemon.owner.requests.router import RequestRouter
+from mesh.daemon.owner.rings.context import Admit, JobContext
+from mesh.daemon.owner.rings.runner import RingRunner
+from mesh.errors import MeshError, PlanError
+from mesh.protocol.job_states import JobState
+from topology import Plan, TopologyError
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+
+class MainRing(RingRunner):
+    """The control loop of a job's main ring, which also takes the job's `requests` for all rings.
+
+    `fetch` and `download` get a model from the hub: its outline before the first plan, and its weights after. `sources`
+    tells whether only sleeping sites have the model.
+    """
+
+    def __init__(
+        self,
+        context: JobContext,
+        admit: Admit,
+        aids: PlanningAids,
+        *,
+        fetch: Fetch,
+        download: Download | None,
+        sources: ModelSources | None,
+    ) -> None:
+        job, view = context.job, context.view
+        self.job, self.replicas = job, Replicas(job)
+        super().__init__(job, context, self.replicas, admit, aids)
+        self._helpers, self._reconcile = context.helpers, context.reconcile
+        self._inspector, self._drafters = aids.inspector, aids.drafters
+        self._fetch, self._download, self._sources = fetch, download, sources
+        self.serving.gather_prefixes = NearbyPrefixes(job, view).gather
+        self.waking = Waking(
+            job, view, self._losses, lambda: self.requests, release=self._release_rings, on_change=self._changed
+        )
+        self.growth = ContextGrowth(job, view, self.planning, self.serving_epoch, self.waking)
+        self.requests: RequestRouter = RequestRouter(job, self.serving, self.replicas, self.growth.for_request)
+        #: The job's first plan at this owner, from the time when the replicas that it lists may start.
+        self.first_plan: Plan | None = None
+        #: How the first epoch at this owner begins.
+        self._first = EpochSpec()
+        self._shortage = Shortage(job, view, self._losses, self._changed)
+        #: The sites that were away when the last plan was asked for. They may be back by the time that it is refused.
+        self._away: frozenset[str] = frozenset()
+        self._eviction = Eviction()
+
+    async def run(self) -> None:
+        """Open the model unless it is open, and run epochs until cancelled. Raises MeshError and TopologyError."""
+        if self.job.plan is not None:  # inherited from a former owner, whose replicas were lost with it
+            await self._persist(self.open_model)
+            self._list_replicas(self.job.plan)
+        elif self.info is None:
+            await self._open_with_planner()
+        spec = self._first
+        while True:
+            with self._eviction.scope:
+                while True:
+                    spec = await self._persist(partial(self._advance, spec), partial(self._advance, EpochSpec()))
+            await self._wait_evicted()
+            spec = EpochSpec()
+
+    async def _open_with_planner(self) -> None:
+        """Open a new job's model while a helper imports the planner. At a new peer each takes a second."""
+        loaded = trio.Event()
+
+        async def load_planner() -> None:
+            with suppress(MeshError):  # the first plan gets the error too
+                await self._helpers.load_planner(has_links=bool(self._view.recent().links))
+            loaded.set()
+
+        self._spawn(load_planner)
+        await self.open_model()
+        await loaded.wait()  # or the plan would start a second helper
+
+    async def open_model(self, *, has_served: bool = False) -> ModelInfo:
+        """Fetch and inspect the job's model, and load its tokenizer. Raises MeshError.
+
+        A job that `has_served` before a restart, or at a former owner, goes on without a draft that cannot be opened.
+        """
+        if self.job.plan is None:
+            await self._wake_source()
+            await self._fetch(self.job.model, self._report_fetch)
+            if self.job.state == JobState.FETCHING:
+                self.job.set_progress(JobProgress())
+                self._transition(JobState.PLANNING)
+        info = await open_with_adapters(self.job.model, self.job.constraints, self._inspector, self._drafters)
+        info = await with_roots(info, self._view)
+        try:
+            self.info = await with_draft(info, self.job.constraints, self._inspector, self._helpers)
+        except MeshError as error:
+            if not (has_served or self.serving.inherited):  # a new job
+                raise
+            logger.warning("job %s goes on without its draft model: %s", self.job.id, error)
+            self.info = info
+        self.job.content = self.info.content
+        if info.spec.default_adapter is None:
+            self.job.fingerprint = info.fingerprint
+        await self.serving.open(self.info)
+        return self.info
+
+    async def _wake_source(self) -> None:
+        """Wake a site with the job's model if only sleeping sites have it. Raises MeshError if none comes."""
+        if self._sources is None:
+            return
+        while await self.waking.for_weights(self._sources):
+            await self._sources.find_root(self.job.model)
+        if holders := await self._sources.only_asleep(self.job.model):
+            error = PlanError(f"only {', '.join(sorted(holders))} has {self.job.model_name}")
+            self.waking.explained(error)
+            raise error
+
+    def _report_fetch(self, done: int, total: int, waiting: str = "") -> None:
+        if self.job.state != JobState.FETCHING:
+            self._transition(JobState.FETCHING)
+        self.job.set_progress(JobProgress(done, total))
+        self.job.set_waiting(waiting)
+
+    def _report_download(self, progress: LoadProgress, waiting: str) -> None:
+        self._report_fetch(progress.loaded_bytes, progress.total_bytes, waiting)
+        self.job.set_progress(progress.snapshot())
+
+    def begin_with(self, plan: Plan, *, has_served: bool) -> None:
+        """Activate a job restored from disk with its first plan. If it `has_served`, it waits for capacity after a
+        loss.
+        """
+        self._first, self._has_served = EpochSpec(plan), has_served
+        self.job.activate()
+        self._transition(JobState.PLANNING)
+
+    def take_over(self, owner: str, quiet_s: float) -> None:
+        """Prepare to continue a lost owner's job on its existing plan.
+
+        Workers stay where they are if possible, and standbys replace the workers at the lost owner's site.
+        """
+        assert self.job.plan is not None, "a job without a plan has nothing to go on with"
+        self._has_served = self.serving.inherited = True
+        self.job.crashes.note_answer(self.job.id, self.job.plan)
+        loss = RingLoss(f"{owner}, which owned it, was lost", frozenset({owner}))
+        self._losses.note(loss, trio.current_time(), excused=True)
+        detection = Detection("its record stopped", self.job.owner, quiet_s)
+        recovery = Recovery(self.job.counter + 1, loss.reason, (owner,), detection)
+        self.job.recovery_log.begin(self.job.plan, recovery, trio.current_time())
+        self._first = EpochSpec(self.job.plan.promoted({owner}), reuse_channels=True)
+
+    async def evict(self, reason: str) -> bool:
+        """Free the memory of all rings, and wait for capacity. Returns False for a job that has to end instead."""
+        if not self._persists:
+            return False
+        if not self.job.lacking and self.job.wakes is None:
+            await self._eviction.request(reason)
+        return True
+
+    async def _wait_evicted(self) -> None:
+        """End all workers after an eviction, and leave the other job the time to take their memory."""
+        reason, self._live = self._eviction.reason, None
+        self.serving.lost(reason, blameless=True)
+        self._transition(JobState.RECOVERING)
+        await self._release_rings()
+        self._eviction.done.set()
+        self._eviction = Eviction()
+        await self._wait_for_capacity(PlanError(reason), DISPLACE_DEADLINE_S)
+
+    async def _release_rings(self) -> None:
+        while await self.replicas.evict_one() is not None:
+            pass
+        await self.release_workers(self.job.plan)
+
+    async def release(self) -> None:
+        """End the workers of all rings, after `run` has ended."""
+        self.replicas.cancel()
+        # After a yield the other owner adopts the workers, or their leases expire.
+        if self.serving.handed_over or not self.job.ownership.yielded:
+            await self.release_workers(self.job.plan)
+        self._eviction.done.set()
+
+    def site_sleeps(self, site: str) -> None:
+        """End the epoch without counting a loss, if it has no requests and a site of it goes to sleep."""
+        if self._live is not None and site in self._live.plan.sites and not self.requests.is_busy:
+            self._live.end(SiteAsleep(site))
+
+    async def _persist(self, step: Callable[[], Awaitable[T]], retry: Callable[[], Awaitable[T]] | None = None) -> T:
+        """Run `step`. After a MeshError, a job that `_persists` pauses and runs `retry` (default: `step`)."""
+        while True:
+            try:
+                return await step()
+            except MeshError as error:
+                if not self._persists:
+                    raise
+                self._first = await self._perform(RetryLater(error))
+                step = retry or step
+
+    @property
+    def _may_wait(self) -> bool:
+        return self._has_served
+
+    @property
+    def _persists(self) -> bool:
+        return self._has_served and self.job.is_desired
+
+    async def _perform(self, action: NextAction) -> EpochSpec:
+        if not isinstance(action, WaitForCapacity | RetryLater):
+            return await super()._perform(action)
+        if isinstance(action, WaitForCapacity):
+            self._losses.note_wait()
+        self.job.is_failing_over = False
+        self._transition(JobState.RECOVERING)
+        await self.release_workers(self.job.plan)
+        await self._wait_for_capacity(action.error, AGAIN_S if isinstance(action, RetryLater) else 0.0)
+        return EpochSpec()
+
+    async def _wait_for_plan(self, error: PlanError | TopologyError) -> EpochSpec | None:
+        away = self._away
+        if await self.wake_for_plan():
+            return EpochSpec()
+        self.waking.explained(error)
+        if self.job.plan is None or not self._has_served:
+            return None
+        if self.job.crashes.pardon(self.job.id):
+            logger.info("job %s tries the suspects of its crashes again: %s", self.job.id, error)
+            return EpochSpec()
+        if not away:  # or the hosts park the workers. Without an outage, others may need the memory more
+            await self.release_workers(self.job.plan)
+        await self._wait_for_capacity(error)
+        return EpochSpec(await self._shortage.former_plan() if away and not self._shortage.away() else None)
+
+    async def _new_plan(self) -> Plan:
+        self._away = self._shortage.away()
+        return await super()._new_plan()
+
+    async def _wait_for_capacity(self, error: MeshError | TopologyError, pause_s: float = 0.0) -> None:
+        """Wait for capacity (`Shortage.wait`).
+
+        At the deadline, requests that need more than the minimum context fail first: a plan may fit without them. Then
+        the others fail, and so does the job unless it `is_desired`.
+        """
+        try:
+            await self._shortage.wait(error, pause_s)
+        except (MeshError, TopologyError):
+            is_short = isinstance(error, PlanError | TopologyError)
+            if is_short and self.planning.sizing.fail_long_requests():
+                return
+            if not self.job.is_desired:
+                raise
+            self.job.overdue = PlanError(f"job {self.job.id} waits for {missing(error, {})}: try again later")
+            self._changed()
+            await self._shortage.wait(error, pause_s)
+
+    async def wake_for_plan(self) -> bool:
+        """Wait for sleeping sites with which the job has a plan. See `Waking.for_plan`."""
+        admit = self._admit if self.job.plan is None else lambda plan: None
+        is_woken = await self.waking.for_plan(partial(self.planning.with_woken, self.model), admit)
+        if self.job.is_asleep:
+            self._shortage.over()
+        return is_woken
+
+    async def _wake_for_weights(self, plan: Plan) -> bool:
+        former = self.job.plan
+        if self._sources is None or not self._view.sleepers.known() or (former and former.stages == plan.stages):
+            return False
+        return not has_layers(self._view.snapshot(), plan.model) and await self.waking.for_weights(self._sources)
+
+    async def _wake_for_move(self) -> None:
+        with suppress(MeshError):  # the recovery tells the requests, if it comes to that
+            await self.waking.beside(partial(self.planning.with_woken, self.model), self.requests.users)
+
+    async def _admit_first(self, plan: Plan) -> tuple[Plan, LoadProgress | None]:
+        plan, _ = await super()._admit_first(plan)
+        if not self.model.outline or self._download is None:
+            return plan, None
+        return plan, await download_for(self.job, plan, self._download, self._report_download)
+
+    async def _begin_epoch(self, plan: Plan, spec: EpochSpec, downloaded: LoadProgress | None) -> None:
+        await super()._begin_epoch(plan, spec, downloaded)
+        self._list_replicas(plan)
+
+    def _list_replicas(self, plan: Plan | None) -> None:
+        if self.first_plan is None and plan is not None:
+            self.first_plan = plan
+            self._reconcile()
+
+    def _note_served(self, loaded_in_s: float) -> None:
+        super()._note_served(loaded_in_s)
+        self._shortage.over()
+        self.waking.served()

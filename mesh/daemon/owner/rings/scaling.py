@@ -1,0 +1,149 @@
+"""Finds a place for a replica that follows load. `wanted` says when.
+
+Such a *scaled* replica takes only idle devices, first those of the site where most requests enter. It may evict idle
+models that nobody holds, and any other job may evict it (`mesh.daemon.jobs.memory`). Without idle devices it wakes
+a site, once requests have queued for as long as the quickest site takes to wake.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+import trio
+
+from mesh.common.backoff import Backoff
+from mesh.daemon.jobs.memory import replica_purpose
+from mesh.daemon.owner.planning.demand import Demand
+from mesh.daemon.owner.ring_state import ReplicaState
+from mesh.daemon.owner.rings.context import JobContext
+from mesh.daemon.owner.rings.main_ring import MainRing
+from mesh.daemon.owner.rings.replica_ring import ReplicaRing
+from mesh.daemon.owner.rings.wanted import idle_devices
+from mesh.errors import MeshError, PlanError, QuotaExceeded
+from topology import Plan
+from topology.plan import device_of
+
+logger = logging.getLogger(__name__)
+
+#: A replica may take this many times as long for a token as the job's own ring. Waiting would be faster otherwise.
+MAX_SLOWDOWN: Final = 3.0
+#: The first and the longest pause after a replica has found no place, or has failed.
+AGAIN_FIRST_S, AGAIN_LONGEST_S = 1.0, 15.0
+#: The pause after sites were woken for a replica, or none could be.
+WAKE_AGAIN_S: Final = 60.0
+
+
+class ReplicaPlacer:
+    """Places scaled replicas beside the ring `main`. `start` runs one."""
+
+    def __init__(self, context: JobContext, main: MainRing, start: Callable[[ReplicaRing], None]) -> None:
+        self._context, self._job, self._view = context, context.job, context.view
+        self._main, self._requests, self._replicas = main, main.requests, main.replicas
+        self._start = start
+        self._backoff = Backoff(AGAIN_FIRST_S, AGAIN_LONGEST_S)
+        #: When the next attempt may begin, and when sites may be woken again. Infinite while one is under way.
+        self.again_at = self._wakes_at = -math.inf
+
+    @property
+    def _own(self) -> Plan:
+        assert self._job.plan is not None, "a job that serves has a plan"
+        return self._job.plan
+
+    def add(self, demand: Demand, nursery: trio.Nursery) -> None:
+        """Begin an attempt to add a replica, whose tasks run in `nursery`."""
+        self.again_at = math.inf
+        nursery.start_soon(self._attempt, demand, nursery)
+
+    async def _attempt(self, demand: Demand, nursery: trio.Nursery) -> None:
+        ring = await self._place()
+        again_at = trio.current_time() + self._backoff.next_s()
+        if ring is not None:
+            demand.changed()
+            with suppress(MeshError):
+                await ring.wait_ready()
+                self._backoff.reset()  # not before, or a replica that cannot load would be tried again and again
+                again_at = -math.inf
+        elif self._is_worth_waking(demand):
+            self._wakes_at = math.inf
+            nursery.start_soon(self._wake)
+        self.again_at = again_at
+
+    def _is_worth_waking(self, demand: Demand) -> bool:
+        """Whether the queue has lasted as long as a wake would, so that the site is likely to come in time for it."""
+        times_s = [each.wake_s for each in self._view.sleepers.known() if not each.obstacle]
+        return trio.current_time() >= self._wakes_at and demand.lasting_s >= min(times_s, default=math.inf)
+
+    async def _wake(self) -> None:
+        """Wake the sites for one more replica, which the next attempt then places there."""
+
+        async def plan_with(woken: frozenset[str]) -> Plan:
+            taken = self.taken()
+            self._admit(plan := await self._main.planning.replica_with_woken(self._main.model, taken, woken), taken)
+            return plan
+
+        try:
+            if await self._main.waking.beside(plan_with, self._requests.users) and self.again_at < math.inf:
+                self.again_at = -math.inf
+        except MeshError as error:
+            logger.info("job %s wakes no site for a replica: %s", self._job.id, error)
+        finally:
+            self._wakes_at = trio.current_time() + WAKE_AGAIN_S
+
+    def taken(self) -> frozenset[str]:
+        """The devices (`site/device`) that are busy, have a ring of the job, or compute its model wrongly.
+
+        The job's mirrors keep no replica from a device.
+        """
+        busy = self._view.busy_devices().difference(each.offer.standby.key for each in self._job.mirrors)
+        return busy | self._replicas.taken().union(self._job.feedback.faulty)
+
+    async def _place(self) -> ReplicaState | None:
+        """Start a replica at the callers' site, or else anywhere. Returns it once it has a plan."""
+        job, taken = self._job, self.taken()
+        idle = {key.partition("/")[0] for key in idle_devices(self._view.recent(), job.wanted, job.owner, taken)}
+        used = {key.partition("/")[0] for key in self._replicas.taken()}
+        callers = [site for site in self._requests.callers() if site in idle - used]
+        # On more sites than the job's own ring, it would rather take leftovers of memory than evict an idle model.
+        places: list[dict[str, object]] = [{"sites": [site]} for site in callers[:1]]
+        places.append({"max_sites": len(self._own.sites)})
+        purpose = replica_purpose(
+            self._requests.callers_quotas, sum(replace(self._own, replicas=(), standbys=()).needed_bytes.values())
+        )
+        for where in places:
+            if not (idle and job.is_ready):
+                break
+            replica = ReplicaRing(
+                self._context, self._main, admit=partial(self._admit, taken=taken), taken=taken, where=where
+            )
+            ring = replica.ring
+            ring.scaled_for = purpose
+            ring.constrain(rebalance=False, priority=0)
+            self._start(replica)
+            while ring.plan is None and not ring.ended:
+                await ring.changed()
+            if ring.plan is not None and not ring.ended:
+                logger.info(
+                    "job %s adds %s at %s, because its requests queue", job.id, ring.id, ", ".join(ring.plan.sites)
+                )
+                return ring
+            logger.info("job %s has no place for a replica: %s", job.id, ring.error)
+        return None
+
+    def _admit(self, plan: Plan, taken: frozenset[str]) -> None:
+        """Raise a MeshError unless a replica on this plan would help, within the job's limits."""
+        own = self._own
+        if any(f"{shard.site}/{device_of(shard.device)}" in taken for shard in plan.shards):
+            raise PlanError("the idle devices do not hold the model")
+        if plan.predicted.token_ms > MAX_SLOWDOWN * own.predicted.token_ms:
+            raise PlanError("the idle devices are too slow")
+        price = sum(each.predicted.price_per_hour for each in (own, plan, *self._job.scaled.plans.values()))
+        if price > (self._job.wanted.max_price_per_hour or math.inf):
+            raise PlanError("it would exceed max_price_per_hour")
+        if sum(plan.needed_bytes.values()) > self._context.quota_left():
+            raise QuotaExceeded("its user's memory quota has no room for it")
