@@ -32,10 +32,10 @@ class SlowWorld(World):
 
 
 @asynccontextmanager
-async def streaming(tmp_path, *, prompt=PROMPT, quota=None, lends=True, **constraints):
+async def streaming(tmp_path, *, prompt=PROMPT, quota=None, lends=True, names="abc", **constraints):
     """A job on two of three sites, ten seconds into an answer. Yields the world, the job and the tokens so far."""
     async with trio.open_nursery() as nursery:
-        world = SlowWorld(("a", "b", "c"), nursery, write_tokenizer(tmp_path), 100 << 20)
+        world = SlowWorld(tuple(names), nursery, write_tokenizer(tmp_path), 100 << 20)
         world.step_s = 0.25
         world.lent = {name: {} for name in world.peers if lends}
         job = OwnedJob("j", "toy", "auto", {"stages": 2, "context": 2048, **constraints}, owner="a")
@@ -92,6 +92,33 @@ async def test_the_mirror_takes_over_and_the_stream_goes_on(tmp_path, autojump_c
         assert (job.counter, job.standbys.mirrors, job.plan.standbys) == (2, (), ())
         assert all(keep for _, keep in world.peers[standby.site].released)
         assert tokens == [token_at(PROMPT + index) for index in range(120)]
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+async def test_one_mirror_takes_over_a_sharded_stage(tmp_path, autojump_clock, rank):
+    async with streaming(tmp_path, stages=1, shards=2) as (world, job, tokens):
+        (mirror,) = job.mirrors
+        world.peers[job.plan.shards[rank].site].kill()
+        await trio.sleep(3)
+        assert (job.counter, job.state, job.plan.shards) == (2, "ready", (mirror.offer.standby.whole,))
+        await trio.sleep(30)
+        assert tokens == [token_at(PROMPT + index) for index in range(120)]
+
+
+async def test_a_replica_gets_its_own_mirror_and_its_stream_waits_for_that(tmp_path, autojump_clock):
+    async with streaming(tmp_path, names="abcd", stages=1, replicas=2, concurrency=2) as (world, job, _):
+        (replica,), tokens = world.coordinator.replicas, []
+        message = request(120, "w8 " * PROMPT)
+        world.nursery.start_soon(
+            world.coordinator.requests.serve, message, lambda event: tokens.extend(event.token_ids)
+        )
+        await trio.sleep(10)
+        own, other = (each.offer.standby for each in job.mirrors)
+        assert job.status().standing_by == sorted({own.key, other.key}) and own.key != other.key
+        world.peers[replica.ring.plan.ring[0]].kill()
+        await trio.sleep(30)
+        assert (job.counter, job.plan.replicas[0].ring) == (1, (other.site,))
+        assert (tokens, replica.serving.tokens_total) == ([token_at(PROMPT + index) for index in range(120)], 120)
 
 
 @pytest.mark.parametrize("cause", ["reclaim", "job", "drain", "quota", "death", "forbidden"])

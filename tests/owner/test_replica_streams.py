@@ -90,6 +90,16 @@ async def test_a_replica_that_fails_is_begun_again_and_its_streams_go_on_at_the_
         assert (again.ring.state, again.ring.plan.sites) == ("ready", (site,))
 
 
+async def test_a_job_that_comes_back_from_an_eviction_gets_its_replica_again(tmp_path, autojump_clock):
+    async with two_rings(tmp_path) as (world, replica):
+        job = world.coordinator.job
+        await world.coordinator.evict("displaced")
+        assert (replica.ring.state, job.replicas) == ("cancelled", ())
+        await trio.sleep(120)
+        assert [each.state for each in job.rings] == ["ready", "ready"]
+        assert len(job.held_bytes) == 2 and not any("dropped" in line for line in job.plan.why)
+
+
 async def test_a_request_that_breaks_its_ring_breaks_no_other(tmp_path, autojump_clock):
     async with two_rings(tmp_path) as (world, replica):
         world.poison[9, 8] = 0

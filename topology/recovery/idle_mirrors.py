@@ -1,7 +1,8 @@
 """Places mirrors on idle devices, for a running job whose long texts would take seconds to recompute after a loss.
 
-Nobody has asked for these mirrors, so they must cost nothing that the user would notice. Each is an exact copy of a
-stage of one device, at a free site that the constraints allow, and all its memory is spare (`topology.cache_size`).
+Nobody has asked for these mirrors, so they must cost nothing that the user would notice. Each holds a whole stage on
+one device, at a free site that the constraints allow, and all its memory is spare (`topology.cache_size`). The mirror
+of a sharded stage has to match the speed of one of its devices: a loss breaks their group up in any case.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import replace
 from typing import Final
 
+from topology.cache_size import CacheSize, resized
 from topology.constraints import DEFAULT_CODE, Constraints
 from topology.cost.computing import PREFILL_TOKENS
 from topology.cost.stage import TOKEN_BYTES
@@ -20,7 +22,9 @@ from topology.plan import Plan, Stage, Standby, device_of
 from topology.recovery.mirror_offer import MirrorOffer
 from topology.replan.keep import STAY
 from topology.replan.prefer import cached_layers
+from topology.replan.standby import fit_alone
 from topology.search.formats import held_by
+from topology.search.rings.candidate import shards_of
 from topology.snapshot import Snapshot
 from topology.solve import PlanRequest
 from topology.units import format_bytes
@@ -48,7 +52,7 @@ def idle_mirrors(
     options = [
         option
         for index, stage in enumerate(plan.stages)
-        if len(stage.shards) == 1 and not stage.rank0.host_experts and plan.follower(index) is None
+        if not stage.rank0.host_experts and plan.follower(index) is None
         for option in _MirroredStage(request, plan, index, idle).options(positions)
     ]
     covered: set[int] = set()
@@ -84,19 +88,34 @@ class _MirroredStage:
         own = self._assembler.middle((self._nodes[device_of(shard.key)],))
         for node in self._idle:
             fit = self._assembler.middle((node,))
-            if own is None or fit is None or not (self._may_hold(node) and self._is_fed_in_time(node)):
+            if own is None or fit is None or (standby := self._standby_on(node)) is None:
+                continue
+            if not (self._may_hold(node, standby.memory_bytes) and self._is_fed_in_time(node)):
                 continue
             longer_s = layers * (fit.layer_s - own.layer_s) + self._through_s(node.site) - self._through_s(shard.site)
             keeps_up = fit.prefill_layer_s <= MAX_SLOWDOWN * own.prefill_layer_s
             if keeps_up and longer_s <= STAY * self._plan.predicted.token_ms / 1e3:
-                size = shard.memory_bytes
+                size, served = standby.memory_bytes, " + ".join(each.key for each in self._stage.shards)
                 why = (
-                    f"{node.key} mirrors {shard.key} with {format_bytes(size)} of idle memory, given up for other "
+                    f"{node.key} mirrors {served} with {format_bytes(size)} of idle memory, given up for other "
                     f"jobs: its loss would have cost {positions * row_s:.1f} s to compute {positions} tokens again; "
                     f"-c mirror=false turns that off"
                 )
-                standby = Standby(node.site, node.name, self._index, 0, size, kind=node.kind, spare_bytes=size)
-                yield longer_s, MirrorOffer(standby, math.ceil(MIN_STALL_S / row_s), why)
+                yield longer_s, MirrorOffer(replace(standby, spare_bytes=size), math.ceil(MIN_STALL_S / row_s), why)
+
+    def _standby_on(self, node: Node) -> Standby | None:
+        """A copy of the stage's only shard, or else the whole stage; None if `node` cannot hold that."""
+        plan, stage, index = self._plan, self._stage, self._index
+        if len(stage.shards) == 1:
+            return Standby(node.site, node.name, index, 0, stage.rank0.memory_bytes, kind=node.kind)
+        layers = stage.end - stage.start
+        alone = fit_alone(self._assembler, node, layers, first=not index, last=index == len(plan.stages) - 1)
+        if alone is None:
+            return None
+        (whole,) = shards_of(alone, layers)
+        standby = Standby(node.site, node.name, index, 0, whole.memory_bytes, whole, node.kind)
+        # This sets the spare bytes that it will have as a stage.
+        return resized(replace(plan, standbys=(standby,)), CacheSize.of(plan)).standbys[0]
 
     def _row_s(self, stage: Stage) -> float:
         """The seconds that a stage takes for one row of a prompt; 0 if one of its devices is unusable by now."""
@@ -105,7 +124,7 @@ class _MirroredStage:
         tokens = min(PREFILL_TOKENS, self._plan.context)
         return 0.0 if fit is None else (stage.end - stage.start) * fit.prefill_layer_s / tokens
 
-    def _may_hold(self, node: Node) -> bool:
+    def _may_hold(self, node: Node, memory_bytes: int) -> bool:
         """Whether `node` is free of charge, trusted, of the stage's kind, and has the memory and nearly all weights."""
         stage, model = self._stage, self._plan.model
         missing = set(range(stage.start, stage.end)) - self._cached.get(node.site, frozenset())
@@ -118,7 +137,7 @@ class _MirroredStage:
             and self._assembler.trust.may_hold([node.site], stage.start, end=is_end)
             and not (node.site in self._network.lossless_sites and DEFAULT_CODE in (self._code_in, stage.code))
             and node.kind == stage.rank0.kind
-            and node.real_bytes(node.usable_bytes) >= stage.rank0.memory_bytes
+            and node.real_bytes(node.usable_bytes) >= memory_bytes
             and (len(missing) * model.layer_bytes + ends_bytes) * node.scale <= MAX_FETCHED_BYTES
         )
 

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from topology.constraints import DEFAULT_CODE
-from topology.cost.stage import TOKEN_BYTES, fit
+from topology.cost.stage import TOKEN_BYTES, Fit, fit
 from topology.network.network_model import NetworkModel, Node
 from topology.plan import Standby
 from topology.search.rings.assembler import Assembler
@@ -126,18 +126,7 @@ class _Covered:
         if self.rank > 0 or (copies and not (requested.mirror and len(group.nodes) > 1)):
             return None
         first, last = self.index == 0, self.index == len(self.ring.fits) - 1
-        model, context = self.assembler.model, self.assembler.context
-        alone = fit(
-            self.network,
-            model,
-            context,
-            (node,),
-            "speed",
-            first=first,
-            last=last,
-            requests=requested.requests,
-            layers=layers,
-        )
+        alone = fit_alone(self.assembler, node, layers, first=first, last=last)
         if alone is None:
             return None
         (shard,) = shards_of(alone, layers)
@@ -161,3 +150,11 @@ class _Covered:
             return sum(path.transfer_s(size) for path, size in zip(paths, sizes, strict=True))
 
         return through_s(node.site) - through_s(served)
+
+
+def fit_alone(assembler: Assembler, node: Node, layers: int, *, first: bool, last: bool) -> Fit | None:
+    """A stage of so many layers on `node` alone; None if it lacks the memory."""
+    network, model, requests = assembler.network, assembler.model, assembler.constraints.requests
+    return fit(
+        network, model, assembler.context, (node,), "speed", first=first, last=last, requests=requests, layers=layers
+    )
