@@ -1,4 +1,4 @@
-"""Measures the milliseconds to sample one token, by sampling options: `python -m benchmarks.compute.sampling`."""
+"""Measures the CPU time to sample one token, by sampling options: `python -m benchmarks.compute.sampling`."""
 
 from __future__ import annotations
 
@@ -43,9 +43,9 @@ def _median_ms(rows: np.ndarray, params: SamplingParams) -> float:
     history = TokenHistory(range(0, rows.shape[1], 300), []) if params.penalises else None
     times = []
     for index, logits in enumerate(rows):
-        began = time.perf_counter()
+        began = time.thread_time()
         sample(logits, params, index, history)
-        times.append(time.perf_counter() - began)
+        times.append(time.thread_time() - began)
     return statistics.median(times) * 1e3
 
 

@@ -63,6 +63,27 @@ def test_a_seed_draws_what_it_draws_over_the_whole_vocabulary(shape):
         assert sampled(logits, params, index) == over_the_whole_vocabulary(logits, params, index), params
 
 
+@pytest.mark.parametrize("top_p", [1.0, 0.9])
+@pytest.mark.parametrize(("spread", "temperature"), [(1, 1.0), (3, 0.7), (3, 0.1), (6, 1.0)])
+def test_a_draw_from_all_tokens_is_the_exact_one_but_for_rounding(spread, temperature, top_p):
+    logits = 20 + spread * np.random.default_rng(1).standard_normal(128_259, np.float32)
+    exact = softmax(logits.astype(np.float64) / temperature)
+    ordered = np.sort(exact)[::-1]
+    exact[exact < ordered[np.searchsorted(ordered.cumsum()[:-1], top_p)]] = 0
+    walk = np.concatenate(([0], exact.cumsum() / exact.sum()))
+    for index in range(40):
+        token = sample(logits, temperature=temperature, top_p=top_p, index=index)
+        assert exact[token] and walk[token] - 1e-7 < uniform(0, index) < walk[token + 1] + 1e-7
+
+
+@pytest.mark.parametrize(("draw", "token"), [(0.0, 700), (math.nextafter(1, 0), 4999)])
+def test_the_extreme_draws_take_no_masked_token(monkeypatch, draw, token):
+    monkeypatch.setattr("mesh.worker.ring.sampling.uniform", lambda seed, index: draw)
+    logits = np.full(9001, -np.inf, np.float32)
+    logits[700:5000] = np.random.default_rng(0).standard_normal(4300)
+    assert sample(logits, temperature=0.9) == token
+
+
 def test_temperature_zero_takes_the_first_of_the_highest():
     assert sample(LOGITS) == 1
 

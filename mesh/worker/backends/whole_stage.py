@@ -143,4 +143,4 @@ class WholeStage:
 def damaged_rows(values: np.ndarray) -> np.ndarray:
     """Return the indices of a matrix's rows with a non-finite value. Checks the row sums, which is fast."""
     with np.errstate(invalid="ignore", over="ignore"):
-        return np.flatnonzero(~np.isfinite(values.sum(axis=1)))
+        return np.flatnonzero(~np.isfinite(np.einsum("ij->i", values)))

@@ -5,9 +5,9 @@ number is the top 53 bits of BLAKE2b over the pair. It selects a token from the 
 order, not sorted by likelihood: if two plans differ in the last bits of a logit, each boundary moves by as little,
 whereas a sort would swap whole intervals between almost equally likely tokens.
 
-The order of operations is that of transformers: penalties, biases, temperature, top-k, top-p, min-p. Everything is
-computed in float64, but only for the candidates: top-k and min-p leave few, which are found without converting the
-other logits.
+The order of operations is that of transformers: penalties, biases, temperature, top-k, top-p, min-p. Top-k, min-p and a
+low temperature leave few candidates, which are found without converting the other logits, and weighed in float64.
+Otherwise all tokens are weighed in float32, the precision of their logits.
 """
 
 from __future__ import annotations
@@ -17,18 +17,26 @@ import math
 import struct
 from collections import Counter, deque
 from collections.abc import Sequence
+from typing import Literal
 
 import numpy as np
 
 from mesh.errors import RequestError
 from mesh.sampling import SamplingParams
 
-#: Candidates that are sorted first when looking for the top-p set; nearly always it lies among them.
-_LIKELY = 1024
+#: Top-p estimates its cutoff from one weight in so many, without the highest few of those, which are a matter of luck.
+_SAMPLE_STRIDE, _OUTLIERS = 31, 16
 #: Values in a group of `_Sieve`.
 _SIEVE = 64
 #: How far below its bound a search for candidates begins, so that rounding loses none.
 _MARGIN = 0.01
+#: A million tokens of this weight together change a probability by less than float32 rounds it.
+_NEGLIGIBLE = 1e-14
+#: With candidates in more than this share of the groups, weighing all tokens is faster than picking those out.
+_SPARSE = 1 / 8
+#: Weights in a block of `_quantile`.
+_BLOCK = 256
+_FLOAT32_MAX = float(np.finfo(np.float32).max)
 
 
 class TokenHistory:
@@ -53,7 +61,7 @@ class TokenHistory:
             window.append(token)
 
     def penalise(self, logits: np.ndarray, params: SamplingParams) -> None:
-        """Apply the repetition, frequency and presence penalties in place to float64 logits [vocab]."""
+        """Apply the repetition, frequency and presence penalties in place to logits [vocab]."""
         if params.repetition_penalty != 1.0:
             seen = np.fromiter(self._seen, np.int64, len(self._seen))
             found = logits[seen]
@@ -70,7 +78,7 @@ def sample(logits: np.ndarray, params: SamplingParams, index: int = 0, history: 
     if no logit is finite.
     """
     if history is not None or params.logit_bias:
-        logits = logits.astype(np.float64)
+        logits = logits.astype(np.result_type(logits, np.float32))
         if history is not None:
             history.penalise(logits, params)
         for token, bias in params.logit_bias.items():
@@ -87,14 +95,31 @@ def sample(logits: np.ndarray, params: SamplingParams, index: int = 0, history: 
         raise RequestError("the model gave no finite logits: its weights may be damaged")
     tokens, weights = _candidates(sieve, peak, params)
     if params.top_p < 1:
-        kept = np.flatnonzero(weights >= _smallest_kept(weights, params.top_p))
-        tokens, weights = kept if tokens is None else tokens[kept], weights[kept]
+        tokens, weights = _nucleus(tokens, weights, params.top_p)
     if params.min_p:
-        weights[weights < params.min_p] = 0.0  # the highest weight is 1
-    walk = np.cumsum(weights, out=weights)
-    # A number below 1 times the total rounds to less than the total, so the chosen token has a nonzero weight.
-    place = int(np.searchsorted(walk, uniform(params.seed, index) * walk[-1], side="right"))
+        weights *= weights >= params.min_p  # the highest weight is 1
+    place = _quantile(weights, uniform(params.seed, index))
     return place if tokens is None else int(tokens[place])
+
+
+def _quantile(weights: np.ndarray, share: float, side: Literal["left", "right"] = "right") -> int:
+    """Return the first index at which the running sum exceeds `share` of the total, or with "left" reaches it.
+
+    `share` is below 1, so that weight is never zero. A running sum cannot be vectorised, so a long one is taken over
+    the sums of blocks, and then within one block.
+    """
+    start = 0
+    if weights.size > 4 * _BLOCK:
+        whole = weights.size - weights.size % _BLOCK
+        sums = np.einsum("ij->i", weights[:whole].reshape(-1, _BLOCK))  # twice as fast as `sum`
+        walk = np.concatenate(([0.0], sums, [weights[whole:].sum()])).cumsum()
+        target = share * walk[-1]
+        block = int(walk[1:].searchsorted(target, side))
+        share = min((target - walk[block]) / (walk[block + 1] - walk[block]), math.nextafter(1, 0))
+        start = block * _BLOCK
+        weights = weights[start : start + _BLOCK]
+    walk = weights.cumsum(dtype=np.float64)
+    return start + int(walk.searchsorted(share * walk[-1], side))
 
 
 class _Sieve:
@@ -126,19 +151,18 @@ def _candidates(sieve: _Sieve, peak: float, params: SamplingParams) -> tuple[np.
     """
     logits = sieve.values
     top_k = params.top_k if params.top_k < logits.size else 0
-    if top_k:
-        bound = sieve.at_most_kth(top_k)
-    elif params.min_p and params.top_p == 1:  # top-p needs the mass of all tokens
-        bound = peak + params.temperature * math.log(params.min_p)
-    else:
-        return None, _weights(logits, peak, params.temperature)
+    least = max(_NEGLIGIBLE, params.min_p if params.top_p == 1 else 0.0)  # top-p needs the mass of all tokens
+    bound = sieve.at_most_kth(top_k) if top_k else peak + params.temperature * math.log(least)
+    if not top_k and np.count_nonzero(sieve.maxima >= np.float64(bound)) > _SPARSE * sieve.maxima.size:
+        return None, _all_weights(logits, peak, params.temperature)
     # The second try is for a temperature so high that logits below the bound tie with those above.
     for floor in (bound - _MARGIN, -math.inf):
         with np.errstate(over="ignore"):
             rounded = np.array([floor]).astype(logits.dtype)
         tokens = sieve.above(rounded[0])
         weights = _weights(logits[tokens], peak, params.temperature)
-        least = params.min_p if not top_k else np.partition(weights, -top_k)[-top_k] if weights.size >= top_k else 0.0
+        if top_k:
+            least = np.partition(weights, -top_k)[-top_k] if weights.size >= top_k else 0.0
         left_out = _weights(rounded, peak, params.temperature)[0]
         if left_out < least or not left_out:
             break
@@ -153,6 +177,18 @@ def _weights(logits: np.ndarray, peak: float, temperature: float) -> np.ndarray:
     with np.errstate(over="ignore"):  # a tiny temperature sends all but the best to minus infinity, as it should
         weights /= temperature
     return np.exp(weights, out=weights)
+
+
+def _all_weights(logits: np.ndarray, peak: float, temperature: float) -> np.ndarray:
+    """As `_weights`, in float32 where the logits and the temperature fit that."""
+    if logits.dtype != np.float32 or not 1 / _FLOAT32_MAX < temperature < _FLOAT32_MAX:
+        return _weights(logits, peak, temperature)
+    with np.errstate(over="ignore"):
+        weights: np.ndarray = logits - peak
+        if temperature != 1:
+            weights *= 1 / temperature
+    np.exp(weights, out=weights)
+    return weights
 
 
 def logprobs(logits: np.ndarray, token: int, count: int) -> list[list[float]]:
@@ -174,14 +210,16 @@ def uniform(seed: int, index: int) -> float:
     return float((int.from_bytes(digest, "little") >> 11) * 2.0**-53)
 
 
-def _smallest_kept(weights: np.ndarray, top_p: float) -> float:
-    """Return the top-p cutoff: the lowest weight in the smallest set of tokens with `top_p` of the mass. Ties stay."""
-    target = top_p * weights.sum()
-    if weights.size > _LIKELY:
-        likely = np.sort(weights[weights >= _Sieve(weights).at_most_kth(_LIKELY)])[::-1]
-        mass = np.cumsum(likely)
-        if mass[-1] >= target:
-            return float(likely[np.searchsorted(mass, target)])
+def _nucleus(tokens: np.ndarray | None, weights: np.ndarray, top_p: float) -> tuple[np.ndarray | None, np.ndarray]:
+    """Narrow `_candidates` to the smallest set with `top_p` of the mass. Ties stay."""
+    if tokens is None and weights.size > _SAMPLE_STRIDE * _OUTLIERS:
+        # Only weights above the cutoff need sorting. A floor that turns out too high is not used.
+        total, some = float(weights.sum()), np.sort(weights[::_SAMPLE_STRIDE])
+        below = some[:-_OUTLIERS].cumsum().searchsorted((1 - top_p) * total / (2 * _SAMPLE_STRIDE))
+        likely = np.flatnonzero(weights > some[below]) if 2 * below > some.size else np.empty(0, np.int64)
+        target, mass = top_p * total, float(weights[likely].sum(dtype=np.float64))
+        if mass > target:
+            tokens, weights, top_p = likely, weights[likely], target / mass
     ordered = np.sort(weights)[::-1]
-    mass = np.cumsum(ordered)
-    return float(ordered[min(np.searchsorted(mass, target), ordered.size - 1)])
+    weights *= weights >= ordered[_quantile(ordered, top_p, "left")]
+    return tokens, weights
