@@ -15,7 +15,6 @@ from mesh.cli import main
 from mesh.common.codec import decode_json, encode_json
 from mesh.devices import ggml_process, local
 from mesh.devices.calibration import Speed
-from mesh.devices.cgroup import Cgroup
 from mesh.devices.device import LocalDevice
 from mesh.devices.discovery import discover
 from mesh.devices.free_memory import free_now
@@ -28,6 +27,7 @@ from mesh.devices.vendors import VENDORS, cpu, rocm
 from mesh.devices.vendors.driver_files import Card, cards, with_driver
 from mesh.devices.vendors.hardware import Hardware
 from mesh.errors import ConfigError, WorkerError
+from mesh.processes.cgroup import Cgroup
 from mesh.worker.backends.ggml import inventory
 from mesh.worker.backends.ggml.inventory import Build, GgmlDevice, Inventory
 from topology.snapshot import Decoding

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from mesh.devices.cgroup import Cgroup, read_cgroup
+from mesh.processes.cgroup import Cgroup, read_cgroup
 
 
 def _write(root: Path, files: dict[str, str]) -> Path:

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import psutil
 
-from mesh.devices.cgroup import Cgroup
 from mesh.devices.vendors import cpu
+from mesh.processes.cgroup import Cgroup
 
 
 def test_the_cpu_of_this_machine_is_found_within_bounds() -> None:

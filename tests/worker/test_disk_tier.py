@@ -6,6 +6,7 @@ import random
 import shutil
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgpack
 import pytest
@@ -19,6 +20,7 @@ from mesh.protocol.disk_keys import KeyChain
 from mesh.protocol.images import PromptImage
 from mesh.protocol.worker import ProtocolError, StopGeneration
 from mesh.worker.backends.contract import check_records
+from mesh.worker.ring.cache.shard_disk import ShardDisk
 from mesh.worker.ring.disk import messages
 
 PROMPT = text(700)
@@ -221,8 +223,53 @@ def test_a_retry_computes_no_position_twice(start, disk_tier):
     assert not cast.last.loop._ring._sampler._generations
 
 
-@pytest.mark.parametrize("seed", range(12))
-def test_answers_are_right_through_restarts_splits_cancellations_and_damage(start, tmp_path, seed):
+@pytest.fixture
+def gpu_time(monkeypatch):
+    """Makes the stages save as GPUs do, by a clock that only the test and their exports advance."""
+    clock, export = SimpleNamespace(now=0.0), StoringFake.export_cache
+
+    def slow_export(self, part):
+        clock.now += 0.01
+        return export(self, part)
+
+    monkeypatch.setattr(StoringFake, "saves_when_idle", True, raising=False)
+    monkeypatch.setattr(StoringFake, "export_cache", slow_export)
+    monkeypatch.setattr("mesh.worker.ring.stage.ShardDisk", lambda *given: ShardDisk(*given[:-1], lambda: clock.now))
+    return clock
+
+
+def test_a_gpu_saves_nothing_during_short_requests_and_all_of_them_when_idle(start, tmp_path, gpu_time):
+    cast, turn = start(), [*PROMPT, *ANSWER, *text(200, 1)]
+    ask(cast, PROMPT)
+    ask(cast, turn, request="next")
+    assert not entries(tmp_path, "*-kv-*")
+    gpu_time.now += 1
+    cast.settle()
+    assert ask(start(), PROMPT) == (ANSWER, 699)
+    assert ask(start(), turn) == (expected(turn, 8), len(turn) - 1)
+
+
+def test_a_gpu_that_is_never_idle_saves_in_a_small_share_of_its_time(start, tmp_path, gpu_time):
+    cast = start((0, 6), drafts=False)
+    cast.start(PROMPT, 500, cache_key=KEY).check()
+    while gpu_time.now < 1:
+        cast.first.loop.tick()
+        gpu_time.now += 0.005
+    assert len(entries(tmp_path)) == 3
+
+
+@pytest.mark.parametrize("shared", [0, 400])
+def test_a_gpu_saves_a_prefix_before_it_is_evicted_or_cut(start, gpu_time, shared):
+    cast = start(context=1024)
+    ask(cast, PROMPT)
+    ask(cast, PROMPT[:shared] + text(500, 1), request="other")
+    assert ask(cast, PROMPT, request="again") == (ANSWER, 699)
+
+
+@pytest.mark.parametrize("seed", range(16))
+def test_answers_are_right_through_restarts_splits_cancellations_and_damage(start, tmp_path, seed, request):
+    if seed >= 12:
+        request.getfixturevalue("gpu_time")
     chance, texts = random.Random(seed), [PROMPT]
     for _ in range(4):
         cuts = (0, *sorted(chance.sample(range(1, 6), chance.randrange(3))), 6)

@@ -10,8 +10,8 @@ from pathlib import Path
 import psutil
 
 from mesh.common.sysctl import sysctl
-from mesh.devices.cgroup import Cgroup, read_cgroup
 from mesh.devices.vendors.hardware import Hardware
+from mesh.processes.cgroup import Cgroup, read_cgroup
 
 #: Kept for the system, the daemon and the worker's own code: a tenth of the memory, and at least this much, but never
 #: more than half. A worker with torch loaded takes about 300 MiB before the first weight.

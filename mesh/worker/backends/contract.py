@@ -269,6 +269,13 @@ def cache_layout(backend: Backend) -> str:
     return getattr(backend, "cache_layout", "")
 
 
+def saves_when_idle(backend: Backend) -> bool:
+    """Whether `export_cache` takes about as long as a step, and gives the same at any later time. Such a backend has
+    this attribute.
+    """
+    return getattr(backend, "saves_when_idle", False)
+
+
 def check_records(layers: int, records: Sequence[bytes], states: Sequence[bytes] | None) -> None:
     """Raise RequestError unless the arguments of `StoringBackend.import_cache` have a record for each layer."""
     if len(records) != layers or (states is not None and len(states) != layers):

@@ -1,8 +1,11 @@
-"""Checks that a shard stays within the memory that its plan granted."""
+"""Checks that a shard stays within the memory that its plan granted, and what the host has beyond that."""
 
 from __future__ import annotations
 
+import psutil
+
 from mesh.errors import WorkerError
+from mesh.processes.cgroup import read_cgroup
 from mesh.protocol.assignment import Assignment, cache_bytes, weight_bytes
 from topology.model import ModelSpec
 from topology.units import format_bytes
@@ -24,3 +27,12 @@ def short(assignment: Assignment, why: str) -> str:
     """Return the error message for a shard that is short of memory."""
     shard = f"layers {assignment.start} to {assignment.end} on {assignment.device}"
     return f"{shard}: {why}, granted are {format_bytes(assignment.memory_bytes)}; give the device more or plan again"
+
+
+def spare_host_bytes() -> int:
+    """The main memory that a worker may take without a grant. A third of the machine's or container's stays free."""
+    machine, group = psutil.virtual_memory(), read_cgroup()
+    spare = int(machine.available - machine.total // 3)
+    if group.memory_limit_bytes is None or group.memory_free_bytes is None:
+        return spare
+    return min(spare, group.memory_free_bytes - group.memory_limit_bytes // 3)

@@ -276,7 +276,7 @@ class Ring:
                     raise ProtocolError(f"{channel.name}: {error}", neighbour=channel.name) from error
         self._busy = self._schedule() or busy
         fed = bool(self._mirrors) and self.feed_standbys()
-        return self._busy or fed
+        return self._stage.disk.save_next(busy=self._busy) or self._busy or fed
 
     def _schedule(self) -> bool:
         if self._scheduler is None:

@@ -68,7 +68,7 @@ class StageRunner:
         self.caches = caches
         self._a = assignment
         self._backend = backend
-        self._disk = ShardDisk(assignment, backend, caches)
+        self.disk = ShardDisk(assignment, backend, caches, clock)
         self._links = links
         self._clock = clock
         self._pace = StepTimer()
@@ -86,7 +86,7 @@ class StageRunner:
 
     def close(self) -> None:
         """Release the collective group. The channels stay open: the stage does not own them."""
-        self._disk.close()
+        self.disk.close()
         if self._group is not None:
             self._group.close()
 
@@ -126,7 +126,7 @@ class StageRunner:
             for fork in step.forks:
                 self._fork(step, fork)
             self.caches.enter(step)
-            rows = self._disk.load(part, step.load.segment, needs_rows=needs_rows)
+            rows = self.disk.load(part, step.load.segment, needs_rows=needs_rows)
         except Exception as error:
             return SequenceFault(part.seq_id, self._fault(step, error))
         self.caches.computed(step)
@@ -141,7 +141,7 @@ class StageRunner:
                 return message
             for channel in self._followers:
                 channel.send(b"", encode(message), kind=FrameKind.DISK)
-        return self._disk.handle(message)
+        return self.disk.handle(message)
 
     def follow(self, step: StepFrame) -> None:
         """On a rank other than 0: compute this shard's share of the step that rank 0 sent."""
@@ -161,6 +161,7 @@ class StageRunner:
 
     def drop(self, seq_id: int) -> None:
         """Free a sequence on this shard and on the stage's other shards."""
+        self.disk.release(seq_id)
         self._backend.drop(seq_id)
         self.caches.drop(seq_id)
         for channel in self._followers:
@@ -215,6 +216,8 @@ class StageRunner:
         if not self.caches.filled(fork.source):
             raise RequestError("the request with which it shares a prefix has failed")
         max_len = next(part.max_len for part in step.parts if part.seq_id == fork.seq_id)
+        if fork.move:
+            self.disk.release(fork.source, fork.seq_id, fork.position)
         self._backend.fork(fork.seq_id, fork.source, fork.position, max_len=max_len, move=fork.move)
         self.caches.fork(fork)
         if (head := head_of(self._backend)) is not None:

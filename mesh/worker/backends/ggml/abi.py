@@ -256,6 +256,7 @@ FUNCTIONS: Final[Mapping[str, tuple[Any, tuple[Any, ...]]]] = {
     "ggml_backend_reg_get_proc_address": (c_void_p, (c_void_p, c_char_p)),
     "ggml_backend_reg_name": (c_char_p, (c_void_p,)),
     "ggml_backend_tensor_get": (None, (c_void_p, c_void_p, c_size_t, c_size_t)),
+    "ggml_backend_tensor_set": (None, (c_void_p, c_void_p, c_size_t, c_size_t)),
     "ggml_dup_tensor": (c_void_p, (c_void_p, c_void_p)),
     "ggml_free": (None, (c_void_p,)),
     "ggml_get_mem_buffer": (c_void_p, (c_void_p,)),

@@ -32,6 +32,8 @@ class SequenceCache(SequenceSlots):
         self._context, self._copies_whole = context, context.copies_whole
         #: The sliding window that is kept for rewinding; 0 for a model that rewinds by snapshots, or only drafts.
         self.window = 0 if context.recurrent or context.copies_whole else context.window
+        #: How many of the context's sequence ids the ring must leave free.
+        self.borrowed_ids = int(bool(self.window))
         self._steps = 0
         #: By sequence id, the position of its first unverified draft, and its last step.
         self._drafted: dict[int, tuple[int, int]] = {}
@@ -109,7 +111,7 @@ class SequenceCache(SequenceSlots):
             with self._scratch() as scratch:
                 if not self._share(self._sequences[part.seq_id], scratch, positions):
                     return []
-                pieces.append(self._context.export(scratch))
+                pieces.append(self._context.codec.export(scratch))
         return [msgpack.packb(layer) for layer in zip(*pieces, strict=True)]
 
     def import_cache(self, part: BatchSlice, records: Sequence[bytes]) -> None:
@@ -117,7 +119,7 @@ class SequenceCache(SequenceSlots):
         own = self.enter(part)
         for positions, *layers in zip(self._pieces(part), *map(msgpack.unpackb, records), strict=True):
             with self._scratch() as scratch:
-                self._context.restore(scratch, layers, positions)
+                self._context.codec.restore(scratch, layers, positions)
                 self._call.llama_memory_seq_cp(self._memory, scratch, own, -1, -1)
 
     def _pieces(self, part: BatchSlice) -> list[range]:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from itertools import pairwise
 from typing import Any, Final
 
@@ -32,6 +32,7 @@ from mesh.worker.backends.ggml.support import CACHE_FORMATS, attends_by_place
 from mesh.worker.backends.ggml.tapping_heads import tapping_head
 from mesh.worker.backends.ggml.taps import GraphTaps
 from mesh.worker.backends.ggml.weights import WeightPlacement, load_weights, place
+from mesh.worker.blame import DeviceLost
 from mesh.worker.log import tell
 from topology.model import state_slots
 
@@ -120,6 +121,8 @@ class Context:
                 has_indexer = any(".attention.indexer." in key for key in held.stream.settings)
                 #: Whether llama.cpp copies only whole sequences. It ends its process over a part of one.
                 self.copies_whole = self.separate_caches or (hybrid and has_indexer)
+                #: Whether the cache has just a cell for each position, which lasts and may lie anywhere.
+                self.has_plain_cache = not (self.recurrent or self.window or self.separate_caches or has_indexer)
                 self.batching = BatchRules(
                     equal_lengths=self.recurrent or self.separate_caches,
                     consecutive_ids=(self.recurrent and not hybrid) or self.separate_caches,
@@ -208,25 +211,17 @@ class Context:
             self.batching = self.batching._replace(one_sequence=final_states and self.recurrent)
             self.call.llama_set_embeddings(self._context, final_states)
 
-    def zero_free_cells(self) -> None:
-        """Zero the KV cache's unused cells, by saving the used ones to host memory, clearing the cache and restoring
-        them.
+    def defragment(self) -> None:
+        """Move the KV cache's used cells to its start, by way of host memory, and zero the others.
+
+        Raises MemoryError if nothing has changed, and DeviceLost.
         """
-        state = np.empty(self.call.llama_state_get_size(self._context), np.uint8)
-        size = self.call.llama_state_get_data(self._context, state.ctypes.data, state.nbytes)
+        state = self.codec.read(None).data
         self.call.llama_memory_clear(self.memory, True)
-        if not size or not self.call.llama_state_set_data(self._context, state.ctypes.data, size):
-            raise RuntimeError(f"llama.cpp did not restore its KV cache: {self._lib.last_errors()}")
-
-    def export(self, sequence: int) -> list[bytes]:
-        """See `StateCodec.export`."""
-        assert self._context is not None
-        return self._codec.export(self._context, sequence)
-
-    def restore(self, sequence: int, records: Sequence[bytes], positions: range) -> None:
-        """See `StateCodec.restore`."""
-        assert self._context is not None
-        self._codec.restore(self._context, sequence, records, positions)
+        with suppress(MemoryError):
+            if self.codec.write(None, state):
+                return
+        raise DeviceLost(f"llama.cpp did not restore its KV cache: {self._lib.last_errors()}")
 
     def close(self) -> None:
         """Free weights and caches."""
@@ -238,7 +233,7 @@ class Context:
     def _open(self, held: GgufSlice, beside: HeadSlice | None, gpu: int | None, max_rows: int) -> None:
         """Create the contexts of the stage and its head, for batches of `max_rows`. Raises MemoryError."""
         a = self._a
-        self._codec = StateCodec(self._lib, range(a.start, a.end), gpu)
+        self.codec = StateCodec(self._lib, range(a.start, a.end), gpu)
         if self._taps.width or self.mrope or a.size > 1 or not (a.first and a.last):
             self._cut = GraphCut(self._lib, a, held.outline, max_rows, self._taps, sums=self.sums, mrope=self.mrope)
         if held.has_head:
@@ -289,8 +284,8 @@ class Context:
     def _start(self, held: GgufSlice, gpu: int | None, params: Any) -> None:
         if self.sums is not None and gpu is None and params.n_threads > 1:
             self.sums.sum_between_nodes(self._lib, params)
-        with self._codec.creating(), nullcontext() if self._cut is None else self._cut.creating(params, gpu):
-            self._context = self.call.llama_init_from_model(self._model, params)
+        with self.codec.creating(), nullcontext() if self._cut is None else self._cut.creating(params, gpu):
+            self._context = self.codec.context = self.call.llama_init_from_model(self._model, params)
             if not self._context:
                 raise MemoryError(f"a KV cache of {self.cells} positions: {self._lib.last_errors()}")
         self.memory: int = self.call.llama_get_memory(self._context)

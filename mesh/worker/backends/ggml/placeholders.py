@@ -14,23 +14,32 @@ import threading
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from ctypes import CFUNCTYPE, c_bool, c_size_t, c_void_p
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from mesh.worker.backends.ggml.abi import GgmlTensor
 from mesh.worker.backends.ggml.library import Library
 
 _ALLOCATE: Final = CFUNCTYPE(c_void_p, c_void_p, c_size_t)
 _SIZE_OF: Final = CFUNCTYPE(c_size_t, c_void_p, c_void_p)
-_GET_TENSOR: Final = CFUNCTYPE(None, c_void_p, c_void_p, c_void_p, c_size_t, c_size_t)
+_TRANSFER: Final = CFUNCTYPE(None, c_void_p, c_void_p, c_void_p, c_size_t, c_size_t)
 _DO_NOTHING: Final = CFUNCTYPE(c_bool)(lambda: True)
 #: Places in the tables of functions that begin `ggml_backend_buffer_type` and `ggml_backend_buffer`.
-_NAME_SLOT, _ALLOCATE_SLOT, _INIT_TENSOR_SLOT, _GET_TENSOR_SLOT = 0, 1, 2, 5
+_NAME_SLOT, _ALLOCATE_SLOT, _INIT_TENSOR_SLOT, _SET_TENSOR_SLOT, _GET_TENSOR_SLOT = 0, 1, 2, 4, 5
 _MAX_SLOTS: Final = 32
 _USAGE_WEIGHTS: Final = 1
 #: Held while a table of functions is changed: the tables belong to the whole process.
 _PATCHING: Final = threading.RLock()
 #: Another thread may still be inside a callback after its table was restored, so none is ever freed.
 _CALLBACKS: Final[list[Any]] = []
+
+
+class Transfer(NamedTuple):
+    """A copy of `size` bytes between the address `host` and the `offset` in a `tensor`."""
+
+    tensor: int
+    host: int
+    offset: int
+    size: int
 
 
 @contextmanager
@@ -41,7 +50,7 @@ def leaving_out(
 
     To ggml's scheduler the placeholders seem to lie in a buffer of `device_type`.
     """
-    buffer = _empty_buffer(lib, device_type)
+    buffer = placeholder_buffer(lib, device_type)
     base = lib.call.ggml_backend_buffer_get_base(buffer)
 
     def size_of(original: Callable[[int, int], int] | None, own_type: int, address: int, *, ours: bool) -> int:
@@ -82,26 +91,20 @@ def untouched_outputs(lib: Library, host_type: int, sizes: range = range(sys.max
 
 
 @contextmanager
-def watching_reads(lib: Library, buffers: Collection[int], device_type: int) -> Iterator[list[tuple[int, int, int]]]:
-    """Within the block, list the reads from `buffers` and from placeholders: their target address, their bytes, and
-    the address of the whole tensor, or 0 for a placeholder.
-    """
-    reads: list[tuple[int, int, int]] = []
-    before = {each: _slots(each)[_GET_TENSOR_SLOT] for each in {*buffers, _empty_buffer(lib, device_type)}}
-
-    def get(buffer: int, tensor: int, target: int, offset: int, size: int) -> None:
-        whole = GgmlTensor.from_address(tensor).view_of or tensor
-        reads.append((target, size, whole if buffer in buffers else 0))
-        _GET_TENSOR(before[buffer])(buffer, tensor, target, offset, size)
-
-    callback = _GET_TENSOR(get)  # only the step thread reads caches and placeholders, so this one may be freed
+def holding_back(buffers: Collection[int], *, writes: bool = False) -> Iterator[list[Transfer]]:
+    """Within the block, the reads from `buffers`, or the `writes` to them, are listed and not carried out."""
+    transfers: list[Transfer] = []
+    slot = _SET_TENSOR_SLOT if writes else _GET_TENSOR_SLOT
+    before = {each: _slots(each)[slot] for each in buffers}
+    # Only the step thread reads caches and placeholders, so this callback may be freed.
+    callback = _TRANSFER(lambda _, *transfer: transfers.append(Transfer._make(transfer)))
     for buffer in before:
-        _slots(buffer)[_GET_TENSOR_SLOT] = _address(callback)
+        _slots(buffer)[slot] = _address(callback)
     try:
-        yield reads
+        yield transfers
     finally:
         for buffer, original in before.items():
-            _slots(buffer)[_GET_TENSOR_SLOT] = original
+            _slots(buffer)[slot] = original
 
 
 @functools.cache
@@ -118,7 +121,8 @@ def host_memory(lib: Library, name: str) -> int:
 
 
 @functools.cache
-def _empty_buffer(lib: Library, buffer_type: int) -> int:
+def placeholder_buffer(lib: Library, buffer_type: int) -> int:
+    """The buffer of all placeholders that seem to be of `buffer_type`. Raises MemoryError."""
     buffer: int | None = lib.call.ggml_backend_buft_alloc_buffer(buffer_type, 1)
     if not buffer:
         raise MemoryError(f"llama.cpp cannot allocate on its device: {lib.last_errors()}")

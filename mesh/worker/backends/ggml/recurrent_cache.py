@@ -74,10 +74,10 @@ class RecurrentCache(SequenceCache):
         if state is None:
             return []
         if self._copies_whole:
-            return self._context.export(state)
+            return self._context.codec.export(state)
         with self._scratch() as scratch:
             self._copy_state(state, scratch)
-            return self._context.export(scratch)
+            return self._context.codec.export(scratch)
 
     def import_cache(self, part: BatchSlice, records: Sequence[bytes], states: Sequence[bytes] | None = None) -> None:
         """See `mesh.worker.backends.contract.StoringBackend`."""
@@ -85,10 +85,10 @@ class RecurrentCache(SequenceCache):
         if not self._copies_whole:
             super().import_cache(part, records)
         if states is not None and self._copies_whole:
-            self._context.restore(own, states, range(part.position + part.num_tokens))
+            self._context.codec.restore(own, states, range(part.position + part.num_tokens))
         elif states is not None:
             with self._scratch() as scratch:
-                self._context.restore(scratch, states, range(0))
+                self._context.codec.restore(scratch, states, range(0))
                 self._copy_state(scratch, own)
 
     def _share(self, source: int, target: int, positions: range) -> bool:

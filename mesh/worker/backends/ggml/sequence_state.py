@@ -10,7 +10,7 @@ from __future__ import annotations
 import ctypes
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgpack
 import numpy as np
@@ -19,11 +19,24 @@ from mesh.errors import RequestError
 from mesh.worker.backends.ggml.abi import GgmlTensor
 from mesh.worker.backends.ggml.files.slices import layer_of
 from mesh.worker.backends.ggml.library import Library
-from mesh.worker.backends.ggml.placeholders import leaving_out, watching_reads
+from mesh.worker.backends.ggml.placeholders import Transfer, holding_back, leaving_out, placeholder_buffer
+from mesh.worker.backends.ggml.spans import GPU_GAP_BYTES, read_spans, write_spans
 
 #: Bytes of the state that lie together, with their offset.
 _Run = tuple[int, Any]
 _LAYER_PREFIX: Final = b"blk."
+
+
+class SerialisedState(NamedTuple):
+    """A state in llama.cpp's own format, uint8 [bytes], and the reads from the device that filled it."""
+
+    data: np.ndarray
+    reads: list[Transfer]
+
+    @property
+    def runs(self) -> float:
+        """The mean number of runs of adjacent cells in a tensor."""
+        return len(self.reads) / max(1, len({each.tensor for each in self.reads}))
 
 
 class StateCodec:
@@ -37,6 +50,9 @@ class StateCodec:
         #: The layer of each cache tensor by its address. Its name does not last: some graphs rename it.
         self._tensors: dict[int, int] = {}
         self._buffers: set[int] = set()
+        self._gap_bytes = GPU_GAP_BYTES if gpu else 0
+        #: llama.cpp's handle, which whoever creates the context sets.
+        self.context: int | None = None
 
     @contextmanager
     def creating(self) -> Iterator[None]:
@@ -53,29 +69,50 @@ class StateCodec:
             yield
         self._buffers = {GgmlTensor.from_address(each).buffer for each in self._tensors} - {None}
 
-    def export(self, context: int, sequence: int) -> list[bytes]:
-        """Return a record for each layer of all that llama.cpp's `sequence` holds. Raises RuntimeError."""
-        call = self._lib.call
-        state = np.empty(call.llama_state_seq_get_size(context, sequence), np.uint8)  # placeholders touch no page
-        with watching_reads(self._lib, self._buffers, self._buffer_type) as reads:
-            size = call.llama_state_seq_get_data(context, state.ctypes.data, state.nbytes, sequence)
+    def read(self, sequence: int | None) -> SerialisedState:
+        """Copy llama.cpp's `sequence`, or with None its whole cache, to the host. Raises RuntimeError."""
+        call, which = self._lib.call, () if sequence is None else (sequence,)
+        get_size = call.llama_state_seq_get_size if which else call.llama_state_get_size
+        get_data = call.llama_state_seq_get_data if which else call.llama_state_get_data
+        state = np.empty(get_size(self.context, *which), np.uint8)  # placeholders touch no page
+        with holding_back(self._buffers) as reads:
+            size = get_data(self.context, state.ctypes.data, state.nbytes, *which)
         if not size:
             raise RuntimeError(f"llama.cpp gave no state of a sequence: {self._lib.last_errors()}")
-        if any(tensor and tensor not in self._tensors for _, _, tensor in reads):
+        read_spans(self._lib, reads, self._gap_bytes)
+        return SerialisedState(state[:size], reads)
+
+    def write(self, sequence: int | None, state: np.ndarray) -> bool:
+        """Replace a `sequence`, or the whole cache, by what `read` gave. Returns whether llama.cpp took it."""
+        call, which = self._lib.call, () if sequence is None else (sequence,)
+        set_data = call.llama_state_seq_set_data if which else call.llama_state_set_data
+        with holding_back(self._buffers if self._gap_bytes else (), writes=True) as writes:
+            if not set_data(self.context, state.ctypes.data, state.nbytes, *which):
+                return False
+        write_spans(self._lib, writes, self._gap_bytes)
+        return True
+
+    def export(self, sequence: int) -> list[bytes]:
+        """Return a record for each layer of all that llama.cpp's `sequence` holds. Raises RuntimeError."""
+        with holding_back([placeholder_buffer(self._lib, self._buffer_type)]) as absent:
+            state, reads = self.read(sequence)
+        tensors = {each.tensor for each in reads}
+        layers = {each: self._tensors.get(GgmlTensor.from_address(each).view_of or each) for each in tensors}
+        if None in layers.values():
             raise RuntimeError("llama.cpp has a cache that belongs to no layer")
         skeleton: list[_Run] = []
         runs: dict[int | None, list[_Run]] = {}
         data, base, done = state.data, state.ctypes.data, 0
-        for address, count, tensor in sorted(reads):
-            if (start := address - base) > done:
+        for tensor, host, _, size in sorted((*reads, *absent), key=lambda each: each.host):
+            if (start := host - base) > done:
                 skeleton.append((done, data[done:start]))
-            done = start + count
-            runs.setdefault(self._tensors.get(tensor), []).append((start, data[start:done]))
-        skeleton.append((done, data[done:size]))
+            done = start + size
+            runs.setdefault(layers.get(tensor), []).append((start, data[start:done]))
+        skeleton.append((done, data[done:]))
         packed = msgpack.packb(skeleton)
         return [msgpack.packb((packed, runs.get(layer, ()))) for layer in self._layers]
 
-    def restore(self, context: int, sequence: int, records: Sequence[bytes], positions: range) -> None:
+    def restore(self, sequence: int, records: Sequence[bytes], positions: range) -> None:
         """Replace llama.cpp's `sequence` by records of `positions`. Raises RequestError if they do not fit."""
         layers = [msgpack.unpackb(each) for each in records]
         skeletons = [msgpack.unpackb(each) for each in dict.fromkeys(packed for packed, _ in layers)]
@@ -85,7 +122,7 @@ class StateCodec:
         state = np.zeros(offset + len(last), np.uint8)
         for offset, data in (*skeletons[0], *(run for _, runs in layers for run in runs)):
             state.data[offset : offset + len(data)] = data
-        if not self._lib.call.llama_state_seq_set_data(context, state.ctypes.data, state.nbytes, sequence):
+        if not self.write(sequence, state):
             raise RequestError(f"llama.cpp does not take an entry of the prefix cache: {self._lib.last_errors()}")
 
 

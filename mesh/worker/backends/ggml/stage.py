@@ -34,6 +34,7 @@ from mesh.worker.backends.ggml.passes import TileRows, passes
 from mesh.worker.backends.ggml.recurrent_cache import RecurrentCache
 from mesh.worker.backends.ggml.support import CACHE_FORMATS, cache_refusal, is_plain
 from mesh.worker.backends.ggml.survey import survey
+from mesh.worker.backends.ggml.swapping_cache import SwappingCache, swaps
 from mesh.worker.backends.ggml.taps import CarriedTaps
 from mesh.worker.backends.ggml.weights import check_device, gpu_bytes, place
 from mesh.worker.backends.mrope import mrope_positions
@@ -62,7 +63,11 @@ class GgmlStage(WholeStage):
         self.takes_snapshots = context.recurrent
         self.shares_forks = not (context.recurrent or context.separate_caches)
         self._cache = RecurrentCache(context) if context.recurrent else SequenceCache(context)
-        self.max_sequences = context.sequences - bool(self._cache.window)  # one for `keeping_windows`
+        self._swapping: SwappingCache | None = None
+        if swaps(context):
+            self._cache = self._swapping = SwappingCache(context, _cache_bytes(a, held) // context.cells)
+        self.max_sequences = context.sequences - self._cache.borrowed_ids
+        self.saves_when_idle = bool(context.backend) and context.has_plain_cache
         self.numeric_class = f"ggml {held.kind.lower()}"
         self.numeric_class += f" on {context.backend}" if context.backend else ""
         self.numeric_class += f" with a {a.cache.cache_format} KV cache" if a.cache.cache_format else ""
@@ -138,6 +143,8 @@ class GgmlStage(WholeStage):
         else:
             output = self._output(self._compute(parts, rows, given), rows)
         self.layers_computed += self._a.end - self._a.start
+        if self._swapping is not None:
+            self._swapping.tidy(parts)
         return output
 
     def _with_taps(self, output: BatchOutput, parts: Sequence[BatchSlice], rows: BatchRows, taps: Any) -> BatchOutput:
@@ -157,8 +164,11 @@ class GgmlStage(WholeStage):
         self._cache.fork(seq_id, source, position, move=move)
 
     def draft_only(self) -> None:
-        """Let sequences go back although their sliding window has lost cells: another model verifies the tokens."""
-        self._cache.window = 0
+        """Let sequences go back although their sliding window has lost cells: another model verifies the tokens.
+
+        Nothing is swapped out either, since a draft model keeps no idle prefixes.
+        """
+        self._cache.window, self._swapping = 0, None
 
     def keep_snapshots(self, seq_id: int, positions: Collection[int]) -> None:
         """See `mesh.worker.backends.contract.RecurrentBackend`."""
@@ -269,7 +279,7 @@ class GgmlStage(WholeStage):
         if (damaged := damaged | set(output.non_finite)) and self._context.recurrent:
             for index in damaged:  # the batch cannot be undone, but these sequences are lost anyway
                 self._cache.drop(parts[index].seq_id)
-            self._context.zero_free_cells()
+            self._context.defragment()
             output = output._replace(non_finite=tuple(sorted(damaged)))
         elif damaged:
             output = self._output(self._compute_one_by_one(checked, checked_rows, given), checked_rows)
@@ -297,7 +307,7 @@ class GgmlStage(WholeStage):
     def _erase(self, parts: Sequence[BatchSlice]) -> None:
         for part in parts:
             self._cache.rewind(part)
-        self._context.zero_free_cells()
+        self._context.defragment()
 
 
 def _rotary(parts: Sequence[BatchSlice]) -> np.ndarray:
