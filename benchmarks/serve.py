@@ -78,16 +78,23 @@ threading.Event().wait()
 @contextmanager
 def llama_server(programs: Path | None, threads: int, clients: int) -> Iterator[str]:
     """Start llama.cpp's server with the file, and yield its address."""
+    with llama_process(programs, FILE, threads, clients) as (address, _):
+        yield address
+
+
+@contextmanager
+def llama_process(programs: Path | None, model: Path, threads: int, clients: int) -> Iterator[tuple[str, int]]:
+    """Start llama.cpp's server with a model, and yield its address and its process id."""
     (port,) = free_ports(1)
     positions = CONTEXT * clients
-    given: list[Any] = [sys.executable, "-c", _LIBRARY, FILE, port, threads, clients, positions]
+    given: list[Any] = [sys.executable, "-c", _LIBRARY, model, port, threads, clients, positions]
     if programs is not None:
-        given = [programs / "llama-server", "--model", FILE, "--port", port, "--threads", threads]
+        given = [programs / "llama-server", "--model", model, "--port", port, "--threads", threads]
         given += ["--threads-batch", threads, "--parallel", clients, "--ctx-size", positions]
     with subprocess.Popen(list(map(str, given)), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as server:
         try:
             trio.run(_answers, port)
-            yield f"127.0.0.1:{port}"
+            yield f"127.0.0.1:{port}", server.pid
         finally:
             server.terminate()
 

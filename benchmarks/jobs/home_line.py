@@ -79,7 +79,7 @@ def main() -> int:
             client = stack.enter_context(mesh.connect(fleet.address(FIRST)))
             alone = client.submit(model, "auto", {"sites": [FIRST]})
             alone.wait(TIMEOUT_S)
-            computing_s, sending_s = _median_s(alone, tokens), tokens * thin_model.WIDTH * 8 / home.up
+            computing_s, sending_s = _median_s(alone, tokens), tokens * thin_model.WIDE.width * 8 / home.up
             alone.cancel()
             say(f"{tokens} tokens: {computing_s:.2f} s on one device, {sending_s:.2f} s to send at 8 bits an element")
             asked = dict(each.split("=", 1) for each in options.constraint)

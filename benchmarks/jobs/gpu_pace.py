@@ -1,0 +1,183 @@
+"""Compares Isthmus with llama-server at a GPU's pace, where the software around the model shows.
+
+    python -m benchmarks.jobs.gpu_pace [--plans NAME ...] [--pairs N] [--llama-bin DIR] [--json]
+
+The model has 32 layers and 128,256 tokens, and is so narrow that one thread computes it in about a millisecond. Two
+peers with identities run on loopback, with one thread each and without drafts. llama-server is that of the peers'
+wheel, or that in DIR. Chats are streamed over HTTP.
+
+Single runs vary by a third, so the servers alternate. `ms` is the median time for a token of all streams together,
+prompts included, and `ratio` the median of the pairs' ratios. `cpu_ms` counts all processes of the sites that compute.
+Without options llama-server samples from the top 40 tokens, and Isthmus from all.
+"""
+
+from __future__ import annotations
+
+import argparse
+import http.client
+import itertools
+import json
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from pathlib import Path
+from statistics import fmean, median
+from typing import Any, Final, NamedTuple
+
+import psutil
+
+import mesh
+from benchmarks import serve
+from benchmarks.command import command
+from benchmarks.jobs import thin_model
+from benchmarks.jobs.chats import ChatServer
+from mesh.cli.tables import table
+from simulations.processes import Fleet, SiteSpec, ending_on_signals, wait_converged
+
+SITES: Final = ("a", "b")
+#: Stated speeds spare the calibration, which would disturb the runs.
+DEVICE: Final = "cpu,threads=1,memory=4GiB,flops=5e10,bandwidth=1e10"
+PLANS: Final[Mapping[str, Mapping[str, Any]]] = {
+    "device": {"sites": [SITES[0]]},
+    "stages": {"stages": 2},
+    "shards": {"shards": [2]},
+}
+TOP_K: Final = {"temperature": 0.7, "top_k": 40, "top_p": 1.0, "min_p": 0.0}
+_PROMPT_NUMBERS: Final = itertools.count()
+
+
+class Load(NamedTuple):
+    """So many `streams` at once, each of which asks `requests` times for `tokens` with the sampling `options`."""
+
+    streams: int
+    tokens: int
+    options: Mapping[str, float]
+    requests: int = 1
+
+
+LOADS: Final = {
+    "top-k 40": Load(1, 192, TOP_K),
+    "no options": Load(1, 192, {}),
+    "16 streams, top-k 40": Load(16, 32, TOP_K),
+    "16 streams, no options": Load(16, 32, {}),
+    "64 streams, top-k 40": Load(64, 16, TOP_K),
+    "a request of one token": Load(1, 1, TOP_K, requests=16),
+}
+MAX_STREAMS: Final = max(load.streams for load in LOADS.values())
+
+
+class Contender(NamedTuple):
+    """A `server`, and a function for the CPU seconds that it has used."""
+
+    server: ChatServer
+    cpu_s: Callable[[], float]
+
+
+class TokenCost(NamedTuple):
+    """The milliseconds for a token in one run."""
+
+    wall_ms: float
+    cpu_ms: float
+
+
+def figures(pairs: Sequence[tuple[TokenCost, TokenCost]]) -> dict[str, float]:
+    """Sum up pairs of our run and llama-server's. CPU times are means, since the system counts them in ticks."""
+    ours, theirs = zip(*pairs, strict=True)
+    return {
+        "ms": median(each.wall_ms for each in ours),
+        "llama_ms": median(each.wall_ms for each in theirs),
+        "ratio": median(own.wall_ms / other.wall_ms for own, other in pairs),
+        "cpu_ms": fmean(each.cpu_ms for each in ours),
+        "llama_cpu_ms": fmean(each.cpu_ms for each in theirs),
+    }
+
+
+def run(contender: Contender, load: Load) -> TokenCost:
+    """Put a load on a server once. Exits if an answer is refused or short."""
+    with ThreadPoolExecutor(load.streams) as pool:
+        used_s, began = contender.cpu_s(), time.perf_counter()
+        tokens = sum(pool.map(lambda _: _chat(contender.server, load), range(load.streams * load.requests)))
+        return TokenCost((time.perf_counter() - began) * 1e3 / tokens, (contender.cpu_s() - used_s) * 1e3 / tokens)
+
+
+def _chat(server: ChatServer, load: Load) -> int:
+    """Stream an answer, and return its length. Only its end is parsed, since the client shares the servers' cores."""
+    messages = [{"role": "user", "content": f"{next(_PROMPT_NUMBERS)} words"}]
+    body = {"model": server.model, "messages": messages, "max_tokens": load.tokens, "ignore_eos": True, **load.options}
+    body |= {"stream": True, "stream_options": {"include_usage": True}}
+    with closing(http.client.HTTPConnection(server.address, timeout=serve.TIMEOUT_S)) as connection:
+        headers = {"Content-Type": "application/json", **server.headers}
+        connection.request("POST", "/v1/chat/completions", json.dumps(body), headers)
+        answer = connection.getresponse().read()
+    last = answer[answer.rfind(b"data: {") :].partition(b"\n")[0]
+    if b'"usage"' not in last or json.loads(last[6:])["usage"]["completion_tokens"] != load.tokens:
+        raise SystemExit(f"{server.name} did not give {load.tokens} tokens: {answer[-300:]!r}")
+    return load.tokens
+
+
+def _cpu_clock(pids: Sequence[int]) -> Callable[[], float]:
+    """A function for the CPU seconds of these processes and their descendants."""
+
+    def cpu_s() -> float:
+        trees = ((root, *root.children(recursive=True)) for root in map(psutil.Process, pids))
+        return float(sum(sum(process.cpu_times()[:4]) for tree in trees for process in tree))
+
+    return cpu_s
+
+
+@contextmanager
+def serving(fleet: Fleet, model: Path, plan: str) -> Iterator[Contender]:
+    """Serve the model by one of `PLANS` for the block."""
+    with mesh.connect(fleet.address(SITES[0])) as client:
+        wanted = {"context": serve.CONTEXT, "concurrency": MAX_STREAMS, "draft": "off", **PLANS[plan]}
+        job = client.submit(model, "auto", wanted)
+        job.wait(serve.TIMEOUT_S)
+        server = ChatServer("Isthmus", fleet.http_address(SITES[0]), job.id, {"Authorization": f"Bearer {fleet.token}"})
+        yield Contender(server, _cpu_clock([fleet.pid(site) for site in PLANS[plan].get("sites", SITES)]))
+        job.cancel()
+
+
+def _rows(model: Path, options: argparse.Namespace) -> Iterator[dict[str, Any]]:
+    with (
+        Fleet([SiteSpec(name, (DEVICE,)) for name in SITES], http=True, identities=True) as fleet,
+        serve.llama_process(options.llama_bin, model, 1, MAX_STREAMS) as (address, pid),
+    ):
+        wait_converged(fleet, SITES[0], serve.TIMEOUT_S)
+        theirs = Contender(ChatServer("llama-server", address), _cpu_clock([pid]))
+        for plan in options.plans:
+            with serving(fleet, model, plan) as ours:
+                for name, load in LOADS.items():
+                    for contender in (ours, theirs):
+                        run(contender, load._replace(tokens=2, requests=1))
+                    pairs = [(run(ours, load), run(theirs, load)) for _ in range(options.pairs)]
+                    yield {"plan": plan, "load": name, **figures(pairs)}
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Measure and print."""
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.jobs.gpu_pace",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    add = parser.add_argument
+    add("--plans", nargs="+", choices=PLANS, default=list(PLANS), help="one device, two stages, two shards")
+    add("--pairs", type=int, default=5, metavar="N", help="runs of each server for a row")
+    add("--llama-bin", type=Path, metavar="DIR", help="the folder with llama-server")
+    add("--json", action="store_true", help="print the rows as JSON")
+    options = parser.parse_args(arguments)
+    if options.pairs < 1:
+        parser.error("--pairs must be at least 1")
+    with ending_on_signals(), tempfile.TemporaryDirectory() as folder:
+        rows = list(_rows(thin_model.write(Path(folder, "narrow.gguf"), thin_model.NARROW), options))
+    if options.json:
+        print(json.dumps(rows, indent=2))
+    else:
+        table(list(rows[0]), [[f"{v:.2f}" if isinstance(v, float) else v for v in row.values()] for row in rows])
+    return 0
+
+
+if __name__ == "__main__":
+    command(main)
