@@ -77,7 +77,7 @@ class Decoding:
     #: Prefill FLOP/s, for formats that `Device.flops` does not list.
     flops: float = 0.0
     #: Seconds that the host takes to launch a layer's kernels one by one, on a GPU whose `layer_s` is that of a
-    #: captured graph. 0.0 where it was not measured.
+    #: captured graph. For llama.cpp, a shard's `layer_s` with its stops for all-reduces. 0.0 where it was not measured.
     launch_s: float = 0.0
 
 

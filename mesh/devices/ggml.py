@@ -2,12 +2,13 @@
 
     python -m mesh.devices.ggml --list
     python -m mesh.devices.ggml [--whole] --try DEVICE
+    python -m mesh.devices.ggml --stops DEVICE
     python -m mesh.devices.ggml [--whole] THREADS FREE_BYTES DEVICE FORMAT...
 
 prints one line of JSON: the library's inventory, figures of `topology.snapshot.Decoding` by format, or {"error": text}
 where there is no llama.cpp that fits. DEVICE is llama.cpp's name, and empty for the CPU.
 `--try` prints {} if the device agrees with the CPU. With `--whole` it gets whole models, and no cut graph.
-`ggml_process` calls this.
+`--stops` prints {"seconds": `stops_s`}. `ggml_process` calls this.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from typing import Any
 
@@ -28,6 +29,9 @@ from mesh.processes.orphans import end_with_parent
 from mesh.processes.replies import answer
 from mesh.worker.backends.ggml.inventory import inventory
 from topology.snapshot import Decoding
+
+#: The stack in which stops are timed. Its layers are so small that the stops are much of their time.
+_STOPPING, _STOPPING_LAYERS = stacks.Size(512, 2, 256), 16
 
 
 def figures(
@@ -42,6 +46,21 @@ def figures(
     """Measure llama.cpp's time per layer on a device, in one weight format. See `stacks.figures` for the result."""
     make = partial(ZeroLayers, format=format, whole=whole)
     return stacks.figures(make, free_bytes, clock, threads=threads, ggml_device=ggml_device, small=whole)
+
+
+def stops_s(ggml_device: str, clock: Callable[[], float]) -> float:
+    """Measure how much longer a layer takes in a shard, whose graph stops twice to hand its rows to the host.
+
+    The shard is half of a model, and is compared with a whole model of that half's size.
+    """
+    hidden, kv_heads, columns = _STOPPING
+    alone = stacks.middle_stage(_STOPPING_LAYERS, "cpu", 1, ggml_device)
+    shard = replace(alone, size=2, kv_heads=(0, kv_heads), columns=(0, columns))
+    alone_s, shard_s = (
+        stacks.step_s(ZeroLayers(size, _STOPPING_LAYERS, "q8_0").load(assignment), 1, clock)
+        for size, assignment in ((_STOPPING, alone), (stacks.Size(hidden, 2 * kv_heads, 2 * columns), shard))
+    )
+    return max(shard_s - alone_s, 0.0) / _STOPPING_LAYERS
 
 
 def _measure(arguments: Sequence[str], *, whole: bool) -> dict[str, Any]:
@@ -59,6 +78,8 @@ def _answer(arguments: Sequence[str]) -> object:
         case ["--try", device]:
             try_device(device, whole=whole)
             return {}
+        case ["--stops", device]:
+            return {"seconds": stops_s(device, time.perf_counter)}
         case rest:
             return _measure(rest, whole=whole)
 

@@ -10,6 +10,7 @@ from typing import Any
 from mesh.devices.stacks import HEAD_DIM, Size
 from mesh.protocol.assignment import Assignment
 from mesh.worker.backends.ggml.context import Context
+from mesh.worker.backends.ggml.files.shards import shard_of
 from mesh.worker.backends.ggml.files.slices import cut
 from mesh.worker.backends.ggml.files.tensors import Tensor
 from mesh.worker.backends.ggml.library import library
@@ -50,6 +51,8 @@ class ZeroLayers:
             "attention.head_count": 2 * kv_heads,
             "attention.head_count_kv": kv_heads,
             "attention.layer_norm_rms_epsilon": 1e-5,
+            "attention.key_length": HEAD_DIM,
+            "attention.value_length": HEAD_DIM,
             "rope.dimension_count": HEAD_DIM,
         }
         self.settings: Mapping[str, Any] = {
@@ -85,6 +88,7 @@ class ZeroLayers:
         return replace(middle, start=middle.start + 1, end=middle.end + 1)
 
     def stage(self, assignment: Assignment) -> GgmlStage:
-        """Load the layers of an assignment by their numbers in this model."""
+        """Load the layers of an assignment by their numbers in this model. A shard's all-reduces exchange nothing."""
         held = cut(self, assignment)
+        held = shard_of(held, assignment) if assignment.size > 1 else held
         return GgmlStage(assignment, held, Context(library(), held, assignment, lambda done, total: None))

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -49,7 +51,8 @@ def measured(
 ) -> tuple[dict[str, Decoding], str]:
     """Measure llama.cpp's layer costs in a subprocess. Returns them by format, such as "ggml q8_0", and any error text.
 
-    `ggml_device` is llama.cpp's name for an accelerator, and empty for the CPU. `whole` measures whole models.
+    `ggml_device` is llama.cpp's name for an accelerator, and empty for the CPU. `whole` measures whole models. With
+    all calibrated formats, an accelerator's stops for all-reduces are measured too.
     """
     try:
         document = _call(
@@ -64,6 +67,10 @@ def measured(
         )
     except WorkerError as error:
         return {}, str(error)
+    if ggml_device and not whole and formats == CALIBRATED:
+        with suppress(WorkerError):  # a backend that fails as a shard still serves whole layers
+            if stops_s := _call(dict[str, float], "timing a shard", "--stops", ggml_device, build=build)["seconds"]:
+                document = {name: replace(each, launch_s=each.layer_s + stops_s) for name, each in document.items()}
     return {f"{GGML} {name}": each for name, each in document.items()}, ""
 
 

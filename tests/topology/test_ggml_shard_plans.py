@@ -297,3 +297,10 @@ def test_a_draft_head_on_one_device_is_weighed_against_shards_without_it(chance:
     plan = planned(near(peer("a", flops=5e11), peer("b", flops=5e11)), replace(MODEL, head=head))
     assert widths(plan) == expected
     assert (plan.model.head is None) == plan.has_ggml_shards
+
+
+@pytest.mark.parametrize(("launch_s", "shards"), [(0.0, 2), (2e-4, 2), (4e-3, 1)])
+def test_gpus_get_no_shards_if_their_measured_stops_take_the_gain(launch_s: float, shards: int) -> None:
+    decoding = {"ggml q4_k": Decoding(5e-5, 0.0, 7e9, flops=60e9, launch_s=launch_s)}
+    gpu = replace(peer("a").devices[0], name="mps0", kind="mps", decoding=decoding)
+    assert len(planned(near(*(site(name, gpu, ggml_shards=True) for name in "ab"))).shards) == shards

@@ -37,7 +37,7 @@ _INT4_KINDS: Final = ("cuda", "rocm", "mps")
 #: the host's time for a tiny fused Qwen3 layer, on one core of an AMD EPYC.
 GRAPH_KINDS, LAUNCH_S = ("cuda", "rocm"), 470e-6
 #: The seconds that a layer takes longer in a shard of llama.cpp on an accelerator, whose graph stops at each all-reduce
-#: to copy the rows to the host and back. Assumed, not measured.
+#: to copy the rows to the host and back. Assumed for a device that has not measured `Decoding.launch_s`.
 GRAPH_SPLITS_S: Final = 150e-6
 
 
@@ -204,6 +204,7 @@ def _in_format(site: Site, device: Device, model: ModelSpec, reserve: bool, form
         model.cached_bytes(form) / model.element_bytes,
     )
     scale = min(shrunk)
+    in_shard_s = measured.launch_s / idle or measured.layer_s / idle + GRAPH_SPLITS_S
     return replace(
         plain,
         speed=model.layer_bytes / form.layer_bytes * measured.bandwidth * idle,
@@ -216,7 +217,7 @@ def _in_format(site: Site, device: Device, model: ModelSpec, reserve: bool, form
         dtype=form.held,
         scale=scale,
         format=form,
-        launch_s=measured.layer_s / idle + GRAPH_SPLITS_S if form.sharding and device.kind != "cpu" else 0.0,
+        launch_s=in_shard_s if form.sharding and device.kind != "cpu" else 0.0,
         ggml_shards=site.ggml_shards and not device.whole_models,
         whole_models=device.whole_models,
     )
