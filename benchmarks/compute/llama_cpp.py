@@ -13,7 +13,6 @@ other load on the machine affects all alike; medians count. A row has `what` ("d
 from __future__ import annotations
 
 import argparse
-import ctypes
 import json
 import statistics
 import subprocess
@@ -27,12 +26,11 @@ import numpy as np
 
 from benchmarks.command import command
 from benchmarks.compute import decode
+from mesh.devices.bare_library import BareModel
 from mesh.models.gguf_parts import parts
 from mesh.protocol.assignment import Assignment
 from mesh.worker.backends.contract import Backend, BatchSlice
-from mesh.worker.backends.ggml.abi import LlamaBatch
 from mesh.worker.backends.ggml.files.slices import GGUFModel, cut
-from mesh.worker.backends.ggml.library import library
 from mesh.worker.backends.ggml.stage import GgmlStage
 from mesh.worker.backends.ggml.support import FORMATS
 
@@ -74,46 +72,6 @@ class Ours:
     def close(self) -> None:
         """Close the backend."""
         self._backend.close()
-
-
-class Bare:
-    """A contender that calls libllama directly, on a file that llama.cpp loads itself."""
-
-    def __init__(self, path: Path, threads: int, batch: int, context: int = CONTEXT) -> None:
-        self._call = library().call
-        libc: Any = ctypes.CDLL(None)
-        libc.fopen.restype, libc.fclose.argtypes = ctypes.c_void_p, [ctypes.c_void_p]
-        file = libc.fopen(str(path).encode(), b"rb")
-        self._model = self._call.llama_model_load_from_file_ptr(file, self._call.llama_model_default_params())
-        libc.fclose(file)
-        params = self._call.llama_context_default_params()
-        params.n_ctx, params.n_seq_max, params.kv_unified = context * batch, batch, True
-        params.n_threads = params.n_threads_batch = threads
-        self._context = self._call.llama_init_from_model(self._model, params)
-        self._memory = self._call.llama_get_memory(self._context)
-        self._vocab = parts(path)[0].tensors["token_embd.weight"].shape[0]
-
-    def step(self, position: int, tokens: np.ndarray) -> np.ndarray:
-        """See Contender."""
-        batch, count = tokens.shape
-        if position == 0:
-            self._call.llama_memory_clear(self._memory, False)
-        given = np.ascontiguousarray(tokens, np.int32)
-        positions = np.tile(np.arange(position, position + count, dtype=np.int32), batch)
-        numbers = np.arange(batch, dtype=np.int32)
-        lists = np.repeat(numbers.ctypes.data + 4 * np.arange(batch), count)
-        ones = np.ones(batch * count, np.int32)
-        wanted = np.tile(np.arange(count) == count - 1, batch).astype(np.int8)
-        fields = [each.ctypes.data for each in (positions, ones, lists, wanted)]
-        self._call.llama_decode(self._context, LlamaBatch(batch * count, given.ctypes.data, None, *fields))
-        logits = ctypes.cast(self._call.llama_get_logits(self._context), ctypes.POINTER(ctypes.c_float))
-        found: np.ndarray = np.ctypeslib.as_array(logits, (batch, self._vocab)).argmax(1)
-        return found
-
-    def close(self) -> None:
-        """Free the context and the model."""
-        self._call.llama_free(self._context)
-        self._call.llama_model_free(self._model)
 
 
 class Programs:
@@ -207,7 +165,7 @@ def _measured(file: Path, threads: int, options: argparse.Namespace) -> Iterator
     contenders: dict[str, Contender] = {"ggml": Ours(GgmlStage.load(whole(file, threads, most)))}
     programs = None if options.llama_bin is None else Programs(options.llama_bin, file, threads)
     if programs is None:
-        contenders["llama.cpp"] = Bare(file, threads, most)
+        contenders["llama.cpp"] = BareModel(file, threads, most, CONTEXT)
     if options.folder is not None and file.stem in PYTORCH:
         from mesh.worker.backends.pytorch.stage import StageModel
 

@@ -21,10 +21,11 @@ import numpy as np
 
 import mesh
 from benchmarks.command import command
-from benchmarks.compute.llama_cpp import DEFAULT_MODEL, PREFILL, Bare
+from benchmarks.compute.llama_cpp import DEFAULT_MODEL, PREFILL
 from benchmarks.jobs.linked_sites import DEVICE, TIMEOUT_S
 from mesh.cli.constraints import parse
 from mesh.cli.tables import table
+from mesh.devices.bare_library import BareModel
 from simulations.processes import Fleet, SiteSpec, ending_on_signals, wait_converged
 
 
@@ -35,7 +36,7 @@ def pin(thread: int) -> None:
     os.sched_setaffinity(thread, {max(os.sched_getaffinity(0))})
 
 
-def _bare_s(bare: Bare, prompt: np.ndarray) -> float:
+def _bare_s(bare: BareModel, prompt: np.ndarray) -> float:
     pin(0)
     began_s = time.thread_time()
     for position in range(0, len(prompt), PREFILL):
@@ -54,7 +55,7 @@ def _measure(options: argparse.Namespace) -> dict[str, float]:
             worker = max(fleet.workers("a"), key=lambda each: each.memory_info().rss)  # another may be a spare
             for thread in worker.threads():
                 pin(thread.id)
-            with closing(Bare(options.model, 1, 1, options.text)) as bare, ThreadPoolExecutor(1) as pool:
+            with closing(BareModel(options.model, 1, 1, options.text)) as bare, ThreadPoolExecutor(1) as pool:
                 began_s, library = sum(worker.cpu_times()[:2]), pool.submit(_bare_s, bare, prompt)
                 job.generate(prompt.tolist(), max_tokens=1)
                 job_s = sum(worker.cpu_times()[:2]) - began_s

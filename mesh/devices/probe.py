@@ -127,11 +127,13 @@ def bytes_per_s(request: ProbeRequest) -> float | None:
 
 def _stack(request: ProbeRequest, layers: int) -> stacks.Stack:
     """A stack of 7B-sized layers for the request's backend. The JAX stack also gives the sizes for PyTorch."""
-    from mesh.devices.ggml_layers import ZeroLayers
-    from mesh.devices.jax import EqualLayers
+    if request.backend == GGML:
+        from mesh.devices.ggml_layers import ZeroLayers
 
-    size = stacks.ACCELERATOR_WIDE
-    return ZeroLayers(size, layers, request.format) if request.backend == GGML else EqualLayers(size, request.format)
+        return ZeroLayers(stacks.ACCELERATOR_WIDE, layers, request.format)
+    from mesh.devices.jax import EqualLayers  # needs PyTorch
+
+    return EqualLayers(stacks.ACCELERATOR_WIDE, request.format)
 
 
 def main() -> int:

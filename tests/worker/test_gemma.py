@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from small_models import REAL, whole
 
-from benchmarks.compute.llama_cpp import Bare
+from mesh.devices.bare_library import BareModel
 from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.backends.ggml.stage import GgmlStage
 
@@ -17,7 +17,7 @@ PROMPT = [2, 818, 5279, 529, 7001, 563]
 @pytest.mark.long
 @pytest.mark.skipif(not GEMMA.is_file(), reason="run scripts/fetch_small_model.py --gemma first")
 def test_three_stages_give_the_tokens_of_llama_cpp():
-    bare = Bare(GEMMA, threads=1, batch=1)
+    bare = BareModel(GEMMA, threads=1, batch=1)
     expected = _greedy(lambda position, tokens: int(bare.step(position, np.array([tokens]))[0]))
     bare.close()
     stages = [

@@ -45,6 +45,9 @@ def doctor(
     self_test: Annotated[
         bool, typer.Option("--self-test", help="Run a tiny model on each device and backend, and time them.")
     ] = False,
+    model: Annotated[
+        Path | None, typer.Option(metavar="FILE.gguf", help="Run the self-test, and time this model on each device.")
+    ] = None,
     peer: Peer = None,
     json: Json = False,
     watch: Watch = False,
@@ -54,18 +57,21 @@ def doctor(
 
     It examines the peer that runs here, or else what `mesh up` would find. The exit code is 1 if there is a fault.
 
-    `--self-test` compares each device with the CPU instead, and prints a table to paste into a report. It
-    needs PyTorch.
+    `--self-test` compares each device with the CPU instead, and prints a table to paste into a report.
+    With `--model` it also compares a worker's rate with that of the bare llama.cpp.
 
     Example: mesh doctor
     """
     settings = examined_config({"site": site, "data_dir": data_dir}, config, peer)
     if settings.llama_library is not None:
         os.environ["MESH_LLAMA_LIBRARY"] = str(settings.llama_library)  # as `mesh up` does, for its children
-    if self_test:
+    if self_test or model is not None:
         from mesh.cli.site.self_test import report, show
+        from mesh.devices.self_test import check_model
 
-        document = present(lambda: report(_discover(settings)), show, dict, json=json, watch=watch)
+        if model is not None:
+            check_model(model)
+        document = present(lambda: report(_discover(settings), model), show, dict, json=json, watch=watch)
         if any(result["failure"] for result in document["results"]):
             raise typer.Exit(1)
         return
@@ -137,7 +143,7 @@ def examine(config: PeerConfig) -> Iterator[Finding]:
     yield identity(config, status)
     yield libraries()
     if not has_pytorch():
-        missing = "not installed: GGUF files and the common families of safetensors run, but no training or --self-test"
+        missing = "not installed: GGUF files and the common families of safetensors run, but no training"
         yield Finding("PyTorch", NOTICE, missing, install_pytorch())
     yield clock(status)
     yield from stores(config)

@@ -6,22 +6,23 @@ import platform
 import sys
 from collections.abc import Mapping, Sequence
 from importlib.metadata import PackageNotFoundError, version
+from pathlib import Path
 from typing import Any
 
 from mesh.cli.frame import note
 from mesh.devices.device import LocalDevice
 from mesh.devices.ggml_process import listed
-from mesh.devices.self_test import self_test
+from mesh.devices.self_test import anonymous, model_rates, self_test
 from mesh.errors import WorkerError
 from mesh.version import VERSION
 from topology.model import CALLED
 from topology.units import format_bytes
 
 
-def report(devices: Sequence[LocalDevice]) -> dict[str, Any]:
+def report(devices: Sequence[LocalDevice], model: Path | None = None) -> dict[str, Any]:
     """Test each device against the CPU, and return a JSON report with results, versions and devices.
 
-    The report has no host or user names.
+    It also times the GGUF file `model`, if one is given. The report has no host or user names.
     """
     results = []
     for result in self_test(devices):
@@ -40,8 +41,10 @@ def report(devices: Sequence[LocalDevice]) -> dict[str, Any]:
             {"name": each.device.name, "model": each.model, "memory_bytes": each.device.memory_bytes}
             for each in devices
         ],
-        "notices": [str(notice) for each in devices for notice in each.notices],
+        "notices": [anonymous(str(notice)) for each in devices for notice in each.notices],
         "results": results,
+        "model": "" if model is None else model.name,
+        "rates": [] if model is None else [each._asdict() for each in model_rates(devices, model)],
     }
 
 
@@ -66,6 +69,16 @@ def show(document: Mapping[str, Any]) -> None:
             f"{speed / bound:.0%} of {bound / 1e9:.1f} GB/s" if speed and bound else "",
         )
         print(f"| {' | '.join(cells)} |")
+    if document.get("model"):
+        _show_rates(document["model"], document["rates"])
+
+
+def _show_rates(model: str, rates: Sequence[Mapping[str, Any]]) -> None:
+    print(f"\nOne stream of {model}:\n\n| device | tokens/s | the bare library's | share |\n|---|---|---|---|")
+    for each in rates:
+        ours, bare, problem = each["tokens_per_s"], each["bare_tokens_per_s"], each["problem"].replace("|", "/")
+        cells = f"not timed: {problem} | |" if problem else f"{ours:.1f} | {bare:.1f} | {ours / bare:.0%}"
+        print(f"| {each['device']} | {cells} |")
 
 
 def _version(package: str) -> str:
