@@ -17,7 +17,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from functools import partial
 from typing import Any
 
@@ -55,7 +55,7 @@ def stops_s(ggml_device: str, clock: Callable[[], float]) -> float:
     """
     hidden, kv_heads, columns = _STOPPING
     alone = stacks.middle_stage(_STOPPING_LAYERS, "cpu", 1, ggml_device)
-    shard = replace(alone, size=2, kv_heads=(0, kv_heads), columns=(0, columns))
+    shard = alone.changed(size=2, kv_heads=(0, kv_heads), columns=(0, columns))
     alone_s, shard_s = (
         stacks.step_s(ZeroLayers(size, _STOPPING_LAYERS, "q8_0").load(assignment), 1, clock)
         for size, assignment in ((_STOPPING, alone), (stacks.Size(hidden, 2 * kv_heads, 2 * columns), shard))

@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from benchmarks.jobs import gpu_pace
 from benchmarks.jobs.chats import TimedAnswer, read_prompts
 from benchmarks.jobs.wan import ONE_DEVICE, PEER, figures
 
@@ -28,3 +29,8 @@ def test_the_ratio_is_to_the_peers_best_setting_and_the_floor_adds_the_links():
     rows = {row["server"]: row for row in figures(answers, 1, 0.12)}
     assert (rows["Isthmus"]["tokens_per_s"], rows["Isthmus"]["ratio"]) == (10, 2.5)
     assert rows["floor"]["tokens_per_s"] == pytest.approx(5)
+
+
+def test_the_ratio_at_a_gpu_s_pace_is_the_median_of_the_pairs():
+    pairs = [(gpu_pace.TokenCost(ours, 3), gpu_pace.TokenCost(theirs, 1)) for ours, theirs in ((2, 1), (8, 4), (3, 3))]
+    assert gpu_pace.figures(pairs) == {"ms": 3, "llama_ms": 3, "ratio": 2, "cpu_ms": 3, "llama_cpu_ms": 1}

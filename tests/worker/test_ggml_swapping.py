@@ -3,12 +3,14 @@
 import ctypes
 import random
 from contextlib import closing, contextmanager
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 import vulkan
 from vulkan import DEVICE, LAYERS, assignment, write_model
 
+from mesh.devices.bare_library import BareModel
 from mesh.protocol.sequences import FIRST_BRANCH_ID
 from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.backends.ggml import abi, spans, swapping_cache
@@ -28,7 +30,7 @@ def model(tmp_path_factory):
 class Counted:
     """A stage, the cells that its last step `attended` to, and the bytes of each of its `reads` and `writes`."""
 
-    def __init__(self, a, patch):
+    def __init__(self, a, patch, flash):
         self.attended, self.reads, self.writes = 0, [], []
         self._callback, params, call = abi.EVALUATION(self._on_node), Context._params, library().call
         self._attention = library().operation("FLASH_ATTN_EXT")
@@ -36,6 +38,7 @@ class Counted:
         def watched(*given):
             found = params(*given)
             found.cb_eval = ctypes.cast(self._callback, ctypes.c_void_p)
+            found.flash_attn_type = int(flash)
             return found
 
         def counting(function, sizes):
@@ -63,13 +66,13 @@ class Counted:
 
 
 @contextmanager
-def counted(model, device="", *, spare_bytes=1 << 30, end=LAYERS, **constants):
+def counted(model, device="", *, spare_bytes=1 << 30, end=LAYERS, flash=True, **constants):
     """A stage on the software GPU, or on a CPU that is treated as a GPU."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(swapping_cache, "spare_host_bytes", lambda: spare_bytes)
-        for name, value in (constants | ({} if device else {"_SKIPPING": ()})).items():
+        for name, value in (constants | ({} if device else {"DENSE_BACKENDS": ("",)})).items():
             patch.setattr(swapping_cache, name, value)
-        gpu = Counted(assignment(model, 0, end, context=2048, ggml_device=device), patch)
+        gpu = Counted(assignment(model, 0, end, context=2048, ggml_device=device), patch, flash)
         with closing(gpu.stage):
             yield gpu
 
@@ -111,6 +114,32 @@ def alternating_cells_take_one_transfer_for_each_tensor(model, device):
         assert_close((gpu.step(1, 7), gpu.step(2, 7, text=TEXT[9:])), expected)
 
 
+def transposed_values_are_read_in_spans_and_not_swapped(model, device):
+    with counted(model, device, flash=False) as gpu:
+        expected = gpu.chat(1, 1)
+        records = gpu.stage.export_cache(part := BatchSlice(1, 0, 2))
+        assert len(gpu.reads) == TENSORS and not swapping_cache.swaps(gpu.stage._context)
+        gpu.stage.drop_all()
+        gpu.stage.import_cache(part, records, None)
+        assert_close([gpu.step(1, 1)], expected)
+
+
+def a_step_calls_what_the_bare_library_s_loop_calls(model, device):
+    def calls(step):
+        with pytest.MonkeyPatch.context() as patch:
+            spies = {name: Mock(wraps=getattr(library().call, name)) for name in abi.FUNCTIONS}
+            for name, spy in spies.items():
+                patch.setattr(library().call, name, spy)
+            step()
+        return {name: spy.call_count for name, spy in spies.items() if spy.called}
+
+    with counted(model, device) as gpu, closing(BareModel(model, 1, 1, 2048, device)) as bare:
+        token = np.array([TEXT[:1]])
+        assert bare.step(0, token) == gpu.step(1, 0).argmax()
+        expected = {"llama_decode": 1, "llama_get_logits": 1}
+        assert calls(lambda: gpu.step(1, 1)) == calls(lambda: bare.step(1, token)) == expected
+
+
 def test_an_idle_prefix_leaves_attention_and_is_still_a_hit(model):
     an_idle_prefix_leaves_attention_and_is_still_a_hit(model, "")
 
@@ -121,8 +150,10 @@ def test_alternating_cells_take_one_transfer_for_each_tensor(model):
 
 @vulkan.needed
 def test_the_software_gpu_has_the_same_counts(model):
-    vulkan.run(an_idle_prefix_leaves_attention_and_is_still_a_hit, model, DEVICE, _IDLE_STEPS=2, _CELL_COST=1)
+    vulkan.run(an_idle_prefix_leaves_attention_and_is_still_a_hit, model, DEVICE, _IDLE_STEPS=4, _CELL_COST=1)
     vulkan.run(alternating_cells_take_one_transfer_for_each_tensor, model, DEVICE)
+    vulkan.run(transposed_values_are_read_in_spans_and_not_swapped, model, DEVICE)
+    vulkan.run(a_step_calls_what_the_bare_library_s_loop_calls, model, DEVICE)
 
 
 def test_a_chat_moves_down_into_the_cells_of_an_evicted_prefix(model):

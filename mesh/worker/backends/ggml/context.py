@@ -40,6 +40,8 @@ from topology.model import state_slots
 ROWS: Final = 512
 #: What the attention mask of a small batch may take: 6 bytes for each row and position.
 SCRATCH_BYTES: Final = 32 << 20
+#: The backends whose attention may read the cells of other sequences too. The CPU and Metal skip those.
+DENSE_BACKENDS: Final = ("CUDA", "ROCm", "MUSA", "SYCL", "Vulkan")
 _NO_SLOT = 1  # llama_decode's code for a cache that is full
 _FLASH_ATTENTION_AUTO, _FLASH_ATTENTION_ON = -1, 1
 #: The values of `llama_rope_type` that have positions in several dimensions.
@@ -91,6 +93,8 @@ class Context:
         #: The all-reduces of a stage that has several shards.
         self.sums = GraphSums(held, a) if a.size > 1 else None
         self._gives_final_states = False
+        #: Whether a GPU's plain cache has a row for each channel of the values, as it does without flash attention.
+        self.transposes_values = False
         #: Whether the stage gives, in place of each row's final state, the score of its sequence so far.
         self.ranks = held.ranks and a.last
         self.head: GgmlHead | None = None
@@ -302,6 +306,8 @@ class Context:
             out = np.empty((1, held.vocab if self._a.last else held.outline.width), np.float32)
             with self._growing_outputs(gpu, held.vocab, params.n_batch):
                 self.compute(given, rows, 0 * rows, rows == rows[-1], out)
+            if self.backend in DENSE_BACKENDS and self.has_plain_cache:
+                self.transposes_values = self.codec.read(0).runs > 1
             self.call.llama_memory_clear(self.memory, bool(self.backend) or self.recurrent)
 
     def _load_head(self, head: HeadSlice, gpu: int | None, params: Any) -> None:

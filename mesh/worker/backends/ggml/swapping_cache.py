@@ -19,7 +19,7 @@ from mesh.errors import RequestError
 from mesh.protocol.sequences import is_branch
 from mesh.worker.backends.contract import LOST_PREFIX, BatchSlice
 from mesh.worker.backends.ggml.cache import SequenceCache
-from mesh.worker.backends.ggml.context import Context
+from mesh.worker.backends.ggml.context import DENSE_BACKENDS, Context
 from mesh.worker.measures.memory import spare_host_bytes
 
 #: llama.cpp rounds the cells that it attends to up to a multiple of this. A step swaps out at most one such block.
@@ -29,13 +29,11 @@ _IDLE_STEPS: Final = 32
 #: The time to copy a cell, and for each run of adjacent cells, in reads of a cell by attention. Estimated from 900 GB/s
 #: on a card, 7 GB/s to pageable memory, and 4 us of Python for a run in a tensor.
 _CELL_COST, _RUN_COST = 128, 2048
-#: The backends whose attention skips the cells of other sequences. The CPU has no name.
-_SKIPPING: Final = ("", "MTL", "Metal")
 
 
 def swaps(context: Context) -> bool:
-    """Whether a context gains from a `SwappingCache`, and can have one."""
-    return context.backend not in _SKIPPING and context.has_plain_cache
+    """Whether a context gains from a `SwappingCache`. Copying transposed values takes longer than a prefill."""
+    return context.backend in DENSE_BACKENDS and context.has_plain_cache and not context.transposes_values
 
 
 class SwappingCache(SequenceCache):
