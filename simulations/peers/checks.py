@@ -93,6 +93,9 @@ class CheckedRun(ABC):
         #: The (site, start count, job id) of every ownership so far; and each job's latest new owner.
         self.owned: set[tuple[str, int, str]] = set()
         self.owners: dict[str, tuple[SimulatedSite, OwnedJob]] = {}
+        #: By job, the user who submitted it and its first owner.
+        self.submitters: dict[str, str] = {}
+        self.origins: dict[str, str] = {}
         self.sent_before = 0
         #: When a user last waited for something, or a fault last went on.
         self.needed_s = 0.0
@@ -414,6 +417,46 @@ def private_jobs_stay_private(simulation: CheckedRun) -> Iterator[str]:
                 yield f"job {job} answered {account.name}, who may not use it"
 
 
+def _served(simulation: CheckedRun) -> Iterator[Coordinator]:
+    for site in simulation.sites.values():
+        yield from (each for each in site.registry or () if isinstance(each, Coordinator) and not each.job.ended)
+
+
+def requests_have_the_right(simulation: CheckedRun) -> Iterator[str]:
+    """A job keeps its submitter through restarts and takeovers, and serves only those whom it is for."""
+    for coordinator in _served(simulation):
+        job, submitter, granted = coordinator.job.id, coordinator.job.rights.submitter, coordinator.job.rights.granted
+        if (first := simulation.submitters.setdefault(job, submitter)) != submitter:
+            yield f"job {job} of {first} has become {submitter}'s"
+        for_accounts = any(name.startswith("@members") for name in granted) if granted else "local@" in submitter
+        for user in coordinator.requests.users:
+            if not (
+                user.administrator or user.name in (submitter, *granted) or (for_accounts and "local@" in user.name)
+            ):
+                yield f"job {job} of {submitter} serves {user.name}"
+
+
+def evictions_follow_rank(simulation: CheckedRun) -> Iterator[str]:
+    """A job is evicted only for a higher priority, and in mid-answer only for a job that does not wait."""
+    for site in simulation.sites.values():
+        yield from site.wrongly_evicted
+
+
+def jobs_stay_where_they_may(simulation: CheckedRun) -> Iterator[str]:
+    """No worker is at an excluded site, and a ring's ends and a job's successors are where its text may go."""
+    for job in (each.job for each in _served(simulation)):
+        asked, origin = job.wanted, simulation.origins.setdefault(job.id, job.owner)
+        if job.plan is None or not (asked.sites or asked.exclude_sites or asked.pinned):
+            continue
+        holders = set(asked.sites or simulation.sites).difference(asked.exclude_sites)
+        readers = holders.intersection([origin] if asked.private else asked.trusted_sites or holders)
+        working = {each.site for each in simulation.floor.workers if job.id in each.job}
+        rings = job.plan.stages, *(each.stages for each in job.plan.replicas)
+        ends = {shard.site for ring in rings for stage in (ring[0], ring[-1]) for shard in stage.shards}
+        yield from (f"job {job.id} has weights at {site}" for site in sorted(working - holders))
+        yield from (f"job {job.id} has text at {site}" for site in sorted(ends.union(job.successors.sites) - readers))
+
+
 def workers_are_those_of_plans(simulation: CheckedRun) -> Iterator[str]:
     """The running workers are exactly those of the serving jobs' plans: one for each shard and each standby."""
     owned = [
@@ -465,6 +508,9 @@ ALWAYS: tuple[Check, ...] = (
     memory_is_bounded,
     owners_are_lost_before_they_are_succeeded,
     private_jobs_stay_private,
+    requests_have_the_right,
+    evictions_follow_rank,
+    jobs_stay_where_they_may,
     plans_use_living_sites,
     breaks_are_bounded,
     recoveries_have_a_reason,

@@ -38,6 +38,7 @@ from mesh.gossip.protocol.proof import IDENTITY
 from mesh.training.daemon.policy import Trainings
 from mesh.wire.v1 import identity_pb2_grpc
 from simulations.peers.dialer import VirtualDialer
+from simulations.peers.evictions import watch_evictions
 from simulations.peers.identities import CLUSTER, Identities
 from simulations.peers.lies import distort
 from simulations.peers.machine import SimulatedMachine
@@ -91,6 +92,8 @@ class SimulatedSite:
         self.faults: list[BaseException] = []
         #: Descriptions of the requests of old epochs that its peer obeyed.
         self.stale: list[str] = []
+        #: Descriptions of the jobs that its peer evicted against the rules.
+        self.wrongly_evicted: list[str] = []
         self._world = world
         self.memory_bytes = memory_bytes
         self._seeds = tuple(seeds)
@@ -234,6 +237,7 @@ class SimulatedSite:
                     token_hex=lambda count: random.Random.randbytes(chance, count).hex(),
                 )
             )
+            watch_evictions(control.registry, self.wrongly_evicted.append)
             gossip.publish(IDENTITY, identity.entry())
             control.introduce(self.disk.known)
             services = control.services(cast("Any", None), cast("Any", None))

@@ -16,16 +16,19 @@ from unittest import mock
 
 from seeds import PINNED
 
+from mesh.app import peer
 from mesh.daemon.host.hosted import HostedJobs
 from mesh.daemon.host.service import PeerService
 from mesh.daemon.host.supervisor import WorkerSupervisor
 from mesh.daemon.jobs.rights import Rights
 from mesh.daemon.network.view import MeshView
+from mesh.daemon.owner import registry
 from mesh.daemon.owner.deployment.live_epoch import LiveEpoch
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.requests import manager, streams
 from mesh.daemon.owner.requests.request import Request
+from mesh.daemon.owner.succession import order
 from mesh.daemon.services.any_job import AnyJob
 from mesh.gossip.membership.absent import Absentees
 from mesh.gossip.membership.verdicts import Verdicts
@@ -41,6 +44,7 @@ from mesh.worker.ring.scheduling.scheduler import Scheduler
 from simulations.peers.faults import Fault
 from simulations.peers.run import RunOutcome, Simulation
 from simulations.peers.scenario import of_seed
+from topology import Constraints
 
 #: Small enough that a seed takes about a second of processor time.
 SITES, FAULTY_S, SEEDS = 4, 40.0, 200
@@ -311,6 +315,33 @@ def every_job_is_open_to_members(patch):
     @patch(Rights, "is_for_members")
     def is_for_members(original, self, *, is_open):
         return True
+
+
+@bug("requests_have_the_right", **pinned(6, Fault("power", 12, 15, ("s0",))))
+def a_successor_takes_the_job_for_its_own_account(patch):
+    @patch(Registry, "resume")
+    def resume(original, self, *arguments):
+        job = original(self, *arguments)
+        job.rights.submitter = f"local@{job.owner}"
+        return job
+
+
+@bug("evictions_follow_rank", **pinned(6, Fault("worker", 20, 0, ("s1",))) | {"users": 3})
+def a_submitted_job_yields_like_a_model_that_nobody_holds(patch):
+    @patch(peer, "_entry")
+    def entry(original, *arguments):
+        return original(*arguments) | {"priority": -1}
+
+    @patch(registry, "outranks")
+    def outranks(original, *arguments):
+        return True
+
+
+@bug("jobs_stay_where_they_may", **pinned(6, Fault("worker", 9, 0, ("s1",))) | {"constraints": {"exclude_sites": "s2"}})
+def successors_ignore_the_constraints(patch):
+    @patch(order, "placement")
+    def placement(original, snapshot, asked):
+        return original(snapshot, Constraints())
 
 
 def main() -> int:

@@ -196,7 +196,7 @@ class CacheSizer:
                         since = now
                 if better is not None and better.context < plan.context and self.keeps_context:
                     continue
-                if better is not None and now - since >= self._steady_s(now) and self._is_idle():
+                if better is not None and now - since >= self._steady_s(now) and self._is_between_requests():
                     self._changes_s.append(now)
                     return better
 
@@ -225,7 +225,7 @@ class CacheSizer:
         worth = grows or (free_bytes.keys() >= own.spare_bytes.keys() and not fits(own, free_bytes))
         return explained(resized(plan, CacheSize.of(best)), self._ring.wanted) if worth else None
 
-    def _is_idle(self) -> bool:
+    def _is_between_requests(self) -> bool:
         return self._serving.ready and not (self.need.whole or self._serving.load > len(self._serving.live))
 
     def _steady_s(self, now: float) -> float:
