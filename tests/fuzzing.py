@@ -9,6 +9,7 @@ import time
 
 import msgpack
 import psutil
+from hypothesis import strategies as st
 
 #: What a decoder may need for so many inputs, in seconds of its thread, and keep of all that it is ever given.
 INPUTS, INPUTS_S, MEMORY_BYTES = 100, 0.5, 64 << 20
@@ -64,6 +65,19 @@ def spoilt(data, other, chance):
             return chance.randbytes(int(draw() * 1500))
         case _:
             return data[:at] + bytes([data[at] ^ 1 << int(draw() * 8)]) + data[at + 1 :]
+
+
+def nearly(*samples):
+    """A strategy for valid bytes with up to two replaced. Random bytes hardly ever get past a decoder's first check."""
+
+    def replaced(sample, changes):
+        data = bytearray(sample)
+        for at, byte in changes:
+            data[-1 - at % len(data)] = byte
+        return bytes(data)
+
+    changes = st.lists(st.tuples(st.integers(0, max(map(len, samples))), st.integers(0, 255)), max_size=2)
+    return st.builds(replaced, st.sampled_from(samples), changes)
 
 
 def refuses(decode, samples, errors, count):

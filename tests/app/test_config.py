@@ -178,7 +178,7 @@ def test_any_hostname_makes_a_valid_site(hostname: str) -> None:
     load({"site": default_site(hostname)}, {})
 
 
-@given(st.text(max_size=60))
+@given(st.text(max_size=60) | st.from_regex(r"([a-z0-9.-]{1,9}|\[::[0-9a-f]\]):[0-9]{1,5}", fullmatch=True))
 def test_any_text_is_an_address_or_refused(text: str) -> None:
     try:
         host, port = split_address(text)

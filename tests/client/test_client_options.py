@@ -84,9 +84,13 @@ _json = st.recursive(
     max_leaves=5,
 )
 _keys = st.sampled_from(["max_tokens", "temperature", "top_p", "top_k", "seed", "stop", "ignore_eos"]) | st.text()
+_numeric = st.dictionaries(st.sampled_from(["max_tokens", "temperature", "top_k", "seed"]), st.integers(-1, 9))
 
 
-@given(_json, st.dictionaries(_keys, _json, max_size=3))
+@given(
+    st.booleans().flatmap(lambda is_text: st.just("hello") if is_text else _json),
+    st.dictionaries(_keys, _json, max_size=3) | _numeric,
+)
 def test_anything_at_all_is_a_request_or_a_request_error(prompt, options):
     try:
         generate_request("j", prompt, options).SerializeToString()

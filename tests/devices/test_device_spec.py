@@ -76,7 +76,10 @@ def test_a_spec_survives_being_written_and_read(spec: DeviceSpec) -> None:
     assert parse_spec(str(spec)) == spec
 
 
-@given(st.text(max_size=60))
+@given(
+    st.text(max_size=60)
+    | st.from_regex(r"(cpu|cuda:[0-9])(,threads=-?[0-9])?(,memory=[0-9.]{1,3}[GM]iB)?", fullmatch=True)
+)
 def test_any_text_is_read_or_refused(text: str) -> None:
     try:
         parse_spec(text)

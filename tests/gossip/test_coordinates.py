@@ -5,6 +5,7 @@ import random
 
 import numpy as np
 import pytest
+from fuzzing import nearly
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -168,7 +169,11 @@ def test_whatever_is_heard_the_own_coordinate_is_sound(heard):
         assert 0.0 <= estimate_s(own, coordinate) <= MAX_RTT_S
 
 
-@given(st.binary(min_size=PACKED_BYTES, max_size=PACKED_BYTES) | st.binary(max_size=60))
+@given(
+    st.binary(min_size=PACKED_BYTES, max_size=PACKED_BYTES)
+    | st.binary(max_size=60)
+    | nearly(Coordinate((0.1,) * DIMENSIONS, 0.01, 0.5).pack())
+)
 def test_bytes_are_a_sound_coordinate_or_refused(data):
     try:
         coordinate = Coordinate.unpack(data)

@@ -6,6 +6,7 @@ import random
 
 import msgpack
 import pytest
+from fuzzing import nearly
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -81,7 +82,7 @@ def test_values_come_back_as_they_were(document):
 
 
 @settings(deadline=None)
-@given(st.binary(max_size=200))
+@given(st.binary(max_size=200) | nearly(pack_value({"n": 300, "key": bytes(9)})))
 def test_random_bytes_are_a_value_or_a_value_error(data):
     try:
         assert isinstance(unpack_value(data), dict)

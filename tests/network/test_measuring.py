@@ -1,14 +1,12 @@
 """A site measures seldom, one link at a time, never while it is busy, and always comes to an end."""
 
 import sys
-from contextlib import asynccontextmanager, nullcontext, suppress
+from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from unittest import mock
 
 import pytest
 import trio
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
 from mesh.common.codec import Malformed, convert
 from mesh.daemon.network.measuring import CHOICE_AGE_S, LinkMeasurer, best_of
@@ -18,13 +16,6 @@ from mesh.gossip.links import NEAR_S, LinkPublisher, LinkReport, read
 from mesh.gossip.protocol.rtt import Rtt
 from transport.links.requests import Figures, ListenForProbe, ProbeReport
 from transport.place import LOOPBACK
-
-json = st.recursive(
-    st.none() | st.booleans() | st.floats() | st.integers() | st.text(max_size=5),
-    lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=5), inner, max_size=4),
-    max_leaves=10,
-)
-entry = st.fixed_dictionaries({"rtt_s": json, "size_bytes": json, "seconds": json})
 
 
 class FakeGossip:
@@ -62,13 +53,15 @@ def measuring(gossip, answerer=None, site="a", **settings):
     return LinkMeasurer(site, gossip, answerer or (lambda site: nobody), **{**values, **settings})
 
 
-@given(st.dictionaries(st.sampled_from(["tcp", "ucx", "x"]), entry | json, max_size=3) | json)
-@settings(max_examples=50)
-def test_figures_of_another_process_are_held_to_bounds(document):
-    with suppress(Malformed):
-        for one in convert({"figures": document}, ProbeReport).figures.values():
-            assert 0 < one.rtt_s <= 60
-            assert one.size_bytes >= 0 and 0 <= one.seconds <= 60
+@pytest.mark.parametrize(
+    ("field", "beyond"), [("rtt_s", [0, 60.1]), ("size_bytes", [-1, 0.5]), ("seconds", [-0.1, 60.1])]
+)
+def test_figures_of_another_process_are_held_to_bounds(field, beyond):
+    valid = {"rtt_s": 60, "size_bytes": 0, "seconds": 60}
+    assert convert({"figures": {"tcp": valid}}, ProbeReport).figures == {"tcp": Figures(60, 0, 60)}
+    for value in (*beyond, float("nan"), None, True, "1", [], {}):
+        with pytest.raises(Malformed):
+            convert({"figures": {"tcp": {**valid, field: value}}}, ProbeReport)
 
 
 def test_ucx_is_best_unless_it_takes_clearly_longer_for_a_token():

@@ -6,6 +6,7 @@ import pickle
 
 import msgpack
 import pytest
+from fuzzing import nearly
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -137,6 +138,13 @@ plain = st.recursive(
     lambda inner: st.lists(inner, max_size=5) | st.dictionaries(st.binary(max_size=33) | st.text(), inner, max_size=3),
     max_leaves=20,
 )
+outcomes = st.tuples(
+    st.integers(0, 9),
+    st.sampled_from([each.value for each in TaskEnd]),
+    st.binary(),
+    st.integers(-1, 99),
+    st.floats(-1, 99),
+)
 
 
 def test_a_batch_is_read_as_it_was_packed():
@@ -144,7 +152,7 @@ def test_a_batch_is_read_as_it_was_packed():
     assert read_batch(pack(batch)) == batch
 
 
-@given(st.integers(0, 8), plain)
+@given(st.integers(0, 8), plain | st.sampled_from([0, 1, "g", b"g" * 32, []]))
 def test_a_task_with_anything_in_one_field_is_read_or_refused(field, value):
     fields = list(TASK)
     fields[field] = value
@@ -154,7 +162,7 @@ def test_a_task_with_anything_in_one_field_is_read_or_refused(field, value):
         pass
 
 
-@given(st.binary() | plain.map(msgpack.packb))
+@given(st.binary() | plain.map(msgpack.packb) | nearly(msgpack.packb([[TASK], {}, [], []])))
 def test_any_bytes_are_a_batch_or_refused(data):
     try:
         assert isinstance(read_batch(data), TaskBatch)
@@ -162,7 +170,7 @@ def test_any_bytes_are_a_batch_or_refused(data):
         assert "cannot be read" in str(error)
 
 
-@given(st.lists(st.lists(plain, max_size=7), max_size=3) | plain)
+@given(st.lists(st.lists(plain, max_size=7), max_size=3) | plain | st.lists(outcomes, min_size=1, max_size=2))
 def test_what_a_process_tells_is_sound_or_refused(message):
     """A task can write it itself."""
     try:

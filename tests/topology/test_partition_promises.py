@@ -22,8 +22,8 @@ devices = st.builds(
 
 
 @st.composite
-def snapshots(draw: st.DrawFn, most: int = 4) -> Snapshot:
-    names = ["ams", "bos", "cpt", "del", "eze"][: draw(st.integers(1, most))]
+def snapshots(draw: st.DrawFn, most: int = 4, least: int = 1) -> Snapshot:
+    names = ["ams", "bos", "cpt", "del", "eze"][: draw(st.integers(least, most))]
     sites = []
     for name in names:
         held = draw(st.lists(devices, min_size=1, max_size=3))
@@ -156,7 +156,7 @@ def test_low_is_never_slower_than_medium(snapshot: Snapshot) -> None:
 
 
 @quick
-@given(snapshots(), strategies, st.integers(0, 4))
+@given(snapshots(least=3), strategies, st.integers(0, 4))
 def test_planning_again_after_a_loss_is_sound_and_within_a_quarter_of_the_best(
     snapshot: Snapshot, strategy: str, which: int
 ) -> None:

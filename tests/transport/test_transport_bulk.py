@@ -113,7 +113,12 @@ def test_parts_are_opened_in_the_message_that_they_are_of(key, size):
 
 
 @settings(max_examples=40)
-@given(st.lists(st.tuples(st.integers(0, 255), st.integers(0, 2**40), st.integers(0, 2**62), st.binary(max_size=50))))
+@given(
+    st.lists(
+        st.tuples(st.integers(0, 255), st.integers(0, 2**40), st.integers(0, 2**62), st.binary(max_size=50))
+        | st.tuples(st.just(1), st.sampled_from([0, 4, 8]), st.just(12), st.just(b"four"))
+    )
+)
 def test_pieces_that_no_honest_sender_sends_are_a_frame_error(pieces):
     incoming = Reassembler()
     filled = size = 0

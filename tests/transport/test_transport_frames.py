@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
+from fuzzing import nearly
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -105,10 +106,10 @@ def test_random_bytes_are_a_frame_error_and_nothing_worse(key, data):
         FrameReader(key).read(memoryview(data))
 
 
-@given(keys, st.binary(min_size=HEADER_BYTES, max_size=120))
-def test_a_plausible_beginning_does_not_help_random_bytes(key, data):
+@given(keys, st.data())
+def test_a_plausible_beginning_does_not_help_random_bytes(key, drawn):
     genuine = bytes(joined(FrameWriter(key).write(1, b"meta", b"payload", 0)))
-    forged = genuine[:4] + data[4:]
+    forged = genuine[:4] + drawn.draw(st.binary(min_size=HEADER_BYTES, max_size=120) | nearly(genuine))[4:]
     if forged != genuine:
         try:
             FrameReader(key).read(memoryview(forged))

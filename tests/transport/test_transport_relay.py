@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
+from fuzzing import nearly
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from transport_harness import until
@@ -225,7 +226,7 @@ def test_no_more_passes_than_the_rate_allows(script, bytes_per_s):
         assert passed <= bytes_per_s * (now + 0.1) * 1.001 + 1
 
 
-@given(st.binary(max_size=60))
+@given(st.binary(max_size=60) | nearly(b"c" * 40 + b"localhost"))
 @settings(max_examples=50)
 def test_what_is_no_address_is_refused(data):
     for address in (data, b"tcp1" + data):

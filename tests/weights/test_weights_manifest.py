@@ -188,13 +188,17 @@ def test_a_manifest_survives_its_encoding_and_is_refused_under_another_root():
 
 names = st.sampled_from(["w", "../w", "/etc/passwd", "", ".hidden", "a/b", 7, None])
 numbers = st.sampled_from([0, 1, 5, -1, BLOCK_BYTES, 1 << 62, 1.5, None, "3"])
+hostile = {"name": names, "digests": st.sampled_from([b"", b"d" * 32, b"d" * 33, None])}
+hostile |= dict.fromkeys(("size", "head", "at"), numbers)
 
 
 @settings(max_examples=50, deadline=None)
-@given(name=names, size=numbers, head=numbers, digests=st.sampled_from([b"", b"d" * 32, b"d" * 33, None]), at=numbers)
-def test_a_hostile_manifest_is_refused_in_one_way(name, size, head, digests, at):
+@given(st.lists(st.one_of(st.tuples(st.just(key), values) for key, values in hostile.items()), max_size=2))
+def test_a_hostile_manifest_is_refused_in_one_way(changes):
     import hashlib
 
+    valid = {"name": "w", "size": 5, "head": 0, "digests": b"d" * 32, "at": 0}
+    name, size, head, digests, at = (valid | dict(changes)).values()
     document = [1, BLOCK_BYTES, [[name, size, head, digests]], [["t", 0, at, 1, 1]], 0, 0]
     data = msgpack.packb(document)
     try:

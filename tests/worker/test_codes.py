@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from fuzzing import nearly
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -92,7 +93,10 @@ def test_fewer_bytes_than_float32_travel(code):
 
 
 @settings(max_examples=50)
-@given(st.binary(max_size=400))
+@given(
+    st.binary(max_size=400)
+    | nearly(*(encode(torch.ones(2, 16), code).numpy().tobytes() for code in ("fp8", "int8", "int8-outliers")))
+)
 def test_bytes_that_no_encoder_wrote_are_refused_or_read_as_numbers(data):
     try:
         states = decode(torch.frombuffer(bytearray(data or b"\0"), dtype=torch.uint8), 2, 16)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgpack
 import pytest
+from fuzzing import nearly
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -87,7 +88,7 @@ def test_events_arrive_as_they_were_sent_however_the_pipe_cuts_them(sent, size):
     assert in_pieces(Decoder.events(), b"".join(encode(event) for event in sent), size) == sent
 
 
-@given(st.binary(max_size=60))
+@given(st.binary(max_size=60) | commands.flatmap(lambda command: nearly(encode(command)[4:])))
 def test_bytes_that_nobody_sends_are_a_protocol_error_or_wait_for_more(data):
     try:
         Decoder.commands().feed(len(data).to_bytes(4, "big") + data)
@@ -189,7 +190,15 @@ def test_a_step_out_of_bounds_is_refused(fields):
         StepFrame.decode(msgpack.packb(fields))
 
 
-@given(st.binary(max_size=40))
+@given(
+    st.binary(max_size=40)
+    | nearly(
+        StepFrame([BatchSlice(1, 5, 3, 3)]).encode(),
+        ResultFrame([SampledTokens(1, 2, [3, 4], "stop")], 0.5, 12.0).encode(),
+        EndFrame(7).encode(),
+        FailureFrame([7], "out of memory").encode(),
+    )
+)
 def test_frames_of_random_bytes_never_raise_anything_but_a_protocol_error(meta):
     for kind in (StepFrame, ResultFrame, EndFrame, FailureFrame):
         try:

@@ -5,6 +5,7 @@ import math
 
 import numpy as np
 import pytest
+from fuzzing import nearly
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -209,7 +210,7 @@ def test_options_travel_as_bytes(params):
     assert SamplingParams.unpack(params.pack()) == params
 
 
-@given(st.binary(max_size=99))
+@given(st.binary(max_size=99) | nearly(SamplingParams.parse({"temperature": 0.7, "top_p": 0.9, "seed": 2**40}).pack()))
 @example(b"\x81\x90\x01")  # an array as a key
 def test_any_bytes_are_options_or_refused(data):
     try:
