@@ -15,6 +15,7 @@ validation:
   omitted_files: warn
 markdown_extensions:
   - toc: {permalink: "#"}
+hooks: [scripts/source_links.py]
 plugins:
   - search
   - mkdocstrings:
