@@ -1,6 +1,7 @@
 """Real peers: a job with a long text gets a mirror by itself, which takes over, and yields to another job."""
 
 import itertools
+from contextlib import ExitStack
 
 import pytest
 
@@ -60,3 +61,35 @@ def test_the_successor_of_a_lost_owner_goes_on_with_the_mirror_of_its_stage(mirr
     assert job.plan.ring[mirror.stage] == mirror.site
     assert recovery["replayed"] < len(PROMPT) / 4
     assert stream.generation.token_ids == job.generate(PROMPT, **ANSWER).token_ids
+
+
+@pytest.mark.parametrize("shape", [{"shards": 2}, {"replicas": 2}], ids=["shards", "replica"])
+def test_a_mirror_takes_over_in_a_gguf_job_of_this_shape(model, shape):
+    sites = [SiteSpec(name, ("cpu,threads=1,memory=1GiB,flops=2e10,bandwidth=5e9",)) for name in "abcd"]
+    rings = shape.get("replicas", 1)
+    with Fleet([SiteSpec("hub", ("none",)), *sites], identities=True) as fleet, ExitStack() as stack:
+        wait_converged(fleet, "hub", TIMEOUT_S)
+        client = stack.enter_context(mesh.connect(fleet.address("hub")))
+        job = client.submit(f"{model}.Q4_1.gguf", "auto", {"stages": 1, "context": 2048, "draft": "off", **shape})
+        job.wait(TIMEOUT_S)
+        prompts = [PROMPT[first : first + 600] for first in range(rings)]
+        streams = []
+        for prompt in prompts:
+            streams.append(stack.enter_context(job.stream(prompt, idle_timeout_s=TIMEOUT_S, **ANSWER)))
+            next(streams[-1])
+        next(token for token in streams[-1] if len(job.refresh().standing_by) == rings)
+        mirrors = job.refresh().standing_by
+        list(itertools.islice(streams[-1], 300))  # on a busy core, a mirror counts as ready before it has caught up
+
+        def shards():
+            plan = job.refresh().plan
+            return (plan.replicas or [plan])[0].stages[0].shards
+
+        fleet.kill(shards()[-1].site)
+        next(token for token in streams[-1] if shards()[0].key in mirrors)
+        assert len(list(itertools.islice(streams[-1], 50))) == 50
+        assert len(shards()) == 1
+        if rings == 1:
+            assert job.refresh().recoveries[0]["replayed"] < len(prompts[0]) / 4
+        else:
+            assert job.refresh().epoch == 1
