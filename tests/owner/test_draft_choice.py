@@ -206,7 +206,11 @@ async def test_a_job_whose_quota_holds_only_the_model_runs_without_drafts(tmp_pa
         if plan.model.drafting is not None or plan.model.head is not None:
             raise QuotaExceeded("no room")
 
-    async with far_job(tmp_path, {"small": (100 * MB, "c")}, model=model, admit=admit) as (_, _, running):
+    async with far_job(tmp_path, {"small": (100 * MB, "c")}, model=model, admit=admit, quota_left=lambda: 0) as (
+        _,
+        _,
+        running,
+    ):
         await trio.sleep(100)
         assert not running.job.draft_name and running.job.plan.model.head is None and running.job.counter == 1
 

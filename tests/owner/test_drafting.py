@@ -28,7 +28,7 @@ async def drafted(info, tokenizer, path=""):
         assert model == "small"
         return small
 
-    return await with_draft(info, {"draft": "small"}, inspector, helpers_here())
+    return await with_draft(info, "small", inspector, helpers_here())
 
 
 async def test_one_with_another_tokenizer_is_refused_in_one_line(info, tmp_path):
@@ -58,7 +58,7 @@ async def test_its_weights_and_caches_count_at_the_first_stage_alone(info, tmp_p
 
 async def test_without_one_nothing_else_is_looked_at(info):
     for constraints in ({}, {"draft": "auto"}, {"draft": "off"}):
-        assert await with_draft(info, constraints, None, None) is info
+        assert await with_draft(info, Constraints.parse(constraints).draft_model, None, None) is info
     assert planned(info, Constraints(), 0.8) == SPEC
 
 

@@ -46,13 +46,13 @@ def inspector(*infos):
 
 @pytest.mark.parametrize("taps", [(), (2, 4, 8)])
 async def test_a_named_head_takes_the_place_of_a_draft_model(files, taps):
-    found = await with_draft(files("m"), {"draft": "/secret/h"}, inspector(files("h", taps=taps)), helpers_here())
+    found = await with_draft(files("m"), "/secret/h", inspector(files("h", taps=taps)), helpers_here())
     assert found.draft is None
     assert (found.spec.head.name, found.spec.head.content, found.spec.head.taps) == ("h", "of h", taps)
 
 
 async def test_a_successor_or_a_replica_keeps_the_named_head_without_opening_its_file(files):
-    named = {"draft": "/secret/h"}
+    named = "/secret/h"
     first = await with_draft(files("m"), named, inspector(files("h", taps=(2,))), helpers_here())
     assert await with_draft(first, named, inspector(), helpers_here()) is first
 
@@ -71,7 +71,7 @@ async def test_a_successor_or_a_replica_keeps_the_named_head_without_opening_its
 )
 async def test_a_named_head_that_does_not_fit_is_refused_in_one_line(files, model, head, said):
     with pytest.raises(ModelError, match=f"^the draft head h does not fit m: {said}[^\n]*$"):
-        await with_draft(files("m", **model), {"draft": "h"}, inspector(files("h", **head)), helpers_here())
+        await with_draft(files("m", **model), "h", inspector(files("h", **head)), helpers_here())
 
 
 async def test_the_first_head_beside_a_model_that_fits_is_taken_and_else_the_plan_can_say_why(files):

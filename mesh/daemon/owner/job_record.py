@@ -22,7 +22,7 @@ from mesh.daemon.owner.workload_job import WorkloadJob
 from mesh.gossip.config import MAX_COUNTER
 from mesh.protocol.job_states import JobState
 from mesh.weights.locate import shown
-from topology import Constraints, Plan
+from topology import Plan
 from topology.model import ModelSpec
 
 #: The maximum memory of one device, the same bound as in gossip.
@@ -175,7 +175,7 @@ def read_info(document: InfoDocument) -> ModelInfo:
 
 def check_job(job: OwnedJob) -> None:
     """Raise ValueError if a received job has out-of-bounds values, before this site plans by it and publishes it."""
-    Constraints.parse(job.constraints)
+    _ = job.wanted
     if len(job.names) > MAX_NAMES or any(len(name) > NAME_CHARACTERS for name in job.names):
         raise ValueError("a job with more names, or longer ones, than it can have")
     if not (0 <= job.counter < MAX_COUNTER and all(0 <= size <= MAX_BYTES for size in job.held_bytes.values())):

@@ -288,8 +288,8 @@ class Registry:
             raise PlanError(f"only {', '.join(sorted(holders))} has {shown(model)}, and sleeps: a submission wakes it")
         job = self._job(User(""), model, strategy, constraints)
         planning = self._coordinate(job, self._inspector, served=self.metrics.look(shown(model))).planning
-        info = await open_with_adapters(model, constraints, self._inspector, self._drafters)
-        info = await with_draft(info, constraints, self._inspector, self._helpers)
+        info = await open_with_adapters(model, job.wanted.adapters, self._inspector, self._drafters)
+        info = await with_draft(info, job.wanted.draft_model, self._inspector, self._helpers)
         async with self.plan_limiter.place():
             try:
                 return (await planning.drafted(info, await planning.plan(info)))[1]

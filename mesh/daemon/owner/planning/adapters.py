@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from mesh.daemon.host.weights.contents import WeightsOffer
 from mesh.daemon.jobs.drafts import Drafters
@@ -17,7 +17,6 @@ from mesh.models.families import is_encoder
 from mesh.models.files import read_config
 from mesh.names.forms import name_key
 from mesh.weights.locate import root_of, shown
-from topology import Constraints
 from topology.model import GGML, MAX_ADAPTERS, AdapterSpec
 
 logger = logging.getLogger(__name__)
@@ -27,17 +26,17 @@ _MAX_TRIED: Final = 4
 
 
 async def open_with_adapters(
-    model: str, constraints: Mapping[str, Any], inspector: Inspector, drafters: Drafters | None
+    model: str, adapters: Sequence[str], inspector: Inspector, drafters: Drafters | None
 ) -> ModelInfo:
     """Inspect a job's model and its adapters. If `model` is an adapter, the result is its base. Raises ModelError."""
     info = await inspector(model)
-    if info.spec.adapters and not info.spec.only_adapter:  # from another ring, or a former owner
+    if info.spec.adapters and not info.spec.only_adapter:  # from a former owner
         return info
     found = []
     if info.spec.only_adapter:
         adapter, (base, info) = info, await _base_of(info, _name(model, info), inspector, drafters)
         found.append(replace(_fitting(info, adapter, model), base=base, is_default=True))
-    found += [_fitting(info, await inspector(name), name) for name in Constraints.parse(constraints).adapters]
+    found += [_fitting(info, await inspector(name), name) for name in adapters]
     if len({name_key(each.name) for each in found}) < len(found) or len(found) > MAX_ADAPTERS:
         raise ModelError(f"a job has at most {MAX_ADAPTERS} adapters, whose names differ")
     return replace(info, spec=info.spec.with_adapters(found)) if found else info

@@ -245,7 +245,7 @@ class DraftChoice:
         assert self._drafters is not None, "candidates come from it"
         try:
             name = await self._drafters.located(candidate)
-            found = await with_draft(info, {"draft": name}, self._inspector, self._helpers)
+            found = await with_draft(info, name, self._inspector, self._helpers)
             if found.draft is None:
                 self.refuse(candidate.name)
                 return info, plain, "it is a draft head; name it as the draft"

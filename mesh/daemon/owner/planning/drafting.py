@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from mesh.daemon.jobs.model import Inspector, ModelInfo
 from mesh.daemon.owner.helpers import Helpers
@@ -32,16 +32,13 @@ _ASSUMED_DRAFTS: Final = 10
 _UNOPENED: Final = "does not draft: the owner's site cannot open it"
 
 
-async def with_draft(
-    info: ModelInfo, constraints: Mapping[str, Any], inspector: Inspector, helpers: Helpers
-) -> ModelInfo:
-    """Add the draft model or head that the constraints name, if any, unless `info` already has it from another ring.
+async def with_draft(info: ModelInfo, name: str, inspector: Inspector, helpers: Helpers) -> ModelInfo:
+    """Add the draft model or head of this name, if any, unless `info` already has it from a former owner.
 
     Raises ModelError if that does not exist or does not fit, or if `info` is itself a head.
     """
     if info.spec.only_head:
         raise ModelError(f"{info.spec.name}: {info.spec.no_ggml}; run that model, and name this file as its draft")
-    name = Constraints.parse(constraints).draft_model
     if not _lacks(info, name):
         return info
     draft = await inspector(name)

@@ -125,10 +125,10 @@ class MainRing(RingRunner):
             if self.job.state == JobState.FETCHING:
                 self.job.set_progress(JobProgress())
                 self._transition(JobState.PLANNING)
-        info = await open_with_adapters(self.job.model, self.job.constraints, self._inspector, self._drafters)
+        info = await open_with_adapters(self.job.model, self.job.wanted.adapters, self._inspector, self._drafters)
         info = await with_roots(info, self._view)
         try:
-            self.info = await with_draft(info, self.job.constraints, self._inspector, self._helpers)
+            self.info = await with_draft(info, self.job.wanted.draft_model, self._inspector, self._helpers)
         except MeshError as error:
             if not (has_served or self.serving.inherited):  # a new job
                 raise
