@@ -55,6 +55,7 @@ def test_a_guest_is_served_and_counted_and_a_home_keeps_its_hours_through_a_rest
         for wrong in ("../x", "0.0.0.0", "127.0.0.1:0", fleet.address("kim")):
             run("hub", "guest", "add", "sam", "--address", wrong, code=2)
         pasted = run("hub", "guest", "add", "sam", "--address", address)
+        assert "mesh-guest" in run("hub", "token", "list", "--json")
         answer = ask_as_guest()
         expected = [answer[key] for key in counts]
         until(lambda: used("hub") == used("kim") == expected)

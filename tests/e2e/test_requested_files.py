@@ -145,7 +145,7 @@ def test_the_context_follows_the_prompt_and_num_ctx_as_far_as_there_is_room(flee
 def test_a_model_that_has_evicted_another_takes_the_same_long_prompt(fleet):
     for name in "aba":
         assert ask(fleet, name, "laptop", "x" * 2970, num_ctx=4096) == name
-        assert loaded(fleet, "laptop").keys() == {name}
+        until(lambda name=name: loaded(fleet, "laptop").keys() == {name})
 
 
 def test_keep_alive_0_unloads_a_pinned_model(fleet):

@@ -1,17 +1,22 @@
 """Requests alone decide where a held GGUF file runs: split where it must be, and twice while requests queue."""
 
+import itertools
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 
 import httpx
 import pytest
+import tiny_files
 import vulkan
 from drills import MODEL
-from friends import Friends, until
+from friends import WAIT_S, Friends, until
 
 import mesh
-from simulations.processes import SiteSpec
+from mesh.client.admin import Admin
+from mesh.wire.v1.identity_pb2 import Quota
+from simulations.processes import Fleet, SiteSpec, wait_converged
 
 DEVICE = "cpu,threads=1,memory=140MiB,flops=50e9,bandwidth=10e9"
 LARGE = MODEL.with_name(f"{MODEL.name}.Q4_1.gguf")
@@ -79,3 +84,33 @@ def test_a_request_splits_a_model_that_no_site_holds(fleet):
     assert "Paris" in complete(fleet, "lee", LARGE.name, "The capital of France is")
     with mesh.connect(fleet.address("lee")) as lee:
         assert job_of(lee, LARGE.name).plan.sites == ("kim", "lee")
+
+
+@pytest.mark.long
+def test_a_queue_of_a_guest_evicts_no_idle_model_and_that_of_a_member_does(tmp_path):
+    def crowd(client):
+        job, prompts = client.job(one.id), [f"{next(numbers):04}" * 200 for _ in range(12)]
+        return list(pool.map(partial(job.generate, max_tokens=1), prompts))
+
+    def refusals():
+        return fleet.log("kim").count("no place for a replica")
+
+    for name, context in (("one", 4096), ("two", 8192)):
+        tiny_files.decoder(tmp_path / f"{name}.gguf", changes={"context_length": context})
+    sites, numbers = (
+        [SiteSpec(name, (DEVICE.replace("140MiB", "12MiB"),)) for name in ("kim", "lee")],
+        itertools.count(),
+    )
+    settings = {"download_drafts": False, "probes": False, "models": str(tmp_path)}
+    with Fleet(sites, http=True, identities=True, settings=settings) as fleet, ThreadPoolExecutor(12) as pool:
+        wait_converged(fleet, "kim", WAIT_S)
+        with Admin(address := fleet.address("kim")) as admin:
+            token = admin.create_token("sam", "submit", 3600, Quota(memory_bytes=1))
+        with mesh.connect(address) as kim, mesh.connect(address, token=token) as sam:
+            for name in ("two", "one"):
+                complete(fleet, "kim", name, "hi")
+            one, two = kim.job("one"), kim.job("two")
+            one.grant("sam")
+            until(lambda: crowd(sam) and refusals() >= 4)  # with their growing pauses, they outlast the idle time
+            assert two.refresh().state == "ready"
+            until(lambda: crowd(kim) and two.refresh().state == "cancelled")
