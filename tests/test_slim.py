@@ -20,7 +20,7 @@ from mesh.errors import ModelError
 from mesh.names.catalog import catalog
 from mesh.names.listing import listing
 from mesh.names.quantised import with_site
-from mesh.names.resolver import NameResolver
+from mesh.names.rules import ModelIndex
 from mesh.processes.libraries import EXIT_NEEDS_PYTORCH, NO_PYTORCH, install_pytorch, needs_pytorch
 from simulations.drills import ground
 from topology import Device, Site, Snapshot
@@ -108,7 +108,7 @@ def test_the_help_and_the_list_suggest_only_what_runs_without_pytorch():
     assert examples and {"smollm2:135m", "smollm3:3b-q4_k_m"} <= set(offered)
     needing = {entry.model for entry in catalog() if entry.pytorch}
     assert "openai-community/gpt2" in needing
-    assert [name for name in examples + offered if NameResolver().resolve(name) in needing] == []
+    assert [name for name in examples + offered if ModelIndex().resolve(name) in needing] == []
 
 
 def test_the_doctor_says_how_to_add_pytorch(tmp_path, monkeypatch):

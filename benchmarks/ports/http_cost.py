@@ -32,13 +32,13 @@ from mesh.daemon.http.middleware import AuthMiddleware
 from mesh.daemon.http.openai import OpenAI
 from mesh.daemon.http.server import serve
 from mesh.daemon.owner.requests.manager import HEARTBEAT_S
-from mesh.daemon.services.any_job import JobLocation
 from mesh.daemon.services.open_calls import OpenCalls
 from mesh.daemon.services.slots import Slots
 from mesh.daemon.trust.guard import Caller, Guard
 from mesh.errors import NotAllowed
 from mesh.frontend.bodies import read
 from mesh.frontend.calls import ParsedBody
+from mesh.names.entries import JobLocation
 from mesh.protocol.modelfile import Modelfile
 from mesh.wire.v1 import mesh_pb2
 

@@ -74,17 +74,14 @@ async def open_http(
         download=HubFetch(None),
     )
 
-    async def listed_as(model: str, caller: Caller) -> str:
-        return await directory.listed_as(model, user_of(caller, config.site))
-
     async def modelfile_of(model: str, caller: Caller, job: str) -> Modelfile | None:
         return await directory.modelfiles.of(model, user_of(caller, config.site), job)
 
     common = jobs, control.helpers.read, on_demand, tracer(config.site)
     apis: list[ApiHandlers] = [
-        api(*common, listed_as=listed_as, modelfile_of=modelfile_of) for api in (OpenAI, Anthropic, PoolingApi)
+        api(*common, route_of=service.route, modelfile_of=modelfile_of) for api in (OpenAI, Anthropic, PoolingApi)
     ]
-    apis.append(Ollama(*common, listed_as=listed_as, modelfile_of=modelfile_of, library=library))
+    apis.append(Ollama(*common, route_of=service.route, modelfile_of=modelfile_of, library=library))
     app = build_app(control.peer, [*(route for api in apis for route in api.routes(auth)), *page.routes(auth)])
     certificate = _certificate(config, base.cluster)
     first, otherwise = (DEFAULT_HTTP, "127.0.0.1:0") if config.http == AUTO else (config.http, "")

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from mesh.client.job_names import jobs_called, listed_model, name_keys, one_of
-from mesh.errors import JobCancelled, JobNotFound, MeshError, ModelError
-from mesh.names.forms import name_key
+from mesh.client.job_names import Lookup, one_of
+from mesh.errors import JobCancelled, MeshError
 from mesh.protocol.job_states import ENDED, JobState
 
 if TYPE_CHECKING:
@@ -24,7 +23,10 @@ def job_named(mesh: Mesh, name: str) -> Job:
     """
     from mesh.client.blocking import Job
 
-    return Job(mesh, one_of(name, jobs_named(mesh, name, mesh.jobs())))
+    lookup = look_up(mesh, name)
+    # What `mesh ps` lists can be stopped by that name, even if requests for the name go elsewhere.
+    listed = [] if "/" in name else [job for job in lookup.listed if job.state not in ENDED]
+    return Job(mesh, one_of(name, listed or lookup.called))
 
 
 def served_job(mesh: Mesh, name: str, called: Sequence[JobStatus]) -> Job:
@@ -39,47 +41,24 @@ def served_job(mesh: Mesh, name: str, called: Sequence[JobStatus]) -> Job:
 
 def job_to_ask(mesh: Mesh, name: str) -> Job:
     """Find a job as `served_job` does, or else by one of its adapters."""
-    jobs = mesh.jobs()
-    try:
-        return served_job(mesh, name, jobs_named(mesh, name, jobs))
-    except (JobNotFound, JobCancelled):
-        if (found := job_with_adapter(mesh, name, jobs)) is None:
-            raise
-        return found[0]
+    lookup = look_up(mesh, name)
+    adapted = job_with_adapter(mesh, lookup)
+    return adapted[0] if adapted else served_job(mesh, name, lookup.called)
 
 
-def job_with_adapter(mesh: Mesh, name: str, jobs: Iterable[JobStatus]) -> tuple[Job, SamplingOptions] | None:
-    """Find a job that this user may use and that has the adapter `name`, with the options that choose the adapter."""
+def job_with_adapter(mesh: Mesh, lookup: Lookup) -> tuple[Job, SamplingOptions] | None:
+    """For a name that only adapters have: a job with one that this user may use, and the options that choose it."""
     from mesh.client.blocking import Job
 
-    for status in jobs:
-        if status.state not in ENDED and name_key(name) in set(map(name_key, status.adapters)) - name_keys(status):
-            with suppress(MeshError):
-                (job := Job(mesh, status)).tokenize("?")
-                return job, {"lora": name}
+    for status in () if lookup.serving else lookup.adapted:
+        with suppress(MeshError):
+            (job := Job(mesh, status)).tokenize("?")
+            return job, {"lora": lookup.name}
     return None
 
 
-def jobs_named(mesh: Mesh, name: str, jobs: list[JobStatus]) -> list[JobStatus]:
-    """The job whose id is `name`, or else all jobs of that name or model. An empty `name` means the live jobs."""
-    if not name:
-        return [job for job in jobs if job.state not in ENDED]
-    return jobs and (jobs_called(name, jobs) or jobs_called(listed_as(mesh, name, jobs), jobs))
-
-
-def held_as(typed: str, held: Collection[str], aliases: Mapping[str, str]) -> str | None:
-    """The one of the `held` models that `typed` names, or None."""
-    if not held:
-        return None
-    from mesh.names.resolver import KnownModel, NameResolver
-
-    try:
-        name = NameResolver(aliases, held=[KnownModel(each, each) for each in held]).resolve(typed)
-    except ModelError:
-        return None
-    return next((each for each in held if name_key(each) == name_key(name)), None)
-
-
-def listed_as(mesh: Mesh, typed: str, jobs: Iterable[JobStatus]) -> str:
-    """Resolve `typed` (a short name, a URL or a path) to the model name under which its jobs are listed."""
-    return listed_model(typed, jobs, mesh.models())
+def look_up(mesh: Mesh, name: str) -> Lookup:
+    """As `Mesh.lookup`, but an empty `name` means all live jobs."""
+    if name:
+        return mesh.lookup(name)
+    return Lookup([job for job in mesh.jobs() if job.state not in ENDED], listed=[], adapted=[], name="", tie="")

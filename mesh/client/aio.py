@@ -127,11 +127,13 @@ class Mesh(ClientBase):
 
     async def job(self, job: str) -> Job:
         """Return a handle to the job with this id, name or model. Raises JobNotFound, or RequestError for several."""
-        from mesh.client.job_names import is_name, jobs_called, listed_model, one_of
+        from mesh.client.job_names import is_name, needs_models, one_of, read_lookup, request_for
 
-        if is_name(job) and (jobs := await self.jobs()):
-            called = jobs_called(job, jobs) or jobs_called(listed_model(job, jobs, await self._models()), jobs)
-            job = one_of(job, called).id if called else job
+        if is_name(job):
+            reply = await self._ask("Jobs", request := request_for(job), "jobs", PLAN_S)
+            models = await self._models() if needs_models(request.name, reply) else {}
+            if called := read_lookup(request.name, reply, models).called:
+                job = one_of(job, called).id
         return Job(self, await self._look(job))
 
     async def __aenter__(self) -> Self:

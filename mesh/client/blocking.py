@@ -37,6 +37,7 @@ from mesh.rpc.errors import silent
 from mesh.wire.v1 import mesh_pb2 as pb
 
 if TYPE_CHECKING:
+    from mesh.client.job_names import Lookup
     from mesh.rpc.channel import Connection
     from topology.constraints import Constraints
     from topology.plan import Plan
@@ -163,12 +164,18 @@ class Mesh(ClientBase):
 
     def job(self, job: str) -> Job:
         """Return a handle to the job with this id, name or model. Raises JobNotFound, or RequestError for several."""
-        from mesh.client.job_names import is_name, jobs_called, listed_model, one_of
+        from mesh.client.job_names import is_name, one_of
 
-        if is_name(job) and (jobs := self.jobs()):
-            called = jobs_called(job, jobs) or jobs_called(listed_model(job, jobs, self.models()), jobs)
-            job = one_of(job, called).id if called else job
+        if is_name(job) and (called := self.lookup(job).called):
+            job = one_of(job, called).id
         return Job(self, self._look(job))
+
+    def lookup(self, name: str) -> Lookup:
+        """Return the jobs that a name leads to at the peer, as it does for an HTTP request. Loads nothing."""
+        from mesh.client.job_names import needs_models, read_lookup, request_for
+
+        reply = self._ask("Jobs", request := request_for(name), "jobs", PLAN_S)
+        return read_lookup(request.name, reply, self.models() if needs_models(request.name, reply) else {})
 
     def describe(self, job: str) -> dict[str, Any]:
         """The job's plan, submitted settings and serving statistics: `{"plan", "strategy", "constraints", ...}`."""

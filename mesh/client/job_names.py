@@ -1,17 +1,20 @@
-"""Matches what a user calls a job against a peer's list of jobs, for both clients and the commands."""
+"""Asks a peer which jobs a name means, for both clients and the commands. `mesh.names.rules` decides."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple
 
-from mesh.errors import JobNotFound, ModelError, RequestError
-from mesh.names.forms import listed_name, name_key
+from mesh.client.spec import model_name
+from mesh.errors import JobNotFound, MeshError, RequestError
+from mesh.names.entries import JobLocation, KnownModel
+from mesh.names.forms import is_path
+from mesh.names.rules import ModelIndex, adapter_called, parse, preferred, tie
 from mesh.protocol.job_states import ENDED
-
-if TYPE_CHECKING:
-    from mesh.protocol.values import JobStatus
+from mesh.protocol.values import JobStatus
+from mesh.wire.v1 import mesh_pb2 as pb
 
 
 def is_name(job: str) -> bool:
@@ -19,21 +22,70 @@ def is_name(job: str) -> bool:
     return bool(job) and not re.fullmatch("[0-9a-f]{12}", job)
 
 
-def jobs_called(name: str, jobs: Sequence[JobStatus]) -> list[JobStatus]:
-    """The job whose id is `name`, or else all jobs of that name or model."""
-    return [job for job in jobs if job.id == name] or [job for job in jobs if name_key(name) in name_keys(job)]
+class Lookup(NamedTuple):
+    """What a name means among the jobs that a peer knows."""
+
+    #: The live jobs that answer requests for it, the preferred first.
+    serving: list[JobStatus]
+    #: The jobs that are listed under it, also trainings, ended jobs, and jobs of other content.
+    listed: list[JobStatus]
+    #: The live jobs that have it as an adapter.
+    adapted: list[JobStatus]
+    #: What it has resolved to. Without jobs, a request loads that model; empty if the name leads nowhere.
+    name: str
+    #: The refusal, if equally preferred jobs serve different models.
+    tie: str
+
+    @property
+    def called(self) -> list[JobStatus]:
+        """The jobs that the name may stand for: those that serve it, trainings, and those that have ended."""
+        return self.serving + [job for job in self.listed if job.workload or job.state in ENDED]
 
 
-def listed_model(typed: str, jobs: Iterable[JobStatus], models: Mapping[str, Any]) -> str:
-    """The model name under which the jobs of `typed` are listed. `models` is the reply of `Mesh.models`."""
-    from mesh.names.resolver import KnownModel, NameResolver
-    from mesh.weights.locate import shown
+def request_for(name: str) -> pb.JobsRequest:
+    """The request that lists a peer's jobs and looks `name` up. A path is made absolute."""
+    name = model_name(name) if "/" in name or is_path(name) else name
+    return pb.JobsRequest(name=name if name.isprintable() else "")
 
-    served = [KnownModel(job.model, job.model, job.names) for job in jobs if job.state not in ENDED]
-    try:
-        return listed_name(shown(NameResolver(models.get("aliases") or {}, served).resolve(typed)))
-    except ModelError:
-        return typed
+
+def needs_models(name: str, reply: pb.JobsReply) -> bool:
+    """Whether `read_lookup` needs the peer's aliases and models, because no job has the name as it is."""
+    lookup = read_lookup(name, reply, {})
+    return not (lookup.serving or lookup.adapted or any(job.workload or job.id == name for job in lookup.listed))
+
+
+def read_lookup(name: str, reply: pb.JobsReply, models: Mapping[str, Any]) -> Lookup:
+    """Read the reply to a request for `name`. `models` is the reply of `Mesh.models` if it `needs_models`."""
+    jobs = {job.job: JobStatus.from_wire(job) for job in reply.jobs}
+    located = {
+        job.id: JobLocation(
+            job.id,
+            (*job.names, job.model),
+            "",
+            job.state,
+            own=False,
+            mine=False,
+            usable=True,
+            adapters=tuple(job.adapters),
+        )
+        for job in jobs.values()
+    }
+    index = ModelIndex(
+        models.get("aliases") or {},
+        served=[KnownModel(job.model, job.model, job.names) for job in jobs.values() if job.state not in ENDED],
+        held=[KnownModel(each, each) for each in models.get("on_request", ())],
+        jobs=[located[job.id] for job in jobs.values() if not job.workload],
+        startable=models.get("on_request", ()),
+    )
+    ref, route = parse(name), reply.route
+    if name and not reply.HasField("route"):
+        with suppress(MeshError):
+            own = index.route(ref)
+            route = pb.NameRoute(name=own.name, jobs=[job.job for job in preferred(own)], tie=tie(own))
+    routed = [jobs[job] for job in route.jobs if job in jobs]
+    adapted = [job for job in routed if adapter_called(located[job.id], route.name)]
+    listed = [jobs[job.job] for job in index.listed(ref, list(located.values()), resolving=not routed)]
+    return Lookup([job for job in routed if job not in adapted], listed, adapted, route.name, route.tie)
 
 
 def one_of(name: str, called: Sequence[JobStatus]) -> JobStatus:
@@ -54,8 +106,3 @@ def one_of(name: str, called: Sequence[JobStatus]) -> JobStatus:
     if not name:
         raise JobNotFound("no model is served yet: start one with `mesh run MODEL`")
     raise JobNotFound(f"no job {name!r:.80} is known here: `mesh ps` lists all jobs, and `mesh run` loads a model")
-
-
-def name_keys(job: JobStatus) -> set[str]:
-    """The `name_key` of each name that a job answers to."""
-    return {name_key(each) for each in (*job.names, job.model, job.model.rstrip("/").rpartition("/")[2])}

@@ -80,6 +80,8 @@ def model_name(model: str | Path) -> str:
         raise RequestError(f"the model {text[:200]!r}: {getattr(error, 'strerror', None) or error}") from None
     if exists or text.startswith(("./", "../", "~")) or text in (".", ".."):
         return _absolute(path)
+    if text.startswith("hf.co/"):  # also how ollama's store names what it has pulled from there
+        return text
     with suppress(ModelError):  # the peer may know a mirror of the hub that this process does not
         text = without_url(text, os.environ.get("HF_ENDPOINT", ""))
     owner, *below = text.split("/")

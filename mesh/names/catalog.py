@@ -8,6 +8,10 @@ from functools import cache
 from importlib.resources import files
 from typing import NamedTuple
 
+from mesh.names.forms import last_part, words
+
+#: Words that mark a model as chat-tuned, or name its maker. Every model in the catalog is tuned.
+_IGNORED = frozenset({"instruct", "it", "chat", "hf", "meta"})
 #: Bytes per weight in bfloat16, and in llama.cpp's Q8_0 and Q4_K_M including their scales.
 FULL_BYTES, Q8_BYTES, Q4_BYTES = 2.0, 1.0625, 0.61
 #: The quantisations that nearly every repository has.
@@ -67,6 +71,25 @@ def catalog() -> tuple[CatalogEntry, ...]:
         )
         for model, entry in table.items()
     )
+
+
+def entry_called(name: str) -> CatalogEntry | None:
+    """The entry with this short name, or with a repository of this name; None if there is none."""
+    wanted = _untuned(name)
+    entries = [each for each in catalog() if wanted in map(_untuned, each.names)]
+    if not entries and not family_of(name)[1:]:  # `deepseek-r1` is a repository, and a family of smaller ones
+        entries = [each for each in catalog() if wanted == _untuned(last_part(each.model))]
+    return entries[0] if entries else None
+
+
+def family_of(name: str) -> list[str]:
+    """The short names in the catalog that begin with the words of `name`."""
+    wanted = words(name)
+    return [each.names[0] for each in catalog() if wanted and words(each.names[0])[: len(wanted)] == wanted]
+
+
+def _untuned(name: str) -> tuple[str, ...]:
+    return tuple(word for word in words(name) if word not in _IGNORED)
 
 
 def _gguf_repository(model: str, given: str) -> str:

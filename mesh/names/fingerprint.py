@@ -1,4 +1,4 @@
-"""Tells GGUF models of one name apart, also across sites, without hashing all their bytes.
+"""Tells models of one name apart, also across sites, without hashing all their bytes.
 
 A fingerprint only chooses among jobs. It proves nothing: weights that travel are verified by their root hash.
 """
@@ -21,37 +21,37 @@ _SAMPLE_BYTES: Final = 4096
 
 
 class Fingerprint(NamedTuple):
-    """Two hashes of a GGUF model's files. Both are empty where they are unknown."""
+    """Two hashes of a model's files. Both are empty where they are unknown."""
 
     #: Of their inodes and times: any change shows, but only this site can compare it.
     local: str = ""
     #: Of their sizes and samples of their bytes, so copies at two sites have the same.
     sampled: str = ""
 
+    def matches(self, other: Fingerprint) -> bool:
+        """Whether both are known and of the same content, by the stricter hash if both have it."""
+        return self == other if self.local and other.local else self.sampled == other.sampled != ""
+
 
 UNKNOWN: Final = Fingerprint()
 
 
-class LocalFile(NamedTuple):
-    """The GGUF model that a name means at this site now."""
-
-    #: The name under which the site offers it; empty if it does not.
-    listed: str
-    path: str
-    fingerprint: Fingerprint
-    #: Whether the name is a path, or ollama's name with its owner, and so can mean nothing else.
-    is_exact: bool
-
-
 def fingerprint(path: Path) -> Fingerprint:
-    """The fingerprint of a GGUF model; `UNKNOWN` for any other or unreadable path. Blocks on disk."""
+    """The fingerprint of a GGUF file or a checkpoint; `UNKNOWN` for any other or unreadable path. Blocks on disk."""
     try:
-        stats = {part: part.stat() for part in part_files(path) if part.is_file()} if is_gguf(path.name) else {}
+        stats = {part: part.stat() for part in _parts(path) if part.is_file()}
         versions = {part: (each.st_size, each.st_ino, each.st_mtime_ns) for part, each in stats.items()}
         parts = repr(list(versions.values())).encode(), b"".join(_sampled(part, *versions[part]) for part in versions)
     except (OSError, ValueError, ModelError):
         return UNKNOWN
     return Fingerprint(*(blake2b(each, digest_size=8).hexdigest() for each in parts)) if stats else UNKNOWN
+
+
+def _parts(path: Path) -> list[Path]:
+    if is_gguf(path.name):
+        return part_files(path)
+    tensors, config = sorted(path.glob("*.safetensors")), path / "config.json"
+    return [config, *tensors] if tensors and config.is_file() else []
 
 
 @lru_cache(maxsize=1024)

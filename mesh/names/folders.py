@@ -182,6 +182,15 @@ def _ollama_blobs(store: Path) -> Iterator[tuple[str, _Blob]]:
                         yield f"{name}{_PROJECTOR}", _Blob(store / "blobs" / f"sha256-{digest[1]}")
 
 
+def is_recreated(model: FoundModel) -> bool:
+    """Whether ollama's manifest of a model no longer names the blob that was found. Blocks on disk."""
+    try:
+        blob = Path(model.path).readlink().name.replace("-", ":")
+        return all(layer["digest"] != blob for layer in _layers(Path(model.manifest)))
+    except (OSError, ValueError, LookupError, TypeError, RecursionError):
+        return True
+
+
 def _layers(manifest: Path) -> Any:
     with manifest.open("rb") as file:
         return json.loads(file.read(_MAX_MANIFEST_BYTES))["layers"]

@@ -6,13 +6,12 @@ A hub name is `OWNER/NAME`, then optionally `:QUANTISATION` or `/FILE.gguf`, the
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
 from typing import Final
 from urllib.parse import parse_qs, unquote, urlsplit
 
 from mesh.errors import ModelError
-from mesh.models.gguf_names import QUANTISATION, is_gguf, quantisation_of, without_gguf
-from mesh.models.hub import REPOSITORY, HubName
+from mesh.models.gguf_names import QUANTISATION, is_gguf, without_gguf
+from mesh.models.hub import REPOSITORY
 
 _HUB_HOSTS: Final = ("huggingface.co", "www.huggingface.co", "hf.co", "www.hf.co")
 _OLLAMA_HOSTS: Final = ("ollama.com", "www.ollama.com", "registry.ollama.ai", "ollama.ai")
@@ -107,33 +106,6 @@ def listed_name(model: str) -> str:
 def name_key(name: str) -> str:
     """What is left of a name without letter case, `:latest` and `.gguf`, none of which tell models apart."""
     return without_gguf(name.casefold().removesuffix(LATEST))
-
-
-def meant(name: str, listed: Collection[str]) -> str | None:
-    """The one of the `listed` names that a resolved `name` stands for; None if there is none, or several."""
-    for is_same in (str.__eq__, lambda one, other: name_key(one) == name_key(other), _selects, may_mean):
-        if found := [each for each in listed if is_same(name, each)]:
-            return None if found[1:] else found[0]
-    return None
-
-
-def _selects(name: str, listed: str) -> bool:
-    """Whether `name` is the repository or the file of GGUF weights that are `listed` by their quantisation."""
-    one, other = HubName.parse(name), HubName.parse(listed)
-    if one is None or other is None or one.quantisation or not other.quantisation:
-        return False
-    quantisation = quantisation_of(one.file) if one.file else other.quantisation
-    return one._replace(file="", quantisation=quantisation).key == other.key
-
-
-def may_mean(name: str, held: str) -> bool:
-    """Whether `name` stands for the model `held`, ignoring case: the last parts agree, and the owners if both have one.
-
-    Fine-tunes and re-uploads often keep the last part of their base model's name.
-    """
-    name, held = name_key(name), name_key(held)
-    owners = {each.partition("/")[0] for each in (name, held) if repository_of(each)}
-    return last_part(name) == last_part(held) and len(owners) < 2
 
 
 def words(name: str) -> tuple[str, ...]:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 
 from mesh.models.hub import cache_folder
+from mesh.names.entries import KnownModel
 from mesh.names.hub_cache import cached_models
-from mesh.names.resolver import KnownModel, NameResolver
+from mesh.names.rules import ModelIndex
 
 
 def resolve_here(typed: str) -> str:
@@ -14,4 +15,4 @@ def resolve_here(typed: str) -> str:
     if os.path.exists(os.path.expanduser(typed)) or ("/" not in typed and typed.endswith(".json")):  # noqa: PTH110, PTH111
         return typed
     held = [KnownModel(model.name, model.name) for model in cached_models(cache_folder())]
-    return NameResolver(held=held, endpoint=os.environ.get("HF_ENDPOINT", "")).resolve(typed)
+    return ModelIndex(held=held, endpoint=os.environ.get("HF_ENDPOINT", "")).resolve(typed)

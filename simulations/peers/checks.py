@@ -29,14 +29,19 @@ from mesh.errors import (
 )
 from mesh.gossip.core import GossipCore
 from mesh.gossip.links import WHOLE_MATRIX
+from mesh.identity.users.tokens import LOCAL
+from mesh.names.folders import FoundModel
+from mesh.names.rules import ModelIndex, parse
+from mesh.protocol.job_states import JobState
 from simulations.clock import VirtualClock
 from simulations.peers.accounts import SiteAccount
 from simulations.peers.faults import CLOCKS
 from simulations.peers.peer import PeerWorld, SimulatedSite
 from simulations.peers.power import PowerSwitches
 from simulations.peers.scenario import Scenario
+from simulations.peers.stand_ins import fingerprint_at
 from simulations.peers.tasks import Tasks
-from simulations.peers.user import RequestOutcome, SimulatedUser
+from simulations.peers.user import MODEL_NAME, RequestOutcome, SimulatedUser
 from simulations.peers.virtual.network import PeerNetwork
 from simulations.peers.workers.floor import WorkerRegistry
 from simulations.peers.workers.serving import ServingLoop
@@ -457,6 +462,22 @@ def jobs_stay_where_they_may(simulation: CheckedRun) -> Iterator[str]:
         yield from (f"job {job.id} has text at {site}" for site in sorted(ends.union(job.successors.sites) - readers))
 
 
+def names_lead_to_their_content(simulation: CheckedRun) -> Iterator[str]:
+    """At every site, the name of its file leads to the ready jobs of that content, and to no other peer's namesake."""
+    owned = {each.job.id: each.job for site in simulation.sites.values() for each in site.registry or ()}
+    for site in simulation.sites.values():
+        if site.any_job is None:
+            continue
+        own, file = fingerprint_at(site.name), FoundModel(f"/{MODEL_NAME}", 0, is_blob=True)
+        jobs = [job for job in site.any_job.known(LOCAL) if job.state == JobState.READY and job.job in owned]
+        index = ModelIndex(files={MODEL_NAME: file}, fingerprints={file.path: own}, jobs=jobs, startable=[MODEL_NAME])
+        routed = {job.job for job in index.route(parse(MODEL_NAME)).jobs}
+        same = {job.job for job in jobs if owned[job.job].fingerprint.sampled == own.sampled}
+        submitted = {job.job for job in jobs if job.own and not job.gives_way}
+        if routed != (same or submitted):
+            yield f"at {site.name}, {MODEL_NAME} leads to the jobs {sorted(routed)}, but {sorted(same)} serve its file"
+
+
 def workers_are_those_of_plans(simulation: CheckedRun) -> Iterator[str]:
     """The running workers are exactly those of the serving jobs' plans: one for each shard and each standby."""
     owned = [
@@ -523,6 +544,7 @@ HEALED: tuple[Check, ...] = (
     sites_are_back,
     views_agree,
     one_owner_a_job,
+    names_lead_to_their_content,
     users_are_served,
     wanted_models_answer_everyone,
     workers_are_those_of_plans,

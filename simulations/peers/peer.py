@@ -28,6 +28,7 @@ from mesh.daemon.host.workers import WorkerPool
 from mesh.daemon.jobs.appointments import Appointments
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.power.sleep import Departure
+from mesh.daemon.services.any_job import AnyJob
 from mesh.daemon.services.audit import Audit
 from mesh.daemon.services.identity_service import IdentityServicer
 from mesh.daemon.trust.guard import Guard
@@ -83,6 +84,7 @@ class SimulatedSite:
         self.process: VirtualProcess | None = None
         self.peer: Peer | None = None
         self.registry: Registry | None = None
+        self.any_job: AnyJob | None = None
         self.starts = 0
         #: Further keys of its peer's configuration.
         self.settings: dict[str, Any] = {}
@@ -156,7 +158,7 @@ class SimulatedSite:
             self.process.call(distort, self.peer._gossip, factor)
 
     def _ended(self, error: BaseException | None) -> None:
-        self.peer = self.registry = None
+        self.peer = self.registry = self.any_job = None
         if isinstance(error, ConfigError | IdentityError):  # a refusal to start, not a crash
             self._world.network.note(f"{self.name}: {error}")
         elif error is not None and self.process is not None and self.process.alive:
@@ -166,7 +168,7 @@ class SimulatedSite:
         """Run the site's peer, and again whenever its machine has not stopped for a sleep, as `mesh.app.main` does."""
         failure = ""
         while (departure := await self._run_peer(failure)) is not None:
-            self.peer = self.registry = None
+            self.peer = self.registry = self.any_job = None
             failure = await stop_machine(departure, self.machine, partial(self._world.identities.wall_s, self.name))
             self.starts += 1
 
@@ -220,7 +222,7 @@ class SimulatedSite:
                     place=LOOPBACK,
                     backends=("tcp",),
                     call_helper=self._world.planner,
-                    inspect=inspect,
+                    inspect=partial(inspect, site=self.name),
                     serves=serves,
                     adopt=adopt,
                     refuses=self._refuses,
@@ -263,7 +265,7 @@ class SimulatedSite:
                 nursery.start_soon(switch.run, gossip)
             nursery.start_soon(cluster.run, gossip, control.view.remote)
             control.run_in(nursery, cast("DataDir", self.disk), CLUSTER)
-            self.peer, self.registry = control.peer, control.registry
+            self.peer, self.registry, self.any_job = control.peer, control.registry, control.any_job
             await trio.sleep(INSIDE_S)
             self.idle_tasks = process.tasks + 1  # the next line starts the task that waits for a departure
             departure = await serve_until_departure(control.peer, self._leave)

@@ -19,6 +19,7 @@ from mesh.frontend.calls import DecodeTokens, HelperRequest, OpenTokenizer, Prep
 from mesh.frontend.operations import HelperOperations
 from mesh.frontend.planning import FindMirrors, MakePlan, SpreadLayers
 from mesh.gossip.membership.absent import KnownSite
+from mesh.names.fingerprint import Fingerprint
 from mesh.protocol.prefixes import prefix_hashes
 from mesh.wire.v1 import mesh_pb2
 from topology.model import ModelSpec
@@ -153,15 +154,20 @@ async def at_once(work: Callable[[], None]) -> None:
     work()
 
 
-async def inspect(model: str) -> ModelInfo:
+def fingerprint_at(site: str) -> Fingerprint:
+    """The fingerprint of a site's file of the toy model. Sites have one of two files under that name."""
+    return Fingerprint(site, f"toy {sum(site.encode()) % 2}")
+
+
+async def inspect(model: str, site: str = "") -> ModelInfo:
     """Stand in for inspecting a model's files: return the toy model's description, whatever the name."""
     await trio.sleep(0.05)
-    return ModelInfo(MODEL, Path("toy"), frozenset(), model, content="toy")
+    return ModelInfo(MODEL, Path("toy"), frozenset(), model, content="toy", fingerprint=fingerprint_at(site))
 
 
 async def adopt(model: str, info: ModelInfo, offer: bytes) -> ModelInfo:
     """Return the toy model for a job that is taken over from another site."""
-    return await inspect(model)
+    return replace(await inspect(model), fingerprint=info.fingerprint)
 
 
 async def serves(model: str, job: Any) -> bool:

@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
@@ -199,6 +200,133 @@ def test_ollamas_names_for_one_blob_share_a_job_and_each_stops_it(fleet):
     assert ask(fleet, "team/helper:v1") == ask(fleet, "hf.co/makers/Tiny-GGUF:F32") == "j" and len(loaded(fleet)) == 1
     assert post(fleet, "hf.co/makers/Tiny-GGUF:F32", prompt="", keep_alive=0)["done_reason"] == "unload"
     assert not loaded(fleet)
+
+
+@pytest.fixture
+def command(fleet, capsys):
+    """Runs a command at a site. Returns its output, or its error if it fails."""
+
+    def run(*arguments, site="home"):
+        code = main([*map(str, arguments), "--peer", fleet.address(site)])
+        said = capsys.readouterr()
+        return (said.err if code else said.out).strip()
+
+    return run
+
+
+@pytest.fixture
+def answers(fleet, command):
+    """Asks for a name in every way, and returns the set of the answers."""
+
+    def ask_all(name, site="home"):
+        flags = (name, "hi", "--max-tokens", 1, "--temperature", 0)
+        texts = {command("generate", *flags, site=site), ask(fleet, name, site), command("run", *flags, site=site)}
+        with mesh.connect(fleet.address(site)) as client:
+            return texts | {client.job(str(name)).generate("hi", max_tokens=1, temperature=0).text}
+
+    return ask_all
+
+
+def test_a_path_and_a_listed_name_are_exact_in_python_and_in_commands(fleet, root, answers):
+    bobs = root / "home" / "bob/Law/same.gguf"
+    with mesh.connect(fleet.address("home")) as client:
+        client.submit(bobs).wait(WAIT_S)
+        assert not client.lookup(str(root / "home" / "ann/Poet/same.gguf")).serving
+    assert answers(bobs) == answers("bob/Law/same.gguf") == answers("bob-Law-same.gguf") == {"f"}
+    assert answers("same.gguf", "laptop") == {"e"}
+    assert all("error" in ask(fleet, name) for name in ("/nowhere/same.gguf", "eve/Law/same.gguf", "Law/same.gguf"))
+
+
+def test_each_site_gets_its_own_file_of_a_name(fleet, answers):
+    assert answers("own") == {"h"}
+    until(lambda: "own" in loaded(fleet, "laptop"))
+    assert (answers("own", "laptop"), answers("own")) == ({"i"}, {"h"})
+
+
+def test_listed_names_work_at_a_site_without_their_files(fleet, answers):
+    assert (answers("c++.gguf", "laptop"), answers("bob-Law-same.gguf", "laptop")) == ({"d"}, {"f"})
+    assert answers("team/helper:v1", "laptop") == {"j"}
+
+
+def test_a_replaced_file_answers_at_the_site_that_loaded_it_from_another(fleet, root, answers):
+    def replace_by(letter):
+        write(root / "next.gguf", letter).rename(root / "home" / "swap.gguf")
+        with mesh.connect(fleet.address("home")) as client:
+            client.models()  # or the scan would come within 30 s
+
+    replace_by("l")
+    until(lambda: ask(fleet, "swap", "laptop") == "l")
+    replace_by("m")
+    until(lambda: ask(fleet, "swap", "laptop") == "m")
+    until(lambda: "swap" in loaded(fleet))
+    assert answers("swap", "laptop") == {"m"} and ask(fleet, "swap") == "m"
+
+
+def test_a_submitted_job_keeps_its_content_and_its_name_goes_to_the_next_submission(fleet, root, answers):
+    path = write(root / "exports" / "tuned.gguf", "n")
+    with mesh.connect(fleet.address("home")) as client:
+        former = client.submit(path, constraints={"context": 512}).wait(WAIT_S)  # with no spare memory to give up
+        write(root / "next.gguf", "o").rename(path)
+        assert ask(fleet, "tuned") == "n"
+        client.submit(path).wait(WAIT_S)
+    assert answers("tuned") == answers(path) == {"o"} and answers(former.id) == {"n"}
+    until(lambda: ask(fleet, "tuned", "laptop") == "o")
+
+
+def test_a_file_that_is_overwritten_with_its_size_and_time_kept_gets_no_former_prefix(fleet, root):
+    def answer():
+        with mesh.connect(fleet.address("home")) as client:
+            job = client.submit(path).wait(WAIT_S)
+            generation = job.generate("x" * 700, max_tokens=1, temperature=0)
+            until(lambda: set(prefixes.glob("*/*")) - stored)
+            job.cancel()
+        return generation.text, generation.cached_tokens
+
+    path, prefixes = write(root / "exports" / "kept.gguf", "q"), fleet.data_dir("home") / "prefixes"
+    stored, before = set(prefixes.glob("*/*")), path.stat()
+    assert answer() == ("q", 0)
+    path.write_bytes(write(root / "next.gguf", "r").read_bytes())
+    os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+    assert answer() == ("r", 0)
+
+
+def test_a_model_that_ollama_creates_again_answers_with_its_new_weights(fleet, root):
+    create(root / "ollama", "mine", write(root / "next.gguf", "s").read_bytes())
+    assert ask(fleet, "mine") == "s"
+    create(root / "ollama", "mine", write(root / "next.gguf", "t").read_bytes())
+    assert ask(fleet, "mine") == "t"
+
+
+def test_a_blobs_other_name_keeps_its_pin_stops_it_and_does_not_remove_it(fleet, command):
+    twin = "hf.co/makers/Tiny-GGUF:F32"
+    assert ask(fleet, "team/helper:v1", keep_alive=-1) == ask(fleet, twin) == "j"
+    with mesh.connect(fleet.address("home")) as client:
+        until(lambda: client.job(twin).last.keep_alive_s > 86_400)
+    assert command("run", twin, "hi", "--max-tokens", 1, "--temperature", 0) == "j" and len(loaded(fleet)) == 1
+    assert not command("stop", twin) and not loaded(fleet)
+    assert "remove it with ollama" in command("rm", twin)
+
+
+def test_a_given_name_means_its_model_at_every_site_and_a_tie_is_refused(fleet, command):
+    with mesh.connect(fleet.address("home")) as home, mesh.connect(fleet.address("laptop")) as laptop:
+        jobs = [home.submit("a", name="granite").wait(WAIT_S)]  # also a family of the catalog
+        until(lambda: loaded(fleet, "laptop"))
+        assert laptop.plan("granite", constraints={"context": 1024}).model.name == "a"
+        jobs.append(home.submit("b", name="granite").wait(WAIT_S))
+    for refusal in (ask(fleet, "granite")["error"], *(command(verb, "granite", "hi") for verb in ("run", "generate"))):
+        assert all(job.id in refusal for job in jobs)
+
+
+def test_a_site_lists_more_of_its_own_files_than_gossip_carries(fleet, root, command):
+    paths = [root / "laptop" / f"z{index:03}.gguf" for index in range(300)]
+    for path in paths:
+        path.hardlink_to(root / "pirates.gguf")
+    try:
+        listed = json.loads(command("list", "--json", site="laptop"))["models"]
+        assert {path.stem for path in paths} <= {row["name"] for row in listed} and ask(fleet, "z299", "laptop") == "p"
+    finally:
+        for path in paths:
+            path.unlink()
 
 
 def chat(fleet, model, site="home", turns=("hi",), **more):

@@ -21,7 +21,6 @@ from mesh.daemon.http.pooling import PoolingApi
 from mesh.daemon.http.server import HTTP_CLIENT, HttpClient
 from mesh.daemon.owner.helpers import Helpers
 from mesh.daemon.owner.requests.request import TextRequest, check_options
-from mesh.daemon.services.any_job import JobLocation
 from mesh.daemon.services.library import Library, LoadedModel
 from mesh.daemon.services.open_calls import OpenCalls
 from mesh.daemon.services.slots import Slots
@@ -31,6 +30,7 @@ from mesh.frontend.operations import HelperOperations
 from mesh.models.details import ModelDetails
 from mesh.models.text.grammar import Grammar
 from mesh.models.text.tokenizer import Text
+from mesh.names.entries import JobLocation
 from mesh.sampling import SamplingParams
 from mesh.wire.v1 import peer_pb2
 

@@ -2,12 +2,18 @@
 
 import pytest
 
-from mesh.daemon.http.models import with_content
-from mesh.daemon.services.any_job import JobLocation
-from mesh.names.fingerprint import UNKNOWN, Fingerprint, LocalFile
+from mesh.names.entries import JobLocation
+from mesh.names.fingerprint import UNKNOWN, Fingerprint
+from mesh.names.folders import FoundModel
+from mesh.names.rules import ModelIndex, parse
 
 NOW, OTHER = Fingerprint("inode", "bytes"), Fingerprint("other inode", "other bytes")
-FILE = LocalFile("m.gguf", "/models/m.gguf", NOW, is_exact=False)
+FILE = FoundModel("/models/m.gguf", 1)
+
+
+def serving(name, jobs):
+    index = ModelIndex(files={"m": FILE}, fingerprints={FILE.path: NOW}, jobs=jobs, startable=["m.gguf"])
+    return index.route(parse(name)).jobs
 
 
 def job(path, fingerprint, name="m.gguf", **more):
@@ -39,10 +45,10 @@ JOBS = {
 )
 def test_a_name_leads_to_the_jobs_of_its_first_rule(running, expected):
     jobs = [JOBS[name]._replace(job=name) for name in running]
-    assert [each.job for each in with_content("m", FILE, jobs)] == expected
+    assert [each.job for each in serving("m", jobs)] == expected
 
 
 def test_a_path_leads_only_to_its_content():
     jobs = [each._replace(job=name) for name, each in JOBS.items()]
-    found = with_content(FILE.path, FILE._replace(is_exact=True), jobs)
+    found = serving(FILE.path, jobs)
     assert [each.job for each in found] == ["current", "twin", "submitted twin", "remote copy"]

@@ -8,12 +8,12 @@ import pytest
 from PIL import Image
 from tokenizers import Tokenizer, models, pre_tokenizers, processors
 
-from mesh.errors import RequestError
+from mesh.errors import JobNotFound, RequestError
 from mesh.frontend.bodies import read
 from mesh.frontend.prompts import prepare_inputs
 from mesh.models.text.tokenizer import Text
 from mesh.models.vision.decoding import decode
-from mesh.names.forms import meant
+from mesh.names.rules import ModelIndex, parse
 from mesh.sampling import SamplingParams
 from mesh.wire.v1 import mesh_pb2
 
@@ -120,7 +120,14 @@ def test_a_grey_image_of_16_bits_is_the_same_image_in_8():
         ("a/m/m-q4_0.gguf", "a/m:Q4_0"),
         ("a/m:Q8_0", None),
         ("twin", None),
+        ("/nowhere/own.gguf", None),
+        ("folder/own.gguf", None),
     ],
 )
 def test_a_request_never_starts_another_model_of_a_like_name(name, started):
-    assert meant(name, ["intfloat/e5", "own", "a/m:Q4_0", "a/twin", "b/twin"]) == started
+    index = ModelIndex(startable=["intfloat/e5", "own", "a/m:Q4_0", "a/twin", "b/twin"])
+    if started:
+        assert index.route(parse(name)).name == started
+    else:
+        with pytest.raises(JobNotFound):
+            index.route(parse(name))

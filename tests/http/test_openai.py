@@ -7,7 +7,6 @@ import re
 from collections import Counter
 from contextlib import asynccontextmanager
 from functools import partial
-from unittest.mock import AsyncMock
 
 import httpx
 import openai
@@ -20,7 +19,6 @@ from mesh.daemon.http.description import document
 from mesh.daemon.http.middleware import AuthMiddleware
 from mesh.daemon.http.openai import OpenAI
 from mesh.daemon.http.server import HTTP_CLIENT, HttpClient, serve
-from mesh.daemon.services.any_job import JobLocation
 from mesh.daemon.services.open_calls import OpenCalls
 from mesh.daemon.services.slots import SIZES, Slots
 from mesh.daemon.trust.guard import Guard
@@ -36,6 +34,7 @@ from mesh.errors import (
     context_exceeded,
 )
 from mesh.frontend.bodies import read
+from mesh.names.entries import JobLocation
 from mesh.rpc.errors import RpcFailure, from_rpc
 from mesh.sampling import SamplingParams
 from mesh.wire.errors import ending
@@ -509,7 +508,6 @@ async def test_an_unknown_model_may_be_started():
     jobs = Jobs()
 
     class Startable:
-        local_file = AsyncMock(return_value=None)
         keep_alive_s = 300
 
         async def names(self, caller):
@@ -540,8 +538,6 @@ async def test_a_request_that_meets_the_unloading_of_its_model_loads_it_again():
                 yield event
 
     class Startable:
-        local_file = AsyncMock(return_value=None)
-
         async def names(self, caller):
             return ["new"]
 

@@ -3,7 +3,6 @@
 from contextlib import contextmanager
 from functools import partial
 from itertools import pairwise
-from unittest.mock import AsyncMock
 
 import anthropic
 import httpx
@@ -235,7 +234,6 @@ async def test_showing_a_model_does_not_start_it(tmp_path, monkeypatch):
     started = []
 
     class Startable:
-        local_file = AsyncMock(return_value=None)
         keep_alive_s = 300
 
         async def names(self, caller):

@@ -8,8 +8,9 @@ from mesh.cli.models.jobs import note_resolved
 from mesh.client.spec import model_name
 from mesh.errors import ModelError
 from mesh.names.catalog import catalog
+from mesh.names.entries import KnownModel
 from mesh.names.forms import without_snapshots, words
-from mesh.names.resolver import KnownModel, NameResolver
+from mesh.names.rules import ModelIndex
 from mesh.weights.locate import shown
 
 SMOL = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -56,7 +57,7 @@ COMMIT = "12fd25f77366fa6b3b4b768ec3050bf629380bac"
     ],
 )
 def test_a_name_resolves_at_the_peer_with_or_without_the_client(typed, meant):
-    assert NameResolver().resolve(typed) == NameResolver().resolve(model_name(typed)) == meant
+    assert ModelIndex().resolve(typed) == ModelIndex().resolve(model_name(typed)) == meant
 
 
 @pytest.mark.parametrize(
@@ -78,24 +79,24 @@ def test_a_name_resolves_at_the_peer_with_or_without_the_client(typed, meant):
 )
 def test_a_name_that_does_not_resolve_says_what_to_type(typed, said):
     with pytest.raises(ModelError, match=said):
-        NameResolver().resolve(model_name(typed))
+        ModelIndex().resolve(model_name(typed))
 
 
 def test_every_short_name_means_its_own_entry_alone():
     names = [name for entry in catalog() for name in entry.names]
     assert len({words(name) for name in names}) == len(names)
-    assert all(NameResolver().resolve(name) == entry.model for entry in catalog() for name in entry.names)
+    assert all(ModelIndex().resolve(name) == entry.model for entry in catalog() for name in entry.names)
 
 
 def test_an_alias_goes_first_and_may_stand_for_any_name():
     aliases = {"llama3": "smollm2:135m", "team/chat": "/srv/chat", "small": f"{HUB}/{SMOL}"}
-    resolver = NameResolver(aliases)
+    resolver = ModelIndex(aliases)
     assert [resolver.resolve(name) for name in ("Llama3", "team/chat", "small")] == [SMOL, "/srv/chat", SMOL]
 
 
 def test_what_is_served_or_held_here_goes_before_a_download():
     folder = KnownModel("SmolLM2-135M-Instruct", "/models/SmolLM2-135M-Instruct", ("gpt-4o",))
-    for resolver in (NameResolver(served=[folder]), NameResolver(held=[folder])):
+    for resolver in (ModelIndex(served=[folder]), ModelIndex(held=[folder])):
         assert {resolver.resolve(name) for name in ("smollm2-135m-instruct", "smollm2:135m", "GPT-4o")} == {
             folder.target
         }
@@ -105,18 +106,18 @@ def test_what_is_served_or_held_here_goes_before_a_download():
 def test_two_models_of_one_name_are_listed_unless_the_letter_case_decides():
     held = [KnownModel(name, name) for name in ("a/tiny", "b/tiny", "c/Tiny")]
     with pytest.raises(ModelError, match=r"name one of a/tiny, b/tiny$"):
-        NameResolver(held=held).resolve("tiny")
-    assert NameResolver(held=held).resolve("Tiny") == "c/Tiny"
+        ModelIndex(held=held).resolve("tiny")
+    assert ModelIndex(held=held).resolve("Tiny") == "c/Tiny"
 
 
 def test_another_site_adds_names_and_changes_none_of_the_catalog():
-    resolver = NameResolver(remote=[KnownModel(name, name) for name in ("other/llama-3-70b", "other/Parrot")])
+    resolver = ModelIndex(remote=[KnownModel(name, name) for name in ("other/llama-3-70b", "other/Parrot")])
     assert resolver.resolve("parrot") == resolver.resolve("OTHER/parrot") == "other/Parrot"
     assert resolver.resolve("llama-3-70b") == "meta-llama/Meta-Llama-3-70B-Instruct"
 
 
 def test_a_url_of_the_configured_mirror_is_one_of_the_hub():
-    assert NameResolver(endpoint="http://mirror.test/hf/").resolve("http://mirror.test/hf/a/b/tree/main") == "a/b"
+    assert ModelIndex(endpoint="http://mirror.test/hf/").resolve("http://mirror.test/hf/a/b/tree/main") == "a/b"
 
 
 def test_a_snapshot_of_the_hubs_cache_is_called_by_its_id():
@@ -130,13 +131,13 @@ def test_a_snapshot_of_the_hubs_cache_is_called_by_its_id():
 def test_a_served_model_is_one_candidate_and_not_also_its_short_name():
     name = "HuggingFaceTB/SmolLM2-135M-Instruct"
     with pytest.raises(ModelError, match=rf"name one of {name}, smollm2:360m, smollm2:1\.7b$"):
-        NameResolver(served=[KnownModel(name, name)]).resolve("smollm2")
+        ModelIndex(served=[KnownModel(name, name)]).resolve("smollm2")
 
 
 @pytest.mark.parametrize("where", ["served", "held", "remote"])
 def test_a_members_model_does_not_take_the_name_of_a_model_that_the_group_has(where):
     theirs = [KnownModel("smollm2:135m", "smollm2:135m")]
-    assert NameResolver(trusted=theirs, **{where: [KnownModel(SMOL, SMOL)]}).resolve("smollm2:135m") == SMOL
+    assert ModelIndex(trusted=theirs, **{where: [KnownModel(SMOL, SMOL)]}).resolve("smollm2:135m") == SMOL
 
 
 def test_a_user_is_told_when_a_name_of_the_catalog_means_a_sites_own_model(capsys):
@@ -148,4 +149,4 @@ def test_a_user_is_told_when_a_name_of_the_catalog_means_a_sites_own_model(capsy
 @pytest.mark.parametrize("typed", ["coder++", "coder++.gguf"])
 def test_a_listed_name_precedes_a_served_model_of_the_same_words(place, typed):
     served, listed = KnownModel("coder.gguf", "coder.gguf"), KnownModel("coder++", "coder++.gguf")
-    assert NameResolver(served=[served], **{place: [listed]}).resolve(typed) == "coder++.gguf"
+    assert ModelIndex(served=[served], **{place: [listed]}).resolve(typed) == "coder++.gguf"

@@ -10,7 +10,7 @@ from mesh.errors import ModelError, PlanError
 from mesh.names.catalog import Q4, catalog
 from mesh.names.listing import OVERHEAD
 from mesh.names.quantised import suggested, with_suggestion
-from mesh.names.resolver import NameResolver
+from mesh.names.rules import ModelIndex
 from mesh.processes.libraries import needs_pytorch
 
 GATED = ModelError("the hub refuses it (403): check the spelling. If it is gated or private, set HF_TOKEN")
@@ -28,19 +28,19 @@ GATED = ModelError("the hub refuses it (403): check the spelling. If it is gated
     ],
 )
 def test_the_best_file_that_fits_is_named_where_it_helps(error, free_gb, quantisation):
-    found = with_suggestion(error, NameResolver().resolve("llama3.2"), free_gb * 10**9)
+    found = with_suggestion(error, ModelIndex().resolve("llama3.2"), free_gb * 10**9)
     assert type(found) is type(error) and "spelling" not in str(found)
-    name = suggested(found) and NameResolver().resolve(suggested(found))
+    name = suggested(found) and ModelIndex().resolve(suggested(found))
     assert name == (quantisation and f"bartowski/Llama-3.2-3B-Instruct-GGUF:{quantisation}")
 
 
 @pytest.mark.parametrize(("name", "is_doubted"), [("smollm2:135m-q4_K_M", False), ("Org/Mdoel-GGUF:Q4_K_M", True)])
 def test_only_the_spelling_of_a_repository_that_the_user_typed_is_doubted(name, is_doubted):
-    assert ("spelling" in str(with_suggestion(GATED, NameResolver().resolve(name), 10**9))) == is_doubted
+    assert ("spelling" in str(with_suggestion(GATED, ModelIndex().resolve(name), 10**9))) == is_doubted
 
 
 def advice(name, free_gb, error=GATED, refused=()):
-    return str(with_suggestion(error, NameResolver().resolve(name), free_gb * 10**9, refused))
+    return str(with_suggestion(error, ModelIndex().resolve(name), free_gb * 10**9, refused))
 
 
 def test_what_cannot_fit_is_said_before_anything_about_access():

@@ -11,16 +11,16 @@ from mesh.daemon.host.weights.holdings import of_folder
 from mesh.daemon.host.weights.local_models import LocalModels
 from mesh.daemon.host.weights.names import ModelNames
 from mesh.daemon.host.weights.published import PublishedModels
-from mesh.daemon.http.models import find
 from mesh.daemon.jobs.published import PublishedJob
 from mesh.daemon.jobs.rights import Rights, User
 from mesh.daemon.owner.job import OwnedJob
-from mesh.daemon.services.any_job import JobLocation
 from mesh.daemon.services.model_directory import ModelDirectory
 from mesh.errors import ModelError, RequestError
 from mesh.names import hub_cache
+from mesh.names.entries import JobLocation
 from mesh.names.folders import FoundModel
 from mesh.names.listing import listing
+from mesh.names.rules import ModelIndex, choose, parse
 from topology.constraints import PRIORITIES
 from topology.explain.eviction import RunningJob
 
@@ -221,8 +221,8 @@ def test_a_members_folder_does_not_stand_in_for_a_model_of_the_hub(tmp_path):
 def test_a_folder_and_a_file_of_one_name_keep_the_ids_of_release_0_2():
     jobs = [OwnedJob(name, f"/models/{name}", "auto", {}, "a") for name in ("gull", "gull.gguf")]
     ids = [_entry(job)["model"] for job in jobs]
-    known = [JobLocation("1", (each,), "", "ready", False, True, True) for each in ids]
-    assert [find(each, known).names[-1] for each in ids] == ids == ["gull", "gull.gguf"]
+    known = [JobLocation(str(len(each)), (each,), "", "ready", False, True, True) for each in ids]
+    assert [choose(ModelIndex(jobs=known).route(parse(each))).names[-1] for each in ids] == ids == ["gull", "gull.gguf"]
 
 
 def test_a_model_is_listed_with_the_size_of_its_weights_and_not_of_what_was_made_from_them(tmp_path):

@@ -32,7 +32,7 @@ def on_demand(nursery, *, keep_alive_s=300, model="gull"):
     service.submit.return_value = mesh_pb2.JobStatus(job="new")
     registry.get.return_value.job = OwnedJob("new", model, "auto", {}, "a")
     directory = ModelDirectory(registry, None, None, dict, models=None, aliases={}, keep_alive_s=keep_alive_s)
-    directory.local_file = AsyncMock(return_value=None)
+    directory.is_outdated = AsyncMock(return_value=False)
     directory.held = AsyncMock(return_value={"gull": "gull"})
     return OnDemand("a", service, registry, directory, nursery=nursery), service
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from enum import StrEnum
 from typing import TYPE_CHECKING, Annotated, Any
@@ -23,15 +23,15 @@ from mesh.cli.models.timings import Timings, show_timings
 from mesh.cli.pauses import reporting_pauses
 from mesh.cli.progress import KEEP_ALIVE_S, drop, load_or_drop, load_or_leave, ring_of, submitting
 from mesh.errors import NO_CHAT_TEMPLATE, DeadlineExceeded, MeshError, ModelError, PlanError, RequestError
-from mesh.names.forms import is_path, last_part, listed_name, repository_of
+from mesh.names.forms import is_path, last_part, repository_of
 from mesh.protocol.job_states import ENDED, JobState
 
 if TYPE_CHECKING:
     from types import FrameType
 
     from mesh.client.blocking import Job, Mesh, Stream
+    from mesh.client.job_names import Lookup
     from mesh.protocol.options import Prompt
-    from mesh.protocol.values import JobStatus
 
 #: The timeout of one watch call on a served job; the watch is then restarted.
 WATCH_S = 3600.0
@@ -107,11 +107,16 @@ def run(
         constraints = parse(constraint or [])
         reuses = strategy == "auto" and not keep
         options |= modelfile_options(mesh, model_name(model), command)
-        if not constraints and (named := _named(mesh, model) or (_serving(mesh, model) if reuses else None)):
+        lookup = mesh.lookup(model_name(model))
+        if lookup.tie and not constraints:
+            raise ModelError(lookup.tie)
+        if not constraints and (
+            named := _named(mesh, model, lookup) or (_serving(mesh, model, lookup) if reuses else None)
+        ):
             note(f"{model} is job {named.id} of {named.last.owner}")
             _talk(named, question, system, options)
             return
-        if reuses and not constraints and (adapted := job_with_adapter(mesh, model_name(model), mesh.jobs())):
+        if reuses and not constraints and (adapted := job_with_adapter(mesh, lookup)):
             job, choice = adapted
             note(f"{model} is an adapter of job {job.id} of {job.last.owner}")
             _talk(job, question, system, {**options, **choice})
@@ -250,34 +255,33 @@ def _accepted_instead(error: MeshError) -> str:
     return name if sys.stdin.readline().strip().lower() in ("y", "yes") else ""
 
 
-def _named(mesh: Mesh, model: str) -> Job | None:
-    """Find a live job whose id or given name is `model`. A file or folder of that name takes precedence."""
+def _named(mesh: Mesh, model: str, lookup: Lookup) -> Job | None:
+    """The job whose id or given name is `model`. A file or folder of that name takes precedence."""
+    from mesh.client.blocking import Job
     from mesh.client.spec import model_name
+    from mesh.names.rules import is_among
 
-    name = model_name(model).casefold()
-    return _live(mesh, lambda job: name in map(str.casefold, (job.id, *job.names)))
+    jobs = (job for job in lookup.called if job.state not in ENDED)
+    return next((Job(mesh, job) for job in jobs if is_among(model_name(model), (job.id, *job.names))), None)
 
 
-def _serving(mesh: Mesh, model: str) -> Job | None:
-    """Find a running job whose model has the short name `model`, and that this user may use.
+def _serving(mesh: Mesh, model: str, lookup: Lookup) -> Job | None:
+    """A running job that serves the short name `model`, and that this user may use.
 
     One with an idle timeout is left to a submission, which holds it, unless that would copy another site's own file.
     """
-    from mesh.cli.named import listed_as
     from mesh.client.blocking import Job
     from mesh.client.spec import model_name
 
-    jobs = [job for job in mesh.jobs() if job.state not in ENDED and not job.workload]
-    if "/" in model_name(model) or not jobs:
+    if "/" in model_name(model) or not lookup.serving:
         return None
     here = mesh.status()["site"]
     # A submission joins a job that this peer is loading, and shows its progress. Another peer's it would duplicate.
-    jobs = [job for job in jobs if job.state in (JobState.READY, JobState.RECOVERING) or job.owner != here]
-    name = listed_as(mesh, model, jobs)
-    for job in (Job(mesh, each) for each in jobs if listed_name(each.model) == name):
+    jobs = [job for job in lookup.serving if job.state in (JobState.READY, JobState.RECOVERING) or job.owner != here]
+    for job in (Job(mesh, each) for each in jobs):
         with suppress(MeshError):
             job.tokenize("?")
-            if not job.refresh().keep_alive_s or (not repository_of(name) and job.last.owner != here):
+            if not job.refresh().keep_alive_s or (not repository_of(job.model) and job.last.owner != here):
                 return job
     return None
 
@@ -287,17 +291,11 @@ def _served(mesh: Mesh, model: str) -> Job | None:
 
     Submitting the model would not find it, because a submission only reuses jobs that its own peer owns.
     """
-    from mesh.cli.named import listed_as
+    from mesh.client.blocking import Job
     from mesh.client.spec import model_name
 
-    name = listed_as(mesh, model_name(model), mesh.jobs())
-    return _live(mesh, lambda job: listed_name(job.model) == name and not job.workload)
-
-
-def _live(mesh: Mesh, is_meant: Callable[[JobStatus], bool]) -> Job | None:
-    from mesh.client.blocking import Job
-
-    return next((Job(mesh, each) for each in mesh.jobs() if each.state not in ENDED and is_meant(each)), None)
+    lookup = mesh.lookup(model_name(model))
+    return Job(mesh, lookup.serving[0]) if lookup.serving and not lookup.tie else None
 
 
 def _changes(job: Job) -> Iterator[str]:

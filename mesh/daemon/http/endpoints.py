@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import shlex
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing, contextmanager
@@ -17,19 +16,17 @@ from starlette.routing import BaseRoute
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from mesh.common.concurrency import run_all
-from mesh.daemon.http import models
 from mesh.daemon.http.choice import ChoiceState, Piece
 from mesh.daemon.http.events import LAST_EVENT_ID, OPEN_STREAM, Event, EventIds, EventStream, Framing, response_id_of
 from mesh.daemon.http.middleware import AuthenticatedRequest, AuthMiddleware
 from mesh.daemon.http.monitoring.traces import traced
 from mesh.daemon.http.slow_answers import SlowAnswer
 from mesh.daemon.http.tool_calls import ToolCalls
-from mesh.daemon.services.any_job import JobLocation
 from mesh.daemon.trust.guard import Caller
-from mesh.errors import UNLOADED, JobCancelled, JobNotFound, MeshError, NotAllowed, PlanError, RequestError
+from mesh.errors import UNLOADED, JobCancelled, MeshError, NotAllowed, PlanError, RequestError
 from mesh.models.text.reasoning import ReasoningParser
-from mesh.names.fingerprint import LocalFile
-from mesh.names.forms import LATEST, last_part, meant, repository_of
+from mesh.names.entries import JobLocation
+from mesh.names.rules import ModelIndex, Route, adapter_called, choose, is_called, live, parse, preferred, served_names
 from mesh.protocol.modelfile import Modelfile
 from mesh.protocol.pooling import in_order
 from mesh.sampling import SamplingParams
@@ -53,8 +50,8 @@ _PROMPTS = {
     **{"chat": "messages", "tokens": "tokens", "rerank": "documents"},
 }
 
-#: Resolves a short name or a URL: see `mesh.daemon.services.model_directory.ModelDirectory.listed_as`.
-ListedAs = Callable[[str, Caller], Awaitable[str]]
+#: See `mesh.daemon.services.model_directory.ModelDirectory.route`.
+RouteOf = Callable[[str, Caller], Awaitable[Route]]
 #: Finds the Modelfile of a name: see `mesh.daemon.services.modelfiles.Modelfiles.of`.
 ModelfileOf = Callable[[str, Caller, str], Awaitable[Modelfile | None]]
 Events = AsyncGenerator[mesh_pb2.GenerateEvent, None]
@@ -76,8 +73,6 @@ class Startable(Protocol):
 
     async def names(self, caller: Caller) -> list[str]: ...
     async def listed(self, caller: Caller) -> list[str]: ...
-    async def local_file(self, name: str, caller: Caller) -> LocalFile | None: ...
-    def may_stand_in(self, name: str) -> bool: ...
     def keep(self, job_id: str, caller: Caller, seconds: float) -> None: ...
     def share(self, name: str, caller: Caller) -> str: ...
     async def start(self, name: str, caller: Caller) -> str: ...
@@ -125,7 +120,7 @@ class ApiHandlers:
     """The base class of each API's handlers.
 
     `read` parses bodies in a helper process, because the client chooses their size. `startable` starts models on
-    demand. `tracer` exports a trace of each generation.
+    demand. `tracer` exports a trace of each generation. Without `route_of`, only listed names are known.
     """
 
     def __init__(
@@ -135,11 +130,11 @@ class ApiHandlers:
         startable: Startable | None = None,
         tracer: Tracer | None = None,
         *,
-        listed_as: ListedAs | None = None,
+        route_of: RouteOf | None = None,
         modelfile_of: ModelfileOf | None = None,
     ) -> None:
         self._modelfile_of = modelfile_of
-        self._listed_as = listed_as
+        self._route_of = route_of
         self._jobs = jobs
         self._startable = startable
         self._tracer = tracer
@@ -154,9 +149,10 @@ class ApiHandlers:
     async def _models(self, caller: Caller) -> dict[str, JobLocation | None]:
         """Map each model name to the job that serves it, or to None if the model would be started on demand."""
         startable = [] if self._startable is None else await self._startable.listed(caller)
-        jobs = list(self._jobs.known(caller))
-        found = {name: models.find(name, jobs) for name in models.names(models.live(jobs))}
-        idle = [name for name in startable if not any(models.is_called(job, name) for job in found.values())]
+        jobs = live(self._jobs.known(caller))
+        routes = (Route(name, [job for job in jobs if is_called(job, name)]) for name in served_names(jobs))
+        found = {route.name: preferred(route)[0] for route in routes if route.jobs}
+        idle = [name for name in startable if not any(is_called(job, name) for job in found.values())]
         return {**found, **dict.fromkeys(idle)}
 
     async def _route(self, kind: str, call: AuthenticatedRequest) -> RoutedRequest:
@@ -172,10 +168,9 @@ class ApiHandlers:
     async def _with_job(
         self, kind: str, call: AuthenticatedRequest, body: ParsedBody, response_id: str
     ) -> RoutedRequest:
-        job = await self._find(body["model"], call)
+        job, adapter = await self._find(body["model"], call)
         if self._startable is not None and (keep_alive_s := body.get("keep_alive_s")) is not None:
             self._startable.keep(job.job, call.caller, keep_alive_s)
-        adapter = await self._adapter(job, body["model"], call.caller)
         is_generation = body["requests"] and "embed" not in kind and kind != "rerank"
         model = job.job if adapter or not body["model"] else body["model"]
         if is_generation and (modelfile := await self._modelfile(model, call.caller, job.job)):
@@ -195,73 +190,44 @@ class ApiHandlers:
     async def _modelfile(self, model: str, caller: Caller, job: str = "") -> Modelfile | None:
         return None if self._modelfile_of is None else await self._modelfile_of(model, caller, job)
 
-    async def _adapter(self, job: JobLocation, model: str, caller: Caller) -> str:
-        """The job's adapter that `model` names, perhaps by an alias; empty if it names none."""
-        if job.adapters and model and not models.is_called(job, model) and self._listed_as is not None:
-            model = await self._listed_as(model.removesuffix(LATEST) or model, caller)
-            model = model if models.is_called(job, model) else meant(model, job.adapters) or model
-        return models.adapter_called(job, model)
+    async def _lead(self, model: str, caller: Caller) -> Route:
+        """Where a request for `model` goes. Raises as `ModelIndex.route`."""
+        if self._route_of is not None:
+            return await self._route_of(model, caller)
+        startable = () if self._startable is None else await self._startable.names(caller)
+        return ModelIndex(jobs=list(self._jobs.known(caller)), startable=startable).route(parse(model))
 
     async def _look_up(self, model: str, caller: Caller) -> JobLocation | str:
-        """The job that serves `model`, or else the name under which a request may start it. Raises as `models.find`."""
+        """The job that serves `model`, or else the name under which a request may start it."""
+        route = await self._lead(model, caller)
+        return choose(route) if route.jobs else route.name
 
-        def is_served(name: str) -> bool:
-            return not name or any(models.is_called(job, name) for job in models.live(self._jobs.known(caller)))
+    def _job(self, job_id: str, caller: Caller) -> JobLocation:
+        """The live job with this id. Raises JobNotFound, or the job's error."""
+        return choose(ModelIndex(jobs=list(self._jobs.known(caller))).route(parse(job_id)))
 
-        name = model
-        if found := await self._by_content(name, caller):
-            return found
-        if not is_served(name) and self._listed_as is not None:
-            name = await self._listed_as(model.removesuffix(LATEST) or model, caller)
-            if found := await self._by_content(name, caller):
-                return found
-        if not is_served(name) and self._startable is not None:
-            listed = meant(name, await self._startable.names(caller))
-            if listed and repository_of(name) and not (repository_of(listed) or self._startable.may_stand_in(listed)):
-                listed = None
-            if listed is not None and not is_served(listed):
-                return listed
-            name = listed or name
-        try:
-            return models.find(name, self._jobs.known(caller))
-        except JobNotFound as error:
-            if self._startable is None or not name:
-                raise
-            raise models.not_startable(model, name, error, is_on=self._startable.keep_alive_s > 0) from None
+    async def _find(self, model: str, call: AuthenticatedRequest) -> tuple[JobLocation, str]:
+        """Return the job that serves `model`, and the adapter that the name chooses. Starts a job if it has to."""
+        route = await self._lead(model, call.caller)
+        if not route.jobs:
+            assert self._startable is not None
+            job = self._job(await self._startable.start(route.name, call.caller), call.caller)
+        elif not (job := choose(route)).usable and model != job.job:
+            job = await self._usable(job, adapter_called(job, route.name) or job.names[-1], call)
+        return job, adapter_called(job, route.name)
 
-    async def _by_content(self, model: str, caller: Caller) -> JobLocation | str:
-        """As `_look_up`, for the name of a GGUF file at this site. Empty where the names alone have to decide."""
-        if self._startable is None or (file := await self._startable.local_file(model, caller)) is None:
-            return ""
-        if jobs := models.with_content(model, file, self._jobs.known(caller)):
-            return models.find(model, jobs)
-        if file.listed in await self._startable.names(caller):
-            return file.listed
-        # A successor or an owner of 0.3 has no fingerprint, and its job may have been submitted by this path.
-        namesakes = [job for job in models.live(self._jobs.known(caller)) if models.is_called(job, last_part(model))]
-        if file.is_exact and all(job.fingerprint.sampled for job in namesakes):
-            raise JobNotFound(f"no job serves this file: start one with `mesh submit {shlex.quote(model[:200])}`")
-        return ""
-
-    async def _find(self, model: str, call: AuthenticatedRequest) -> JobLocation:
-        """Return the job that serves `model`. If there is none, start one on demand where that is allowed."""
-        found, startable, caller = await self._look_up(model, call.caller), self._startable, call.caller
-        if isinstance(found, str):
-            assert startable is not None
-            return models.find(await startable.start(found, caller), self._jobs.known(caller))
-        if found.usable or startable is None or not (found.own or found.gives_way) or model == found.job:
-            return found
-        # Somebody else's request must not lock the caller out of a model that the caller could have started.
-        name = await self._adapter(found, model, caller) or found.names[-1]
-        if name not in await startable.names(caller):
-            return found
-        job = startable.share(name, caller)
-        if not job and found.gives_way:
+    async def _usable(self, job: JobLocation, name: str, call: AuthenticatedRequest) -> JobLocation:
+        """Somebody else's request must not lock the caller out of a model that the caller could have started."""
+        startable, caller = self._startable, call.caller
+        if startable is None or not (job.own or job.gives_way) or name not in await startable.names(caller):
+            return job
+        job_id = startable.share(name, caller)
+        if not job_id and job.gives_way:
             try:
-                await self._probe(found, call)  # only its owner knows all grants
+                await self._probe(job, call)  # only its owner knows all grants
             except NotAllowed:
-                job = await startable.start(name, caller)
-        return models.find(job, self._jobs.known(caller)) if job else found
+                job_id = await startable.start(name, caller)
+        return self._job(job_id, caller) if job_id else job
 
     async def _probe(self, job: JobLocation, call: AuthenticatedRequest) -> mesh_pb2.Tokenized:
         """Ask a job what it can do. Raises NotAllowed if the caller may not use it."""
@@ -421,9 +387,9 @@ class ApiHandlers:
                 if has_begun or not is_unloaded or self._startable is None or routed.model == request.job:
                     raise
             with trio.move_on_after(UNLISTED_S):
-                while request.job in (job.job for job in models.live(self._jobs.known(call.caller))):  # noqa: ASYNC110
+                while request.job in (job.job for job in live(self._jobs.known(call.caller))):  # noqa: ASYNC110
                     await trio.sleep(POLL_S)
-            request.job = (await self._find(routed.model, call)).job
+            request.job = (await self._find(routed.model, call))[0].job
             if (keep_alive_s := routed.body.get("keep_alive_s")) is not None:
                 self._startable.keep(request.job, call.caller, keep_alive_s)
 

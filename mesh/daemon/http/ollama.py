@@ -20,19 +20,19 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from mesh.daemon.http.answers import chat_logprobs
 from mesh.daemon.http.choice import ChoiceState, Piece
-from mesh.daemon.http.endpoints import ApiHandlers, Jobs, ListedAs, ModelfileOf, Read, Startable
+from mesh.daemon.http.endpoints import ApiHandlers, Jobs, ModelfileOf, Read, RouteOf, Startable
 from mesh.daemon.http.errors import message_of
 from mesh.daemon.http.events import Event, EventStream, Framing
 from mesh.daemon.http.middleware import AuthenticatedRequest, AuthMiddleware, Handler
 from mesh.daemon.http.pooling import with_list
 from mesh.daemon.http.slow_answers import SlowAnswer, kept_alive
 from mesh.daemon.http.tool_calls import ToolCall
-from mesh.daemon.services.any_job import JobLocation
 from mesh.daemon.services.library import Library, StoredModel
 from mesh.errors import MeshError, NotAllowed, RequestError
 from mesh.models.details import ModelDetails
 from mesh.models.gguf_names import quantisation_of
 from mesh.models.text.reasoning import ReasoningText
+from mesh.names.entries import JobLocation
 from mesh.names.forms import listed_name
 from mesh.protocol.modelfile import Modelfile
 from mesh.protocol.pooling import vector_of
@@ -65,11 +65,11 @@ class Ollama(ApiHandlers):
         startable: Startable | None = None,
         tracer: Tracer | None = None,
         *,
-        listed_as: ListedAs | None = None,
+        route_of: RouteOf | None = None,
         modelfile_of: ModelfileOf | None = None,
         library: Library,
     ) -> None:
-        super().__init__(jobs, read, startable, tracer, listed_as=listed_as, modelfile_of=modelfile_of)
+        super().__init__(jobs, read, startable, tracer, route_of=route_of, modelfile_of=modelfile_of)
         self._library = library
 
     def routes(self, auth: AuthMiddleware) -> list[BaseRoute]:

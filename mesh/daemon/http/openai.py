@@ -17,6 +17,7 @@ from mesh.daemon.http.choice import ChoiceState
 from mesh.daemon.http.endpoints import ApiHandlers, ApiResponse
 from mesh.daemon.http.middleware import AuthenticatedRequest, AuthMiddleware
 from mesh.daemon.http.responses import Response
+from mesh.errors import JobNotFound
 
 
 class OpenAI(ApiHandlers):
@@ -52,7 +53,9 @@ class OpenAI(ApiHandlers):
 
     async def adapters(self, call: AuthenticatedRequest) -> ASGIApp:
         """List the LoRA adapters of a served model in llama-server's format, with the scales that apply by default."""
-        job = models.find(call.request.query_params.get("model", ""), self._jobs.known(call.caller))
+        job = await self._look_up(call.request.query_params.get("model", ""), call.caller)
+        if isinstance(job, str):
+            raise JobNotFound(f"{job} is not loaded: its first request loads it")
         return JSONResponse(
             [{"id": id, "path": name, "scale": float(name == job.names[-1])} for id, name in enumerate(job.adapters)]
         )

@@ -20,6 +20,7 @@ from mesh.daemon.owner.state.ownership import Ownership
 from mesh.daemon.owner.state.successors import Successors
 from mesh.daemon.owner.workload_job import WorkloadJob
 from mesh.gossip.config import MAX_COUNTER
+from mesh.names.fingerprint import UNKNOWN, Fingerprint
 from mesh.protocol.job_states import JobState
 from mesh.weights.locate import shown
 from topology import Plan
@@ -137,6 +138,7 @@ class JobRecord:
             quota_bytes=self.quota_bytes,
             plan=self.plan if is_deployed else None,
             content=self.info.content if is_deployed and self.info else "",
+            fingerprint=self.info.fingerprint if self.info and self.info.spec.default_adapter is None else UNKNOWN,
             claimed_bytes=self.claimed_bytes,
             dials=dict(self.dials),
             breaks=self.breaks,
@@ -148,7 +150,7 @@ class JobRecord:
         return job
 
 
-class InfoDocument(Struct):
+class InfoDocument(Struct, omit_defaults=True):
     """A `ModelInfo` without its local paths."""
 
     spec: dict[str, Any]
@@ -156,21 +158,25 @@ class InfoDocument(Struct):
     content: str
     draft: InfoDocument | None
     named: str
+    #: `Fingerprint.sampled`, which every site can compare.
+    fingerprint: Annotated[str, Meta(max_length=32)] = ""
 
 
 def info_document(info: ModelInfo) -> InfoDocument:
     """Describe a model without its local paths, for a successor or the disk."""
     draft = None if info.draft is None else info_document(info.draft)
-    return InfoDocument(
-        info.spec.to_dict(), sorted(info.eos), info.content, draft, shown(info.named) if info.named else ""
-    )
+    named = shown(info.named) if info.named else ""
+    return InfoDocument(info.spec.to_dict(), sorted(info.eos), info.content, draft, named, info.fingerprint.sampled)
 
 
 def read_info(document: InfoDocument) -> ModelInfo:
     """The inverse of `info_document`. The result has no local paths: `SiteWeights.adopt` finds those."""
     draft = None if document.draft is None else read_info(document.draft)
     spec, eos = ModelSpec.from_dict(document.spec), frozenset(document.eos)
-    return ModelInfo(spec, Path(), eos, content=document.content, draft=draft, named=document.named)
+    fingerprint = Fingerprint(sampled=document.fingerprint)
+    return ModelInfo(
+        spec, Path(), eos, content=document.content, draft=draft, named=document.named, fingerprint=fingerprint
+    )
 
 
 def check_job(job: OwnedJob) -> None:

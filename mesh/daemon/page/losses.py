@@ -17,7 +17,8 @@ if TYPE_CHECKING:
     from mesh.daemon.network.view import MeshView
     from mesh.daemon.owner.helpers import Helpers
     from mesh.daemon.owner.registry import Registry
-    from mesh.daemon.services.any_job import AnyJob, JobLocation
+    from mesh.daemon.services.any_job import AnyJob
+from mesh.names.entries import JobLocation
 
 
 class LossForecast:

@@ -6,11 +6,10 @@ The caller's credential is forwarded too, so that the owner knows the user.
 from __future__ import annotations
 
 import json
-import math
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, aclosing, suppress
 from dataclasses import replace
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 import grpc
 import trio
@@ -30,7 +29,8 @@ from mesh.daemon.owner.verification import verify
 from mesh.daemon.services.search import LOST, NotForwarded, OwnerSearch
 from mesh.daemon.trust.guard import Caller, user_of
 from mesh.errors import MeshError, PeerBusy
-from mesh.names.fingerprint import UNKNOWN, Fingerprint
+from mesh.names.entries import JobLocation
+from mesh.names.fingerprint import Fingerprint
 from mesh.protocol.job_states import JobState
 from mesh.rpc.channel import CANCEL_S, PLAN_S, PUBLISH_S, VERIFY_S, Connection
 from mesh.rpc.client_bridge import ReplyStream, unary
@@ -49,36 +49,6 @@ T = TypeVar("T")
 
 #: How long after a site's start a job may take to notice it and to get a plan.
 RETURN_S = 20.0
-
-
-class JobLocation(NamedTuple):
-    """A job as this peer knows it for routing one user's requests: its names, its state, and the user's access."""
-
-    job: str
-    #: The names that the submitter chose, then the model's name.
-    names: tuple[str, ...]
-    #: The model as it was submitted; known only for this peer's own jobs.
-    path: str
-    state: str
-    #: Whether this peer owns the job.
-    own: bool
-    #: Whether the user submitted the job.
-    mine: bool
-    #: Whether the user may use the job, as far as this peer knows.
-    usable: bool
-    #: The context length; 0 if unknown.
-    context: int = 0
-    error: MeshError | None = None
-    #: See `OwnedJob.lacking`.
-    lacking: str = ""
-    #: Whether any other job may evict it, as when nobody holds it.
-    gives_way: bool = False
-    #: The names of its LoRA adapters, in the order of their ids.
-    adapters: tuple[str, ...] = ()
-    #: Until this time on trio's clock, a site that has just started may bring what the job is `lacking`.
-    expected_by: float = -math.inf
-    #: See `OwnedJob.fingerprint`.
-    fingerprint: Fingerprint = UNKNOWN
 
 
 class AnyJob:

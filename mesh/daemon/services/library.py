@@ -16,7 +16,7 @@ from mesh.daemon.host.weights.contents import on_disk
 from mesh.daemon.host.weights.weights import SiteWeights
 from mesh.daemon.jobs.fetch import Fetch, FetchListener
 from mesh.daemon.network.view import MeshView
-from mesh.daemon.services.any_job import AnyJob, JobLocation
+from mesh.daemon.services.any_job import AnyJob
 from mesh.daemon.services.mesh_service import MeshServicer
 from mesh.daemon.services.model_directory import ModelDirectory
 from mesh.daemon.services.on_demand import OnDemand
@@ -24,6 +24,7 @@ from mesh.daemon.trust.guard import Caller, user_of
 from mesh.errors import MeshError, ModelError, NotAllowed
 from mesh.models.details import ModelDetails
 from mesh.names.drafts import source_of
+from mesh.names.entries import JobLocation
 from mesh.names.forms import listed_name, repository_of
 from mesh.names.listing import originals, size_bytes
 from mesh.weights.locate import places

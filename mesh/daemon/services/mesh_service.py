@@ -28,6 +28,7 @@ from mesh.models.adapters import PUBLISHED_SUFFIX
 from mesh.names.forms import repository_of
 from mesh.names.listing import idle_bytes, usable_bytes
 from mesh.names.quantised import refused_repository, with_site, with_suggestion
+from mesh.names.rules import ModelIndex, Route, parse, preferred, tie
 from mesh.protocol.job_states import TRAINING
 from mesh.rpc.channel import CANCEL_S, Connection
 from mesh.rpc.client_bridge import unary
@@ -247,7 +248,19 @@ class MeshServicer:
 
     async def Jobs(self, request: mesh_pb2.JobsRequest, context: CallContext) -> mesh_pb2.JobsReply:
         """List the jobs: this peer's own in full detail, and those of other peers as gossip describes them."""
-        return mesh_pb2.JobsReply(jobs=self.statuses(), peers=self._view.others())
+        named = None
+        if request.name:
+            named = mesh_pb2.NameRoute()
+            with suppress(MeshError):  # the client may still mean a training, or a job that has ended
+                route = await self.route(request.name, self._caller(context.invocation_metadata()))
+                named = mesh_pb2.NameRoute(name=route.name, jobs=[job.job for job in preferred(route)], tie=tie(route))
+        return mesh_pb2.JobsReply(jobs=self.statuses(), peers=self._view.others(), route=named)
+
+    async def route(self, name: str, caller: Caller) -> Route:
+        """Where a caller's request for a name goes, over gRPC or HTTP. Raises as `ModelIndex.route`."""
+        if self._directory is None:
+            return ModelIndex(jobs=list(self._jobs.known(caller))).route(parse(name))
+        return await self._directory.route(name, user_of(caller, self._view.site), lambda: self._jobs.known(caller))
 
     def statuses(self) -> list[mesh_pb2.JobStatus]:
         """The statuses that `Jobs` lists."""

@@ -1,10 +1,10 @@
-"""The models that a peer knows of: resolves users' names for them, lists them, and removes this site's copies."""
+"""The models that a peer knows of: fills the index of their names, lists them, and removes this site's copies."""
 
 from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -17,9 +17,9 @@ import trio
 from mesh.daemon.host.prefixes import SitePrefixes
 from mesh.daemon.host.weights.contents import on_disk
 from mesh.daemon.host.weights.hashing import hashing_request
-from mesh.daemon.host.weights.holdings import models_below
+from mesh.daemon.host.weights.holdings import MAX_HELD, models_below
 from mesh.daemon.host.weights.weights import SiteWeights
-from mesh.daemon.jobs.published import Elsewhere
+from mesh.daemon.jobs.published import Elsewhere, PublishedJob
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.network.view import MeshView
 from mesh.daemon.owner.registry import Registry
@@ -28,11 +28,13 @@ from mesh.errors import JobNotFound, MeshError, ModelError, RequestError
 from mesh.models.gguf_names import GGUF_GLOB, is_gguf, without_gguf
 from mesh.models.hub import cache_folder, gguf_paths, offline, repository_folders
 from mesh.names import hub_cache
-from mesh.names.fingerprint import LocalFile, fingerprint
-from mesh.names.folders import FoundModel
-from mesh.names.forms import LATEST, is_path, listed_name, name_key, repository_of
+from mesh.names.entries import JobLocation, KnownModel
+from mesh.names.fingerprint import Fingerprint, fingerprint
+from mesh.names.folders import FoundModel, is_recreated
+from mesh.names.forms import is_path, listed_name, repository_of
 from mesh.names.listing import idle_bytes
-from mesh.names.resolver import MAX_NAME_CHARACTERS, KnownModel, NameResolver, UnknownModel
+from mesh.names.refusals import UnknownModel
+from mesh.names.rules import Form, ModelIndex, ModelRef, Route, parse
 from mesh.processes.libraries import has_pytorch
 from mesh.protocol.job_states import JobState
 from mesh.weights.calls import RemoveModels
@@ -84,12 +86,15 @@ class ModelDirectory:
         self._view = view
         self._models = models
         self._aliases = aliases
+        self._endpoint = os.environ.get("HF_ENDPOINT", "")
+        #: The paths of the checkpoints in `models` by the last scan, by name.
+        self._folders: dict[str, str] = {}
         self.modelfiles = Modelfiles(
             registry,
             weights,
             view,
             elsewhere,
-            offered_as=self._offered_as,
+            offered_as=lambda typed: self._last_index().offered(parse(typed)),
             listed_as=self.listed_as,
             fetched=modelfiles,
         )
@@ -99,18 +104,32 @@ class ModelDirectory:
         await self.scan()
         self._weights.local.warn_of_unmatched()
         while True:
+            with suppress(MeshError):  # the scan has logged what cannot be read
+                await self._note_used_models()
             await trio.sleep(SCAN_S)
             await self.scan()
 
+    async def _note_used_models(self) -> None:
+        """Announce the fingerprints of the offered models that are hashed, or that another site's job is named after.
+
+        Reading samples of all the others would keep a slow disk busy for minutes.
+        """
+        local = self._weights.local
+        used = {row["name"] for row in local.rows} | {listed_name(job.model) for _, job in self._elsewhere().values()}
+        paths = self._folders | {name: each.path for name, each in local.found.items()}
+        for name in sorted(used & paths.keys())[:MAX_HELD]:
+            await self._weights.note_content(name, paths[name])
+
     async def held(self, user: User) -> dict[str, str]:
         """The models that some site holds and that the user may submit here: what to submit, by its job's name."""
-        resolver = await self._resolver(user)
+        return self._held(await self._scanned(user), user)
+
+    def _held(self, index: ModelIndex, user: User) -> dict[str, str]:
         files = self._weights.local.files()
-        own = {each.name: _job_name(each.name, files) for each in resolver.held}
-        names = [*own.values(), *(each.target for each in resolver.trusted if each.name not in own)]
+        own = {each.name: _job_name(each.name, files) for each in index.held}
+        names = [*own.values(), *(each.target for each in index.trusted if each.name not in own)]
         if self._models is not None:
-            folders = await on_disk(str(self._models), partial(models_below, self._models))
-            names += [folder.name for folder in folders]
+            names += self._folders
         else:
             sites = self._weights.local.holdings()[: 1 if offline() else None]
             at_hub = (row["name"] for site in sites for row in site["models"] if repository_of(row["name"]))
@@ -127,59 +146,54 @@ class ModelDirectory:
         """The held models that cannot be submitted here, because it takes PyTorch to inspect them."""
         return set() if has_pytorch() else self._weights.local.needing_pytorch()
 
-    def may_stand_in(self, name: str) -> bool:
-        """Whether a held model may answer for a Hugging Face id that ends with its name.
-
-        One of another site may only if `trust_texts` lists that site.
-        """
-        names, local = self._weights.names, self._weights.local
-        sites = [site for site, _ in names.elsewhere(name)]
-        is_here = without_gguf(name) in (*local.found, *local.opened.values())
-        return is_here or not sites or any(names.trusts(site, is_exact=False) for site in sites)
-
     async def resolve(self, typed: str, user: User) -> str:
-        """Resolve a model name that a user typed to a path, a hub name, a root hash or a published name.
+        """Return what to submit for a name: see `ModelIndex.model`. `ModelNames.check` checks the user's rights."""
+        ref = parse(typed, self._endpoint)
+        is_literal = ref.form in (Form.INVALID, Form.PATH, Form.ROOT)
+        return (self._last_index() if is_literal else await self._index(user, ref)).model(ref)
 
-        The result is not checked against the user's rights: `Names.check` does that. Raises ModelError for a name that
-        is unknown or ambiguous.
+    async def route(self, typed: str, user: User, jobs: Callable[[], Iterable[JobLocation]]) -> Route:
+        """Return where a request for a name goes among `jobs()`: see `ModelIndex.route`.
+
+        Only a name that no job serves costs a scan of the disk.
         """
-        if not typed or len(typed) > MAX_NAME_CHARACTERS or not typed.isprintable():
-            return typed  # the registry refuses it
-        if is_path(typed) or typed in self._weights.published:
-            return typed
-        if await on_disk(typed, partial(self._is_file_here, typed, user)):
-            return typed
-        resolver = await self._resolver(user)
-        if "/" in typed and (name := self._offered_as(typed)) is not None:
-            return self._spelt_once(name)
-        return await on_disk(typed, partial(self._resolve, resolver, typed, user))
+        ref = parse(typed, self._endpoint)
+        file = self._weights.local.found.get(self._last_index().offered(ref) or "")
+        if file is not None and file.manifest and await on_disk(file.manifest, partial(is_recreated, file)):
+            await self.scan()
+        index = await self._with_fingerprints(self._last_index(), ref, user, resolving=False)
+        if (index := replace(index, jobs=list(jobs()))).is_served(ref):
+            return index.route(ref)
+        index = await self._scanned(user)
+        startable = self._held(index, user) if self.keep_alive_s and user.may_load else {}
+        index = await on_disk(typed, partial(self._checked_on_disk, index, ref, user))
+        index = replace(index, startable=startable, unvouched=self._unvouched())
+        index = await self._with_fingerprints(index, ref, user, resolving=True)
+        return replace(index, jobs=list(jobs())).route(ref)
 
-    async def local_file(self, typed: str, user: User) -> LocalFile | None:
-        """The GGUF model at this site that has this listed name or path, by the last scan. None if there is none."""
-        found, name = self._weights.local.found, self._offered_as(typed)
-        if name is not None:
-            listed, path = name if found[name].is_blob else f"{name}.gguf", found[name].path
-        elif typed.startswith("/") and user.administrator:
-            listed, path = "", typed
-        else:
-            return None
-        mark = await on_disk(path, partial(fingerprint, Path(path)))
-        return LocalFile(listed, path, mark, "/" in typed) if mark.local else None
+    async def is_outdated(self, name: str, user: User, former: Fingerprint) -> bool:
+        """Whether a startable name leads to other content now than that with the fingerprint `former`."""
+        ref = parse(name)
+        return (await self._with_fingerprints(self._last_index(), ref, user, resolving=False)).is_outdated(ref, former)
 
-    def _offered_as(self, typed: str) -> str | None:
-        """The name of the offered file that `typed` is a spelling of, unless an alias or a published model precedes."""
-        typed, key = typed.removesuffix(LATEST), name_key(typed)
-        if typed in self._aliases or typed in self._weights.published:
-            return None
-        found = self._weights.local.found
-        if "/" in typed:
-            return next((name for name, each in found.items() if typed in (each.path, *each.spellings)), None)
-        names = (
-            [without_gguf(typed)]
-            if without_gguf(typed) in found
-            else [name for name in found if name.casefold() == key]
+    async def _with_fingerprints(self, index: ModelIndex, ref: ModelRef, user: User, *, resolving: bool) -> ModelIndex:
+        paths = index.paths(ref, resolving=resolving)
+        if ref.form is Form.PATH and not user.administrator:  # who must not learn what else is on the disk
+            paths &= {*index.folders.values(), *(each.path for each in index.files.values())}
+        return replace(
+            index, fingerprints={path: await on_disk(path, partial(fingerprint, Path(path))) for path in paths}
         )
-        return names[0] if len(names) == 1 else None
+
+    def _unvouched(self) -> set[str]:
+        """See `ModelIndex.unvouched`."""
+        local, announced = self._weights.local, set()
+        vouched = {*local.found, *local.opened.values(), *self._folders}
+        for site in local.holdings()[1:]:
+            names = {row["name"] for row in site["models"]}
+            announced |= names
+            if self._weights.names.trusts(site["site"], is_exact=False):
+                vouched |= names
+        return {name + suffix for name in announced - vouched for suffix in ("", ".gguf")}
 
     async def find_root(self, model: str) -> None:
         """If a resolved model exists only at another site, which has not hashed it yet, ask that site to hash it.
@@ -190,8 +204,9 @@ class ModelDirectory:
         unhashed = [
             (site, row["name"], row["total_bytes"])
             for site, row in names.elsewhere(model)
-            if not row.get("hub") and self._view.alive(site)
+            if not (row.get("hub") or row["cached"]) and self._view.alive(site)
         ]
+        unhashed.sort(key=lambda each: each[0] not in {own.site for own in names.originals(model) if own.fingerprint})
         if not unhashed or self._has_root(model) or await on_disk(model, partial(self._can_open, model)):
             return
         site, name, size_bytes = unhashed[0]
@@ -217,7 +232,7 @@ class ModelDirectory:
         return set() if is_cached or await on_disk(model, partial(self._can_open, model)) else holders
 
     def _has_root(self, model: str) -> bool:
-        return any(row["root"] and self._view.alive(site) for site, row in self._weights.names.elsewhere(model))
+        return any(each.root for each in self._weights.names.originals(model))
 
     def _can_open(self, model: str) -> bool:
         """Whether a model's files are here, or may come from the hub."""
@@ -261,14 +276,10 @@ class ModelDirectory:
         Files that may be the only copy stay. Returns the `model`'s name and the `freed_bytes`. Raises RequestError
         while a job uses it, and ModelError where there are no files to delete.
         """
-        resolver = await self._resolver(user)
+        ref = parse(typed, self._endpoint)
+        index = await self._index(user, ref)
         copies = [KnownModel(row["name"], row["name"]) for row in self._weights.local.rows if row["cached"]]
-        resolver = replace(resolver, served=copies, remote=())
-        name = (
-            typed
-            if typed in self._weights.published
-            else await on_disk(typed, partial(self._resolve, resolver, typed, user))
-        )
+        name = replace(index, served=copies, remote=(), trusted=(), literal=set(self._weights.published)).model(ref)
         listed = listed_name(shown(name))
         if users := await self._jobs_using(name):
             raise RequestError(f"{listed} is in use: end job {users[0]} first, with `mesh stop {users[0]}`")
@@ -347,6 +358,11 @@ class ModelDirectory:
             local.found_changed(await on_disk("this site's models", self._find_files))
             if before.keys() - local.found.keys():
                 await self._forget_deleted()
+            if self._models is not None:
+                folders = await on_disk(str(self._models), partial(models_below, self._models))
+                self._folders = {folder.name: str(folder) for folder in folders}
+            for name, path in list(local.fingerprints):
+                await self._weights.note_content(name, path)
         except MeshError as error:
             logger.warning("this site's GGUF files are not listed: %s", error)
         if self._models is not None:  # such a site opens nothing outside that folder
@@ -360,8 +376,25 @@ class ModelDirectory:
             sizes = {model.name: model.size_bytes for model in found}
             self._weights.local.hub_changed(sizes, [model.name for model in found if model.is_converted])
 
-    async def _resolver(self, user: User) -> NameResolver:
-        """Build a name resolver over the models that the daemon knows from memory, and those in the hub's cache."""
+    def _last_index(self) -> ModelIndex:
+        """An index of the site's own files and folders by the last scan, and of the fingerprints in gossip."""
+        local = self._weights.local
+        return ModelIndex(
+            self._aliases,
+            endpoint=self._endpoint,
+            literal=set(self._weights.published),
+            files=local.found,
+            folders=self._folders,
+            announced=lambda name: set().union(*local.announced_fingerprints(name).values()),
+            loads=self.keep_alive_s > 0,
+        )
+
+    async def _index(self, user: User, ref: ModelRef) -> ModelIndex:
+        """The whole index in which to look `ref` up."""
+        return await on_disk(ref.typed, partial(self._checked_on_disk, await self._scanned(user), ref, user))
+
+    async def _scanned(self, user: User) -> ModelIndex:
+        """Scan the disk, and index the models of this site and of the others."""
         await self.scan()
         local = self._weights.local
         jobs = [each.job for each in self._registry if not (each.job.ended or each.job.workload)]
@@ -390,8 +423,20 @@ class ModelDirectory:
         remote = [KnownModel(name, _job_name(name, elsewhere)) for name in sorted(names) if _is_plain(name)]
         sites = (site for site in local.holdings()[1:] if self._weights.names.trusts(site["site"]))
         sent = {row["name"] for site in sites for row in site["models"] if row["whole"] and not row.get("hub")}
-        trusted, endpoint = [each for each in remote if each.name in sent], os.environ.get("HF_ENDPOINT", "")
-        return NameResolver(self._aliases, served, held, remote=remote, endpoint=endpoint, trusted=trusted)
+        trusted = [each for each in remote if each.name in sent]
+        remote += [
+            KnownModel(name, entry.model)
+            for _, entry in self._elsewhere().values()
+            for name in entry.names
+            if "/" not in name and not entry.workload and _is_plain(entry.model) and not self._has_another(entry)
+        ]
+        return replace(self._last_index(), served=served, held=held, remote=remote, trusted=trusted)
+
+    def _has_another(self, entry: PublishedJob) -> bool:
+        """Whether this site offers a file with the name of a job's model, and does not know it to be that model."""
+        local = self._weights.local
+        own = local.announced_fingerprints(entry.model)[local.site]
+        return listed_name(entry.model) in local.found and entry.fingerprint not in own
 
     def _spelt_once(self, model: str) -> str:
         """A found file's name in place of its path, so that jobs of both spellings count as one model."""
@@ -400,15 +445,19 @@ class ModelDirectory:
             return model
         return name if found.is_blob else f"{name}.gguf"
 
-    def _resolve(self, resolver: NameResolver, typed: str, user: User) -> str:
-        """Do the blocking part of resolving a typed model name, which reads the disk. Called by `resolve`."""
-        found = self._weights.local.found
-        held = [_as_submitted(each) for each in resolver.held if not is_path(each.target) or there(each.target)]
-        held += [KnownModel(name, name) for name in _entries(self._models) if listed_name(name) not in found]
+    def _checked_on_disk(self, index: ModelIndex, ref: ModelRef, user: User) -> ModelIndex:
+        """Complete an index by what only the disk knows. Blocks."""
+        held = [_as_submitted(each) for each in index.held if not is_path(each.target) or there(each.target)]
+        held += [KnownModel(name, name) for name in _entries(self._models) if listed_name(name) not in index.files]
         # Another site's name must not lead to a file of this one.
-        remote = [each for each in resolver.remote if not self._is_file_here(each.target, user)]
-        trusted = [each for each in resolver.trusted if each in remote]
-        return replace(resolver, held=held, remote=remote, trusted=trusted).resolve(typed)
+        remote = [each for each in index.remote if not self._is_file_here(each.target, user)]
+        trusted = [each for each in index.trusted if each in remote]
+        literal = (
+            {*index.literal, ref.typed}
+            if ref.form is not Form.INVALID and self._is_file_here(ref.typed, user)
+            else index.literal
+        )
+        return replace(index, held=held, remote=remote, trusted=trusted, literal=literal)
 
     def _own_path(self, name: str, user: User) -> str | None:
         if self._is_file_here(name, user):

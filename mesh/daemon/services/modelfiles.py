@@ -22,8 +22,8 @@ from mesh.daemon.owner.registry import Registry
 from mesh.errors import JobNotFound, MeshError, ModelError
 from mesh.models.gguf_names import is_gguf
 from mesh.names.folders import read_modelfile
-from mesh.names.forms import LATEST, is_path, last_part, name_key
-from mesh.names.resolver import MAX_NAME_CHARACTERS
+from mesh.names.forms import LATEST, is_path, name_key
+from mesh.names.rules import MAX_NAME_CHARACTERS, is_among, is_model_name
 from mesh.protocol.modelfile import Modelfile
 
 logger = logging.getLogger(__name__)
@@ -145,14 +145,14 @@ class Modelfiles:
 
     async def _model(self, typed: str, user: User) -> str:
         """Resolve a typed name. Only one that no job and no file has costs a scan of the disk."""
-        jobs, key = list(self._jobs()), name_key(typed)
+        jobs = list(self._jobs())
         if not typed:  # the only job
             return jobs[0].model if len(jobs) == 1 else ""
-        if aliased := [job.model for job in jobs if key in map(name_key, job.called)]:
+        if aliased := [job.model for job in jobs if is_among(typed, job.called)]:
             return aliased[0]
         if self._offered_as(typed) is not None or self._weights.local.modelfiles_elsewhere(typed):
             return typed
-        if served := [job.model for job in jobs if key in (name_key(job.model), name_key(last_part(job.model)))]:
+        if served := [job.model for job in jobs if is_model_name(typed, job.model)]:
             return served[0]
         try:
             return await self._listed_as(typed, user)

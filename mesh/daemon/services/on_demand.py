@@ -16,7 +16,6 @@ from mesh.daemon.services.mesh_service import MeshServicer
 from mesh.daemon.services.model_directory import ModelDirectory
 from mesh.daemon.trust.guard import Caller, check, user_of
 from mesh.errors import DeadlineExceeded, MeshError, PlanError
-from mesh.names.fingerprint import LocalFile
 from mesh.names.forms import is_path
 from mesh.protocol.job_states import JobState
 from mesh.rpc.channel import PLAN_S
@@ -68,14 +67,6 @@ class OnDemand:
         """Those `names` that this peer can inspect. A request for another is told where to submit it."""
         return sorted(set(await self.names(caller)) - self._directory.lacking_pytorch())
 
-    async def local_file(self, name: str, caller: Caller) -> LocalFile | None:
-        """See `ModelDirectory.local_file`."""
-        return await self._directory.local_file(name, user_of(caller, self._site))
-
-    def may_stand_in(self, name: str) -> bool:
-        """See `ModelDirectory.may_stand_in`."""
-        return self._directory.may_stand_in(name)
-
     def share(self, name: str, caller: Caller) -> str:
         """Let the caller use the job that a request has started here for one of `names`. Returns its id, or ""."""
         job, user = self._started.get(name), user_of(caller, self._site)
@@ -108,9 +99,10 @@ class OnDemand:
         """
         check("/mesh.wire.v1.Mesh/Submit", caller)
         model = (await self._directory.held(user_of(caller, self._site))).get(name, name)
-        file, former = await self.local_file(name, caller), self._started.get(name)
-        if file is not None and former is not None and former.fingerprint.local not in ("", file.fingerprint.local):
-            del self._started[name]
+        if (former := self._started.get(name)) is not None:
+            is_outdated = await self._directory.is_outdated(name, user_of(caller, self._site), former.fingerprint)
+            if is_outdated and self._started.get(name) is former:
+                del self._started[name]
         with trio.move_on_after(PLAN_S):
             async with self._starting[name]:
                 job = await self._place(name, model, caller, has_turn=False)

@@ -62,7 +62,7 @@ class FolderHasher:
             return
         if name in self._local.found and name not in self._opening:
             self._opening[name] = trio.Event()
-            self.nursery.start_soon(self._open, name)
+            self.nursery.start_soon(self._open, name, self._opening[name])
         paths = [path for path, known in self._local.opened.items() if known == name]
         self.begin(paths, name)
         with trio.move_on_after(timeout_s):
@@ -70,17 +70,21 @@ class FolderHasher:
                 await self._opening[name].wait()
             await self._wait(paths)
 
+    def forget(self, name: str) -> None:
+        """Let the next request inspect the site's file of this name again."""
+        self._opening.pop(name, None)
+
     async def _wait(self, paths: Sequence[str]) -> None:
         for path in paths:
             if path in self._under_way:
                 await self._under_way[path].wait()
 
-    async def _open(self, name: str) -> None:
+    async def _open(self, name: str, opened: trio.Event) -> None:
         self.begin(paths := await self._open_found(name), name)
         await self._wait(paths)
-        self._opening[name].set()
+        opened.set()
         await trio.sleep(AGAIN_S)
-        del self._opening[name]
+        self.forget(name)
 
     async def _hash(self, path: str, name: str) -> None:
         try:

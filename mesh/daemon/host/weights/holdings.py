@@ -141,6 +141,16 @@ def read_modelfiles(entry: Any) -> dict[bytes, bytes]:
         return {}
 
 
+def read_fingerprints(entry: Any, name: str) -> set[str]:
+    """The `Fingerprint.sampled` of a site's own models of a name, from its gossip entry. Release 0.3 names none."""
+    try:
+        rows = convert(_rows(entry, "fingerprints"), list[tuple[_Hash, Annotated[str, Meta(max_length=32)]]])
+    except Malformed:
+        return set()
+    key = modelfile_key(name)
+    return {sampled for each, sampled in rows if each == key}
+
+
 def _rows(entry: Any, key: str, most: int = MAX_HELD) -> list[Any]:
     rows = entry.get(key) if isinstance(entry, Mapping) else None
     return rows[:most] if isinstance(rows, list) else []

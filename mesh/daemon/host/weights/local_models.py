@@ -20,6 +20,7 @@ from mesh.daemon.host.weights.holdings import (
     of_store,
     read_converted,
     read_files,
+    read_fingerprints,
     read_hub,
     read_modelfiles,
     size_of,
@@ -29,6 +30,7 @@ from mesh.models.converted import is_converted
 from mesh.models.gguf_names import is_gguf, without_gguf
 from mesh.models.hub import HubName
 from mesh.names.drafts import source_of, weight_bytes
+from mesh.names.fingerprint import UNKNOWN, Fingerprint
 from mesh.names.folders import FoundModel
 from mesh.names.forms import name_key
 from mesh.weights.calls import StoredModel
@@ -64,6 +66,8 @@ class LocalModels:
         self._hub_converted: set[str] = set()
         #: The GGUF models in the site's folder and stores, by name.
         self.found: dict[str, FoundModel] = {}
+        #: The present fingerprints of the site's own models that jobs have used, by name and path.
+        self.fingerprints: dict[tuple[str, str], Fingerprint] = {}
         self._cache: dict[str, int] = {}
         self._sizes: dict[str, int] = {}
         self._borrowed: set[str] = set()
@@ -152,8 +156,23 @@ class LocalModels:
             self.found = found
             self._tell()
 
+    def note_fingerprint(self, name: str, path: str, present: Fingerprint) -> bool:
+        """Record and publish the fingerprint of one of the site's own models. Returns whether it replaces another."""
+        former = self.fingerprints.get((name, path), UNKNOWN)
+        if present != former:
+            others = [each for each in self.fingerprints.items() if each[0] != (name, path)]
+            self.fingerprints = dict([*others, ((name, path), present)][-MAX_HELD:])
+            self._tell()
+        return present != former and UNKNOWN not in (present, former)
+
+    def announced_fingerprints(self, name: str) -> dict[str, set[str]]:
+        """The `Fingerprint.sampled` of the models that each site has under a name, this site included."""
+        others = {site: read_fingerprints(entry, name) for site, entry in self._held().items()}
+        own = {each.sampled for (known, _), each in self.fingerprints.items() if name_key(known) == name_key(name)}
+        return others | {self.site: own - {""}}
+
     def forget(self, paths: Collection[str]) -> None:
-        """Stop announcing model folders that jobs once opened and that have since been deleted."""
+        """Stop announcing model folders that jobs once opened and that have since been deleted or replaced."""
         self.opened = {path: name for path, name in self.opened.items() if path not in paths}
         self._tell()
 
@@ -232,6 +251,11 @@ class LocalModels:
         # Other sites can also ask for a model that is not announced, once a job has opened it.
         named = {row["name"] for row in announced} | set(self.opened.values())
         versions = {name: each.modelfile_version for name, each in self.found.items() if name in named}
+        more["fingerprints"] = [
+            [modelfile_key(name), each.sampled]
+            for (name, path), each in self.fingerprints.items()
+            if each.sampled and not self.withheld(name, path)
+        ]
         more["modelfiles"] = [[modelfile_key(name), version] for name, version in versions.items() if version]
         return {"models": announced, "cache": self._cache, **{key: value for key, value in more.items() if value}}
 

@@ -1,4 +1,4 @@
-"""Resolves what a user calls a model: a path, a Hugging Face id, a root hash, or the name of a published model."""
+"""Finds the files or the root of a model whose name `mesh.names.rules` has resolved."""
 
 from __future__ import annotations
 
@@ -11,10 +11,12 @@ from mesh.daemon.host.weights.local_models import matches
 from mesh.daemon.host.weights.published import PublishedModels
 from mesh.errors import BY_ADDRESS, ModelError, ModelMissing, NotAllowed
 from mesh.models.gguf_names import without_gguf
-from mesh.models.hub import MAIN, parse
+from mesh.models.hub import parse
 from mesh.models.resolve import lacking
+from mesh.names.entries import RemoteModel
+from mesh.names.fingerprint import Fingerprint
 from mesh.names.folders import FoundModel
-from mesh.names.forms import is_path
+from mesh.names.rules import originals, remote_names, trusted_root
 from mesh.weights.locate import locate, root_of, shown, there
 
 #: How many of other sites' models an error lists when the requested model is not here.
@@ -22,12 +24,12 @@ _NAMED: Final = 4
 
 
 class ModelNames:
-    """Resolves model names at one site, and checks which names a user may use.
+    """Locates resolved models at one site, and checks which names a user may use.
 
     `models` is the site's folder of models, if set (see `locate`). `trust_texts` is the setting of `PeerConfig`.
     `announced()` returns the models that other sites gossip, and `holdings` lists every site's models.
     `is_outlined(model)` returns whether a hub model can be inspected without contacting the hub. `found()` returns
-    the GGUF models that this site offers.
+    the GGUF models that this site offers. For `fingerprints` see `LocalModels.announced_fingerprints`.
     """
 
     def __init__(
@@ -41,10 +43,12 @@ class ModelNames:
         is_outlined: Callable[[str], bool] = lambda model: False,
         holdings: Callable[[], list[dict[str, Any]]] = list,
         found: Callable[[], Mapping[str, FoundModel]] = dict,
+        fingerprints: Callable[[str], Mapping[str, set[str]]] = lambda name: {},
     ) -> None:
         #: Whether the cluster's policy lets members use each other's models.
         self.is_open: Callable[[], bool] = lambda: False
         self._found = found
+        self._fingerprints = fingerprints
         self._holdings = holdings
         self._site = site
         self._models = models
@@ -103,9 +107,26 @@ class ModelNames:
 
     def elsewhere(self, model: str) -> list[tuple[str, dict[str, Any]]]:
         """The other sites that hold a model of this name, each with its description of that model."""
-        names = (model, model.removesuffix(f"@{MAIN}"), without_gguf(model), Path(model).name)
+        names = remote_names(model)
         others = [each for each in self._holdings() if each["site"] != self._site]
         return [(each["site"], row) for each in others for row in each["models"] if row["name"] in names]
+
+    def originals(self, model: str) -> list[RemoteModel]:
+        """The models that the other live sites announce under this name, without outdated copies."""
+
+        def described(site: str, row: dict[str, Any]) -> RemoteModel:
+            own = self._fingerprints(row["name"]).get(site, set())
+            fingerprint = min(own) if len(own) == 1 and not row["cached"] else ""
+            return RemoteModel(site, row["name"], row["root"], row["cached"], fingerprint, row.get("former_root", ""))
+
+        names = remote_names(model)
+        models = [described(site, row) for site, rows in self._announced() for row in rows if row["name"] in names]
+        return originals(models, self.trusts)
+
+    def fingerprint_of(self, name: str, root: bytes) -> Fingerprint:
+        """The fingerprint that a trusted site announces for its own model of this name and root, if any does."""
+        known = (each.fingerprint for each in self.originals(name) if each.root == root and self.trusts(each.site))
+        return Fingerprint(sampled=max(known, default=""))
 
     def _without_root(self, model: str) -> str:
         """The error message for a model that another site holds but has not hashed; empty if no site holds the
@@ -127,21 +148,11 @@ class ModelNames:
         wanted = root_of(model) or self._published.root(model)
         if wanted is not None:
             return wanted, next((row["name"] for _, row in announced if has_root(row, wanted)), "model")
-        names = (model, model.removesuffix(f"@{MAIN}"), without_gguf(model), Path(model).name)
-        sites: dict[bytes, str] = {}
-        for site, row in announced:
-            if row["name"] in names and (row["root"] not in sites or self.trusts(site)):
-                sites[row["root"]] = site
-        # A copy that release 0.2 hashed is not a second model of that name.
-        former = {row.get("former_root") for site, row in announced if row["name"] in names and self.trusts(site)}
-        exact = {row["root"] for _, row in announced if row["name"] in names[:-1] and not is_path(model)}
-        trusted = [
-            root
-            for root, site in sites.items()
-            if self.trusts(site, is_exact=root in exact) and root.hex() not in former
-        ]
-        if len(trusted) == 1:
-            return trusted[0], model if parse(model) else without_gguf(Path(model).name)
+        models = self.originals(model)
+        root = trusted_root(model, models, lambda site, is_exact: self.trusts(site, is_exact=is_exact))
+        if root is not None:
+            return root, model if parse(model) else without_gguf(Path(model).name)
+        sites = {each.root: each.site for each in models if each.root}
         if not sites:
             raise ModelError(self._without_root(model) or missing)
         which = ", ".join(f"that of {site} is root:{root.hex()}" for root, site in list(sites.items())[:_NAMED])

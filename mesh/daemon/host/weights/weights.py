@@ -46,11 +46,11 @@ from mesh.models.remote.client import HubUnavailable
 from mesh.models.remote.listing import Listing, listing_of_cached
 from mesh.models.remote.outline import Outline, find_outline, remove_outline
 from mesh.names.drafts import source_of
-from mesh.names.fingerprint import fingerprint
+from mesh.names.fingerprint import Fingerprint, fingerprint
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.disk_tier import QUICK_HASH_BYTES
-from mesh.weights.calls import AdmitToModel, BytesDone, DropRevoked, NoteTokens, ScanFolder, StoreEvent
-from mesh.weights.locate import candidates, places, root_of
+from mesh.weights.calls import AdmitToModel, BytesDone, DropRevoked, NoteTokens, RemoveModels, ScanFolder, StoreEvent
+from mesh.weights.locate import candidates, places, root_of, there
 from mesh.weights.same_machine import SameMachine
 from mesh.weights.scan import parts
 from mesh.weights.texts import keep
@@ -131,6 +131,7 @@ class SiteWeights:
             is_outlined=self._is_outlined,
             holdings=self.local.holdings,
             found=lambda: self.local.found,
+            fingerprints=self.local.announced_fingerprints,
         )
         self.hub_models = HubModels(
             site,
@@ -307,15 +308,17 @@ class SiteWeights:
             async with self.fetches.fetched(root, name, None, (), unheard) as found:
                 info = await self._inspector(found.path)
             content = ModelContent(root.hex(), "", name, root)
+            info = replace(info, fingerprint=self.names.fingerprint_of(name, root))
         else:
             info = await self._inspector(path)
             if info.outline:
                 content = ModelContent(info.content, "", info.spec.name, outline=info.outline, inspected=info.path)
             else:
-                content = ModelContent(await files_of(info.path), info.path, info.spec.name)
-                self.local.note_opened(info.path, info.spec.name)
-                mark = await on_disk(model, lambda: fingerprint(source_of(Path(content.path))))
-                info = replace(info, fingerprint=mark, is_withheld=self.local.withheld(content.name, content.path))
+                name = without_gguf(model) if without_gguf(model) in self.local.found else info.spec.name
+                content = ModelContent(await files_of(info.path), info.path, name)
+                present = await self.note_content(name, await on_disk(model, partial(_source, path, info.path)))
+                self.local.note_opened(info.path, name)
+                info = replace(info, fingerprint=present, is_withheld=self.local.withheld(name, info.path))
         tokenizer = await trio.to_thread.run_sync(keep, info.tokenizer, self._texts, info.spec.name)
         if content.path and not await self._is(content.path, content.word):
             raise ModelError(
@@ -325,6 +328,23 @@ class SiteWeights:
         if content.path and self._beside is not None and not info.is_withheld:
             await trio.to_thread.run_sync(self._beside.note, content.word, content.path)
         return replace(info, content=content.word, tokenizer=tokenizer)
+
+    async def note_content(self, name: str, path: str) -> Fingerprint:
+        """Announce and return the present fingerprint of one of the site's own models. Raises ModelError.
+
+        If its files were replaced, the site stops announcing their former root.
+        """
+        present = await on_disk(path, partial(fingerprint, Path(path)))
+        if self.local.note_fingerprint(name, path, present):
+            rows = [row for row in self.local.rows if not row["cached"]]
+            folders = {*self.local.opened, *(row["path"] for row in rows)}
+            former = await on_disk(path, lambda: {each for each in folders if _is_view_of(each, path)})
+            self.local.forget(former - {path})
+            self._hashing.forget(name)
+            if roots := [row["root"] for row in rows if row["path"] in former]:
+                with suppress(MeshError):  # the store also drops a changed model when a site asks for it
+                    await self._store.call(RemoveModels(roots), TICKET_S)
+        return present
 
     async def publish(self, name: str, user: str, made: Path) -> bytes:
         """Move a new model's folder into the published models, and return its root hash. Raises OSError, ModelError."""
@@ -593,6 +613,7 @@ class SiteWeights:
             if without_gguf(name) in self.local.found and (
                 path := await on_disk(name, partial(self.names.found, name))
             ):
+                await self.note_content(without_gguf(name), path)
                 return [(await self._inspector(path)).path]
         except MeshError as error:
             logger.info("%s is not used: %s", name, error)
@@ -613,6 +634,18 @@ class SiteWeights:
         if not rows or any(self.local.withheld(row["name"], row["path"]) for row in rows):
             raise NotAllowed(f"{self.site} does not send this model")
         return ticket
+
+
+def _source(located: str, inspected: str) -> str:
+    """The file or folder whose replacement replaces a model, from its path or hub name and its inspector's folder."""
+    source = source_of(Path(inspected))
+    is_direct = there(located) and Path(located).is_dir() == source.is_dir()
+    return str(Path(located).expanduser() if is_direct else source)
+
+
+def _is_view_of(folder: str, path: str) -> bool:
+    """Whether a folder that workers open is the model at `path`, or links to it."""
+    return source_of(Path(folder)).resolve() == Path(path).resolve()
 
 
 def _origin(listing: Listing) -> bytes:

@@ -1,0 +1,588 @@
+"""What a model's name means. Pure, and the only place that decides it: for HTTP, gRPC, the commands and trainings.
+
+Text is parsed once into a `ModelRef`, and looked up in a `ModelIndex`. A name leads to content, and a job serves
+content. A fingerprint tells contents apart, and where one is unknown, as for a job of release 0.3, names decide alone.
+
+From a name to a model (`ModelIndex.model`):
+
+1. A path, a root and a hub name with its commit mean themselves, and never another model of the same last part.
+2. Any other name means the first of: a file or folder, or a model published here; the operator's alias; this peer's
+   jobs; this site's models; a trusted site's model, spelt as it is listed; the catalog; other sites' models and jobs.
+3. Case and separators count only where a model is listed so. So a listed name means its own model.
+4. Among other sites' models, a site's own file precedes the copies that were made of it (`originals`).
+
+From a name to its jobs (`ModelIndex.route`):
+
+5. A job's id means that job. A job also answers to the names that it was given, to its adapters' and to its model's.
+6. The name of a file or folder at this site leads to the jobs that serve its present content, whichever of its names
+   loaded them. Without such a file, it leads to the content that the sites now have under that name.
+7. So new content gets the new requests, and a job of the former content finishes its own. That job still answers where
+   the new content has no job, if somebody has submitted it, or if the caller may load nothing.
+8. Of several jobs a request takes one that its user may use, then the user's own, then this peer's (`choose`).
+9. A name without a job loads a model only if the peer lists that model as startable.
+
+Everywhere, a tie between different models is refused with the candidates.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from enum import Enum, IntEnum, auto
+from itertools import combinations
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from mesh.errors import JobNotFound, MeshError, ModelError, RequestError
+from mesh.models.gguf_names import QUANTISATION, is_gguf, quantisation_of, without_gguf
+from mesh.models.hub import MAIN, HubName
+from mesh.names import refusals
+from mesh.names.catalog import catalog, entry_called
+from mesh.names.entries import JobLocation, KnownModel, RemoteModel
+from mesh.names.fingerprint import UNKNOWN, Fingerprint
+from mesh.names.forms import (
+    LATEST,
+    is_path,
+    last_part,
+    name_key,
+    repository_of,
+    split_quantisation,
+    without_snapshots,
+    without_url,
+    words,
+)
+from mesh.protocol.job_states import ENDED, JobState
+
+if TYPE_CHECKING:
+    from mesh.names.folders import FoundModel
+
+#: Longer names are not looked up: comparing them would take long, and no model has one.
+MAX_NAME_CHARACTERS: Final = 1024
+#: Quantisation tags that mean the original checkpoint.
+_UNQUANTISED: Final = ("FP16", "BF16")
+
+
+class Form(Enum):
+    """The ways to write a model's name."""
+
+    PATH = auto()
+    ROOT = auto()
+    #: With a slash: a hub name, ollama's name with its owner, or a path below a store.
+    QUALIFIED = auto()
+    #: Without a slash: a listed name, an alias, a name of the catalog, or a job's id.
+    SHORT = auto()
+    #: What can be no model's name.
+    INVALID = auto()
+
+
+class ModelRef(NamedTuple):
+    """A parsed name: the text as it was `typed`, and the `name` in it, without a URL around it or `:latest`."""
+
+    form: Form
+    typed: str
+    name: str
+    #: Why a URL is invalid.
+    problem: str = ""
+
+
+def parse(typed: str, endpoint: str = "") -> ModelRef:
+    """Parse any text as a model's name. `endpoint` is the URL of a mirror of the Hugging Face hub."""
+    if not typed or len(typed) > MAX_NAME_CHARACTERS or not typed.strip().isprintable():
+        return ModelRef(Form.INVALID, typed, typed)
+    try:
+        name = without_url(typed.strip(), endpoint)
+    except (ModelError, ValueError) as error:
+        return ModelRef(Form.INVALID, typed, typed, str(error))
+    if is_path(name) or name.startswith("root:"):
+        return ModelRef(Form.PATH if is_path(name) else Form.ROOT, typed, name)
+    form = Form.QUALIFIED if "/" in name else Form.SHORT
+    return ModelRef(form, typed, name.rstrip("/").removesuffix(LATEST) or name)
+
+
+class Route(NamedTuple):
+    """Where a name leads: to the live `jobs` that serve it, or without any to the startable model `name`."""
+
+    name: str
+    jobs: Sequence[JobLocation] = ()
+
+
+class LocalModel(NamedTuple):
+    """A model's file or folder at this site."""
+
+    #: The name under which the site offers it; empty if it does not.
+    listed: str
+    path: str
+    fingerprint: Fingerprint = UNKNOWN
+
+
+class _Fit(IntEnum):
+    """How well a job suits the name of a file at this site. Only the jobs that suit it best answer."""
+
+    NONE = 0
+    #: It serves the file under another name, and nobody holds it.
+    TWIN = 1
+    #: It serves the file's former content, and somebody holds it: a new job would lack its constraints.
+    FORMER = 2
+    PRESENT = 3
+    #: It is this peer's, and was submitted with a file of the same name that the site does not offer (rule 2).
+    NAMESAKE = 4
+
+
+@dataclass(frozen=True, slots=True)
+class ModelIndex:
+    """All that one user's names can mean at one peer. Folders, stores, the hub's cache, jobs and gossip fill it."""
+
+    #: The operator's aliases.
+    aliases: Mapping[str, str] = field(default_factory=dict)
+    #: This site's models: those being served, then (`held`) those that it has on disk.
+    served: Sequence[KnownModel] = ()
+    held: Sequence[KnownModel] = ()
+    #: Other sites' models. They come last, so that no other site can change what a name in the catalog means.
+    remote: Sequence[KnownModel] = ()
+    #: Those of the sites whose texts are trusted. Spelt as they are listed, they come before a download.
+    trusted: Sequence[KnownModel] = ()
+    #: The URL of a mirror of the Hugging Face hub.
+    endpoint: str = ""
+    #: The names that mean themselves: of published models, and of what exists as a relative path.
+    literal: Collection[str] = ()
+    #: The GGUF files and the paths of the checkpoints that this site offers, by name.
+    files: Mapping[str, FoundModel] = field(default_factory=dict)
+    folders: Mapping[str, str] = field(default_factory=dict)
+    #: The present fingerprints of the `paths` of the name that is looked up.
+    fingerprints: Mapping[str, Fingerprint] = field(default_factory=dict)
+    #: Returns the `Fingerprint.sampled` of each model that some site announces under a name.
+    announced: Callable[[str], Collection[str]] = field(default_factory=lambda: lambda name: ())
+    #: The jobs of the mesh, with this peer's ended ones.
+    jobs: Sequence[JobLocation] = ()
+    #: The names that the user's request may load, and whether any request may; None if that is unknown.
+    startable: Collection[str] = ()
+    loads: bool | None = None
+    #: The startable models of sites that `trust_texts` does not list. They stand in for no model of the hub.
+    unvouched: Collection[str] = ()
+
+    # -- from a name to a model
+
+    def resolve(self, typed: str) -> str:
+        """Parse a name, and return its `model`."""
+        return self.model(parse(typed, self.endpoint))
+
+    def model(self, ref: ModelRef) -> str:
+        """What to submit for a name: a path, a hub name, a root, or the name under which a site offers the model.
+
+        Raises ModelError with the candidates if the name is ambiguous, and UnknownModel with near matches.
+        """
+        if ref.form in (Form.SHORT, Form.QUALIFIED) and ref.typed not in self.literal:
+            aliased = [target for alias, target in self.aliases.items() if alias == ref.name]
+            if not aliased and ref.name not in map(self._listed_as, self.files):
+                aliased = [target for alias, target in self.aliases.items() if words(alias) == words(ref.name)]
+            if target := _only(ref.name, aliased):
+                ref = parse(target, self.endpoint)
+        if ref.problem:
+            raise ModelError(ref.problem)
+        listed = self._listed_as(name) if "/" in ref.typed and (name := self.offered(ref)) else ""
+        if ref.form is Form.PATH or ref.typed in self.literal:
+            path = ref.name if ref.form is Form.PATH else ref.typed
+            # A job is called by its path's last part, which may be the listed name of another file.
+            return listed if listed and name_key(listed) != name_key(last_part(path)) else path
+        if ref.form is Form.QUALIFIED:
+            return listed or self._in_ollama_elsewhere(ref.name) or self._hub_name(ref.name)
+        return self._short_name(ref.name) if ref.form is Form.SHORT else ref.name
+
+    def offered(self, ref: ModelRef) -> str | None:
+        """The key in `files` that a name spells, unless an alias or a published model precedes it."""
+        typed = ref.typed.removesuffix(LATEST)
+        if typed in self.aliases or (typed in self.literal and not is_gguf(typed)):
+            return None
+        if ref.form is not Form.SHORT:
+            spelt = {typed, ref.name}
+            return next((name for name, file in self.files.items() if spelt & {file.path, *file.spellings}), None)
+        if without_gguf(ref.name) in self.files:
+            return without_gguf(ref.name)
+        names = [name for name in self.files if name.casefold() == name_key(ref.name)]
+        return names[0] if len(names) == 1 else None
+
+    def _listed_as(self, name: str) -> str:
+        return name if self.files[name].is_blob else f"{name}.gguf"
+
+    def _short_name(self, name: str) -> str:
+        served, held = _spelt_so(name, self.served), _spelt_so(name, self.held)
+        is_listed = served or held or any(name_key(each.name) == name_key(name) for each in self.trusted)
+        if not is_listed:  # `coder++` stands for `coder` only where no model is called so
+            served, held = self.served, self.held
+        elif without_gguf(name) in self.files:  # nor does `Coder`, if that is a file too
+            others = self.files.keys() - {without_gguf(name)}
+            served = [each for each in served if name in each.aliases or without_gguf(each.target) not in others]
+        model = _find(name, served) or _find(name, held) or self._trusted(name)
+        model = model or self._in_catalog(name) or _find(name, self.remote)
+        if model is None:
+            raise refusals.unknown(name, self.aliases, [each.name for each in (*self.served, *self.held, *self.remote)])
+        return model
+
+    def _in_ollama_elsewhere(self, name: str) -> str | None:
+        """A trusted site's OWNER-NAME:TAG for OWNER/NAME:TAG, unless the tag could select a file of the hub."""
+        tag = name.partition(":")[2]
+        if not tag or re.search(QUANTISATION, tag, re.IGNORECASE):
+            return None
+        return next((each.target for each in self.trusted if each.name == name.replace("/", "-")), None)
+
+    def _trusted(self, name: str) -> str | None:
+        """A trusted site's model of this spelling, unless any site has the model that the catalog calls so."""
+        model = _find(name, [each for each in self.trusted if name_key(each.name) == name_key(name)])
+        with suppress(ModelError):
+            if model and (listed := self._in_catalog(name)):
+                present = {each.target.casefold() for each in (*self.served, *self.held, *self.remote)}
+                return listed if listed.casefold() in present else model
+        return model
+
+    def _hub_name(self, name: str) -> str:
+        """Correct the letter case of a hub name's repository to match a known model. The hub itself ignores case."""
+        typed = repository_of(name)
+        known = [repository_of(each.name) for each in (*self.served, *self.held)]
+        if typed in known:
+            return name
+        known += [repository for entry in catalog() for repository in (entry.model, entry.gguf)]
+        known += [repository_of(each.name) for each in self.remote]
+        return next((each for each in known if each.casefold() == typed.casefold()), typed) + name[len(typed) :]
+
+    def _in_catalog(self, name: str) -> str | None:
+        """Look a name up in the catalog, or return None. A local folder with the repository's name takes precedence."""
+        base, quantisation = split_quantisation(name)
+        entry = entry_called(base)
+        if entry is None:
+            return None
+        if not quantisation or quantisation in _UNQUANTISED:
+            folders = [each for each in (*self.served, *self.held) if not repository_of(each.name)]
+            folder = last_part(entry.model).casefold()
+            return next((each.target for each in folders if each.name.casefold() == folder), entry.model)
+        if not entry.gguf:
+            raise ModelError(
+                f"{base} is {entry.model}, of which no GGUF files are known here: name a repository that has them, "
+                f"as in OWNER/{last_part(entry.model)}-GGUF:{quantisation}"
+            )
+        return f"{entry.gguf}:{quantisation}"
+
+    # -- from a name to its jobs
+
+    def route(self, ref: ModelRef) -> Route:
+        """Where a request for a name goes. An empty name means the only model that is served.
+
+        Raises JobNotFound, the error of the name's job if that has failed, and RequestError if a name is needed.
+        """
+        if not ref.typed and (jobs := live(self.jobs)):
+            if len({job.names[-1] for job in jobs}) > 1:
+                raise RequestError(f"model: name one of {', '.join(served_names(jobs))}", field="model")
+            return Route("", jobs)
+        if not self._is_alias(ref) and (route := self._step(ref)):
+            return route
+        target = self._target(ref)
+        name = job_name(target.name)
+        if route := self._step(target):
+            return route
+        if ref.form is Form.PATH:  # only a job whose files nobody here knows may be the path's
+            jobs = [job for job in self._called(name) if not (job.path or job.fingerprint.sampled)]
+            if jobs:
+                return Route(name, jobs)
+            raise self._failure(ref.name) or refusals.file_not_served(ref.typed)
+        if target.form is Form.PATH and self._local(target) and name in self.startable and self._is_alias(ref):
+            return Route(ref.name if self.offered(parse(name)) else name)
+        if route := self._step(parse(name)):
+            return route
+        if startable := self._startable_as(name):
+            return self._step(parse(startable)) or Route(startable)
+        served = served_names(live(self.jobs))
+        raise self._failure(name) or refusals.not_served(ref.typed, name, served, loads=self.loads)
+
+    def listed(self, ref: ModelRef, jobs: Sequence[JobLocation], *, resolving: bool) -> list[JobLocation]:
+        """Those `jobs` that are listed under a name, whatever their content, to stop or inspect one (rule 5)."""
+        exact = [job for job in jobs if job.job == ref.typed] or [job for job in live(jobs) if ref.typed in job.names]
+        called = exact or [job for job in jobs if _is_own_name(job, ref.typed)]
+        if called or not resolving:
+            return called
+        with suppress(JobNotFound):
+            name = job_name(self._target(ref).name)
+            called = [job for job in jobs if _is_own_name(job, name)]
+        return called
+
+    def is_served(self, ref: ModelRef) -> bool:
+        """Whether `route` needs only the jobs and the site's own files for this name, and so no scan of the disk."""
+        return not ref.typed or (not self._is_alias(ref) and bool(self._serving(ref)))
+
+    def paths(self, ref: ModelRef, *, resolving: bool) -> set[str]:
+        """The files and folders whose fingerprints `is_served` needs, or if `resolving`, that `route` needs."""
+        refs = [ref]
+        if resolving:
+            with suppress(JobNotFound):
+                name = job_name((target := self._target(ref)).name)
+                refs += [target, parse(name), parse(self._startable_as(name))]
+        return {local.path for each in refs if (local := self._place(each))}
+
+    def is_outdated(self, ref: ModelRef, fingerprint: Fingerprint) -> bool:
+        """Whether a name is known to lead to other content now than that with this fingerprint."""
+        if not fingerprint.sampled:
+            return False
+        if local := self._local(ref):
+            return not fingerprint.matches(local.fingerprint)
+        present = self.announced(ref.name) if ref.form is Form.SHORT else ()
+        return bool(present) and fingerprint.sampled not in present
+
+    def _is_alias(self, ref: ModelRef) -> bool:
+        return ref.name in self.aliases and not any(ref.name in (job.job, *job.names) for job in live(self.jobs))
+
+    def _target(self, ref: ModelRef) -> ModelRef:
+        try:
+            return parse(self.model(ref))
+        except refusals.UnknownModel:
+            return ref
+        except ModelError as error:
+            raise JobNotFound(str(error)) from None
+
+    def _step(self, ref: ModelRef) -> Route | None:
+        """The route of a name that a job or a file of this site has (rules 5 to 7)."""
+        if jobs := self._serving(ref):
+            return Route(ref.name, jobs)
+        local, former = self._local(ref), self._called(ref.name)
+        startable = local.listed if local else self._startable_as(ref.name) if former else ""
+        if startable in self.startable:
+            return Route(startable)
+        return Route(ref.name, former) if former and ref.form is Form.SHORT else None
+
+    def _called(self, name: str) -> list[JobLocation]:
+        return [job for job in live(self.jobs) if is_called(job, name)]
+
+    def _serving(self, ref: ModelRef) -> list[JobLocation]:
+        jobs = live(self.jobs)
+        if by_id := [job for job in jobs if job.job == ref.typed]:
+            return by_id
+        if local := self._local(ref):
+            fits = [self._fit(job, ref, local) for job in jobs]
+            return [job for job, fit in zip(jobs, fits, strict=True) if _Fit.NONE < fit == max(fits)]
+
+        def is_present(job: JobLocation) -> bool:
+            return not (
+                is_model_name(ref.name, job.names[-1]) and self.is_outdated(parse(job.names[-1]), job.fingerprint)
+            )
+
+        called = self._called(ref.typed) or self._called(ref.name)
+        closeness = {job.job: (ref.name in job.names, is_present(job)) for job in called}
+        called = [job for job in called if not job.gives_way or closeness[job.job][1]]
+
+        def precedes(one: JobLocation, other: JobLocation) -> bool:
+            return closeness[one.job] > closeness[other.job] and (one.usable, one.mine) >= (other.usable, other.mine)
+
+        return [job for job in called if not any(precedes(other, job) for other in called)]
+
+    def _fit(self, job: JobLocation, ref: ModelRef, local: LocalModel) -> _Fit:
+        is_exact, is_same = ref.form is not Form.SHORT, job.fingerprint.matches(local.fingerprint)
+        source = self._place(parse(job.path))
+        is_of_file = source is not None and source.path == local.path
+        is_of_another = source is not None and bool(source.listed) and not is_of_file
+        is_named = is_of_file or (_is_own_name(job, ref.name) and not is_of_another)
+        # Another peer's job that is still inspecting its files will soon say what they are.
+        is_unknown = not job.fingerprint.sampled and (job.own or bool(job.lacking) or job.state != JobState.PLANNING)
+        is_namesake = is_named and not (is_of_file or is_same) and _has_same_suffix(job, local.listed)
+        if is_namesake and job.own and job.usable and not is_exact:
+            return _Fit.NAMESAKE
+        if is_among(ref.name, (*job.names[:-1], *job.adapters)) or (is_named and (is_same or is_unknown)):
+            return _Fit.PRESENT
+        if is_same and is_exact and (job.own or is_called(job, local.listed or job_name(local.path))):
+            return _Fit.PRESENT
+        if is_named and job.own and not job.gives_way:
+            return _Fit.FORMER
+        return _Fit.TWIN if is_same and job.own and job.gives_way and job.usable and not job.adapters else _Fit.NONE
+
+    def _place(self, ref: ModelRef) -> LocalModel | None:
+        if (name := self.offered(ref)) is not None:
+            return LocalModel(self._listed_as(name), self.files[name].path)
+        for name, path in self.folders.items():
+            if ref.name in (name, path):
+                return LocalModel(name, path)
+        return LocalModel("", ref.name) if ref.name.startswith("/") and ref.form is Form.PATH else None
+
+    def _local(self, ref: ModelRef) -> LocalModel | None:
+        """The model at this site that a name spells, if its content is known."""
+        local = self._place(ref)
+        if local is None or self.fingerprints.get(local.path, UNKNOWN) == UNKNOWN:
+            return None
+        return local._replace(fingerprint=self.fingerprints[local.path])
+
+    def _startable_as(self, name: str) -> str:
+        """The startable model that a resolved name stands for; empty if there is none, or several."""
+        for is_same in (str.__eq__, lambda one, other: name_key(one) == name_key(other), _selects, _may_mean):
+            if matching := [each for each in self.startable if is_same(name, each)]:
+                return matching[0] if len(matching) == 1 and self._may_stand_in(matching[0], name) else ""
+        return ""
+
+    def _may_stand_in(self, listed: str, name: str) -> bool:
+        """Whether a site's model may answer for a longer name that ends with its own, such as a hub name."""
+        if "/" not in name or repository_of(listed):
+            return True
+        file = self.files.get(without_gguf(listed))
+        is_other_path = is_gguf(name) and (name.count("/") == 1 or bool(file and file.spellings))
+        return not is_other_path and listed not in self.unvouched
+
+    def _failure(self, name: str) -> MeshError | None:
+        for job in reversed(self.jobs):
+            if job.error is not None and job.usable and (not name or is_called(job, name)):
+                return type(job.error)(str(job.error))
+        return None
+
+
+def choose(route: Route) -> JobLocation:
+    """The job of a route that gets a request: a ready one if possible. Raises JobNotFound for a tie."""
+    if refusal := tie(route):
+        raise JobNotFound(refusal)
+    first, *_ = jobs = preferred(route)
+    rank = _preference(first, route.name)[:-1]  # whichever peer owns it
+    alike = (job for job in jobs if _preference(job, route.name)[:-1] == rank and not _differ(first, job))
+    return max(alike, key=lambda job: job.state == JobState.READY)
+
+
+def tie(route: Route) -> str:
+    """The refusal for a route whose most preferred jobs serve different models; empty for any other."""
+    rank = max((_preference(job, route.name) for job in route.jobs), default=None)
+    best = [job for job in route.jobs if _preference(job, route.name) == rank]
+    if not any(_differ(*pair) for pair in combinations(best, 2)):
+        return ""
+    return refusals.tie(route.name, [f"{job.job} ({job.names[-1]})" for job in best])
+
+
+def preferred(route: Route) -> list[JobLocation]:
+    """The jobs of a route in the order of rule 8."""
+    return sorted(route.jobs, key=lambda job: (_preference(job, route.name), job.state == JobState.READY), reverse=True)
+
+
+def _preference(job: JobLocation, name: str) -> tuple[bool, ...]:
+    return job.usable, _has_same_suffix(job, name), job.mine, job.own
+
+
+def _differ(one: JobLocation, other: JobLocation) -> bool:
+    """Whether two jobs are known to serve different models."""
+    if one.fingerprint.sampled and other.fingerprint.sampled:
+        return one.fingerprint.sampled != other.fingerprint.sampled
+    return len({repository_of(job.names[-1]).casefold() for job in (one, other)} - {""}) > 1
+
+
+# -- the names of jobs
+
+
+def live(jobs: Iterable[JobLocation]) -> list[JobLocation]:
+    """The jobs that have not ended."""
+    return [job for job in jobs if job.state not in ENDED]
+
+
+def served_names(jobs: Iterable[JobLocation]) -> list[str]:
+    """All names under which these jobs are listed, without duplicates."""
+    return list(dict.fromkeys(name for job in jobs for name in (*job.names, *job.adapters)))
+
+
+def job_name(model: str) -> str:
+    """The name that the job of a resolved model has: for a path its last part, or the repository of a snapshot."""
+    if not is_path(model):
+        return model
+    name = without_snapshots(model)
+    return last_part(model) if is_path(name) or is_gguf(name) else name
+
+
+def is_called(job: JobLocation, name: str) -> bool:
+    """Whether `name` is a job's id, or one of its names or adapters (rule 5)."""
+    return _is_own_name(job, name) or is_among(name, job.adapters)
+
+
+def adapter_called(job: JobLocation, name: str) -> str:
+    """The job's adapter that a request for the model `name` chooses; empty if it chooses none."""
+    return "" if _is_own_name(job, name) else next((each for each in job.adapters if is_among(name, [each])), "")
+
+
+def is_among(name: str, names: Iterable[str]) -> bool:
+    """Whether `name` is one of `names`, but for its case, `:latest` and `.gguf`."""
+    return name_key(name) in map(name_key, filter(None, names))
+
+
+def is_model_name(name: str, model: str) -> bool:
+    """Whether `name` is the name of a job's `model`, or its last part."""
+    return is_among(name, (model, last_part(model)))
+
+
+def _is_own_name(job: JobLocation, name: str) -> bool:
+    if is_path(name):
+        return name in (job.path, *job.names)
+    # Gossip carries only the end of a long name.
+    is_cut = job.names[-1].startswith("...") and not job.own and name.endswith(job.names[-1].removeprefix("..."))
+    return is_cut or is_among(name, (job.job, job.path, *job.names)) or is_model_name(name, job.names[-1])
+
+
+def _has_same_suffix(job: JobLocation, name: str) -> bool:
+    """Of a folder NAME and a file NAME.gguf, each gets the requests that spell it so."""
+    is_by_model = name_key(name) == name_key(job.names[-1]) and name not in job.names[:-1]
+    return not is_by_model or is_gguf(job.names[-1]) == is_gguf(name)
+
+
+# -- the names of other sites' models
+
+
+def remote_names(model: str) -> tuple[str, ...]:
+    """The names under which other sites may announce a resolved model. All but the last are exact."""
+    return model, model.removesuffix(f"@{MAIN}"), without_gguf(model), model.rstrip("/").rpartition("/")[2]
+
+
+def originals(models: Sequence[RemoteModel], trusts: Callable[[str], bool]) -> list[RemoteModel]:
+    """The `models` of one name, without copies of what a trusted site's own file no longer is (rule 4)."""
+    own = {each.root for each in models if each.fingerprint and not each.is_copy and trusts(each.site)}
+    return [each for each in models if not (own and each.is_copy) or each.root in own]
+
+
+def trusted_root(model: str, models: Sequence[RemoteModel], trusts: Callable[[str, bool], bool]) -> bytes | None:
+    """The root that a resolved name means among its `originals`; None unless the trusted sites have exactly one.
+
+    `trusts(site, is_exact)` says whether a site's model is accepted by its exact name, or by the last part of a name.
+    """
+    exact = () if is_path(model) else remote_names(model)[:-1]
+    # A copy that release 0.2 hashed is not a second model of that name.
+    former = {each.former_root for each in models if trusts(each.site, True)}
+    hashed = (each for each in models if each.root and each.root.hex() not in former)
+    roots = {each.root for each in hashed if trusts(each.site, each.name in exact)}
+    return roots.pop() if len(roots) == 1 else None
+
+
+# -- spellings
+
+
+def _selects(name: str, listed: str) -> bool:
+    """Whether `name` is the repository or the file of GGUF weights that are `listed` by their quantisation."""
+    one, other = HubName.parse(name), HubName.parse(listed)
+    if one is None or other is None or one.quantisation or not other.quantisation:
+        return False
+    quantisation = quantisation_of(one.file) if one.file else other.quantisation
+    return one._replace(file="", quantisation=quantisation).key == other.key
+
+
+def _may_mean(name: str, held: str) -> bool:
+    """Whether `name` stands for the model `held`, ignoring case: the last parts agree, and the owners if both have one.
+
+    Fine-tunes and re-uploads often keep the last part of their base model's name.
+    """
+    name, held = name_key(name), name_key(held)
+    owners = {each.partition("/")[0] for each in (name, held) if repository_of(each)}
+    return last_part(name) == last_part(held) and len(owners) < 2
+
+
+def _spelt_so(name: str, models: Sequence[KnownModel]) -> Sequence[KnownModel]:
+    """The models that are called `name` with the same separators."""
+    return [each for each in models if name_key(name) in map(name_key, each.spellings)]
+
+
+def _find(name: str, models: Sequence[KnownModel]) -> str | None:
+    """Return the target of the model called `name`, matching exactly or else by `words`. None if there is no match."""
+    wanted = words(name)
+    exact = [each for each in models if name in (*each.spellings, each.target)]
+    alike = exact or [each for each in models if wanted and wanted in map(words, each.spellings)]
+    return _only(name, (each.target for each in alike))
+
+
+def _only(name: str, targets: Iterable[str]) -> str | None:
+    """The one model among `targets`, or None if there is none. Raises ModelError for a tie."""
+    distinct = list(dict.fromkeys(targets))
+    if len(distinct) > 1:
+        raise ModelError(refusals.tie(name, distinct))
+    return distinct[0] if distinct else None
