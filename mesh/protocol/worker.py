@@ -99,7 +99,7 @@ class CachedRequest(NamedTuple):
 
     request: str
     #: The request's sequence id in the ring.
-    number: int
+    seq_id: int
     #: The number of positions in the KV cache.
     positions: int
     #: The draft tokens at the last cached positions. They may have been rejected since.
@@ -120,7 +120,7 @@ class ResumeRequest(NamedTuple):
     """
 
     request: str
-    number: int
+    seq_id: int
     starts: tuple[int, ...]
     partial: tuple[int, ...] = ()
 

@@ -13,10 +13,10 @@ from mesh.processes.requests import ChildRequest
 
 
 class ScannedFolder(NamedTuple):
-    """A model's root hash, and the `same_files` fingerprint of its folder; that is empty in the cache."""
+    """A model's root hash, and the `content_id` of its folder; that is empty in the cache."""
 
     root: bytes
-    files: str
+    content: str
 
 
 class FetchedModel(NamedTuple):
@@ -25,8 +25,8 @@ class FetchedModel(NamedTuple):
     #: The id of the request, for `ReleaseFetch`.
     fetch: int
     path: str
-    #: See `ModelLocation.files`. Empty for a model in the cache.
-    files: str
+    #: See `ModelLocation.content`. Empty for a model in the cache.
+    content: str
     #: The bytes received, by site.
     fetched: dict[str, int]
 

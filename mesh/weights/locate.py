@@ -51,7 +51,7 @@ def places(path: str) -> list[str]:
 
     An id is looked up in the Hugging Face cache.
     """
-    if there(path):
+    if exists(path):
         return [str(Path(path).expanduser().resolve())]
     cached = _snapshot(path, None)
     return [] if cached is None else [str(cached)]
@@ -87,7 +87,7 @@ def root_of(model: str) -> bytes | None:
     return None if found is None else bytes.fromhex(found[1])
 
 
-def there(path: str) -> bool:
+def exists(path: str) -> bool:
     """Whether a path exists."""
     try:
         return Path(path).expanduser().exists()

@@ -12,7 +12,7 @@ from mesh.models.blocks.manifest import Manifest
 from mesh.protocol.assignment import Assignment
 from mesh.weights.cache import CachedModel
 from mesh.weights.ranges import suits
-from mesh.weights.scan import Progress, folders, remember, remembered, same_files, scan, stats
+from mesh.weights.scan import Progress, content_id, folders, remember, remembered, scan, stats
 from mesh.weights.transfer.serving import LocalModel
 
 #: How often hashing progress is reported.
@@ -101,11 +101,11 @@ class OwnModels:
 
     def _read(self, folder: Path, make: Callable[[], Manifest | None]) -> LocalModel:
         """Load a folder's model from its saved manifest, or else from `make()`. Raises ModelError or OSError."""
-        files = same_files(folder)
+        content = content_id(folder)
         manifest = remembered(self._kept, folder) or make()
-        if manifest is None or same_files(folder) != files:
+        if manifest is None or content_id(folder) != content:
             raise ModelError(f"the files of {folder} change: try again when they are complete")
-        return LocalModel(folder, manifest, files)
+        return LocalModel(folder, manifest, content)
 
     async def _report_progress(self, folder: Path, on_progress: Progress) -> None:
         while True:

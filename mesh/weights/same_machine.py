@@ -2,7 +2,7 @@
 
 Several sites may share a machine, as in a simulation, and need not fetch files that are already on its disk. No path is
 sent over the network: a site that opens a model leaves a symlink in a folder private to the user, named by the files'
-fingerprint (`mesh.weights.scan.same_files`).
+content id (`mesh.weights.scan.content_id`).
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pathlib import Path
 
 #: How many of the most recent symlinks are kept.
 KEPT = 256
-_WORD = re.compile(r"[0-9a-f]{32}")
+_CONTENT_ID = re.compile(r"[0-9a-f]{32}")
 
 
 def default_folder() -> Path:
@@ -27,31 +27,31 @@ def default_folder() -> Path:
 
 
 class SameMachine:
-    """A registry of model folders by fingerprint, stored as symlinks in `folder`, which is created if needed."""
+    """A registry of model folders by content id, stored as symlinks in `folder`, which is created if needed."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
-    def note(self, word: str, path: str) -> None:
-        """Register the model folder `path` under the fingerprint `word`. Errors are ignored."""
+    def note(self, content: str, path: str) -> None:
+        """Register the model folder `path` under the content id `content`. Errors are ignored."""
         try:
             self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-            if not self._ours() or not _WORD.fullmatch(word):
+            if not self._ours() or not _CONTENT_ID.fullmatch(content):
                 return
-            part = self._folder / f".{word}.{os.getpid()}"
+            part = self._folder / f".{content}.{os.getpid()}"
             part.unlink(missing_ok=True)
             part.symlink_to(Path(path).absolute())
-            part.replace(self._folder / word)
+            part.replace(self._folder / content)
             links = sorted(self._folder.iterdir(), key=lambda link: link.lstat().st_mtime)
             for link in links[:-KEPT]:
                 link.unlink(missing_ok=True)
         except OSError:
             pass  # the model is fetched then
 
-    def find(self, word: str) -> str | None:
-        """The model folder with the fingerprint `word`, if a site on this machine has registered it."""
+    def find(self, content: str) -> str | None:
+        """The model folder with the content id `content`, if a site on this machine has registered it."""
         try:
-            return str((self._folder / word).readlink()) if _WORD.fullmatch(word) and self._ours() else None
+            return str((self._folder / content).readlink()) if _CONTENT_ID.fullmatch(content) and self._ours() else None
         except OSError:
             return None
 

@@ -114,11 +114,11 @@ def stat_of(name: str, found: os.stat_result) -> tuple[str, int, int, int, int]:
     return name, found.st_size, found.st_mtime_ns, found.st_ctime_ns, found.st_ino
 
 
-def same_files(folder: Path) -> str:
-    """Fingerprint a folder's model files by their metadata. The result is the same in every process on this machine.
+def content_id(folder: Path) -> str:
+    """Identify a folder's model files by their metadata. The result is the same in every process on this machine.
 
     It shows that files are unchanged, or that two paths lead to the same files, without reading them, so the daemon can
-    call it. It is not a content hash: identical copies have different fingerprints. Raises ModelError or OSError.
+    call it. Unlike a root or a fingerprint, it differs between copies. Raises ModelError or OSError.
 
     Unlike `stats`, it ignores the ctime, which also changes when a backup adds or removes a hard link. That must not
     end a job.

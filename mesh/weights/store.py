@@ -170,7 +170,7 @@ class Store:
     # -- requests
 
     async def scan(self, number: int, path: str, name: str) -> ScannedFolder:
-        """Hash the model in a folder. Returns its root hash and the `same_files` fingerprint of its files."""
+        """Hash the model in a folder. Returns its root hash and the `content_id` of its files."""
         folder = Path(path)
         home = folder.parent
         if home.parent == self._cache.path:
@@ -179,7 +179,7 @@ class Store:
             local = await self._own.hashed(folder, name, self._verifying(number))
         finally:
             self.publish()
-        return ScannedFolder(local.manifest.root, local.files)
+        return ScannedFolder(local.manifest.root, local.content)
 
     def _verifying(self, number: int) -> Progress:
         return lambda done, total: self._emit(BytesDone(number, done, total, verifying=True))
@@ -210,7 +210,7 @@ class Store:
                 mine = await self._mine(number, root, request.own, name)
                 chosen = suiting(mine, root, part, None if cached is None else cached.manifest)
                 if chosen is not None:
-                    return FetchedModel(number, str(chosen.folder), chosen.files, {})
+                    return FetchedModel(number, str(chosen.folder), chosen.content, {})
                 listing = _listing(request.origin) or (None if cached is None else cached.origin)
                 has_hub = self.hub.online and listing is not None
                 if request.alone and not (has_hub and cached is not None):
@@ -246,7 +246,7 @@ class Store:
                     self._cache.settle(root)
                     self.publish()
                 if chosen is not None:
-                    return FetchedModel(number, str(chosen.folder), chosen.files, {})
+                    return FetchedModel(number, str(chosen.folder), chosen.content, {})
                 assert found is not None
                 found.touch()
                 done = True

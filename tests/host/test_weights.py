@@ -12,7 +12,7 @@ import trio
 from msgspec.structs import asdict
 from weight_models import assignment, write_folder
 
-from mesh.daemon.host.weights.contents import WeightsOffer, files_of
+from mesh.daemon.host.weights.contents import WeightsOffer, read_content_id
 from mesh.daemon.host.weights.weights import SiteWeights
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.owner.job import OwnedJob
@@ -44,7 +44,7 @@ class FakeStore:
         await trio.lowlevel.checkpoint()
         self.calls.append(request)
         if isinstance(request, ScanFolder):
-            return ScannedFolder(self.root, await files_of(request.path))
+            return ScannedFolder(self.root, await read_content_id(request.path))
         if isinstance(request, FetchModel) and self.error:
             raise ModelError(self.error)
         return FetchedModel(2, self.filled, "", {})
@@ -140,10 +140,10 @@ async def test_another_site_hashes_what_it_has_and_asks_for_the_content(tmp_path
     folder = write_folder(tmp_path / "m")
     async with site(tmp_path, models=tmp_path) as s:
         with pytest.raises(ModelMissing, match="by its content"):
-            await place(s.weights, shard(folder, "the owner's word"))
+            await place(s.weights, shard(folder, "the owner's content"))
         await trio.testing.wait_all_tasks_blocked()
         assert [body["path"] for body in s.store.asked(ScanFolder)] == [str(folder)]
-        assert (await place(s.weights, shard(folder, "the owner's word"), OFFER)).path == "/cache/m"
+        assert (await place(s.weights, shard(folder, "the owner's content"), OFFER)).path == "/cache/m"
         (asked,) = s.store.asked(FetchModel)
         assert (asked["root"], asked["own"], asked["alone"]) == (ROOT, [str(folder)], False)
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from topology.search.rings.ring_order import EXACT, LISTED, ring_s, rings, turn_s
+from topology.search.rings.ring_order import EXACT, LISTED, pass_s, ring_s, rings
 
 
 def cheapest(cost: list[list[float]]) -> float:
@@ -76,7 +76,7 @@ def test_a_listed_ring_closes_where_that_saves_most(cost: list[list[float]]) -> 
     if math.isinf(min(totals)):
         assert found == []
     else:
-        assert turn_s(cost, home, found[0]) == pytest.approx(min(totals), rel=1e-9)
+        assert pass_s(cost, home, found[0]) == pytest.approx(min(totals), rel=1e-9)
 
 
 def test_two_regions_of_many_stages_meet_where_they_are_nearest() -> None:

@@ -17,7 +17,7 @@ from safetensors.numpy import save_file
 from mesh.errors import ModelError
 from mesh.models.blocks.manifest import BLOCK_BYTES, FileEntry, Manifest, TensorRange, blocks_in, safe_name
 from mesh.models.pooling import pooling_settings
-from mesh.weights.scan import remember, remembered, same_files, scan, stats
+from mesh.weights.scan import content_id, remember, remembered, scan, stats
 from mesh.weights.texts import keep
 from mesh.weights.transfer.serving import LocalModel
 
@@ -57,13 +57,13 @@ def test_the_pooling_in_its_subfolder_travels_with_a_model(tmp_path):
 
 def test_the_poolings_defaults_are_content_only_if_they_change_results(tmp_path):
     path = folder(tmp_path / "a", rows=1)
-    former, files, defaults = scan(path, "m"), same_files(path), path / "config_sentence_transformers.json"
+    former, files, defaults = scan(path, "m"), content_id(path), path / "config_sentence_transformers.json"
     remember(tmp_path / "kept", path, former, stats(path))
     defaults.write_text('{"prompts": {"query": "query: "}, "default_prompt_name": null}')
-    assert (scan(path, "m"), same_files(path)) == (former, files)
+    assert (scan(path, "m"), content_id(path)) == (former, files)
     defaults.write_text('{"prompts": {"query": "query: "}, "default_prompt_name": "query"}')
     served = LocalModel(path, remembered(tmp_path / "kept", path))
-    assert served.manifest == scan(path, "m") != former == served.former.manifest and same_files(path) != files
+    assert served.manifest == scan(path, "m") != former == served.former.manifest and content_id(path) != files
 
 
 def test_only_weights_settings_and_vocabularies_are_in_it(tmp_path):
@@ -100,14 +100,14 @@ def test_an_edit_that_keeps_size_and_time_is_found_out(tmp_path):
 
 def test_files_that_gain_or_lose_a_name_are_the_same(tmp_path):
     path = folder(tmp_path / "a")
-    before = same_files(path)
+    before = content_id(path)
     os.link(path / "model.safetensors", tmp_path / "another name")
-    assert same_files(path) == before
+    assert content_id(path) == before
     (tmp_path / "another name").unlink()
-    assert same_files(path) == before
+    assert content_id(path) == before
     (path / "model.safetensors").rename(path / "old")
     shutil.copyfile(path / "old", path / "model.safetensors")
-    assert same_files(path) != before
+    assert content_id(path) != before
 
 
 def test_a_file_that_changes_while_it_is_hashed_is_an_error(tmp_path):
@@ -127,8 +127,8 @@ def test_the_same_files_by_other_names_of_the_folder_are_the_same_and_a_copy_is_
     for each in path.iterdir():
         (tmp_path / "links" / each.name).symlink_to(each)
     shutil.copytree(path, tmp_path / "copy")
-    assert same_files(path) == same_files(tmp_path / "link") == same_files(tmp_path / "links")
-    assert same_files(path) != same_files(tmp_path / "copy")
+    assert content_id(path) == content_id(tmp_path / "link") == content_id(tmp_path / "links")
+    assert content_id(path) != content_id(tmp_path / "copy")
 
 
 @pytest.mark.parametrize("inner", [b"\x90", b"\x80"])

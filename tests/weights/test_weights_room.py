@@ -30,7 +30,7 @@ from mesh.weights.calls import (
     ReleaseFetch,
 )
 from mesh.weights.requests import RequestHandler
-from mesh.weights.scan import same_files, scan_file
+from mesh.weights.scan import content_id, scan_file
 from mesh.weights.store import Store
 from transport import Acceptor, open_fabric
 from transport.channels.trio_shell import open_driver
@@ -284,7 +284,7 @@ async def test_a_copy_of_this_site_is_opened_where_it_lies(tmp_path):
         own = shutil.copytree(tmp_path / "one", tmp_path / "copy")
         (own / "README.md").write_text("a copy")
         answer = await s.answer(s.begin("one", own=[str(tmp_path / "gone"), str(own)]))
-        assert answer["ok"] == FetchedModel(1, str(own), same_files(own), {})
+        assert answer["ok"] == FetchedModel(1, str(own), content_id(own), {})
         # It is known from now on, under whatever name it is asked for; until it changes.
         assert (await s.answer(s.begin("one")))["ok"].path == str(own)
         (own / "config.json").write_text('{"model_type": "llama", "num_key_value_heads": 2}')
@@ -300,7 +300,7 @@ async def test_of_another_model_of_this_site_only_what_differs_is_fetched(tmp_pa
         number = s.begin("one", own=[str(own)])
         await s.sourced(number, "one")
         answer = (await s.answer(number))["ok"]
-        assert answer.fetched == {"there": 1 << 20} and not answer.files
+        assert answer.fetched == {"there": 1 << 20} and not answer.content
         whole = (tmp_path / "one" / "model.safetensors").read_bytes()
         assert (Path(answer.path) / "model.safetensors").read_bytes() == whole
 

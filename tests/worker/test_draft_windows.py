@@ -26,7 +26,7 @@ def drafter(*confidences):
 @pytest.mark.parametrize("chance", [0.0, 0.3, 0.65, 0.95])
 def test_a_ring_without_capacity_gets_the_best_single_window(chance):
     found = best_windows([chance] * 16, 16, DraftCosts(0.2, math.inf, 0.01, 0.005), ready=2)
-    assert found == pytest.approx(best_window(chance, 16, turn_s=0.2, row_s=0.01, ready=2, draft_s=0.005))
+    assert found == pytest.approx(best_window(chance, 16, pass_s=0.2, row_s=0.01, ready=2, draft_s=0.005))
 
 
 def test_windows_have_one_row_where_rows_are_dear_unless_drafts_are_nearly_certain():

@@ -66,12 +66,12 @@ def test_no_more_is_drafted_than_there_is_room_for(tokens, row_s, most):
 
 
 @given(st.floats(0, 1), st.integers(0, 60), st.floats(1e-4, 10), st.floats(0, 1), st.integers(0, 60), st.floats(0, 1))
-def test_no_other_window_gives_more_tokens_a_second(chance, most, turn_s, row_s, ready, draft_s):
+def test_no_other_window_gives_more_tokens_a_second(chance, most, pass_s, row_s, ready, draft_s):
     def rate(drafts: int) -> float:
-        seconds = turn_s + drafts * row_s + max(0, drafts - ready) * draft_s
+        seconds = pass_s + drafts * row_s + max(0, drafts - ready) * draft_s
         return sum(chance**place for place in range(drafts + 1)) / seconds
 
-    best = best_window(chance, most, turn_s=turn_s, row_s=row_s, ready=ready, draft_s=draft_s)
+    best = best_window(chance, most, pass_s=pass_s, row_s=row_s, ready=ready, draft_s=draft_s)
     assert 0 <= best.drafts <= most
     assert best.tokens_per_s == pytest.approx(rate(best.drafts))
     assert best.tokens_per_s >= max(map(rate, range(most + 1))) * (1 - 1e-9)

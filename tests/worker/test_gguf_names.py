@@ -10,7 +10,7 @@ from mesh.models.hub import HubName, snapshot
 from mesh.models.resolve import resolve
 from mesh.names.drafts import beside, weight_bytes
 from mesh.names.hub_cache import cached_models
-from mesh.weights.scan import same_files, scan
+from mesh.weights.scan import content_id, scan
 
 SUFFIXES = pytest.mark.parametrize("suffix", [".GGUF", ".Gguf"])
 
@@ -30,9 +30,9 @@ def test_a_file_is_found_opened_and_hashed(tmp_path, monkeypatch, suffix):
     assert model_name(f"absent{suffix}") == f"absent{suffix}"  # another site may serve it
     (tmp_path / "config.json").write_text('{"num_hidden_layers": 1}')
     assert scan(tmp_path, "gull").weight_files == {file.name}
-    before = same_files(tmp_path)
+    before = content_id(tmp_path)
     file.write_bytes(b"other")
-    assert same_files(tmp_path) != before
+    assert content_id(tmp_path) != before
 
 
 @SUFFIXES

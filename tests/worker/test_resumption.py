@@ -286,7 +286,7 @@ def test_what_nobody_asks_for_again_goes_when_its_room_is_needed():
     long = [1] * 3900
     ring.cast.start(long, 5, request="long").check()
     assert ring.cast.finish("long") == expected(long, 5)
-    (number,) = (each.number for each in ring.resumed if each.request == "s")
+    (number,) = (each.seq_id for each in ring.resumed if each.request == "s")
     assert all(number not in seat.model.held for seat in ring.cast.seats)
     ring.cast.close()
 

@@ -89,14 +89,14 @@ class Window(NamedTuple):
 
 
 def best_window(
-    chance: float, most: int, *, turn_s: float, row_s: float, ready: int = 0, draft_s: float = 0.0
+    chance: float, most: int, *, pass_s: float, row_s: float, ready: int = 0, draft_s: float = 0.0
 ) -> Window:
     """The speculation length, up to `most` draft tokens, that gives the most tokens per second.
 
-    `chance` is the acceptance rate, `turn_s` the time of a step without drafts, and `row_s` what each draft token adds
+    `chance` is the acceptance rate, `pass_s` the time of a step without drafts, and `row_s` what each draft token adds
     to it. `ready` draft tokens exist already; each further one takes `draft_s` to generate.
     """
-    worth, tokens, seconds = 1.0, 1.0, turn_s
+    worth, tokens, seconds = 1.0, 1.0, pass_s
     best = Window(0, tokens / seconds)
     for count in range(1, most + 1):
         worth *= chance

@@ -22,7 +22,7 @@ from topology.search.drafted import expected
 from topology.search.groups import tensor_parallel_rtt_s
 from topology.search.rings.candidate import Candidate, shards_of
 from topology.search.rings.objective import sort_key
-from topology.search.rings.ring_order import EXACT, turn_s
+from topology.search.rings.ring_order import EXACT, pass_s
 from topology.search.site_search import SiteSearch
 from topology.snapshot import Snapshot
 from topology.solve import PlanRequest, Solution
@@ -268,7 +268,7 @@ def _ring(search: SiteSearch, chosen: Candidate) -> str:
         [[hop_s(a[0].site, b[0].site, carried) for b in groups] for a in groups] for carried in (size, TOKEN_BYTES)
     )
     orders = search.assembler.rings(groups) if len(groups) <= LONG else []
-    min_s = min((turn_s(cost, home, order) for order in orders), default=0.0)
+    min_s = min((pass_s(cost, home, order) for order in orders), default=0.0)
     taken_s = sum(hop_s(a, b, size) for a, b in pairs[:-1]) + hop_s(*pairs[-1], TOKEN_BYTES)
     among = "the least found" if len(groups) > EXACT else "the least of all orders"
     praise = f", {among}" if taken_s <= min_s * (1 + 1e-9) else ""

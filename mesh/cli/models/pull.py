@@ -38,7 +38,7 @@ def pull(
     from mesh.models.resolve import lacking, pull_model
     from mesh.names.local import resolve_here
     from mesh.names.quantised import with_suggestion
-    from mesh.weights.locate import there
+    from mesh.weights.locate import exists
 
     if held := _held_by_sites(model):
         if json:
@@ -47,7 +47,7 @@ def pull(
             note(f"{held['name']} is held at {', '.join(held['sites'])} and needs no pull: `mesh run {model}` loads it")
         return
     name = resolve_here(model)
-    if there(name) or parse(name) is None:
+    if exists(name) or parse(name) is None:
         raise ModelError(f"{name} is not a model at the Hugging Face hub: give an id such as OWNER/NAME")
     if lacking(name):
         try:

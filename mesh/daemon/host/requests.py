@@ -49,7 +49,7 @@ class FieldBounds(NamedTuple):
 
 
 #: The highest sequence id: `mesh.worker.ring.frames` stores ids in 63 bits.
-MAX_NUMBER: Final = 2**63 - 1
+MAX_SEQ_ID: Final = 2**63 - 1
 _NAME = FieldBounds(1, 63)
 #: Field -> its bounds.
 FIELDS: Mapping[str, FieldBounds] = MappingProxyType(
@@ -114,7 +114,7 @@ FIELDS: Mapping[str, FieldBounds] = MappingProxyType(
         "stop_tokens": FieldBounds(0, _UINT32, max_items=1024),
         "prompt_tokens": FieldBounds(1, MAX_TOKENS),
         "max_tokens": FieldBounds(1, _UINT32),
-        "number": FieldBounds(0, MAX_NUMBER),
+        "number": FieldBounds(0, MAX_SEQ_ID),
         "starts": FieldBounds(0, MAX_TOKENS, max_items=4096),
         "partial": FieldBounds(0, MAX_TOKENS, max_items=4096),
         "start": FieldBounds(0, MAX_TOKENS),

@@ -87,7 +87,7 @@ def from_held(each: CachedRequest) -> peer_pb2.Held:
     """Convert a worker's report of a request's cached state into protobuf, for the job's owner."""
     return peer_pb2.Held(
         request=each.request,
-        number=each.number,
+        number=each.seq_id,
         positions=each.positions,
         drafted=each.drafted,
         outputs=each.outputs,

@@ -38,7 +38,7 @@ from mesh.names.rules import Form, ModelIndex, ModelRef, Route, parse
 from mesh.processes.libraries import has_pytorch
 from mesh.protocol.job_states import JobState
 from mesh.weights.calls import RemoveModels
-from mesh.weights.locate import places, root_of, shown, there
+from mesh.weights.locate import exists, places, root_of, shown
 
 logger = logging.getLogger(__name__)
 
@@ -447,7 +447,7 @@ class ModelDirectory:
 
     def _checked_on_disk(self, index: ModelIndex, ref: ModelRef, user: User) -> ModelIndex:
         """Complete an index by what only the disk knows. Blocks."""
-        held = [_as_submitted(each) for each in index.held if not is_path(each.target) or there(each.target)]
+        held = [_as_submitted(each) for each in index.held if not is_path(each.target) or exists(each.target)]
         held += [KnownModel(name, name) for name in _entries(self._models) if listed_name(name) not in index.files]
         # Another site's name must not lead to a file of this one.
         remote = [each for each in index.remote if not self._is_file_here(each.target, user)]
@@ -471,8 +471,8 @@ class ModelDirectory:
     def _is_file_here(self, name: str, user: User) -> bool:
         """Whether a name is that of a file or folder, as far as this user may find that out."""
         if self._models is None:
-            return user.administrator and there(name)
-        return ".." not in name and not is_path(name) and there(str(self._models / name))
+            return user.administrator and exists(name)
+        return ".." not in name and not is_path(name) and exists(str(self._models / name))
 
 
 def _job_name(name: str, files: set[str]) -> str:

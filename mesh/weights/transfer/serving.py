@@ -77,14 +77,14 @@ class BlockHolder(Protocol):
 
 
 class LocalModel:
-    """A complete, hashed model in one of this site's folders. `files` is its `same_files` fingerprint."""
+    """A complete, hashed model in one of this site's folders. `content` is its `content_id`."""
 
     have = None
 
-    def __init__(self, folder: Path, manifest: Manifest, files: str = "") -> None:
+    def __init__(self, folder: Path, manifest: Manifest, content: str = "") -> None:
         self.folder = folder
         self.manifest = manifest
-        self.files = files
+        self.content = content
         self._stats = stats(folder)
         #: The same files under their `former_manifest`, if they have one.
         self.former: LocalModel | None = None

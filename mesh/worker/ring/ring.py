@@ -60,7 +60,7 @@ def seq_id_base(epoch: Epoch, resumed: Sequence[ResumeRequest] = ()) -> int:
     A new owner may repeat the last epoch's counter, and so resume sequences from the same range of ids.
     """
     base = epoch[0] % 2**30 << 32
-    return max([base, *(each.number for each in resumed if each.number >> 32 == base >> 32)])
+    return max([base, *(each.seq_id for each in resumed if each.seq_id >> 32 == base >> 32)])
 
 
 def _row_bytes(a: Assignment, backend: Backend) -> int:
@@ -240,7 +240,7 @@ class Ring:
         """Start sending a standby the inputs of the stage that it mirrors: the next stage, or this one if it is the
         first. `resumed` is what the standby still caches from an earlier epoch.
         """
-        held = {each.number: min(each.starts, default=0) for each in resumed}
+        held = {each.seq_id: min(each.starts, default=0) for each in resumed}
         inputs = TokenInputs(self._first().text) if follower.stage == self._a.stage else self._caches.outputs
         channel = self._links.followers[follower]
         self._mirrors[follower] = Mirror(channel, self._caches, inputs, clock=self._clock, held=held)

@@ -211,7 +211,7 @@ class Drafter:
         if not (step_s > 0 and row_s > 0):
             return []
         found, kind = self._look_up(len(self.draft_tokens), min(max_drafts, MAX_DRAFTS))
-        return found[: best_window(self._chance(kind), len(found), turn_s=step_s, row_s=row_s).drafts]
+        return found[: best_window(self._chance(kind), len(found), pass_s=step_s, row_s=row_s).drafts]
 
     def add(self, draft_tokens: list[int], confidences: Sequence[float] = ()) -> None:
         """Append tokens from the draft model to the current drafts, with its probabilities for them if known."""

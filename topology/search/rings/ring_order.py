@@ -39,7 +39,7 @@ def ring_s(cost: Matrix, order: Sequence[int]) -> float:
     return math.fsum(cost[a][b] for a, b in zip(order, [*order[1:], order[0]], strict=True))
 
 
-def turn_s(cost: Matrix, home: Matrix, order: Sequence[int]) -> float:
+def pass_s(cost: Matrix, home: Matrix, order: Sequence[int]) -> float:
     """The cost of one pass around a ring, in its cheapest rotation.
 
     The hop from the last stage back to the first is priced by the matrix `home`, the others by `cost`.
@@ -59,7 +59,7 @@ def rings(cost: Matrix, home: Matrix | None = None) -> list[tuple[int, ...]]:
     count = len(cost)
     if count <= LISTED:
         orders = [(0, *rest) for rest in itertools.permutations(range(1, count))]
-        ranked = sorted((round(turn_s(cost, home or cost, order), 12), order) for order in orders)
+        ranked = sorted((round(pass_s(cost, home or cost, order), 12), order) for order in orders)
         return [order for total, order in ranked if math.isfinite(total)]
     order = _held_karp(cost) if count <= EXACT else _tour(cost)
     return [order] if order and math.isfinite(ring_s(cost, order)) else []

@@ -14,7 +14,7 @@ from mesh.common.codec import Malformed, decode, encode
 from mesh.daemon.host.weights.holdings import MAX_HELD, ROOT_BYTES
 from mesh.errors import ModelError, RequestError
 from mesh.models.hub import revision_of
-from mesh.weights.scan import same_files
+from mesh.weights.scan import content_id
 
 T = TypeVar("T")
 
@@ -27,9 +27,8 @@ DISK_S = 30.0
 class ModelContent(NamedTuple):
     """The identity and the location of a job's model."""
 
-    #: The content id used in assignments: the `same_files` fingerprint of the folder when the job began, or the root
-    #: hash.
-    word: str
+    #: `Assignment.content`: the `content_id` of the folder when the job began, or the root.
+    id: str
     #: The local folder. Empty if only other sites have the files.
     path: str
     name: str
@@ -44,23 +43,23 @@ class ModelContent(NamedTuple):
 
 
 class InspectedModels:
-    """A bounded cache of the models inspected at this site, by content id (`ModelContent.word`)."""
+    """A bounded cache of the models inspected at this site, by content id (`ModelContent.id`)."""
 
     def __init__(self) -> None:
         self._known: dict[str, ModelContent] = {}
 
     def note(self, content: ModelContent) -> None:
         """Add or update a model, keeping any root hash and origin that are already known."""
-        before = self._known.pop(content.word, content)
-        self._known[content.word] = content._replace(
+        before = self._known.pop(content.id, content)
+        self._known[content.id] = content._replace(
             root=content.root or before.root, origin=content.origin or before.origin
         )
         while len(self._known) > MAX_CONTENTS:
             del self._known[next(iter(self._known))]
 
-    def get(self, word: str) -> ModelContent | None:
+    def get(self, content: str) -> ModelContent | None:
         """Look up a model by content id. None if it was inspected at another site."""
-        return self._known.get(word)
+        return self._known.get(content)
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,9 +114,9 @@ def version(root: bytes, revision: str) -> str:
     return f"root {root.hex()[:12]}" + (f" (revision {revision[:12]})" if revision else "")
 
 
-async def files_of(path: str) -> str:
-    """Fingerprint a model folder by its files' metadata (`same_files`), in a thread. Raises ModelError."""
-    return await on_disk(path, lambda: same_files(Path(path)))
+async def read_content_id(path: str) -> str:
+    """Read a model folder's `content_id` in a thread. Raises ModelError."""
+    return await on_disk(path, lambda: content_id(Path(path)))
 
 
 async def on_disk(path: str, read: Callable[[], T]) -> T:

@@ -17,7 +17,7 @@ from mesh.names.entries import RemoteModel
 from mesh.names.fingerprint import Fingerprint
 from mesh.names.folders import FoundModel
 from mesh.names.rules import originals, remote_names, trusted_root
-from mesh.weights.locate import locate, root_of, shown, there
+from mesh.weights.locate import exists, locate, root_of, shown
 
 #: How many of other sites' models an error lists when the requested model is not here.
 _NAMED: Final = 4
@@ -79,11 +79,11 @@ class ModelNames:
         """
         if not fetches and self.is_at_hub(model) and not self._is_outlined(model):
             raise NotAllowed(f"{model} is not at {self._site}: fetching it needs the role 'submit'")
-        if administrator or self._models is not None or root_of(model) or (parse(model) and not there(model)):
+        if administrator or self._models is not None or root_of(model) or (parse(model) and not exists(model)):
             return
         if model in self._published or self.found(model):
             return
-        if "/" not in model and any(self.trusts(site) for site, _ in self.elsewhere(model)) and not there(model):
+        if "/" not in model and any(self.trusts(site) for site, _ in self.elsewhere(model)) and not exists(model):
             return
         raise NotAllowed(
             f"{self._site} has no folder of models for its users (`models` in its configuration): "
@@ -92,7 +92,7 @@ class ModelNames:
 
     def is_at_hub(self, model: str) -> bool:
         """Whether a model has to be downloaded from the hub."""
-        return self._models is None and bool(parse(model)) and not there(model) and bool(lacking(model))
+        return self._models is None and bool(parse(model)) and not exists(model) and bool(lacking(model))
 
     def located(self, model: str) -> str:
         """Resolve a model name to a local path or a hub id (see `locate`), falling back to the models published at this

@@ -18,7 +18,7 @@ from mesh.models.hub import offline
 from mesh.models.remote.outline import prune_outlines
 from mesh.processes.interpreter import python_module
 from mesh.weights.calls import StoredModel
-from mesh.weights.locate import there
+from mesh.weights.locate import exists
 from mesh.weights.same_machine import SameMachine, default_folder
 from mesh.weights.texts import prune
 from transport.place import BindAddress
@@ -56,7 +56,7 @@ async def open_weights(
     online = models is None and not offline()
     words += ["--online"] if online else []
     command = python_module("mesh.weights.process", str(folder), *words)
-    folder_there = there(str(folder))
+    has_folder = exists(str(folder))
     await trio.to_thread.run_sync(prune, texts)
     await trio.to_thread.run_sync(prune_outlines, outlines)
     weights: SiteWeights
@@ -86,7 +86,7 @@ async def open_weights(
     )
     async with trio.open_nursery() as nursery:
         await nursery.start(store.run)
-        if folder_there:
+        if has_folder:
             await store.ensure_running()
         weights.begin(nursery)
         try:

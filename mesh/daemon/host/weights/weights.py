@@ -21,7 +21,7 @@ from weakref import WeakValueDictionary
 import trio
 
 from mesh.daemon.host.places import Listener, anywhere
-from mesh.daemon.host.weights.contents import InspectedModels, ModelContent, WeightsOffer, files_of, on_disk
+from mesh.daemon.host.weights.contents import InspectedModels, ModelContent, WeightsOffer, on_disk, read_content_id
 from mesh.daemon.host.weights.draft_search import DraftSearch
 from mesh.daemon.host.weights.fetches import SCAN_S, TICKET_S, Fetches, HolderView, Remote
 from mesh.daemon.host.weights.files import FileExchange
@@ -50,7 +50,7 @@ from mesh.names.fingerprint import Fingerprint, fingerprint
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.disk_tier import QUICK_HASH_BYTES
 from mesh.weights.calls import AdmitToModel, BytesDone, DropRevoked, NoteTokens, RemoveModels, ScanFolder, StoreEvent
-from mesh.weights.locate import candidates, places, root_of, there
+from mesh.weights.locate import candidates, exists, places, root_of
 from mesh.weights.same_machine import SameMachine
 from mesh.weights.scan import parts
 from mesh.weights.texts import keep
@@ -75,8 +75,8 @@ class ModelLocation(NamedTuple):
 
     path: str
     cached: bool
-    #: The `same_files` fingerprint of the verified files.
-    files: str = ""
+    #: The `content_id` of the verified files.
+    content: str = ""
 
 
 class SiteWeights:
@@ -280,7 +280,7 @@ class SiteWeights:
         def on_progress(done: int, total: int, waiting: str = "") -> None:
             progress(done, total, LoadStep.RECEIVING)
 
-        outline = await on_disk(known.outline, partial(load_outline, known.outline, known.word))
+        outline = await on_disk(known.outline, partial(load_outline, known.outline, known.id))
         # A model to train, or a draft model, has no plan by which sites could share the download.
         await self.hub_models.download(outline, known.inspected, {self.site: None}, lambda site: on_progress)
         root = await self.hub_models.manifest(outline, known.inspected)
@@ -315,19 +315,19 @@ class SiteWeights:
                 content = ModelContent(info.content, "", info.spec.name, outline=info.outline, inspected=info.path)
             else:
                 name = without_gguf(model) if without_gguf(model) in self.local.found else info.spec.name
-                content = ModelContent(await files_of(info.path), info.path, name)
+                content = ModelContent(await read_content_id(info.path), info.path, name)
                 present = await self.note_content(name, await on_disk(model, partial(_source, path, info.path)))
                 self.local.note_opened(info.path, name)
                 info = replace(info, fingerprint=present, is_withheld=self.local.withheld(name, info.path))
         tokenizer = await trio.to_thread.run_sync(keep, info.tokenizer, self._texts, info.spec.name)
-        if content.path and not await self._is(content.path, content.word):
+        if content.path and not await self._files_match(content.path, content.id):
             raise ModelError(
                 f"the files of {content.path} change while they are read: try again when they are complete"
             )
         self._contents.note(content)
         if content.path and self._beside is not None and not info.is_withheld:
-            await trio.to_thread.run_sync(self._beside.note, content.word, content.path)
-        return replace(info, content=content.word, tokenizer=tokenizer)
+            await trio.to_thread.run_sync(self._beside.note, content.id, content.path)
+        return replace(info, content=content.id, tokenizer=tokenizer)
 
     async def note_content(self, name: str, path: str) -> Fingerprint:
         """Announce and return the present fingerprint of one of the site's own models. Raises ModelError.
@@ -367,11 +367,15 @@ class SiteWeights:
         """
         model = model if (default := info.spec.default_adapter) is None else default.base
         for each in info.spec.adapters:
-            paths = [path for path in await self._maybe(each.name, each.content) if await self._is(path, each.content)]
+            paths = [
+                path
+                for path in await self._candidate_folders(each.name, each.content)
+                if await self._files_match(path, each.content)
+            ]
             root = root_of(f"root:{each.root}") or b""
             self._contents.note(ModelContent(each.content, next(iter(paths), ""), without_gguf(each.name), root))
-        for path in await self._maybe(model, info.content):
-            if await self._is(path, info.content):
+        for path in await self._candidate_folders(model, info.content):
+            if await self._files_match(path, info.content):
                 return await self._adopted(info, path, ModelContent(info.content, path, info.spec.name))
         if not offer:
             raise ModelMissing(f"{self.site} has to know by its content which model {model} is")
@@ -412,21 +416,21 @@ class SiteWeights:
                 self._offers = {content: (trio.current_time() + OFFER_S, packed)}
         return packed
 
-    async def _make_offer(self, model: str, word: str, progress: ProgressListener) -> WeightsOffer:
-        known = self._contents.get(word)
+    async def _make_offer(self, model: str, content: str, progress: ProgressListener) -> WeightsOffer:
+        known = self._contents.get(content)
         if known is None:
             raise ModelError(f"{self.site} has forgotten which files {model} had: submit it again")
         if known.outline:
             known = await self._with_manifest(known, progress)
         gives = not known.path  # without a local folder, any blocks here are in the cache and cannot change
-        if known.path and await self._is(known.path, word):
+        if known.path and await self._files_match(known.path, content):
 
             def on_event(event: StoreEvent) -> None:
                 if isinstance(event, BytesDone):
                     progress(event.done, event.total, LoadStep.VERIFYING)
 
-            root, files = await self._store.call(ScanFolder(known.path, known.name), SCAN_S, on_event)
-            gives = files == word
+            root, hashed = await self._store.call(ScanFolder(known.path, known.name), SCAN_S, on_event)
+            gives = hashed == content
             if gives:
                 known = known._replace(root=root)
                 if self.hub_models.online:  # the hub may be faster for other sites than this one is
@@ -458,16 +462,16 @@ class SiteWeights:
         if not known.path and await on_disk(model, partial(self.names.is_at_hub, model)):
             outline = await on_disk(model, partial(self._outline, model))
             if outline is not None:
-                return outline.content == known.word
+                return outline.content == known.id
             return _same_name(known.name, model)
         for found in await trio.to_thread.run_sync(places, path):
             if await trio.to_thread.run_sync(_made_of, known.path, found):
-                return await self._is(known.path, job.content)
+                return await self._files_match(known.path, job.content)
             try:
-                other = self._contents.get(word := await files_of(found))
+                other = self._contents.get(content := await read_content_id(found))
             except ModelError:
                 continue  # not a folder that workers open
-            if word == job.content or (known.root and other is not None and other.root == known.root):
+            if content == job.content or (known.root and other is not None and other.root == known.root):
                 return True
         return False
 
@@ -477,12 +481,10 @@ class SiteWeights:
             f"cannot be had: {why}; submit it again"
         )
 
-    async def _is(self, path: str, word: str) -> bool:
-        """Whether a folder still holds a job's model: its metadata fingerprint (`same_files`) equals the content id
-        `word`.
-        """
+    async def _files_match(self, path: str, content: str) -> bool:
+        """Whether a folder still holds a job's model, whose content id is `content`."""
         try:
-            return await files_of(path) == word
+            return await read_content_id(path) == content
         except ModelError:
             return False
 
@@ -499,10 +501,10 @@ class SiteWeights:
         but empty, and ModelError if no site sends the blocks.
         """
         known = self._contents.get(a.content)
-        paths = await self._maybe(a.model, a.content)
+        paths = await self._candidate_folders(a.model, a.content)
         for path in paths:
-            if await self._is(path, a.content):
-                yield ModelLocation(path, cached=False, files=a.content)
+            if await self._files_match(path, a.content):
+                yield ModelLocation(path, cached=False, content=a.content)
                 name = without_gguf(Path(a.model).name) if known is None else known.name
                 self.local.note_opened(path, name, for_shard=True)
                 if known is not None and a.cache.disk_tier and await on_disk(path, partial(_hashes_ahead, path, a)):
@@ -543,8 +545,8 @@ class SiteWeights:
                 if alone and not offer:  # gossip lists only some of a site's models, so the owner may know a source
                     raise ModelMissing(str(error)) from None
                 raise
-            yield ModelLocation(found.path, cached=not found.files, files=found.files)
-        if found.files:
+            yield ModelLocation(found.path, cached=not found.content, content=found.content)
+        if found.content:
             self.local.note_opened(found.path, wanted.name, for_shard=True)
 
     @asynccontextmanager
@@ -578,18 +580,18 @@ class SiteWeights:
 
     async def confirm(self, placed: ModelLocation) -> None:
         """Raise WorkerError if the files that a worker has just read have changed since they were verified."""
-        if placed.files and not await self._is(placed.path, placed.files):
+        if placed.content and not await self._files_match(placed.path, placed.content):
             raise WorkerError(f"the files of {placed.path} at {self.site} changed while they were read")
 
-    async def _maybe(self, model: str, word: str) -> list[str]:
-        """The local folders that may hold a job's model, whose content id is `word`."""
-        known = self._contents.get(word)
+    async def _candidate_folders(self, model: str, content: str) -> list[str]:
+        """The local folders that may hold a job's model, whose content id is `content`."""
+        known = self._contents.get(content)
         if known is not None:
             return [known.path] if known.path else await self._open_found(known.name)
         paths = await self._candidates(model)
         if self._beside is not None and self._models is None:
-            beside = await trio.to_thread.run_sync(self._beside.find, word)
-            if beside is not None and await self._is(beside, word):
+            beside = await trio.to_thread.run_sync(self._beside.find, content)
+            if beside is not None and await self._files_match(beside, content):
                 return [beside, *paths]
         return paths
 
@@ -639,7 +641,7 @@ class SiteWeights:
 def _source(located: str, inspected: str) -> str:
     """The file or folder whose replacement replaces a model, from its path or hub name and its inspector's folder."""
     source = source_of(Path(inspected))
-    is_direct = there(located) and Path(located).is_dir() == source.is_dir()
+    is_direct = exists(located) and Path(located).is_dir() == source.is_dir()
     return str(Path(located).expanduser() if is_direct else source)
 
 

@@ -19,7 +19,7 @@ from topology import Plan
 HeldBy = Mapping[str, Sequence[peer_pb2.Held]]
 _NOTHING: Final = peer_pb2.Held()
 #: The upper bound of sequence ids. A report with a larger id is ignored.
-_NUMBERS: Final = 2**63
+_SEQ_IDS: Final = 2**63
 
 
 def resume(
@@ -92,7 +92,7 @@ def followed(
 
 def _sequences(held: Sequence[peer_pb2.Held], request: str, refused: int) -> dict[tuple[int, int], peer_pb2.Held]:
     """Select a worker's cached sequences that belong to one request, keyed by epoch and sequence number."""
-    own = (each for each in held if each.request == request and each.number < _NUMBERS)
+    own = (each for each in held if each.request == request and each.number < _SEQ_IDS)
     return {(refused - 1 if each.epoch == refused else each.epoch, each.number): each for each in own}
 
 

@@ -140,20 +140,20 @@ class SequenceTable:
 
         Returns the ids of the sequences that the backend must drop. Raises WorkerError.
         """
-        starts = {each.number: each.starts for each in resumed}
+        starts = {each.seq_id: each.starts for each in resumed}
         for each in resumed:
-            if each.starts[stage] > self.filled(each.number):
+            if each.starts[stage] > self.filled(each.seq_id):
                 raise WorkerError(
                     f"request {each.request} is to resume at position {each.starts[stage]}, "
-                    f"and {self.filled(each.number)} are cached here"
+                    f"and {self.filled(each.seq_id)} are cached here"
                 )
-        partial = {each.number: each.partial[stage] for each in resumed if each.partial}
+        partial = {each.seq_id: each.partial[stage] for each in resumed if each.partial}
         self._partial = {seq_id: min(held, partial.get(seq_id, 0)) for seq_id, held in self._partial.items()}
         spent = [seq_id for seq_id in self._filled if not (seq_id in starts and starts[seq_id][stage])]
         spent += [seq_id for seq_id, held in self._partial.items() if not held]
         for seq_id in spent:
             self.drop(seq_id)
-        self._requests = {each.number: each.request for each in resumed}
+        self._requests = {each.seq_id: each.request for each in resumed}
         for seq_id in self._filled:
             self._cut(seq_id, starts[seq_id][stage])
         lacking = {seq_id for seq_id, of in starts.items() if stage + 1 < len(of) and of[stage + 1] < of[stage]}
@@ -165,7 +165,7 @@ class SequenceTable:
         """Raise WorkerError unless the outputs of `stage` that the next stage needs for resuming are still stored."""
         for each in resumed:
             start = each.starts[stage]
-            if min(each.starts[stage : stage + 2]) < start and self.outputs.positions(each.number) < start:
+            if min(each.starts[stage : stage + 2]) < start and self.outputs.positions(each.seq_id) < start:
                 raise WorkerError(f"the next stage lacks inputs of request {each.request} that are not cached here")
 
     def partial(self, *, last: bool) -> list[tuple[int, int, bytes]]:
@@ -195,7 +195,7 @@ class Resumption:
     """Records which positions of resumed requests each stage still caches from an earlier epoch."""
 
     def __init__(self, resumed: Iterable[ResumeRequest] = ()) -> None:
-        self._starts = {each.number: each.starts for each in resumed}
+        self._starts = {each.seq_id: each.starts for each in resumed}
 
     def sorted(self, step: StepFrame, stage: int) -> tuple[list[int], list[int]]:
         """Split a step's parts into the indices that `stage` must compute and those that it caches or loads."""

@@ -60,18 +60,18 @@ class PrefixCache:
         self._used: dict[int, int] = {}
         self._resumed = {each.request: each for each in resumed}
         for each in self._resumed.values():
-            self.insert(each.number, CachedPrefix("", [], max(each.starts)))
+            self.insert(each.seq_id, CachedPrefix("", [], max(each.starts)))
 
     def resumed(self, request: str, length: int) -> ResumeRequest | None:
         """Take the state that an earlier epoch cached for a request of `length` tokens. Returns None if it is gone or
         unusable.
         """
         found = self._resumed.pop(request, None)
-        if found is None or found.number not in self.prefixes:
+        if found is None or found.seq_id not in self.prefixes:
             return None
         if max(found.starts) > length or found.starts[-1] >= length:
             return None
-        self._take(found.number)
+        self._take(found.seq_id)
         return found
 
     def insert(self, seq_id: int, prefix: CachedPrefix) -> None:

@@ -571,7 +571,7 @@ class Scheduler:
             self._waiting.remove(seq)
             resumed = self._cache.resumed(seq)
             self._last_seq_id += 1
-            seq.run(*((resumed.number, resumed.starts) if resumed is not None else (self._last_seq_id,)))
+            seq.run(*((resumed.seq_id, resumed.starts) if resumed is not None else (self._last_seq_id,)))
             self._cache.begin(seq)
             if self._disk is not None:
                 self._disk.begin(seq)
