@@ -284,7 +284,8 @@ class ModelIndex:
             if jobs:
                 return Route(name, jobs)
             raise self._failure(ref.name) or refusals.file_not_served(ref.typed)
-        if target.form is Form.PATH and self._local(target) and name in self.startable and self._is_alias(ref):
+        is_aliased_file = self._is_alias(ref) and target.form is Form.PATH and self._local(target)
+        if is_aliased_file and name in self.startable and not any(adapter_called(job, name) for job in live(self.jobs)):
             return Route(ref.name if self.offered(parse(name)) else name)
         if route := self._step(parse(name)):
             return route

@@ -6,9 +6,11 @@ import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
+from pathlib import Path
 
 import httpx
 import pytest
+import small
 import tiny_files
 from friends import WAIT_S, until
 from ollama_store import create
@@ -280,7 +282,7 @@ def test_a_file_that_is_overwritten_with_its_size_and_time_kept_gets_no_former_p
             generation = job.generate("x" * 700, max_tokens=1, temperature=0)
             until(lambda: set(prefixes.glob("*/*")) - stored)
             job.cancel()
-        return generation.text, generation.cached_tokens
+        return generation.text, generation.timings.cached
 
     path, prefixes = write(root / "exports" / "kept.gguf", "q"), fleet.data_dir("home") / "prefixes"
     stored, before = set(prefixes.glob("*/*")), path.stat()
@@ -389,3 +391,31 @@ def test_a_withheld_model_is_listed_and_runs_at_home_although_another_site_is_fa
             assert home.submit("own", "auto", {"min_latency": "low"}).wait(WAIT_S).plan.sites == ("home",)
         until(lambda: loaded(fleet, "fast"))
         assert ask(fleet, "own", "fast") == "i"
+
+
+@pytest.mark.long
+def test_a_checkpoints_name_follows_its_folder_also_after_a_restart(tmp_path):
+    def write_tuned(site, scale):
+        weights = {name: tensor * scale for name, tensor in small.tensors().items()}
+        tokenizer = Path(__file__).parents[2] / ".models" / "SmolLM2-135M-Instruct"
+        return small.write_model(tmp_path / site / "tuned", tokenizer, weights=weights) / "model.safetensors"
+
+    def answering(site):
+        assert isinstance(ask(fleet, "tuned", site), str)
+        with mesh.connect(fleet.address(site)) as client:
+            return client.job("tuned").id
+
+    _, laptops = write_tuned("home", 1), write_tuned("laptop", 2)
+    device = DEVICE.replace("20MiB", "1GiB")
+    sites = [SiteSpec(site, (device,), settings={"models": str(tmp_path / site)}) for site in ("home", "laptop")]
+    with Fleet(sites, http=True, identities=True, settings={"download_drafts": False, "probes": False}) as fleet:
+        wait_converged(fleet, "home", WAIT_S)
+        with mesh.connect(fleet.address("home")) as home:
+            submitted = home.submit("tuned").wait(WAIT_S).id
+        fleet.kill("home")
+        fleet.start("home")
+        wait_converged(fleet, "home", WAIT_S)
+        until(lambda: loaded(fleet) and loaded(fleet, "laptop"))
+        assert answering("home") == submitted != (former := answering("laptop"))
+        write_tuned("next", 3).rename(laptops)
+        assert answering("laptop") not in (submitted, former)
