@@ -388,7 +388,7 @@ class ModelIndex:
             return _Fit.PRESENT
         if is_same and is_exact and (job.own or is_called(job, local.listed or job_name(local.path))):
             return _Fit.PRESENT
-        if is_named and job.own and not job.gives_way:
+        if is_named and job.fingerprint.local and not job.gives_way:  # not a job that came with another site's file
             return _Fit.FORMER
         return _Fit.TWIN if is_same and job.own and job.gives_way and job.usable and not job.adapters else _Fit.NONE
 

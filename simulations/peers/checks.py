@@ -463,7 +463,7 @@ def jobs_stay_where_they_may(simulation: CheckedRun) -> Iterator[str]:
 
 
 def names_lead_to_their_content(simulation: CheckedRun) -> Iterator[str]:
-    """At every site, the name of its file leads to the ready jobs of that content, and to no other peer's namesake."""
+    """At every site, the name of its file leads to the ready jobs of that content, and to no namesake."""
     owned = {each.job.id: each.job for site in simulation.sites.values() for each in site.registry or ()}
     for site in simulation.sites.values():
         if site.any_job is None:
@@ -473,8 +473,7 @@ def names_lead_to_their_content(simulation: CheckedRun) -> Iterator[str]:
         index = ModelIndex(files={MODEL_NAME: file}, fingerprints={file.path: own}, jobs=jobs, startable=[MODEL_NAME])
         routed = {job.job for job in index.route(parse(MODEL_NAME)).jobs}
         same = {job.job for job in jobs if owned[job.job].fingerprint.sampled == own.sampled}
-        submitted = {job.job for job in jobs if job.own and not job.gives_way}
-        if routed != (same or submitted):
+        if routed != same:
             yield f"at {site.name}, {MODEL_NAME} leads to the jobs {sorted(routed)}, but {sorted(same)} serve its file"
 
 

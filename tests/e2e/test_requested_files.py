@@ -245,6 +245,7 @@ def test_each_site_gets_its_own_file_of_a_name(fleet, answers):
     assert (answers("own", "laptop"), answers("own")) == ({"i"}, {"h"})
 
 
+@pytest.mark.long
 def test_listed_names_work_at_a_site_without_their_files(fleet, answers):
     assert (answers("c++.gguf", "laptop"), answers("bob-Law-same.gguf", "laptop")) == ({"d"}, {"f"})
     assert answers("team/helper:v1", "laptop") == {"j"}
@@ -275,6 +276,7 @@ def test_a_submitted_job_keeps_its_content_and_its_name_goes_to_the_next_submiss
     until(lambda: ask(fleet, "tuned", "laptop") == "o")
 
 
+@pytest.mark.long
 def test_a_file_that_is_overwritten_with_its_size_and_time_kept_gets_no_former_prefix(fleet, root):
     def answer():
         with mesh.connect(fleet.address("home")) as client:
@@ -282,7 +284,7 @@ def test_a_file_that_is_overwritten_with_its_size_and_time_kept_gets_no_former_p
             generation = job.generate("x" * 700, max_tokens=1, temperature=0)
             until(lambda: set(prefixes.glob("*/*")) - stored)
             job.cancel()
-        return generation.text, generation.timings.cached
+        return generation.text, generation.timings.get("cached", 0)
 
     path, prefixes = write(root / "exports" / "kept.gguf", "q"), fleet.data_dir("home") / "prefixes"
     stored, before = set(prefixes.glob("*/*")), path.stat()

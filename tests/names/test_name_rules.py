@@ -25,6 +25,8 @@ class Job:
     name: str
     content: str
     is_held: bool
+    #: Whether its owner has started it from a file of its own.
+    is_at_home: bool
 
 
 class Mesh(RuleBasedStateMachine):
@@ -43,7 +45,7 @@ class Mesh(RuleBasedStateMachine):
         if own := self.files.get((site, name)):
             if any(job.content == own for job in named):
                 return "present", {own}
-            if kept := {job.content for job in named if job.is_held and job.owner == site}:
+            if kept := {job.content for job in named if job.is_held and job.is_at_home and job.owner == site}:
                 return "submitted", kept
             if any((job.owner, job.content, job.is_held) == (site, own, False) for job in self.jobs.values()):
                 return "twin", {own}
@@ -65,7 +67,7 @@ class Mesh(RuleBasedStateMachine):
                 mine=True,
                 usable=True,
                 gives_way=not job.is_held,
-                fingerprint=Fingerprint(sampled=job.content),
+                fingerprint=Fingerprint(site if job.is_at_home and job.owner == site else "", job.content),
             )
             for job_id, job in self.jobs.items()
         ]
@@ -97,7 +99,7 @@ class Mesh(RuleBasedStateMachine):
     def start(self, site, name, is_held):
         if content := self.files.get((site, name)) or min(self.contents(name), default=""):
             self.started += 1
-            self.jobs[f"{self.started:012x}"] = Job(site, name, content, is_held)
+            self.jobs[f"{self.started:012x}"] = Job(site, name, content, is_held, (site, name) in self.files)
 
     @precondition(lambda self: self.jobs)
     @rule(data=st.data(), successor=st.none() | sites)
@@ -106,7 +108,7 @@ class Mesh(RuleBasedStateMachine):
         if successor is None:
             del self.jobs[job_id]
         else:
-            self.jobs[job_id].owner = successor
+            self.jobs[job_id].owner, self.jobs[job_id].is_at_home = successor, False
 
     @invariant()
     def every_listed_name_leads_to_its_content_at_every_site(self):

@@ -13,12 +13,11 @@ import msgpack
 import numpy as np
 import torch
 
-from mesh.daemon.host.worker_messages import to_resumed
+from mesh.daemon.host.worker_messages import from_held, to_resumed
 from mesh.daemon.owner.deployment.resumption import followed, resume
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.work import DecodingWork
 from mesh.protocol.worker import (
-    CachedRequest,
     CommandReply,
     Connect,
     Epoch,
@@ -31,6 +30,7 @@ from mesh.protocol.worker import (
     WorkerRequest,
 )
 from mesh.sampling import SamplingOptions
+from mesh.wire.v1 import peer_pb2
 from mesh.worker.backends.contract import BatchOutput
 from mesh.worker.backends.pytorch.lockstep import Lockstep
 from mesh.worker.inbox import CommandQueue
@@ -269,7 +269,7 @@ class Cast:
         ]
         self.threaded = False
         #: By seat, what it held when it was last prepared.
-        self.held: dict[str, list[CachedRequest]] = {}
+        self.held: dict[str, list[peer_pb2.Held]] = {}
         #: And the channels to other stages that were open then; what `neighbours` takes of them is removed.
         self.channels: dict[str, set[bytes]] = {}
         self.standbys: list[Seat] = []
@@ -311,7 +311,7 @@ class Cast:
         for seat in self.seats if seats is None else seats:
             ids[seat.name] = (seat, seat.tell(Prepare, self.epoch, seat.a.to_dict(), (seat.backend,), LOOPBACK))
         bodies = {name: self.told(*pair).check() for name, pair in ids.items()}
-        self.held = {name: body["held"] for name, body in bodies.items()}
+        self.held = {name: list(map(from_held, body["held"])) for name, body in bodies.items()}
         self.channels = {name: set(body["channels"]) for name, body in bodies.items()}
         return {name: body["addresses"][ids[name][0].backend] for name, body in bodies.items()}
 
@@ -397,7 +397,8 @@ class Cast:
             here = Neighbour(ours, 0, seat.name, source.backend, b"", key, hello)
             for end, neighbour in ((seat, there), (standby, here)):
                 ends.setdefault(end.name, (end, []))[1].append(neighbour)
-        kept = tuple(map(to_resumed, followed(self.held[standby.name], resumed, self.epoch[0])))
+        sent = [peer_pb2.Resumed(request=each.request, number=each.seq_id, starts=each.starts) for each in resumed]
+        kept = tuple(map(to_resumed, followed(self.held[standby.name], sent, self.epoch[0])))
         ids = [(seat, seat.tell(Connect, self.epoch, tuple(told), 5.0, kept)) for seat, told in ends.values()]
         for seat, id in ids:
             self.told(seat, id).check()
