@@ -41,7 +41,8 @@ def fingerprint(path: Path) -> Fingerprint:
     try:
         stats = {part: part.stat() for part in _parts(path) if part.is_file()}
         versions = {part: (each.st_size, each.st_ino, each.st_mtime_ns) for part, each in stats.items()}
-        parts = repr(list(versions.values())).encode(), b"".join(_sampled(part, *versions[part]) for part in versions)
+        samples = b"".join(_sampled(part, *versions[part], stats[part].st_ctime_ns) for part in versions)
+        parts = repr(list(versions.values())).encode(), samples
     except (OSError, ValueError, ModelError):
         return UNKNOWN
     return Fingerprint(*(blake2b(each, digest_size=8).hexdigest() for each in parts)) if stats else UNKNOWN

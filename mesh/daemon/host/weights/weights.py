@@ -327,6 +327,7 @@ class SiteWeights:
         self._contents.note(content)
         if content.path and self._beside is not None and not info.is_withheld:
             await trio.to_thread.run_sync(self._beside.note, content.id, content.path)
+        self._offers.pop(content.id, None)  # a file overwritten with its time kept has its id, but another root
         return replace(info, content=content.id, tokenizer=tokenizer)
 
     async def note_content(self, name: str, path: str) -> Fingerprint:
