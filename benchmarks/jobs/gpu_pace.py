@@ -58,10 +58,10 @@ class Load(NamedTuple):
 
 
 LOADS: Final = {
-    "top-k 40": Load(1, 192, TOP_K),
-    "no options": Load(1, 192, {}),
-    "16 streams, top-k 40": Load(16, 32, TOP_K),
-    "16 streams, no options": Load(16, 32, {}),
+    "top-k 40": Load(1, 256, TOP_K),
+    "no options": Load(1, 256, {}),
+    "16 streams, top-k 40": Load(16, 48, TOP_K),
+    "16 streams, no options": Load(16, 48, {}),
     "64 streams, top-k 40": Load(64, 16, TOP_K),
     "a request of one token": Load(1, 1, TOP_K, requests=16),
 }

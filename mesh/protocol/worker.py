@@ -357,6 +357,7 @@ class TokenEvent:
     #: `drafted`, `accepted`: the numbers of proposed and accepted draft tokens.
     #: `rejected`: 1 if the token before this pass had drafts, and all were wrong.
     #: `code_rms`, `code_worst`: the error of quantised hidden states (`activation_quantisation.QuantisationError`).
+    #: `held_s`, with any token: how long it waited in the worker to be sent with others (`mesh.worker.outbox`).
     timings: dict[str, Any]
     #: If requested, token ids with their log probabilities: the sampled token, then the most probable ones.
     logprobs: list[list[float]] = field(default_factory=list)

@@ -1,10 +1,11 @@
 """The worker process, `python -m mesh.worker.process`. A peer's daemon starts one for each job and device.
 
 Workers of other workloads use the same process with a different loop: see `serve`. Stdin and stdout carry the daemon's
-protocol (`mesh.protocol.worker`); anything printed goes to stderr. There are two threads:
+protocol (`mesh.protocol.worker`); anything printed goes to stderr. There are three threads:
 
     control   reads commands, answers pings, sends a heartbeat twice a second, and exits the process when the
-              daemon is gone, whatever the other thread is doing
+              daemon is gone, whatever the other threads are doing
+    outbox    writes batches of tokens: see `mesh.worker.outbox`
     step      (the main thread) owns the model, the fabrics and the channels: see `mesh.worker.ring.step_loop`
 
 The control thread starts before torch is imported, so that a worker answers within a fraction of a second.
@@ -29,11 +30,12 @@ from typing import TYPE_CHECKING, NoReturn, Protocol
 
 from mesh.processes.libraries import set_up_libraries
 from mesh.processes.orphans import adopt_orphans, end_descendants, signal_when_orphaned
-from mesh.protocol.serialization import Decoder, encode
-from mesh.protocol.worker import AliveEvent, CommandReply, Emit, Event, ProtocolError, WorkerPing
+from mesh.protocol.serialization import Decoder
+from mesh.protocol.worker import AliveEvent, CommandReply, Emit, ProtocolError, WorkerPing
 from mesh.worker.inbox import CommandQueue
 from mesh.worker.log import tell
 from mesh.worker.measures.cores import CoreWatch
+from mesh.worker.outbox import EventQueue
 
 if TYPE_CHECKING:
     from mesh.protocol.work import DecodeTotals
@@ -60,37 +62,6 @@ class Loop(Protocol):
     @property
     def threads(self) -> int: ...
     def run(self) -> None: ...
-
-
-class EventQueue:
-    """Writes events to the daemon's pipe, from either thread. Exits the process if the daemon is gone."""
-
-    def __init__(self, descriptor: int) -> None:
-        self._descriptor = descriptor
-        self._lock = threading.Lock()
-
-    def put(self, *events: Event) -> None:
-        """Write events together. Blocks while the pipe is full, which means that the daemon does not read at all."""
-        with self._lock:
-            self._write(b"".join(map(encode, events)))
-
-    def offer(self, event: Event) -> None:
-        """Write an event, but drop it if another thread is writing or the pipe is full. Used by the control thread."""
-        if not self._lock.acquire(timeout=0.05):
-            return
-        try:
-            if select.select((), (self._descriptor,), (), 0)[1]:
-                self._write(encode(event))
-        finally:
-            self._lock.release()
-
-    def _write(self, data: bytes) -> None:
-        view = memoryview(data)
-        try:
-            while view:
-                view = view[os.write(self._descriptor, view) :]
-        except OSError:
-            _end(0)
 
 
 class Control:
@@ -185,7 +156,8 @@ def serve(make: Callable[[CommandQueue, Emit], Loop]) -> NoReturn:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     alarm = _watch_parent()
     set_up_libraries()
-    inbox, outbox = CommandQueue(), EventQueue(events)
+    inbox, outbox = CommandQueue(), EventQueue(events, lambda: _end(0))
+    threading.Thread(target=outbox.run, name="outbox", daemon=True).start()
     control = Control(commands, alarm, inbox, outbox, parent)
     threading.Thread(target=control.run, name="control", daemon=True).start()
 

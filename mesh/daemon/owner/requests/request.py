@@ -191,9 +191,8 @@ class Request(ABC):
             return False
         if event.finish_reason not in FINISH_REASONS:  # it would be a metric's label, and the client's to read
             event.finish_reason = "stop"
-        self.progress_at = trio.current_time()
-        self.timeline.token(self.progress_at)
         self.pending.append((event, self.timeline.add(event.timings)))
+        self.progress_at = self.timeline.token(trio.current_time())
         self.ended_by_worker = bool(event.finish_reason)
         self.finish_reason = event.finish_reason
         self._arrived.set()

@@ -51,10 +51,12 @@ class Timeline:
     #: For each recovery: when the last token before it came, relative to the start, and the gap to the next token.
     pauses: list[tuple[float, float]] = field(default_factory=list)
     _paused: bool = False
+    _held_s: float = 0.0
 
-    def token(self, now: float) -> None:
-        """Record the arrival of a token."""
+    def token(self, now: float) -> float:
+        """Record the arrival of a token, after `add`. Returns its time, less what it waited in its worker's batch."""
         before = self.started if self.last is None else self.last
+        now, self._held_s = max(before, now - self._held_s), 0.0
         if self._paused and len(self.pauses) < MAX_PAUSES:
             self.pauses.append((before - self.started, now - before))
         self._paused = False
@@ -63,6 +65,7 @@ class Timeline:
         elif now - before > self.longest_gap_s:
             self.longest_gap_s, self.gap_after_s = now - before, before - self.started
         self.last = now
+        return now
 
     def lost(self) -> None:
         """Record that the ring has failed, so that the gap until the next token counts as a recovery pause."""
@@ -76,6 +79,7 @@ class Timeline:
         """
         try:
             measured = decode(timings) if timings else {}
+            self._held_s = _seconds(measured.get("held_s", 0.0))
             following = (*self.ring[1:], *self.ring[:1])
             stages = dict(zip(self.ring, map(_spent, measured.get("stages", ())), strict=False))
             links = dict(zip(zip(self.ring, following, strict=True), map(_seconds, measured["links"]), strict=False))

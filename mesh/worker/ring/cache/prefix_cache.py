@@ -129,7 +129,8 @@ class PrefixCache:
         limit = min(held or len(tokens), len(tokens) - 1)
         for sequences in (running,) if held else (self.prefixes, running):
             for source, each in sequences.items():
-                if each.scope == scope:
+                at = best.position  # one token tells of most sequences that they are no better
+                if at < min(limit, len(each.tokens)) and each.tokens[at] == tokens[at] and each.scope == scope:
                     length = shared_length(each.images, images, common(each.tokens, tokens, limit))
                     if self._restore_point is not None:
                         length = self._restore_point(source, length)
