@@ -470,6 +470,7 @@ def names_lead_to_their_content(simulation: CheckedRun) -> Iterator[str]:
             continue
         own, file = fingerprint_at(site.name), FoundModel(f"/{MODEL_NAME}", 0, is_blob=True)
         jobs = [job for job in site.any_job.known(LOCAL) if job.state == JobState.READY and job.job in owned]
+        jobs = [job for job in jobs if job.names[-1] == MODEL_NAME]
         index = ModelIndex(files={MODEL_NAME: file}, fingerprints={file.path: own}, jobs=jobs, startable=[MODEL_NAME])
         routed = {job.job for job in index.route(parse(MODEL_NAME)).jobs}
         same = {job.job for job in jobs if owned[job.job].fingerprint.sampled == own.sampled}
