@@ -487,7 +487,8 @@ def workers_are_those_of_plans(simulation: CheckedRun) -> Iterator[str]:
         (job.id, each.key)
         for job in (ring for first in owned for ring in first.job.rings)
         if job.plan is not None and job.state == "ready"
-        for each in (*job.plan.shards, *job.standbys.without_failed(job.plan).standbys)
+        for workers in (job.plan.shards, job.standbys.without_failed(job.plan).standbys)
+        for each in workers
     )
     there = Counter(
         (each.job.partition("/")[2], each.name)
