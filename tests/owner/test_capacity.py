@@ -3,11 +3,12 @@
 from contextlib import aclosing
 from itertools import pairwise
 
+import pytest
 import trio
 from job_fakes import generate
-from test_coordinator import expected, request, running
+from test_coordinator import expected, request, running, tokens_of
 
-from mesh.daemon.owner.planning.capacity import missing
+from mesh.daemon.owner.planning.capacity import RECOVERY_TIMEOUT_S, missing
 from mesh.daemon.owner.requests.manager import HEARTBEAT_S
 from mesh.errors import PlanError
 from topology import TopologyError
@@ -89,6 +90,17 @@ async def test_whoever_waits_for_a_job_without_room_hears_often_that_it_still_wa
                 elif event.token_ids:
                     lose()
         assert max(later - earlier for earlier, later in pairwise(heard)) < 2 * HEARTBEAT_S
+
+
+async def test_a_request_that_comes_while_the_job_waits_fails_with_the_others(tmp_path, autojump_clock):
+    async with running(tmp_path) as world:
+        await world.coordinator.job.wait_ready()
+        for name in "bc":
+            world.peers[name].kill()
+        await trio.sleep(30)
+        with trio.fail_after(RECOVERY_TIMEOUT_S), pytest.raises(PlanError, match="try again later"):
+            await tokens_of(world, request(20))
+        assert not world.coordinator.job.ended
 
 
 async def test_a_job_that_loses_the_race_for_memory_waits_for_some(tmp_path, autojump_clock):

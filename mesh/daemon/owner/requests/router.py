@@ -164,7 +164,7 @@ class RequestRouter:
         self._preparing += 1
         try:
             while not self.choose().admits:
-                self.job.raise_if_ended()
+                self.job.raise_if_unavailable()
                 if not self.job.is_asleep:  # a refusal is still to come as the response's status
                     emit(mesh_pb2.GenerateEvent(waiting_for=self.job.waiting))
                 await self._own.changed()
