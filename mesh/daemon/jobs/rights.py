@@ -5,7 +5,8 @@ A user is the name in a token, or `local@SITE` for a site's OS account. A token'
 policy (`mesh.identity.policy`), and never the policy at the time of a command, so the order of commands does not count.
 
 1. Stop and grant. A job or training belongs to its first submitter. That user and administrators may end it, grant it,
-   publish its result and raise a request's priority. A request or a task belongs to its user and administrators.
+   publish its result and raise a request's priority. A request, a task or a published name belongs to its user and
+   administrators.
 2. Use. They may use it, and so may those whom a submission or a grant names. While the cluster is open, all accounts
    may use an account's job whose submission named nobody. A model that a request has loaded is for all who could have
    loaded it at that peer, until a submission names its users. A grant takes nobody's access away.
@@ -13,8 +14,9 @@ policy (`mesh.identity.policy`), and never the policy at the time of a command, 
    none. Any other joins a job that its user may use, and an account's only a job that is for all accounts.
 4. Withdraw. Users withdraw only their own submissions. The job ends with the last, or after its keep-alive, which
    those who have only joined cannot change.
-5. Load. Everybody but a guest may load a model. Only administrators may pull one, set a positive priority, give a task
-   the network, or run code at a site that takes only trusted code. A site's `wake_users` say who may wake it.
+5. Load. Everybody but a guest may load a model. Only administrators may pull one, name a path that the site does not
+   offer, set a positive priority, give a task the network, or run code at a site that takes only trusted code. A site's
+   `wake_users` say who may wake it.
 6. Pay. Requests and tokens count against the caller's quota, and a job against its first submitter's. Memory that
    requests add to a job evicts others only within their callers' quotas (`mesh.daemon.jobs.memory`).
 """
@@ -68,13 +70,23 @@ class User:
         return self.administrator
 
     @property
+    def may_name_paths(self) -> bool:
+        """Whether the user may load any path of the site, and so learn what is on its disk."""
+        return self.administrator
+
+    @property
+    def scope(self) -> str | None:
+        """The name of the user whose work this user may see and end; None for everybody's."""
+        return None if self.administrator else self.name
+
+    @property
     def has_trusted_code(self) -> bool:
         """Whether the user's tasks and trainings run at sites that take only trusted code, and may use the network."""
         return self.administrator
 
     def acts_for(self, name: str) -> bool:
         """Whether the user may see and end the work of the user with this name."""
-        return self.administrator or self.name == name
+        return self.scope in (None, name)
 
     def check_priority(self, priority: int) -> None:
         """Raise NotAllowed unless the user may give a job this priority."""

@@ -390,7 +390,7 @@ class MeshServicer:
         If `fetches`, another site that alone holds the model is asked to hash it.
         """
         for model in models:
-            await trio.to_thread.run_sync(self._check_name, model, user.administrator, fetches, abandon_on_cancel=True)
+            await trio.to_thread.run_sync(self._check_name, model, user.may_name_paths, fetches, abandon_on_cancel=True)
             if fetches and self._directory is not None:
                 await self._directory.find_root(model)
 

@@ -178,7 +178,7 @@ class ModelDirectory:
 
     async def _with_fingerprints(self, index: ModelIndex, ref: ModelRef, user: User, *, resolving: bool) -> ModelIndex:
         paths = index.paths(ref, resolving=resolving)
-        if ref.form is Form.PATH and not user.administrator:  # who must not learn what else is on the disk
+        if ref.form is Form.PATH and not user.may_name_paths:  # who must not learn what else is on the disk
             paths &= {*index.folders.values(), *(each.path for each in index.files.values())}
         return replace(
             index, fingerprints={path: await on_disk(path, partial(fingerprint, Path(path))) for path in paths}
@@ -417,7 +417,7 @@ class ModelDirectory:
         ):
             if repository_of(name):
                 held.append(KnownModel(name, name))
-            elif self._models is None and user.administrator and name not in (*self._weights.published, *local.found):
+            elif self._models is None and user.may_name_paths and name not in (*self._weights.published, *local.found):
                 held.append(KnownModel(name, path))
         names = {row["name"] for site in local.holdings()[1:] for row in site["models"]}
         remote = [KnownModel(name, _job_name(name, elsewhere)) for name in sorted(names) if _is_plain(name)]
@@ -466,12 +466,12 @@ class ModelDirectory:
         return self._weights.published.path(name) or (found and os.path.realpath(found.path))
 
     def _may_name_paths(self, user: User) -> bool:
-        return user.administrator or self._models is not None
+        return user.may_name_paths or self._models is not None
 
     def _is_file_here(self, name: str, user: User) -> bool:
         """Whether a name is that of a file or folder, as far as this user may find that out."""
         if self._models is None:
-            return user.administrator and exists(name)
+            return user.may_name_paths and exists(name)
         return ".." not in name and not is_path(name) and exists(str(self._models / name))
 
 

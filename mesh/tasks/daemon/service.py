@@ -152,17 +152,17 @@ class TaskServicer:
     async def List(self, request: tasks_pb2.TaskListRequest, context: CallContext) -> mesh_pb2.Document:
         """List the calling user's tasks at this site, or all users' tasks for an administrator."""
         host, user = self._admitted(context)
-        return mesh_pb2.Document(json=json.dumps({"tasks": host.tasks(_visible_to(user))}))
+        return mesh_pb2.Document(json=json.dumps({"tasks": host.tasks(user.scope)}))
 
     async def Output(self, request: tasks_pb2.TaskRef, context: CallContext) -> mesh_pb2.Document:
         """Return the output that a task has printed."""
         host, user = self._admitted(context)
-        return mesh_pb2.Document(json=json.dumps({"output": host.output(*_named(request.task), _visible_to(user))}))
+        return mesh_pb2.Document(json=json.dumps({"output": host.output(*_named(request.task), user.scope)}))
 
     async def Stop(self, request: tasks_pb2.TaskRef, context: CallContext) -> mesh_pb2.Document:
         """End a task."""
         host, user = self._admitted(context)
-        return mesh_pb2.Document(json=json.dumps({"stopped": host.stop(*_named(request.task), _visible_to(user))}))
+        return mesh_pb2.Document(json=json.dumps({"stopped": host.stop(*_named(request.task), user.scope)}))
 
     def _admitted(self, context: CallContext) -> tuple[TaskHost, User]:
         """The task host and the calling user. Raises NotAllowed if this site runs no tasks, or none for this user."""
@@ -209,10 +209,6 @@ def _write(host: TaskHost, user: str, piece: tasks_pb2.ObjectPiece) -> None:
     if len(piece.digest) != DIGEST_BYTES:
         raise RequestError("an object is named by the SHA-256 of its bytes")
     host.objects.write(user, piece.digest, piece.size, piece.offset, piece.data, stays=piece.stays)
-
-
-def _visible_to(user: User) -> str | None:
-    return None if user.administrator else user.name
 
 
 def _named(task: str) -> tuple[str, int]:

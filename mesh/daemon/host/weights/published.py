@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 from mesh.common.atomic_file import write_atomically
 from mesh.common.codec import decode_json
 from mesh.common.stored_formats import check_folder, mark_folder
+from mesh.daemon.jobs.rights import User
 from mesh.errors import ConfigError, NotAllowed, RequestError
 
 #: A name must be a valid folder name, and must not look like a Hugging Face id.
@@ -66,7 +67,7 @@ class PublishedModels:
                 f"with a letter or a digit"
             )
         entry = self._entries.get(name)
-        if entry is not None and entry.user != user and not administrator:
+        if entry is not None and not User(user, administrator).acts_for(entry.user):
             raise NotAllowed(f"{name} is a model that {entry.user} has published: choose another name")
 
     def path(self, name: str) -> str | None:
