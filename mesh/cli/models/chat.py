@@ -116,6 +116,10 @@ def run(
             note(f"{model} is job {named.id} of {named.last.owner}")
             _talk(named, question, system, options)
             return
+        if reuses and constraints.keys() == {"context"} and (grown := _grown(mesh, lookup, constraints)):
+            note(f"{model} is job {grown.id} of {grown.last.owner}")
+            _talk(grown, question, system, options)
+            return
         if reuses and not constraints and (adapted := job_with_adapter(mesh, lookup)):
             job, choice = adapted
             note(f"{model} is an adapter of job {job.id} of {job.last.owner}")
@@ -283,6 +287,23 @@ def _serving(mesh: Mesh, model: str, lookup: Lookup) -> Job | None:
             job.tokenize("?")
             if not job.refresh().keep_alive_s or (not repository_of(job.model) and job.last.owner != here):
                 return job
+    return None
+
+
+def _grown(mesh: Mesh, lookup: Lookup, constraints: dict[str, Any]) -> Job | None:
+    """Another peer's job of the name, if a request can grow it to the `context`. A submission would copy that job."""
+    from mesh.client.blocking import Job
+    from mesh.protocol.modelfile import Modelfile
+
+    context, here = constraints["context"], mesh.status()["site"]
+    if lookup.tie or not isinstance(context, int) or any(each.owner == here for each in lookup.serving):
+        return None
+    for job in (Job(mesh, each) for each in lookup.serving if each.state == JobState.READY):
+        with suppress(MeshError):
+            if (plan := job.refresh().plan) is not None and plan.elastic and plan.elastic.context < context:
+                job.generate("?", max_tokens=1, modelfile=Modelfile(parameters={"num_ctx": context}))
+                if (plan := job.refresh().plan) is not None and plan.context >= context:
+                    return job
     return None
 
 
