@@ -97,7 +97,7 @@ class ModelError(MeshError):
     """The model does not exist, is of a kind that is not served, or its files are damaged or of an unknown
     architecture.
 
-    `reason` is `NO_SOURCE`, or empty.
+    `reason` is `NO_SOURCE`, `REPLACED`, or empty.
     """
 
     code = "model"
@@ -110,6 +110,8 @@ class ModelError(MeshError):
 
 #: The `reason` of a ModelError for weights that no site in reach sends. They may be at a site that is away.
 NO_SOURCE = "no_source"
+#: The `reason` of a ModelError for a job whose files have changed, and of which no site is known to have a copy.
+REPLACED = "replaced"
 
 
 def is_without_source(error: Exception) -> bool:

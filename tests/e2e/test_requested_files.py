@@ -277,6 +277,28 @@ def test_a_submitted_job_keeps_its_content_and_its_name_goes_to_the_next_submiss
 
 
 @pytest.mark.long
+def test_a_job_that_cannot_load_its_replaced_file_again_says_so(fleet, root):
+    path = write(root / "exports" / "gone.gguf", "u")
+    with mesh.connect(fleet.address("home")) as client:
+        former = client.submit(path).wait(WAIT_S)
+        write(root / "next.gguf", "v").rename(path)
+        client.submit(path).wait(WAIT_S)  # which takes the former job's spare memory
+        with pytest.raises(mesh.ModelError, match=r"changed since the job began.*submit it again"):
+            former.generate("hi", max_tokens=1)
+    assert ask(fleet, "gone") == "v"
+
+
+def test_a_longer_context_at_another_site_grows_the_job_and_starts_no_second(fleet, command):
+    with mesh.connect(fleet.address("home")) as client:
+        assert ask(fleet, "b") == "b"
+        job = client.submit("a", name="grown", users=["@members"]).wait(WAIT_S)
+        assert job.plan.context < 4096
+        assert command("run", "grown", "hi", "--max-tokens", 1, "-c", "context=4096", site="laptop") == "a"
+        assert job.refresh().plan.context >= 4096
+        assert [each.id for each in client.jobs() if each.failure is None] == [job.id]
+
+
+@pytest.mark.long
 def test_a_file_that_is_overwritten_with_its_size_and_time_kept_gets_no_former_prefix(fleet, root):
     def answer():
         with mesh.connect(fleet.address("home")) as client:

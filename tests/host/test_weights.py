@@ -12,7 +12,7 @@ import trio
 from msgspec.structs import asdict
 from weight_models import assignment, write_folder
 
-from mesh.daemon.host.weights.contents import WeightsOffer, read_content_id
+from mesh.daemon.host.weights.contents import ModelContent, WeightsOffer, is_replaced, read_content_id
 from mesh.daemon.host.weights.weights import SiteWeights
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.owner.job import OwnedJob
@@ -325,3 +325,17 @@ async def test_a_copy_under_its_former_root_does_not_make_a_name_ambiguous(tmp_p
     held["oslo"]["models"][0]["former_root"] = OTHER.hex()
     async with site(tmp_path, held=held, trust_texts=("*",)) as s:
         assert s.weights.names.root("m", "missing") == (ROOT, "m")
+
+
+async def test_a_file_that_is_only_missing_does_not_count_as_replaced(tmp_path):
+    file, folder = tmp_path / "model.gguf", tmp_path / "view"
+    folder.mkdir()
+    file.write_bytes(b"old")
+    (folder / "config.json").write_text("{}")
+    (folder / file.name).symlink_to(file)
+    known = ModelContent(await read_content_id(str(folder)), str(folder), "model")
+    assert not await is_replaced(known)
+    file.unlink()
+    assert not await is_replaced(known)
+    file.write_bytes(b"newer")
+    assert await is_replaced(known)

@@ -119,6 +119,19 @@ async def read_content_id(path: str) -> str:
     return await on_disk(path, lambda: content_id(Path(path)))
 
 
+async def is_replaced(known: ModelContent) -> bool:
+    """Whether other files are in place of a model's. Files that are only missing may come back with their disk."""
+
+    def look() -> bool:
+        folder = Path(known.path)
+        return all(each.exists() for each in folder.iterdir()) and content_id(folder) != known.id
+
+    try:
+        return bool(known.path) and await on_disk(known.path, look)
+    except ModelError:
+        return False
+
+
 async def on_disk(path: str, read: Callable[[], T]) -> T:
     """Run `read`, which accesses `path`, in a thread with a timeout, because a disk may hang. Raises ModelError."""
     try:

@@ -21,7 +21,14 @@ from weakref import WeakValueDictionary
 import trio
 
 from mesh.daemon.host.places import Listener, anywhere
-from mesh.daemon.host.weights.contents import InspectedModels, ModelContent, WeightsOffer, on_disk, read_content_id
+from mesh.daemon.host.weights.contents import (
+    InspectedModels,
+    ModelContent,
+    WeightsOffer,
+    is_replaced,
+    on_disk,
+    read_content_id,
+)
 from mesh.daemon.host.weights.draft_search import DraftSearch
 from mesh.daemon.host.weights.fetches import SCAN_S, TICKET_S, Fetches, HolderView, Remote
 from mesh.daemon.host.weights.files import FileExchange
@@ -37,7 +44,7 @@ from mesh.daemon.jobs.fetch import Fetch, FetchListener, nothing_to_fetch
 from mesh.daemon.jobs.model import Inspector, JobModel, ModelInfo
 from mesh.daemon.jobs.peers import ProgressListener, unheard
 from mesh.daemon.jobs.progress import LoadStep
-from mesh.errors import MeshError, ModelError, ModelMissing, NotAllowed, RequestError, WorkerError
+from mesh.errors import REPLACED, MeshError, ModelError, ModelMissing, NotAllowed, RequestError, WorkerError
 from mesh.models.files import PEFT_WEIGHTS
 from mesh.models.gguf_names import GGUF_GLOB, without_gguf
 from mesh.models.gguf_parts import is_bare
@@ -440,7 +447,7 @@ class SiteWeights:
         withheld = gives and self.local.withheld(known.name, known.path)
         sources = self.fetches.holders(known.root, known.name, [self.site] if gives and not withheld else [])
         if not gives and not (known.root and sources):
-            raise ModelError(self._changed(known))
+            raise ModelError(self._changed(known), reason=REPLACED if await is_replaced(known) else "")
         revision = revision_of(Path(known.path)) if known.path else ""
         return WeightsOffer(
             known.root, known.name, self.site, tuple(sources[:MAX_HELD]), revision, withheld, known.origin

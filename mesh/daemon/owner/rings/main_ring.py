@@ -39,7 +39,7 @@ from mesh.daemon.owner.requests.replicas import Replicas
 from mesh.daemon.owner.requests.router import RequestRouter
 from mesh.daemon.owner.rings.context import Admit, JobContext
 from mesh.daemon.owner.rings.runner import RingRunner
-from mesh.errors import MeshError, PlanError
+from mesh.errors import REPLACED, MeshError, ModelError, PlanError
 from mesh.protocol.job_states import JobState
 from topology import Plan, TopologyError
 
@@ -242,6 +242,9 @@ class MainRing(RingRunner):
     async def _perform(self, action: NextAction) -> EpochSpec:
         if not isinstance(action, WaitForCapacity | RetryLater):
             return await super()._perform(action)
+        # Without an absent site that may have a copy, each attempt would only take other jobs' spare memory.
+        if isinstance(action.error, ModelError) and action.error.reason == REPLACED and not self._shortage.away():
+            raise action.error
         if isinstance(action, WaitForCapacity):
             self._losses.note_wait()
         self.job.is_failing_over = False
