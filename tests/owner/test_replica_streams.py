@@ -7,6 +7,7 @@ import trio
 from job_fakes import World, coordinator, write_tokenizer
 from test_coordinator import expected, request, tokens_of
 
+from mesh.daemon.jobs.memory import LOWEST, Claim, Purpose
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.requests.affinity import PrefixIndex
 from mesh.errors import RequestError, WorkerError
@@ -98,6 +99,20 @@ async def test_a_job_that_comes_back_from_an_eviction_gets_its_replica_again(tmp
         await trio.sleep(120)
         assert [each.state for each in job.rings] == ["ready", "ready"]
         assert len(job.held_bytes) == 2 and not any("dropped" in line for line in job.plan.why)
+
+
+async def test_a_replica_evicts_no_more_than_its_job_may_and_never_that_job(tmp_path, autojump_clock):
+    async with two_rings(tmp_path) as (world, replica):
+        idle = {"j": True, "idle": True, "busy": False}
+        world.held |= {name: ("a", RunningJob(name, LOWEST, {})) for name in idle}
+        world.claims = lambda: [Claim(name, "a", LOWEST, is_idle=is_idle) for name, is_idle in idle.items()]
+
+        def victims():
+            return [each.id for each in replica.planning.victims(replica.ring.claimant(Purpose.START))]
+
+        assert victims() == ["idle", "busy"]
+        world.coordinator.job.set_keep_alive(60)
+        assert victims() == ["idle"]
 
 
 async def test_a_request_that_breaks_its_ring_breaks_no_other(tmp_path, autojump_clock):

@@ -59,7 +59,7 @@ def rings(*shares, ready=True):
     job = OwnedJob("j", "toy", "auto", {}, "a", plan=plan(*shares))
     replicas, state = Replicas(job), JobState.READY if ready else JobState.LOADING
     for share in shares:
-        replicas.add(Ring(ReplicaState(replicas.next_id(), "toy", "auto", {}, "a", state=state, share=share)))
+        replicas.add(Ring(ReplicaState(replicas.next_id(), "toy", "auto", {}, "a", state=state, share=share, main=job)))
     return replicas, job
 
 

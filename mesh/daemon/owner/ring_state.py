@@ -228,6 +228,7 @@ class RingState:
 class ReplicaState(RingState):
     """The state of a job's further ring. The job's plan lists it, unless it `is_scaled`."""
 
+    main: RingState = field(kw_only=True, repr=False, compare=False)
     #: For a listed replica: its share of the requests, and the plan to begin with if the job's plan gave it one.
     share: float = 0.0
     first_plan: Plan | None = None
@@ -242,8 +243,10 @@ class ReplicaState(RingState):
         return self.scaled_for is not None
 
     def claimant(self, purpose: Purpose) -> Claimant:
-        """The replica as it asks for memory."""
-        return super().claimant(self.scaled_for or purpose)
+        """The replica as it asks for memory: as its job does, unless it is scaled."""
+        if self.scaled_for is not None:
+            return super().claimant(self.scaled_for)
+        return self.main.claimant(purpose)._replace(id=self.id)
 
 
 def wire_epoch(epoch: tuple[int, str]) -> peer_pb2.Epoch:

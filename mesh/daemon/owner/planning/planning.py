@@ -15,6 +15,7 @@ from typing import Any
 import trio
 
 from mesh.daemon.jobs.drafts import Drafters
+from mesh.daemon.jobs.ids import job_of_ring
 from mesh.daemon.jobs.memory import Claimant, Purpose, victims
 from mesh.daemon.jobs.model import Inspector, ModelInfo
 from mesh.daemon.jobs.peers import ClusterView, left_out
@@ -326,8 +327,8 @@ class RingPlanner:
 
     def victims(self, claimant: Claimant) -> list[RunningJob]:
         """The other jobs that a plan may evict, in the order of `mesh.daemon.jobs.memory`."""
-        own, running = (self._ring.id, *(each.ring.id for each in self._replicas)), self._view.running()
-        return [running[each.id][1] for each in victims(claimant, self._view.claims()) if each.id not in own]
+        own, running = job_of_ring(self._ring.id), self._view.running()
+        return [running[each.id][1] for each in victims(claimant, self._view.claims()) if job_of_ring(each.id) != own]
 
     async def _holding_requests(
         self, minimum: Plan, info: ModelInfo, snapshot: Snapshot, previous: Plan | None

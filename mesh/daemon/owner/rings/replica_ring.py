@@ -55,6 +55,7 @@ class ReplicaRing(RingRunner):
             job.owner,
             job.content,
             crashes=job.crashes,
+            main=job,
         )
         aids = PlanningAids(context.inspector, context.quota_left, taken=lambda: taken | main.replicas.taken(ring))
         super().__init__(ring, context, Replicas(ring), admit, aids)
