@@ -1,6 +1,5 @@
 """`draft="auto"`: which draft model a job takes, and that none ever costs it a start, a request or its memory."""
 
-import math
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
@@ -77,7 +76,7 @@ async def far_job(folder, drafts, *, owner="c", memory=2500 * MB, model=LARGE, b
     async with trio.open_nursery() as nursery:
         world, shelf = far_world(folder, nursery, drafts, memory, model)
         job = OwnedJob("j", "toy", "auto", {"context": 64, **constraints}, owner=owner)
-        more = {"admit": admit} if admit else {"quota_left": lambda: math.inf}
+        more = {"admit": admit, "quota_left": lambda: 0} if admit else {}
         running = world.coordinator = Coordinator(
             job, world, shelf, lambda: None, spawn=nursery.start_soon, helpers=helpers_here(), drafters=shelf, **more
         )
@@ -206,11 +205,7 @@ async def test_a_job_whose_quota_holds_only_the_model_runs_without_drafts(tmp_pa
         if plan.model.drafting is not None or plan.model.head is not None:
             raise QuotaExceeded("no room")
 
-    async with far_job(tmp_path, {"small": (100 * MB, "c")}, model=model, admit=admit, quota_left=lambda: 0) as (
-        _,
-        _,
-        running,
-    ):
+    async with far_job(tmp_path, {"small": (100 * MB, "c")}, model=model, admit=admit) as (_, _, running):
         await trio.sleep(100)
         assert not running.job.draft_name and running.job.plan.model.head is None and running.job.counter == 1
 

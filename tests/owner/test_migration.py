@@ -120,7 +120,7 @@ def growing(monkeypatch):
         job = OwnedJob("a-1", "toy", "auto", {}, "a")
         view = SimpleNamespace(release=lambda site: THIS_RELEASE)
         ready = await migrate_layers(
-            SimpleNamespace(job=job, plan=now, view=view, addresses={}, open_channels=open_channels), after
+            SimpleNamespace(ring=job, plan=now, view=view, addresses={}, open_channels=open_channels), after
         )
         assert ready == {f"{site}/cpu0" for site, _ in asked}
         return channels, asked
