@@ -73,7 +73,7 @@ def served(model: Path, client: mesh.Mesh, former: str = "") -> tuple[str, str]:
     job = client.job(former) if former else client.submit(model)
     if (owner := job.wait(_WAIT_S).refresh().owner) in SITES:
         return job.id, owner
-    job.cancel()
+    job.cancel(unless_shared=False)
     time.sleep(_FREED_S)
     return served(model, client)
 
