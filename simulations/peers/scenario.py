@@ -55,6 +55,8 @@ CONSTRAINTS: tuple[Mapping[str, Any], ...] = (
     {"replicas": 2},
     {"private": True},
 )
+#: The share of seeds in which that job also keeps its weights or its text from one site.
+CONFINED = 0.2
 
 
 @dataclass(frozen=True)
@@ -128,11 +130,20 @@ def of_seed(seed: int, sites: int = 8, faulty_s: float = FAULTY_S, kinds: Sequen
         faults = tuple(sorted((*faults, join), key=lambda fault: fault.at_s))
     if not constraints and chance_of(seed, "scaling").random() < 0.5:
         constraints, memory_gib = {"max_replicas": 3}, dict.fromkeys(memory_gib, ROOMY_GIB)
+    constraints = {**constraints, **_placement_constraints(seed, names)}
     drawn = Scenario(seed, memory_gib, faults, users, faulty_s, poisons, trains, tasks, TOKENS, visitors, constraints)
     drawn = replace(drawn, accounts=[name for name in chance.sample(names, users) if chance.random() < ACCOUNTS])
     if sleeps_s := [fault.for_s for fault in faults if fault.kind == "sleep"]:
         drawn = replace(drawn, recovery_timeout_s=max(sleeps_s) / 3)
     return behind_routers(drawn, sites) if chance.random() < HOMES else drawn
+
+
+def _placement_constraints(seed: int, names: Sequence[str]) -> Mapping[str, Any]:
+    chance = chance_of(seed, "placement")
+    if chance.random() >= CONFINED:
+        return {}
+    barred, *others = chance.sample(names, len(names))
+    return chance.choice([{"exclude_sites": [barred]}, {"sites": others}, {"trusted_sites": others}])
 
 
 def with_sleepers(seed: int, sites: int, faulty_s: float) -> Scenario:
