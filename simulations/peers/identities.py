@@ -59,6 +59,10 @@ class Identities:
         """Delete the sites' files."""
         self._folder.cleanup()
 
+    def without_folder(self, message: str) -> str:
+        """A message without the name of the temporary folder, which would give each run of a seed another trace."""
+        return message.replace(self._folder.name, "")
+
     def wall_s(self, site: str) -> float:
         """The Unix time by a site's clock."""
         return START_S + self.network.clock.now_s + self.skipped_s + self.ahead_s[site]

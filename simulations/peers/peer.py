@@ -160,7 +160,7 @@ class SimulatedSite:
     def _ended(self, error: BaseException | None) -> None:
         self.peer = self.registry = self.any_job = None
         if isinstance(error, ConfigError | IdentityError):  # a refusal to start, not a crash
-            self._world.network.note(f"{self.name}: {error}")
+            self._world.network.note(f"{self.name}: {self._world.identities.without_folder(str(error))}")
         elif error is not None and self.process is not None and self.process.alive:
             self.faults.append(error)
 
