@@ -1,7 +1,7 @@
 """The number of this release, and the versions of the protocol between sites that it speaks. Pure.
 
 The package's metadata is built from `VERSION`. To find out what another site understands, ask the peer's view of the
-mesh: `view.release(site).speaks(3)`. docs/contributing.md has the rules for changing a wire format.
+mesh: `view.release(site).speaks(4)`. docs/contributing.md has the rules for changing a wire format.
 
     protocol  first release  what it added
     1         0.1.0          refuses unknown fields, and does not publish its release
@@ -19,10 +19,12 @@ from typing import Any, Final, NamedTuple
 VERSION = "0.4.0"
 #: The newest protocol of this release, and the oldest that it still speaks: at most that of the release before.
 PROTOCOL: Final = 4
-OLDEST_PROTOCOL: Final = 2
+OLDEST_PROTOCOL: Final = 3
 #: The key of the gossip entry in which a peer publishes its `Release`.
 RELEASE_KEY: Final = "release"
 
+#: For each protocol that this release no longer speaks, the last release that does.
+_LAST_RELEASE: Final = {1: "0.2", 2: "0.3"}
 _MAX_PROTOCOL: Final = 0xFFFF
 _NUMBER: Final = re.compile(r"[0-9A-Za-z][0-9A-Za-z.+-]{0,31}")
 
@@ -62,14 +64,18 @@ class Release(NamedTuple):
 THIS_RELEASE: Final = Release(VERSION, OLDEST_PROTOCOL, PROTOCOL)
 #: The last release whose peers did not publish their version.
 UNVERSIONED: Final = Release("0.1.0", 1, 1)
-#: Ends the advice to upgrade a peer of that release.
-BY_WAY_OF: Final = " by way of Isthmus 0.2"
 
 
 def common_protocol(releases: Iterable[Release]) -> int | None:
     """Return the newest protocol that all `releases` (at least one) support, or None."""
     _, oldest, newest = zip(*releases, strict=True)
     return min(newest) if max(oldest) <= min(newest) else None
+
+
+def by_way_of(protocol: int, target: Release) -> str:
+    """Return the end of the advice to upgrade a peer of `protocol` to `target`: the known releases between, if any."""
+    steps = [version for each, version in _LAST_RELEASE.items() if protocol <= each < target.oldest]
+    return f" by way of Isthmus {' and then '.join(steps)}" if steps and protocol in _LAST_RELEASE else ""
 
 
 def mismatch(releases: Mapping[str, Release]) -> str:
@@ -79,5 +85,5 @@ def mismatch(releases: Mapping[str, Release]) -> str:
     """
     old = min(releases, key=lambda name: releases[name].newest)
     new = max(releases, key=lambda name: releases[name].oldest)
-    advice = f"upgrade {old}{BY_WAY_OF if releases[old] == UNVERSIONED else ''}"
+    advice = f"upgrade {old}{by_way_of(releases[old].newest, releases[new])}"
     return f"{old} runs {releases[old]} and {new} runs {releases[new]}, which share no protocol: {advice}"

@@ -86,7 +86,7 @@ def test_ring_frames_are_read_without_later_fields(frame):
 
 
 def test_ring_frames_leave_out_the_fields_that_few_steps_set():
-    """A field that is added must be left out where `Assignment.protocol` is 1, for as long as that is spoken."""
+    """A field that is added must be left out where `Assignment.protocol` is that of the release before."""
     step, result, about, failed = (msgpack.unpackb(frame.encode()) for frame in FRAMES)
     lists = [step, step[0][0], step[1][0], step[3][0], step[5][0], result, result[0][0], about, failed]
     assert [*map(len, lists)] == [11, 6, 8, 4, 4, 4, 5, 2, 2]
@@ -110,13 +110,15 @@ def test_an_assignment_has_the_protocol_of_its_ring_and_an_owner_that_names_none
     sent = assignments(plan, job="j", epoch=(1, "a"), model="toy")["a/cpu0"].to_dict()
     del sent["protocol"]
 
-    def read(files_only=False, **more):
-        return read_assignment(msgpack.packb(wider(sent) | more), "j", (1, "a"), files_only=files_only)
+    def read(**more):
+        return read_assignment(msgpack.packb(wider(sent) | more), "j", (1, "a"))
 
     assert read(protocol=PROTOCOL).protocol == PROTOCOL
-    assert read(protocol=2).same_shard(read(protocol=PROTOCOL)), "a worker keeps its caches when its ring is upgraded"
-    assert read(protocol=1, files_only=True).model == "toy", "0.2 asks so for files"
-    with pytest.raises(RequestError, match=r"owner Isthmus 0\.1\.0 .*: upgrade it by way of Isthmus 0\.2$"):
+    assert read(protocol=3).same_shard(read(protocol=PROTOCOL)), "a worker keeps its caches when its ring is upgraded"
+    assert read(protocol=2).protocol == 2, "0.3 names it for files, and for a site whose release it does not know yet"
+    with pytest.raises(
+        RequestError, match=r"owner Isthmus 0\.1\.0 .*: upgrade it by way of Isthmus 0\.2 and then 0\.3$"
+    ):
         read()
     with pytest.raises(RequestError, match="ring speaks protocol 1,"):
         read(protocol=1)
@@ -221,16 +223,26 @@ def test_plans_take_the_protocol_that_most_sites_speak_and_name_who_is_left_out(
     found = incompatible_sites("me", {"me": own, "a": UNVERSIONED, "b": later, "c": UNVERSIONED, "d": FAR})
     assert found == {
         "b": f"a runs {UNVERSIONED} and b runs {later}, which share no protocol: upgrade a by way of Isthmus 0.2",
-        "d": f"me runs {own} and d runs {FAR}, which share no protocol: upgrade me",
+        "d": f"me runs {own} and d runs {FAR}, which share no protocol: upgrade me by way of Isthmus 0.3",
     }
 
 
-def test_a_peer_of_the_first_release_is_left_out_and_told_the_way():
-    (why,) = incompatible_sites("me", {"me": THIS_RELEASE, "a": UNVERSIONED, "b": Release("0.2.0", 1, 2)}).values()
-    assert why.endswith("which share no protocol: upgrade a by way of Isthmus 0.2")
+def test_only_peers_of_the_release_before_stay_and_earlier_ones_are_told_the_way():
+    earlier = {"a": UNVERSIONED, "b": Release("0.2.0", 1, 2), "c": Release("0.3.0", 2, 3)}
+    found = incompatible_sites("me", {"me": THIS_RELEASE, **earlier})
+    assert {site: why.partition("which share no protocol: ")[2] for site, why in found.items()} == {
+        "a": "upgrade a by way of Isthmus 0.2 and then 0.3",
+        "b": "upgrade b by way of Isthmus 0.3",
+    }
 
 
-def test_a_caller_without_a_common_protocol_is_refused_with_both_versions():
+@pytest.mark.parametrize("release", ["0.2.0 1 2", "0.3.0 2 3"])
+def test_a_client_of_an_earlier_release_is_admitted(release):
+    with admitting([("mesh-release", release)]):
+        pass
+
+
+def test_a_later_caller_without_a_common_protocol_is_refused_with_both_versions():
     for metadata in (None, [RELEASE_HEADER], [("mesh-release", "0.3.0 2 3 later")], [("mesh-release", "junk")]):
         with admitting(metadata):
             pass

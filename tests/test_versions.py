@@ -30,5 +30,5 @@ def test_releases_agree_on_the_newest_protocol_that_all_speak():
 def test_a_mismatch_names_both_versions_and_the_side_to_upgrade():
     assert mismatch({"fra": FAR, "lon": NEXT, "ams": UNVERSIONED}) == (
         "ams runs Isthmus 0.1.0 (protocol 1) and fra runs Isthmus 0.9.0 (protocols 7 to 8), "
-        "which share no protocol: upgrade ams by way of Isthmus 0.2"
+        "which share no protocol: upgrade ams by way of Isthmus 0.2 and then 0.3"
     )

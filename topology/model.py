@@ -318,7 +318,8 @@ class ModelSpec:
     no_head: str = ""
     #: Whether the files hold only `head`. `hidden`, `vocab` and `layers` are then what that needs of its model.
     only_head: bool = False
-    #: The protocol that a site must speak to hold a stage of the model, or to own its job; 0 if any does.
+    #: The protocol that a site must speak to hold a stage of the model, or to own its job; 0 if any does. Only peers
+    #: of 0.3 read it.
     protocol: int = 0
     #: Whether the vision encoder is a GGUF file (`mmproj`), which llama.cpp runs. PyTorch runs any other.
     has_projector: bool = False

@@ -155,9 +155,9 @@ class Site:
     drained: bool = False
     #: Has no effect. Release 0.2 set it for sites of 0.1.0.
     widens: bool = False
-    #: Whether its release runs tensor-parallel shards of llama.cpp, and can own a job that has some.
+    #: Whether it runs tensor-parallel shards of llama.cpp. Every live site does, but none in a snapshot of 0.2.
     ggml_shards: bool = False
-    #: Whether its links get no `topology.constraints.DEFAULT_CODE`: its release lacks that, or it emulates distance.
+    #: Whether its links get no `topology.constraints.DEFAULT_CODE`, as when it emulates distance.
     lossless: bool = False
     #: The bytes/s that it relays at most, for all pairs together; 0 if unknown.
     relay_bandwidth: float = 0.0

@@ -52,7 +52,8 @@ def capabilities(config: PeerConfig, devices: list[LocalDevice]) -> dict[str, An
     rtts_s = [local.local_rtt_s for local in devices if local.local_rtt_s is not None]
     between = {"local_rtt_s": max(rtts_s)} if rtts_s else {}
     entries = device_entries([local.device for local in devices], [processor_name(local.model) for local in devices])
-    entry = {"region": config.region, "devices": entries, "relays": config.relay_mbps > 0, "ggml_shards": True}
+    entry = {"region": config.region, "devices": entries, "relays": config.relay_mbps > 0}
+    entry["ggml_shards"] = True  # or peers of 0.3 take this site for one of 0.2
     entry["relay_bandwidth"] = config.relay_mbps * 1e6 / 8
     entry["encodes"] = not config.emulate  # a busy machine's loopback would pass for a slow line
     if config.location is not None:

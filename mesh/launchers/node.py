@@ -22,7 +22,6 @@ import trio
 from mesh.common.address import unresolved
 from mesh.common.codec import encode_json
 from mesh.common.logs import log_to_stderr
-from mesh.compat import MODULE_ALIASES
 from mesh.devices.local import calibrate, discover
 from mesh.errors import ConfigError, MeshError, PeerUnreachable
 from mesh.launchers.contract import (
@@ -152,7 +151,7 @@ class _Processes:
         streams = [subprocess.PIPE if pipe else subprocess.DEVNULL for pipe in pipes]
         code = 1
         try:
-            command = python_module(MODULE_ALIASES.get(words[0], words[0]), *words[1:])
+            command = python_module(*words)
             forks = self._confined if words[0] == _CONFINED else self._forks
             process = await forks.open_process(command, stdin=streams[0], stdout=streams[1], stderr=streams[2])
             self._running[number] = process

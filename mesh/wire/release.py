@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 from mesh.errors import IdentityError, RequestError
-from mesh.version import THIS_RELEASE, UNVERSIONED, Release, common_protocol, mismatch
+from mesh.version import THIS_RELEASE, UNVERSIONED, Release, mismatch
 
 #: The metadata: version, oldest protocol, newest protocol, and whatever later releases append, between spaces.
 RELEASE_HEADER: Final = ("mesh-release", " ".join(map(str, THIS_RELEASE)))
@@ -27,13 +27,13 @@ def release_in(metadata: Iterable[Any] | None) -> Release:
 
 @contextmanager
 def admitting(metadata: Iterable[Any] | None) -> Iterator[None]:
-    """The block in which a peer authenticates a caller. Raises RequestError if their releases share no protocol.
+    """The block in which a peer authenticates a caller. Raises RequestError if the peer is too old for the caller.
 
-    A caller that names no release passes: it may be anybody's gRPC client. If its proof is refused, the error names
-    the peer's release, because earlier clients prove themselves in other ways.
+    Clients of every earlier release pass, and so does a caller that names none: it may be anybody's gRPC client. If the
+    latter's proof is refused, the error names the peer's release, because the first clients prove themselves otherwise.
     """
     release = release_in(metadata)
-    if release is not UNVERSIONED and common_protocol([release, THIS_RELEASE]) is None:
+    if release.oldest > THIS_RELEASE.newest:
         raise RequestError(mismatch({"the caller": release, "the peer": THIS_RELEASE}))
     try:
         yield

@@ -275,7 +275,7 @@ def test_a_site_without_a_common_protocol_is_left_out_and_one_whose_release_is_s
     )
     assert [site.name for site in seen.snapshot().sites] == ["a", "b"]
     assert sorted(seen.incompatible()) == ["c", "d"]
-    assert seen.incompatible()["d"].endswith("upgrade d by way of Isthmus 0.2")
+    assert seen.incompatible()["d"].endswith("upgrade d by way of Isthmus 0.2 and then 0.3")
     assert seen.incompatible()["c"].endswith(
         "c runs Isthmus 9.0.0 (protocols 90 to 91), which share no protocol: upgrade a"
     )

@@ -8,7 +8,7 @@ from mesh.sampling import SamplingParams
 from mesh.version import PROTOCOL, Release
 
 
-@pytest.mark.parametrize(("releases", "protocol"), [({}, PROTOCOL), ({"c": Release("0.2.0", 1, 2)}, 2)])
+@pytest.mark.parametrize(("releases", "protocol"), [({}, PROTOCOL), ({"c": Release("0.3.0", 2, 3)}, 3)])
 async def test_a_ring_is_formed_in_the_newest_protocol_of_all_its_sites(tmp_path, autojump_clock, releases, protocol):
     async with running(tmp_path, memory_bytes=ALL_NEEDED) as world:
         world.releases = releases

@@ -565,3 +565,13 @@ async def test_a_successor_keeps_the_models_offer_though_the_last_record_came_wi
         world.lose("a")
         await trio.sleep(10)
         assert world.registries[job.successors.sites[0]].get(job.id).job.offer == b"offer"
+
+
+async def test_a_site_that_refuses_a_successors_release_does_not_block_the_takeover(tmp_path, autojump_clock):
+    async with three_sites(tmp_path, stages=2) as (world, job):
+        successor, old = job.successors.sites
+        world.peers[old].loyal, world.left_out = True, {old: "both versions"}
+        world.lose("a")
+        await trio.sleep(10)
+        assert (job.id, successor) in world.peers[successor].inherited
+        assert world.registries[successor].get(job.id).job.owner == successor

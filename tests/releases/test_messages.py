@@ -9,7 +9,7 @@ from messages import samples
 from simulations.drills.earlier import PREVIOUS_RELEASE
 
 #: By release, the messages with fields that it skips.
-GROWN = {"2d406f38": {"pipe 2", "peers 4", "succession 0"}, PREVIOUS_RELEASE: {"succession 0"}}
+GROWN = {PREVIOUS_RELEASE: {"succession 0"}}
 PINNED = {release: json.loads((Path(__file__).parent / release / "messages.json").read_text()) for release in GROWN}
 SAMPLES = samples()
 

@@ -13,7 +13,6 @@ from mesh.common.codec import decode, encode
 from mesh.daemon.jobs.progress import weight_sizes
 from mesh.daemon.owner.planning.changes import STEADY_S, Changes
 from mesh.daemon.owner.requests.pass_log import PassLog
-from mesh.daemon.owner.succession.order import successors
 from mesh.protocol.assignment import assignments
 from topology import ModelSpec, NoFeasiblePlan, Plan, Site, Snapshot, partition
 from topology.cache_size import CacheSize, resized
@@ -183,12 +182,11 @@ def test_a_mesh_too_large_to_solve_exactly_gets_shards_too(model: ModelSpec) -> 
     assert widths(planned(near(*map(peer, "abcdefgh")), model)) == [8]
 
 
-def test_a_site_of_an_earlier_release_neither_holds_shards_nor_succeeds_their_owner() -> None:
+def test_a_site_in_a_snapshot_of_an_earlier_release_holds_no_shards() -> None:
     snapshot = near(*TWO.sites, replace(peer("c"), ggml_shards=False))
     plan = planned(snapshot, standbys=1)
     assert plan.sites == ("a", "b")
     assert plan.standbys[0].whole is not None
-    assert successors("job", "a", {}, snapshot, plan) == ("b",)
     assert "upgrade c" in str(planned(snapshot.without({"b"})).why)
     assert Snapshot.from_dict(snapshot.to_dict()) == snapshot
 

@@ -7,7 +7,6 @@ import pytest
 from meshes import SMOL, cpu, mesh, site
 
 from mesh.daemon.owner.planning.encodings import measure_hops, slow_lossless_hop, with_former_codes
-from mesh.daemon.owner.succession.order import successors
 from topology import ConstraintError, Snapshot, partition
 from topology.constraints import DEFAULT_CODE
 from topology.model import Drafting, Format
@@ -46,18 +45,15 @@ def test_quantised_weights_are_encoded_on_a_slow_line_and_the_plan_says_so():
         (homes(lossless=True), Q4, {}),
         (homes(lossless=True), Q4, {"codes": DEFAULT_CODE}),
     ],
-    ids=["unquantised", "forced", "exact", "fast", "busy loopback", "older site", "older site, asked"],
+    ids=["unquantised", "forced", "exact", "fast", "busy loopback", "lossless site", "lossless site, asked"],
 )
 def test_other_links_stay_lossless(snapshot, model, asked):
     assert not split(snapshot, model, **asked).stages[0].code
 
 
-def test_lossless_excludes_other_codes_and_successors_that_do_not_know_it():
+def test_lossless_excludes_other_codes():
     with pytest.raises(ConstraintError, match="lossless beside"):
         split(homes(), codes=["lossless", "int8"])
-    assert successors("job", "a", {}, homes(lossless=True)) == ("b",)
-    assert successors("job", "a", {"codes": "lossless"}, homes(lossless=True)) == ()
-    assert successors("job", "a", {"codes": "lossless"}, homes(ggml_shards=True)) == ("b",)
 
 
 @pytest.mark.parametrize("fast", "ab")

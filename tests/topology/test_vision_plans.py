@@ -45,8 +45,3 @@ def test_an_unusable_encoder_is_named_and_the_model_serves_text():
     assert says(planned(TWO, damaged), "it serves text only: its settings for images are damaged")
     with pytest.raises(ConstraintError, match="images: its settings for images are damaged"):
         planned(TWO, damaged, {"images": True})
-
-
-def test_a_site_of_0_2_gets_no_stage_of_a_model_that_needs_protocol_3():
-    mixed = replace(TWO, sites=tuple(replace(site, ggml_shards=site.name == "b") for site in TWO.sites))
-    assert set(planned(mixed, replace(BLIND, protocol=3)).sites) == {"b"}

@@ -164,10 +164,6 @@ def node_of(  # noqa: PLR0917 - `_node` with one thing more
     Its speed and memory are converted to bytes of the model's own dtype.
     """
     form = model.format(dtype)
-    if model.protocol > 2 and not site.ggml_shards:  # which only sites of protocol 3 have
-        note = f"{site.name}/{device.name} left out: its release cannot compute stages of this model"
-        notes += [note] * (note not in notes)
-        return None
     if dtype == model.dtype:
         return _node(site, device, model, reserve, notes)
     if form is not None:

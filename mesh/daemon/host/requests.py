@@ -187,7 +187,7 @@ def _within(name: str, value: Any, bounds: FieldBounds) -> None:
         raise RequestError(f"{name} has characters that names cannot have: {value!r:.80}")
 
 
-def read_assignment(packed: bytes, job: str, epoch: tuple[int, str], *, files_only: bool = False) -> Assignment:
+def read_assignment(packed: bytes, job: str, epoch: tuple[int, str]) -> Assignment:
     """Parse and validate the assignment in a `PrepareRequest`, using the request's own `job` and `epoch`.
 
     The device, the threads, `learns` and `prefix_folder` are left for this peer to fill in. Raises RequestError.
@@ -201,7 +201,7 @@ def read_assignment(packed: bytes, job: str, epoch: tuple[int, str], *, files_on
             raise ValueError("it has both a draft model and a head's file")
     except (ValueError, TypeError) as error:
         raise RequestError(f"the assignment is invalid: {error}") from None
-    compat.check_protocol(document.get("protocol"), files_only=files_only)
+    compat.check_protocol(document.get("protocol"))
     return found
 
 

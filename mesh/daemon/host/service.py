@@ -106,7 +106,7 @@ class PeerService:
         local = self.load.capacity.of(request.device)
         if request.workload == FILES:
             await self._loader.fetch(
-                read_assignment(request.assignment, job.name, job.epoch, files_only=True), request.weights, progress
+                read_assignment(request.assignment, job.name, job.epoch), request.weights, progress
             )
             return LoadedShard({FILES: b""})  # an event with addresses ends the call
         if request.workload == RECOMPUTE:

@@ -176,7 +176,7 @@ class ClusterView(Protocol):
         ...
 
     def release(self, site: str) -> Release:
-        """The release that a site runs: `view.release(site).speaks(3)`. A site that published none counts as 0.1.0."""
+        """The release that a site runs: `view.release(site).speaks(4)`. A site that published none counts as 0.1.0."""
         ...
 
     def incompatible(self) -> Mapping[str, str]:

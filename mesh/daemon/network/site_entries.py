@@ -12,7 +12,6 @@ from typing import Annotated, Any, Final
 from msgspec import Meta, Struct
 from msgspec.structs import asdict
 
-from mesh import compat
 from mesh.common.codec import Share, convert
 from mesh.daemon.host.slowdown import MAX_SLOWDOWN
 from mesh.daemon.host.weights.holdings import read_held
@@ -92,8 +91,8 @@ def read_site(name: str, capabilities: Any, load: Any, weights: Any, *, trusted:
     if len({device.name for device in devices}) < len(devices):
         raise ValueError("two devices have one name")  # no plan could be made of a mesh with such a site
     given = {key: value for key, value in asdict(convert(capabilities, _Capabilities)).items() if value is not None}
-    site = Site(name, devices=devices, drained=load.get("drained") is True, trusted=trusted, **given)
-    return compat.with_abilities(site, capabilities)
+    drained, lossless = load.get("drained") is True, capabilities.get("encodes") is not True
+    return Site(name, devices=devices, drained=drained, trusted=trusted, ggml_shards=True, lossless=lossless, **given)
 
 
 def _device(entry: Mapping[str, Any], load: Mapping[str, Any], held: tuple[Held, ...]) -> Device:

@@ -31,8 +31,6 @@ from topology.placement import StageTrust, placement
 
 logger = logging.getLogger(__name__)
 
-#: The first protocol whose workers record samples and recompute them.
-_PROTOCOL: Final = 3
 #: A fresh number in front keeps a stage from answering with rows that it has stored.
 _TEXT: Final = (
     "In the year {} a long road led from the harbour to the old town, past gardens, walls and a mill that had not "
@@ -57,8 +55,6 @@ async def verify(
         raise RequestError(f"job {ring.id} is asleep: wake it with `mesh run {ring.id}`, and then verify it")
     if (plan := ring.plan) is None or not serving.ready:
         raise RequestError(f"job {ring.id} is {ring.state}: verify it when it is ready")
-    if old := [site for site in plan.sites if not view.release(site).speaks(_PROTOCOL)]:
-        raise RequestError(f"the release at {old[0]} gives no samples: upgrade it")
     samples = await _samples(ring, plan, serving, view, user)
     return [
         await _report(ring, plan, index, sample, view, constraints=constraints) for index, sample in enumerate(samples)
@@ -158,7 +154,6 @@ def _unsharded(ring: RingState, plan: Plan, index: int) -> Assignment:
         head_model="",
         head_content="",
         adapters=(),
-        protocol=_PROTOCOL,
     )
 
 
@@ -173,7 +168,7 @@ def _verifiers(
     allowed = placement(snapshot, constraints, ring.owner)
     others = allowed.weights - {shard.site for shard in plan.stages[index].shards}
     trusted = StageTrust.of(constraints, ring.owner).early
-    sites = [site for site in snapshot.sites if site.name in others and view.release(site.name).speaks(_PROTOCOL)]
+    sites = [site for site in snapshot.sites if site.name in others]
     for site in sorted(sites, key=lambda each: (each.name != ring.owner, each.name not in trusted)):
         able = [
             device

@@ -25,8 +25,6 @@ from mesh.wire.v1 import peer_pb2
 
 logger = logging.getLogger(__name__)
 
-#: The first protocol with the call `Delegate`.
-DIRECT_PROTOCOL: Final = 3
 #: Changes are batched for this long. The next turn of a conversation comes later.
 BATCH_S: Final = 0.25
 #: The pause after a site has not taken a delegation.
@@ -68,8 +66,7 @@ class Delegator:
             if isinstance(each, Coordinator) and each.job.replicas:
                 for ring in each.job.rings:
                     sites = ring.plan.sites if ring.plan is not None and ring.is_ready else ()
-                    is_whole = len(sites) == 1 and sites[0] != ring.owner
-                    if is_whole and self._view.release(sites[0]).speaks(DIRECT_PROTOCOL):
+                    if len(sites) == 1 and sites[0] != ring.owner:
                         yield each, ring
 
     async def _keep(self, coordinator: Coordinator, ring: RingState, counter: int) -> None:

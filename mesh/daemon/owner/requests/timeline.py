@@ -9,7 +9,6 @@ from typing import Any, Final
 
 import trio
 
-from mesh import compat
 from mesh.common.codec import decode
 
 #: The upper bound for a duration that another site reports: longer than any pass through a ring.
@@ -96,7 +95,7 @@ class Timeline:
         self.code_rms, self.code_worst = max(self.code_rms, rms), max(self.code_worst, worst)
         self.counted.update(counted)
         self.drafts += counted.get("drafted", 0) > 0
-        self.missed += compat.has_rejected(measured, counted)
+        self.missed += bool(measured.get("rejected"))
         return {**_named(stages, links), **counted}
 
     def summary(self, tokens: int) -> dict[str, Any]:

@@ -7,8 +7,7 @@ from collections.abc import Collection, Iterable, Mapping
 from hashlib import blake2b
 from typing import Any, Final
 
-from mesh import compat
-from topology import Constraints, Plan
+from topology import Constraints
 from topology.placement import placement
 from topology.snapshot import Snapshot
 
@@ -25,22 +24,14 @@ def first(job: str, sites: Iterable[str], count: int = SUCCESSORS) -> tuple[str,
 
 
 def successors(
-    job: str,
-    owner: str,
-    submitted: Mapping[str, Any],
-    snapshot: Snapshot,
-    plan: Plan | None = None,
-    *,
-    sleeping: Collection[str] = (),
+    job: str, owner: str, submitted: Mapping[str, Any], snapshot: Snapshot, *, sleeping: Collection[str] = ()
 ) -> tuple[str, ...]:
     """Choose a job's successors (backup owners), in takeover order.
 
     Successors see prompts and answers, so they are among the sites that may (`topology.placement`).
-    Sites of earlier releases are left out if they could not continue the job. Sites that are `sleeping` when idle come
-    last, and one successor is outside the owner's region if any site is.
+    Sites that are `sleeping` when idle come last, and one successor is outside the owner's region if any site is.
     """
     may = placement(snapshot, Constraints.parse(submitted)).text - {owner}
-    may -= compat.unable_to_own(snapshot, submitted, plan)
     order = sorted(first(job, may, len(may)), key=lambda site: site in sleeping)
     regions = {site.name: site.region for site in snapshot.sites}
     outside = [site for site in order if regions[site] != regions.get(owner)]

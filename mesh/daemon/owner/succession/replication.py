@@ -48,9 +48,9 @@ class JobReplicator:
         self._view = view
         self._appointments = appointments
         self._on_change = on_change
-        self._seen: tuple[frozenset[tuple[str, str, bool, bool]], bool] = frozenset(), False
-        #: The jobs that have their successors, each with whether it had llama.cpp's shards then.
-        self._appointed: set[tuple[str, bool]] = set()
+        self._seen: tuple[frozenset[tuple[str, str, bool]], bool] = frozenset(), False
+        #: The jobs that have their successors.
+        self._appointed: set[str] = set()
 
     async def run(self) -> None:
         """Appoint successors periodically, which also replaces lost ones. Runs until cancelled."""
@@ -60,8 +60,7 @@ class JobReplicator:
 
     def appoint_for_new_jobs(self) -> None:
         """Appoint at once if a job has just got its first sites, so that its successors prepare while it loads."""
-        known = {name for name, _ in self._appointed}
-        if any(c.job.id not in known and c.job.sites and not c.job.ended for c in self._registry):
+        if any(c.job.id not in self._appointed and c.job.sites and not c.job.ended for c in self._registry):
             self.appoint()
 
     def appoint(self) -> None:
@@ -70,21 +69,20 @@ class JobReplicator:
         if not jobs:
             return
         snapshot = self._view.recent()
-        sites = frozenset((s.name, s.region, s.trusted, s.ggml_shards) for s in snapshot.sites)
+        sites = frozenset((s.name, s.region, s.trusted) for s in snapshot.sites)
         if (sites, has_marks := self._view.has_marks()) != self._seen:
             self._seen, self._appointed = (sites, has_marks), set()
         changed, sleeping = False, self._view.sleepers.when_idle()
-        needs = {(name, compat.is_new_plan(job.plan)) for name, job in jobs.items()}
-        for job in [jobs[name] for name, _ in needs - self._appointed]:
+        for job in [each for each in jobs.values() if each.id not in self._appointed]:
             able = snapshot
             if needs_marks(job.wanted) and has_marks:
                 able = snapshot.without(compat.without_marks(snapshot, self._view.release))
-            wanted = successors(job.id, job.owner, job.constraints, able, job.plan, sleeping=sleeping)
+            wanted = successors(job.id, job.owner, job.constraints, able, sleeping=sleeping)
             if wanted != job.successors.sites:
                 job.successors.sites = wanted
                 job.notify()
                 changed = True
-        self._appointed = needs
+        self._appointed = set(jobs)
         if changed:
             self._on_change()
 

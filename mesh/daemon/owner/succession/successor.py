@@ -513,7 +513,8 @@ class Successor:
                     await trio.sleep(RETRY_S)
 
         async with trio.open_nursery() as nursery:
-            for site in job.sites - {followed.owner}:
+            # A site that shares a protocol only with the former owner refuses every call, which would pass for a veto.
+            for site in job.sites - {followed.owner, *self._view.incompatible()}:
                 nursery.start_soon(ask, site)
         is_free = not used and (held or followed.is_handed_over or not await self._answers(followed.owner))
         return set(held) if is_free else None

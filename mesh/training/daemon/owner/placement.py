@@ -10,7 +10,6 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import NamedTuple, Protocol
 
-from mesh import compat
 from mesh.errors import PlanError
 from mesh.training.daemon.owner.spec import TrainingSpec
 from topology import Constraints, ModelSpec, Plan, Snapshot, TopologyError
@@ -60,7 +59,8 @@ class StagePlacer:
         self.costs = TrainingCosts(model, options.lora, options.batch, options.context, options.micro_batch)
         #: The lossy code of what stages send to other sites: the smallest that the user allows.
         allowed = constraints.codes or (("int8",) if 0 < options.bits < 32 else ())
-        allowed = tuple(compat.TRAINING_CODE if code == DEFAULT_CODE else code for code in allowed)
+        # The outliers of `DEFAULT_CODE` were measured for hidden states only, and not for gradients.
+        allowed = tuple("int8" if code == DEFAULT_CODE else code for code in allowed)
         self.code = min((code for code in allowed if code in CODES), key=CODES.__getitem__, default="")
         self._spec, self._constraints, self._planner, self._owner = spec, constraints, planner, owner
         self._plan: Plan | None = None
