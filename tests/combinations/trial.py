@@ -120,7 +120,7 @@ class Trial:
         if self.case.fault == "killed-owner" and not self._restarted:  # a tiny model loads sooner than they prepare
             until(lambda: job.refresh().successors, "a successor")
         # The same site for each job of the case, because the disk tier keeps the sites' prompts apart.
-        member = ("near", "far")[self.case.seed % 2]
+        member = "near" if self.case.fault == "slept-site" else ("near", "far")[self.case.seed % 2]
         self._asker = {"owner": OWNER, "member": member}.get(self.case.asker, LAPTOP)
         self._wait_ready()
 
