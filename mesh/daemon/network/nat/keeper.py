@@ -1,4 +1,4 @@
-"""Opens the tunnels that a site should have, and reopens them when they end.
+"""Opens the tunnels that a site should have, and reopens them when they end or become suspect.
 
 An outbound-only site dials its seeds and every open member (one that accepts connections). Of two outbound-only sites,
 the one whose name sorts first tries a rendezvous. An open site waits to be dialled. Only if an outbound-only member has
@@ -34,6 +34,8 @@ LOOK_S: Final = 0.5
 #: The back-off after a failed attempt: its start, its maximum while the site has no tunnel at all, and its maximum
 #: otherwise. It is reset when a site has restarted or a router has a new address.
 FIRST_PAUSE_S, ALONE_PAUSE_S, LONGEST_PAUSE_S = 0.5, 2.0, 120.0
+#: The pause for so long after a site has lost all its tunnels. Its router may be restarting, and its answers wait.
+OUTAGE_PAUSE_S, OUTAGE_S = 0.25, 300.0
 #: How long dialling an address may take, with the call that starts the switch there.
 DIAL_S: Final = 10.0
 #: The most concurrent attempts, and the most tunnels that a site opens. Further sites are reached through relays.
@@ -51,6 +53,8 @@ class _Target(NamedTuple):
 
     site: str
     address: str
+    #: The tag of the suspect tunnel that the new tunnel would replace.
+    replaces: str = ""
 
 
 @dataclass
@@ -61,6 +65,11 @@ class _Retry:
     failures: int = 0
     failed_s: float = -math.inf
     is_running: bool = False
+
+    @property
+    def pause_s(self) -> float:
+        """The pause after the last attempt, before any limit."""
+        return FIRST_PAUSE_S * 2.0 ** min(self.failures - 1, 16)
 
 
 class TunnelKeeper:
@@ -93,6 +102,7 @@ class TunnelKeeper:
         self._new_addresses = NewTargetLimit(*NEW_HOSTS)
         self._attempts = trio.CapacityLimiter(AT_ONCE)
         self._wake = trio.Event()
+        self._connected_at = -math.inf
 
     def wake(self) -> None:
         """Make `run` check at once which tunnels to members are missing."""
@@ -105,39 +115,42 @@ class TunnelKeeper:
                 self._wake = trio.Event()
                 wanted = dict(self._wanted(gossip)) if len(self._tunnels) < MAX_TUNNELS else {}
                 self._retries = {key: each for key, each in self._retries.items() if key in wanted or each.is_running}
+                if is_connected := any(not tunnel.is_suspect for tunnel in self._tunnels):
+                    self._connected_at = trio.current_time()
+                longest_s = LONGEST_PAUSE_S if is_connected else self._alone_pause_s()
                 for target, circumstances in wanted.items():
                     retry = self._retries.get(target)
                     if retry is None or (retry.circumstances != circumstances and not retry.is_running):
                         retry = self._retries[target] = _Retry(circumstances)
-                    if not retry.is_running and trio.current_time() >= retry.failed_s + self._pause_s(retry):
+                    if not retry.is_running and trio.current_time() >= retry.failed_s + min(retry.pause_s, longest_s):
                         retry.is_running = True
                         nursery.start_soon(self._keep, gossip, target, retry)
                 with trio.move_on_after(LOOK_S):
                     await self._wake.wait()
 
-    def _pause_s(self, retry: _Retry) -> float:
-        longest_s = LONGEST_PAUSE_S if self._tunnels else ALONE_PAUSE_S
-        return min(longest_s, FIRST_PAUSE_S * 2.0 ** min(retry.failures - 1, 16))
+    def _alone_pause_s(self) -> float:
+        return OUTAGE_PAUSE_S if trio.current_time() < self._connected_at + OUTAGE_S else ALONE_PAUSE_S
 
     def _wanted(self, gossip: Gossip) -> Iterator[tuple[_Target, object]]:
         """Yield each missing tunnel's target, with a value whose change resets that target's back-off."""
         own, public = self._settings.site, self._rendezvous.public_hosts()
         live = {each.site: each for each in gossip.members() if each.state in _LIVE and each.site != own}
         addresses = {each.site: each.address for each in gossip.known() if each.site != own}
-        missing = {site: address for site, address in addresses.items() if self._tunnels.get(site) is None}
+        missing = {site: address for site, address in addresses.items() if self._tunnels.lacks(site)}
         self.failed &= missing.keys()
         is_outbound = self._settings.outbound is not None
         dialled = missing.keys() if is_outbound else self._relays(gossip, live, missing) | self.bridged
         for site, address in missing.items():
             member = live.get(site)
             circumstances = (public, member and member.incarnation)
+            replaces = suspect.tag if (suspect := self._tunnels.get(site)) else ""
             if site in dialled and not outbound_site(address):
-                yield _Target(site, address), circumstances
+                yield _Target(site, address, replaces), circumstances
             # With an open site only after dialling has failed: it may be open to its own network alone.
             is_our_turn = own < site if outbound_site(address) else site in self.failed
-            if is_outbound and is_our_turn and member is not None and self._tunnels.first_hop(site) is not None:
+            if is_outbound and is_our_turn and member and (hop := self._tunnels.first_hop(site)) and not hop.is_suspect:
                 paths = read_paths(gossip.entry(site, PATHS))
-                yield _Target(site, ""), (circumstances, paths and paths.public)
+                yield _Target(site, "", replaces), (circumstances, paths and paths.public)
         # An address may now belong to a different site than the remembered one.
         of_members = {at for site, at in addresses.items() if site not in self.failed or self.sites_at.get(at) == site}
         remembered = [] if live else [address for address in addresses.values() if not outbound_site(address)]
@@ -165,7 +178,7 @@ class TunnelKeeper:
             log = logger.debug if isinstance(error, OSError | MeshError) else logger.exception
             log("no tunnel to %s: %s", target.site or target.address, error)
             retry.failures += 1
-            if target.site and target.site not in self.failed:
+            if target.site and not target.replaces and target.site not in self.failed:
                 self.failed.add(target.site)
                 self._on_failure()
         else:
@@ -182,6 +195,8 @@ class TunnelKeeper:
             self._dial(target, is_switching) if target.address else self._rendezvous.connect(target.site)
         )
         with closed_on_error(connection.sock):
+            if target.replaces and not self._tunnels.lacks(target.site):
+                raise ConnectionAbortedError("a tunnel to it answers again")
             await connection.send(BecomeTunnel())
         return connection
 

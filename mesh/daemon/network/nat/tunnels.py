@@ -38,6 +38,9 @@ REST_PINGS: Final = 15
 #: A tunnel ends after this many pings without a received message. Pings are counted instead of seconds, so that a pause
 #: of this process does not end tunnels.
 SILENT_PINGS: Final = 5
+#: From this many such pings a tunnel is suspect: messages avoid it, and it ends as soon as a new tunnel gets through. A
+#: router that has restarted drops the packets of older connections without telling either end.
+SUSPECT_PINGS: Final = 3
 #: `RelayState` is resent, with current round-trip times, after this many pings.
 STATE_PINGS: Final = 30
 #: The capacity of a tunnel's send queue. Further messages are dropped, as datagrams are.
@@ -85,6 +88,11 @@ class Tunnel:
     def rtt_s(self) -> float:
         """The minimum of the recent round-trip times."""
         return min(self.rtts_s, default=UNMEASURED_S)
+
+    @property
+    def is_suspect(self) -> bool:
+        """Whether the other end has been silent for so long that the tunnel should be replaced."""
+        return self.silent_pings >= SUSPECT_PINGS
 
     @property
     def is_translated(self) -> bool:
@@ -135,6 +143,10 @@ class TunnelTable:
         """The newest tunnel to a site."""
         return self._by_site[site][-1] if site in self._by_site else None
 
+    def lacks(self, site: str) -> bool:
+        """Whether there is no tunnel to a site, or its newest is suspect."""
+        return (tunnel := self.get(site)) is None or tunnel.is_suspect
+
     def dialled_address(self, site: str) -> str:
         """The address at which this site has dialled a tunnel to `site`; empty if it has not."""
         return next((tunnel.dialled for tunnel in reversed(self._by_site.get(site, ())) if tunnel.dialled), "")
@@ -145,10 +157,11 @@ class TunnelTable:
         return sorted(found, key=lambda tunnel: tunnel.rtt_s + tunnel.neighbours[site])
 
     def first_hop(self, site: str) -> Tunnel | None:
-        """The tunnel on which to send messages for `site`: the direct one, else the one to the best relay, else
-        None.
-        """
-        return self.get(site) or next(iter(self.relays_to(site)), None)
+        """The tunnel for messages to `site`, if any: the direct one, else the best relay's. Suspect ones come last."""
+        if (direct := self.get(site)) is not None and not direct.is_suspect:
+            return direct
+        relays = self.relays_to(site)
+        return min([direct, *relays] if direct else relays, key=lambda tunnel: tunnel.is_suspect, default=None)
 
     def send(self, site: str, message: SwitchMessage) -> bool:
         """Send a message, which may be lost. False if there is no path to the site."""
@@ -169,8 +182,8 @@ class TunnelTable:
             tunnel = Tunnel(connection, next(self._numbers))
             tunnels = self._by_site.setdefault(tunnel.site, [])
             tunnels.append(tunnel)
-            for surplus in tunnels[:-MAX_TO_ONE_SITE]:
-                surplus.scope.cancel()
+            for replaced in (*tunnels[:-MAX_TO_ONE_SITE], *(each for each in tunnels if each.is_suspect)):
+                replaced.scope.cancel()
             try:
                 self._changed(tunnel, is_open=True)
                 with tunnel.scope:
