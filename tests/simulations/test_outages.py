@@ -50,6 +50,20 @@ def test_an_answer_goes_on_with_the_same_workers_and_caches(kind, site, away_s):
         assert sum(each.replayed for each in after.recovery_log.last) < len(PROMPT)
 
 
+@pytest.mark.parametrize("site", ["b", "c"])
+def test_a_successor_that_is_cut_off_keeps_its_workers_for_an_owner_without_any(site):
+    with running("abc") as mesh:
+        job = mesh.submit({"sites": ["b", "c"]})
+        mesh.wait(5)
+        before, arrived = workers(mesh), long_answer(mesh, job, "a")
+        mesh.begin("cut-off", 15, site)
+        mesh.wait(14)
+        assert any(each.owner == site and each.counter == job.counter for each in mesh.jobs())
+        mesh.until(lambda: len(arrived) >= TOKENS)
+        assert [token for _, token in arrived] == tokens_of("toy", PROMPT, TOKENS)
+        assert workers(mesh) == before
+
+
 def test_workers_stay_while_gossip_is_slow_to_give_up_an_owner_that_was_away_before():
     with running("ab") as mesh:
         mesh.submit()

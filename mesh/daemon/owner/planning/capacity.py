@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 from typing import Final
 
@@ -26,6 +26,8 @@ logger = logging.getLogger(__name__)
 RECOVERY_TIMEOUT_S: Final = 600.0
 #: How often to look for capacity, and how long a lost site may take to show that it is back.
 LOOK_S: Final = 1.0
+#: How often to look whether a site is back, or another owner has yielded. Answers wait for both.
+RETURN_S: Final = 0.2
 #: How long until the next attempt even if nothing has changed: the last one may have failed for another reason.
 AGAIN_S: Final = 30.0
 #: The most that is added to that for weights that an absent site may have, since each attempt takes a timeout.
@@ -74,7 +76,7 @@ class Shortage:
         # Both sides of an outage may own the job now. The worse claim is about to yield, and must not take the workers.
         with trio.move_on_after(YIELD_S):
             while self._view.running().get(job.id, (job.owner,))[0] != job.owner:  # noqa: ASYNC110
-                await trio.sleep(LOOK_S / 4)
+                await trio.sleep(RETURN_S)
         plan = replace(job.standbys.without_mirrors(job.standbys.without_failed(job.plan)), displaces=())
         taken = held_by(other for name, (_, other) in self._view.running().items() if name != job.id)
         sites = (site for site in self._view.snapshot().sites if not site.drained)
@@ -109,17 +111,27 @@ class Shortage:
             dead |= {site for site in away if not self._view.alive(site)}
             for site in () if self._job.overdue else sorted(dead):
                 self._view.look_for(site)
-            await trio.sleep(LOOK_S)
+            await self._pause(dead)
             if trio.current_time() < earliest_s:
                 continue
             free = free_units(self._view.recent())
             has_changed = bool(free.keys() - self._seen.keys()) if sources else free != self._seen
-            has_changed = has_changed or any(map(self._view.alive, dead))
+            if any(map(self._view.alive, dead)):
+                await self._somebody_is_back(sources)  # or the next plan would still avoid that site
+                has_changed = True
             has_changed = has_changed or bool(_wakeable(self._view.sleepers.known()) - _wakeable(sleepers))
             if pause_s or has_changed or await self._somebody_is_back(sources) or trio.current_time() > again_s:
                 self._seen = free
                 return
         raise error
+
+    async def _pause(self, dead: Collection[str]) -> None:
+        """Sleep for `LOOK_S`, or until gossip finds one of the `dead` sites alive."""
+        with trio.move_on_after(LOOK_S):
+            while True:
+                await trio.sleep(RETURN_S if dead and not self._job.overdue else LOOK_S)
+                if any(map(self._view.alive, dead)):
+                    return
 
     async def _somebody_is_back(self, sources: frozenset[str]) -> bool:
         """Whether a lost site or one of `sources` answers again. The job has no other capacity, so it may use it."""

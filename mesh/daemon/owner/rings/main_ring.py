@@ -177,12 +177,15 @@ class MainRing(RingRunner):
         assert self.job.plan is not None, "a job without a plan has nothing to go on with"
         self._has_served = self.serving.inherited = True
         self.job.crashes.note_answer(self.job.id, self.job.plan)
-        loss = RingLoss(f"{owner}, which owned it, was lost", frozenset({owner}))
+        # A provisional owner has reached no site. An epoch with them would fail, and the workers here would then be too
+        # new for the owner that this site yields to.
+        lost = frozenset({owner, *(self.job.sites - {self.job.owner} if self.job.ownership.provisional else ())})
+        loss = RingLoss(f"{owner}, which owned it, was lost", lost)
         self._losses.note(loss, trio.current_time(), excused=True)
         detection = Detection("its record stopped", self.job.owner, quiet_s)
         recovery = Recovery(self.job.counter + 1, loss.reason, (owner,), detection)
         self.job.recovery_log.begin(self.job.plan, recovery, trio.current_time())
-        self._first = EpochSpec(self.job.plan.promoted({owner}), reuse_channels=True)
+        self._first = EpochSpec(self.job.plan.promoted(lost), reuse_channels=True)
 
     async def evict(self, reason: str) -> bool:
         """Free the memory of all rings, and wait for capacity. Returns False for a job that has to end instead."""
