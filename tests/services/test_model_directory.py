@@ -111,6 +111,20 @@ async def test_a_file_that_a_job_uses_is_not_removed_by_another_of_its_names(tmp
         await found.remove("a/m:Q8_0", ADMIN)
 
 
+@pytest.mark.parametrize("removed", ["a/m", "a/m:Q4_0", "a/m/m-Q4_0.gguf"])
+async def test_a_file_of_the_hubs_cache_is_not_removed_while_a_job_uses_it_by_its_path(tmp_path, removed):
+    home = tmp_path / "hub" / "models--a--m"
+    used, other = (home / "snapshots" / "c0ffee" / f"m-{tag}.gguf" for tag in ("Q4_0", "Q8_0"))
+    for path, text in ((home / "blobs" / "1", "weights"), (other, "others"), (home / "refs" / "main", "c0ffee")):
+        path.parent.mkdir(parents=True)
+        path.write_text(text)
+    used.symlink_to(home / "blobs" / "1")
+    found = directory(tmp_path, jobs=[OwnedJob("j", str(used), "auto", {}, "here")])
+    with pytest.raises(RequestError, match="is in use: end job j first"):
+        await found.remove(removed, ADMIN)
+    assert (await found.remove("a/m:Q8_0", ADMIN))["freed_bytes"] and used.exists()
+
+
 @pytest.mark.parametrize(("answers", "said"), [(True, "that of lima is root:7272"), (False, "but lima holds it")])
 async def test_a_site_that_alone_holds_a_model_is_asked_for_its_root(tmp_path, monkeypatch, answers, said):
     row = of_folder("Parrot", 1)

@@ -348,7 +348,12 @@ class ModelDirectory:
         def uses(model: str) -> bool:
             return any(_covers(name, each) or _same_files(name, each) for each in _unshortened(model, name))
 
-        return await on_disk(name, lambda: [job for job, names in models.items() if any(map(uses, names))])
+        paths = {each.job.id: each.job.model for each in self._registry}
+
+        def users() -> list[str]:
+            return [job for job, names in models.items() if any(map(uses, names)) or _holds(name, paths.get(job, ""))]
+
+        return await on_disk(name, users)
 
     async def scan(self) -> None:
         """List the models on this site's disk anew."""
@@ -510,6 +515,14 @@ def _same_files(name: str, model: str) -> bool:
     if not repository_of(name) or repository_of(name).casefold() != repository_of(model).casefold():
         return False
     return any(Path(one).is_relative_to(other) for one in places(name) for other in places(model))
+
+
+def _holds(name: str, path: str) -> bool:
+    """Whether `path` leads to one of the files of `name` in the hub's cache. Reads the disk."""
+    if not (is_path(path) and repository_of(name)):
+        return False
+    held = map(str, repository_folders(name)) if name == repository_of(name) else places(name)
+    return any(Path(os.path.realpath(path)).is_relative_to(os.path.realpath(each)) for each in held)
 
 
 def _has_weights(folder: Path) -> bool:
