@@ -357,6 +357,7 @@ class Peer:
             known=self._gossip.known(),
             unanswered=self.unanswered,
             namesakes=self.namesakes(),
+            incompatible=self._view.incompatible(),
             power=self.presence.power(),
             black_holes={site: each.black_holes for site, each in paths.items() if each is not None},
         )

@@ -31,6 +31,8 @@ def at_home(hub="alive", b="alive", **more):
         ({"hub": "dead", "b": "dead", "unanswered": {"hub:1": "the peer at hub:1: a was revoked"}}, {"a": "revoked"}),
         ({"hub": "dead", "b": "dead", "namesakes": {"a": ("x", "y")}}, {"a": "clone"}),
         ({"black_holes": {"a": ["b", "gone"], "b": ["a"]}}, {"a - b": "large_packets"}),
+        ({"incompatible": {"b": "upgrade b"}}, {"b": "release"}),
+        ({"b": "left", "incompatible": {"b": "upgrade b"}}, {}),
         ({"certificate_days": {"a": 200, "b": 20}}, {"b": "certificate"}),
     ],
 )

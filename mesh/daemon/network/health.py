@@ -44,6 +44,8 @@ class Observations:
     #: The seconds by which a site's clock is ahead, where that is too much.
     clocks_off_s: Mapping[str, float] = field(default_factory=dict)
     certificate_days: Mapping[str, float] = field(default_factory=dict)
+    #: For each site whose release does not mix with the others, the message that says which to upgrade.
+    incompatible: Mapping[str, str] = field(default_factory=dict)
     #: See `mesh.daemon.power.service.Power.described`.
     power: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
 
@@ -62,6 +64,7 @@ def problems(seen: Observations) -> list[Problem]:
         *clones(seen.namesakes),
         *_missing(seen, others),
         *_black_holes(seen, others),
+        *_incompatible(seen, others),
         *_expiring(seen),
         *_power(seen),
     ]
@@ -125,6 +128,12 @@ def _black_holes(seen: Observations, others: Sequence[KnownSite]) -> Iterator[Pr
     for pair in sorted(pairs):
         found = "drops large packets (an MTU black hole), so smaller ones are sent"
         yield Problem(pair, "large_packets", found, "turn on MSS clamping at the router, or lower the machine's MTU")
+
+
+def _incompatible(seen: Observations, others: Sequence[KnownSite]) -> Iterator[Problem]:
+    for each in others:
+        if each.state == "alive" and each.site in seen.incompatible:
+            yield Problem(each.site, "release", "is left out of plans", seen.incompatible[each.site])
 
 
 def _expiring(seen: Observations) -> Iterator[Problem]:
