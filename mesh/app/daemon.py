@@ -202,6 +202,7 @@ def _documents(base: Bootstrap, control: ControlPlane, events: MessageLog, pacer
         tell=events.add,
         problems=control.peer.problems,
         states=control.peer.presence.states,
+        sleeping=control.peer.presence.sleeping,
     )
 
     def on_jobs() -> None:

@@ -187,3 +187,28 @@ def test_a_pause_from_the_dashboard_is_seen_everywhere_and_its_cure_works(fleet,
     kim.view.get_by_role("button", name="Resume").click()
     assert_all_say(fleet, tabs, run, "kim", "online")
     until(lambda: line_of("pet", run("kim", "status")).split()[1] == "ready")
+
+
+def test_a_site_that_sleeps_is_shown_since_when_and_with_its_processor(fleet, tabs, run, tmp_path):
+    if fleet.alive("ada"):
+        fleet.leave("ada")
+    (in_use := tmp_path / "in_use").touch()
+    sleeps = {"sleep_command": "sh -c 'kill $PPID'", "sleep_after_s": 5, "in_use_command": f"test -e {in_use}"}
+    fleet.sites["ada"] = SiteSpec("ada", device(), settings=sleeps)
+    fleet.start("ada")
+    until(lambda: any("power" in row and row["devices"] for row in fleet.client.status()["sites"]))
+    in_use.unlink()
+    until(lambda: not fleet.alive("ada"))
+    assert_all_say(fleet, tabs, run, "ada", "asleep")
+    ada = fleet.client.status()["sites"][0]
+    since = time.strftime("%H:%M", time.localtime(ada["power"]["seen_at"]))
+    assert line_of("ada", run("hub", "status")).endswith(since)
+    expect(row_of(tabs["hub"], "ada")).to_contain_text(re.compile(f"asleep since .*{since}"))
+    expect(row_of(tabs["hub"], "ada")).to_contain_text(ada["devices"][0]["processor"])
+
+
+def test_the_dashboard_has_a_line_for_each_api(tabs):
+    tab = tabs["hub"]
+    tab.show("Connect")
+    for variable in ("OPENAI_BASE_URL", "ANTHROPIC_BASE_URL", "OLLAMA_HOST"):
+        expect(tab.view.locator("#connect")).to_contain_text(f"{variable}=http://{tab.address}")

@@ -62,6 +62,11 @@ class Presence:
                 found[site] |= {"power": power[site]} if site in power else {}
         return found
 
+    def sleeping(self) -> dict[str, tuple[Site, Any]]:
+        """The sites that are asleep or waking, as they are `remembered`."""
+        away = (name for name, each in self.states().items() if each["state"] in (SiteState.ASLEEP, SiteState.WAKING))
+        return {name: found for name in away if (found := self.remembered(name)) is not None}
+
     def rows(self, view: MeshView) -> list[dict[str, Any]]:
         """The `states`, each with the site's `devices`, and the `path` to it from here with its `rtt_ms`."""
         snapshot = view.recent()
@@ -69,13 +74,11 @@ class Presence:
         ends = {view.site, *(link.via for link in snapshot.links if view.site in (link.source, link.target))}
         near = tuple(link for link in snapshot.links if link.source in ends or link.target in ends)
         reports = pair_reports(view.annotated(replace(snapshot, links=near)))
-        sites, rows = {site.name: site for site in snapshot.sites}, []
+        sites, sleeping, rows = {site.name: site for site in snapshot.sites}, self.sleeping(), []
         for name, state in self.states().items():
             site = None if state["state"] == SiteState.OFFLINE else sites.get(name)
             report = site and reports.get((min(name, view.site), max(name, view.site)))
-            capabilities = self._gossip.entry(name, "capabilities")
-            if state["state"] in (SiteState.ASLEEP, SiteState.WAKING):
-                site, capabilities = self.remembered(name) or (None, None)
+            site, capabilities = sleeping.get(name) or (site, self._gossip.entry(name, "capabilities"))
             rows.append(
                 {
                     "site": name,

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from mesh.daemon.network.view import MeshView
     from mesh.daemon.owner.registry import Registry
     from mesh.gossip import Gossip
-    from topology.snapshot import Link
+    from topology.snapshot import Link, Site
 
 
 class Documents:
@@ -49,10 +49,11 @@ class Documents:
         tell: Callable[[dict[str, Any]], None],
         problems: Callable[[], Iterable[Problem]] = tuple,
         states: Callable[[], dict[str, dict[str, Any]]] = dict,
+        sleeping: Callable[[], dict[str, tuple[Site, Any]]] = dict,
         wall: Callable[[], float] = time.time,
     ) -> None:
         """`elsewhere()` returns the jobs of other peers. `cluster` is None for a peer without an identity. `tell` is
-        called with each event. `states` is `Presence.states`. `wall()` returns seconds since 1970.
+        called with each event. `states` and `sleeping` are those of `Presence`. `wall()` returns seconds since 1970.
         """
         self.journal = Journal(wall, tell)
         self._wall = wall
@@ -63,6 +64,7 @@ class Documents:
         self._state = state
         self._problems = problems
         self._states = states
+        self._sleeping = sleeping
         self._cluster = cluster
 
     def topics(self) -> dict[str, Callable[[], Any]]:
@@ -90,16 +92,17 @@ class Documents:
         return {member.site: str(member.state) for member in self._gossip.members()}
 
     def sites(self) -> dict[str, dict[str, Any]]:
-        """Region, location and devices of every live site, and its price with all of those in use."""
+        """Region, location and devices of every live or sleeping site, and its price with all of those in use."""
         entries = self._gossip.entries("capabilities")
+        live = {site.name: (site, entries.get(site.name)) for site in self._view.recent().sites}
         return {
             site.name: {
                 "region": site.region,
                 "price_per_hour": site.price_per_hour + sum(each.price_per_hour for each in site.devices),
-                "location": _location(as_mapping(entries.get(site.name)).get("location")),
-                "devices": devices_of(site, entries.get(site.name)),
+                "location": _location(as_mapping(entry).get("location")),
+                "devices": devices_of(site, entry),
             }
-            for site in self._view.recent().sites
+            for site, entry in (live | self._sleeping()).values()
         }
 
     def links(self) -> list[dict[str, Any]]:

@@ -1,4 +1,4 @@
-// The lines to copy: for tools that speak OpenAI's API, and for a site that joins.
+// The lines to copy: for tools that speak one of the APIs, and for a site that joins.
 import { html } from "/page/vendor/htm-preact.js";
 import { key } from "/page/live.js";
 import { Invite, useRights } from "/page/site.js";
@@ -13,7 +13,9 @@ export function Connect({ here, jobs }) {
   return html`<section id="connect" aria-labelledby="connect-title">
     <h2 id="connect-title">Connect a tool</h2>
     <p class="quiet">This peer speaks the APIs of OpenAI, Anthropic and Ollama.</p>
-    <${Line} label="point a tool here" text=${`export OPENAI_BASE_URL=${location.origin}/v1 OPENAI_API_KEY=${secret}`} />
+    <${Line} label="point OpenAI's clients here" text=${`export OPENAI_BASE_URL=${location.origin}/v1 OPENAI_API_KEY=${secret}`} />
+    <${Line} label="point Anthropic's clients here" text=${`export ANTHROPIC_BASE_URL=${location.origin} ANTHROPIC_AUTH_TOKEN=${secret}`} />
+    ${!key.get() && html`<${Line} label="point ollama here" text=${`export OLLAMA_HOST=${location.origin}`} />`}
     <${Line} label="ask with curl" text=${`curl ${location.origin}/v1/chat/completions${header} --json '${body.replaceAll("'", "'\\''")}'`} />
   </section>
   <section id="join" aria-labelledby="join-title">

@@ -110,6 +110,7 @@ function ends(at, a, b) {
 }
 
 function Sites({ here, sites, jobs, counts, chosen, choose, controls }) {
+  const since = (site) => (site.state === "asleep" ? site.power?.seen_at : site.offline_since) || null;
   const lines = (site, line) => (site.devices.length ? site.devices.map((device) => html`<div key=${device.name}>${line(device)}</div>`) : none);
   return html`<${Table} kind="sites" columns=${["site", "state", "region", "devices", "load", ">free memory", ">"]} rows=${sites.map((site) => ({
     key: site.site,
@@ -117,7 +118,7 @@ function Sites({ here, sites, jobs, counts, chosen, choose, controls }) {
     cells: [
       html`<button type="button" class="name" aria-pressed=${site.site === chosen} onClick=${() => choose(site.site)}>
         <i class="dot ${colour(sites, site.site)}"></i>${site.site}</button>${site.site === here.site && html` <small>here</small>`}`,
-      html`<${State} of=${site.state} />${site.offline_since && ` since ${dated(site.offline_since)}`}${site.cause && html` <small>${site.cause}</small>`}${site.power?.awake_for && html`<br /><small>awake because ${site.power.awake_for}</small>`}`,
+      html`<${State} of=${site.state} />${since(site) && ` since ${dated(since(site))}`}${site.cause && html` <small>${site.cause}</small>`}${site.power?.awake_for && html`<br /><small>awake because ${site.power.awake_for}</small>`}`,
       html`${site.region || none}${site.price_per_hour > 0 && html`<br /><small>${amount(site.price_per_hour)} an hour</small>`}`,
       lines(site, (device) => html`${device.processor} <small>${device.name}</small><br />${speed(device)}`),
       lines(site, (device) => html`<span class="load">${load(`${site.site}/${device.name}`, jobs, counts)}</span>`),
