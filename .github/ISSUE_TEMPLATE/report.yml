@@ -22,9 +22,7 @@ body:
     id: self-test
     attributes:
       label: Self-test
-      description: >-
-        The table of `mesh doctor --self-test`, which names no host or user. It needs PyTorch: on the slim install,
-        paste the output of `mesh doctor`, without what you want to keep private.
+      description: The table of `mesh doctor --self-test`, which names no host or user.
       render: text
     validations:
       required: true
