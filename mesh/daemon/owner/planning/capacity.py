@@ -28,6 +28,8 @@ RECOVERY_TIMEOUT_S: Final = 600.0
 LOOK_S: Final = 1.0
 #: How often to look whether a site is back, or another owner has yielded. Answers wait for both.
 RETURN_S: Final = 0.2
+#: An outage of up to this length may end before gossip has noticed it.
+UNNOTICED_S: Final = 5.0
 #: How long until the next attempt even if nothing has changed: the last one may have failed for another reason.
 AGAIN_S: Final = 30.0
 #: The most that is added to that for weights that an absent site may have, since each attempt takes a timeout.
@@ -111,7 +113,7 @@ class Shortage:
             dead |= {site for site in away if not self._view.alive(site)}
             for site in () if self._job.overdue else sorted(dead):
                 self._view.look_for(site)
-            await self._pause(dead)
+            await self._pause(away if trio.current_time() < self._since + UNNOTICED_S else dead)
             if trio.current_time() < earliest_s:
                 continue
             free = free_units(self._view.recent())
@@ -125,12 +127,12 @@ class Shortage:
                 return
         raise error
 
-    async def _pause(self, dead: Collection[str]) -> None:
-        """Sleep for `LOOK_S`, or until gossip finds one of the `dead` sites alive."""
+    async def _pause(self, expected: Collection[str]) -> None:
+        """Sleep for `LOOK_S`, or until gossip counts one of the `expected` sites as alive."""
         with trio.move_on_after(LOOK_S):
             while True:
-                await trio.sleep(RETURN_S if dead and not self._job.overdue else LOOK_S)
-                if any(map(self._view.alive, dead)):
+                await trio.sleep(RETURN_S if expected and not self._job.overdue else LOOK_S)
+                if any(map(self._view.alive, expected)):
                     return
 
     async def _somebody_is_back(self, sources: frozenset[str]) -> bool:
