@@ -18,6 +18,7 @@ from mesh.daemon.owner.succession.verdict import SuccessionVerdict, judge
 from mesh.sampling import SamplingParams
 from mesh.wire.limits import MAX_REPLY_BYTES
 from mesh.wire.v1 import mesh_pb2, peer_pb2
+from topology import Constraints
 from topology.snapshot import Site, Snapshot
 
 NAMES = st.sets(st.sampled_from([f"s{number}" for number in range(12)]), min_size=3)
@@ -53,7 +54,7 @@ def test_jobs_have_different_successors():
     ],
 )
 def test_only_sites_that_may_see_the_prompts_succeed(asked, may):
-    found = {site for number in range(30) for site in successors(f"job{number}", "a", asked, SITES)}
+    found = {site for number in range(30) for site in successors(f"job{number}", "a", Constraints.parse(asked), SITES)}
     assert found == may
 
 

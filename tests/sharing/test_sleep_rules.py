@@ -22,6 +22,7 @@ from mesh.daemon.power.entry import PowerEntry, read_power
 from mesh.daemon.power.machine import LocalMachine, hid_idle_s, magic_packet
 from mesh.errors import ConfigError, QuotaExceeded
 from mesh.identity.users.quota import Quota
+from topology import Constraints
 from topology.snapshot import Site, Snapshot
 
 KIM, GUEST = User("kim"), User("sam", quota=Quota.of_guest())
@@ -111,8 +112,8 @@ def test_a_new_day_has_a_new_budget_and_pays_for_its_part_of_a_lease():
 def test_a_successor_is_outside_the_owners_region_and_sites_that_sleep_come_last():
     sites = [Site(f"{region}{number}", region, ()) for region in ("eu", "us") for number in range(4)]
     for job in map(str, range(20)):
-        assert any(site.startswith("us") for site in successors(job, "eu0", {}, Snapshot(tuple(sites), ())))
-        found = successors(job, "eu0", {}, Snapshot(tuple(sites[:4]), ()), sleeping={"eu1"})
+        assert any(site.startswith("us") for site in successors(job, "eu0", Constraints(), Snapshot(tuple(sites), ())))
+        found = successors(job, "eu0", Constraints(), Snapshot(tuple(sites[:4]), ()), sleeping={"eu1"})
         assert set(found) == {"eu2", "eu3"}
 
 

@@ -82,7 +82,7 @@ class Cluster(RuleBasedStateMachine):
         assert placement(snapshot, asked, ORIGIN, states_have_tokens=True).states == self.early()
         assert disk_sites(holders, asked, ORIGIN) == (readers if asked.disk_cache else set())
         assert to_leave(NAMES, snapshot, asked, lambda name: self.sites[name].trusted).keys() == self.excluded()
-        assert set(successors("job", ORIGIN, self.asked, snapshot)) <= readers - {ORIGIN}
+        assert set(successors("job", ORIGIN, Constraints.parse(self.asked), snapshot)) <= readers - {ORIGIN}
         assert is_confined(asked) == bool(self.asked.keys() - {"disk_cache"})
 
 

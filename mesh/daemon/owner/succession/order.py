@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable
 from hashlib import blake2b
-from typing import Any, Final
+from typing import Final
 
 from topology import Constraints
 from topology.placement import placement
@@ -24,14 +24,14 @@ def first(job: str, sites: Iterable[str], count: int = SUCCESSORS) -> tuple[str,
 
 
 def successors(
-    job: str, owner: str, submitted: Mapping[str, Any], snapshot: Snapshot, *, sleeping: Collection[str] = ()
+    job: str, owner: str, asked: Constraints, snapshot: Snapshot, *, sleeping: Collection[str] = ()
 ) -> tuple[str, ...]:
     """Choose a job's successors (backup owners), in takeover order.
 
     Successors see prompts and answers, so they are among the sites that may (`topology.placement`).
     Sites that are `sleeping` when idle come last, and one successor is outside the owner's region if any site is.
     """
-    may = placement(snapshot, Constraints.parse(submitted)).text - {owner}
+    may = placement(snapshot, asked).text - {owner}
     order = sorted(first(job, may, len(may)), key=lambda site: site in sleeping)
     regions = {site.name: site.region for site in snapshot.sites}
     outside = [site for site in order if regions[site] != regions.get(owner)]

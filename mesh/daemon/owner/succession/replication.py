@@ -77,7 +77,7 @@ class JobReplicator:
             able = snapshot
             if needs_marks(job.wanted) and has_marks:
                 able = snapshot.without(compat.without_marks(snapshot, self._view.release))
-            wanted = successors(job.id, job.owner, job.constraints, able, sleeping=sleeping)
+            wanted = successors(job.id, job.owner, job.wanted, able, sleeping=sleeping)
             if wanted != job.successors.sites:
                 job.successors.sites = wanted
                 job.notify()
