@@ -8,12 +8,12 @@ from types import SimpleNamespace
 from fuzzing import ODD, rounds, spoilt
 
 from mesh.app.members import ports_of
+from mesh.daemon.dashboard.documents import Documents
 from mesh.daemon.host.weights.holdings import HELD, described
 from mesh.daemon.jobs.appointments import Appointment, Appointments
 from mesh.daemon.jobs.ids import new_id
 from mesh.daemon.network.view import MeshView
 from mesh.daemon.owner.succession.claims import between_owners, owned, withdrawn
-from mesh.daemon.page.documents import Documents
 from mesh.daemon.services.any_job import status_from_gossip
 from mesh.gossip.distances import COORDINATES, LINKS
 from mesh.gossip.protocol.coordinates import DIMENSIONS, Coordinate

@@ -52,7 +52,7 @@ def test_the_catalog_of_short_names_is_in_it(names):
 
 
 def test_the_page_is_in_it_with_the_licences_of_what_others_wrote(names):
-    static = ROOT / "mesh" / "daemon" / "page" / "static"
+    static = ROOT / "mesh" / "daemon" / "dashboard" / "static"
     files = {str(path.relative_to(ROOT)) for path in static.rglob("*") if path.is_file()}
-    assert "mesh/daemon/page/static/vendor/LICENCES.txt" in files
+    assert "mesh/daemon/dashboard/static/vendor/LICENCES.txt" in files
     assert files <= set(names)

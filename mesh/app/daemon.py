@@ -30,14 +30,14 @@ from mesh.app.tasks import shared
 from mesh.app.watching import watch_health
 from mesh.config import PeerConfig
 from mesh.config.values import OFF
+from mesh.daemon.dashboard.documents import Documents
+from mesh.daemon.dashboard.failures import publish_failures
 from mesh.daemon.host.prefixes import SitePrefixes
 from mesh.daemon.host.supervisor import cleared
 from mesh.daemon.http.middleware import AuthMiddleware
 from mesh.daemon.jobs.appointments import Appointments
 from mesh.daemon.network.relaying import keep_detours
 from mesh.daemon.owner.restart.store import JobFolder
-from mesh.daemon.page.documents import Documents
-from mesh.daemon.page.failures import publish_failures
 from mesh.daemon.power.machine import LocalMachine
 from mesh.daemon.power.sleep import IN_USE
 from mesh.daemon.services.audit import Audit

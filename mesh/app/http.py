@@ -1,4 +1,4 @@
-"""Opens a peer's HTTP port: the inference APIs, the web page and metrics."""
+"""Opens a peer's HTTP port: the inference APIs, the dashboard and metrics."""
 
 from __future__ import annotations
 
@@ -10,6 +10,11 @@ from mesh.app.sharing import SharingServicer
 from mesh.common.address import DEFAULT_HTTP, split_address
 from mesh.config import PeerConfig, is_loopback
 from mesh.config.values import AUTO
+from mesh.daemon.dashboard.documents import Documents
+from mesh.daemon.dashboard.losses import LossForecast
+from mesh.daemon.dashboard.models import ModelControls
+from mesh.daemon.dashboard.routes import Dashboard
+from mesh.daemon.dashboard.site import SiteControls
 from mesh.daemon.http.anthropic import Anthropic
 from mesh.daemon.http.app import app_of, build_app
 from mesh.daemon.http.endpoints import ApiHandlers
@@ -21,11 +26,6 @@ from mesh.daemon.http.pooling import PoolingApi
 from mesh.daemon.http.server import serve
 from mesh.daemon.http.tls import Certificate
 from mesh.daemon.jobs.fetch import HubFetch
-from mesh.daemon.page.documents import Documents
-from mesh.daemon.page.losses import LossForecast
-from mesh.daemon.page.models import ModelControls
-from mesh.daemon.page.page import Page
-from mesh.daemon.page.site import SiteControls
 from mesh.daemon.services.identity_service import IdentityServicer
 from mesh.daemon.services.library import Library
 from mesh.daemon.services.mesh_service import MeshServicer
@@ -52,7 +52,7 @@ async def open_http(
     Raises MeshError if the port cannot be opened.
     """
     losses = LossForecast(control.view, control.registry, control.any_job, control.helpers)
-    page = Page(
+    dashboard = Dashboard(
         documents,
         control.any_job,
         losses,
@@ -82,7 +82,7 @@ async def open_http(
         api(*common, route_of=service.route, modelfile_of=modelfile_of) for api in (OpenAI, Anthropic, PoolingApi)
     ]
     apis.append(Ollama(*common, route_of=service.route, modelfile_of=modelfile_of, library=library))
-    app = build_app(control.peer, [*(route for api in apis for route in api.routes(auth)), *page.routes(auth)])
+    app = build_app(control.peer, [*(route for api in apis for route in api.routes(auth)), *dashboard.routes(auth)])
     certificate = _certificate(config, base.cluster)
     first, otherwise = (DEFAULT_HTTP, "127.0.0.1:0") if config.http == AUTO else (config.http, "")
     address = await base.nursery.start(partial(serve, app, first, otherwise=otherwise, certificate=certificate))

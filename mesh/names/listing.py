@@ -1,4 +1,4 @@
-"""Lists the models that are served or held, and estimates which would fit, for `mesh list` and the web page."""
+"""Lists the models that are served or held, and estimates which would fit, for `mesh list` and the dashboard."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import IO, Any
 
-from mesh.daemon.page.recordings import FORMAT, FORMAT_TOPIC
+from mesh.daemon.dashboard.recordings import FORMAT, FORMAT_TOPIC
 from mesh.protocol.job_states import ENDED
 
 #: The page gets an event every second. After this long without one, its peer counts as lost.

@@ -4,7 +4,7 @@ import json
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from mesh.daemon.page.files import StaticFiles
+from mesh.daemon.dashboard.files import StaticFiles
 from mesh.names.listing import listing
 
 GIB = 1 << 30

@@ -267,7 +267,7 @@ class MeshServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Events(self, request, context):
-        """sites that come and go, jobs that change: mesh.daemon.page.journal
+        """sites that come and go, jobs that change: mesh.daemon.dashboard.journal
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -66,7 +66,7 @@ class MeshStub:
     Logs: _grpc.UnaryStreamMultiCallable[_mesh_pb2.LogsRequest, _mesh_pb2.Document]
     """messages of this peer's log: mesh.common.logs.document"""
     Events: _grpc.UnaryStreamMultiCallable[_mesh_pb2.LogsRequest, _mesh_pb2.Document]
-    """sites that come and go, jobs that change: mesh.daemon.page.journal"""
+    """sites that come and go, jobs that change: mesh.daemon.dashboard.journal"""
     Tokenize: _grpc.UnaryUnaryMultiCallable[_mesh_pb2.GenerateRequest, _mesh_pb2.Tokenized]
     """the tokens of the prompt; nothing is generated"""
     Models: _grpc.UnaryUnaryMultiCallable[_mesh_pb2.ModelsRequest, _mesh_pb2.Document]
@@ -112,7 +112,7 @@ class MeshAsyncStub(MeshStub):
     Logs: _aio.UnaryStreamMultiCallable[_mesh_pb2.LogsRequest, _mesh_pb2.Document]  # type: ignore[assignment]
     """messages of this peer's log: mesh.common.logs.document"""
     Events: _aio.UnaryStreamMultiCallable[_mesh_pb2.LogsRequest, _mesh_pb2.Document]  # type: ignore[assignment]
-    """sites that come and go, jobs that change: mesh.daemon.page.journal"""
+    """sites that come and go, jobs that change: mesh.daemon.dashboard.journal"""
     Tokenize: _aio.UnaryUnaryMultiCallable[_mesh_pb2.GenerateRequest, _mesh_pb2.Tokenized]  # type: ignore[assignment]
     """the tokens of the prompt; nothing is generated"""
     Models: _aio.UnaryUnaryMultiCallable[_mesh_pb2.ModelsRequest, _mesh_pb2.Document]  # type: ignore[assignment]
@@ -263,7 +263,7 @@ class MeshServicer(metaclass=_abc_1.ABCMeta):
         request: _mesh_pb2.LogsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_mesh_pb2.Document], _abc.AsyncIterator[_mesh_pb2.Document]]:
-        """sites that come and go, jobs that change: mesh.daemon.page.journal"""
+        """sites that come and go, jobs that change: mesh.daemon.dashboard.journal"""
 
     @_abc_1.abstractmethod
     def Tokenize(

@@ -1,7 +1,7 @@
 """Builds the planner's `ModelSpec` of a model that both llama.cpp and PyTorch can run, without importing PyTorch.
 
 Tests hold it equal to what `mesh.worker.loader.model_spec` reads from transformers' modules, so that a job's owner and
-its heir plan alike, whichever of them has PyTorch.
+its successor plan alike, whichever of them has PyTorch.
 """
 
 from __future__ import annotations

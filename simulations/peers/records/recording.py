@@ -14,12 +14,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from mesh.daemon.dashboard.documents import Documents
+from mesh.daemon.dashboard.feed import PERIOD_S
+from mesh.daemon.dashboard.journal import Journal
+from mesh.daemon.dashboard.recordings import FORMAT, FORMAT_TOPIC
 from mesh.daemon.network.view import MeshView
 from mesh.daemon.owner import figures
-from mesh.daemon.page.documents import Documents
-from mesh.daemon.page.feed import PERIOD_S
-from mesh.daemon.page.journal import Journal
-from mesh.daemon.page.recordings import FORMAT, FORMAT_TOPIC
 from simulations.peers.faults import Fault
 from simulations.peers.identities import CLUSTER, START_S
 from simulations.peers.peer import SimulatedSite

@@ -89,11 +89,11 @@ class ShardDisk:
         self._due_at = now + (self._clock() - now) / _BUSY_SHARE
         return True
 
-    def release(self, seq_id: int, heir: int = 0, kept: int = 0) -> None:
-        """Save what waits of a sequence that is about to go, but for the first `kept` positions, which `heir` gets."""
+    def release(self, seq_id: int, target: int = 0, kept: int = 0) -> None:
+        """Save what waits of a sequence that ends, but for the first `kept` positions, which `target` gets."""
         for each in self._unsaved.pop(seq_id, ()):
             if each.segment.end <= kept:
-                self._unsaved.setdefault(heir, deque()).append(each)
+                self._unsaved.setdefault(target, deque()).append(each)
             else:
                 self._save(seq_id, each, KV)
 

@@ -191,10 +191,10 @@ class SnapshotPlanner:
         timeline.snapshots.append(position)
         timeline.ranked = None
         # Evictions come first, because the new snapshot needs their slot.
-        return [*self._evict(besides=(seq_id,)), self.snapshots(seq_id)]
+        return [*self._evict(excluded=(seq_id,)), self.snapshots(seq_id)]
 
-    def _evict(self, besides: Collection[int] = ()) -> Iterator[SnapshotUpdate]:
-        """Evict snapshots until all states have a slot. Yields the changes, except those of the sequences `besides`."""
+    def _evict(self, excluded: Collection[int] = ()) -> Iterator[SnapshotUpdate]:
+        """Evict snapshots until all states have a slot. Yields the changes, except for the `excluded` sequences."""
         timelines = self._timelines
         for _ in range(sum(1 + len(each.snapshots) for each in timelines.values()) - self._slots):
             ranked = [(each.cheapest(), seq_id) for seq_id, each in timelines.items() if each.snapshots]
@@ -204,5 +204,5 @@ class SnapshotPlanner:
             (_, position), seq_id = found
             timelines[seq_id].snapshots.remove(position)
             timelines[seq_id].ranked = None
-            if seq_id not in besides:
+            if seq_id not in excluded:
                 yield self.snapshots(seq_id)

@@ -5,7 +5,7 @@ import { clock } from "/page/words.js";
 /** How far back the page can go. */
 const KEPT_S = 600;
 const TOGETHER_S = 0.1;
-/** As in mesh/daemon/page/recordings.py. */
+/** As in mesh/daemon/dashboard/recordings.py. */
 const FORMAT = 1;
 
 /** `take(all, at, topic, document)` gives what is known with one more document, from `base` on. */

@@ -13,13 +13,13 @@ import trio
 from msgspec.structs import replace
 
 from mesh.config.values import location
+from mesh.daemon.dashboard.failures import FAILURES, read_failures
+from mesh.daemon.dashboard.journal import Journal, Seen
 from mesh.daemon.jobs.published import Elsewhere, PublishedJob
 from mesh.daemon.network.presence import devices_of
 from mesh.daemon.network.site_entries import as_mapping
 from mesh.daemon.owner import figures
 from mesh.daemon.owner.job import OwnedJob
-from mesh.daemon.page.failures import FAILURES, read_failures
-from mesh.daemon.page.journal import Journal, Seen
 from mesh.daemon.services.any_job import status_from_gossip
 from mesh.protocol.job_states import MOVING, WAITING, JobState
 from mesh.protocol.site_states import SiteState

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Final
 from starlette.responses import JSONResponse
 from starlette.types import ASGIApp
 
+from mesh.daemon.dashboard.bodies import read_body
 from mesh.daemon.http.middleware import AuthenticatedRequest
-from mesh.daemon.page.bodies import read_body
 from mesh.daemon.trust.guard import may_call
 from mesh.errors import RequestError
 from mesh.wire.v1 import identity_pb2, mesh_pb2

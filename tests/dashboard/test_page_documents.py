@@ -5,10 +5,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from mesh.daemon.dashboard.documents import Documents
+from mesh.daemon.dashboard.failures import publish_failures
 from mesh.daemon.jobs.published import PublishedJob
 from mesh.daemon.owner.job import OwnedJob
-from mesh.daemon.page.documents import Documents
-from mesh.daemon.page.failures import publish_failures
 from mesh.errors import WorkerError
 from topology.snapshot import Site, Snapshot
 

@@ -11,8 +11,8 @@ import trio
 from starlette.responses import JSONResponse, Response
 from starlette.types import ASGIApp
 
+from mesh.daemon.dashboard.bodies import check_origin, read_body
 from mesh.daemon.http.middleware import AuthenticatedRequest
-from mesh.daemon.page.bodies import check_origin, read_body
 from mesh.daemon.trust.guard import may_call
 from mesh.errors import DeadlineExceeded, RequestError
 from mesh.names.listing import listing, usable_bytes

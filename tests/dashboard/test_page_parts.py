@@ -6,9 +6,9 @@ import httpx
 from starlette.applications import Starlette
 from starlette.routing import Route
 
-from mesh.daemon.page.feed import PERIOD_S, SHARE, Feed
-from mesh.daemon.page.files import StaticFiles
-from mesh.daemon.page.journal import Journal, Seen
+from mesh.daemon.dashboard.feed import PERIOD_S, SHARE, Feed
+from mesh.daemon.dashboard.files import StaticFiles
+from mesh.daemon.dashboard.journal import Journal, Seen
 
 
 class Clock:

@@ -1,4 +1,4 @@
-"""The routes of the page."""
+"""The routes of the dashboard."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import BaseRoute, Route
 from starlette.types import ASGIApp
 
+from mesh.daemon.dashboard.documents import Documents
+from mesh.daemon.dashboard.feed import Feed
+from mesh.daemon.dashboard.files import StaticFiles
+from mesh.daemon.dashboard.losses import LossForecast
+from mesh.daemon.dashboard.models import ModelControls
+from mesh.daemon.dashboard.site import INVITE, PAUSE, SiteControls
 from mesh.daemon.http.middleware import AuthenticatedRequest, AuthMiddleware
-from mesh.daemon.page.documents import Documents
-from mesh.daemon.page.feed import Feed
-from mesh.daemon.page.files import StaticFiles
-from mesh.daemon.page.losses import LossForecast
-from mesh.daemon.page.models import ModelControls
-from mesh.daemon.page.site import INVITE, PAUSE, SiteControls
 from mesh.daemon.trust.guard import Caller
 from mesh.wire.v1 import mesh_pb2
 
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from mesh.daemon.services.any_job import AnyJob
 
 
-class Page:
-    """The web page's handlers: `/` and everything below `/page`.
+class Dashboard:
+    """The dashboard's handlers: `/` and everything below `/page`.
 
     The static files are public; the data that they show needs authentication, like the rest of the API.
     """
@@ -48,7 +48,7 @@ class Page:
         self._feed = Feed(documents.topics())
 
     def routes(self, auth: AuthMiddleware) -> list[BaseRoute]:
-        """The Starlette routes of the page. The data routes are behind `auth`."""
+        """The Starlette routes of the dashboard. The data routes are behind `auth`."""
         files = StaticFiles()
         return [
             Route("/", files.serve, methods=["GET"]),

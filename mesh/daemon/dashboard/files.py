@@ -39,7 +39,7 @@ class StaticFiles:
 
     def __init__(self) -> None:
         self._files: dict[str, tuple[bytes, dict[str, str]]] = {}
-        root = files("mesh.daemon.page") / "static"
+        root = files("mesh.daemon.dashboard") / "static"
         for folder, prefix in ((root, ""), (root / "vendor", "vendor/")):
             for each in folder.iterdir():
                 kind = _TYPES.get(f".{each.name.rpartition('.')[2]}")
