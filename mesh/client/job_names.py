@@ -11,7 +11,8 @@ from mesh.client.spec import model_name
 from mesh.errors import JobNotFound, MeshError, RequestError
 from mesh.names.entries import JobLocation, KnownModel
 from mesh.names.forms import is_path
-from mesh.names.rules import ModelIndex, adapter_called, parse, preferred, tie
+from mesh.names.reference import parse
+from mesh.names.rules import ModelIndex, adapter_called, preferred, tie
 from mesh.protocol.job_states import ENDED
 from mesh.protocol.values import JobStatus
 from mesh.wire.v1 import mesh_pb2 as pb

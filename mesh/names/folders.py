@@ -16,7 +16,7 @@ from mesh.errors import ModelError
 from mesh.models.files import PEFT_CONFIG, PEFT_WEIGHTS
 from mesh.models.gguf_names import HEAD_MARK, first_part, is_accessory, is_gguf, without_gguf
 from mesh.models.gguf_parts import part_files
-from mesh.names.forms import LATEST, is_path
+from mesh.names.forms import LATEST, is_path, ollama_listed_name
 from mesh.protocol.modelfile import MAX_MODELFILE_BYTES, Modelfile
 
 #: The most entries that are looked at below one folder.
@@ -222,7 +222,7 @@ def read_modelfile(manifest: Path, name: str) -> Modelfile | None:
 
 def _linked(blobs: dict[str, _Blob], links: Path) -> dict[Path, str]:
     """Make `links` hold a symlink OWNER-MODEL.gguf to each blob and no other. Returns the models' names by link."""
-    names = {links / f"{'-'.join(name.split('/')[-2:])}.gguf": name for name in blobs}
+    names = {links / f"{ollama_listed_name(name)}.gguf": name for name in blobs}
     wanted = {link: blobs[name].path for link, name in names.items()}
     for link in links.glob("*.gguf"):
         with suppress(OSError):

@@ -103,6 +103,11 @@ def listed_name(model: str) -> str:
     return without_gguf(model.rpartition("/")[2]) or model if is_gguf(model) and not is_at_hub else model
 
 
+def ollama_listed_name(name: str) -> str:
+    """The name under which sites list ollama's `HOST/OWNER/MODEL:TAG`: `OWNER-MODEL:TAG`."""
+    return "-".join(name.split("/")[-2:])
+
+
 def name_key(name: str) -> str:
     """What is left of a name without letter case, `:latest` and `.gguf`, none of which tell models apart."""
     return without_gguf(name.casefold().removesuffix(LATEST))

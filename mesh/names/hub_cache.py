@@ -17,7 +17,7 @@ from mesh.models.files import read_config
 from mesh.models.gguf_names import GGUF_GLOB, HEAD_MARK, first_part, is_accessory, quantisation_of
 from mesh.models.gguf_parts import parts_and_head
 from mesh.models.head_files import is_head_checkpoint, is_head_file
-from mesh.models.hub import repository_in
+from mesh.models.hub import gguf_paths, repository_folders, repository_in
 from mesh.names.forms import repository_of
 
 #: The maximum numbers of repositories, and of files in each, that are scanned.
@@ -57,6 +57,12 @@ def repositories(cache: Path) -> dict[str, Path]:
         return {}
     named = {repository_in(home): home for home in homes}
     return {name: home for name, home in named.items() if repository_of(name) == name}
+
+
+def gguf_names(cache: Path, repository: str) -> list[str]:
+    """The hub names `OWNER/NAME/FILE.gguf` of a repository's cached files, in all revisions. Raises OSError."""
+    snapshots = (folder for home in repository_folders(repository, cache) for folder in home.glob("snapshots/*"))
+    return [f"{repository}/{path}" for folder in snapshots for path in gguf_paths(folder)]
 
 
 def remove(cache: Path, name: str) -> int | None:

@@ -7,7 +7,8 @@ From a name to a model (`ModelIndex.model`):
 
 1. A path, a root and a hub name with its commit mean themselves, and never another model of the same last part.
 2. Any other name means the first of: a file or folder, or a model published here; the operator's alias; this peer's
-   jobs; this site's models; a trusted site's model, spelt as it is listed; the catalog; other sites' models and jobs.
+   jobs; this site's models; a trusted site's model, spelt as it is listed or as its ollama does; the catalog; other
+   sites' models and jobs.
 3. Case and separators count only where a model is listed so. So a listed name means its own model.
 4. Among other sites' models, a site's own file precedes the copies that were made of it (`originals`).
 
@@ -20,6 +21,7 @@ From a name to its jobs (`ModelIndex.route`):
    the new content has no job, if somebody has submitted it, or if the caller may load nothing.
 8. Of several jobs a request takes one that its user may use, then the user's own, then this peer's (`choose`).
 9. A name without a job loads a model only if the peer lists that model as startable.
+10. Removing a name removes its model, or all of its repository, unless a job needs those files under any name.
 
 Everywhere, a tie between different models is refused with the candidates.
 """
@@ -30,8 +32,9 @@ import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from enum import Enum, IntEnum, auto
+from enum import IntEnum
 from itertools import combinations
+from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from mesh.errors import JobNotFound, MeshError, ModelError, RequestError
@@ -49,55 +52,18 @@ from mesh.names.forms import (
     repository_of,
     split_quantisation,
     without_snapshots,
-    without_url,
     words,
 )
+from mesh.names.reference import Form, ModelRef, parse
 from mesh.protocol.job_states import ENDED, JobState
 
 if TYPE_CHECKING:
     from mesh.names.folders import FoundModel
 
-#: Longer names are not looked up: comparing them would take long, and no model has one.
-MAX_NAME_CHARACTERS: Final = 1024
+#: Gossip carries only the end of a long name, after this mark.
+_CUT: Final = "..."
 #: Quantisation tags that mean the original checkpoint.
 _UNQUANTISED: Final = ("FP16", "BF16")
-
-
-class Form(Enum):
-    """The ways to write a model's name."""
-
-    PATH = auto()
-    ROOT = auto()
-    #: With a slash: a hub name, ollama's name with its owner, or a path below a store.
-    QUALIFIED = auto()
-    #: Without a slash: a listed name, an alias, a name of the catalog, or a job's id.
-    SHORT = auto()
-    #: What can be no model's name.
-    INVALID = auto()
-
-
-class ModelRef(NamedTuple):
-    """A parsed name: the text as it was `typed`, and the `name` in it, without a URL around it or `:latest`."""
-
-    form: Form
-    typed: str
-    name: str
-    #: Why a URL is invalid.
-    problem: str = ""
-
-
-def parse(typed: str, endpoint: str = "") -> ModelRef:
-    """Parse any text as a model's name. `endpoint` is the URL of a mirror of the Hugging Face hub."""
-    if not typed or len(typed) > MAX_NAME_CHARACTERS or not typed.strip().isprintable():
-        return ModelRef(Form.INVALID, typed, typed)
-    try:
-        name = without_url(typed.strip(), endpoint)
-    except (ModelError, ValueError) as error:
-        return ModelRef(Form.INVALID, typed, typed, str(error))
-    if is_path(name) or name.startswith("root:"):
-        return ModelRef(Form.PATH if is_path(name) else Form.ROOT, typed, name)
-    form = Form.QUALIFIED if "/" in name else Form.SHORT
-    return ModelRef(form, typed, name.rstrip("/").removesuffix(LATEST) or name)
 
 
 class Route(NamedTuple):
@@ -142,6 +108,8 @@ class ModelIndex:
     remote: Sequence[KnownModel] = ()
     #: Those of the sites whose texts are trusted. Spelt as they are listed, they come before a download.
     trusted: Sequence[KnownModel] = ()
+    #: The names that ollama has for those, by their listed names.
+    ollama_names: Mapping[str, Collection[str]] = field(default_factory=dict)
     #: The URL of a mirror of the Hugging Face hub.
     endpoint: str = ""
     #: The names that mean themselves: of published models, and of what exists as a relative path.
@@ -186,7 +154,7 @@ class ModelIndex:
             # A job is called by its path's last part, which may be the listed name of another file.
             return listed if listed and name_key(listed) != name_key(last_part(path)) else path
         if ref.form is Form.QUALIFIED:
-            return listed or self._in_ollama_elsewhere(ref.name) or self._hub_name(ref.name)
+            return listed or self._in_ollama_elsewhere(ref) or self._hub_name(ref.name)
         return self._short_name(ref.name) if ref.form is Form.SHORT else ref.name
 
     def offered(self, ref: ModelRef) -> str | None:
@@ -219,12 +187,13 @@ class ModelIndex:
             raise refusals.unknown(name, self.aliases, [each.name for each in (*self.served, *self.held, *self.remote)])
         return model
 
-    def _in_ollama_elsewhere(self, name: str) -> str | None:
-        """A trusted site's OWNER-NAME:TAG for OWNER/NAME:TAG, unless the tag could select a file of the hub."""
-        tag = name.partition(":")[2]
-        if not tag or re.search(QUANTISATION, tag, re.IGNORECASE):
+    def _in_ollama_elsewhere(self, ref: ModelRef) -> str | None:
+        """The model that a trusted site's ollama calls so, unless the name is a plain hub name or one that is here."""
+        typed, tag = ref.typed.removesuffix(LATEST), ref.name.partition(":")[2]
+        is_plain_hub_name = ref.typed == ref.name and (not tag or re.search(QUANTISATION, tag, re.IGNORECASE))
+        if is_plain_hub_name or is_among(ref.name, (each.name for each in (*self.served, *self.held))):
             return None
-        return next((each.target for each in self.trusted if each.name == name.replace("/", "-")), None)
+        return _only(typed, (each.target for each in self.trusted if typed in self.ollama_names.get(each.name, ())))
 
     def _trusted(self, name: str) -> str | None:
         """A trusted site's model of this spelling, unless any site has the model that the catalog calls so."""
@@ -304,6 +273,27 @@ class ModelIndex:
             name = job_name(self._target(ref).name)
             called = [job for job in jobs if _is_own_name(job, name)]
         return called
+
+    def listed_as(self, ref: ModelRef, *, resolving: bool) -> str | None:
+        """The name of the model whose Modelfile a name takes. Several names may share a job, and each keeps its own.
+
+        Unless `resolving`, only the jobs and the site's files count, and None means that they do not have the name.
+        """
+        jobs = live(self.jobs)
+        if not ref.typed:
+            return jobs[0].names[-1] if len(jobs) == 1 else ""
+        called = [] if self._is_alias(ref) else self.listed(ref, jobs, resolving=False)
+        given = [job for job in called if not is_model_name(ref.name, job.names[-1])]
+        if not given and (name := self.offered(ref)) is not None:
+            return self._listed_as(name)
+        if called:
+            return (given or called)[0].names[-1]
+        if not resolving:
+            return None
+        with suppress(ModelError):
+            model = self.model(ref)
+            return model if model == ref.name else ModelRef.resolved(model).shown
+        return ref.name
 
     def is_served(self, ref: ModelRef) -> bool:
         """Whether `route` needs only the jobs and the site's own files for this name, and so no scan of the disk."""
@@ -508,8 +498,7 @@ def is_model_name(name: str, model: str) -> bool:
 def _is_own_name(job: JobLocation, name: str) -> bool:
     if is_path(name):
         return name in (job.path, *job.names)
-    # Gossip carries only the end of a long name.
-    is_cut = job.names[-1].startswith("...") and not job.own and name.endswith(job.names[-1].removeprefix("..."))
+    is_cut = job.names[-1].startswith(_CUT) and not job.own and name.endswith(job.names[-1].removeprefix(_CUT))
     return is_cut or is_among(name, (job.job, job.path, *job.names)) or is_model_name(name, job.names[-1])
 
 
@@ -544,6 +533,41 @@ def trusted_root(model: str, models: Sequence[RemoteModel], trusts: Callable[[st
     hashed = (each for each in models if each.root and each.root.hex() not in former)
     roots = {each.root for each in hashed if trusts(each.site, each.name in exact)}
     return roots.pop() if len(roots) == 1 else None
+
+
+# -- what is removed with a name
+
+
+def covers(removed: ModelRef, model: str, root: bytes = b"") -> bool:
+    """Whether a resolved name is that of the listed `model`, its `root`, or the repository that holds it (rule 10)."""
+    if removed.root == root or without_gguf(removed.name) == without_gguf(model):
+        return True
+    return bool(repository_of(removed.name)) and removed.name.casefold() in (
+        model.casefold(),
+        repository_of(model).casefold(),
+    )
+
+
+def needs(model: ModelRef, removed: ModelRef, files: Collection[str], place: Callable[[str], Path | None]) -> bool:
+    """Whether a job's model, draft model or adapter needs files that a resolved name removes (rule 10).
+
+    `files` are the hub names of the cached GGUF files of that name's repository, and `place` finds a hub name there.
+    """
+    wholes = (removed.name, repository_of(removed.name), *files)
+    names = {str(model.snapshot or model.shown), *_uncut(model.name, wholes)}
+    if any(covers(removed, name) for name in names):
+        return True
+    path = place(removed.name)
+    return path is not None and any(map(path.is_relative_to, filter(None, map(place, names))))
+
+
+def _uncut(name: str, wholes: Iterable[str]) -> set[str]:
+    """What a name that gossip has cut may have been, with the start of each of `wholes` that overlaps it."""
+    if not name.startswith(_CUT):
+        return set()
+    end = name.removeprefix(_CUT)
+    cuts = ((whole, cut) for whole in wholes for cut in range(len(_CUT), len(whole)))
+    return {whole[:cut] + end for whole, cut in cuts if end.lower().startswith(whole[cut:].lower())}
 
 
 # -- spellings

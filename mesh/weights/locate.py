@@ -6,30 +6,28 @@ opened: not through `..`, not through a symlink, and not from the Hugging Face c
 
 from __future__ import annotations
 
-import re
 from itertools import islice
 from pathlib import Path
 
 from mesh.errors import ModelError, ModelMissing
 from mesh.models.files import POOLING_FILES, TEMPLATES
-from mesh.models.gguf_names import is_gguf
 from mesh.models.gguf_parts import model_files
-from mesh.models.hub import parse, repository_in, snapshot
+from mesh.models.hub import snapshot
 from mesh.names.forms import EXAMPLE
+from mesh.names.reference import ModelRef
 
-#: How a model is named by its content: see `mesh.models.blocks.manifest`.
-_ROOT = re.compile(r"root:([0-9a-f]{64})")
 #: How many files of a folder are checked for symlinks. A larger folder is not a model (`mesh.weights.scan`).
 _MAX_FILES = 10_000
 
 
-def locate(model: str, models: Path | None) -> str:
-    """Resolve the model name that a user gave to a local path or a Hugging Face id.
+def locate(ref: ModelRef, models: Path | None) -> str:
+    """Find the local path or the Hugging Face id of a resolved model.
 
     If the folder `models` is set, only paths inside it are allowed. Otherwise any existing path is, and a Hugging Face
     id is returned unchanged, since the hub's cache may have it. Raises ModelMissing at once if nothing of that name is
     here, and ModelError if the model links to files outside `models`.
     """
+    model = ref.name
     if models is not None:
         found = _below(model, models)
         if found is None:
@@ -40,7 +38,7 @@ def locate(model: str, models: Path | None) -> str:
             return model
     except (OSError, RuntimeError, ValueError) as error:
         raise ModelMissing(f"no model at {model}: {getattr(error, 'strerror', None) or error}") from error
-    if parse(model) is not None and not (is_gguf(model) and model.count("/") == 1):
+    if ref.may_be_at_hub:
         return model
     raise ModelMissing(f"no model at {model}: give a folder, a .gguf file or a Hugging Face id, {EXAMPLE}")
 
@@ -53,7 +51,7 @@ def places(path: str) -> list[str]:
     """
     if exists(path):
         return [str(Path(path).expanduser().resolve())]
-    cached = _snapshot(path, None)
+    cached = in_hub_cache(path)
     return [] if cached is None else [str(cached)]
 
 
@@ -65,26 +63,20 @@ def candidates(model: str, models: Path | None) -> list[str]:
     """
     found: Path | None
     try:
-        found = _snapshot(model, None) if models is None else _below(Path(model).name, models) or _below(model, models)
+        found = in_hub_cache(model) if models is None else _below(Path(model).name, models) or _below(model, models)
     except ModelError:
         return []
     return [] if found is None else [str(found)]
 
 
 def shown(model: str) -> str:
-    """A model's display name for users and other sites: a path's last component, or the id of a cached hub snapshot."""
-    if parse(model) is not None:
-        return model
-    path = Path(model)
-    if path.parent.name == "snapshots" and (repository := repository_in(path.parent.parent)):
-        return repository
-    return path.name or model
+    """The `ModelRef.shown` of a resolved model."""
+    return ModelRef.resolved(model).shown
 
 
 def root_of(model: str) -> bytes | None:
-    """Parse the root hash from a name such as `root:3f9a...`; None for any other name."""
-    found = _ROOT.fullmatch(model)
-    return None if found is None else bytes.fromhex(found[1])
+    """The `ModelRef.root` of a resolved model."""
+    return ModelRef.resolved(model).root
 
 
 def exists(path: str) -> bool:
@@ -95,7 +87,8 @@ def exists(path: str) -> bool:
         return False
 
 
-def _snapshot(model: str, cache: Path | None) -> Path | None:
+def in_hub_cache(model: str, cache: Path | None = None) -> Path | None:
+    """The folder or first file of a hub name in the Hugging Face cache, or in another `cache`; None if absent."""
     try:
         found = snapshot(model, cache)
         # Keep a GGUF symlink's name: its blob's name shows neither the format nor the part number.
@@ -113,7 +106,7 @@ def _below(model: str, models: Path) -> Path | None:
         home = models.resolve()
         path = (home / model).resolve()  # an absolute name stays itself
         if not path.is_relative_to(home) or path == home or not path.exists():
-            cached = _snapshot(model, home)
+            cached = in_hub_cache(model, home)
             path = home if cached is None else cached
         if not path.is_relative_to(home) or path == home:
             return None

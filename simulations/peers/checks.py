@@ -31,7 +31,8 @@ from mesh.gossip.core import GossipCore
 from mesh.gossip.links import WHOLE_MATRIX
 from mesh.identity.users.tokens import LOCAL
 from mesh.names.folders import FoundModel
-from mesh.names.rules import ModelIndex, parse
+from mesh.names.reference import parse
+from mesh.names.rules import ModelIndex
 from mesh.protocol.job_states import JobState
 from simulations.clock import VirtualClock
 from simulations.peers.accounts import SiteAccount

@@ -251,6 +251,10 @@ def test_listed_names_work_at_a_site_without_their_files(fleet, answers):
     assert answers("team/helper:v1", "laptop") == {"j"}
 
 
+def test_ollamas_name_for_a_file_of_the_hub_works_at_another_site(fleet, answers):
+    assert answers("hf.co/makers/Tiny-GGUF:F32", "laptop") == {"j"}
+
+
 def test_a_replaced_file_answers_at_the_site_that_loaded_it_from_another(fleet, root, answers):
     def replace_by(letter):
         write(root / "next.gguf", letter).rename(root / "home" / "swap.gguf")

@@ -5,7 +5,8 @@ import pytest
 from mesh.names.entries import JobLocation
 from mesh.names.fingerprint import UNKNOWN, Fingerprint
 from mesh.names.folders import FoundModel
-from mesh.names.rules import ModelIndex, parse
+from mesh.names.reference import parse
+from mesh.names.rules import ModelIndex
 
 NOW, OTHER = Fingerprint("inode", "bytes"), Fingerprint("other inode", "other bytes")
 FILE = FoundModel("/models/m.gguf", 1)

@@ -13,7 +13,8 @@ from mesh.frontend.bodies import read
 from mesh.frontend.prompts import prepare_inputs
 from mesh.models.text.tokenizer import Text
 from mesh.models.vision.decoding import decode
-from mesh.names.rules import ModelIndex, parse
+from mesh.names.reference import parse
+from mesh.names.rules import ModelIndex
 from mesh.sampling import SamplingParams
 from mesh.wire.v1 import mesh_pb2
 

@@ -12,7 +12,8 @@ from mesh.errors import JobNotFound
 from mesh.names.entries import JobLocation, KnownModel, RemoteModel
 from mesh.names.fingerprint import UNKNOWN, Fingerprint, fingerprint
 from mesh.names.folders import FoundModel
-from mesh.names.rules import ModelIndex, choose, originals, parse
+from mesh.names.reference import parse
+from mesh.names.rules import ModelIndex, choose, originals
 
 SITES, NAMES = ("ams", "fra", "nyc"), ("coder", "coder++")
 TIE = "tie"
@@ -156,6 +157,23 @@ def test_an_alias_precedes_a_job_of_a_like_name_and_keeps_its_path():
     )
     assert (index.route(parse("m")), index.resolve("m")) == (("m", ()), "/other/m.gguf")
     assert index.route(parse("m.gguf")).jobs == [job] and index.resolve("m.gguf") == "m.gguf"
+
+
+@pytest.mark.parametrize(
+    ("typed", "model"),
+    [
+        ("hf.co/a/m:Q4_0", "a-m:Q4_0"),
+        ("a/m:latest", "a-m"),
+        ("a/m:Q4_0", "a/m:Q4_0"),
+        ("a/m", "a/m"),
+        ("hf.co/a/m", "a/m"),
+        ("hf.co/a/m:Q8_0", "a/m:Q8_0"),
+    ],
+)
+def test_another_sites_ollama_name_stands_in_for_no_hub_id_and_no_model_that_is_here(typed, model):
+    names = {"a-m:Q4_0": ["hf.co/a/m:Q4_0", "a/m:Q4_0"], "a-m": ["a/m"], "a-m:Q8_0": ["hf.co/a/m:Q8_0"]}
+    trusted, held = [KnownModel(name, name) for name in names], [KnownModel("a/m:Q8_0", "a/m:Q8_0")]
+    assert ModelIndex(held=held, trusted=trusted, ollama_names=names).resolve(typed) == model
 
 
 def test_a_checkpoint_has_the_fingerprint_of_its_settings_and_weights(tmp_path):

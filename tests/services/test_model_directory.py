@@ -18,9 +18,11 @@ from mesh.daemon.services.model_directory import ModelDirectory
 from mesh.errors import ModelError, RequestError
 from mesh.names import hub_cache
 from mesh.names.entries import JobLocation
+from mesh.names.fingerprint import fingerprint
 from mesh.names.folders import FoundModel
 from mesh.names.listing import listing
-from mesh.names.rules import ModelIndex, choose, parse
+from mesh.names.reference import parse
+from mesh.names.rules import ModelIndex, choose
 from topology.constraints import PRIORITIES
 from topology.explain.eviction import RunningJob
 
@@ -123,6 +125,25 @@ async def test_a_file_of_the_hubs_cache_is_not_removed_while_a_job_uses_it_by_it
     with pytest.raises(RequestError, match="is in use: end job j first"):
         await found.remove(removed, ADMIN)
     assert (await found.remove("a/m:Q8_0", ADMIN))["freed_bytes"] and used.exists()
+
+
+@pytest.mark.parametrize("removed", ["a/m", "a/m:Q4_0"])
+@pytest.mark.parametrize("use", ["draft", "another peer's"])
+async def test_a_path_in_the_hubs_cache_is_in_use_as_a_draft_and_by_another_peers_job(tmp_path, use, removed):
+    home = tmp_path / "hub" / "models--a--m"
+    file = home / "snapshots" / "c0ffee" / "m-Q4_0.gguf"
+    for path, text in ((file, "weights"), (file.with_stem("m-Q8_0"), "others"), (home / "refs" / "main", "c0ffee")):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
+    entry = PublishedJob(model=file.name, fingerprint=fingerprint(file).sampled, held={"here/cpu0": 1})
+    users = {
+        "draft": {"jobs": [OwnedJob("j", "other/large", "auto", {"draft": str(file)}, "here")]},
+        "another peer's": {"elsewhere": lambda: {"j": ("lima", entry)}},
+    }
+    models = directory(tmp_path, **users[use])
+    with pytest.raises(RequestError, match="is in use: end job j first"):
+        await models.remove(removed, ADMIN)
+    assert (await models.remove("a/m:Q8_0", ADMIN))["freed_bytes"] and file.exists()
 
 
 @pytest.mark.parametrize(("answers", "said"), [(True, "that of lima is root:7272"), (False, "but lima holds it")])

@@ -85,6 +85,13 @@ async def test_a_name_that_only_a_job_answers_to_has_that_jobs_modelfile_and_a_t
     assert [await sites.system(name, "1234") for name in ("someone/flint", "base")] == ["Arr.", None]
 
 
+async def test_a_name_of_two_jobs_has_the_modelfile_of_the_job_that_answers(sites):
+    await sites.add("here", flint="Arr.", silver="Ahoy.")
+    for job, model in (("1", "flint"), ("2", "silver")):
+        sites.jobs[job] = ("lima", PublishedJob(model=model, names=("gpt-4o",)))
+    assert [await sites.system("gpt-4o", job) for job in "12"] == ["Arr.", "Ahoy."]
+
+
 async def test_a_modelfile_is_fetched_once_for_each_version_and_outlasts_its_site(sites):
     await sites.add("lima", flint="one")
     await sites.add("here")

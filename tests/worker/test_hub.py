@@ -10,6 +10,7 @@ from safetensors.numpy import save_file
 from mesh.errors import ModelError, ModelMissing
 from mesh.models.hub import parse, revision_of, snapshot
 from mesh.models.resolve import resolve
+from mesh.names.reference import ModelRef
 from mesh.weights.locate import candidates, locate, places
 from mesh.weights.same_machine import SameMachine
 
@@ -82,7 +83,7 @@ def test_a_path_of_another_site_is_looked_for_where_this_one_keeps_its_models(tm
     (tmp_path / "models" / "out").symlink_to(tmp_path)
     assert candidates("out", tmp_path / "models") == []
     with pytest.raises(ModelMissing):
-        locate("/mnt/elsewhere/llama", None)
+        locate(ModelRef.resolved("/mnt/elsewhere/llama"), None)
 
 
 def model(path):
@@ -115,16 +116,18 @@ def test_nothing_outside_of_the_folder_of_models_is_opened_by_any_name(tmp_path,
         "~",
     ):
         with pytest.raises(ModelMissing, match="below this site's folder of models"):
-            locate(name, home)
-    assert locate("own", home) == locate(str(own), home) == str(own)
+            locate(ModelRef.resolved(name), home)
+    assert locate(ModelRef.resolved("own"), home) == locate(ModelRef.resolved(str(own)), home) == str(own)
     (own / "chat_template.jinja").symlink_to("/etc/hostname")
     with pytest.raises(ModelError, match=r"chat_template\.jinja of the model own links to something"):
-        locate("own", home)
+        locate(ModelRef.resolved("own"), home)
     assert candidates("own", home) == []
 
 
 def test_the_folder_of_models_may_be_the_hubs_cache(tmp_path, cache):
-    assert locate(ID, tmp_path / "hub") == str(cache) and candidates(ID, tmp_path / "hub") == [str(cache)]
+    assert locate(ModelRef.resolved(ID), tmp_path / "hub") == str(cache) and candidates(ID, tmp_path / "hub") == [
+        str(cache)
+    ]
 
 
 def test_sites_of_one_machine_and_user_find_each_others_folders_by_the_word_alone(tmp_path):

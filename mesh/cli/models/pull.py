@@ -34,10 +34,10 @@ def pull(
     """
     from mesh.cli.tables import size_of
     from mesh.models.gguf_parts import model_files
-    from mesh.models.hub import parse
     from mesh.models.resolve import lacking, pull_model
     from mesh.names.local import resolve_here
     from mesh.names.quantised import with_suggestion
+    from mesh.names.reference import ModelRef
     from mesh.weights.locate import exists
 
     if held := _held_by_sites(model):
@@ -47,7 +47,7 @@ def pull(
             note(f"{held['name']} is held at {', '.join(held['sites'])} and needs no pull: `mesh run {model}` loads it")
         return
     name = resolve_here(model)
-    if exists(name) or parse(name) is None:
+    if exists(name) or ModelRef.resolved(name).hub is None:
         raise ModelError(f"{name} is not a model at the Hugging Face hub: give an id such as OWNER/NAME")
     if lacking(name):
         try:
@@ -66,25 +66,36 @@ def pull(
 
 
 def _held_by_sites(typed: str) -> dict[str, Any] | None:
-    """The row of `mesh list` for a site's own model of this name or alias. None without one, or without a peer.
+    """The row of `mesh list` for the site's own model that a name means. None without one, or without a peer.
 
-    A catalog's short name or a hub id still means the download.
+    A catalog's short name or a hub id still means the download. Raises ModelError for a tie.
     """
     from mesh.names.catalog import catalog
+    from mesh.names.reference import Form, parse
 
-    if "/" in typed or any(typed in entry.names for entry in catalog()):
+    ref = parse(typed)
+    if ref.form is not Form.SHORT or any(ref.name in entry.names for entry in catalog()):
         return None
     from mesh.client.blocking import Mesh
-    from mesh.names.forms import name_key, repository_of
+    from mesh.names.entries import KnownModel
+    from mesh.names.forms import repository_of
     from mesh.names.listing import listing
+    from mesh.names.refusals import UnknownModel
+    from mesh.names.rules import ModelIndex
 
     try:
         with Mesh(None) as mesh:
-            found = listing((), mesh.models(), 0)
+            listed = listing((), mesh.models(), 0)
     except MeshError:
         return None
-    own = (row for row in found["models"] if row["sites"] and not repository_of(row["name"]))
-    return next((row for row in own if name_key(row["name"]) == name_key(found["aliases"].get(typed, typed))), None)
+    rows: dict[str, dict[str, Any]] = {row["name"]: row for row in listed["models"] if row["sites"]}
+    own = [KnownModel(name, name) for name in rows if not repository_of(name)]
+    at_hub = [KnownModel(name, name) for name in rows if repository_of(name)]
+    try:
+        model = ModelIndex(listed["aliases"], held=own, remote=at_hub).model(ref)
+    except UnknownModel:
+        return None
+    return None if repository_of(model) else rows.get(model)
 
 
 @contextmanager

@@ -26,7 +26,8 @@ from mesh.daemon.trust.guard import Caller
 from mesh.errors import UNLOADED, JobCancelled, MeshError, NotAllowed, PlanError, RequestError
 from mesh.models.text.reasoning import ReasoningParser
 from mesh.names.entries import JobLocation
-from mesh.names.rules import ModelIndex, Route, adapter_called, choose, is_called, live, parse, preferred, served_names
+from mesh.names.reference import parse
+from mesh.names.rules import ModelIndex, Route, adapter_called, choose, is_called, live, preferred, served_names
 from mesh.protocol.modelfile import Modelfile
 from mesh.protocol.pooling import in_order
 from mesh.sampling import SamplingParams

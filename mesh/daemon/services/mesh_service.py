@@ -28,7 +28,8 @@ from mesh.models.adapters import PUBLISHED_SUFFIX
 from mesh.names.forms import repository_of
 from mesh.names.listing import idle_bytes, usable_bytes
 from mesh.names.quantised import refused_repository, with_site, with_suggestion
-from mesh.names.rules import ModelIndex, Route, parse, preferred, tie
+from mesh.names.reference import parse
+from mesh.names.rules import ModelIndex, Route, preferred, tie
 from mesh.protocol.job_states import TRAINING
 from mesh.rpc.channel import CANCEL_S, Connection
 from mesh.rpc.client_bridge import unary

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -24,21 +24,21 @@ from mesh.daemon.jobs.rights import User
 from mesh.daemon.network.view import MeshView
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.services.modelfiles import Modelfiles
-from mesh.errors import JobNotFound, MeshError, ModelError, RequestError
+from mesh.errors import MeshError, ModelError, RequestError
 from mesh.models.gguf_names import GGUF_GLOB, is_gguf, without_gguf
-from mesh.models.hub import cache_folder, gguf_paths, offline, repository_folders
+from mesh.models.hub import cache_folder, offline
 from mesh.names import hub_cache
 from mesh.names.entries import JobLocation, KnownModel
 from mesh.names.fingerprint import Fingerprint, fingerprint
 from mesh.names.folders import FoundModel, is_recreated
 from mesh.names.forms import is_path, listed_name, repository_of
 from mesh.names.listing import idle_bytes
-from mesh.names.refusals import UnknownModel
-from mesh.names.rules import Form, ModelIndex, ModelRef, Route, parse
+from mesh.names.reference import Form, ModelRef, parse
+from mesh.names.rules import ModelIndex, Route, covers, needs
 from mesh.processes.libraries import has_pytorch
 from mesh.protocol.job_states import JobState
 from mesh.weights.calls import RemoveModels
-from mesh.weights.locate import exists, places, root_of, shown
+from mesh.weights.locate import exists, in_hub_cache, shown
 
 logger = logging.getLogger(__name__)
 
@@ -242,18 +242,13 @@ class ModelDirectory:
             return False
         return not (offline() and self._weights.names.is_at_hub(model))
 
-    async def listed_as(self, typed: str, user: User) -> str:
-        """Resolve a typed model name to the name under which its jobs are listed; `typed` itself if it is unknown.
-
-        Raises JobNotFound, with the candidates, if the name is ambiguous.
-        """
-        try:
-            model = await self.resolve(typed, user)
-        except UnknownModel:
-            return typed
-        except ModelError as error:
-            raise JobNotFound(str(error)) from None
-        return typed if model == typed else shown(model)
+    async def listed_as(self, typed: str, user: User, jobs: Sequence[JobLocation]) -> str:
+        """See `ModelIndex.listed_as`. Only a name that none of the `jobs` and no file has costs a scan of the disk."""
+        ref = parse(typed, self._endpoint)
+        name = replace(self._last_index(), jobs=jobs).listed_as(ref, resolving=False)
+        if name is None:
+            name = (await self._index(user, ref)).listed_as(ref, resolving=True)
+        return name or ""
 
     async def describe(self) -> dict[str, Any]:
         """The document of `Mesh.Models`: what each site holds, this one first, and the operator's aliases."""
@@ -280,10 +275,11 @@ class ModelDirectory:
         index = await self._index(user, ref)
         copies = [KnownModel(row["name"], row["name"]) for row in self._weights.local.rows if row["cached"]]
         name = replace(index, served=copies, remote=(), trusted=(), literal=set(self._weights.published)).model(ref)
-        listed = listed_name(shown(name))
-        if users := await self._jobs_using(name):
+        removed = ModelRef.resolved(name)
+        listed = listed_name(removed.shown)
+        if users := await self._jobs_using(removed):
             raise RequestError(f"{listed} is in use: end job {users[0]} first, with `mesh stop {users[0]}`")
-        freed = [await self._remove_received(name)]
+        freed = [await self._remove_received(removed)]
         try:
             freed.append(await trio.to_thread.run_sync(self._remove_files, name))
         except OSError as error:
@@ -294,30 +290,30 @@ class ModelDirectory:
             site = self._weights.site
             path = await on_disk(name, partial(self._own_path, name, user))
             if path is not None:
-                note = "; its prefix cache is deleted" if await self._remove_prefixes(name) else ""
+                note = "; its prefix cache is deleted" if await self._remove_prefixes(removed) else ""
                 if Path(path).name.startswith("sha256-"):  # other models may have the same blob
                     raise ModelError(f"{listed} is in ollama's store: remove it with ollama's own server{note}")
                 raise ModelError(f"{listed} was not downloaded and may be the only copy: delete {path} yourself{note}")
             raise ModelError(f"{site} has no copy of {listed}: `mesh list` shows which sites do")
-        return {"model": name, "freed_bytes": sum(each or 0 for each in freed) + await self._remove_prefixes(name)}
+        return {"model": name, "freed_bytes": sum(each or 0 for each in freed) + await self._remove_prefixes(removed)}
 
     async def clear_prefix_cache(self) -> dict[str, Any]:
         """Delete this site's prefix cache on disk, of all models. Returns the `freed_bytes`."""
         return {"freed_bytes": await trio.to_thread.run_sync(self._prefixes.clear) if self._prefixes else 0}
 
-    async def _remove_prefixes(self, name: str) -> int:
+    async def _remove_prefixes(self, removed: ModelRef) -> int:
         """Delete all cached prefixes but those that are known to be of other models. Returns the bytes freed."""
-        own = Path(name).name.removesuffix(".gguf")
+        own = Path(removed.name).name.removesuffix(".gguf")
         others = (row for row in self._weights.local.rows if Path(row["name"]).name.removesuffix(".gguf") != own)
-        roots = [row["root"] for row in others if not _covers(name, row["name"]) and row["root"] != root_of(name)]
+        roots = [row["root"] for row in others if not covers(removed, row["name"], row["root"])]
         return await trio.to_thread.run_sync(self._prefixes.keep_only, roots) if self._prefixes else 0
 
-    async def _remove_received(self, name: str) -> int | None:
+    async def _remove_received(self, removed: ModelRef) -> int | None:
         """Evict a model from the cache of weights. Returns the bytes freed, or None if it is not there."""
         rows = [row for row in self._weights.local.rows if row["cached"]]
-        roots = [row["root"] for row in rows if _covers(name, row["name"]) or row["root"] == root_of(name)]
+        roots = [row["root"] for row in rows if covers(removed, row["name"], row["root"])]
         freed = await self._weights.store.call(RemoveModels(roots), REMOVE_S) if roots else None
-        for each in {name, *(row["name"] for row in rows if row["root"] in roots)}:
+        for each in {removed.name, *(row["name"] for row in rows if row["root"] in roots)}:
             await trio.to_thread.run_sync(self._weights.forget_outline, each)
         return freed
 
@@ -333,27 +329,29 @@ class ModelDirectory:
         if roots := [row["root"] for row in local.rows if row["path"] in gone]:
             await self._weights.store.call(RemoveModels(roots), REMOVE_S)
 
-    async def _jobs_using(self, name: str) -> list[str]:
-        """The live jobs of a model, or of a file in its repository, that this site owns or computes for.
-
-        A job's draft model counts too.
-        """
-        models = {
-            each.job.id: (each.job.model_name, each.job.draft_name) for each in self._registry if not each.job.ended
-        }
+    async def _jobs_using(self, removed: ModelRef) -> list[str]:
+        """The live jobs that this site owns or computes for, and that need files of a resolved name."""
+        jobs: list[tuple[str, Fingerprint, Sequence[str]]] = []
+        for own in (each.job for each in self._registry if not each.job.ended):
+            submitted = (own.model, own.wanted.draft_model or "", *own.wanted.adapters)
+            jobs.append((own.id, own.fingerprint, (*submitted, own.model_name, own.draft_name)))
         for job, (_, entry) in self._elsewhere().items():
             if any(device.startswith(f"{self._weights.site}/") for device in entry.held):
-                models[job] = (entry.model, entry.draft)
+                jobs.append((job, Fingerprint(sampled=entry.fingerprint), (entry.model, entry.draft, *entry.adapters)))
 
-        def uses(model: str) -> bool:
-            return any(_covers(name, each) or _same_files(name, each) for each in _unshortened(model, name))
+        def using() -> list[str]:
+            files = hub_cache.gguf_names(cache_folder(), removed.hub.repository) if removed.hub else []
+            # Gossip has no paths, so only its content shows that another peer's job was given one of these files.
+            paths = map(in_hub_cache, {removed.name, *(each for each in files if covers(removed, each))})
+            contents = [fingerprint(path) for path in paths if path is not None]
+            return [
+                job
+                for job, served, models in jobs
+                if any(map(served.matches, contents))
+                or any(needs(ModelRef.resolved(each), removed, files, in_hub_cache) for each in models if each)
+            ]
 
-        paths = {each.job.id: each.job.model for each in self._registry}
-
-        def users() -> list[str]:
-            return [job for job, names in models.items() if any(map(uses, names)) or _holds(name, paths.get(job, ""))]
-
-        return await on_disk(name, users)
+        return await on_disk(removed.name, using) if jobs else []
 
     async def scan(self) -> None:
         """List the models on this site's disk anew."""
@@ -435,7 +433,8 @@ class ModelDirectory:
             for name in entry.names
             if "/" not in name and not entry.workload and _is_plain(entry.model) and not self._has_another(entry)
         ]
-        return replace(self._last_index(), served=served, held=held, remote=remote, trusted=trusted)
+        index = replace(self._last_index(), served=served, held=held, remote=remote, trusted=trusted)
+        return replace(index, ollama_names=local.ollama_names(self._weights.names.trusts))
 
     def _has_another(self, entry: PublishedJob) -> bool:
         """Whether this site offers a file with the name of a job's model, and does not know it to be that model."""
@@ -483,46 +482,6 @@ class ModelDirectory:
 def _job_name(name: str, files: set[str]) -> str:
     """What a held model's job is called: one of the `files` has its suffix, as when its path is submitted."""
     return f"{name}.gguf" if name in files and not repository_of(name) else name
-
-
-def _unshortened(model: str, name: str) -> set[str]:
-    """The possible full names of a job's shortened `model`, as far as they relate to `name`. Reads the disk.
-
-    Gossip carries only the end of a long name, after three dots. The missing prefix is taken from `name`, or from a
-    file in the repository of that name, where the two overlap.
-    """
-    if not model.startswith("..."):
-        return {model}
-    end, wholes = model.removeprefix("..."), {name}
-    if repository := repository_of(name):
-        wholes.add(repository)
-        with suppress(OSError):
-            snapshots = (folder for home in repository_folders(repository) for folder in home.glob("snapshots/*"))
-            wholes.update(f"{repository}/{path}" for folder in snapshots for path in gguf_paths(folder))
-    cuts = ((whole, cut) for whole in wholes for cut in range(len("..."), len(whole)))
-    return {model} | {whole[:cut] + end for whole, cut in cuts if end.lower().startswith(whole[cut:].lower())}
-
-
-def _covers(name: str, model: str) -> bool:
-    """Whether `name` names `model` itself, or the repository that contains it."""
-    return without_gguf(name) == without_gguf(model) or (
-        bool(repository_of(name)) and name.casefold() in (model.casefold(), repository_of(model).casefold())
-    )
-
-
-def _same_files(name: str, model: str) -> bool:
-    """Whether the files of `name` in the hub's cache are those of a model with another name. Reads the disk."""
-    if not repository_of(name) or repository_of(name).casefold() != repository_of(model).casefold():
-        return False
-    return any(Path(one).is_relative_to(other) for one in places(name) for other in places(model))
-
-
-def _holds(name: str, path: str) -> bool:
-    """Whether `path` leads to one of the files of `name` in the hub's cache. Reads the disk."""
-    if not (is_path(path) and repository_of(name)):
-        return False
-    held = map(str, repository_folders(name)) if name == repository_of(name) else places(name)
-    return any(Path(os.path.realpath(path)).is_relative_to(os.path.realpath(each)) for each in held)
 
 
 def _has_weights(folder: Path) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
@@ -19,11 +19,13 @@ from mesh.daemon.jobs.published import Elsewhere
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.network.view import MeshView
 from mesh.daemon.owner.registry import Registry
-from mesh.errors import JobNotFound, MeshError, ModelError
+from mesh.errors import MeshError, ModelError
 from mesh.models.gguf_names import is_gguf
+from mesh.names.entries import JobLocation
 from mesh.names.folders import read_modelfile
-from mesh.names.forms import LATEST, is_path, name_key
-from mesh.names.rules import MAX_NAME_CHARACTERS, is_among, is_model_name
+from mesh.names.forms import is_path, name_key
+from mesh.names.reference import MAX_NAME_CHARACTERS
+from mesh.names.rules import is_among
 from mesh.protocol.modelfile import Modelfile
 
 logger = logging.getLogger(__name__)
@@ -40,14 +42,6 @@ class _Fetched(NamedTuple):
     modelfile: Modelfile | None
 
 
-class _Served(NamedTuple):
-    """A live job: its id and aliases, its model, and its owner."""
-
-    called: tuple[str, ...]
-    model: str
-    owner: str
-
-
 class Modelfiles:
     """The Modelfiles of the mesh, by name. `offered_as` and `listed_as` are those of `ModelDirectory`.
 
@@ -62,7 +56,7 @@ class Modelfiles:
         elsewhere: Elsewhere,
         *,
         offered_as: Callable[[str], str | None],
-        listed_as: Callable[[str, User], Awaitable[str]],
+        listed_as: Callable[[str, User, Sequence[JobLocation]], Awaitable[str]],
         fetched: Path | None = None,
     ) -> None:
         self._registry = registry
@@ -127,9 +121,10 @@ class Modelfiles:
         """
         if len(typed) > MAX_NAME_CHARACTERS or not (self._fetched or self._weights.local.knows_modelfiles()):
             return None
-        name = await self._model(typed.removesuffix(LATEST), user)
+        jobs = [each for _, each in self._jobs() if job in ("", each.job)]
+        name = await self._listed_as(typed, user, jobs)
         if job and self._offered_as(name) is None and not self._holders(name):
-            name = await self._model(job, user)
+            name = await self._listed_as(job, user, jobs)
         if (own := self._offered_as(name)) is not None:
             return await self._read(own)
         return None if is_path(name) or is_gguf(name) else await self._of_another_site(name)
@@ -143,30 +138,16 @@ class Modelfiles:
             raise ModelError(f"{self._weights.site} withholds {own}")
         return await self._read(own)
 
-    async def _model(self, typed: str, user: User) -> str:
-        """Resolve a typed name. Only one that no job and no file has costs a scan of the disk."""
-        jobs = list(self._jobs())
-        if not typed:  # the only job
-            return jobs[0].model if len(jobs) == 1 else ""
-        if aliased := [job.model for job in jobs if is_among(typed, job.called)]:
-            return aliased[0]
-        if self._offered_as(typed) is not None or self._weights.local.modelfiles_elsewhere(typed):
-            return typed
-        if served := [job.model for job in jobs if is_model_name(typed, job.model)]:
-            return served[0]
-        try:
-            return await self._listed_as(typed, user)
-        except JobNotFound:  # it is ambiguous
-            return typed
-
-    def _jobs(self) -> Iterator[_Served]:
+    def _jobs(self) -> Iterator[tuple[str, JobLocation]]:
+        """Yield each live job after its owner. A name has the same Modelfile for all users."""
+        located = partial(JobLocation, path="", mine=False, usable=True)
         for job in (each.job for each in self._registry if not each.job.ended):
-            yield _Served((job.id, *job.names), job.model_name, self._weights.site)
+            yield self._weights.site, located(job.id, (*job.names, job.model_name), state=job.state, own=True)
         for job_id, (owner, entry) in self._elsewhere().items():
-            yield _Served((job_id, *entry.names), entry.model, owner)
+            yield owner, located(job_id, (*entry.names, entry.model), state=entry.state, own=False)
 
     def _owners(self, name: str) -> list[str]:
-        return [job.owner for job in self._jobs() if name_key(job.model) == name_key(name)]
+        return [owner for owner, job in self._jobs() if is_among(name, job.names[-1:])]
 
     def _holders(self, name: str) -> list[str]:
         """The sites that have a model of this name, and have not just received the model or its name."""

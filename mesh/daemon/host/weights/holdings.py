@@ -2,13 +2,14 @@
 
     {"models": [{"root", "name", "layers": [[start, end]...], "whole", "bytes", "total", "cached", "stat"}...],
      "cache": {"used", "limit"}, "hub": [[name, bytes]...], "files": [index...], "safetensors": [index...],
-     "converted": [index...], "hub_converted": [index...], "modelfiles": [[key, version]...]}
+     "converted": [index...], "hub_converted": [index...], "modelfiles": [[key, version]...], "ollama": [name...]}
 
 `root` is empty for files that have not been hashed yet. `total` is 0 if unknown. `hub` lists the models in the site's
 Hugging Face cache, if there are any. `files` has the indices of the models that are a file NAME.gguf, `safetensors`
 those of the models in that format, and `converted` those of them that need no PyTorch, as `hub_converted` has for
 `hub`. `stat` is the size and the time of a whole model's weight files; their `total` also counts the tokenizer.
 `modelfiles` has the `modelfile_key` of each model that has an ollama Modelfile, and a hash of that Modelfile.
+`ollama` has ollama's own names of the models that are listed as OWNER-MODEL.
 """
 
 from __future__ import annotations
@@ -139,6 +140,11 @@ def read_modelfiles(entry: Any) -> dict[bytes, bytes]:
         return dict(convert(_rows(entry, "modelfiles", 2 * MAX_HELD), list[tuple[_Hash, _Hash]]))
     except Malformed:
         return {}
+
+
+def read_ollama_names(entry: Any) -> list[str]:
+    """The names with an owner in a site's ollama store, from its gossip entry. Release 0.3 names none."""
+    return [name for name in _rows(entry, "ollama") if isinstance(name, str) and len(name) <= _MAX_NAME]
 
 
 def read_fingerprints(entry: Any, name: str) -> set[str]:

@@ -23,6 +23,7 @@ from mesh.daemon.host.weights.holdings import (
     read_fingerprints,
     read_hub,
     read_modelfiles,
+    read_ollama_names,
     size_of,
 )
 from mesh.daemon.host.weights.withheld import effective, fits, unmatched
@@ -32,7 +33,7 @@ from mesh.models.hub import HubName
 from mesh.names.drafts import source_of, weight_bytes
 from mesh.names.fingerprint import UNKNOWN, Fingerprint
 from mesh.names.folders import FoundModel
-from mesh.names.forms import name_key
+from mesh.names.forms import name_key, ollama_listed_name
 from mesh.weights.calls import StoredModel
 
 logger = logging.getLogger(__name__)
@@ -113,6 +114,15 @@ class LocalModels:
         """The `files` of the other sites."""
         entries = {**self.asleep(), **self._held()}
         return {name for site, entry in entries.items() if site != self.site for name in read_files(entry)}
+
+    def ollama_names(self, trusts: Callable[[str], bool]) -> dict[str, tuple[str, ...]]:
+        """What ollama calls the models of the other sites that this site `trusts`, by their listed names."""
+        names: dict[str, tuple[str, ...]] = {}
+        for site, entry in {**self.asleep(), **self._held()}.items():
+            for name in read_ollama_names(entry) if site != self.site and trusts(site) else ():
+                listed = ollama_listed_name(name)
+                names[listed] = (*names.get(listed, ()), name)
+        return names
 
     def knows_modelfiles(self) -> bool:
         """Whether any model of the mesh may have a Modelfile."""
@@ -248,6 +258,8 @@ class LocalModels:
         for key, names in (kinds | {"borrowed": self._borrowed}).items():
             more[key] = [index for index, row in enumerate(announced) if row["name"] in names]
         more["hub_converted"] = [index for index, (name, _) in enumerate(hub) if name in converted]
+        offered = filter(None, (self.found.get(row["name"]) for row in announced))
+        more["ollama"] = sorted({name for each in offered if each.manifest for name in each.spellings})
         # Other sites can also ask for a model that is not announced, once a job has opened it.
         named = {row["name"] for row in announced} | set(self.opened.values())
         versions = {name: each.modelfile_version for name, each in self.found.items() if name in named}

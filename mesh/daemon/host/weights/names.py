@@ -11,13 +11,13 @@ from mesh.daemon.host.weights.local_models import matches
 from mesh.daemon.host.weights.published import PublishedModels
 from mesh.errors import BY_ADDRESS, ModelError, ModelMissing, NotAllowed
 from mesh.models.gguf_names import without_gguf
-from mesh.models.hub import parse
 from mesh.models.resolve import lacking
 from mesh.names.entries import RemoteModel
 from mesh.names.fingerprint import Fingerprint
 from mesh.names.folders import FoundModel
+from mesh.names.reference import Form, ModelRef
 from mesh.names.rules import originals, remote_names, trusted_root
-from mesh.weights.locate import exists, locate, root_of, shown
+from mesh.weights.locate import exists, locate, shown
 
 #: How many of other sites' models an error lists when the requested model is not here.
 _NAMED: Final = 4
@@ -68,7 +68,7 @@ class ModelNames:
         """The file of the GGUF model that this site offers under a name. Raises ModelError as `locate`."""
         found = None if model in self._published else self._found().get(without_gguf(model))
         if found is not None and self._models is not None and Path(found.path).is_relative_to(self._models):
-            return locate(str(Path(found.path).absolute()), self._models)
+            return locate(ModelRef.resolved(str(Path(found.path).absolute())), self._models)
         return None if found is None else found.path
 
     def check(self, model: str, administrator: bool, fetches: bool = True) -> None:
@@ -79,11 +79,12 @@ class ModelNames:
         """
         if not fetches and self.is_at_hub(model) and not self._is_outlined(model):
             raise NotAllowed(f"{model} is not at {self._site}: fetching it needs the role 'submit'")
-        if administrator or self._models is not None or root_of(model) or (parse(model) and not exists(model)):
+        ref = ModelRef.resolved(model)
+        if administrator or self._models is not None or ref.root or (ref.hub and not exists(model)):
             return
         if model in self._published or self.found(model):
             return
-        if "/" not in model and any(self.trusts(site) for site, _ in self.elsewhere(model)) and not exists(model):
+        if ref.form is Form.SHORT and any(self.trusts(site) for site, _ in self.elsewhere(model)) and not exists(model):
             return
         raise NotAllowed(
             f"{self._site} has no folder of models for its users (`models` in its configuration): "
@@ -92,14 +93,16 @@ class ModelNames:
 
     def is_at_hub(self, model: str) -> bool:
         """Whether a model has to be downloaded from the hub."""
-        return self._models is None and bool(parse(model)) and not exists(model) and bool(lacking(model))
+        return (
+            self._models is None and bool(ModelRef.resolved(model).hub) and not exists(model) and bool(lacking(model))
+        )
 
     def located(self, model: str) -> str:
         """Resolve a model name to a local path or a hub id (see `locate`), falling back to the models published at this
         site.
         """
         try:
-            return self.found(model) or locate(model, self._models)
+            return self.found(model) or locate(ModelRef.resolved(model), self._models)
         except ModelMissing:
             if (path := self._published.path(model)) is None:
                 raise
@@ -145,13 +148,14 @@ class ModelNames:
         `missing` if there are none.
         """
         announced = [(site, row) for site, rows in self._announced() for row in rows if row["root"]]
-        wanted = root_of(model) or self._published.root(model)
+        ref = ModelRef.resolved(model)
+        wanted = ref.root or self._published.root(model)
         if wanted is not None:
             return wanted, next((row["name"] for _, row in announced if has_root(row, wanted)), "model")
         models = self.originals(model)
         root = trusted_root(model, models, lambda site, is_exact: self.trusts(site, is_exact=is_exact))
         if root is not None:
-            return root, model if parse(model) else without_gguf(Path(model).name)
+            return root, model if ref.hub else without_gguf(Path(model).name)
         sites = {each.root: each.site for each in models if each.root}
         if not sites:
             raise ModelError(self._without_root(model) or missing)
