@@ -280,6 +280,24 @@ def test_a_submitted_job_keeps_its_content_and_its_name_goes_to_the_next_submiss
     until(lambda: ask(fleet, "tuned", "laptop") == "o")
 
 
+@pytest.mark.parametrize(("owner", "is_held"), [("home", True), ("laptop", False)])
+def test_a_job_finishes_its_answers_before_the_replacement_of_its_file_takes_its_memory(fleet, root, owner, is_held):
+    path = write(root / "home" / f"for-{owner}.gguf", "w")
+    with mesh.connect(fleet.address("home")) as home, mesh.connect(fleet.address(owner)) as client:
+        home.models()  # or the scan would come within 30 s
+        until(lambda: ask(fleet, path.name, owner) == "w")
+        former = client.submit(path.name) if is_held else client.job(path.name)
+        write(root / "next.gguf", "x").rename(path)
+        with pytest.raises(mesh.RequestError, match="files were replaced"):
+            former.generate("x" * 6000, max_tokens=1)
+        home.plan(path)  # inspects the new file, so that its job asks for memory early in the answer
+        next(stream := former.stream("hi", max_tokens=1200, temperature=0))
+        assert home.submit(path).wait(WAIT_S).generate("hi", max_tokens=1, temperature=0).text == "x"
+        assert stream.result().text == "w" * 1200
+        until(lambda: former.refresh().state == ("failed" if is_held else "cancelled"))
+    until(lambda: ask(fleet, path.name, "laptop") == "x")
+
+
 @pytest.mark.long
 def test_a_job_that_cannot_load_its_replaced_file_again_says_so(fleet, root):
     path = write(root / "exports" / "gone.gguf", "u")

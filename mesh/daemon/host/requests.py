@@ -63,6 +63,7 @@ FIELDS: Mapping[str, FieldBounds] = MappingProxyType(
         "guests": FieldBounds(1, 128, free=True, max_items=256),
         "keep": FieldBounds(1, 64, max_items=1024),
         "request": FieldBounds(1, 128),
+        "content": FieldBounds(1, 64),
         "owner": _NAME,
         "site": _NAME,
         "other": _NAME,

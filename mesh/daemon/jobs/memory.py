@@ -5,6 +5,7 @@ are needed (`topology.explain.eviction`).
 
 1. Free memory goes first. Then go the spare parts of KV caches, with automatic mirrors, and then parked workers, the
    longest parked first. They yield to every job, training and task, so sites publish their memory as free.
+   A job whose files were replaced finishes its requests first.
 2. Task processes yield to every job and training: the longest unused first, then the lowest priority, then the latest
    started. To a task yield only unused processes, and its own user's tasks of a lower priority.
 3. A job evicts only jobs and trainings of a lower priority. A site sets the priorities of its own jobs, so against

@@ -292,6 +292,11 @@ class RemotePeer(Connection):
         ticket: peer_pb2.WeightsTicket = await self._ask(self._peer.Weights, request, "weights", timeout_s)
         return ticket
 
+    async def has_replaced(self, content: str) -> bool:
+        """See `SiteWeights.has_replaced`."""
+        request = peer_pb2.CheckFilesRequest(content=content)
+        return bool((await self._ask(self._peer.CheckFiles, request, "check files", CALL_DEADLINE_S)).replaced)
+
     async def modelfile(self, name: str) -> bytes:
         """Fetch the Modelfile of a model in the peer's ollama store, for `Modelfile.read`."""
         request = peer_pb2.ModelfileRequest(name=name)

@@ -56,9 +56,21 @@ class Coordinator(Workload):
     ) -> None:
         """Set up the coordinator; `run` starts it. Arguments: see `JobContext`, `PlanningAids` and `MainRing`."""
         super().__init__(job, on_change)
+        self._sources = sources
         self.cache_keys = CacheKeys(job, view, spawn)
         self._context = JobContext(
-            job, view, helpers, inspector, self.cache_keys, served, spawn, quota_left, self._changed, self._reconcile
+            job,
+            view,
+            helpers,
+            inspector,
+            self.cache_keys,
+            served,
+            spawn,
+            quota_left,
+            self._changed,
+            self._reconcile,
+            self._can_reload,
+            self._drain,
         )
         aids = PlanningAids(inspector, quota_left, drafters, freeing=freeing, cached_plan=cached_plan)
         self.main = main = MainRing(self._context, admit, aids, fetch=fetch, download=download, sources=sources)
@@ -90,6 +102,25 @@ class Coordinator(Workload):
     def _reconcile(self) -> None:
         if self._reconciler is not None:
             self._reconciler.reconcile()
+
+    async def _can_reload(self) -> bool:
+        job = self.job
+        if self._sources is not None and job.plan is not None:
+            contents = (job.content, *(each.content for each in job.plan.model.adapters))
+            job.has_replaced_files = any([await self._sources.is_replaced(each, job.sites) for each in contents])
+        return not job.has_replaced_files
+
+    def _drain(self) -> bool:
+        """Hold new requests back for a moment, and return whether the job may try to reload: it has no requests.
+
+        A job that nobody holds ends instead, so that the waiting requests load the present files of its name.
+        """
+        self.requests.hold_back()
+        if self.requests.is_busy:
+            return False
+        if not self.job.held:
+            self.cancel()
+        return self.job.held
 
     async def evict(self, reason: str) -> None:
         """Free the job's memory. A desired job that has served then waits for capacity, and any other ends."""

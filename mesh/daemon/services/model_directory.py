@@ -51,6 +51,8 @@ REMOVE_S: Final = 300.0
 HASH_S, GOSSIP_S = 90.0, 0.5
 #: A large model gets the time that a slow disk takes on top, up to a limit.
 HASH_BYTES_PER_S, MAX_HASH_S = 100e6, 150.0
+#: How long a ring that is to load its files again waits to learn whether they were replaced.
+CHECK_S: Final = 5.0
 #: The most entries of the site's folder of models that are matched against a name.
 MAX_ENTRIES: Final = 1000
 
@@ -230,6 +232,23 @@ class ModelDirectory:
         own = self._weights.local.rows
         is_cached = any(row["name"] == rows[0][1]["name"] and row["bytes"] == row["total_bytes"] for row in own)
         return set() if is_cached or await on_disk(model, partial(self._can_open, model)) else holders
+
+    async def is_replaced(self, content: str, sites: Iterable[str]) -> bool:
+        """Whether a job's files were replaced: here if they came from here, or else at one of its workers' `sites`."""
+        answers = []
+
+        async def ask(site: str) -> None:
+            try:
+                holder = self._weights if site == self._weights.site else self._view.remote(site)
+                answers.append(await holder.has_replaced(content))
+            except MeshError as error:  # it is lost, or of release 0.3
+                logger.info("%s does not say whether a job's files were replaced: %s", site, error)
+
+        with trio.move_on_after(CHECK_S):
+            async with trio.open_nursery() as nursery:
+                for site in [self._weights.site] if self._weights.is_source(content) else sites:
+                    nursery.start_soon(ask, site)
+        return any(answers)
 
     def _has_root(self, model: str) -> bool:
         return any(each.root for each in self._weights.names.originals(model))

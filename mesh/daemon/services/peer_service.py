@@ -142,6 +142,11 @@ class PeerServicer:
             raise RequestError("this peer sends no weights")
         return await self._weights.ticket(request)
 
+    async def CheckFiles(self, request: peer_pb2.CheckFilesRequest, context: CallContext) -> peer_pb2.CheckFilesReply:
+        """Tell a job's owner whether the files that workers have loaded here were replaced since."""
+        replaced = self._weights is not None and await self._weights.has_replaced(request.content)
+        return peer_pb2.CheckFilesReply(replaced=replaced)
+
     async def Modelfile(self, request: peer_pb2.ModelfileRequest, context: CallContext) -> identity_pb2.Packet:
         """Return the Modelfile of a model in this site's ollama store. The packet is empty if it has none."""
         found = None if self._modelfiles is None else await self._modelfiles.for_site(request.name)

@@ -83,6 +83,7 @@ SERVES: Mapping[str, frozenset[CallerKind]] = MappingProxyType(
             "Peer/Events": _MEMBERS,
             "Peer/Gossip": _MEMBERS,
             "Peer/Weights": _MEMBERS,
+            "Peer/CheckFiles": _MEMBERS,
             "Peer/Modelfile": _MEMBERS,
             "Peer/HubFiles": _MEMBERS,
             "Peer/Keys": _MEMBERS,

@@ -115,6 +115,11 @@ class PeerStub:
                 request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.WeightsRequest.SerializeToString,
                 response_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.WeightsTicket.FromString,
                 _registered_method=True)
+        self.CheckFiles = channel.unary_unary(
+                '/mesh.wire.v1.Peer/CheckFiles',
+                request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.CheckFilesRequest.SerializeToString,
+                response_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.CheckFilesReply.FromString,
+                _registered_method=True)
         self.Modelfile = channel.unary_unary(
                 '/mesh.wire.v1.Peer/Modelfile',
                 request_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.ModelfileRequest.SerializeToString,
@@ -293,6 +298,13 @@ class PeerServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CheckFiles(self, request, context):
+        """before an owner has its workers load them again
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Modelfile(self, request, context):
         """that of a model in this site's ollama store, as JSON
         """
@@ -459,6 +471,11 @@ def add_PeerServicer_to_server(servicer, server):
                     servicer.Weights,
                     request_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.WeightsRequest.FromString,
                     response_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.WeightsTicket.SerializeToString,
+            ),
+            'CheckFiles': grpc.unary_unary_rpc_method_handler(
+                    servicer.CheckFiles,
+                    request_deserializer=mesh_dot_wire_dot_v1_dot_peer__pb2.CheckFilesRequest.FromString,
+                    response_serializer=mesh_dot_wire_dot_v1_dot_peer__pb2.CheckFilesReply.SerializeToString,
             ),
             'Modelfile': grpc.unary_unary_rpc_method_handler(
                     servicer.Modelfile,
@@ -953,6 +970,33 @@ class Peer:
             '/mesh.wire.v1.Peer/Weights',
             mesh_dot_wire_dot_v1_dot_peer__pb2.WeightsRequest.SerializeToString,
             mesh_dot_wire_dot_v1_dot_peer__pb2.WeightsTicket.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CheckFiles(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mesh.wire.v1.Peer/CheckFiles',
+            mesh_dot_wire_dot_v1_dot_peer__pb2.CheckFilesRequest.SerializeToString,
+            mesh_dot_wire_dot_v1_dot_peer__pb2.CheckFilesReply.FromString,
             options,
             channel_credentials,
             insecure,

@@ -66,6 +66,8 @@ class PeerStub:
     """gossip's reliable path: a second way to probe, and large exchanges"""
     Weights: _grpc.UnaryUnaryMultiCallable[_peer_pb2.WeightsRequest, _peer_pb2.WeightsTicket]
     """the way to a model's blocks here, for a member that lacks them"""
+    CheckFiles: _grpc.UnaryUnaryMultiCallable[_peer_pb2.CheckFilesRequest, _peer_pb2.CheckFilesReply]
+    """before an owner has its workers load them again"""
     Modelfile: _grpc.UnaryUnaryMultiCallable[_peer_pb2.ModelfileRequest, _identity_pb2.Packet]
     """that of a model in this site's ollama store, as JSON"""
     HubFiles: _grpc.UnaryStreamMultiCallable[_peer_pb2.HubFilesRequest, _peer_pb2.HubFilesEvent]
@@ -128,6 +130,8 @@ class PeerAsyncStub(PeerStub):
     """gossip's reliable path: a second way to probe, and large exchanges"""
     Weights: _aio.UnaryUnaryMultiCallable[_peer_pb2.WeightsRequest, _peer_pb2.WeightsTicket]  # type: ignore[assignment]
     """the way to a model's blocks here, for a member that lacks them"""
+    CheckFiles: _aio.UnaryUnaryMultiCallable[_peer_pb2.CheckFilesRequest, _peer_pb2.CheckFilesReply]  # type: ignore[assignment]
+    """before an owner has its workers load them again"""
     Modelfile: _aio.UnaryUnaryMultiCallable[_peer_pb2.ModelfileRequest, _identity_pb2.Packet]  # type: ignore[assignment]
     """that of a model in this site's ollama store, as JSON"""
     HubFiles: _aio.UnaryStreamMultiCallable[_peer_pb2.HubFilesRequest, _peer_pb2.HubFilesEvent]  # type: ignore[assignment]
@@ -283,6 +287,14 @@ class PeerServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_peer_pb2.WeightsTicket, _abc.Awaitable[_peer_pb2.WeightsTicket]]:
         """the way to a model's blocks here, for a member that lacks them"""
+
+    @_abc_1.abstractmethod
+    def CheckFiles(
+        self,
+        request: _peer_pb2.CheckFilesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_peer_pb2.CheckFilesReply, _abc.Awaitable[_peer_pb2.CheckFilesReply]]:
+        """before an owner has its workers load them again"""
 
     @_abc_1.abstractmethod
     def Modelfile(

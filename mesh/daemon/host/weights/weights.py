@@ -22,6 +22,7 @@ import trio
 
 from mesh.daemon.host.places import Listener, anywhere
 from mesh.daemon.host.weights.contents import (
+    MAX_CONTENTS,
     InspectedModels,
     ModelContent,
     WeightsOffer,
@@ -159,6 +160,8 @@ class SiteWeights:
         self._outlines = outlines
         self._beside = beside
         self._contents = InspectedModels()
+        #: The site's own files that workers have last loaded, by `Assignment.content`.
+        self._loaded: dict[str, ModelContent] = {}
         self._stepping: Callable[[], bool] = lambda: False
         self._store = self.store = store
         self._inspector = inspector
@@ -513,6 +516,7 @@ class SiteWeights:
         for path in paths:
             if await self._files_match(path, a.content):
                 yield ModelLocation(path, cached=False, content=a.content)
+                self._note_loaded(a, path, a.content)
                 name = without_gguf(Path(a.model).name) if known is None else known.name
                 self.local.note_opened(path, name, for_shard=True)
                 if known is not None and a.cache.disk_tier and await on_disk(path, partial(_hashes_ahead, path, a)):
@@ -554,8 +558,27 @@ class SiteWeights:
                     raise ModelMissing(str(error)) from None
                 raise
             yield ModelLocation(found.path, cached=not found.content, content=found.content)
+        self._note_loaded(a, found.path, found.content)
         if found.content:
             self.local.note_opened(found.path, wanted.name, for_shard=True)
+
+    def _note_loaded(self, a: Assignment, path: str, content_id: str) -> None:
+        """Record where a shard's files were. Those in the cache have no `content_id`, and nobody replaces them."""
+        self._loaded.pop(a.content, None)
+        if content_id:
+            self._loaded[a.content] = ModelContent(content_id, path, a.model)
+        if len(self._loaded) > MAX_CONTENTS:
+            del self._loaded[next(iter(self._loaded))]
+
+    def is_source(self, content: str) -> bool:
+        """Whether a job's model came from this site's files, or through this site from the hub."""
+        known = self._contents.get(content)
+        return known is not None and bool(known.path or known.outline)
+
+    async def has_replaced(self, content: str) -> bool:
+        """Whether other files are in place of those that this site has inspected or loaded as a job's model."""
+        known = self._contents.get(content) if self.is_source(content) else self._loaded.get(content)
+        return known is not None and await is_replaced(known)
 
     @asynccontextmanager
     async def whole(

@@ -2,14 +2,14 @@
 
 The KV caches take free memory on the ring's devices, then that of models without requests there, and then the model
 spreads to further devices, which are woken if the prompt does not fit without them. Each is a new epoch. What requests
-add stays spare memory, which other jobs may reclaim.
+add stays spare memory, which other jobs may reclaim. A job whose files were replaced does not grow.
 """
 
 from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -51,7 +51,10 @@ class ContextGrowth:
         planning: RingPlanner,
         serving: Callable[[], tuple[LiveEpoch, ModelInfo] | None],
         waking: Waking,
+        *,
+        can_reload: Callable[[], Awaitable[bool]],
     ) -> None:
+        self._can_reload = can_reload
         self._waking = waking
         self._job = job
         self._view = view
@@ -79,8 +82,9 @@ class ContextGrowth:
             async with self._lock:
                 if not await self._grow_to_any(contexts, user) and (serving := self._serving()) is not None:
                     plan_with = partial(self._planning.with_woken, serving[1], context=contexts[-1], replicas=1)
+                    may_grow = self._job.context_may_grow and not self._job.has_replaced_files
                     try:
-                        if self._job.context_may_grow and await self._waking.beside(plan_with, [user]):
+                        if may_grow and await self._waking.beside(plan_with, [user]):
                             await self._grow_to_any(contexts, user)
                     except MeshError as error:
                         logger.info("job %s wakes no site for context %d: %s", self._job.id, contexts[-1], error)
@@ -109,11 +113,15 @@ class ContextGrowth:
         """Wait until the ring serves and no site reclaims its memory, or until requests are not to wait for the job."""
         job = self._job
         while (not job.is_ready or self._planning.sizing.is_reclaimed) and not (job.ended or job.overdue):
+            if job.is_ready and job.has_replaced_files:
+                return  # it gives its memory up only after this request
             with trio.move_on_after(LOOK_S):
                 await job.changed()
 
     async def _grow(self, context: int, user: User, *, is_firm: bool) -> bool:
         """End the epoch for a plan with at least `context` tokens. Returns whether there is such a plan."""
+        if not await self._can_reload():
+            return False
         job = self._job
         claimant = Claimant(job.id, job.owner, context_purpose(user.quota, 0))
         evictable = self._planning.victims(claimant)

@@ -31,7 +31,7 @@ PlanWith = Callable[[frozenset[str]], Awaitable[Plan]]
 
 
 class Requests(Protocol):
-    """The methods of `mesh.daemon.owner.requests.router.RequestRouter` that `Waking` needs."""
+    """The methods of `mesh.daemon.owner.requests.router.RequestRouter` that a job needs."""
 
     @property
     def users(self) -> Collection[User]: ...
@@ -39,10 +39,11 @@ class Requests(Protocol):
 
 
 class ModelSources(Protocol):
-    """The methods of `mesh.daemon.services.model_directory.ModelDirectory` that `Waking` needs."""
+    """The methods of `mesh.daemon.services.model_directory.ModelDirectory` that a job needs."""
 
     async def only_asleep(self, model: str) -> Collection[str]: ...
     async def find_root(self, model: str) -> None: ...
+    async def is_replaced(self, content: str, sites: Collection[str]) -> bool: ...
 
 
 def fitting(plan_with: PlanWith) -> Fits:

@@ -369,6 +369,8 @@ class RequestManager:
                     prompt = await self._helpers.prepare(self._info.tokenizer, message, shorter)
                     continue
             advice = "but the mesh has no room for more: shorten the prompt, or stop a job of `mesh ps`"
+            if self._ring.has_replaced_files:
+                advice = "but this job's files were replaced: shorten the prompt, or submit the model again"
             longest = self._info.spec.context
             raise context_exceeded(f"{length} tokens", self.context, f"; the model allows {longest}, {advice}")
 

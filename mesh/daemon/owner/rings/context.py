@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from mesh.daemon.jobs.model import Inspector
@@ -36,3 +36,7 @@ class JobContext:
     on_change: Callable[[], None]
     #: Starts and ends rings and spares now, without waiting for the reconciler's next pass.
     reconcile: Callable[[], None]
+    #: Checks that the job's files were not replaced. Workers read them again to resize their caches or to move.
+    can_reload: Callable[[], Awaitable[bool]]
+    #: See `Coordinator._drain`.
+    drain: Callable[[], bool]

@@ -75,7 +75,9 @@ class MainRing(RingRunner):
         self.waking = Waking(
             job, view, self._losses, lambda: self.requests, release=self._release_rings, on_change=self._changed
         )
-        self.growth = ContextGrowth(job, view, self.planning, self.serving_epoch, self.waking)
+        self.growth = ContextGrowth(
+            job, view, self.planning, self.serving_epoch, self.waking, can_reload=context.can_reload
+        )
         self.requests: RequestRouter = RequestRouter(job, self.serving, self.replicas, self.growth.for_request)
         #: The job's first plan at this owner, from the time when the replicas that it lists may start.
         self.first_plan: Plan | None = None

@@ -39,6 +39,8 @@ logger = logging.getLogger(__name__)
 STAND_BY_S: Final = 30.0
 #: A planned end of an epoch waits at most this long for a token. Even a pass across continents takes less.
 TOKEN_S: Final = 1.0
+#: The pause after a migration that replaced files rule out.
+STAY_S: Final = 10.0
 
 
 class Maintenance:
@@ -77,18 +79,36 @@ class Maintenance:
                     await _release_unused(live)  # before a migration loads anything that this would end
                 async with trio.open_nursery() as mirroring:
                     mirroring.start_soon(_allow_mirrors, ring, spares)
-                    move = await self._moves.wait(info)
+                    move = await self._next_move(info)
                     mirroring.cancel_scope.cancel()
                 await spares.end_mirrors()
                 await self._migrate(live, standbys, *move, nursery)
             finally:
                 self.spares = None
 
+    async def _next_move(self, info: ModelInfo) -> tuple[Plan, Cause]:
+        """Wait for a reason to migrate. A ring with replaced files stays, unless it has to leave a site."""
+        while True:
+            plan, cause = await self._moves.wait(info)
+            if cause.how == DRAIN or await self._context.can_reload():
+                return plan, cause
+            await trio.sleep(STAY_S)
+
     async def resize_caches(self, live: LiveEpoch) -> None:
         """Wait until the ring's KV caches should have another size, and then end the epoch, even if it is still
         loading.
+
+        With replaced files the ring keeps its size, unless a site reclaims the memory. Then the job finishes its
+        requests first, because it goes on only if some site has a copy.
         """
-        plan = await self._planning.sizing.wait(lambda: live.plan)
+        sizing, context = self._planning.sizing, self._context
+        while True:
+            plan = await sizing.wait(lambda: live.plan)
+            if not live.ring.is_ready or await context.can_reload():
+                break
+            # A replica's requests go on at the main ring.
+            if sizing.is_reclaimed and (live.ring is not context.job or context.drain()):
+                break
         logger.info(
             "job %s resizes its KV caches to context %d and concurrency %d",
             live.ring.id,
