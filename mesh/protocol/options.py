@@ -48,6 +48,7 @@ class Options(SamplingOptions, total=False):
     timings: report with every token what its pass through the ring took, see `Chunk.timings` (default False).
     modelfile: applies to what the request leaves open (default: that of the submitted name, if ollama's store has one).
     think: whether a chat's model reasons first, or how much: "low", "medium", "high" (default: as its template likes).
+    num_ctx: grow a job that was given no context to so many tokens, if there is room (default: as the prompt needs).
     """
 
     max_tokens: int
@@ -59,6 +60,7 @@ class Options(SamplingOptions, total=False):
     timings: bool
     modelfile: Modelfile | None
     think: bool | str | None
+    num_ctx: int
 
 
 #: The keys of `Options` that HTTP bodies have too. Each API has its own words for `think`.
@@ -71,7 +73,7 @@ def generate_request(job: str, prompt: Prompt, options: Mapping[str, Any]) -> pb
     Raises RequestError for an empty or malformed prompt, or an unknown or bad option.
     """
     for key in options:
-        if key not in (*KEYS, "think", "modelfile"):
+        if key not in (*KEYS, "think", "modelfile", "num_ctx"):
             raise RequestError(f"unknown option {key!r}{nearest(key, (*KEYS, 'think'))}")
     if (modelfile := options.get("modelfile")) is not None:
         if not isinstance(modelfile, Modelfile):
@@ -90,6 +92,9 @@ def generate_request(job: str, prompt: Prompt, options: Mapping[str, Any]) -> pb
         raise RequestError(
             f"draft must be 'auto' or 'off', not {draft!r:.80}: the model that drafts is the job's", field="draft"
         )
+    num_ctx = options.get("num_ctx", 0)
+    if isinstance(num_ctx, bool) or not isinstance(num_ctx, int) or num_ctx < 0:
+        raise RequestError(f"num_ctx must be a whole number of tokens, not {num_ctx!r:.80}", field="num_ctx")
     max_tokens, sampling = _max_tokens(options.get("max_tokens", 128)), _sampling(options)
     request = pb.GenerateRequest(
         job=job,
@@ -99,6 +104,7 @@ def generate_request(job: str, prompt: Prompt, options: Mapping[str, Any]) -> pb
         user=user,
         priority=priority,
         timings=timings,
+        context=context_of(num_ctx),
         undrafted=draft == "off",
         text_options=_thinking(options.get("think")),
     )
@@ -110,7 +116,7 @@ def generate_request(job: str, prompt: Prompt, options: Mapping[str, Any]) -> pb
         error.field = "prompt"
         raise
     if modelfile is not None:
-        request.context = context_of(modelfile.parameters.get("num_ctx"))
+        request.context = request.context or context_of(modelfile.parameters.get("num_ctx"))
         if "repeat_last_n" in modelfile.parameters or any(name.endswith("_penalty") for name in modelfile.parameters):
             request.penalty_window = penalty_window(modelfile.parameters.get("repeat_last_n"))
     return request

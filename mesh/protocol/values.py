@@ -75,6 +75,8 @@ class JobStatus:
     fallbacks: tuple[dict[str, Any], ...] = ()
     #: The `condition`, if the job's owner told one.
     told_condition: str = field(default="", repr=False)
+    #: Whether requests grow its context, because it was given none. False in another peer's list of jobs.
+    context_may_grow: bool = False
 
     @property
     def condition(self) -> str:
@@ -105,7 +107,7 @@ class JobStatus:
         """The JSON document that `mesh ps --json` prints, with the plan under `plan`."""
         document = asdict(self)
         document["plan"] = document.pop("plan_document")
-        del document["told_condition"]
+        del document["told_condition"], document["context_may_grow"]
         document["condition"] = self.condition
         return document
 
@@ -132,6 +134,7 @@ class JobStatus:
             fallbacks=_list_from(message.fallbacks_json),
             waiting_for=message.waiting_for,
             told_condition=message.condition,
+            context_may_grow=message.context_may_grow,
             successors=tuple(message.successors),
             keep_alive_s=message.keep_alive_s,
             workload=message.workload,

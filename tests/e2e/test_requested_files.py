@@ -317,7 +317,17 @@ def test_a_longer_context_at_another_site_grows_the_job_and_starts_no_second(fle
         assert job.plan.context < 4096
         assert command("run", "grown", "hi", "--max-tokens", 1, "-c", "context=4096", site="laptop") == "a"
         assert job.refresh().plan.context >= 4096
+        for site in fleet.sites:
+            assert command("run", "a", "hi", "--max-tokens", 1, "-c", "context=3000", site=site) == "a"
+        assert client.submit("a", constraints={"context": job.plan.context}).wait(WAIT_S).id == job.id
+        assert not job.refresh().context_may_grow
         assert [each.id for each in client.jobs() if each.failure is None] == [job.id]
+
+
+def test_a_chat_with_a_context_shares_the_job_that_a_request_has_loaded(fleet, command):
+    assert ask(fleet, "a") == command("run", "a", "hi", "--max-tokens", 1, "-c", "context=3000") == "a"
+    with mesh.connect(fleet.address("home")) as client:
+        assert sum(job.failure is None for job in client.jobs()) == 1
 
 
 @pytest.mark.long

@@ -116,10 +116,13 @@ def run(
             note(f"{model} is job {named.id} of {named.last.owner}")
             _talk(named, question, system, options)
             return
-        if reuses and constraints.keys() == {"context"} and (grown := _grown(mesh, lookup, constraints)):
-            note(f"{model} is job {grown.id} of {grown.last.owner}")
-            _talk(grown, question, system, options)
-            return
+        if reuses and (growing := _growing(mesh, lookup, constraints)):
+            options["num_ctx"] = constraints.pop("context")
+            # An on-demand job of this peer is left to a submission, which holds it during the chat.
+            if not growing.last.keep_alive_s or growing.last.owner != mesh.status()["site"]:
+                note(f"{model} is job {growing.id} of {growing.last.owner}")
+                _talk(growing, question, system, options)
+                return
         if reuses and not constraints and (adapted := job_with_adapter(mesh, lookup)):
             job, choice = adapted
             note(f"{model} is an adapter of job {job.id} of {job.last.owner}")
@@ -282,29 +285,38 @@ def _serving(mesh: Mesh, model: str, lookup: Lookup) -> Job | None:
     here = mesh.status()["site"]
     # A submission joins a job that this peer is loading, and shows its progress. Another peer's it would duplicate.
     jobs = [job for job in lookup.serving if job.state in (JobState.READY, JobState.RECOVERING) or job.owner != here]
-    for job in (Job(mesh, each) for each in jobs):
+    for job in filter(_may_use, (Job(mesh, each) for each in jobs)):
         with suppress(MeshError):
-            job.tokenize("?")
             if not job.refresh().keep_alive_s or (not repository_of(job.model) and job.last.owner != here):
                 return job
     return None
 
 
-def _grown(mesh: Mesh, lookup: Lookup, constraints: dict[str, Any]) -> Job | None:
-    """Another peer's job of the name, if a request can grow it to the `context`. A submission would copy that job."""
-    from mesh.client.blocking import Job
-    from mesh.protocol.modelfile import Modelfile
+def _growing(mesh: Mesh, lookup: Lookup, constraints: dict[str, Any]) -> Job | None:
+    """A job of the name whose context follows this user's requests, if the constraints only ask for a longer context.
 
-    context, here = constraints["context"], mesh.status()["site"]
-    if lookup.tie or not isinstance(context, int) or any(each.owner == here for each in lookup.serving):
+    A submission would start a second copy of another peer's job, because peers forward no submissions.
+    """
+    from mesh.client.blocking import Job
+
+    context = constraints.get("context")
+    if lookup.tie or len(constraints) > 1 or not isinstance(context, int):
         return None
-    for job in (Job(mesh, each) for each in lookup.serving if each.state == JobState.READY):
+    for job in (Job(mesh, each) for each in lookup.serving):
         with suppress(MeshError):
-            if (plan := job.refresh().plan) is not None and plan.elastic and plan.elastic.context < context:
-                job.generate("?", max_tokens=1, modelfile=Modelfile(parameters={"num_ctx": context}))
-                if (plan := job.refresh().plan) is not None and plan.context >= context:
-                    return job
+            plan = job.last.plan if job.refresh().context_may_grow else None
+            if plan and plan.elastic and plan.elastic.context <= context <= plan.model.context and _may_use(job):
+                return job
     return None
+
+
+def _may_use(job: Job) -> bool:
+    """Whether the job's owner, who alone knows all its grants, takes this user's requests."""
+    try:
+        job.tokenize("?")
+    except MeshError:
+        return False
+    return True
 
 
 def _served(mesh: Mesh, model: str) -> Job | None:

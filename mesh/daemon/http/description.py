@@ -106,7 +106,7 @@ def _options() -> Iterator[tuple[str, dict[str, Any]]]:
     docstrings = "\n".join(kind.__doc__ or "" for kind in (Options, SamplingOptions))
     fields = {name: _DEFAULT.sub("", " ".join(text.split())) for name, text in _DOCUMENTED.findall(docstrings)}
     for name, kind in get_type_hints(Options).items():
-        if name != "prompt_logprobs":  # comes with `echo`
+        if name not in ("prompt_logprobs", "num_ctx"):  # they come with `echo`, and in Ollama's `options`
             yield name, {**TypeAdapter(kind).json_schema(), "description": fields.get(name, "")}
 
 

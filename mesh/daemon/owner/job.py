@@ -238,6 +238,7 @@ class OwnedJob(RingState):
             successors=self.successors.in_sync(self.counter),
             keep_alive_s=0.0 if self.held else self.keep_alive_s,
             workload=self.workload,
+            context_may_grow=self.context_may_grow,
             standing_by=sorted(worker for ring in self.rings for worker in ring.standbys.ready),
         )
 

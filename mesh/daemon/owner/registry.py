@@ -595,7 +595,7 @@ def _longer_context(job: OwnedJob, requested: Constraints, user: User) -> int:
     if job.plan is None or not job.context_may_grow or not job.rights.may_resize(user):
         return 0
     context = requested.context or 0
-    return context if job.plan.context < context <= job.plan.model.context else 0
+    return context if job.plan.context <= context <= job.plan.model.context else 0
 
 
 def _check_constraints(constraints: dict[str, Any]) -> None:

@@ -502,6 +502,7 @@ class JobStatus(_message.Message):
     PROMPT_PEERS_FIELD_NUMBER: _builtins.int
     FALLBACKS_JSON_FIELD_NUMBER: _builtins.int
     CONDITION_FIELD_NUMBER: _builtins.int
+    CONTEXT_MAY_GROW_FIELD_NUMBER: _builtins.int
     MODELFILE_JSON_FIELD_NUMBER: _builtins.int
     job: _builtins.str
     model: _builtins.str
@@ -540,6 +541,8 @@ class JobStatus(_message.Message):
     """a list of what it does without after repeated crashes; empty without any"""
     condition: _builtins.str
     """the state as people are told it: also waiting or moving. Empty: the state itself"""
+    context_may_grow: _builtins.bool
+    """it was given no context, so requests grow it. Only its owner tells"""
     modelfile_json: _builtins.str
     """in the answer to Submit: the Modelfile of the submitted name; empty without one"""
     @_builtins.property
@@ -611,11 +614,12 @@ class JobStatus(_message.Message):
         prompt_peers: Global___PromptPeers | None = ...,
         fallbacks_json: _builtins.str = ...,
         condition: _builtins.str = ...,
+        context_may_grow: _builtins.bool = ...,
         modelfile_json: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["prompt_peers", b"prompt_peers"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adapters", b"adapters", "condition", b"condition", "epoch", b"epoch", "error", b"error", "error_code", b"error_code", "fallbacks_json", b"fallbacks_json", "granted", b"granted", "job", b"job", "keep_alive_s", b"keep_alive_s", "loaded_bytes", b"loaded_bytes", "model", b"model", "modelfile_json", b"modelfile_json", "names", b"names", "owner", b"owner", "peers", b"peers", "plan_json", b"plan_json", "progress", b"progress", "prompt_peers", b"prompt_peers", "recoveries_json", b"recoveries_json", "recovering_from", b"recovering_from", "report_json", b"report_json", "shared", b"shared", "sites", b"sites", "standing_by", b"standing_by", "state", b"state", "submitter", b"submitter", "successors", b"successors", "total_bytes", b"total_bytes", "verifying", b"verifying", "waiting_for", b"waiting_for", "workload", b"workload"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adapters", b"adapters", "condition", b"condition", "context_may_grow", b"context_may_grow", "epoch", b"epoch", "error", b"error", "error_code", b"error_code", "fallbacks_json", b"fallbacks_json", "granted", b"granted", "job", b"job", "keep_alive_s", b"keep_alive_s", "loaded_bytes", b"loaded_bytes", "model", b"model", "modelfile_json", b"modelfile_json", "names", b"names", "owner", b"owner", "peers", b"peers", "plan_json", b"plan_json", "progress", b"progress", "prompt_peers", b"prompt_peers", "recoveries_json", b"recoveries_json", "recovering_from", b"recovering_from", "report_json", b"report_json", "shared", b"shared", "sites", b"sites", "standing_by", b"standing_by", "state", b"state", "submitter", b"submitter", "successors", b"successors", "total_bytes", b"total_bytes", "verifying", b"verifying", "waiting_for", b"waiting_for", "workload", b"workload"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
