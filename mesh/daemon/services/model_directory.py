@@ -120,7 +120,7 @@ class ModelDirectory:
         used = {row["name"] for row in local.rows} | {listed_name(job.model) for _, job in self._elsewhere().values()}
         paths = self._folders | {name: each.path for name, each in local.found.items()}
         for name in sorted(used & paths.keys())[:MAX_HELD]:
-            await self._weights.note_content(name, paths[name])
+            await self._weights.refresh_fingerprint(name, paths[name])
 
     async def held(self, user: User) -> dict[str, str]:
         """The models that some site holds and that the user may submit here: what to submit, by its job's name."""
@@ -362,11 +362,11 @@ class ModelDirectory:
             files = hub_cache.gguf_names(cache_folder(), removed.hub.repository) if removed.hub else []
             # Gossip has no paths, so only its content shows that another peer's job was given one of these files.
             paths = map(in_hub_cache, {removed.name, *(each for each in files if covers(removed, each))})
-            contents = [fingerprint(path) for path in paths if path is not None]
+            fingerprints = [fingerprint(path) for path in paths if path is not None]
             return [
                 job
                 for job, served, models in jobs
-                if any(map(served.matches, contents))
+                if any(map(served.matches, fingerprints))
                 or any(needs(ModelRef.resolved(each), removed, files, in_hub_cache) for each in models if each)
             ]
 
@@ -384,7 +384,7 @@ class ModelDirectory:
                 folders = await on_disk(str(self._models), partial(models_below, self._models))
                 self._folders = {folder.name: str(folder) for folder in folders}
             for name, path in list(local.fingerprints):
-                await self._weights.note_content(name, path)
+                await self._weights.refresh_fingerprint(name, path)
         except MeshError as error:
             logger.warning("this site's GGUF files are not listed: %s", error)
         if self._models is not None:  # such a site opens nothing outside that folder

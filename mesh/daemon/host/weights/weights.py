@@ -326,7 +326,7 @@ class SiteWeights:
             else:
                 name = without_gguf(model) if without_gguf(model) in self.local.found else info.spec.name
                 content = ModelContent(await read_content_id(info.path), info.path, name)
-                present = await self.note_content(name, await on_disk(model, partial(_source, path, info.path)))
+                present = await self.refresh_fingerprint(name, await on_disk(model, partial(_source, path, info.path)))
                 self.local.note_opened(info.path, name)
                 info = replace(info, fingerprint=present, is_withheld=self.local.withheld(name, info.path))
         tokenizer = await trio.to_thread.run_sync(keep, info.tokenizer, self._texts, info.spec.name)
@@ -340,7 +340,7 @@ class SiteWeights:
         self._offers.pop(content.id, None)  # a file overwritten with its time kept has its id, but another root
         return replace(info, content=content.id, tokenizer=tokenizer)
 
-    async def note_content(self, name: str, path: str) -> Fingerprint:
+    async def refresh_fingerprint(self, name: str, path: str) -> Fingerprint:
         """Announce and return the present fingerprint of one of the site's own models. Raises ModelError.
 
         If its files were replaced, the site stops announcing their former root.
@@ -646,7 +646,7 @@ class SiteWeights:
             if without_gguf(name) in self.local.found and (
                 path := await on_disk(name, partial(self.names.found, name))
             ):
-                await self.note_content(without_gguf(name), path)
+                await self.refresh_fingerprint(without_gguf(name), path)
                 return [(await self._inspector(path)).path]
         except MeshError as error:
             logger.info("%s is not used: %s", name, error)
