@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 
 from mesh.daemon.owner.coordinator import Coordinator
+from mesh.daemon.owner.crashes import REPEATS, Suspect
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.requests import quarantine
 from mesh.errors import (
@@ -102,6 +103,8 @@ class CheckedRun(ABC):
         #: By job, the user who submitted it and its first owner.
         self.submitters: dict[str, str] = {}
         self.origins: dict[str, str] = {}
+        #: What any job has done without, because its workers crashed.
+        self.suspects: set[Suspect] = set()
         self.sent_before = 0
         #: When a user last waited for something, or a fault last went on.
         self.needed_s = 0.0
@@ -279,8 +282,10 @@ def breaks_are_bounded(simulation: CheckedRun) -> Iterator[str]:
     """A poison request (one that makes a worker fail, and so forces a recovery) is not retried for ever."""
     owners = {(site, starts) for site, starts, _ in simulation.owned}
     restarts = sum(simulation.sites[site].starts > starts for site, starts in owners)  # no request is stored on disk
+    # Until a job has answered, its devices and options are blamed before the request, each of them once.
+    simulation.suspects |= {suspect for each in _served(simulation) for suspect, _ in each.job.crashes.fallbacks.taken}
     for times in simulation.floor.breaks.values():
-        if times > MAX_BREAKS + restarts * quarantine.MAX_BREAKS:
+        if times > MAX_BREAKS + restarts * quarantine.MAX_BREAKS + REPEATS * len(simulation.suspects):
             yield f"a request has broken its ring {times} times"
 
 
