@@ -31,7 +31,7 @@ PlanWith = Callable[[frozenset[str]], Awaitable[Plan]]
 
 
 class Requests(Protocol):
-    """The methods of `mesh.daemon.owner.requests.router.RequestRouter` that a job needs."""
+    """The methods of `mesh.daemon.owner.requests.router.RequestRouter` that `Waking` needs."""
 
     @property
     def users(self) -> Collection[User]: ...

@@ -38,5 +38,5 @@ class JobContext:
     reconcile: Callable[[], None]
     #: Checks that the job's files were not replaced. Workers read them again to resize their caches or to move.
     can_reload: Callable[[], Awaitable[bool]]
-    #: See `Coordinator._drain`.
+    #: Holds new requests back, and returns whether the job may reload now. It ends an idle job that nobody holds.
     drain: Callable[[], bool]
