@@ -200,7 +200,9 @@ class VirtualChannel:
         lost_s = self._every_s + self._answer_s
         give_up_s = CONNECT_S if self._outages is None else lost_s
         call.up = VirtualStream(network, (here, there), arrive, lambda: call.arrive("end", refused), give_up_s)
-        if self.process.alive:
+        if here in network.dark:  # a simulated user outlives its machine's power, and would wait for the deadline
+            network.clock.at(network.clock.now_s + CONNECT_S, call.arrive, "end", refused)
+        elif self.process.alive:
             call.up.send("begin", size_bytes=len(raw))
         if not self._looks:
             self._looks = True
