@@ -148,8 +148,10 @@ async def test_another_site_hashes_what_it_has_and_asks_for_the_content(tmp_path
         assert (asked["root"], asked["own"], asked["alone"]) == (ROOT, [str(folder)], False)
 
 
-async def test_a_successor_that_knows_the_root_and_no_source_asks_the_owner_for_its_offer(tmp_path):
+@pytest.mark.parametrize("announcing", [[], ["a-site-with-other-layers"]])
+async def test_a_successor_that_lacks_blocks_asks_the_owner_for_its_offer(tmp_path, announcing):
     async with site(tmp_path) as s:
+        s.weights.fetches.holders = lambda root, name, first: [*first, *announcing]
         s.store.filled = str(write_folder(tmp_path / "cache" / "m"))
         info = await s.weights._inspector(s.store.filled)
         await s.weights.adopt("m", replace(info, content="w"), OFFER)

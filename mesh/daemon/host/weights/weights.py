@@ -529,7 +529,9 @@ class SiteWeights:
             raise ModelMissing(f"{self.site} has to know by its content which model {a.model} is")
         else:
             wanted = WeightsOffer.read(await self.offer(a.model, a.content, progress))
-        alone = self._is_alone(wanted)
+        # Gossip lists only some of a site's models, so the holders that it names may all lack a block. A successor thus
+        # takes only what it has here, and otherwise asks for the owner's offer.
+        alone = self._is_alone(wanted) or not (offer or self.is_source(a.content))
 
         def refusal(why: str) -> str:
             if known is not None and known.path:
@@ -554,7 +556,7 @@ class SiteWeights:
             try:
                 found = await stack.enter_async_context(fetching)
             except ModelError as error:
-                if alone and not offer:  # gossip lists only some of a site's models, so the owner may know a source
+                if alone and not offer:
                     raise ModelMissing(str(error)) from None
                 raise
             yield ModelLocation(found.path, cached=not found.content, content=found.content)
