@@ -294,6 +294,7 @@ class ControlPlane:
             self.view,
             self.helpers,
             jobs=self.peer.claimed,
+            on_yield=self.service.leases.note_yield,
             withdrawn=self.peer.withdrawn,
             follow=lambda other, request: self.view.remote(other).follow(request),
             adopt=s.adopt,

@@ -50,3 +50,7 @@ FOUND = {
 @pytest.mark.parametrize("case", FOUND)
 def test_a_rare_order_of_events_shows_nothing_wrong(case):
     check(FOUND[case], sites=3)
+
+
+def test_an_owner_gets_its_workers_back_from_a_successor_that_yields_at_once():
+    assert not Simulation(of_seed(110286, 3, 10)).run().wrongs

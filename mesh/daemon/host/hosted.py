@@ -39,6 +39,8 @@ class HostedJob:
     #: Further readers of the workers' events, within the present epoch. They do not keep the workers alive.
     observers: set[trio.MemorySendChannel[peer_pb2.WorkerEvent]] = field(default_factory=set)
     orphaned_at: float | None = None
+    #: The epoch that the workers had when this site, as their owner, yielded the job.
+    yielded_epoch: tuple[int, str] | None = None
     #: The slots whose workers are parked, and when the job last seemed to need them: see `mesh.daemon.host.leases`.
     parked: set[str] = field(default_factory=set)
     needed_at: float = -math.inf

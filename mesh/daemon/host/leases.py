@@ -62,16 +62,22 @@ class Leases:
         elif now - max(job.orphaned_at, job.needed_at if self.may_park else -math.inf) > self.lease_s:
             await self._supervisor.end_job(job, frozenset())
 
+    def note_yield(self, job: str) -> None:
+        """Record that this site has yielded a job to another owner, who may thus have its workers at once."""
+        if (hosted := self._load.jobs.of(self._load.site, job)) is not None and hosted.epoch[1] == self._load.site:
+            hosted.yielded_epoch = hosted.epoch
+
     async def hand_over(self, request: OfJob) -> None:
         """Give a job's owner the workers that nobody listens to, before `request` begins an epoch here.
 
         Workers that have seen this epoch's counter already, under another owner or before a restart, end instead. A
-        former owner gets only parked workers back: gossip may not know yet that a successor is about to use them.
+        former owner gets only parked or yielded workers back: gossip may not know yet that a successor needs them.
         """
         counter, owner = request.epoch.counter, request.epoch.owner
         for job in self._load.jobs:
             found = self._load.jobs.find(request)
-            is_left = job.id == request.job and not job.listeners and (job.parked or found is None)
+            is_free = job.parked or found is None or job.yielded_epoch == job.epoch
+            is_left = job.id == request.job and not job.listeners and is_free
             if not (is_left and self._is_genuine(job) and (self.owner_of(job.id) or ("",))[0] == owner):
                 continue
             if any(job.shards[slot].epoch[0] >= counter for slot in job.parked):

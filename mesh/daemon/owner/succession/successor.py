@@ -79,7 +79,8 @@ class Successor:
 
     `jobs` returns other sites' jobs (`claims.owned`), and `withdrawn` those that have ended for good
     (`claims.withdrawn`). `refuses(site)` says whether the site's machine answers that no peer runs there.
-    `wall` returns seconds since 1970. For `revoked_signer` see `Appointments`.
+    `wall` returns seconds since 1970. For `revoked_signer` see `Appointments`. `on_yield(job)` is called when
+    another site's claim has won.
     """
 
     def __init__(
@@ -96,7 +97,9 @@ class Successor:
         refuses: Callable[[str], Awaitable[bool]],
         wall: Callable[[], float] = time.time,
         revoked_signer: Callable[[str, Sequence[bytes]], str] = lambda job, chain: "",
+        on_yield: Callable[[str], None] = lambda job: None,
     ) -> None:
+        self._on_yield = on_yield
         self._revoked_signer = revoked_signer
         self._wall = wall
         self._compared_at = wall()
@@ -206,6 +209,7 @@ class Successor:
                 elif own.ended or own_claim(own) < claim_of(owner, entry):
                     logger.warning("job %s: %s has taken it over", job, owner)
                     self._registry.give_up(job, owner)
+                    self._on_yield(job)
             elif self._site in entry.successors and (job, owner) not in self._scopes:
                 scope = self._scopes[job, owner] = trio.CancelScope()
                 nursery.start_soon(self._follow_job, _FollowedJob(job, owner), scope)
