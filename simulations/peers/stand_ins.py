@@ -117,7 +117,9 @@ class Planner:
         """
         match request:
             case MakePlan():
-                if dead := {site.name for site in request.snapshot.sites} & set(self._dead(request.origin)):
+                # A dead site that the constraints name is listed, without devices.
+                usable = {site.name for site in request.snapshot.sites if site.devices}
+                if dead := usable.intersection(self._dead(request.origin)):
                     self._misplaced(f"{request.origin} would plan on {sorted(dead)}, which it holds dead")
                 await trio.sleep(PLANNING_S)
                 return self._plan(_rounded(request))

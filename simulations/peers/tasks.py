@@ -165,6 +165,8 @@ class TaskUser(SimulatedUser):
                 await self._run_some(runner)
                 if len(self.errors) == errors:
                     self._served_s.append(began_s)
+                elif not runner._directory._known and client.address != self._network.address(self.site):
+                    break  # the only peer that the program knew has moved, so its user starts it again
                 await self._pause(2.0)
             runner._closing.set()
 
