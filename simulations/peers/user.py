@@ -281,10 +281,13 @@ class RemoteUser(SimulatedUser):
     """A user who sends overlapping requests to other users' jobs, through a peer other than the job's owner."""
 
     async def _use(self, client: Client) -> None:
+        address = client.address
         async with trio.open_nursery() as nursery:
             while not self._closing.is_set():
                 nursery.start_soon(self._visit, client)
                 await self._pause(0.7)
+                if not self.answers and address != self._network.address(self.site):
+                    break  # the only peer that the client knew has moved, so the user connects again
 
     async def _visit(self, client: Client) -> None:
         try:
