@@ -48,7 +48,8 @@ FOUND = {
 
 @pytest.mark.long
 @pytest.mark.parametrize("case", FOUND)
-def test_a_rare_order_of_events_shows_nothing_wrong(case):
+def test_a_rare_order_of_events_shows_nothing_wrong(case, monkeypatch):
+    monkeypatch.setattr("simulations.peers.scenario.CONFINED", 0)  # each order was found without such constraints
     check(FOUND[case], sites=3)
 
 
