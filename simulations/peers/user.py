@@ -208,7 +208,12 @@ class SimulatedUser:
         if self.constraints:
             with suppress(PlanError):
                 return await client.submit(MODEL_NAME, "auto", {"concurrency": 4, **self.constraints}, users=users)
-        return await client.submit(MODEL_NAME, "auto", {"concurrency": 4}, users=users)
+        try:
+            return await client.submit(MODEL_NAME, "auto", {"concurrency": 4}, users=users)
+        except PlanError as error:
+            if self.submits_again and not self._jobs and "held now" in str(error):
+                await self._clean_up(client)  # a submission that got no reply may hold the memory
+            raise
 
     async def _find(self, client: Client) -> aio.Job | None:
         """The user's current job if it has not ended. It may have another owner by now."""
