@@ -11,7 +11,7 @@ from mesh.version import PROTOCOL
 from mesh.worker.loading import load_stage
 from mesh.worker.ring.head_drafter import HeadDrafter
 from mesh.worker.ring.sampling import sample
-from mesh.worker.ring.scheduling.speculation import Speculation
+from mesh.worker.ring.scheduling.chains import ChainSpeculation
 from topology import Device, Link, Site, Snapshot
 from topology.cost.drafts import TreeCosts
 from topology.snapshot import Decoding
@@ -25,8 +25,8 @@ MESH = Snapshot(SITES, tuple(Link(a, b, 0.08) for a in "abc" for b in "abc" if a
 def ring_of(monkeypatch, parts):
     """A connected ring with a stage for each of the assignments `parts`."""
     always_draft(monkeypatch)
-    monkeypatch.setattr(Speculation, "head_costs", lambda self, streams: [100.0, 0.01])
-    monkeypatch.setattr(Speculation, "tree_costs", lambda self, seq: None)
+    monkeypatch.setattr(ChainSpeculation, "head_costs", lambda self, streams: [100.0, 0.01])
+    monkeypatch.setattr(ChainSpeculation, "tree_costs", lambda self, seq: None)
     monkeypatch.setattr(ring_fakes.Seat, "_load", lambda self, a, former, progress: load_stage(a, former, progress))
     cast = ring_fakes.Cast([1] * len(parts), sample=sample)
     for seat, part in zip(cast.seats, parts, strict=True):
@@ -54,10 +54,10 @@ def with_trees(monkeypatch, cast):
         assert not self._failures
         return found
 
-    monkeypatch.setattr(Speculation, "tree_costs", lambda self, seq: costs)
+    monkeypatch.setattr(ChainSpeculation, "tree_costs", lambda self, seq: costs)
     monkeypatch.setattr("mesh.worker.ring.scheduling.trees.MovingLine.add", lambda *_: None)
     monkeypatch.setattr(HeadDrafter, "draft", recording)
-    monkeypatch.setattr(Speculation, "head_costs", lambda self, streams: [1e6, 1e4])
+    monkeypatch.setattr(ChainSpeculation, "head_costs", lambda self, streams: [1e6, 1e4])
     tick = cast.seats[0].loop.tick  # branches leave before a result is back, as over far links
     monkeypatch.setattr(cast.seats[0].loop, "tick", lambda: tick() | tick() | tick())
     return followed

@@ -10,8 +10,8 @@ from ring_fakes import Cast, FakeBackend
 from mesh.errors import RequestError
 from mesh.protocol.worker import Shutdown
 from mesh.version import PROTOCOL
+from mesh.worker.ring.scheduling.chains import ChainSpeculation
 from mesh.worker.ring.scheduling.micro_batches import MicroBatches
-from mesh.worker.ring.scheduling.speculation import Speculation
 from topology.cost.drafts import DraftCosts
 from topology.model import state_slots
 
@@ -66,7 +66,7 @@ class RecurrentFake(FakeBackend):
 def always_draft(monkeypatch):
     """Make every pass of a ring seem so long that all drafts pay, with several windows in flight."""
     costs = DraftCosts(pass_s=1.0, step_s=0.001, row_s=0.0001)
-    monkeypatch.setattr(Speculation, "_costs", lambda self, seq, streams: costs if self._allowed else None)
+    monkeypatch.setattr(ChainSpeculation, "_costs", lambda self, seq, streams: costs if self._allowed else None)
     monkeypatch.setattr(MicroBatches, "_fits", 8)
 
 

@@ -194,7 +194,7 @@ def test_a_request_that_wants_no_drafts_gets_none():
 
 
 def test_a_draft_model_may_know_fewer_tokens():
-    model = FarRing(right=1.0).scheduler._speculation._model
+    model = FarRing(right=1.0).scheduler._speculation._chains._model
     (drafted,) = model.draft([DraftRequest(1, [5, VOCAB + 3, 7], [], SamplingParams(), 3, 10)]).values()
     assert len(drafted.tokens) == 1 and model.healthy
 

@@ -33,6 +33,7 @@ from mesh.protocol.worker import ResumeRequest, WorkerRequest
 from mesh.worker.backends.contract import LOST_PREFIX, MAX_SEQUENCES, BatchSlice
 from mesh.worker.ring.cache.snapshots import MIN_SPLIT_PROMPT, PROMPT_TAIL, SnapshotPlanner
 from mesh.worker.ring.frames import ResultFrame, SampledTokens, SamplingSetup, StepFrame
+from mesh.worker.ring.scheduling.chains import ChainSpeculation
 from mesh.worker.ring.scheduling.chunks import CHUNK, SCORED_CHUNK, PrefillChunker
 from mesh.worker.ring.scheduling.disk_tier import DiskTier
 from mesh.worker.ring.scheduling.kv_cache import KVCacheManager
@@ -103,7 +104,7 @@ class Scheduler:
         self._window, self._stages = 2 * stages + 2, stages
         self._chunks = PrefillChunker(longest=chunk, beside=stages, link_row_s=link_row_s)
         self._micro_batches = MicroBatches(stages)
-        self._speculation = Speculation(
+        chains = ChainSpeculation(
             drafts,
             self._micro_batches,
             self._chunks,
@@ -134,11 +135,8 @@ class Scheduler:
             prefix_ttl_rows=prefix_ttl_rows,
             resumed=resumed,
         )
-        self._trees: TreeSpeculation | None = None
-        if stages > 1:
-            self._trees = TreeSpeculation(drafts, self._cache, self._drop, seq_id_base=seq_id_base, clock=clock)
-        #: Whether all stages can hold the branches of a draft tree, according to the last result.
-        self._takes_trees = False
+        trees = TreeSpeculation(drafts, self._cache, self._drop, seq_id_base=seq_id_base, clock=clock)
+        self._speculation = Speculation(chains, trees, vocabulary=vocabulary)
         self._prefill: deque[SequenceState] = deque()
         self._ready: deque[SequenceState] = deque()
         #: The sequence whose chunk was the last step, and the sequence that got the most recent chunk.
@@ -168,8 +166,7 @@ class Scheduler:
         self._arrivals += 1
         self._waiting.append(seq)
         seq.ready_s = self._clock()
-        if self._trees is not None and (stream := self._trees.close()) is not None:
-            self._ready.append(stream)
+        self._ready += self._speculation.make_room()
         self._admit()
 
     def stop(self, name: str) -> int | None:
@@ -202,9 +199,8 @@ class Scheduler:
 
     def fail(self, seq_id: int, reason: str = "") -> str | None:
         """Remove a failed sequence. Returns its request id, or None if it has already ended or will be recomputed."""
-        if self._trees is not None and (stream := self._trees.owner(seq_id)) is not None:
+        if (stream := self._speculation.fail(seq_id)) is not None:
             # Which of its steps in flight still give tokens is unknown, so it starts anew.
-            stream.drafts_trees = False
             self._preempt(stream)
             self._admit()
         seq = self._running.get(seq_id)
@@ -232,7 +228,7 @@ class Scheduler:
 
     def take(self, result: ResultFrame, waited_s: float = 0.0) -> None:
         """Apply a step's result, which queued here for `waited_s`. Sequences to drop are added to `ended`."""
-        now, chunked, self._takes_trees = self._clock(), 0, result.takes_trees
+        now, chunked = self._clock(), 0
         for sampled in result.sampled:
             seq = self._running.get(sampled.seq_id)
             if seq is None:
@@ -248,7 +244,7 @@ class Scheduler:
             if seq.is_cancelled and not seq.chunks:
                 self._finish(seq)
             elif sampled.tokens:
-                self._append_tokens(seq, sampled, result.slowest_s)
+                self._append_tokens(seq, sampled, result)
                 seq.ready_s -= waited_s
             elif sampled.finish_reason:  # a pooling request has its result
                 self._drop(seq.seq_id)
@@ -258,44 +254,20 @@ class Scheduler:
         if chunked:
             self._chunks.took(chunked, result.slowest_s)
 
-    def _append_tokens(self, seq: SequenceState, sampled: SampledTokens, slowest_s: float) -> None:
+    def _append_tokens(self, seq: SequenceState, sampled: SampledTokens, result: ResultFrame) -> None:
         if sampled.ordinal != seq.ordinal:
             return
         seq.tokens += sampled.tokens
         seq.ready_s = self._clock()
         seq.wants_prompt_logprobs, seq.forced = False, sampled.forced
         seq.num_computed_tokens = len(seq.tokens) - 1
-        if self._trees is not None and self._trees.stream is seq:
-            seq.drafter.verify(sampled.tokens)
-            goes_on = self._trees.advance(sampled.tokens, slowest_s)
-            if sampled.finish_reason:
-                self._finish(seq)
-                return
-            self._offer(seq, sampled)
-            if not goes_on:
-                self._ready.append(seq)
-            return
+        is_ready = self._speculation.take(seq, sampled, result)
         if sampled.finish_reason:
             self._finish(seq)
             return
-        if not seq.drafter.verify(sampled.tokens):
-            # Rows after the first rejected draft are recomputed. The stages keep them until then, and the last stage
-            # ignores those still in flight.
-            seq.position = seq.num_computed_tokens
-            self._micro_batches.forget(seq.seq_id)
-        self._offer(seq, sampled)
         self._streams.add(seq.seq_id)
-        if seq.position == seq.num_computed_tokens:
+        if is_ready:
             self._ready.append(seq)
-
-    def _offer(self, seq: SequenceState, sampled: SampledTokens) -> None:
-        """Take the drafts that came from the last stage's head."""
-        if max([*sampled.drafts, *(each.token for each in sampled.tree)], default=0) >= self._vocabulary:
-            return
-        if self._trees is not None:
-            self._trees.offer(seq, sampled.tree)
-        if self._trees is None or self._trees.stream is not seq:
-            seq.drafter.offer(sampled.drafts, sampled.confidences, max(0, seq.num_drafts_in_flight))
 
     def _finish(self, seq: SequenceState) -> None:
         """Remove a finished request, and keep its sequence in the prefix cache."""
@@ -314,7 +286,7 @@ class Scheduler:
         """
         if self._fed is not None:
             self._fed.ready_s, self._fed = self._clock(), None  # this stage has computed its chunk
-        if self._trees is not None and (work := self._tree_step(self._trees)) is not None:
+        if (work := self._solo_step()) is not None:
             return work
         limit = self._stages if self._streams else self._window
         seq = self._next_prompt()
@@ -341,15 +313,13 @@ class Scheduler:
             each if seq.pooled or seq.request.undrafted else each._replace(history=list(seq.tokens))
             for each, seq in zip(step.sampling, seqs, strict=True)
         ]
-        return step._replace(sampling=sampling, draft_costs=self._speculation.head_costs(len(self._streams)))
+        return self._speculation.with_costs(step._replace(sampling=sampling), len(self._streams))
 
     def draft(self) -> bool:
         """Run the draft model once for each sequence where that pays off. Returns False if there was nothing to do.
 
         The draft model prefills a prompt as soon as the whole prompt has entered the ring.
         """
-        if self._trees is not None and self._trees.stream is not None:
-            return self._trees.draft()
         entered = [
             seq
             for seq in self._running.values()
@@ -358,17 +328,14 @@ class Scheduler:
         # Prompts count as the streams that they are about to be, or the draft model would prefill for a full ring.
         return self._speculation.draft(entered, sum(not seq.pooled for seq in self._running.values()))
 
-    def _tree_step(self, trees: TreeSpeculation) -> PlannedStep | None:
-        """Build the next step of a draft tree. A ready stream begins one if it is alone and rows are cheap."""
-        if self._takes_trees and self._ready and len(self._running) + len(self._waiting) == 1:
-            (seq,) = self._ready
-            costs = self._speculation.tree_costs(seq) if seq.drafts_trees else None
-            if costs is not None and trees.open(seq, costs):
-                self._ready.clear()
-        if (found := trees.step()) is None:
+    def _solo_step(self) -> PlannedStep | None:
+        """Let speculation build the step of a stream that is alone, if it has a use for the whole ring."""
+        if self._ready and len(self._running) + len(self._waiting) == 1 and self._speculation.take_over(self._ready[0]):
+            self._ready.clear()
+        if (found := self._speculation.step()) is None:
             return None
         step, tokens = found
-        if step.waits:  # the tree's first step, which always gives a token, keeps the time of a pass measured
+        if step.waits:  # its first step, which always gives a token, keeps the time of a pass measured
             self._begin(step.parts, self._clock(), drafts_only=False)
         return PlannedStep(step, tokens)
 
@@ -390,17 +357,17 @@ class Scheduler:
             drafted = self._speculation.window(seq, len(self._streams))
             if drafted is None:
                 continue  # waiting for the draft model
-            if not self._cache.allocate(seq, len(seq.tokens) + drafted):
-                drafted = 0
+            if not self._cache.allocate(seq, len(seq.tokens) + len(drafted)):
+                drafted = []
                 if not self._allocate_or_preempt(seq, len(seq.tokens)):
                     continue  # newer requests are in flight, and can be preempted when they return
             self._ready.remove(seq)
             unsent = seq.tokens[seq.position :]  # the last token, after any that were accepted on branches of a tree
-            parts.append(self._part(seq, len(unsent) + drafted, wanted=1 + drafted))
+            parts.append(self._part(seq, len(unsent) + len(drafted), wanted=1 + len(drafted)))
             waits.append(now - seq.ready_s)
-            drafts.append(seq.drafter.draft_tokens[:drafted])
-            tokens += [*unsent, *drafts[-1]]
-            seq.position += len(unsent) + drafted
+            drafts.append(drafted)
+            tokens += [*unsent, *drafted]
+            seq.position += len(unsent) + len(drafted)
         if not parts:
             return None
         self._steps += len(parts)
@@ -414,15 +381,11 @@ class Scheduler:
         if not self._micro_batches.has_capacity(len(self._streams)):
             return None
         for seq in [self._running[seq_id] for seq_id in self._streams]:
-            if self._trees is not None and self._trees.stream is seq:
-                continue
-            drafted = self._speculation.another(seq, len(self._streams))
-            if drafted and self._cache.allocate(seq, seq.position + drafted):
-                drafts = seq.drafter.draft_tokens[seq.num_drafts_in_flight : seq.num_drafts_in_flight + drafted]
-                step = StepFrame(
-                    [self._part(seq, drafted, wanted=drafted)], drafts=[drafts], confirmed=seq.num_computed_tokens
-                )
-                seq.position += drafted
+            drafts = self._speculation.another(seq, len(self._streams))
+            if drafts and self._cache.allocate(seq, seq.position + len(drafts)):
+                part = self._part(seq, len(drafts), wanted=len(drafts))
+                step = StepFrame([part], drafts=[drafts], confirmed=seq.num_computed_tokens)
+                seq.position += len(drafts)
                 self._begin(step.parts, self._clock(), drafts_only=True)
                 return PlannedStep(step, drafts)
         return None
@@ -614,8 +577,6 @@ class Scheduler:
             self._ready.remove(seq)
         self._streams.discard(seq.seq_id)
         self._micro_batches.forget(seq.seq_id)
-        if self._trees is not None:
-            self._trees.forget(seq)
         if self._disk is not None:
             self._disk.forget(seq)
         self._speculation.forget(seq)

@@ -1,153 +1,92 @@
-"""Schedules speculative decoding for a ring: what draft tokens cost now, and when the draft model makes more.
+"""The scheduler's one interface to speculative decoding, whatever makes the drafts and whatever shape they have.
 
-All costs are measured: a pass of the ring and its slowest stage (`MicroBatches`), one more row on that stage
-(`PrefillChunker`), and one token of the draft model. Each stream's `Drafter` decides from these.
+| source | its drafts come | as |
+|---|---|---|
+| n-gram lookup | at once, when a step is built | a chain |
+| a draft model | from `Speculation.draft`, while the first stage idles | a chain or a tree |
+| a draft head | with each result, into `Speculation.take` | a chain or a tree |
+| a grammar | likewise | a chain |
+
+Chains travel in windows (`mesh.worker.ring.scheduling.chains`). A stream that is alone in a ring with cheap rows gets a
+tree instead (`mesh.worker.ring.scheduling.trees`).
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
-from mesh.worker.ring.scheduling.chunks import PrefillChunker
-from mesh.worker.ring.scheduling.micro_batches import MicroBatches
+from mesh.worker.ring.frames import ResultFrame, SampledTokens, StepFrame
+from mesh.worker.ring.scheduling.chains import ChainSpeculation
 from mesh.worker.ring.scheduling.sequence import SequenceState
-from mesh.worker.speculative.drafter import DueResult
-from mesh.worker.speculative.model import DraftModel, DraftRequest
-from topology.cost.drafts import DraftCosts, TreeCosts
+from mesh.worker.ring.scheduling.trees import TreeSpeculation
 
 
 class Speculation:
-    """Controls speculative decoding on the first stage of a ring with `stages` stages. `allowed` enables it.
+    """Proposes and verifies the drafts of all streams, on the first stage. Token ids are below `vocabulary`.
 
-    `link_row_s` is the time of one row's hidden state on a link.
+    `streams` is always the number of requests that share the ring.
     """
 
-    def __init__(
-        self,
-        model: DraftModel | None,
-        micro_batches: MicroBatches,
-        chunks: PrefillChunker,
-        *,
-        stages: int,
-        allowed: bool,
-        link_row_s: float,
-        clock: Callable[[], float],
-    ) -> None:
-        self._model = model if allowed else None
-        self._micro_batches = micro_batches
-        self._chunks = chunks
-        self._stages = stages
-        self._allowed = allowed
-        self._link_row_s = link_row_s
-        self._clock = clock
+    def __init__(self, chains: ChainSpeculation, trees: TreeSpeculation, *, vocabulary: int) -> None:
+        self._chains, self._trees, self._vocabulary = chains, trees, vocabulary
+        #: Whether all stages can hold the branches of a tree, according to the last result.
+        self._takes_trees = False
 
-    def window(self, seq: SequenceState, streams: int) -> int | None:
-        """Return how many draft tokens go into a stream's next step, or None if it should wait for the draft model."""
-        if self._allowed and not seq.request.undrafted and seq.forced and seq.max_drafts > 0:
-            seq.awaits_drafts = False
-            return seq.drafter.force(seq.forced[: seq.max_drafts])
-        costs = self._costs(seq, streams)
-        drafted = 0 if costs is None else seq.drafter.window(seq.max_drafts, costs)
-        seq.awaits_drafts = drafted is None
-        return drafted
+    def window(self, seq: SequenceState, streams: int) -> list[int] | None:
+        """Return the drafts that follow the last token in a stream's next step, or None if it should wait for them."""
+        count = self._chains.window(seq, streams)
+        return None if count is None else seq.drafter.draft_tokens[:count]
 
-    def another(self, seq: SequenceState, streams: int) -> int:
-        """Return how many draft tokens go into an extra step behind a stream's steps in flight; 0 for no such
-        step now.
-        """
-        costs = self._costs(seq, streams)
-        if costs is None or not (due := self._due(seq, costs)):
-            return 0
-        return seq.drafter.another(seq.num_drafts_in_flight, seq.max_drafts - seq.num_drafts_in_flight, costs, due)
+    def another(self, seq: SequenceState, streams: int) -> list[int]:
+        """Return the drafts of an extra step behind a stream's steps in flight; none for no such step now."""
+        count = 0 if self._trees.stream is seq else self._chains.another(seq, streams)
+        return seq.drafter.draft_tokens[seq.num_drafts_in_flight :][:count]
+
+    def take_over(self, seq: SequenceState) -> bool:
+        """Offer a ready stream that is alone in the ring. Returns whether its steps come from `step` from now on."""
+        costs = self._chains.tree_costs(seq) if self._takes_trees and seq.drafts_trees else None
+        return costs is not None and self._trees.open(seq, costs)
+
+    def step(self) -> tuple[StepFrame, list[int]] | None:
+        """Return the next step of the stream that was taken over, and its rows' token ids; None if none is due."""
+        return self._trees.step()
+
+    def make_room(self) -> list[SequenceState]:
+        """Give up the KV cache that a new request may need. Returns the streams that are ready for a step now."""
+        return [] if (seq := self._trees.close()) is None else [seq]
 
     def draft(self, seqs: Sequence[SequenceState], streams: int) -> bool:
-        """Run the draft model once for each sequence where that pays off. Returns False if it ran for none."""
-        if self._model is None or not self._model.healthy:
-            return False
-        requests = []
-        seqs = [seq for seq in seqs if not seq.request.undrafted]
-        if not self._micro_batches.has_capacity(streams):
-            # In a full ring all streams wait while the draft model prefills, and a request may end before that pays
-            # off.
-            seqs = [seq for seq in seqs if self._model.is_caught_up(seq.seq_id, len(seq.tokens))]
-        for seq in seqs:
-            costs = self._costs(seq, streams)
-            if costs is None or seq.chunks:  # until the first token the draft model only prefills
-                wanted = not self._model.is_caught_up(seq.seq_id, len(seq.tokens))
-            else:
-                costs = costs._replace(draft_s=self._model.draft_token_s)
-                due = self._due(seq, costs)
-                wanted = seq.awaits_drafts or seq.drafter.wants_draft(seq.num_drafts_in_flight, costs, due)
-            left = seq.max_drafts - len(seq.drafter.draft_tokens)
-            if costs is not None and not self._model.is_caught_up(seq.seq_id, len(seq.tokens)):
-                # Drafts save about half of the passes that remain, and all streams wait for the prefill.
-                prefill_s = self._model.prefill_s(seq.seq_id, len(seq.tokens))
-                wanted = wanted and streams * prefill_s < left * costs.pass_s / 2
-            if wanted and left > 0:
-                text = [*seq.tokens, *seq.drafter.draft_tokens]
-                likely = seq.drafter.likely(left - 1, self._model.step_s, self._model.row_s)
-                request = DraftRequest(seq.seq_id, text, likely, seq.params, seq.request.prompt_tokens, seq.max_len)
-                requests.append(request._replace(num_drafts=len(seq.drafter.draft_tokens)))
-        requests = self._model.fitting(requests)
-        draft_tokens = self._model.draft(requests) if requests else {}
-        for seq in seqs:
-            if seq.seq_id in draft_tokens:
-                seq.drafter.add(*draft_tokens[seq.seq_id])
-        return bool(requests)
+        """Spend idle time on more drafts for these sequences. Returns False if none is worth it."""
+        return self._chains.draft(seqs, streams) if self._trees.stream is None else self._trees.draft()
 
-    def tree_costs(self, seq: SequenceState) -> TreeCosts | None:
-        """Return the costs of a tree for a stream that is alone in the ring; None if it cannot have one."""
-        is_measured = self._model is None or self._model.step_s > 0
-        if not is_measured or self._costs(seq, 1) is None or not self._micro_batches.has_capacity(1):
-            return None
-        return TreeCosts(
-            pass_s=self._micro_batches.pass_s,
-            step_s=self._micro_batches.slowest_s,
-            stages=self._stages,
-            stage_row_s=self._chunks.position_s * max(1.0, self._micro_batches.early_rows),
-            link_row_s=self._link_row_s,
-            draft_s=0.0 if self._model is None else self._model.step_s,
-        )
+    def with_costs(self, step: StepFrame, streams: int) -> StepFrame:
+        """Add to a step the ring's costs, from which the last stage decides how far it drafts."""
+        return step._replace(draft_costs=self._chains.head_costs(streams))
 
-    def head_costs(self, streams: int) -> list[float]:
-        """Return `StepFrame.draft_costs`; empty until they are measured."""
-        pass_s, computing_s = self._micro_batches.pass_s, max(self._stages, streams) * self._chunks.position_s
-        return [pass_s, computing_s + (self._stages - 1) * self._link_row_s] if pass_s and computing_s else []
+    def take(self, seq: SequenceState, sampled: SampledTokens, result: ResultFrame) -> bool:
+        """Verify a stream's drafts against its part of a result, which is already appended, and take new drafts.
+
+        Returns whether the stream is ready for a step, because none in flight will give it a token.
+        """
+        self._takes_trees = result.takes_trees
+        if self._trees.stream is seq:
+            seq.drafter.verify(sampled.tokens)
+            is_ready = not self._trees.advance(sampled.tokens, result.slowest_s)
+        else:
+            is_ready = not sampled.finish_reason and self._chains.advance(seq, sampled.tokens)
+        if max([*sampled.drafts, *(each.token for each in sampled.tree)], default=0) < self._vocabulary:
+            self._trees.offer(seq, sampled.tree)
+            if self._trees.stream is not seq:
+                seq.drafter.offer(sampled.drafts, sampled.confidences, max(0, seq.num_drafts_in_flight))
+        return is_ready
+
+    def fail(self, seq_id: int) -> SequenceState | None:
+        """Return the stream for whose drafts a failed sequence was forked, if any. It gets no such forks again."""
+        if (seq := self._trees.owner(seq_id)) is not None:
+            seq.drafts_trees = False
+        return seq
 
     def forget(self, seq: SequenceState) -> None:
-        """Drop the draft state of a sequence that ended or was preempted."""
-        seq.awaits_drafts = False
-        if self._model is not None:
-            self._model.drop(seq.seq_id)
-
-    def _due(self, seq: SequenceState, costs: DraftCosts) -> list[DueResult]:
-        """Estimate when the results of a stream's steps in flight arrive. One that is overdue is expected at once."""
-        now, due, drafts = self._clock(), list[DueResult](), 0
-        for began, rows in self._micro_batches.in_flight(seq.seq_id):
-            rows_s, drafts = costs.rows_s(rows - 1), drafts + rows
-            behind_s = due[-1].in_s + costs.step_s + costs.row_share * rows_s if due else 0.0
-            due.append(DueResult(max(began + costs.pass_s + rows_s - now, behind_s), drafts))
-        return due
-
-    def _costs(self, seq: SequenceState, streams: int) -> DraftCosts | None:
-        """Return a stream's current drafting costs, or None if it may not draft or nothing is measured yet."""
-        pass_s, row_s = self._micro_batches.pass_s, self._chunks.position_s
-        if not (self._allowed and not seq.request.undrafted and pass_s > 0 and row_s > 0):
-            return None
-        has_capacity = self._micro_batches.has_capacity(streams)
-        draft_s = math.inf
-        # In a full ring a stream that waits for drafts misses the next batch, so it uses only those that are ready.
-        if has_capacity and self._model and self._model.is_caught_up(seq.seq_id, len(seq.tokens)):
-            draft_s = self._model.draft_token_s
-        # An extra row delays its own stream at every stage and, in a full ring, all other streams at the slowest stage.
-        computing_s, sending_s = max(self._stages, streams) * row_s, (self._stages - 1) * self._link_row_s
-        early_rows = self._micro_batches.early_rows if self._micro_batches.is_solo(streams) else 1.0
-        return DraftCosts(
-            pass_s=pass_s,
-            step_s=streams * self._micro_batches.slowest_s if has_capacity else math.inf,
-            row_s=computing_s + sending_s,
-            draft_s=draft_s,
-            row_share=min(1.0, streams * max(row_s, self._link_row_s) / (computing_s + sending_s)),
-            early_rows=(early_rows * computing_s + sending_s) / (computing_s + sending_s),
-        )
+        """Drop the drafts of a sequence that ended or was preempted."""
+        self._trees.forget(seq)
+        self._chains.forget(seq)
