@@ -234,6 +234,16 @@ async def test_a_plan_on_preliminary_speeds_is_made_again_when_the_devices_are_c
         assert 1 in world.peers["b"].prepared  # loaded beside the ring that still served
 
 
+async def test_a_calibration_moves_no_job_to_another_shape_than_was_asked_for(tmp_path, autojump_clock):
+    async with running(tmp_path, ("a", "b"), 2 * MEMORY, {"stages": 2}) as world:
+        world.preliminary.add("b")
+        job, whole = world.coordinator.job, world.snapshot
+        await job.wait_ready()
+        world.snapshot = world.recent = lambda: whole().without({"b"})  # as while gossip suspects it
+        await trio.sleep(5)
+        assert (len(job.plan.stages), job.counter) == (2, 1)
+
+
 async def test_a_plan_that_proves_right_stays_and_tells_the_measured_figures(tmp_path, autojump_clock):
     async with running(tmp_path, memory_bytes=2 * MEMORY) as world:
         world.preliminary.add("a")

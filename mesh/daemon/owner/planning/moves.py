@@ -95,9 +95,12 @@ class Moves:
             if cause.how == DRAIN:
                 self._goal = following, ring.counter + 1
                 return following, cause
+            # Only a loss or a drain justifies another shape than was asked for. Predictions may change with any plan.
+            if self._lacks(replace(following, predicted=plan.predicted)) > self._lacks(plan):
+                continue
             if cause.how == CALIBRATION and (following.index != own.index or _codes(following) != _codes(own)):
                 return following, cause
-            if cause.how == REBALANCING and self._pays(plan, following, requested):
+            if cause.how == REBALANCING and self._pays(plan, following):
                 self._changes.note_move(trio.current_time())
                 return following, cause
             if cause.how == CALIBRATION:
@@ -133,21 +136,21 @@ class Moves:
     def _drained(self, snapshot: Snapshot) -> list[str]:
         return [site.name for site in snapshot.sites if site.drained and site.name in self._ring.sites]
 
-    def _pays(self, plan: Plan, following: Plan, requested: Constraints) -> bool:
+    def _lacks(self, plan: Plan) -> tuple[int, int]:
+        """A sort key for how far a plan is from what was requested: unmet constraints, then missing standbys."""
+        working = self._ring.standbys.without_failed(plan)
+        return len(dropped(self._ring.wanted, working, rings=1)), -len(working.standbys)
+
+    def _pays(self, plan: Plan, following: Plan) -> bool:
         """Whether migrating from `plan` to `following` is worthwhile.
 
         It is if the new plan restores lost standbys or unmet constraints, or else is clearly better. Always False if it
         would evict another job, or give up a context that requests use.
         """
-
-        def lacks(each: Plan) -> tuple[int, int]:
-            working = self._ring.standbys.without_failed(each)
-            return len(dropped(requested, working, rings=1)), -len(working.standbys)
-
         is_too_short = following.context < plan.context and self._planning.sizing.keeps_context
-        if following.displaces or is_too_short or lacks(following) > lacks(plan):
+        if following.displaces or is_too_short or self._lacks(following) > self._lacks(plan):
             return False
-        return lacks(following) < lacks(plan) or following.predicted.gain > STAY
+        return self._lacks(following) < self._lacks(plan) or following.predicted.gain > STAY
 
 
 def _codes(plan: Plan) -> list[str]:
