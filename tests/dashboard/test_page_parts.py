@@ -27,7 +27,7 @@ def told(text):
 
 def test_a_page_is_told_everything_once_and_then_what_changes():
     clock, jobs, seen = Clock(), ["a"], {}
-    feed = Feed({"jobs": lambda: jobs, "sites": lambda: ["x"]}, clock)
+    feed = Feed({"jobs": lambda: jobs, "sites": lambda: ["x"]}, clock, clock)
     assert told(feed.news(seen)) == {"jobs": ["a"], "sites": ["x"]}
     clock.now_s += PERIOD_S
     assert feed.news(seen) == ""
@@ -45,13 +45,27 @@ def test_what_takes_long_to_tell_is_told_less_often_however_many_pages_are_open(
         made.append(clock.now_s)
         return len(made)
 
-    feed, began_s = Feed({"links": slow}, clock), clock.now_s
+    feed, began_s = Feed({"links": slow}, clock, clock), clock.now_s
     pages = [{} for _ in range(10)]
     while clock.now_s < began_s + 1000:
         for seen in pages:
             feed.news(seen)
         clock.now_s += PERIOD_S
     assert 0.8 * SHARE < 0.1 * len(made) / 1000 <= 1.2 * SHARE
+
+
+def test_neither_a_busy_machine_nor_one_slow_build_freezes_a_topic():
+    clock, cpu, seen, costs_s = Clock(), Clock(), {}, [0.0, 0.0, 0.2, 0.0]
+
+    def preempted():
+        clock.now_s += 0.5
+        cpu.now_s += costs_s.pop()
+        return len(costs_s)
+
+    feed = Feed({"jobs": preempted}, clock, cpu)
+    for left in (3, 2, 1, 0):
+        assert told(feed.news(seen)) == {"jobs": left}
+        clock.now_s += PERIOD_S
 
 
 def test_a_recovery_is_told_with_its_reason_and_its_length():

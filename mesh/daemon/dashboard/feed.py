@@ -30,6 +30,7 @@ class _Version(NamedTuple):
     number: int
     text: str
     until: float
+    took_s: float = 0.0
 
 
 class Feed:
@@ -37,9 +38,15 @@ class Feed:
     document.
     """
 
-    def __init__(self, topics: Mapping[str, Callable[[], Any]], clock: Callable[[], float] = time.perf_counter) -> None:
+    def __init__(
+        self,
+        topics: Mapping[str, Callable[[], Any]],
+        clock: Callable[[], float] = time.perf_counter,
+        cpu_clock: Callable[[], float] = time.thread_time,
+    ) -> None:
         self._topics = topics
         self._clock = clock
+        self._cpu_clock = cpu_clock
         self._versions: dict[str, _Version] = {}
 
     def news(self, seen: dict[str, int]) -> str:
@@ -57,11 +64,13 @@ class Feed:
         former = self._versions.get(topic, _Version(0, "", -math.inf))
         if began < former.until:
             return former
+        cpu_s = self._cpu_clock()
         text = json.dumps(self._topics[topic](), separators=(",", ":"))
-        ended = self._clock()
-        # A little less than the period, so that a page that polls on time gets a fresh version.
-        until = began + max(0.9 * PERIOD_S, (ended - began) / SHARE)
-        self._versions[topic] = _Version(former.number + (text != former.text), text, until)
+        took_s = self._cpu_clock() - cpu_s
+        # A little less than the period, so that a page that polls on time gets a fresh version. One slow build, with
+        # an import or a garbage collection in it, is not to freeze the topic.
+        until = began + max(0.9 * PERIOD_S, min(took_s, former.took_s) / SHARE)
+        self._versions[topic] = _Version(former.number + (text != former.text), text, until, took_s)
         return self._versions[topic]
 
     async def stream(self, scope: Scope, receive: Receive, send: Send) -> None:
