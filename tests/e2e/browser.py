@@ -96,7 +96,8 @@ class Tab:
 
     def close(self):
         """Nothing went wrong in the browser, and nobody else was asked for anything. A picture of it stays."""
-        name = re.sub(r"\W+", "_", os.environ["PYTEST_CURRENT_TEST"].rpartition("::")[2].rpartition(" ")[0])
+        test = os.environ.get("PYTEST_CURRENT_TEST", "last (teardown)")  # a module's fixture may end outside any test
+        name = re.sub(r"\W+", "_", test.rpartition("::")[2].rpartition(" ")[0])
         self.view.screenshot(path=PICTURES / f"{name.strip('_')}.png", full_page=True)
         self.context.close()
         assert (self.complaints, self.foreign) == ([], [])

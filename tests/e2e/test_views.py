@@ -83,13 +83,15 @@ def test_one_answer_has_one_speed_and_the_ring_has_both_shards(fleet, tabs, run)
     def short(route):
         route.continue_(post_data=route.request.post_data_json | {"max_tokens": 12, "ignore_eos": True})
 
+    # A site that a busy machine stalls counts as lost, and the job gets its second shard back a minute later.
+    until(lambda: fleet.job.refresh().state == "ready" and len(fleet.job.plan.shards) == 2)
     tab = tabs["kim"]
     tab.view.route("**/v1/chat/completions", short)
     tab.view.get_by_label("Message").fill("Hello")
     tab.view.keyboard.press("Enter")
     footer = tab.view.locator(".turn.assistant small")
     expect(footer).to_contain_text("a second")
-    expect(tab.view.locator("#ring .shard-dot")).to_have_count(2)
+    expect(tab.view.locator("#ring .shard-dot"), fleet.log("hub")).to_have_count(2)
     assert sorted(tab.view.locator("#ring .shards").all_inner_texts()) == ["shard at hub/cpu0", "shard at kim/cpu0"]
     tab.view.screenshot(path=PICTURES / "shards.png")
     until(lambda: fleet.client.status()["jobs"][0]["measured_tokens_per_s"])

@@ -13,10 +13,12 @@ const [CHART, MIN_COLUMNS] = [48, 24];
 
 /** The stages in the order of the ring, with the times of `pass` in ms if there is one. It may have run on a replica. */
 function way(plan, pass) {
-  const name = (stage) => `${stage.shards[0].site}/${stage.shards[0].device}`;
+  const name = (shard) => `${shard.site}/${shard.device}`;
   const rings = plan ? [plan.stages, ...plan.replicas.map((each) => each.stages)] : [];
-  const devices = pass?.stages.map((each) => each.device) ?? rings[0]?.map(name) ?? [];
-  const planned = rings.find((ring) => ring.map(name).join() === devices.join());
+  const devices = pass?.stages.map((each) => each.device) ?? rings[0]?.map((stage) => name(stage.shards[0])) ?? [];
+  // A pass names rank 0 of each stage, and a later plan may have the same shards in another order.
+  const holds = (stage, i) => stage.shards.some((shard) => name(shard) === devices[i]);
+  const planned = rings.find((ring) => ring.length === devices.length && ring.every(holds));
   return devices.map((device, i) => {
     const [stage, times] = [planned?.[i], pass?.stages[i]];
     const link = pass?.links.find((each) => each.from === device);
