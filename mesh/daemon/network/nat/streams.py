@@ -119,9 +119,7 @@ class StreamRouter:
         return _Way(partial(self._rendezvous.connect, tunnel.site), (tunnel.tag,))
 
     def _paths(self, destination: Destination) -> list[Tunnel]:
-        direct, relays = self._tunnels.get(destination.site), self._tunnels.relays_to(destination.site)
-        found = relays if direct is None else [direct, *relays]
-        return sorted(found, key=lambda tunnel: tunnel.site != destination.via)
+        return sorted(self._tunnels.paths(destination.site), key=lambda tunnel: tunnel.site != destination.via)
 
     async def _open_over(self, way: _Way, destination: Destination) -> Socket:
         site, port, cookie, _ = destination

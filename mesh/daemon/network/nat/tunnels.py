@@ -156,12 +156,16 @@ class TunnelTable:
         found = [tunnels[-1] for tunnels in self._by_site.values() if site in tunnels[-1].neighbours]
         return sorted(found, key=lambda tunnel: tunnel.rtt_s + tunnel.neighbours[site])
 
+    def paths(self, site: str) -> list[Tunnel]:
+        """The tunnels that lead to `site`, best first: the direct tunnel, then the relays'. Suspect ones come last."""
+        direct, relays = self.get(site), self.relays_to(site)
+        return sorted([direct, *relays] if direct else relays, key=lambda tunnel: tunnel.is_suspect)
+
     def first_hop(self, site: str) -> Tunnel | None:
-        """The tunnel for messages to `site`, if any: the direct one, else the best relay's. Suspect ones come last."""
+        """The tunnel for messages to `site`, if any: the first of `paths`."""
         if (direct := self.get(site)) is not None and not direct.is_suspect:
-            return direct
-        relays = self.relays_to(site)
-        return min([direct, *relays] if direct else relays, key=lambda tunnel: tunnel.is_suspect, default=None)
+            return direct  # the usual case, without a search for relays for each datagram
+        return next(iter(self.paths(site)), None)
 
     def send(self, site: str, message: SwitchMessage) -> bool:
         """Send a message, which may be lost. False if there is no path to the site."""
