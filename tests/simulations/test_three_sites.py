@@ -55,3 +55,7 @@ def test_a_rare_order_of_events_shows_nothing_wrong(case, monkeypatch):
 
 def test_an_owner_gets_its_workers_back_from_a_successor_that_yields_at_once():
     assert not Simulation(of_seed(110286, 3, 10)).run().wrongs
+
+
+def test_a_user_notices_a_connection_that_a_power_cut_ends_while_it_opens():
+    assert not Simulation(of_seed(131203, 2, 10)).run().wrongs

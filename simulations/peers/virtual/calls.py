@@ -44,6 +44,8 @@ class VirtualCall:
         self._on_message: Callable[[Any], None] | None = None
         self._on_end: Callable[[Any], None] | None = None
         self.up: VirtualStream
+        #: How often the caller's machine had lost its power when the call began.
+        self.outages = network.outages[process.place]
         if timeout_s is not None:
             network.clock.at(network.clock.now_s + timeout_s, self._in_process, self._expire)
 
@@ -226,7 +228,9 @@ class VirtualChannel:
         is_reachable = there not in network.dark and network.reaches(here, there) and network.reaches(there, here)
         if is_reachable and not stands_still:
             self._silent_s = math.inf
-            if self._outages not in (None, self._power_cuts):
+            # A simulated user outlives its machine's power, but a connection that was still opening does not.
+            was_cut = any(call.outages != network.outages[here] for call in self.calls)
+            if was_cut or self._outages not in (None, self._power_cuts):
                 self._break("the connection was reset")
         else:
             self._silent_s = min(self._silent_s, now_s)
