@@ -26,10 +26,12 @@ from mesh.sampling import SamplingParams
 
 #: Top-p estimates its cutoff from one weight in so many, without the highest few of those, which are a matter of luck.
 _SAMPLE_STRIDE, _OUTLIERS = 31, 16
-#: Values in a group of `_Sieve`.
-_SIEVE = 64
-#: How far below its bound a search for candidates begins, so that rounding loses none.
-_MARGIN = 0.01
+#: Values in a group of `_group_maxima`.
+_GROUP = 64
+#: How far below its bound, in temperatures, a search for candidates begins: logits that close may get equal weights.
+_MARGIN = 1e-9
+#: This temperature already gives weight to the highest logits alone, and no division by it overflows.
+_MIN_TEMPERATURE = 1e-250
 #: A million tokens of this weight together change a probability by less than float32 rounds it.
 _NEGLIGIBLE = 1e-14
 #: With candidates in more than this share of the groups, weighing all tokens is faster than picking those out.
@@ -86,14 +88,14 @@ def sample(logits: np.ndarray, params: SamplingParams, index: int = 0, history: 
                 logits[token] += bias
     if params.temperature == 0 or params.top_k == 1:
         best = int(logits.argmax())
-        if not np.isfinite(logits[best]):
+        if not math.isfinite(logits[best]):
             raise RequestError("the model gave no finite logits: its weights may be damaged")
         return best
-    sieve = _Sieve(logits)
-    peak = float(sieve.maxima.max())
+    maxima = _group_maxima(logits)
+    peak = float(np.maximum.reduce(maxima))
     if not math.isfinite(peak):
         raise RequestError("the model gave no finite logits: its weights may be damaged")
-    tokens, weights = _candidates(sieve, peak, params)
+    tokens, weights = _candidates(logits, maxima, peak, params)
     if params.top_p < 1:
         tokens, weights = _nucleus(tokens, weights, params.top_p)
     if params.min_p:
@@ -118,64 +120,53 @@ def _quantile(weights: np.ndarray, share: float, side: Literal["left", "right"] 
         share = min((target - walk[block]) / (walk[block + 1] - walk[block]), math.nextafter(1, 0))
         start = block * _BLOCK
         weights = weights[start : start + _BLOCK]
-    walk = weights.cumsum(dtype=np.float64)
+    walk = np.add.accumulate(weights, dtype=np.float64)
     return start + int(walk.searchsorted(share * walk[-1], side))
 
 
-class _Sieve:
-    """Finds the highest of many values with one pass over them, by the maxima of disjoint groups."""
+def _group_maxima(values: np.ndarray) -> np.ndarray:
+    """Return the maxima of disjoint groups. Their k-th highest is at most that of `values`, and few more reach it.
 
-    def __init__(self, values: np.ndarray) -> None:
-        self.values = values
-        #: Group i has the values i, i + stride, and so on. Those that are left over are groups of one.
-        self._stride = values.size // _SIEVE
-        whole = self._stride * _SIEVE
-        self.maxima = np.concatenate((values[:whole].reshape(_SIEVE, self._stride).max(0), values[whole:]))
-
-    def at_most_kth(self, k: int) -> float:
-        """Return a lower bound on the k-th highest value that few other values reach."""
-        return float(np.partition(self.maxima if k <= self.maxima.size else self.values, -k)[-k])
-
-    def above(self, floor: np.floating) -> np.ndarray:
-        """The indices of the values above `floor`, in order."""
-        groups = np.flatnonzero(self.maxima[: self._stride] > floor)
-        grouped = (np.arange(_SIEVE)[:, None] * self._stride + groups).ravel()
-        indices = np.concatenate((grouped, np.arange(self._stride * _SIEVE, self.values.size)))
-        found: np.ndarray = indices[self.values[indices] > floor]
-        return found
+    Group i has the values i, i + stride, and so on. Those that are left over are groups of one.
+    """
+    stride, left = divmod(values.size, _GROUP)
+    maxima: np.ndarray = np.maximum.reduce(values[left:].reshape(_GROUP, stride))
+    return np.concatenate((values[:left], maxima)) if left else maxima
 
 
-def _candidates(sieve: _Sieve, peak: float, params: SamplingParams) -> tuple[np.ndarray | None, np.ndarray]:
+def _candidates(
+    logits: np.ndarray, maxima: np.ndarray, peak: float, params: SamplingParams
+) -> tuple[np.ndarray | None, np.ndarray]:
     """Return ascending token ids that include all that can be sampled (None for all ids), and their weights after
     top-k.
     """
-    logits = sieve.values
     top_k = params.top_k if params.top_k < logits.size else 0
-    least = max(_NEGLIGIBLE, params.min_p if params.top_p == 1 else 0.0)  # top-p needs the mass of all tokens
-    bound = sieve.at_most_kth(top_k) if top_k else peak + params.temperature * math.log(least)
-    if not top_k and np.count_nonzero(sieve.maxima >= np.float64(bound)) > _SPARSE * sieve.maxima.size:
+    if top_k:
+        bound = _kth_highest(maxima if top_k <= maxima.size else logits, top_k)
+    else:
+        least = max(_NEGLIGIBLE, params.min_p if params.top_p == 1 else 0.0)  # top-p needs the mass of all tokens
+        bound = peak + params.temperature * math.log(least)
+    floor = max(bound - _MARGIN * params.temperature, -_FLOAT32_MAX)
+    if not top_k and np.count_nonzero(maxima >= floor) > _SPARSE * maxima.size:
         return None, _all_weights(logits, peak, params.temperature)
-    # The second try is for a temperature so high that logits below the bound tie with those above.
-    for floor in (bound - _MARGIN, -math.inf):
-        with np.errstate(over="ignore"):
-            rounded = np.array([floor]).astype(logits.dtype)
-        tokens = sieve.above(rounded[0])
-        weights = _weights(logits[tokens], peak, params.temperature)
-        if top_k:
-            least = np.partition(weights, -top_k)[-top_k] if weights.size >= top_k else 0.0
-        left_out = _weights(rounded, peak, params.temperature)[0]
-        if left_out < least or not left_out:
-            break
-    weights[weights < least] = 0.0
+    (tokens,) = (logits >= floor).nonzero()
+    weights = _weights(logits[tokens], peak, params.temperature)
+    if 0 < top_k < weights.size:
+        weights[weights < _kth_highest(weights, top_k)] = 0.0
     return tokens, weights
+
+
+def _kth_highest(values: np.ndarray, k: int) -> float:
+    values = values.copy()
+    values.partition(-k)
+    return float(values[-k])
 
 
 def _weights(logits: np.ndarray, peak: float, temperature: float) -> np.ndarray:
     """Return float64 probabilities relative to the most likely token."""
     weights = logits.astype(np.float64)
     weights -= peak
-    with np.errstate(over="ignore"):  # a tiny temperature sends all but the best to minus infinity, as it should
-        weights /= temperature
+    weights /= max(temperature, _MIN_TEMPERATURE)
     return np.exp(weights, out=weights)
 
 
