@@ -23,11 +23,12 @@ MAX_MESSAGE_BYTES: Final = 64 << 20
 _LENGTH_BYTES: Final = 4
 _COMMANDS: Final[dict[str, type[Any]]] = {kind.name: kind for kind in get_args(Command)}
 _EVENTS: Final[dict[str, type[Any]]] = {kind.name: kind for kind in get_args(Event)}
+_FIELDS: Final = {kind: [each.name for each in fields(kind)] for kind in (*_COMMANDS.values(), *_EVENTS.values())}
 
 
 def encode(message: Command | Event) -> bytes:
     """Serialise one command or event for the pipe between daemon and worker, with its length prefix."""
-    body = codec.encode({"name": message.name} | {each.name: getattr(message, each.name) for each in fields(message)})
+    body = codec.encode({"name": message.name} | {name: getattr(message, name) for name in _FIELDS[type(message)]})
     if len(body) > MAX_MESSAGE_BYTES:
         raise ProtocolError(f"control message {message.name} of {len(body)} bytes: the most is {MAX_MESSAGE_BYTES}")
     return len(body).to_bytes(_LENGTH_BYTES, "big") + body

@@ -281,3 +281,15 @@ def test_a_plan_grants_what_a_stage_takes(path):
         assert held.weight_bytes == expected
         assert held.weight_bytes + 256 * held.cache_width * 2 < a.memory_bytes
         source.close()
+
+
+@needs_model
+def test_logits_that_may_stay_in_the_library_are_not_copied_and_last_until_the_next_step():
+    stage, parts = GgmlStage.load(whole_real(model=str(GGUF))), [BatchSlice(1, 0, 3, 2)]
+    copied = stage.forward(parts, tokens=[5, 6, 7]).logits
+    lent = stage.forward(parts, tokens=[5, 6, 7], on_device=True).logits
+    stage._context.defragment()
+    stage.drop(1)
+    assert copied.flags.owndata and not lent.flags.owndata
+    assert np.array_equal(lent, copied)
+    stage.close()

@@ -178,7 +178,8 @@ class Backend(Protocol):
 
         Rank 0 of the first stage gets the `tokens` of all rows, and rank 0 of a later stage gets the previous stage's
         `states`. Other shards receive them from their rank 0 over `group`. `timeout_s` applies to each collective. With
-        `on_device`, the output states may stay on the device.
+        `on_device`, the output states may stay on the device, and the logits in a buffer that is valid only until the
+        next `forward` or `close`.
         """
 
     def narrow(self, a: Assignment) -> Backend | None:

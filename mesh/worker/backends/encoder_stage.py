@@ -49,7 +49,7 @@ class WholeInputStage(WholeStage, ABC):
         complete = [part.seq_id for part in parts if part.pooled and len(self._inputs[part.seq_id]) >= part.prompt_len]
         results = dict(zip(complete, self._encode([self._inputs[seq_id] for seq_id in complete]), strict=True))
         found = [results.get(part.seq_id, np.empty((0, self.hidden), np.float32)) for part in parts]
-        non_finite = tuple(index for index, rows in enumerate(found) if len(damaged_rows(rows)))
+        non_finite = tuple(index for index, rows in enumerate(found) if damaged_rows(rows))
         return BatchOutput(non_finite=non_finite, final_states=found)
 
     def fork(self, seq_id: int, source: int, position: int, *, max_len: int, move: bool) -> None:

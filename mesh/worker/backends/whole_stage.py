@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -55,12 +56,13 @@ class BoundaryStates:
 
 class BatchRows(NamedTuple):
     """Per-row index arrays of a batch: the row's part (`owners`), its offset in that part, and whether its output is
-    needed.
+    needed. Batches of one shape share these arrays, so they are read-only.
     """
 
     owners: np.ndarray
     within: np.ndarray
     wanted: np.ndarray
+    num_wanted: int
     #: Whether the last stage gives final hidden states in place of logits.
     pooled: bool = False
 
@@ -99,13 +101,9 @@ class WholeStage:
 
     def _rows(self, parts: Sequence[BatchSlice]) -> BatchRows:
         """Index a batch's rows. The last stage outputs only the rows that need logits; other stages output all rows."""
-        counts = np.array([part.num_tokens for part in parts])
-        owners = np.repeat(np.arange(len(parts)), counts)
-        within = np.arange(len(owners)) - (counts.cumsum() - counts)[owners]
-        if not self._a.last or parts[0].pooled:
-            return BatchRows(owners, within, np.ones(len(owners), bool), pooled=self._a.last)
-        unwanted = counts - [part.num_logits for part in parts]
-        return BatchRows(owners, within, within >= unwanted[owners])
+        is_last, pooled = self._a.last, parts[0].pooled
+        shape = [(part.num_tokens, part.num_logits if is_last and not pooled else part.num_tokens) for part in parts]
+        return _rows_of(tuple(shape), pooled=is_last and pooled)
 
     def _given(self, tokens: Sequence[int] | None, states: memoryview | None, rows: int) -> np.ndarray:
         """Return the step's input: token ids, int64 [rows], on the first stage; else hidden states, float32 [rows,
@@ -115,22 +113,24 @@ class WholeStage:
             if states is None:
                 raise ValueError("a later stage computes from the states of the one before")
             return self._states.unpack(states, rows)
-        found = np.array(tokens, dtype=np.int64)
-        if len(found) != rows:
-            raise RequestError(f"{len(found)} tokens were given for {rows} positions")
-        wrong = found[(found < 0) | (found >= self.vocab)]
-        if len(wrong):
-            raise RequestError(f"token {wrong[0]} is none of the model's {self.vocab}")
-        return found
+        if tokens is None:
+            raise ValueError("the first stage computes from tokens")
+        if len(tokens) != rows:
+            raise RequestError(f"{len(tokens)} tokens were given for {rows} positions")
+        for token in tokens:
+            if not 0 <= token < self.vocab:
+                raise RequestError(f"token {token} is none of the model's {self.vocab}")
+        return np.array(tokens, np.int64)
 
     def _empty(self, rows: BatchRows) -> np.ndarray:
         """Allocate the output buffer for the needed rows."""
         width = self.hidden if rows.pooled else self.vocab if self._a.last else self._boundary
-        return np.empty((int(rows.wanted.sum()), width), np.float32)
+        return np.empty((rows.num_wanted, width), np.float32)
 
     def _output(self, out: np.ndarray, rows: BatchRows) -> BatchOutput:
         """Wrap the computed rows in a `BatchOutput`, marking the parts with non-finite values."""
-        non_finite = tuple(sorted(set(rows.owners[rows.wanted][damaged_rows(out)].tolist())))
+        damaged = damaged_rows(out)
+        non_finite = tuple(sorted(set(rows.owners[rows.wanted][damaged].tolist()))) if damaged else ()
         if rows.pooled:
             return BatchOutput(non_finite=non_finite, final_states=np.split(out, np.flatnonzero(rows.within == 0)[1:]))
         if self._a.last:
@@ -140,7 +140,18 @@ class WholeStage:
         return BatchOutput(states=packed, non_finite=non_finite)
 
 
-def damaged_rows(values: np.ndarray) -> np.ndarray:
+@lru_cache(maxsize=64)  # a model's step empties the CPU's caches, and each call of numpy then takes 10 to 20 us
+def _rows_of(shape: tuple[tuple[int, int], ...], *, pooled: bool) -> BatchRows:
+    """Index a batch whose `shape` gives each part's rows, and how many of the last ones are wanted."""
+    counts, outputs = np.array(shape).T
+    owners = np.repeat(np.arange(len(shape)), counts)
+    within = np.arange(len(owners)) - (counts.cumsum() - counts)[owners]
+    wanted = within >= (counts - outputs)[owners]
+    for each in (owners, within, wanted):
+        each.setflags(write=False)
+    return BatchRows(owners, within, wanted, int(wanted.sum()), pooled)
+
+
+def damaged_rows(values: np.ndarray) -> list[int]:
     """Return the indices of a matrix's rows with a non-finite value. Checks the row sums, which is fast."""
-    with np.errstate(invalid="ignore", over="ignore"):
-        return np.flatnonzero(~np.isfinite(np.einsum("ij->i", values)))
+    return [row for row, total in enumerate(np.einsum("ij->i", values).tolist()) if not math.isfinite(total)]

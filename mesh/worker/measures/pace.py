@@ -26,7 +26,7 @@ class StepTimer:
 
     def observe(self, positions: Sequence[int], seconds: float) -> float | None:
         """Record a step with one row at each of `positions`. Returns the usual time of such a step, once known."""
-        shape = len(positions), round(math.log(max(fmean(positions), MIN_POSITIONS), SIMILAR))
+        shape = len(positions), round(math.log(max(sum(positions) / len(positions), MIN_POSITIONS), SIMILAR))
         recent_s = self._recent_s.setdefault(shape, [])
         recent_s.append(seconds)
         if len(recent_s) == WINDOW:

@@ -240,7 +240,7 @@ class StageRunner:
                 states=None if first else data,
                 group=self._group,
                 timeout_s=self._collective_s,
-                on_device=on_device,
+                on_device=on_device or self._a.last,  # the ring samples before it computes again
             )
         self.caches.computed(step)
         self.steps += 1

@@ -7,7 +7,6 @@ from typing import Final
 
 import numpy as np
 
-from mesh.worker.backends.contract import MAX_SEQUENCES
 from mesh.worker.backends.ggml.abi import LlamaBatch
 
 #: The positions of a row without a token, in a model with M-RoPE.
@@ -21,12 +20,10 @@ class BatchArrays:
         self._max_rows, self._outputs = max_rows, outputs
         self._tokens = np.zeros(max_rows, np.int32)
         self._positions = np.zeros(AXES * max_rows, np.int32)
-        self._sequences = np.zeros(max_rows, np.int64)
+        self._sequences = np.zeros(max_rows, np.int32)
         self._wanted = np.zeros(max_rows, np.int8)
         self._one = np.ones(max_rows, np.int32)  # each row is of one sequence
-        self._numbers = np.arange(MAX_SEQUENCES, dtype=np.int32)
-        self._addresses = self._numbers.ctypes.data + self._numbers.itemsize * np.arange(MAX_SEQUENCES)
-        self._lists = np.zeros(max_rows, np.int64)
+        self._lists = self._sequences.ctypes.data + self._sequences.itemsize * np.arange(max_rows)
         self._states = np.empty(0, np.float32)
         self.batch = LlamaBatch(
             0,
@@ -45,6 +42,9 @@ class BatchArrays:
 
     def spans(self, wanted: np.ndarray, max_rows: int = 0) -> Iterator[slice]:
         """Split a step's rows into slices that fit one call's limits on rows and outputs, or a lower `max_rows`."""
+        if 0 < len(wanted) <= min(max_rows or self._max_rows, self._outputs):
+            yield slice(0, len(wanted))
+            return
         before = wanted.cumsum() - wanted
         first = 0
         while first < len(wanted):
@@ -59,7 +59,6 @@ class BatchArrays:
         self._tokens[:count] = tokens
         self._positions[:count] = positions
         self._sequences[:count] = sequences
-        self._lists[:count] = self._addresses[sequences]
         self._wanted[:count] = wanted
 
     def with_states(self, states: np.ndarray, *, tokens: bool = True) -> LlamaBatch:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from itertools import pairwise
@@ -22,6 +21,7 @@ from mesh.worker.backends.ggml.batch import BatchArrays
 from mesh.worker.backends.ggml.draft_head import GgmlHead, MtpHead, nextn_functions
 from mesh.worker.backends.ggml.files.draft_head import HeadSlice
 from mesh.worker.backends.ggml.files.slices import GgufSlice
+from mesh.worker.backends.ggml.graph import array_at
 from mesh.worker.backends.ggml.graph_cut import BatchRules, GraphCut, host_buffer_type
 from mesh.worker.backends.ggml.inventory import is_software
 from mesh.worker.backends.ggml.library import Library
@@ -158,7 +158,8 @@ class Context:
         *,
         embeddings: np.ndarray | None = None,
         rotary: np.ndarray | None = None,
-    ) -> None:
+        lends: bool = False,
+    ) -> np.ndarray:
         """Run a step's rows in batches of llama.cpp's size, and wait for the device.
 
         `given` is token ids, or the previous stage's states as float32 [rows, width]. On the last stage `out` receives
@@ -167,6 +168,8 @@ class Context:
 
         Rows of an image have `embeddings` [rows, input width], whose values only the first stage reads. With `mrope`,
         `rotary` is each row's time, row and column, [3, rows], if these differ from its position.
+
+        Returns `out`. If it `lends`, it may instead return llama.cpp's own logits, valid until the next `compute`.
         """
         # Only the first stage reads token ids, and only the last has outputs in llama.cpp's sense.
         tokens = given if self._a.first else np.zeros(len(given), np.int32)
@@ -182,13 +185,19 @@ class Context:
             if self._cut is not None and self.mrope:
                 self._cut.write_positions(np.tile(positions[span], (3, 1)) if rotary is None else rotary[:, span])
             batch = self._rows.batch if embeddings is None else self._rows.with_states(embeddings[span], tokens=False)
-            count = int(wanted[span].sum())
-            self._decode(batch, out[written : written + count])
+            self._decode(batch)
+            is_whole = span.stop - span.start == len(given)
+            count = len(out) if is_whole else int(wanted[span].sum())
+            if lends and is_whole and count and self._a.last and not self._gives_final_states:
+                out = self._view(self.call.llama_get_logits, out)
+            else:
+                self._read_outputs(out[written : written + count])
             written += count
             if self._reads_final_states:
                 self._read(nextn_functions(self._lib).get, self.head_states[span])
             elif width:
                 self._taps.read(self.head_states[span])
+        return out
 
     @contextmanager
     def attending_both_ways(self, rows: int) -> Iterator[None]:
@@ -266,7 +275,8 @@ class Context:
         """Split a step's rows into batches. Each must run as one graph if the graph is cut."""
         for span in self._rows.spans(outputs, min(max_rows, self._few_rows) if self.small_batches else max_rows):
             ends = [] if self._cut is None else self.batching.breaks(sequences[span], outputs[span])
-            yield from (slice(span.start + a, span.start + b) for a, b in pairwise([0, *ends, span.stop - span.start]))
+            for first, end in pairwise([0, *ends, span.stop - span.start]):
+                yield slice(span.start + first, span.start + end)
 
     def _params(self, a: Assignment, held: GgufSlice, max_rows: int) -> Any:
         params = self.call.llama_context_default_params()
@@ -323,7 +333,7 @@ class Context:
         sizes = range(least, least + 4 * self.sequences + 1)
         return untouched_outputs(self._lib, host_buffer_type(self._lib, gpu), sizes)
 
-    def _decode(self, batch: LlamaBatch, out: np.ndarray) -> None:
+    def _decode(self, batch: LlamaBatch) -> None:
         code = self.call.llama_decode(self._context, batch)
         if self.sums is not None:
             self.sums.check()
@@ -333,6 +343,8 @@ class Context:
             raise RuntimeError(f"llama.cpp failed with {code}: {self._lib.last_errors()}")
         if self._cut is not None:
             self._cut.check(self._rows.batch.n_tokens)
+
+    def _read_outputs(self, out: np.ndarray) -> None:
         if self._cut is not None and not self._a.last:
             self._cut.read(out)
         elif self._gives_final_states and self.ranks:
@@ -351,9 +363,12 @@ class Context:
 
     def _read(self, getter: Any, out: np.ndarray) -> None:
         """Copy one of the last batch's outputs, whose address `getter` returns."""
+        out[:] = self._view(getter, out)
+
+    def _view(self, getter: Any, like: np.ndarray) -> np.ndarray:
         if not (address := getter(self._context)):
             raise RuntimeError(f"llama.cpp gave no output: {self._lib.last_errors()}")
-        ctypes.memmove(out.ctypes.data, address, out.nbytes)
+        return array_at(address, like.size, np.float32).reshape(like.shape)
 
 
 def sequence_slots(held: GgufSlice, a: Assignment) -> int:

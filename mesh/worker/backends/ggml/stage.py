@@ -60,6 +60,8 @@ class GgmlStage(WholeStage):
         self.can_rewind = not context.recurrent
         self.prefix_ttl_rows = _WORTH_ROWS * held.hidden
         self._checks_rows = bool(context.backend) or context.recurrent
+        #: Whether the present step's logits may stay in llama.cpp's buffer.
+        self._lends_logits = False
         self.takes_snapshots = context.recurrent
         self.shares_forks = not (context.recurrent or context.separate_caches)
         self._cache = RecurrentCache(context) if context.recurrent else SequenceCache(context)
@@ -129,7 +131,7 @@ class GgmlStage(WholeStage):
         """Run one step (see `Backend.forward`). Raises RequestError, ProtocolError for states of a wrong size, and
         MemoryError.
         """
-        rows = self._rows(parts)
+        rows, self._lends_logits = self._rows(parts), on_device
         self._context.give_final_states(rows.pooled)
         states, taps = self._taps.split(states, len(rows.owners))
         given = self._given(tokens, states, len(rows.owners))
@@ -218,7 +220,7 @@ class GgmlStage(WholeStage):
 
     def _compute(self, parts: Sequence[BatchSlice], rows: BatchRows, given: np.ndarray) -> np.ndarray:
         """Run the batch and return float32 [wanted rows, hidden or vocabulary]."""
-        sequences = np.array([self._cache.enter(part) for part in parts])[rows.owners]
+        sequences = np.array([own for part in parts for own in [self._cache.enter(part)] * part.num_tokens])
         with self._cache.keeping_windows(parts):
             return self._compute_passes(parts, rows, given, sequences)
 
@@ -226,12 +228,11 @@ class GgmlStage(WholeStage):
         self, parts: Sequence[BatchSlice], rows: BatchRows, given: np.ndarray, sequences: np.ndarray
     ) -> np.ndarray:
         """As `_compute`, for rows that belong to llama.cpp's `sequences`."""
-        positions = rows.within + np.array([part.position for part in parts])[rows.owners]
+        positions = np.array([part.position + row for part in parts for row in range(part.num_tokens)])
         out = self._empty(rows)
         if not any(part.images or part.adapters != parts[0].adapters for part in parts):
             self._context.use_adapters(parts[0].adapters)
-            self._context.compute(given, positions, sequences, rows.wanted, out)
-            return out
+            return self._context.compute(given, positions, sequences, rows.wanted, out, lends=self._lends_logits)
         context, places, states_for_head = self._context, rows.wanted.cumsum() - 1, []
         rotary = _rotary(parts) if context.mrope else np.empty((0, len(positions)))
         found = passes(parts, context.adapters.active)
@@ -275,7 +276,7 @@ class GgmlStage(WholeStage):
         checked = [part._replace(num_logits=max(1, part.num_logits)) for part in parts]  # a NaN shows only in outputs
         checked_rows = self._rows(checked)
         output = self._output(self._compute(checked, checked_rows, given), checked_rows)
-        damaged = set(rows.owners[damaged_rows(given)].tolist()) if given.ndim > 1 else set()
+        damaged = {int(rows.owners[row]) for row in damaged_rows(given)} if given.ndim > 1 else set()
         if (damaged := damaged | set(output.non_finite)) and self._context.recurrent:
             for index in damaged:  # the batch cannot be undone, but these sequences are lost anyway
                 self._cache.drop(parts[index].seq_id)
@@ -283,9 +284,9 @@ class GgmlStage(WholeStage):
             output = output._replace(non_finite=tuple(sorted(damaged)))
         elif damaged:
             output = self._output(self._compute_one_by_one(checked, checked_rows, given), checked_rows)
-        requested = rows.wanted[checked_rows.wanted]
-        if output.logits is None or requested.all():
+        if output.logits is None or rows.num_wanted == checked_rows.num_wanted:
             return output
+        requested = rows.wanted[checked_rows.wanted]
         return output._replace(logits=output.logits[requested] if requested.any() else None)
 
     def _compute_one_by_one(self, parts: Sequence[BatchSlice], rows: BatchRows, given: np.ndarray) -> np.ndarray:
@@ -296,7 +297,7 @@ class GgmlStage(WholeStage):
             own = rows.owners == index
             whole = [part._replace(num_logits=part.num_tokens)]  # a kernel may turn an earlier row's NaN into a number
             out = self._compute(whole, self._rows(whole), given[own])
-            if len(damaged_rows(out)):
+            if damaged_rows(out):
                 self._erase(whole)
                 out[:] = np.nan
             results.append(out[rows.wanted[own]])
