@@ -188,6 +188,18 @@ class BusyPollingPipe(Protocol):
         """
         ...
 
+    @property
+    def headroom(self) -> int:
+        """The bytes that precede the message in each buffer of `exchange`, for the pipe's own use."""
+        ...
+
+    def exchange(self, sent: bytearray, received: bytearray, spin_s: float) -> bool:
+        """Send a message, and spin for the next one. True if it is equally long, and now lies in `received`.
+
+        `sent` may change afterwards. After False go on as after `busy_poll`. Never raises: `Pipe.take` does.
+        """
+        ...
+
 
 class Listener(Protocol):
     """A listening endpoint that accepts incoming pipes."""

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import socket
 import threading
+from contextlib import closing, nullcontext
 from types import SimpleNamespace
 
 import numpy as np
@@ -15,6 +17,7 @@ from transport.collectives.choice import HIERARCHY, ONE_SHOT, RING, SCATTER, TRE
 from transport.collectives.ranks import ALGORITHMS, Group
 
 BACKENDS = ("memory", "tcp")
+KEY = bytes(range(32))
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -25,13 +28,13 @@ def one_thread():
     torch.set_num_threads(before)
 
 
-def run(size, work, *, backend="memory", **options):
+def run(size, work, *, backend="memory", key=None, **options):
     """Run work(group) for every rank in a thread of its own; give the results in the order of the ranks."""
     fabrics = [open_fabric(backend) for _ in range(size)]
     channels = [{} for _ in range(size)]
     for low in range(size):
         for high in range(low + 1, size):
-            channels[low][high], channels[high][low] = connect_pair(fabrics[low], fabrics[high])
+            channels[low][high], channels[high][low] = connect_pair(fabrics[low], fabrics[high], key=key)
     results, errors = [None] * size, []
 
     def one(rank):
@@ -316,7 +319,8 @@ def test_repeated_sums_of_rows_give_the_same_bits_and_let_other_messages_pass(ba
     ],
     ids=["size", "dtype", "failure", "reset", "goodbye"],
 )
-def test_a_rank_that_spins_for_a_sum_learns_what_came_instead(other, said):
+@pytest.mark.parametrize("key", [None, KEY], ids=["plain", "encrypted"])
+def test_a_rank_that_spins_for_a_sum_learns_what_came_instead(other, said, key):
     def work(group):
         group.all_reduce_(np.ones(4, np.float32), 20)
         if group.rank == 0:
@@ -325,7 +329,44 @@ def test_a_rank_that_spins_for_a_sum_learns_what_came_instead(other, said):
         group._x.channels[0].receive(20)
         return other(group)
 
-    assert said in str(run(2, work, backend="tcp", message_spin_s=0.1)[0])
+    assert said in str(run(2, work, backend="tcp", key=key, message_spin_s=0.1)[0])
+
+
+@pytest.mark.parametrize("general", [None, 1], ids=["both", "one"])
+@pytest.mark.parametrize("spin_s", [0.0, 0.01])
+def test_an_encrypted_pair_sums_alike_through_new_keys_full_sockets_and_other_messages(general, spin_s):
+    """The rank `general` has tensors, and so writes and reads ordinary frames."""
+    widths = [1, 4092, 4093, 65536] * 6
+
+    def work(group):
+        channel, sums = group._x.channels[1 - group.rank], []
+        channel._codec.writer._seal._max_calls = channel._codec.reader._seal._max_calls = 3
+        channel._pipe._connection.sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 64 << 10)
+        for number, width in enumerate(widths):
+            if interrupts := number % 5 == 4:
+                channel.send(bytes(16), bytes(4 * width))  # as long as the sum's message
+            term = noise(group.rank, (width,), torch.float32)
+            sums.append(np.asarray(group.all_reduce_(term if group.rank == general else term.numpy(), 20)).tobytes())
+            assert not interrupts or channel.receive(20).payload == bytes(4 * width)
+        return sums
+
+    expected = [summed(2, (width,), torch.float32).numpy().tobytes() for width in widths]
+    assert run(2, work, backend="tcp", key=KEY, message_spin_s=spin_s) == [expected] * 2
+
+
+@pytest.mark.parametrize("flipped", [None, 10, 24, 32, 40, -1])
+def test_a_fixed_frame_arrives_in_its_buffer_unless_a_bit_is_flipped(flipped):
+    with closing(open_fabric("tcp")) as fabric:
+        fabric.linger_s = 0.01
+        near, far = connect_pair(fabric, fabric, key=KEY)
+        ours, theirs = (each.fixed_frames(128, 2, 3) for each in (near, far))
+        theirs.sent_body[:] = b"hello"
+        theirs.write(0)
+        if flipped is not None:
+            theirs.sent[flipped] ^= 1
+        far._pipe.send([theirs.sent[theirs.headroom :]])
+        with nullcontext() if flipped is None else pytest.raises(ChannelBroken):
+            assert near.exchange(ours, 20) and ours.received_body == b"hello"
 
 
 def test_a_rank_that_never_comes_is_a_deadline_that_names_it():

@@ -29,7 +29,7 @@ from transport.errors import ChannelBroken, ChannelClosed, FrameError, Transport
 from transport.tickets import again, flat
 from transport.waiting import SPIN_S
 from transport.wire.codec import FrameCodec, Keys
-from transport.wire.frames import FIRST_INTERNAL_KIND, FIRST_LANE_KIND, GOODBYE, HEARTBEAT
+from transport.wire.frames import FIRST_INTERNAL_KIND, FIRST_LANE_KIND, GOODBYE, HEARTBEAT, FixedFrames
 
 _SPIN_NS = round(SPIN_S * 1e9)
 
@@ -60,7 +60,7 @@ class Channel:
         self.name = name
         self._pipe = pipe
         self._line: DelayLine[Message] | None = DelayLine(delay_s) if delay_s > 0 else None
-        self._busy_poll = pipe.busy_poll if self._line is None and isinstance(pipe, BusyPollingPipe) else None
+        self._polling = pipe if self._line is None and isinstance(pipe, BusyPollingPipe) else None
         self._pacing = pipe if isinstance(pipe, PacingPipe) else None
         self._stash = Stash()
         self._aside = self._stash.messages
@@ -192,13 +192,44 @@ class Channel:
 
         Meanwhile no other channel makes progress. Where the backend cannot spin on one pipe, this returns None at once.
         """
-        if self._busy_poll is None or self._aside or (data := self._busy_poll(spin_s)) is None:
+        if self._polling is None or self._aside or (data := self._polling.busy_poll(spin_s)) is None:
             return None
         message = self._pull(data)
         if message is None or message.kind == lane:
             return message
         self._stash.put(message)
         return None
+
+    def fixed_frames(self, lane: int, meta_bytes: int, payload_bytes: int) -> FixedFrames | None:
+        """Make the buffers for `exchange`. None unless the channel is established, is encrypted and can spin."""
+        if self._polling is None or self._codec is None or not self._sealed:
+            return None
+        writer, reader, headroom = self._codec.writer, self._codec.reader, self._polling.headroom
+        return FixedFrames(writer, reader, lane, meta_bytes=meta_bytes, payload_bytes=payload_bytes, headroom=headroom)
+
+    def exchange(self, frames: FixedFrames, spin_s: float) -> bool:
+        """Send `frames.sent_body`, and spin for up to `spin_s` for a message of the same lane and sizes.
+
+        Returns whether that is now in `frames.received_body`. After False, go on with `poll`. To the neighbour this is
+        `send` and `busy_poll`, but it allocates no buffer and makes a third of their calls.
+        """
+        assert self._polling is not None
+        if self._ended is not None:
+            raise again(self._ended)
+        frames.write(now_ns := self._clock())
+        if not self._polling.exchange(frames.sent, frames.received, 0.0 if self._aside else spin_s):
+            return False
+        try:
+            if not self._aside and frames.read():
+                self._taken += 1
+                if self._heartbeats is not None:
+                    self._heartbeats.sent_ns = self._heartbeats.received_ns = now_ns
+                return True
+        except FrameError as error:
+            raise self._break(str(error)) from None
+        if (message := self._pull(memoryview(frames.received[frames.headroom :]))) is not None:
+            self._stash.put(message)
+        return False
 
     def _arrived(self, kind: int | None) -> Message | None:
         """Return the next message of `kind` that has already arrived, or None. Messages of other kinds are stashed.

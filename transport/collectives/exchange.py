@@ -6,6 +6,7 @@ notifies all others, so that each raises at once instead of timing out.
 
 from __future__ import annotations
 
+import functools
 import struct
 import time
 from collections.abc import Callable, Iterable, Mapping
@@ -26,9 +27,11 @@ from transport.collectives.tensors import (
 )
 from transport.errors import ChannelBroken, TransportError, TransportTimeout
 from transport.waiting import Waitable, wait_any
-from transport.wire.frames import FIRST_LANE_KIND
+from transport.wire.frames import FIRST_LANE_KIND, FixedFrames
 
 Result = TypeVar("Result")
+#: An all-reduce in place of flat float32 arrays of one length. Takes the array and the timeout in seconds.
+RowSum = Callable[[np.ndarray, float], None]
 
 #: The lanes of collectives, and of failure reports: see `transport.channels.channel`.
 COLLECTIVE = FIRST_LANE_KIND
@@ -41,6 +44,8 @@ SUM = 1 << 31
 #: payload is aligned.
 _META = struct.Struct("<IBBxxIxxxx")
 _FLOAT32 = dtype_code(np.dtype(np.float32))
+#: Up to these sizes an all-reduce costs its calls, and beyond them its copies: in general, and with fixed frames.
+_ROWS_BYTES, _PAIR_BYTES = 48 << 10, 256 << 10
 
 
 class Exchange:
@@ -85,12 +90,49 @@ class Exchange:
         self._sequence = (self._sequence + 1) & 0xFFFFFFFF
         return result
 
-    def sum_rows(self, operation: int, values: np.ndarray, timeout_s: float) -> None:
-        """Run `algorithms.one_shot` on a short, flat float32 array, with the same messages and the same result.
+    def row_sum(self, operation: int, nbytes: int) -> RowSum | None:
+        """Prepare `algorithms.one_shot` for `nbytes` of float32, with the same messages and the same result.
 
         A decode step does this twice a layer, after the weights have emptied the CPU's caches. Each call of a Python
-        function then costs a microsecond, so this path makes few.
+        function then costs a microsecond, so the result makes few. None for a size at which that gains nothing.
         """
+        if self.size == 2 and 0 < nbytes <= _PAIR_BYTES:
+            frames = self.channels[1 - self.rank].fixed_frames(COLLECTIVE, _META.size, nbytes)
+            if frames is not None:
+                return self._pair_sum(operation, frames)
+        return functools.partial(self._sum_rows, operation) if nbytes <= _ROWS_BYTES else None
+
+    def _pair_sum(self, operation: int, frames: FixedFrames) -> RowSum:
+        other, sent, received = 1 - self.rank, frames.sent_body, frames.received_body
+        channel, meta = self.channels[other], memoryview(sent)[: _META.size]
+        ours, theirs = (np.frombuffer(body, np.float32, offset=_META.size) for body in (sent, received))
+
+        def add(values: np.ndarray, timeout_s: float) -> None:
+            _META.pack_into(sent, 0, self._sequence, operation, _FLOAT32, 0)
+            ours[...] = values
+            try:
+                has_arrived = channel.exchange(frames, self._message_spin_s)
+                if has_arrived and received.startswith(meta):
+                    values += theirs
+                else:
+                    self._operation, self._dtype, self._deadline = operation, _FLOAT32, time.monotonic() + timeout_s
+                    message = Message(COLLECTIVE, bytes(received[: _META.size]), theirs.data) if has_arrived else None
+                    values += as_tensor(self.take(other, (0,), message)[1], values.dtype, len(values))
+                    self._flush(channel)
+            except TransportError as error:
+                self.tell(error)
+                raise
+            self._sequence = (self._sequence + 1) & 0xFFFFFFFF
+
+        return add
+
+    def _flush(self, channel: Channel) -> None:
+        """Wait until the kernel has what is queued for a rank: nothing sends it while this rank computes."""
+        while channel.pending_bytes:
+            channel.check()
+            self._wait(channel)
+
+    def _sum_rows(self, operation: int, values: np.ndarray, timeout_s: float) -> None:
         meta, data = _META.pack(self._sequence, operation, _FLOAT32, 0), values.tobytes()
         self._operation, self._dtype, self._deadline = operation, _FLOAT32, time.monotonic() + timeout_s
         try:

@@ -26,7 +26,7 @@ from transport.channels.channel import Channel
 from transport.collectives.algorithms import ALGORITHMS as _ALGORITHMS
 from transport.collectives.algorithms import down
 from transport.collectives.choice import ONE_SHOT, MessageCosts, choose
-from transport.collectives.exchange import SUM, Exchange
+from transport.collectives.exchange import SUM, Exchange, RowSum
 from transport.collectives.shared_memory import SharedMemory, SharedMemoryUnavailable
 from transport.collectives.tensors import Tensor, host, write_back
 from transport.collectives.vendor import Look, NoVendorLibrary, VendorSums, backend_for
@@ -38,8 +38,9 @@ ALGORITHMS = tuple(_ALGORITHMS)
 _BROADCAST, _GATHER, _ALL_GATHER, _SCATTER, _COSTS, _OFFER, _VOTE, _DEVICE_OFFER, _DEVICE_VOTE = range(16, 25)
 
 _ONE_SHOT = _ALGORITHMS[ONE_SHOT][0]
-#: Up to this size an all-reduce costs its calls, and beyond it its copies.
-_ROWS_BYTES = 48 << 10
+_FLOAT32 = np.dtype(np.float32)
+#: How many prepared all-reduces a group keeps. A step has up to four lengths, and each has buffers.
+_MAX_ROW_SUMS = 16
 
 #: Rounds of `measure`, and the bytes of its long messages.
 _ROUNDS = 20
@@ -87,8 +88,8 @@ class Group:
         self._near_ranks = near_ranks
         self._x = Exchange(rank, size, channels, message_spin_s)
         self._chosen: dict[int, str] = {}
-        #: The shape and dtype of the last all-reduce that suits `Exchange.sum_rows`. The layers of a step repeat it.
-        self._rows: tuple[object, ...] = ()
+        #: By shape, the all-reduces that `Exchange.row_sum` has prepared. Layers and steps repeat them.
+        self._row_sums: dict[tuple[int, ...], RowSum] = {}
         self._to_meet = beside and size > 1
         self._shared_memory: SharedMemory | None = None
         self._timeout_s: float | None = None
@@ -102,6 +103,7 @@ class Group:
 
     def close(self) -> None:
         """Release the group's own resources, such as shared memory. Its channels stay open. Idempotent."""
+        self._row_sums.clear()
         if self._shared_memory is not None:
             self._shared_memory.close()
         if self._sums is not None:
@@ -124,8 +126,8 @@ class Group:
 
         algorithm: one of `ALGORITHMS`, the same at every rank; None chooses automatically.
         """
-        if type(tensor) is np.ndarray and (tensor.shape, tensor.dtype) == self._rows and algorithm is None:
-            self._x.sum_rows(_ONE_SHOT, tensor, self._x.allowed_s(tensor.nbytes) if timeout_s is None else timeout_s)
+        if tensor.dtype is _FLOAT32 and algorithm is None and (add := self._row_sums.get(tensor.shape)):
+            add(tensor, self._x.allowed_s(tensor.nbytes) if timeout_s is None else timeout_s)
             return tensor
         if self._shared_memory is not None and algorithm is None and getattr(tensor, "is_cpu", False):
             self._over_memory(tensor, timeout_s)
@@ -146,8 +148,8 @@ class Group:
             name = self._choose(flat.nbytes) if algorithm is None else algorithm
             number, work = _ALGORITHMS[name]
             self._x.run(number, flat, timeout_s, lambda: work(self._x, flat, self._near_ranks))
-            if algorithm is None and name == ONE_SHOT and flat.dtype == np.float32 and flat.nbytes <= _ROWS_BYTES:
-                self._rows = flat.shape, flat.dtype
+            if algorithm is None and name == ONE_SHOT and flat is tensor and flat.dtype is _FLOAT32:
+                self._prepare(flat)
         write_back(tensor, flat)
         return tensor
 
@@ -238,7 +240,7 @@ class Group:
             max(one_way_s - 2 * work_s, 1e-9), work_s, max(long_s - one_way_s, 1e-9) / _LONG_BYTES
         )
         self._chosen.clear()
-        self._rows = ()
+        self._row_sums.clear()
         return self.costs
 
     # -- over memory
@@ -347,6 +349,12 @@ class Group:
         self._x.rest(rank, self._deadline, self._shared_memory.segment)
 
     # -- the rest
+
+    def _prepare(self, flat: np.ndarray) -> None:
+        if (add := self._x.row_sum(_ONE_SHOT, flat.nbytes)) is not None:
+            if len(self._row_sums) >= _MAX_ROW_SUMS:
+                self._row_sums.clear()
+            self._row_sums[flat.shape] = add
 
     def _choose(self, nbytes: int) -> str:
         algorithm = self._chosen.get(nbytes)

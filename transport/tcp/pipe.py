@@ -11,6 +11,7 @@ import selectors
 import socket
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Protocol
 
 from transport.base import MAX_MESSAGE_BYTES, Buffer, BulkSource, Ticket
@@ -29,6 +30,7 @@ from transport.tcp.records import (
     DATA,
     FIGURE_BYTES,
     GOODBYE,
+    HEAD_BYTES,
     LOSSES,
     OFFER_NEAR,
     OFFER_WIDE,
@@ -82,6 +84,8 @@ class TcpPipe:
 
     States: connecting, open, closing (goodbye sent, still reading), ended.
     """
+
+    headroom = HEAD_BYTES
 
     def __init__(self, driver: TcpDriver, sock: socket.socket, *, name: str, key: bytes, connecting: bool) -> None:
         self._driver = driver
@@ -238,6 +242,33 @@ class TcpPipe:
             except OSError as error:
                 self.broken(error)
         return None
+
+    def exchange(self, sent: bytearray, received: bytearray, spin_s: float) -> bool:
+        """See `transport.base.BusyPollingPipe`. Only a pipe without other work spins."""
+        connection, receiver, size = self._connection, self._receiver, len(sent)
+        is_busy = self._ended or self._linger_by or self._out.unsent_bytes or connection.connecting
+        if is_busy or receiver.order is not None or self.bundle.adapting.line is not None:
+            with suppress(TransportError):
+                self.send([sent[HEAD_BYTES:]])
+            return False
+        self._position = self._sent_messages = self._sent_messages + 1
+        expected = head(DATA, size - HEAD_BYTES)
+        if not sent.startswith(expected):
+            sent[:HEAD_BYTES] = expected
+        try:
+            try:
+                count = connection.sock.send(sent)
+            except BlockingIOError:
+                count = 0
+            if count == size:
+                return receiver.busy_poll_into(connection.sock, received, expected, spin_s)
+            self.queue(memoryview(sent[count:]), None)
+            self.watch()
+        except FrameError as error:
+            self.dishonest(str(error))
+        except OSError as error:
+            self.broken(error)
+        return False
 
     def trust(self) -> None:
         """Lift the limits of an unauthenticated pipe: accept any number of messages of any legal size."""

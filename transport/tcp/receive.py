@@ -157,6 +157,34 @@ class Receiver:
                 return None
         return None if self.full else self.take()
 
+    def busy_poll_into(self, sock: socket.socket, record: bytearray, head: bytes, spin_s: float) -> bool:
+        """Spin for a message that begins with `head` and fills `record`, in a pipe without subflows.
+
+        After False, whatever has arrived is treated as by `read`. Raises what that raises.
+        """
+        if self.messages or not self._records.is_between_records():
+            return False
+        filled, began = 0, 0.0
+        while True:
+            try:
+                count = sock.recv_into(memoryview(record)[filled:] if filled else record)
+            except BlockingIOError:
+                now = time.perf_counter()
+                began = began or now
+                if now >= began + spin_s:
+                    break
+                if now > began + SPIN_S:
+                    os.sched_yield()  # the awaited process may need this very core
+                continue
+            filled += count
+            if not count or not record.startswith(head):
+                break
+            if filled == len(record):
+                self.count += 1
+                return True
+        self._parse(memoryview(record)[:filled])
+        return False
+
     def _parse(self, data: memoryview) -> None:
         for kind, body in self._records.parse(data):
             self._sort(kind, body)

@@ -135,6 +135,10 @@ class RecordReader:
             if (record := self._complete()) is not None:
                 yield record
 
+    def is_between_records(self) -> bool:
+        """Whether the next byte begins a record, and any message is allowed there."""
+        return self._body is None and not self._head and self.trusted
+
     def lone_message(self, data: memoryview) -> memoryview | None:
         """A copy of the message if the received bytes are exactly one DATA record. Otherwise call `parse`."""
         length = len(data) - HEAD_BYTES

@@ -18,7 +18,7 @@ class FrameCodec:
 
     def __init__(self, keys: Keys) -> None:
         ours, theirs = keys
-        self.writer, self._reader = FrameWriter(ours), FrameReader(theirs)
+        self.writer, self.reader = FrameWriter(ours), FrameReader(theirs)
         self.bulk_writer, self._bulk_reader = FrameWriter(ours, BULK_LANE), FrameReader(theirs, BULK_LANE)
         self._bulk, self._parts = Reassembler(), Reassembler(ReceiveBuffers(_RECEIVE_BUFFER_BYTES).take)
         #: The number of messages reassembled so far.
@@ -38,11 +38,11 @@ class FrameCodec:
         if claimed == FRAGMENT:
             frame = self._bulk.add(self._bulk_reader.read(data, place=self._bulk.place))
         elif claimed == PART:
-            frame = self._parts.add(self._reader.read(data, place=self._parts.place))
+            frame = self._parts.add(self.reader.read(data, place=self._parts.place))
         elif device_bytes is not None:
-            return self._reader.read(data, device_bytes)
+            return self.reader.read(data, device_bytes)
         else:
-            return self._reader.read(data)
+            return self.reader.read(data)
         self.joined += frame is not None
         return frame
 

@@ -45,10 +45,13 @@ _BULK_INFO = b"isthmus bulk v1"
 
 _HEADER = struct.Struct("<HBBIQQQ")
 HEADER_BYTES = _HEADER.size
+#: A header without its stamp: what a reader can know in advance.
+_pack_expected = struct.Struct(_HEADER.format[:-1]).pack
 _KIND_AT = 3
 _MAGIC = 0x4953  # "IS"
 _VERSION = 2
 _pack_header = _HEADER.pack
+_UNDECRYPTABLE = "frame {} cannot be decrypted: tampered with, or another key"
 
 #: A callback that maps a payload's metadata and size to its destination buffer. May raise FrameError.
 Place = Callable[[bytes, int], memoryview]
@@ -196,7 +199,7 @@ class FrameReader:
                     target = None if place is None else place(meta, payload_bytes)
                     frame = Frame(kind, meta, self._open_long(sealed, header, payload_bytes, target), stamp_ns)
             except InvalidTag:
-                raise FrameError(f"frame {sequence} cannot be decrypted: tampered with, or another key") from None
+                raise FrameError(_UNDECRYPTABLE.format(sequence)) from None
         self._sequence += 1
         return frame
 
@@ -243,6 +246,66 @@ class FrameReader:
         plain = self._scratch[: sealed.nbytes - TAG_BYTES]
         self._seal.open_into(sealed, header, plain)
         return plain
+
+
+class FixedFrames:
+    """Encrypted frames of one kind and size, in buffers that are laid out once. Other frames may come between them.
+
+    `write` encrypts `sent_body` into `sent`, and `read` decrypts `received` into `received_body`. A body is the
+    metadata, then a payload of 1 to `CHUNK_BYTES` bytes. A frame begins after `headroom` bytes, which are the pipe's.
+    """
+
+    def __init__(
+        self, writer: FrameWriter, reader: FrameReader, kind: int, *, meta_bytes: int, payload_bytes: int, headroom: int
+    ) -> None:
+        assert writer._seal is not None and reader._seal is not None and 0 < payload_bytes <= CHUNK_BYTES
+        self._writer, self._reader, self._ours, self._theirs = writer, reader, writer._seal, reader._seal
+        self.kind, self._meta_bytes, self._payload_bytes, self.headroom = kind, meta_bytes, payload_bytes, headroom
+        body = meta_bytes + payload_bytes
+        sizes = [body] if body <= JOINED_BYTES else [meta_bytes, payload_bytes]
+        start = headroom + HEADER_BYTES
+        self.sent_body, self.received_body = bytearray(body), bytearray(body)
+        self.sent, self.received = (bytearray(start + body + TAG_BYTES * len(sizes)) for _ in range(2))
+        self._sent_header = memoryview(self.sent)[headroom:start]
+        self._received_header = memoryview(self.received)[headroom:start]
+        self._sent_parts = _parts(memoryview(self.sent_body), memoryview(self.sent)[start:], sizes)
+        self._received_parts = _parts(memoryview(self.received_body), memoryview(self.received)[start:], sizes)
+
+    def write(self, stamp_ns: int) -> None:
+        """Make `sent` the writer's next frame."""
+        seal, header, number = self._ours, self._sent_header, self._writer._sequence
+        self._writer._sequence = number + 1
+        _HEADER.pack_into(
+            header, 0, _MAGIC, _VERSION, self.kind, self._meta_bytes, self._payload_bytes, number, stamp_ns
+        )
+        for size, plain, sealed in self._sent_parts:
+            nonce = seal.next_nonce(size)
+            seal.aead.encrypt_into(nonce, plain, header, sealed)
+
+    def read(self) -> bool:
+        """Take `received` as the reader's next frame; False, without effect, for another header. Raises FrameError."""
+        seal, reader, number = self._theirs, self._reader, self._reader._sequence
+        expected = _pack_expected(_MAGIC, _VERSION, self.kind, self._meta_bytes, self._payload_bytes, number)
+        if reader._failed or not self.received.startswith(expected, self.headroom):
+            return False
+        try:
+            for size, plain, sealed in self._received_parts:
+                nonce = seal.next_nonce(size)
+                seal.aead.decrypt_into(nonce, sealed, self._received_header, plain)
+        except InvalidTag:
+            reader._failed = _UNDECRYPTABLE.format(number)
+            raise FrameError(reader._failed) from None
+        reader._sequence = number + 1
+        return True
+
+
+def _parts(plain: memoryview, sealed: memoryview, sizes: list[int]) -> list[tuple[int, memoryview, memoryview]]:
+    """The size, the plain text and the ciphertext with its tag of each part of a body that is encrypted by itself."""
+    parts = []
+    for size in sizes:
+        parts.append((size, plain[:size], sealed[: size + TAG_BYTES]))
+        plain, sealed = plain[size:], sealed[size + TAG_BYTES :]
+    return parts
 
 
 def _chunks(size: int) -> list[tuple[int, int]]:

@@ -37,7 +37,8 @@ class Seal:
 
     def __init__(self, key: bytes, *, lane: int = 0, calls: int = REKEY_CALLS, size_bytes: int = REKEY_BYTES) -> None:
         self._key = key
-        self._aead = AESGCM(key)
+        #: The cipher for the last result of `next_nonce`.
+        self.aead = AESGCM(key)
         self._max_calls = calls
         self._max_bytes = size_bytes
         self._number = lane << 24
@@ -45,34 +46,34 @@ class Seal:
 
     def seal(self, plain: Buffer, header: bytes) -> bytes:
         """Encrypt `plain` and append the tag, which also authenticates `header`."""
-        nonce = self._next(plain)
-        return self._aead.encrypt(nonce, plain, header)
+        nonce = self.next_nonce(plain.nbytes if isinstance(plain, memoryview) else len(plain))
+        return self.aead.encrypt(nonce, plain, header)
 
     def seal_into(self, plain: memoryview, header: bytes, target: memoryview) -> None:
         """Encrypt into `target`, which is TAG_BYTES longer than `plain` and must not overlap it."""
-        nonce = self._next(plain)
-        self._aead.encrypt_into(nonce, plain, header, target)
+        nonce = self.next_nonce(plain.nbytes)
+        self.aead.encrypt_into(nonce, plain, header, target)
 
     def open(self, sealed: memoryview, header: bytes) -> bytes:
         """Decrypt and authenticate `sealed`. Raises InvalidTag; this cipher is then unusable."""
-        nonce = self._next(sealed, TAG_BYTES)
-        return self._aead.decrypt(nonce, sealed, header)
+        nonce = self.next_nonce(sealed.nbytes - TAG_BYTES)
+        return self.aead.decrypt(nonce, sealed, header)
 
     def open_into(self, sealed: memoryview, header: bytes, target: memoryview) -> None:
         """Decrypt into `target`, which is TAG_BYTES shorter than `sealed` and must not overlap it. Raises
         InvalidTag.
         """
-        nonce = self._next(sealed, TAG_BYTES)
-        self._aead.decrypt_into(nonce, sealed, header, target)
+        nonce = self.next_nonce(sealed.nbytes - TAG_BYTES)
+        self.aead.decrypt_into(nonce, sealed, header, target)
 
-    def _next(self, data: Buffer, overhead: int = 0) -> bytes:
-        """The nonce of the next call, after replacing the key if it is due."""
+    def next_nonce(self, plain_bytes: int) -> bytes:
+        """Count one use of `aead` and return its nonce, after replacing the key if it is due."""
         if self._calls >= self._max_calls or self._bytes >= self._max_bytes:
             self._key = HKDFExpand(algorithm=SHA256(), length=KEY_BYTES, info=_INFO).derive(self._key)
-            self._aead = AESGCM(self._key)
+            self.aead = AESGCM(self._key)
             self._number += 1
             self._calls = self._bytes = 0
         nonce = _pack_nonce(self._number, self._calls)
         self._calls += 1
-        self._bytes += (data.nbytes if isinstance(data, memoryview) else len(data)) - overhead
+        self._bytes += plain_bytes
         return nonce
