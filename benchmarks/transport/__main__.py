@@ -26,6 +26,7 @@ from simulations.processes import ending_on_signals
 PARTS = (
     "local",
     "collectives",
+    "shard_sums",
     "wide",
     "probe",
 )
@@ -34,7 +35,7 @@ FIGURES = """\
 rows: what was measured; size of a message in bytes; link; gb_per_s (10^9 bytes a second, one way); us_per_message (one
 way unless the row's name says otherwise; of a stream, what a message of that size takes of it); ratio_to_raw (this
 row's figure divided by that of what it is held against: of rates from 64 KiB on, of times below, of all-reduces how
-many times faster than gloo; 1 for what others are held against).
+many times faster than gloo, of shards always of times; 1 for what others are held against).
 """
 
 

@@ -160,12 +160,14 @@ class _Tasks:
         self._channels = channels
         self._groups: dict[int, Any] = {}
         self._gloo: Any = None
+        self._pair: Any = None
 
     def run(self, what: str, nbytes: int, count: int, extra: int = 0) -> float:
         """Run a task `count` times, and return the seconds per iteration."""
         task: Callable[[int, int, int], float] = {
             "reduce": self._reduce,
             "gloo": self._gloo_reduce,
+            "lockstep": self._lockstep,
             "echo": self._echo,
             "stream": self._stream,
         }[what]
@@ -189,6 +191,12 @@ class _Tasks:
             for _ in range(count):
                 group.all_reduce_(tensor, TASK_S)
             return (time.perf_counter() - began) / count
+
+    def _lockstep(self, nbytes: int, count: int, variant: int) -> float:
+        from benchmarks.transport.lockstep import Lockstep
+
+        self._pair = self._pair or Lockstep(self._rank, self._channels[1 - self._rank], TASK_S)
+        return float(self._pair.run(nbytes, count, variant))
 
     def _gloo_reduce(self, nbytes: int, count: int, port: int) -> float:
         import torch
