@@ -1,6 +1,7 @@
 """What a GPU's step asks of llama.cpp beside idle prefixes and the disk tier, in cells attended and in transfers."""
 
 import ctypes
+import functools
 import random
 from contextlib import closing, contextmanager
 from unittest.mock import Mock
@@ -10,15 +11,17 @@ import pytest
 import vulkan
 from vulkan import DEVICE, LAYERS, assignment, write_model
 
+from benchmarks.families import tiny_gguf
 from mesh.devices.bare_library import BareModel
+from mesh.errors import RequestError
 from mesh.protocol.sequences import FIRST_BRANCH_ID
-from mesh.worker.backends.contract import BatchSlice
+from mesh.worker.backends.contract import LOST_PREFIX, BatchSlice
 from mesh.worker.backends.ggml import abi, spans, swapping_cache
 from mesh.worker.backends.ggml.context import Context
 from mesh.worker.backends.ggml.library import library
 from mesh.worker.backends.ggml.stage import GgmlStage
 
-TEXT = random.Random(0).choices(range(vulkan.VOCAB), k=2048)
+TEXT = random.Random(0).choices(range(tiny_gguf.VOCAB), k=2048)
 TENSORS, ROW_BYTES = 2 * LAYERS, 2 * vulkan.HEAD_DIM
 
 
@@ -210,3 +213,68 @@ def test_swapping_changes_no_output_through_forks_rewinds_and_drops(model, seed,
         for found, wanted in zip(outputs(gpu.stage), expected, strict=True):
             assert_close(found, wanted)
         assert len(gpu.writes) > 50
+
+
+@pytest.fixture(scope="module")
+def model_of(tmp_path_factory):
+    @functools.cache
+    def model(architecture):
+        tiny_gguf.write(architecture, path := tmp_path_factory.mktemp("swapping") / "tiny.gguf", [1], 1)
+        return path
+
+    return model
+
+
+def hasty(path, end=tiny_gguf.LAYERS, **constants):
+    return counted(path, end=end, _IDLE_STEPS=2, _CELL_COST=0, _RUN_COST=0, **constants)
+
+
+@pytest.mark.parametrize("architecture", ["gemma3", "gpt-oss", "llama4", "qwen35", "nemotron_h_moe"])
+def test_idle_prefixes_of_sliding_window_and_hybrid_models_leave_attention_and_are_still_hits(model_of, architecture):
+    with hasty(model_of(architecture)) as gpu:
+        gpu.step(1, 0, 297)
+        gpu.stage.keep_snapshots(1, [297])
+        early = gpu.step(1, 297, 3)
+        gpu.stage.fork(2, 1, 300, max_len=0, move=False)
+        late = gpu.step(2, 300)
+        gpu.stage.drop(2)
+        gpu.step(3, 0)
+        assert gpu.attended == 512
+        for position in range(1, 100):
+            gpu.step(3, position)
+        assert gpu.attended == 256
+        gpu.stage.fork(4, 1, 297, max_len=0, move=False)
+        assert_close(gpu.step(4, 297, 3), early)
+        gpu.stage.fork(5, 1, 300, max_len=0, move=True)
+        assert_close(gpu.step(5, 300), late)
+
+
+@pytest.mark.parametrize("architecture", ["gemma3", "qwen35"])
+@pytest.mark.parametrize("end", [3, tiny_gguf.LAYERS])
+def test_a_swapped_prefix_gives_the_output_of_its_text_or_says_that_its_window_is_lost(model_of, architecture, end):
+    def last_row(stage, seq_id, text, position):
+        output = stage.forward([BatchSlice(seq_id, position, len(text) - position, 1)], tokens=text[position:])
+        return output.logits if output.states is None else stage._states.unpack(output.states, len(text) - position)[-1]
+
+    path, chance, texts, compared = model_of(architecture), random.Random(0), {}, 0
+    plain = GgmlStage.load(assignment(path, 0, end, context=2048, ggml_device=""))
+    with closing(plain), hasty(path, end, _BLOCK=8) as gpu:
+        for new in range(1, 40):
+            source, move = chance.choice([*texts] or [0]), len(texts) > 2
+            text, snapshot = (texts.pop if move else texts.get)(source, ([], 0))
+            position = chance.choice((snapshot, len(text))) if len(text) < 60 else 0
+            try:
+                if position:
+                    gpu.stage.fork(new, source, position, max_len=0, move=move)
+            except RequestError as error:
+                assert str(error) == LOST_PREFIX and position < len(text) and architecture == "gemma3"
+                position = 0
+            if move:
+                gpu.stage.drop(source)
+            gpu.stage.keep_snapshots(new, [position])
+            text = text[:position] + chance.choices(TEXT, k=chance.choice((2, 20)))
+            texts[new], compared = (text, position), compared + bool(position)
+            assert_close(last_row(gpu.stage, new, text, position), last_row(plain, 1, text, 0))
+            for _ in range(chance.choice((0, 4, 12))):
+                gpu.step(1000, 0, chance.choice((1, 12)))
+        assert compared > 15 and len(gpu.writes) > 50

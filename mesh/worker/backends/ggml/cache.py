@@ -8,7 +8,7 @@ second sequence references them. So a sequence that goes back, as after rejected
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from itertools import pairwise
 from typing import Final
 
@@ -72,13 +72,19 @@ class SequenceCache(SequenceSlots):
             seq_id == parts[0].seq_id and position >= parts[0].position
             for seq_id, (position, _) in self._drafted.items()
         )
-        if is_alone or not (self._drafted and self._free):
+        with nullcontext() if is_alone or not self._drafted else self._keeping_drafted():
+            yield
+
+    @contextmanager
+    def _keeping_drafted(self) -> Iterator[None]:
+        """Within the block, llama.cpp reuses no cell of the windows before unverified drafts."""
+        if not (self._drafted and self._free):
             yield
             return
         with self._scratch() as scratch:
             for seq_id, (position, _) in self._drafted.items():
-                first = max(0, position - self.window)
-                self._call.llama_memory_seq_cp(self._memory, self._sequences[seq_id], scratch, first, position)
+                if (own := self._sequences.get(seq_id)) is not None:
+                    self._call.llama_memory_seq_cp(self._memory, own, scratch, max(0, position - self.window), position)
             yield
 
     def rewind(self, part: BatchSlice) -> None:
@@ -154,7 +160,7 @@ class SequenceCache(SequenceSlots):
         """Raise RequestError if a sequence that goes back to `position` has lost a cell that it attends to there."""
         if (window := self._context.window) and 0 < position < self._filled.get(seq_id, 0):
             needed = position // window * window if self._context.is_chunked else position - window + 1
-            if self._call.llama_memory_seq_pos_min(self._memory, self._sequences[seq_id]) > max(0, needed):
+            if not 0 <= self._call.llama_memory_seq_pos_min(self._memory, self._sequences[seq_id]) <= max(0, needed):
                 raise RequestError(LOST_PREFIX)
 
     def _check(self, seq_id: int, position: int) -> None:

@@ -23,6 +23,7 @@ from mesh.worker.backends.ggml.files.draft_head import HeadSlice
 from mesh.worker.backends.ggml.files.slices import GgufSlice
 from mesh.worker.backends.ggml.graph import array_at
 from mesh.worker.backends.ggml.graph_cut import BatchRules, GraphCut, host_buffer_type
+from mesh.worker.backends.ggml.graph_reuse import GraphReuse
 from mesh.worker.backends.ggml.inventory import is_software
 from mesh.worker.backends.ggml.library import Library
 from mesh.worker.backends.ggml.narrowing import narrow_heads
@@ -90,10 +91,11 @@ class Context:
         self._a, self._hidden = a, held.hidden
         self._context: int | None = None
         self._cut: GraphCut | None = None
+        self._reuse: GraphReuse | None = None
         #: The all-reduces of a stage that has several shards.
         self.sums = GraphSums(held, a) if a.size > 1 else None
         self._gives_final_states = False
-        #: Whether a GPU's plain cache has a row for each channel of the values, as it does without flash attention.
+        #: Whether a GPU's movable cache has a row for each channel of the values, as it does without flash attention.
         self.transposes_values = False
         #: Whether the stage gives, in place of each row's final state, the score of its sequence so far.
         self.ranks = held.ranks and a.last
@@ -127,6 +129,8 @@ class Context:
                 self.copies_whole = self.separate_caches or (hybrid and has_indexer)
                 #: Whether the cache has just a cell for each position, which lasts and may lie anywhere.
                 self.has_plain_cache = not (self.recurrent or self.window or self.separate_caches or has_indexer)
+                #: Whether a sequence's keys and values can leave the cache and return to other cells.
+                self.has_movable_cells = not (self.separate_caches or has_indexer or (self.recurrent and self.window))
                 self.batching = BatchRules(
                     equal_lengths=self.recurrent or self.separate_caches,
                     consecutive_ids=(self.recurrent and not hybrid) or self.separate_caches,
@@ -269,7 +273,7 @@ class Context:
             self._cut.close()
         if self._head_model:
             self.call.llama_model_free(self._head_model)
-        self._context = self._cut = self._head_model = None
+        self._context = self._cut = self._reuse = self._head_model = None
 
     def _spans(self, sequences: np.ndarray, outputs: np.ndarray, max_rows: int) -> Iterator[slice]:
         """Split a step's rows into batches. Each must run as one graph if the graph is cut."""
@@ -316,7 +320,9 @@ class Context:
             out = np.empty((1, held.vocab if self._a.last else held.outline.width), np.float32)
             with self._growing_outputs(gpu, held.vocab, params.n_batch):
                 self.compute(given, rows, 0 * rows, rows == rows[-1], out)
-            if self.backend in DENSE_BACKENDS and self.has_plain_cache:
+            if self._cut is not None:
+                self._reuse = GraphReuse(self._lib, self._context)
+            if self.backend in DENSE_BACKENDS and self.has_movable_cells:
                 self.transposes_values = self.codec.read(0).runs > 1
             self.call.llama_memory_clear(self.memory, bool(self.backend) or self.recurrent)
 
@@ -334,6 +340,8 @@ class Context:
         return untouched_outputs(self._lib, host_buffer_type(self._lib, gpu), sizes)
 
     def _decode(self, batch: LlamaBatch) -> None:
+        if self._reuse is not None:
+            self._reuse.expect(self._rows.sequences)
         code = self.call.llama_decode(self._context, batch)
         if self.sums is not None:
             self.sums.check()

@@ -34,7 +34,7 @@ from mesh.worker.backends.ggml.passes import TileRows, passes
 from mesh.worker.backends.ggml.recurrent_cache import RecurrentCache
 from mesh.worker.backends.ggml.support import CACHE_FORMATS, cache_refusal, is_plain
 from mesh.worker.backends.ggml.survey import survey
-from mesh.worker.backends.ggml.swapping_cache import SwappingCache, swaps
+from mesh.worker.backends.ggml.swapping_cache import HybridSwappingCache, SwappingCache, swaps
 from mesh.worker.backends.ggml.taps import CarriedTaps
 from mesh.worker.backends.ggml.weights import check_device, gpu_bytes, place
 from mesh.worker.backends.mrope import mrope_positions
@@ -64,17 +64,15 @@ class GgmlStage(WholeStage):
         self._lends_logits = False
         self.takes_snapshots = context.recurrent
         self.shares_forks = not (context.recurrent or context.separate_caches)
-        self._cache = RecurrentCache(context) if context.recurrent else SequenceCache(context)
-        self._swapping: SwappingCache | None = None
-        if swaps(context):
-            self._cache = self._swapping = SwappingCache(context, _cache_bytes(a, held) // context.cells)
+        self._cache = _new_cache(a, held, context)
+        self._swapping = self._cache if isinstance(self._cache, SwappingCache) else None
         self.max_sequences = context.sequences - self._cache.borrowed_ids
         self.saves_when_idle = bool(context.backend) and context.has_plain_cache
         self.numeric_class = f"ggml {held.kind.lower()}"
         self.numeric_class += f" on {context.backend}" if context.backend else ""
         self.numeric_class += f" with a {a.cache.cache_format} KV cache" if a.cache.cache_format else ""
         self.cache_layout = _cache_layout(a, held, context)
-        #: The state slots of a recurrent model that `export_cache` borrows, so that no snapshot may have them.
+        #: The state slots of a recurrent model that saving and swapping borrow, so that no snapshot may have them.
         self.scratch_slots = 2
         #: The bytes that llama.cpp has allocated, by buffer type ("CUDA0", "CPU") and use, and by type alone.
         self.buffer_uses = context.buffers
@@ -366,6 +364,15 @@ def _describe(buffers: Buffers) -> str:
     """Format buffer sizes for the log, such as "18.5 GiB of weights in CUDA0, 1 GiB of KV cache in CUDA0"."""
     uses = {"model": "weights", "KV": "KV cache", "RS": "recurrent states", "compute": "scratch"}
     return ", ".join(f"{format_bytes(size)} of {uses[use]} in {name}" for (name, use), size in buffers.items())
+
+
+def _new_cache(a: Assignment, held: GgufSlice, context: Context) -> SequenceCache:
+    cell_bytes = (_cache_bytes(a, held) - context.sequences * held.state_bytes) // context.cells
+    if not (cell_bytes and swaps(context)):
+        return RecurrentCache(context) if context.recurrent else SequenceCache(context)
+    if context.recurrent:
+        return HybridSwappingCache(context, cell_bytes, held.state_bytes)
+    return SwappingCache(context, cell_bytes)
 
 
 def _cache_layout(a: Assignment, held: GgufSlice, context: Context) -> str:

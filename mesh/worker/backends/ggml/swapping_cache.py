@@ -20,6 +20,7 @@ from mesh.protocol.sequences import is_branch
 from mesh.worker.backends.contract import LOST_PREFIX, BatchSlice
 from mesh.worker.backends.ggml.cache import SequenceCache
 from mesh.worker.backends.ggml.context import DENSE_BACKENDS, Context
+from mesh.worker.backends.ggml.recurrent_cache import RecurrentCache
 from mesh.worker.measures.memory import spare_host_bytes
 
 #: llama.cpp rounds the cells that it attends to up to a multiple of this. A step swaps out at most one such block.
@@ -33,11 +34,11 @@ _CELL_COST, _RUN_COST = 128, 2048
 
 def swaps(context: Context) -> bool:
     """Whether a context gains from a `SwappingCache`. Copying transposed values takes longer than a prefill."""
-    return context.backend in DENSE_BACKENDS and context.has_plain_cache and not context.transposes_values
+    return context.backend in DENSE_BACKENDS and context.has_movable_cells and not context.transposes_values
 
 
 class SwappingCache(SequenceCache):
-    """The sequences of a context with a plain cache, in which a position takes `cell_bytes`.
+    """The sequences of a context with movable cells, in which a position takes `cell_bytes`.
 
     A sequence that is swapped in shares no cells. That fits, since the scheduler counts each sequence in full.
     """
@@ -45,10 +46,12 @@ class SwappingCache(SequenceCache):
     def __init__(self, context: Context, cell_bytes: int) -> None:
         super().__init__(context)
         self._cell_bytes = cell_bytes
-        self.borrowed_ids = 1
+        self.borrowed_ids += 1
+        #: The positions of a block: llama.cpp saves no more than a sliding window at once.
+        self._block = min(_BLOCK, context.window or _BLOCK)
         #: The step in which each sequence that is on the device was last used.
         self._resident: dict[int, int] = {}
-        #: The blocks in host memory: all of a sequence that is swapped out, the first ones of one on its way.
+        #: The blocks in host memory: all of a sequence that is swapped out, the last ones of one on its way.
         self._blocks: dict[int, list[np.ndarray]] = {}
         #: The sequence that the branches of a draft tree share their cells with.
         self._trunk: int | None = None
@@ -76,7 +79,8 @@ class SwappingCache(SequenceCache):
             super().fork(seq_id, source, position, move=move)
         if move:
             self.drop(source)
-        self._use(seq_id)
+        if seq_id in self._sequences:
+            self._use(seq_id)
 
     def export_cache(self, part: BatchSlice) -> list[bytes]:
         """See `SequenceCache.export_cache`."""
@@ -112,10 +116,10 @@ class SwappingCache(SequenceCache):
             return
         # Beside many streams, prefixes are soon evicted anyway.
         self._credit += (idle_cells + holes) / len(parts)
-        with suppress(MemoryError):
-            if idle and self._free and self._spend(_BLOCK):
+        with suppress(MemoryError, RequestError):  # the latter if no sequence id is free
+            if idle and self._spend(self._block):
                 self._swap_out_block(idle[0])
-            elif not idle and self._spend(2 * held):
+            elif not idle and self._spend(2 * (held + self._state_cells())):
                 self._context.defragment()
                 self._extent = held
 
@@ -132,16 +136,19 @@ class SwappingCache(SequenceCache):
             self._resident[seq_id] = self._steps
 
     def _swap_out_block(self, seq_id: int) -> None:
-        """Copy a sequence's next block to the host, and free its cells after the last."""
+        """Copy a sequence's next block to the host, and free its cells after the last.
+
+        The end goes first. Meanwhile a sliding window may lose its oldest cells, which must leave no hole in the copy.
+        """
         own, blocks = self._sequences[seq_id], self._blocks.setdefault(seq_id, [])
-        start = len(blocks) * _BLOCK
+        start = (max(0, self._filled[seq_id] - 1) // self._block - len(blocks)) * self._block
         with self._scratch() as scratch:
-            self._call.llama_memory_seq_cp(self._memory, own, scratch, start, start + _BLOCK)
+            self._share(own, scratch, range(start, start + self._block))
             state = self._context.codec.read(scratch)
-        blocks.append(state.data)
+        blocks.insert(0, state.data)
         self._credit -= state.runs * _RUN_COST
-        if start + _BLOCK >= self._filled[seq_id]:
-            self._call.llama_memory_seq_rm(self._memory, own, -1, -1)
+        if not start:
+            self._free_cells(own)
             del self._resident[seq_id]
 
     def _swap_in(self, seq_id: int, end: int) -> None:
@@ -158,16 +165,47 @@ class SwappingCache(SequenceCache):
             return
         own = self._sequences[seq_id]
         try:
-            for block in self._blocks[seq_id][positions.start // _BLOCK : -(-positions.stop // _BLOCK)]:
+            for block in self._blocks[seq_id][positions.start // self._block : -(-positions.stop // self._block)]:
                 self._append(own, block)
             yield
         finally:
             if seq_id not in self._resident:
-                self._call.llama_memory_seq_rm(self._memory, own, -1, -1)
+                self._free_cells(own)
 
     def _append(self, own: int, block: np.ndarray) -> None:
-        with suppress(RequestError, MemoryError), self._scratch() as scratch:
+        with suppress(RequestError, MemoryError), self._scratch() as scratch, self._keeping_drafted():
             if self._context.codec.write(scratch, block):
-                self._call.llama_memory_seq_cp(self._memory, scratch, own, -1, -1)
+                self._add_cells(scratch, own)
                 return
         raise RequestError(LOST_PREFIX)  # the scheduler then computes it again
+
+    def _add_cells(self, source: int, own: int) -> None:
+        self._call.llama_memory_seq_cp(self._memory, source, own, -1, -1)
+
+    def _free_cells(self, own: int) -> None:
+        self._call.llama_memory_seq_rm(self._memory, own, -1, -1)
+
+    def _state_cells(self) -> int:
+        """What a defragmentation copies beside keys and values, in cells of equally many bytes."""
+        return 0
+
+
+class HybridSwappingCache(SwappingCache, RecurrentCache):
+    """Swaps the keys and values of a hybrid model. Its states, of `state_bytes` each, slow no step and stay."""
+
+    def __init__(self, context: Context, cell_bytes: int, state_bytes: int) -> None:
+        super().__init__(context, cell_bytes)
+        self._state_bytes = state_bytes
+
+    def _add_cells(self, source: int, own: int) -> None:
+        self._copy_state(own, source)  # llama.cpp copies the state with the cells
+        super()._add_cells(source, own)
+
+    def _free_cells(self, own: int) -> None:
+        with self._scratch() as scratch:
+            self._copy_state(own, scratch)
+            super()._free_cells(own)
+            self._copy_state(scratch, own)
+
+    def _state_cells(self) -> int:
+        return (self._context.sequences - len(self._free)) * self._state_bytes // self._cell_bytes
