@@ -59,3 +59,7 @@ def test_an_owner_gets_its_workers_back_from_a_successor_that_yields_at_once():
 
 def test_a_user_notices_a_connection_that_a_power_cut_ends_while_it_opens():
     assert not Simulation(of_seed(131203, 2, 10)).run().wrongs
+
+
+def test_a_stage_moves_to_the_device_that_mirrors_another_stage():
+    assert not Simulation(of_seed(140122, 3, 10)).run().wrongs

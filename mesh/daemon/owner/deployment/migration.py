@@ -101,6 +101,15 @@ def _twin(stage: Stage, plan: Plan) -> int | None:
     return None
 
 
+def displaced_standbys(plan: Plan, following: Plan) -> list[Standby]:
+    """The standbys of `plan` whose workers have another part in the stages of `following` than they hold now."""
+    return [
+        standby
+        for standby in plan.standbys
+        if any(shard.key == standby.key for shard in _new(following, plan.taken_over_by(standby)))
+    ]
+
+
 def in_place(plan: Plan, former: Plan) -> Plan:
     """Return `plan` with each device renamed to the worker that the plan `former` already runs on that device.
 

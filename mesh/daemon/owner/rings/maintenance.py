@@ -79,10 +79,10 @@ class Maintenance:
                     await _release_unused(live)  # before a migration loads anything that this would end
                 async with trio.open_nursery() as mirroring:
                     mirroring.start_soon(_allow_mirrors, ring, spares)
-                    move = await self._next_move(info)
+                    following, cause = await self._next_move(info)
                     mirroring.cancel_scope.cancel()
-                await spares.end_mirrors()
-                await self._migrate(live, standbys, *move, nursery)
+                await spares.yield_to(following)
+                await self._migrate(live, standbys, following, cause, nursery)
             finally:
                 self.spares = None
 

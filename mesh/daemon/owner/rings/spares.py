@@ -16,12 +16,13 @@ import trio
 
 from mesh.daemon.owner.deployment.deploy import release
 from mesh.daemon.owner.deployment.live_epoch import PING_DEADLINE_S, LiveEpoch
+from mesh.daemon.owner.deployment.migration import displaced_standbys
 from mesh.daemon.owner.deployment.standbys import Standbys
 from mesh.daemon.owner.rings.context import JobContext
 from mesh.daemon.owner.rings.wanted import KEEP_S, MirrorFacts, SpareFacts, allows_mirrors, is_vacant
 from mesh.errors import MeshError
 from topology.cost.computing import PREFILL_TOKENS
-from topology.plan import Standby
+from topology.plan import Plan, Standby
 from topology.recovery.mirror_offer import PlacedMirror
 from topology.snapshot import Device
 
@@ -62,6 +63,8 @@ class Spares:
         #: When each standby has last failed. Empty until `allow_standbys`.
         self._failed_at: dict[str, float] = {}
         self._has_mirrors = False
+        #: The plan that the ring migrates to.
+        self._following: Plan | None = None
         self._long_since, self._asked_at, self._asked_positions = math.inf, -math.inf, 0
 
     def allow_standbys(self) -> None:
@@ -75,16 +78,31 @@ class Spares:
         self._has_mirrors = True
         self._context.reconcile()
 
-    async def end_mirrors(self) -> None:
-        """End the automatic mirrors for the rest of the epoch, because the ring may move to their devices."""
-        self._has_mirrors = False
-        for standby in [self._drop(each.offer.standby.key) for each in self._ring.standbys.mirrors]:
+    async def yield_to(self, following: Plan) -> None:
+        """End, for the rest of the epoch, the spares that are in the way of a migration to `following`.
+
+        Those are all automatic mirrors, and the standbys whose worker gets other layers: it holds one part at a time.
+        """
+        self._has_mirrors, self._following = False, following
+        ended = [self._drop(each.offer.standby.key) for each in self._ring.standbys.mirrors]
+        for standby in self._displaced():
+            self._cancel(standby.key)
+            ended.append(standby)
+        for standby in ended:
             await self._release(standby)
+
+    def _displaced(self) -> list[Standby]:
+        return [] if self._following is None else displaced_standbys(self._live.plan, self._following)
+
+    def _cancel(self, worker: str) -> None:
+        if worker in self._running:
+            self._running[worker][0].cancel()
 
     def observe(self, now: float) -> SpareFacts:
         """Sample the ring's texts, and describe its spares."""
         serving, mirrors = self._live.serving, self._ring.standbys.mirrors
-        standbys = {worker: now - at for worker, at in self._failed_at.items()}
+        displaced = {each.key for each in self._displaced()}
+        standbys = {worker: now - at for worker, at in self._failed_at.items() if worker not in displaced}
         if not self._has_mirrors:
             return SpareFacts(self._ring.id, standbys)
         positions = serving.positions
@@ -157,16 +175,16 @@ class Spares:
         state = self._ring.standbys.stopped(worker, failed=False)
         mirrors = {each.offer.standby.key: each for each in state.mirrors}
         dropped = mirrors.pop(worker)
-        if worker in self._running:
-            self._running[worker][0].cancel()
+        self._cancel(worker)
         self._ring.set_standbys(state.mirrored(mirrors.values()))
         self._context.on_change()
         return dropped.offer.standby
 
     async def _release(self, standby: Standby) -> None:
         live, former = self._live, replace(self._live.plan, standbys=(standby,))
+        kept = replace(live.plan, standbys=tuple(each for each in live.plan.standbys if each != standby))
         with trio.move_on_after(PING_DEADLINE_S, shield=True):
-            await release(live.view, former, live.plan, job=self._ring.id, epoch=live.epoch, lost=())
+            await release(live.view, former, kept, job=self._ring.id, epoch=live.epoch, lost=())
 
     def place_mirrors(self, idle: Mapping[str, Device]) -> None:
         """Ask the planner for mirrors on those of the `idle` devices that are vacant, at sites outside the ring."""
