@@ -97,3 +97,24 @@ def test_a_file_that_is_no_recording_gets_one_line(tmp_path, text):
     (tmp_path / "pair.json").write_text(text)
     with pytest.raises(SystemExit, match="is not a recording"):
         main(["--recording", str(tmp_path / "pair.json")])
+
+
+def speed_up(whole, shares, draft, *, head=False):
+    """One stream's rate on stages 2 ms apart with these shares of a model's time, over that of plain decoding."""
+    recording = Recording()
+    del recording.answers[2:]
+    stages = [lambda rows, share=share: share * whole(rows) for share in shares]
+    costs = RingCosts(stages, draft, EmulatedLink(0.001, 125e6), 4096)
+    return tokens_per_s(recording, costs, 1, drafts=True, head=head) * whole(1)
+
+
+@pytest.mark.parametrize(
+    ("shares", "draft", "head"), [([0.45, 0.55], CPUS.draft, False), ([0.52, 0.48], linear(0.003, 0.0003), True)]
+)
+def test_windows_in_flight_make_two_near_cpus_faster_than_one(shares, draft, head):
+    assert speed_up(lambda rows: 3 * THIRD(rows), shares, draft, head=head) > 1.2
+
+
+def test_a_single_device_uses_its_draft_model_where_rows_are_cheap():
+    assert speed_up(linear(0.075, 0.006), [1], linear(0.004, 0.0003)) > 1.4
+    assert speed_up(lambda rows: 3 * THIRD(rows), [1], CPUS.draft) > 0.97

@@ -14,7 +14,7 @@ rows in the first window would cost that of all stages. So windows are short whe
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from itertools import accumulate
 from typing import Final, NamedTuple
 
@@ -45,6 +45,8 @@ class DraftCosts(NamedTuple):
     #: What each of a step's first `EARLY_ROWS` drafts costs, in units of `row_s`. They are almost free on a device that
     #: waits for its memory, and dear on one whose fast kernels need several rows.
     early_rows: float = 1.0
+    #: How much sooner the stage that drafts is done with a window than the slowest. That much drafting is free.
+    idle_s: float = 0.0
 
     def rows_s(self, drafts: int) -> float:
         """Return what so many rows after the first add to a pass."""
@@ -140,7 +142,7 @@ def best_windows(
         found = Window(rows - 1, tokens[rows] / seconds, tokens[rows])
         for start in range(rows, len(reached), rows):
             end = min(start + rows, len(reached))
-            seconds += reached[start] * (step_s + drafting_s(start, end))
+            seconds += reached[start] * (step_s + max(0.0, drafting_s(start, end) - costs.idle_s))
             if tokens[end] / seconds <= found.tokens_per_s:
                 break
             found = Window(rows - 1, tokens[end] / seconds, tokens[end])
@@ -149,3 +151,9 @@ def best_windows(
         elif rows > EARLY_ROWS + 1 and found.tokens_per_s < _PAST_BEST * best.tokens_per_s:
             break
     return best
+
+
+def head_windows(chances: Sequence[float], costs: DraftCosts, head_s: float) -> Window:
+    """`best_windows` for the drafts of a head, one for each of `chances`. They hold up each result for `head_s`."""
+    costs = costs._replace(pass_s=costs.pass_s + head_s, step_s=costs.step_s + max(0.0, head_s - costs.idle_s))
+    return best_windows(chances, len(chances), costs, ready=len(chances))

@@ -101,6 +101,8 @@ class StepFrame(NamedTuple):
     takes_trees: bool = False
     #: For a step with one part: the stages that load its positions from disk. Not sent if None.
     load: Load | None = None
+    #: For the draft head: the least seconds between two windows of a stream. 0, and not sent, if only one fits.
+    window_gap_s: Finite = 0.0
 
     def is_loaded_at(self, stage: int) -> bool:
         """Whether a stage loads this step from disk in place of computing it."""

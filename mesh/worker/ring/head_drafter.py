@@ -7,13 +7,12 @@ token, and are verified like any others. So nothing here can change a text, and 
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import accumulate
-from operator import mul
 from typing import Final
 
 import numpy as np
@@ -27,7 +26,7 @@ from mesh.worker.ring.frames import SampledTokens, SamplingSetup, StepFrame
 from mesh.worker.speculative.confidence import AcceptanceCurve, confidence
 from mesh.worker.speculative.head_branches import HeadBranches
 from mesh.worker.speculative.tree import ROW_PRICE
-from topology.cost.drafts import TREE_ROWS
+from topology.cost.drafts import TREE_ROWS, DraftCosts, head_windows
 from topology.model import HEAD_DRAFTS, HEAD_POSITIONS
 
 #: Drafts that follow a token while the ring's times are not measured yet.
@@ -72,11 +71,24 @@ class _HeadStream:
         self.tokens += tokens
         self.drafts, self.confidences = [], []
 
-    def gains_from_draft(self, pass_s: float, draft_s: float) -> bool:
-        """Whether one more draft raises the tokens per second, if each adds `draft_s` to a pass of `pass_s`."""
-        reached = list(accumulate(map(self.curve.chance, self.confidences), mul, initial=1.0))
-        gain = reached[-1] * (self.accepted + _PRIOR) / (self.verified + 1)
-        return gain * (pass_s + len(self.drafts) * draft_s) > sum(reached) * draft_s
+    def gains_from_draft(self, costs: DraftCosts, spent_s: float, draft_s: float) -> bool:
+        """Whether one more draft, which takes `draft_s` after `spent_s` for the others, raises the tokens/s."""
+        chances = [*map(self.curve.chance, self.confidences), (self.accepted + _PRIOR) / (self.verified + 1)]
+        longer = head_windows(chances, costs, spent_s + draft_s)
+        # The next result brings new drafts, so these need only fill the windows that leave before it.
+        windows = max(1, round(min(costs.pass_s / costs.step_s, HEAD_DRAFTS + 1)))
+        if len(chances) >= windows * (longer.drafts + 1):
+            return False
+        return longer.tokens_per_s > head_windows(chances[:-1], costs, spent_s).tokens_per_s
+
+
+def _costs(step: StepFrame) -> DraftCosts | None:
+    """The ring's costs as the first stage has measured them; None if it has not."""
+    if not step.draft_costs or min(step.draft_costs) <= 0:
+        return None
+    pass_s, row_s = step.draft_costs
+    gap_s = step.window_gap_s if step.window_gap_s > 0 else math.inf
+    return DraftCosts(pass_s, gap_s, row_s, row_share=1 / max(1, len(step.spent)))
 
 
 class HeadDrafter:
@@ -115,7 +127,7 @@ class HeadDrafter:
         finished = {seq_id for seq_id, each in known.items() if each.finish_reason}
         going_on = [seq_id for seq_id, each in known.items() if not (each.finish_reason or each.forced)]
         most = min(self._head.max_drafts, HEAD_POSITIONS // 2 // max(1, len(going_on)))
-        wants = partial(self._wants_draft, most=most, costs=step.draft_costs)
+        wants = partial(self._wants_draft, most=most, costs=_costs(step))
         drafting = {seq_id for seq_id in going_on if wants(self._streams[seq_id])}
         if not drafting:
             self._pass_s *= _FADED  # it is measured only while drafting, and one slow pass must not end that
@@ -148,15 +160,15 @@ class HeadDrafter:
             drafts=stream.drafts, confidences=stream.confidences, tree=branches.drafts if branches else []
         )
 
-    def _wants_draft(self, stream: _HeadStream, *, most: int, costs: Sequence[float]) -> bool:
-        """Whether a stream gets one more draft, of `most` at most. `costs` are `StepFrame.draft_costs`."""
+    def _wants_draft(self, stream: _HeadStream, *, most: int, costs: DraftCosts | None) -> bool:
+        """Whether a stream gets one more draft, of `most` at most."""
         if len(stream.drafts) >= min(most, self._context - len(stream.tokens)):
             return False
-        if not costs:
+        if costs is None:
             return len(stream.drafts) < UNMEASURED_DRAFTS
         if self._head.drafts_in_one_pass and stream.drafts:
-            return stream.gains_from_draft(costs[0] + self._pass_s, costs[1])
-        return stream.gains_from_draft(costs[0], costs[1] + self._pass_s)
+            return stream.gains_from_draft(costs, self._pass_s, 0.0)
+        return stream.gains_from_draft(costs, len(stream.drafts) * self._pass_s, self._pass_s)
 
     def _rows(self, part: BatchSlice, states: np.ndarray | None, *, wanted: bool, is_last: bool) -> HeadRows | None:
         """Pair the states of a slice's accepted rows with the tokens that follow them.

@@ -8,13 +8,17 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from itertools import repeat
 
 from mesh.worker.ring.scheduling.chunks import PrefillChunker
 from mesh.worker.ring.scheduling.micro_batches import MicroBatches
 from mesh.worker.ring.scheduling.sequence import SequenceState
-from mesh.worker.speculative.drafter import DueResult
+from mesh.worker.speculative.drafter import MAX_DRAFTS, DueResult
 from mesh.worker.speculative.model import DraftModel, DraftRequest
-from topology.cost.drafts import DraftCosts, TreeCosts
+from topology.cost.drafts import DraftCosts, TreeCosts, best_windows
+
+#: A stream waits for the draft model's prefill if that pays off at this acceptance rate, within so many tokens.
+_USUAL_CHANCE, _USUAL_TOKENS = 0.65, 256
 
 
 class ChainSpeculation:
@@ -74,7 +78,7 @@ class ChainSpeculation:
         """Run the draft model once for each sequence where that pays off. Returns False if it ran for none."""
         if self._model is None or not self._model.healthy:
             return False
-        requests = []
+        wanting = []
         seqs = [seq for seq in seqs if not seq.request.undrafted]
         if not self._micro_batches.has_capacity(streams):
             # In a full ring all streams wait while the draft model prefills, and a request may end before that pays
@@ -88,18 +92,43 @@ class ChainSpeculation:
                 costs = costs._replace(draft_s=self._model.draft_token_s)
                 due = self._due(seq, costs)
                 wanted = seq.awaits_drafts or seq.drafter.wants_draft(seq.num_drafts_in_flight, costs, due)
-            left = seq.max_drafts - len(seq.drafter.draft_tokens)
-            if costs is not None and not self._model.is_caught_up(seq.seq_id, len(seq.tokens)):
+            if wanted:
+                wanting.append(seq)
+        return self._run(self._model, wanting, streams)
+
+    def draft_in_turn(self, seq: SequenceState) -> None:
+        """Draft the next window of a stream that is alone in a ring with no idle time, such as a single stage.
+
+        The draft model prefills one chunk before each step, until it has caught up.
+        """
+        model = self._model
+        if model is None or seq.forced or self._micro_batches.has_capacity(1) or not (costs := self._costs(seq, 1)):
+            return
+        costs = costs._replace(draft_s=model.draft_token_s)
+        if not model.is_caught_up(seq.seq_id, len(seq.tokens)):
+            saved_s = costs.pass_s - 1 / best_windows(repeat(_USUAL_CHANCE), MAX_DRAFTS, costs).tokens_per_s
+            if saved_s * min(seq.max_drafts, _USUAL_TOKENS) < model.prefill_s(seq.seq_id, len(seq.tokens)):
+                return
+        while model.healthy and seq.drafter.window(seq.max_drafts, costs) is None:
+            if not (self._run(model, [seq], 1) and seq.drafter.draft_tokens):
+                break
+
+    def _run(self, model: DraftModel, seqs: Sequence[SequenceState], streams: int) -> bool:
+        """Run one step of the draft model for those sequences that can still gain. Returns whether there were any."""
+        requests = []
+        for seq in seqs:
+            left, costs = seq.max_drafts - len(seq.drafter.draft_tokens), self._costs(seq, streams)
+            wanted = left > 0
+            if costs is not None and not model.is_caught_up(seq.seq_id, len(seq.tokens)):
                 # Drafts save about half of the passes that remain, and all streams wait for the prefill.
-                prefill_s = self._model.prefill_s(seq.seq_id, len(seq.tokens))
-                wanted = wanted and streams * prefill_s < left * costs.pass_s / 2
-            if wanted and left > 0:
+                wanted = streams * model.prefill_s(seq.seq_id, len(seq.tokens)) < left * costs.pass_s / 2
+            if wanted:
                 text = [*seq.tokens, *seq.drafter.draft_tokens]
-                likely = seq.drafter.likely(left - 1, self._model.step_s, self._model.row_s)
+                likely = seq.drafter.likely(left - 1, model.step_s, model.row_s)
                 request = DraftRequest(seq.seq_id, text, likely, seq.params, seq.request.prompt_tokens, seq.max_len)
                 requests.append(request._replace(num_drafts=len(seq.drafter.draft_tokens)))
-        requests = self._model.fitting(requests)
-        draft_tokens = self._model.draft(requests) if requests else {}
+        requests = model.fitting(requests)
+        draft_tokens = model.draft(requests) if requests else {}
         for seq in seqs:
             if seq.seq_id in draft_tokens:
                 seq.drafter.add(*draft_tokens[seq.seq_id])
@@ -124,6 +153,11 @@ class ChainSpeculation:
         """Return `StepFrame.draft_costs`; empty until they are measured."""
         pass_s, computing_s = self._micro_batches.pass_s, max(self._stages, streams) * self._chunks.position_s
         return [pass_s, computing_s + (self._stages - 1) * self._link_row_s] if pass_s and computing_s else []
+
+    def window_gap_s(self, streams: int) -> float:
+        """Return `StepFrame.window_gap_s`."""
+        has_room = self._stages > 1 and self._micro_batches.is_solo(streams + 1)
+        return streams * self._micro_batches.slowest_s if has_room else 0.0
 
     def forget(self, seq: SequenceState) -> None:
         """Drop the draft state of a sequence that ended or was preempted."""

@@ -3,7 +3,7 @@
 | source | its drafts come | as |
 |---|---|---|
 | n-gram lookup | at once, when a step is built | a chain |
-| a draft model | from `Speculation.draft`, while the first stage idles | a chain or a tree |
+| a draft model | from `Speculation.draft`, while the first stage idles; else before a step | a chain or a tree |
 | a draft head | with each result, into `Speculation.take` | a chain or a tree |
 | a grammar | likewise | a chain |
 
@@ -43,7 +43,8 @@ class Speculation:
         return seq.drafter.draft_tokens[seq.num_drafts_in_flight :][:count]
 
     def take_over(self, seq: SequenceState) -> bool:
-        """Offer a ready stream that is alone in the ring. Returns whether its steps come from `step` from now on."""
+        """Draft for a ready stream that is alone in the ring. Returns whether its next steps come from `step`."""
+        self._chains.draft_in_turn(seq)
         costs = self._chains.tree_costs(seq) if self._takes_trees and seq.drafts_trees else None
         return costs is not None and self._trees.open(seq, costs)
 
@@ -61,7 +62,8 @@ class Speculation:
 
     def with_costs(self, step: StepFrame, streams: int) -> StepFrame:
         """Add to a step the ring's costs, from which the last stage decides how far it drafts."""
-        return step._replace(draft_costs=self._chains.head_costs(streams))
+        chains = self._chains
+        return step._replace(draft_costs=chains.head_costs(streams), window_gap_s=chains.window_gap_s(streams))
 
     def take(self, seq: SequenceState, sampled: SampledTokens, result: ResultFrame) -> bool:
         """Verify a stream's drafts against its part of a result, which is already appended, and take new drafts.
