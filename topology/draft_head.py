@@ -89,7 +89,7 @@ def _drawback(plan: Plan, without: Plan, requested: Constraints) -> str:
         is_slower = own.tokens_per_turn <= 1 or own.drafted_tokens_per_s <= other.tokens_per_s
     has_fewer_spares = len(plan.standbys) < len(without.standbys) or len(plan.replicas) < len(without.replicas)
     drawbacks = {
-        "it would need more sites": len(plan.sites) > len(without.sites),
+        "it would need more sites": len(plan.sites) > len(without.sites) and plan.objective != "latency",
         "it would cost more": own.price_per_hour > other.price_per_hour,
         "it would evict another job": not set(plan.displaces) <= set(without.displaces),
         "it would take the reserve": USES_RESERVE in plan.why and USES_RESERVE not in without.why,

@@ -329,6 +329,11 @@ class ModelSpec:
     only_adapter: bool = False
 
     @property
+    def has_drafter(self) -> bool:
+        """Whether a draft model or a draft head runs with the model."""
+        return self.drafting is not None or self.head is not None
+
+    @property
     def default_adapter(self) -> AdapterSpec | None:
         """The adapter that was submitted as the model, if any."""
         return next((each for each in self.adapters if each.is_default), None)

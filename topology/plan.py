@@ -282,8 +282,8 @@ class Plan:
     @property
     def planned_tokens_per_s(self) -> float:
         """The rate of one stream that the planner predicted, with the plan's draft model or head if it has one."""
-        predicted, has_drafts = self.predicted, self.model.drafting is not None or self.model.head is not None
-        drafted = predicted.drafted_tokens_per_s if has_drafts else 0.0
+        predicted = self.predicted
+        drafted = predicted.drafted_tokens_per_s if self.model.has_drafter else 0.0
         return predicted.planned_tokens_per_s or drafted or predicted.tokens_per_s
 
     @property

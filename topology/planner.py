@@ -148,7 +148,7 @@ def _partition(
     if solution is None and (given_way := displace(request, running)) is not None:
         solution, displaces = given_way
     if solution is not None:
-        return _plan(replace(request, model=solution.search.model), solution, displaces)
+        return _plan(replace(request, model=solution.search.model), with_quickest_ring(request, solution), displaces)
     request = with_all_evicted(request, running)  # their memory is not missing
     snapshot = request.snapshot
     held = roomiest(snapshot, model, several, requested)
@@ -178,8 +178,6 @@ def context_of(model: ModelSpec, constraints: Constraints) -> int:
 def _plan(request: PlanRequest, solution: Solution, displaces: tuple[str, ...]) -> Plan:
     """Convert a solution into the `Plan` that peers exchange, with all its reasons."""
     fleet = solution.fleet
-    if request.previous is None and request.constraints.effective_objective == "latency" and fleet is None:
-        solution = with_quickest_ring(request, solution)
     chosen = solution.chosen
     front, others = pareto(solution.archive.front, chosen), alternatives(solution.archive.best, chosen)
     reasons = (*why(request, solution, displaces), *unmatched(request.snapshot, request.constraints))

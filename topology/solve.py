@@ -14,13 +14,15 @@ from topology.constraints import Constraints
 from topology.errors import ms
 from topology.model import QUANTISED_CACHE, ModelSpec
 from topology.network.network_model import NetworkModel, build_network_model
+from topology.placement import may_run_head
 from topology.plan import Plan, Stage, Standby, device_of
 from topology.replan.keep import STAY, kept, steadiest, unchanged
 from topology.replan.nearby import WORK, around
 from topology.replan.prefer import already_there, has_cached_parts
 from topology.replan.standby import place
 from topology.search import dtypes
-from topology.search.drafted import arranged, quickest
+from topology.search.draft_stages import is_shaped_by_drafts, lengthened, shortened
+from topology.search.drafted import arranged, drafted_value, quickest
 from topology.search.formats import LEFT_OUT, changed, held_by, preferred
 from topology.search.host_experts import with_host_experts
 from topology.search.prefill_split import evened_for_prompts
@@ -101,6 +103,8 @@ class Solution:
     price_per_hour: float = 0.0
     #: Additional sentences for the plan's reasons.
     extra: tuple[str, ...] = ()
+    #: Those of them that say why this very ring was chosen.
+    ring_reasons: tuple[str, ...] = ()
 
     @property
     def rate(self) -> float:
@@ -259,7 +263,8 @@ def gain(request: PlanRequest, chosen: Candidate) -> float:
     held = {f"{shard.site}/{shard.host}": shard.held for shard in previous.shards if shard.host} | held
     search = request.search(request.network(requested, reserve=False, dtypes=held), requested)
     objective = requested.effective_objective
-    shares = (value(each, objective) / value(chosen, objective) - 1 for each in unchanged(search, previous))
+    own = drafted_value(chosen, request.model, objective)
+    shares = (drafted_value(each, request.model, objective) / own - 1 for each in unchanged(search, previous))
     return min(shares, default=0.0)
 
 
@@ -421,7 +426,7 @@ def _single(request: PlanRequest, search: SiteSearch, best: Candidate) -> Soluti
             if not constraints.standbys:  # they have to fit the stages
                 ring = evened_for_prompts(search.assembler, ring)
             chosen, extra = ring, extra if ring is chosen else ()
-    solution = _with_standbys(search, chosen, constraints)
+    solution, ring_reasons = _with_standbys(search, chosen, constraints), extra
     if solution is None and previous is not None:
         # A running job goes on with fewer standbys rather than not at all.
         fewer = (replace(constraints, standbys=count) for count in range(constraints.standbys - 1, -1, -1))
@@ -433,17 +438,40 @@ def _single(request: PlanRequest, search: SiteSearch, best: Candidate) -> Soluti
         extra += ("a better plan would leave no room for the standbys",)
     if solution is None:
         return None
-    return replace(solution, archive=archive, extra=extra)
+    return replace(solution, archive=archive, extra=extra, ring_reasons=ring_reasons)
 
 
 def with_quickest_ring(request: PlanRequest, solution: Solution) -> Solution:
-    """Change to the ring that is clearly fastest with drafts, if there is one, with that ring's standbys and price."""
-    if request.model.drafting is None:
+    """Change to the ring that is clearly fastest with drafts, if latency is wanted, with its standbys and price.
+
+    A running job only gains or loses stages (`topology.search.draft_stages`), and not while it recovers from a loss.
+    """
+    search, ring, previous, model = solution.search, solution.chosen, request.previous, solution.search.model
+    if request.constraints.effective_objective != "latency" or solution.fleet is not None:
         return solution
-    others = list(_completed(solution.search, solution.archive.best, request.constraints))
-    ring = quickest(solution.chosen, [each.chosen for each in others], request.model)
-    found = next(each for each in (solution, *others) if each.chosen is ring)
-    return replace(solution, chosen=ring, standbys=found.standbys, price_per_hour=found.price_per_hour)
+    wanted = replace(request.constraints, standbys=len(solution.standbys))
+
+    def is_allowed(other: Candidate) -> bool:
+        may_draft = model.head is None or may_run_head(len(other.fits), wanted)
+        return may_draft and any(_completed(search, [other], wanted))
+
+    if previous is None and model.has_drafter:
+        # A ring that only adds devices has to gain more, which `lengthened` sees to.
+        others = (each for each in solution.archive.best if not _devices(each) > _devices(solution.chosen))
+        ring = quickest(ring, filter(is_allowed, others), model)
+        ring = lengthened(search.assembler, ring, is_allowed)
+    elif previous is not None and wanted.rebalance and _devices(ring) == {each.key for each in previous.shards}:
+        ring = shortened(search.assembler, ring, is_allowed) if is_shaped_by_drafts(previous) else ring
+        ring = lengthened(search.assembler, ring, is_allowed)
+    if ring is solution.chosen:
+        return solution
+    (found,) = _completed(search, [ring], wanted)
+    extra = tuple(line for line in solution.extra if line not in solution.ring_reasons)
+    return replace(solution, chosen=ring, standbys=found.standbys, price_per_hour=found.price_per_hour, extra=extra)
+
+
+def _devices(ring: Candidate) -> set[str]:
+    return {node.key for each in ring.fits for node in each.nodes}
 
 
 def _completed(search: SiteSearch, rings: Iterable[Candidate], constraints: Constraints) -> Iterator[Solution]:

@@ -269,14 +269,15 @@ def record_of(running):
 
 
 @asynccontextmanager
-async def restarted(folder, stored, drafts):
+async def restarted(folder, stored, drafts, *, before=lambda world, shelf: None, **sizes):
     """Yield the coordinator of a stored job, half a minute after its site has started with `drafts`."""
 
     async def serves(model, job):
         return False
 
     async with trio.open_nursery() as nursery:
-        world, shelf = far_world(folder, nursery, drafts)
+        world, shelf = far_world(folder, nursery, drafts, **sizes)
+        before(world, shelf)
         more = {"helpers": helpers_here(), "drafters": shelf, "serves": serves}
         registry = Registry("c", world, shelf, nursery, lambda: None, **more)
         revival = Revival(stored, world, lambda: None, resolve=shelf.located, sites=(), wait_s=0)
@@ -333,3 +334,73 @@ async def test_the_quota_holds_for_a_draft_model_after_a_restart(tmp_path, autoj
         stored = record_of(running)
     async with restarted(tmp_path, stored, {"small": (100 * MB, at)}) as running:
         assert (running.job.state, running.job.draft_name) == ("ready", "small" if room else "")
+
+
+FITS_ONE = {"memory": 9000 * MB, "model": replace(LARGE, context=512)}
+
+
+def near_cpus(world, shelf):
+    """Put the sites 10 ms apart, and make a further row cost most of a step."""
+    world.rtts_s = dict.fromkeys(world.rtts_s, 0.01)
+    world._device = lambda site, real=world._device: replace(real(site), flops={"float32": 3e10})
+    for peer in world.peers.values():
+
+        def beat(steps, peer=peer, real=peer.beat):
+            """Also speak for the worker that a migration starts beside the first."""
+            real(steps)
+            epoch, alive = wire_epoch(world.coordinator.job.epoch), peer_pb2.AliveEvent(steps=steps)
+            peer.report(peer_pb2.WorkerEvent(device="cpu0#1", epoch=epoch, alive=alive))
+
+        peer.beat = beat
+
+
+def near_job(folder, at, before=lambda world, shelf: None):
+    """A job that wants the least latency, of a model that fits each of two near sites."""
+
+    def both(world, shelf):
+        near_cpus(world, shelf)
+        before(world, shelf)
+
+    constraints = {"min_latency": "low", "sites": "a,c", "context": 512}
+    return far_job(folder, {"small": (100 * MB, at)}, before=both, **FITS_ONE, **constraints)
+
+
+@pytest.mark.parametrize("at", ["c", ""], ids=["at hand", "fetched"])
+async def test_a_near_site_becomes_a_stage_for_as_long_as_drafts_are_accepted(tmp_path, autojump_clock, at):
+    async with near_job(tmp_path, at) as (_, _, running):
+        await trio.sleep(100)
+        job = running.job
+        assert (job.plan.ring, job.draft_name, job.counter) == (("c", "a"), "small", 1 if at else 2)
+        for accepted, ring in ((1, ("c", "a")), (0, ("c",))):
+            timings = {"stages": [{"compute_s": 0.05}] * 2, "drafted": accepted, "accepted": accepted}
+            for _ in range(2000):
+                running.serving.passes.add(0.11, 1 + accepted, timings, may_draft=True)
+            await trio.sleep(100)
+            assert (job.state, job.plan.ring) == ("ready", ring)
+
+
+async def test_a_near_site_is_no_stage_if_the_draft_model_does_not_load(tmp_path, autojump_clock):
+    async with near_job(tmp_path, "c", refuse_drafts) as (_, _, running):
+        assert running.job.plan.ring == ("c",) and "could not start with it" in said(running.job)
+
+
+async def test_a_near_site_that_comes_later_becomes_a_stage(tmp_path, autojump_clock):
+    async with near_job(tmp_path, "c", lambda world, shelf: world.drained.add("a")) as (world, _, running):
+        await trio.sleep(30)
+        assert running.job.plan.ring == ("c",)
+        world.drained.clear()
+        await trio.sleep(100)
+        assert running.job.plan.ring == ("c", "a") and running.job.draft_name == "small"
+
+
+@pytest.mark.parametrize("at", ["c", "a", None], ids=["at hand", "fetched", "gone"])
+async def test_a_near_site_stays_a_stage_after_a_restart_if_the_draft_model_comes_back(tmp_path, autojump_clock, at):
+    async with near_job(tmp_path, "c") as (_, _, running):
+        running.job.quota_bytes = float("inf")  # as admission sets it
+        stored = record_of(running)
+    drafts = {"small": (100 * MB, at)} if at else {}
+    async with restarted(tmp_path, stored, drafts, before=near_cpus, **FITS_ONE) as running:
+        for _ in range(0 if at else 200):
+            running.serving.passes.add(0.11, 1, {"stages": [{"compute_s": 0.05}] * 2}, may_draft=True)
+        await trio.sleep(30)
+        assert (running.job.plan.ring, running.job.draft_name) == ((("c", "a"), "small") if at else (("c",), ""))

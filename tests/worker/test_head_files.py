@@ -235,9 +235,9 @@ def test_plans_count_the_taps_on_a_narrow_link_and_the_heads_acceptance(spec):
     def planned(head, mesh=MESH, **constraints):
         return partition(mesh, replace(spec, head=head), {"stages": 2, "context": 64, **constraints})
 
-    narrow = replace(MESH, links=tuple(replace(each, bandwidth=1e4) for each in MESH.links))
+    narrow = replace(MESH, links=tuple(replace(each, bandwidth=2e3) for each in MESH.links))
     plain, named = planned(None, narrow).predicted, planned(spec.head, narrow, draft="head.gguf").predicted
-    assert named.token_ms - plain.token_ms == pytest.approx(1e3 * 3 * 2 * 64 / 1e4, rel=0.2)
+    assert named.token_ms - plain.token_ms == pytest.approx(1e3 * 3 * 2 * 64 / 2e3, rel=0.2)
     assert planned(spec.head, narrow).why[-1].endswith("the plan is predicted to be faster without it")
     good, poor = (planned(replace(spec.head, chance=chance)).predicted for chance in (0.9, 0.4))
     assert good.tokens_per_turn > 2 * poor.tokens_per_turn

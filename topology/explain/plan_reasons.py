@@ -33,6 +33,8 @@ SAME: Final = 0.01
 USES_RESERVE: Final = "it uses the reserve: the loss of another site could not be absorbed"
 _RUNS_DRAFT: Final = "also runs the draft model, which takes"
 _NO_SINGLE: Final = "no single device holds the model: "
+_SPLIT: Final = "its stages verify several windows of drafts at once: "
+_SLOWER_DRAFTED: Final = "a shorter pass, but slower with drafts"
 _FORCED: Final = "the shape was forced by "
 #: The most sets of sites to compare with.
 MAX_RIVAL_SETS: Final = 64
@@ -59,7 +61,7 @@ def why(request: PlanRequest, solution: Solution, displaces: tuple[str, ...] = (
     """All sentences that explain a plan, the most important first."""
     search, chosen = solution.search, solution.chosen
     constraints, network, model = search.constraints, search.network, search.model
-    lines = [_headline(chosen, request.constraints), *_rivals(request, solution)]
+    lines = [_headline(chosen, request.constraints), *_split_for_drafts(search, chosen), *_rivals(request, solution)]
     if search.strategy == "tensor_parallelism":
         lines += _tensor_parallelism(search, chosen)
     lines += _groups(chosen, network, model, request.context * constraints.requests)
@@ -104,7 +106,7 @@ def why(request: PlanRequest, solution: Solution, displaces: tuple[str, ...] = (
 def main_reason(plan: Plan, strategy: str) -> str:
     """The one reason for a plan's shape that its user needs. `strategy` is the one that was submitted."""
     for line in plan.why:
-        if line.startswith((_FORCED, _NO_SINGLE)):
+        if line.startswith((_FORCED, _NO_SINGLE, _SPLIT)):
             return line.partition("; ")[0]
     if len(plan.shards) == 1 and plan.objective == "fewest_sites":
         return "it fits on one device, and by default a model uses as few sites as it can"
@@ -139,7 +141,8 @@ def _headline(chosen: Candidate, constraints: Constraints) -> str:
 
 def without_draft_model(why: Iterable[str], name: str) -> tuple[str, ...]:
     """A plan's reasons without those that speak of its draft model `name`."""
-    return tuple(line for line in why if _RUNS_DRAFT not in line and not line.startswith(f"{name} drafts: "))
+    marks = f"{name} drafts: ", _RUNS_DRAFT, _SPLIT, _SLOWER_DRAFTED
+    return tuple(line for line in why if not any(mark in line for mark in marks))
 
 
 def _drafts(search: SiteSearch, chosen: Candidate) -> list[str]:
@@ -150,11 +153,26 @@ def _drafts(search: SiteSearch, chosen: Candidate) -> list[str]:
     window = expected(chosen, model)
     line = f"{drafting.name} drafts: {window.tokens:.1f} tokens a turn and {window.tokens_per_s:.3g} tokens/s expected"
     line += f", with {drafting.chance:.0%} of its draft tokens accepted"
-    if len(chosen.sites) > 1:
-        found = [search.family(frozenset([name]), "single") for name in search.network.sites[:MAX_RIVAL_SETS]]
-        whole = [(expected(each, model).tokens_per_s, each.layout) for each in found if each is not None]
-        line += "; the whole model at {1} would give {0:.3g}".format(*max(whole)) if whole else ""
+    if len(chosen.sites) > 1 and (whole := _best_single(search)) is not None:
+        line += f"; the whole model at {whole.layout} would give {expected(whole, model).tokens_per_s:.3g}"
     return [line]
+
+
+def _split_for_drafts(search: SiteSearch, chosen: Candidate) -> list[str]:
+    """A sentence on why the least latency takes several stages, although one device would have the shorter pass."""
+    model, asked = search.model, search.constraints
+    if not model.has_drafter or len(chosen.fits) == 1 or asked.effective_objective != "latency" or asked.forced:
+        return []
+    if (whole := _best_single(search)) is None or whole.token_s > chosen.token_s:
+        return []
+    own, alone = (expected(each, model).tokens_per_s for each in (chosen, whole))
+    return [f"{_SPLIT}{own:.3g} tokens/s expected, and {alone:.3g} of {whole.layout} alone"] if own > alone else []
+
+
+def _best_single(search: SiteSearch) -> Candidate | None:
+    """The whole model on the device where it is fastest with its drafts."""
+    found = (search.family(frozenset([name]), "single") for name in search.network.sites[:MAX_RIVAL_SETS])
+    return max(filter(None, found), key=lambda each: expected(each, search.model).tokens_per_s, default=None)
 
 
 def _rivals(request: PlanRequest, solution: Solution) -> list[str]:
@@ -182,7 +200,10 @@ def _rivals(request: PlanRequest, solution: Solution) -> list[str]:
             if kind == "single":
                 lines.append(_no_single(search, keeps_reserve=solution.reserve, snapshot=request.snapshot))
         elif best.identity != chosen.identity:
-            if abs(best.token_s / chosen.token_s - 1) < SAME:
+            rival_rate, rate = (expected(each, search.model).tokens_per_s for each in (best, chosen))
+            if best.token_s < chosen.token_s and rival_rate < rate:
+                reason = _SLOWER_DRAFTED
+            elif abs(best.token_s / chosen.token_s - 1) < SAME:
                 reason = "as fast to within 1 %"
             elif best.token_s < chosen.token_s:
                 reason = "faster, but not what was asked for"

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from typing import Final
 
 from topology.cost.stage import POLICIES, Fit, fit
@@ -15,9 +16,10 @@ from topology.model import GGML, ModelSpec
 from topology.network.network_model import Group, Node
 from topology.plan import SLOT, Plan, Shard, Stage, Standby, device_of
 from topology.replan.loaded import LoadedWeights
+from topology.search.drafted import drafted_value
 from topology.search.fold import halves
 from topology.search.rings.candidate import Candidate
-from topology.search.rings.objective import sort_key, value
+from topology.search.rings.objective import sort_key
 from topology.search.site_search import SiteSearch
 
 #: A plan that keeps more weights in place may be this much worse than the best: twice the noise of calibration.
@@ -145,25 +147,26 @@ def steadiest(
     would lose the KV caches as well.
     """
     objective = search.constraints.effective_objective
+    value = partial(drafted_value, model=search.model, objective=objective)
     loaded = LoadedWeights(search, previous)
     present = set(_nodes(search, previous))
     left = sum(size for key, size in loaded.bytes_by_device.items() if key in present)
     moving_s = loaded.moving_s(best)
 
     def near(candidate: Candidate) -> bool:
-        if value(candidate, objective) > value(best, objective) * (1 + STAY + moving_s / HORIZON_S):
+        if value(candidate) > value(best) * (1 + STAY + moving_s / HORIZON_S):
             return False  # too slow, however many weights it keeps
         everything = loaded.kept_bytes(candidate) >= left * (1 - 1e-9) and previous.objective == objective
         tolerance = STAY if everything else TOLERANCE
         tolerance += max(moving_s - loaded.moving_s(candidate), 0.0) / HORIZON_S
-        return value(candidate, objective) <= value(best, objective) * (1 + tolerance)
+        return value(candidate) <= value(best) * (1 + tolerance)
 
     close = [best, *filter(near, candidates)]
     running = _workers(previous.stages)
     chosen = max(close, key=lambda c: (round(loaded.kept_bytes(c)), len(running & _workers(c.stages)), -close.index(c)))
     line = f"{loaded.kept_bytes(chosen) / loaded.whole_bytes:.0%} of the layer weights stay where they are"
     if chosen is not best:
-        worse = max(value(chosen, objective) / value(best, objective) - 1, 0.0)
+        worse = max(value(chosen) / value(best) - 1, 0.0)
         line += (
             f": the best plan is {worse:.1%} better but keeps {loaded.kept_bytes(best) / loaded.whole_bytes:.0%}, "
             f"it would have to move weights for {moving_s:.3g} s"

@@ -1,4 +1,4 @@
-"""Predicts the effect of speculative decoding on a plan, and places the draft model where it costs least.
+"""Predicts the effect of speculative decoding on a plan, and places its drafter where it costs least.
 
 A pass around a ring of distant sites is slow however many tokens it yields. So draft tokens gain most there, and a
 split that is slower per pass than one device may be faster per token.
@@ -7,15 +7,16 @@ split that is slower per pass than one device may be faster per token.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
-from itertools import islice
-from typing import Final
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final, NamedTuple
 
 from topology.cost.computing import PREFILL_TOKENS, overhead_s
-from topology.cost.drafts import DraftCosts, Window, best_windows
+from topology.cost.drafts import DraftCosts, Window, best_windows, head_windows
 from topology.cost.layer_balance import balance
 from topology.cost.stage import POLICIES
 from topology.model import HEAD_DRAFTS, ModelSpec
+from topology.network.network_model import Group
 from topology.network.nodes import Node
 from topology.plan import Plan
 from topology.search.rings.assembler import ROTATIONS, Assembler
@@ -28,6 +29,27 @@ MOST: Final = 16
 WORTH: Final = 1.05
 #: The assumed acceptance rate of a model's own quantisation, and the most that is assumed of any draft model.
 OWN_CHANCE: Final = 0.8
+#: `DraftCosts.early_rows` that is assumed of llama.cpp on a CPU, whose kernels for prompts take four rows at a time.
+_CPU_EARLY_ROWS: Final = 1.5
+#: Layers are balanced for the drafter's time with so many drafts in a window. That costs a full ring, which
+#: hardly drafts, so only the objective latency does it.
+_BALANCED_DRAFTS: Final = (0, 1, 2, 4)
+
+
+class _Drafter(NamedTuple):
+    """A draft model or head at a `stage`, which makes at `most` so many drafts with the acceptance rate `chance`."""
+
+    stage: int
+    chance: float
+    most: int
+    #: The seconds for any drafts at all, and for each.
+    once_s: float
+    each_s: float
+    #: Whether it drafts while earlier drafts are verified. A head needs a result's hidden states.
+    runs_ahead: bool
+
+    def seconds(self, drafts: int) -> float:
+        return self.once_s + drafts * self.each_s
 
 
 def billions(model: ModelSpec) -> float:
@@ -48,34 +70,56 @@ def expected(candidate: Candidate, model: ModelSpec) -> Window:
 
     The number is 0 if speculative decoding does not pay.
     """
-    drafting = model.drafting
-    first = candidate.fits[0].nodes[0]
-    stages = list(zip(candidate.fits, candidate.counts, strict=True))
-    rows_s = [n * (each.prefill_layer_s + each.prefill_layer_network_s) / PREFILL_TOKENS for each, n in stages]
-    if drafting is None:
-        return _with_head(candidate, model, math.fsum(rows_s))
-    row_s = math.fsum(rows_s) + candidate.carried_s
-    costs = DraftCosts(
-        pass_s=candidate.token_s,
-        step_s=candidate.slowest_s if len(stages) > 1 else math.inf,
-        row_s=row_s,
-        draft_s=drafting.weight_bytes / _real_speed(first, model) + drafting.layers * overhead_s((first,)),
-        row_share=max(*rows_s, candidate.slowest_link_s) / row_s,
-    )
-    return best_windows([drafting.chance] * MOST, MOST, costs)
-
-
-def _with_head(candidate: Candidate, model: ModelSpec, row_s: float) -> Window:
-    """`expected` for a model with a draft head or without any drafts. The stages compute a further row in `row_s`."""
-    if (head := model.head) is None:
+    if (drafter := _drafter(candidate, model)) is None:
         return Window(0, 1 / candidate.token_s)
-    last = candidate.fits[-1].nodes[0]
+    costs = _costs(candidate, drafter.stage)
+    if drafter.runs_ahead:
+        return best_windows([drafter.chance] * drafter.most, drafter.most, costs._replace(draft_s=drafter.each_s))
+    windows = (head_windows([drafter.chance] * n, costs, drafter.seconds(n)) for n in range(drafter.most + 1))
+    return max(windows, key=lambda each: each.tokens_per_s)
+
+
+def drafted_value(candidate: Candidate, model: ModelSpec, objective: str) -> float:
+    """`value`, but for the objective latency the seconds of a token with the model's drafts."""
+    if objective == "latency" and model.has_drafter:
+        return 1 / expected(candidate, model).tokens_per_s
+    return value(candidate, objective)
+
+
+def _drafter(ring: Candidate, model: ModelSpec) -> _Drafter | None:
+    """The model's draft model or head, on the device that it has in this ring."""
+    first, last = ring.fits[0].nodes[0], ring.fits[-1].nodes[0]
+    if (small := model.drafting) is not None:
+        each_s = small.weight_bytes / _real_speed(first, model) + small.layers * overhead_s((first,))
+        return _Drafter(0, small.chance, MOST, 0.0, each_s, runs_ahead=True)
+    if (head := model.head) is None:
+        return None
     lm_head_bytes = head.reads_lm_head * (model.embedding_bytes if last.format is None else last.format.head_bytes)
     head_s = (head.read_bytes + lm_head_bytes) / _real_speed(last, model) + (head.layers + 1) * overhead_s((last,))
-    most = min(head.block_drafts or HEAD_DRAFTS, HEAD_DRAFTS)
     once_s, each_s = (head_s, 0.0) if head.block_drafts else (0.0, head_s)
-    costs = DraftCosts(candidate.token_s + once_s, math.inf, row_s + candidate.carried_s, each_s)  # a window at a time
-    return best_windows([head.chance] * most, most, costs)
+    most = min(head.block_drafts or HEAD_DRAFTS, HEAD_DRAFTS)
+    return _Drafter(len(ring.fits) - 1, head.chance, most, once_s, each_s, runs_ahead=False)
+
+
+def _costs(ring: Candidate, drafting: int) -> DraftCosts:
+    """What windows of drafts cost in a ring, without making them. They are made at the stage `drafting`."""
+    stages, nodes = list(zip(ring.fits, ring.counts, strict=True)), [each.nodes[0] for each in ring.fits]
+    rows_s = [n * (each.prefill_layer_s + each.prefill_layer_network_s) / PREFILL_TOKENS for each, n in stages]
+    row_s = math.fsum(rows_s) + ring.carried_s
+    on_cpus_s = math.fsum(s for s, node in zip(rows_s, nodes, strict=True) if node.kind == "cpu" and node.format)
+    # Stages at one site slow each other down, now that they compute at the same time.
+    sites = Counter(node.site for node in nodes)
+    together = max(node.together if sites[node.site] > 1 else 1.0 for node in nodes)
+    own, layers = stages[drafting]
+    own_s = layers * (own.layer_s + own.layer_network_s) + own.head_s + own.head_network_s
+    return DraftCosts(
+        pass_s=ring.token_s + (together - 1) * (ring.compute_s - own_s),
+        step_s=together * ring.slowest_s if round(ring.token_s / ring.slowest_s) > 1 else math.inf,
+        row_s=row_s,
+        row_share=max(*rows_s, ring.slowest_link_s) / row_s,
+        early_rows=1 + (_CPU_EARLY_ROWS - 1) * on_cpus_s / row_s,
+        idle_s=ring.slowest_s - own_s,
+    )
 
 
 def _real_speed(node: Node, model: ModelSpec) -> float:
@@ -83,12 +127,13 @@ def _real_speed(node: Node, model: ModelSpec) -> float:
     return node.speed * (node.scale if node.format is None else node.format.layer_bytes / model.layer_bytes)
 
 
-def rough_gain(plan: Plan, chance: float, share: float) -> float:
+def rough_gain(plan: Plan, chance: float, share: float, stages: int) -> float:
     """The factor by which a draft model with `share` of the model's bytes would speed up one stream of `plan`.
 
+    The plan's layers are taken to lie in so many even `stages`.
     It needs no new plan, and errs on the high side: it knows neither the draft model's layers nor its memory.
     """
-    predicted, stages = plan.predicted, len(plan.stages)
+    predicted = plan.predicted
     costs = DraftCosts(
         pass_s=predicted.token_ms / 1e3,
         step_s=predicted.compute_ms / 1e3 / stages if stages > 1 else math.inf,
@@ -101,30 +146,27 @@ def rough_gain(plan: Plan, chance: float, share: float) -> float:
 
 def quickest(chosen: Candidate, others: Iterable[Candidate], model: ModelSpec) -> Candidate:
     """The fastest candidate for one stream with speculative decoding: `chosen`, unless another is clearly faster."""
-    if model.drafting is None:
-        return chosen
     best = max((chosen, *others), key=lambda each: expected(each, model).tokens_per_s)
     gain = expected(best, model).tokens_per_s / expected(chosen, model).tokens_per_s
     return best if gain >= WORTH else chosen
 
 
 def arranged(assembler: Assembler, chosen: Candidate) -> Candidate:
-    """The rotation and split of a ring that suit the draft model best; `chosen` itself without a draft model.
+    """The rotation and split of a ring that suit its drafter best; `chosen` itself without one.
 
-    The draft model runs beside the first stage, so that should be a fast device. Among rings that are about as fast,
+    A draft model runs beside the first stage, so that should be a fast device. Among rings that are about as fast,
     one that begins at the submitting site wins: the draft model's files are there. Windows of drafts follow one another
-    at the pace of the slowest stage, so an even split may beat one with a shorter pass.
+    at the pace of the slowest stage, so a split that is even with the drafter's time may beat one with a shorter pass.
     """
     model, objective, origin = assembler.model, assembler.constraints.effective_objective, assembler.network.origin
-    if model.drafting is None or len(chosen.fits) == 1:
+    if not model.has_drafter or len(chosen.fits) == 1:
         return chosen
     groups = [each.nodes for each in chosen.fits]
     begins = sorted(range(1, len(groups)), key=lambda i: (groups[i][0].site != origin, groups[i][0].rank))
-    rings = [chosen]
-    for begin in begins[:ROTATIONS]:
-        found = (assembler.ordered(groups[begin:] + groups[:begin], policy) for policy in POLICIES)
-        rings += islice(filter(None, found), 1)
-    rings += filter(None, [_even(assembler, each) for each in rings])
+    if model.drafting is None and objective != "latency":
+        begins = []  # a head's weights come with the model's
+    rings = [chosen, *filter(None, (in_order(assembler, groups[at:] + groups[:at]) for at in begins[:ROTATIONS]))]
+    rings += [even for each in rings for even in _even(assembler, each)]
     limit = math.inf if objective in ("latency", "fewest_sites") else WORTH * value(chosen, objective)
     rates = [
         (expected(each, model).tokens_per_s, each)
@@ -136,9 +178,20 @@ def arranged(assembler: Assembler, chosen: Candidate) -> Candidate:
     return max(fast, key=lambda pair: (pair[1].fits[0].nodes[0].site == origin, pair[0]))[1]
 
 
-def _even(assembler: Assembler, ring: Candidate) -> Candidate | None:
-    """The same ring with the split of layers whose slowest stage is fastest."""
-    layer_s = [each.layer_s + each.layer_network_s for each in ring.fits]
-    extra_s = [each.head_s + each.head_network_s for each in ring.fits]
-    counts = balance(layer_s, extra_s, [each.capacity for each in ring.fits], assembler.model.layers, slack=math.inf)
-    return None if counts is None else assembler.priced(ring.fits, tuple(counts))
+def in_order(assembler: Assembler, groups: Sequence[Group]) -> Candidate | None:
+    """The ring of these stages in this order, by the first policy with which they hold the model."""
+    return next(filter(None, (assembler.ordered(groups, policy) for policy in POLICIES)), None)
+
+
+def _even(assembler: Assembler, ring: Candidate) -> Iterator[Candidate]:
+    """Yield the same ring with the splits of layers whose slowest stage is fastest, drafting included."""
+    drafter, capacity = _drafter(ring, assembler.model), [each.capacity for each in ring.fits]
+    assert drafter is not None
+    layer_s, seen = [each.layer_s + each.layer_network_s for each in ring.fits], {ring.counts}
+    for drafts in _BALANCED_DRAFTS if assembler.constraints.effective_objective == "latency" else (0,):
+        extra_s = [each.head_s + each.head_network_s for each in ring.fits]
+        extra_s[drafter.stage] += drafter.seconds(drafts)
+        counts = tuple(balance(layer_s, extra_s, capacity, assembler.model.layers, slack=math.inf) or ring.counts)
+        if counts not in seen and (even := assembler.priced(ring.fits, counts)) is not None:
+            yield even
+        seen.add(counts)

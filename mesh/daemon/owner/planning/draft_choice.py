@@ -56,19 +56,19 @@ def _is_far(plan: Plan) -> bool:
     return plan.predicted.network_ms >= _FAR * plan.predicted.token_ms
 
 
-def worth(plain: Plan) -> float:
-    """The factor by which a draft model has to speed up the plan `plain`."""
-    return WORTH_IN_PIPELINE if len(plain.stages) > 1 and is_large(plain) else WORTH
+def worth(plain: Plan, stages: int) -> float:
+    """The factor by which a draft model in a ring of so many `stages` has to speed up the plan `plain`."""
+    return WORTH_IN_PIPELINE if max(stages, len(plain.stages)) > 1 and is_large(plain) else WORTH
 
 
-def ranked(candidates: Iterable[DraftCandidate], plain: Plan) -> list[DraftCandidate]:
-    """The candidates that may pay on a plan without a draft model, the most promising first."""
+def ranked(candidates: Iterable[DraftCandidate], plain: Plan, stages: int) -> list[DraftCandidate]:
+    """The candidates that may pay on a plan without a draft model, in so many `stages`; the most promising first."""
     size_bytes, target = sum(weight_sizes(plain).values()), billions(plain.model)
     gains = {
-        each: rough_gain(plain, assumed_chance(each.billions, target), each.size_bytes / size_bytes)
+        each: rough_gain(plain, assumed_chance(each.billions, target), each.size_bytes / size_bytes, stages)
         for each in candidates
     }
-    paying = (each for each, gain in gains.items() if gain >= worth(plain))
+    paying = (each for each, gain in gains.items() if gain >= worth(plain, stages))
     # A more distant relative, such as the base model of a tuned one, is right less often.
     return sorted(paying, key=lambda each: (-(gains[each] - 1) * each.likeness, each.name))
 
@@ -85,9 +85,10 @@ def crowding(plain: Plan, drafted: Plan) -> str:
     def formats(plan: Plan) -> set[str]:
         return {plan.model.kv_cache, *(shard.held for shard in plan.shards)}
 
+    is_frugal = plain.objective != "latency"  # which takes any number of devices
     losses = {
-        "it would need more devices": len(drafted.memory_bytes) > len(plain.memory_bytes),
-        "it would need more sites": len(drafted.sites) > len(plain.sites),
+        "it would need more devices": is_frugal and len(drafted.memory_bytes) > len(plain.memory_bytes),
+        "it would need more sites": is_frugal and len(drafted.sites) > len(plain.sites),
         "it would cost more": drafted.predicted.price_per_hour > plain.predicted.price_per_hour,
         "it would move layers to a CPU": on_cpus(drafted) > on_cpus(plain),
         "it would change the format of weights or caches": not formats(drafted) <= formats(plain),
@@ -104,7 +105,8 @@ def crowding(plain: Plan, drafted: Plan) -> str:
 def objection(plain: Plan, drafted: Plan) -> str:
     """Why a job is better off with the plan `plain` than with a draft model and the plan `drafted`; else empty."""
     gain = drafted.predicted.drafted_tokens_per_s / plain.predicted.tokens_per_s
-    return crowding(plain, drafted) or ("" if gain >= worth(plain) else f"it would gain only {max(gain - 1, 0):.0%}")
+    pays = gain >= worth(plain, len(drafted.stages))
+    return crowding(plain, drafted) or ("" if pays else f"it would gain only {max(gain - 1, 0):.0%}")
 
 
 def _can_run(draft: ModelInfo, plan: Plan, snapshot: Snapshot) -> bool:
@@ -145,6 +147,7 @@ class DraftChoice:
         #: The sites that are known to have the files of the chosen draft model.
         self._sites: frozenset[str] = frozenset()
         self._attempts = self._breaks = 0
+        self._mesh_changed = trio.Event()
         #: A draft model that has arrived at the first stage's site while the job served, until a plan has it.
         self.fetched: ModelInfo | None = None
 
@@ -170,6 +173,8 @@ class DraftChoice:
         """
         candidates = await self._candidates(info, plain)
         sites = set(plain.sites) if is_large(plain) else {plain.ring[0]}
+        if is_large(plain) and plain.objective == "latency":
+            sites.add(self._ring.owner)  # it may become a stage for the drafts' sake
         here = [each for each in candidates if self._ring.owner in each.sites and each.sites & sites]
         reason, absent = "", [each for each in candidates if each not in here]
         for candidate in here[:_MAX]:
@@ -194,10 +199,19 @@ class DraftChoice:
         The job does not notice any of this, nor a failure. A job tries `_MAX_FETCHES` times in its life.
         """
         self.fetched = None
-        if plan.model.drafting is not None or plan.replicas or not is_large(plan) or self._attempts >= _MAX_FETCHES:
+        if plan.model.drafting is not None or plan.replicas or not is_large(plan):
             return
-        await trio.sleep(_SETTLE_S)
-        info = replace(info, draft=None)
+        while self.fetched is None and self._attempts < _MAX_FETCHES:
+            await trio.sleep(_SETTLE_S)
+            self._mesh_changed = trio.Event()
+            await self._fetch_once(replace(info, draft=None), plan)
+            await self._mesh_changed.wait()  # or until the epoch ends
+
+    def look_again(self) -> None:
+        """Let `fetch` try once more, because the mesh has changed: a draft model may pay with a further device."""
+        self._mesh_changed.set()
+
+    async def _fetch_once(self, info: ModelInfo, plan: Plan) -> None:
         candidates = [each for each in await self._candidates(info, plan) if self._may_fetch(each, plan)]
         for candidate in candidates[:_MAX]:
             try:
@@ -234,7 +248,10 @@ class DraftChoice:
             return []
         if plain.model.head is not None:
             return []
-        return ranked((each for each in await self._drafters.candidates(info) if each.name not in self._refused), plain)
+        devices = sum(len(site.devices) for site in self._view.recent().sites)
+        may_grow = plain.objective == "latency" and not constraints.forced and devices > len(plain.shards)
+        found = (each for each in await self._drafters.candidates(info) if each.name not in self._refused)
+        return ranked(found, plain, len(plain.stages) + may_grow)
 
     def _may_fetch(self, candidate: DraftCandidate, plain: Plan) -> bool:
         """Whether a candidate's files may be moved for the job."""

@@ -13,11 +13,14 @@ from mesh.daemon.owner.requests.manager import RequestManager
 from mesh.daemon.owner.ring_state import RingState
 from topology.cache_size import smallest
 from topology.replan.measured import MeasuredRing
+from topology.search.draft_stages import is_shaped_by_drafts
 
 #: How often at most the plan's figures are replaced: each change goes to the job's watchers and successors.
 AMEND_S: Final = 5.0
 #: After this long without new passes, plans go by the calibration again.
 FORGET_S: Final = 600.0
+#: Drafts are rarely accepted if they give less than this share of the tokens. Each further fall by `_STEP` counts anew.
+_RARE, _STEP = 0.35, 0.05
 
 
 class Learning:
@@ -27,13 +30,30 @@ class Learning:
         self._ring = ring
         self._serving = serving
         self._amended_s = -math.inf
-        self._has_compared = False
+        self._has_compared = self._lacks_drafter = False
+        #: The highest acceptance rate to plan with. Counted rates flatter a drafter, whose doubtful drafts stay unsent.
+        self.max_chance = 1.0
 
     @property
     def measured(self) -> MeasuredRing | None:
         """The last measured ring of the job's model at this owner, unless that was long ago."""
         totals = self._serving.totals
         return totals.measured if trio.current_time() < totals.measured_s + FORGET_S else None
+
+    def drafts_fail(self) -> bool:
+        """Update `max_chance` from a ring that may have stages only for its drafts. Returns whether to plan again."""
+        plan, share = self._ring.plan, self._serving.passes.accepted_share
+        if plan is None or share is None or len(plan.stages) == 1 or not is_shaped_by_drafts(plan):
+            return False
+        if not plan.model.has_drafter:  # its draft model may yet come back, and is not to blame
+            was_told, self._lacks_drafter = self._lacks_drafter, True
+            return not was_told
+        if share < min(_RARE, self.max_chance - _STEP):
+            self.max_chance = share
+            return True
+        if share > _RARE + _STEP:
+            self.max_chance = 1.0
+        return False
 
     def update(self) -> bool:
         """Put the latest measurements into the job's plan. Call it often while the ring serves.

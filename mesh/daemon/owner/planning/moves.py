@@ -23,6 +23,7 @@ from mesh.daemon.owner.ring_state import RingState
 from mesh.errors import MeshError
 from topology import Constraints, Plan, TopologyError
 from topology.replan.keep import STAY
+from topology.search.draft_stages import is_shaped_by_drafts
 from topology.snapshot import Snapshot
 
 logger = logging.getLogger(__name__)
@@ -70,10 +71,11 @@ class Moves:
         ring, requested, logged = self._ring, self._ring.wanted, ""
         while True:
             await trio.sleep(LOOK_S)
-            was_wrong = self._planning.learning.update() and requested.rebalance
+            surprise = "its steps take other times than predicted" if self._planning.learning.update() else ""
+            surprise = "its drafts are rarely accepted" if self._planning.learning.drafts_fail() else surprise
             plan = ring.plan
             assert plan is not None, "a job that serves has a plan"
-            mispredicted = Cause("its steps take other times than predicted", REBALANCING) if was_wrong else None
+            mispredicted = Cause(surprise, REBALANCING) if surprise and requested.rebalance else None
             if (cause := self._cause(plan, requested) or mispredicted) is None:
                 drafted = await self._planning.with_fetched_draft(info)
                 if drafted is not None and (requested.rebalance or drafted.index == plan.index):
@@ -103,6 +105,8 @@ class Moves:
             if cause.how == REBALANCING and self._pays(plan, following):
                 self._changes.note_move(trio.current_time())
                 return following, cause
+            if plan.objective == "latency":
+                self._planning.drafts.look_again()
             if cause.how == CALIBRATION:
                 renewed = own.judged_as(following)
                 ring.amend_plan(self._planning.with_replicas(renewed))
@@ -150,6 +154,9 @@ class Moves:
         is_too_short = following.context < plan.context and self._planning.sizing.keeps_context
         if following.displaces or is_too_short or self._lacks(following) > self._lacks(plan):
             return False
+        old, new = ({shard.key for shard in each.shards} for each in (plan, following))
+        if (new < old and is_shaped_by_drafts(plan)) or (new > old and is_shaped_by_drafts(following)):
+            return True  # the planner has its own margins for that
         return self._lacks(following) < self._lacks(plan) or following.predicted.gain > STAY
 
 

@@ -313,10 +313,11 @@ class RingPlanner:
                 return await self._partition(info, there, constraints, previous, evictable)
         if self._no_head:
             info = replace(info, spec=replace(info.spec, head=None, no_head=self._no_head))
-        info = replace(info, spec=with_counted_head(info.spec, self._serving.totals.head_counts))
+        most = self.learning.max_chance
+        info = replace(info, spec=with_counted_head(info.spec, self._serving.totals.head_counts, most))
         return await self._helpers.plan(
             snapshot if previous else with_members(snapshot, constraints, self._view.members()),
-            planned(info, constraints, chance_of(info, self._serving.draft_counts)),
+            planned(info, constraints, min(most, chance_of(info, self._serving.draft_counts))),
             self._fallbacks.constraints(constraints),
             strategy=self._fallbacks.strategy(ring.strategy),
             previous=previous,
