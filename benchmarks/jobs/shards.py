@@ -61,9 +61,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 wait_measured(fleet, line)
                 ours, plans = _serve(fleet, options.model)
                 ours += [_serve_at_second(fleet, options.model)] if options.slow else []
-                _pin_workers(fleet)
+                pin_workers(fleet)
                 with half_speed(_cores()[1]) if options.slow else contextlib.nullcontext():
-                    answers = _race([*ours, *theirs], list(itertools.islice(prompts, options.count)), options.tokens)
+                    answers = race([*ours, *theirs], list(itertools.islice(prompts, options.count)), options.tokens)
             for row in figures(answers):
                 rows.append({"rtt_ms": rtt_ms, "gbits": gbits, **row, **plans.get(row["server"], {})})
                 print(json.dumps(rows[-1]), file=sys.stderr)
@@ -135,7 +135,7 @@ def _serve_at_second(fleet: Fleet, model: Path) -> ChatServer:
     return ChatServer("the slow device", fleet.http_address(FIRST), job.id, {"Authorization": f"Bearer {fleet.token}"})
 
 
-def _pin_workers(fleet: Fleet) -> None:
+def pin_workers(fleet: Fleet) -> None:
     """Give each site a core, as machines of their own would have. Linux moves a woken process to the waker's core."""
     if sys.platform == "linux":
         for site, core in zip(fleet.sites, _cores(), strict=False):
@@ -150,7 +150,8 @@ def _cores() -> list[int]:
     return cores
 
 
-def _race(servers: Sequence[ChatServer], prompts: Sequence[str], tokens: int) -> dict[str, list[TimedAnswer]]:
+def race(servers: Sequence[ChatServer], prompts: Sequence[str], tokens: int) -> dict[str, list[TimedAnswer]]:
+    """Warm the servers up, and ask them each prompt in turns. Returns the answers by server."""
     answers: dict[str, list[TimedAnswer]] = {server.name: [] for server in servers}
     for server in servers:
         chats.ask(server, ["Count to ten."], 2)
