@@ -41,7 +41,7 @@ LEFT_S = 1.0
 
 
 class _Work:
-    """One pending call to a helper subprocess, with its answer or error. `scope` cancels the call."""
+    """One pending call to a helper subprocess, with its answer or error."""
 
     def __init__(self, request: Any, limit_s: float) -> None:
         self.request = request
@@ -50,7 +50,6 @@ class _Work:
         self.answer: Mapping[str, Any] = {}
         self.error: MeshError | None = None
         self.done = trio.Event()
-        self.scope = trio.CancelScope()
 
 
 class HelperPool:
@@ -75,28 +74,24 @@ class HelperPool:
             task_status.started()
             await trio.sleep_forever()
 
-    async def call(self, request: HelperRequest[Any], limit_s: float) -> Mapping[str, Any]:
+    async def call(self, request: HelperRequest[Any], limit_s: float, *, inline: bool = False) -> Mapping[str, Any]:
         """Run a request in a helper, preferably one that has loaded its tokenizer.
 
         The timeout `limit_s` does not include loading that tokenizer. Raises WorkerError if the helper dies,
-        DeadlineExceeded on a timeout, and PeerBusy if no helper becomes free.
+        DeadlineExceeded on a timeout, and PeerBusy if no helper becomes free. An `inline` call is cheaper, but
+        cancelling it kills the helper.
         """
-        with trio.move_on_after(QUEUE_S) as scope:
-            caller = await self._capacity.acquire()
-        if scope.cancelled_caught:
+        await trio.lowlevel.checkpoint_if_cancelled()
+        if (caller := self._capacity.try_acquire()) is None:
+            with trio.move_on_after(QUEUE_S):
+                caller = await self._capacity.acquire()
+        if caller is None:
             raise PeerBusy(f"{self._what} was busy for {QUEUE_S:.0f} s: try again later")
-        assert self._nursery is not None, "calls are made while `run` runs"
         helper = self._choose(near := request.near)
         if near and near not in self._near[helper]:
             limit_s += LOAD_S
         work = _Work(request, limit_s)
-        # A separate task, because a caller that disconnects must not end a helper that others use.
-        self._nursery.start_soon(self._do, helper, work, caller)
-        try:
-            await work.done.wait()
-        except trio.Cancelled:
-            work.scope.deadline = trio.current_time() + LEFT_S
-            raise
+        await (self._do if inline else self._do_in_task)(helper, work, caller)
         if work.error is not None:
             raise work.error
         return work.answer
@@ -107,12 +102,27 @@ class HelperPool:
             helper.release()
             self._near[helper].clear()
 
+    async def _do_in_task(self, helper: PipeCalls, work: _Work, caller: str) -> None:
+        """A caller that disconnects must not end a helper that others use."""
+        assert self._nursery is not None, "calls are made while `run` runs"
+        scope = trio.CancelScope()
+
+        async def do() -> None:
+            with scope:
+                await self._do(helper, work, caller)
+
+        self._nursery.start_soon(do)
+        try:
+            await work.done.wait()
+        except trio.Cancelled:
+            scope.deadline = trio.current_time() + LEFT_S
+            raise
+
     async def _do(self, helper: PipeCalls, work: _Work, caller: str) -> None:
         try:
-            with work.scope:
-                message = {**work.request.message(), "limit_s": work.limit_s + LEFT_S}
-                work.answer = await helper.ask(message, work.limit_s)
-                self._near[helper].add(work.near)
+            message = {**work.request.message(), "limit_s": work.limit_s + LEFT_S}
+            work.answer = await helper.ask(message, work.limit_s)
+            self._near[helper].add(work.near)
         except DeadlineExceeded:
             work.error = DeadlineExceeded(f"it took {self._what} more than {work.limit_s:g} s")
         except WorkerError as error:
@@ -170,7 +180,7 @@ class _Joined:
     async def _do(self, works: Sequence[_Work]) -> None:
         batch = DecodeBatch(works[0].near, [work.request for work in works])
         try:
-            found = await self._pool.call(batch, max(work.limit_s for work in works))
+            found = await self._pool.call(batch, max(work.limit_s for work in works), inline=True)
         except MeshError as error:
             if len(works) > 1 and not isinstance(error, PeerBusy):
                 for work in works:  # retry one by one, so that only the faulty call fails

@@ -43,6 +43,15 @@ class FairLimiter:
             raise
         return caller
 
+    def try_acquire(self) -> str | None:
+        """As `acquire`, but return None instead of waiting. Whoever waits beside a free slot may not have it."""
+        caller = working_for.get()
+        if not self._free or self._held[caller] >= self._maximum:
+            return None
+        self._held[caller] += 1
+        self._free -= 1
+        return caller
+
     def release(self, caller: str) -> None:
         """Release one of `caller`'s slots."""
         self._free += 1

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import math
+import os
 import signal
 import subprocess
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 
 import trio
 
@@ -69,7 +71,13 @@ class Child:
         return child
 
     def send(self, data: bytes) -> None:
-        """Queue bytes for the child's stdin. Raises trio.BrokenResourceError once the child is gone."""
+        """Write bytes to the child's stdin, or queue them. Raises trio.BrokenResourceError once the child is gone."""
+        stdin = self.process.stdin
+        if isinstance(stdin, trio.lowlevel.FdStream) and not (self.unread_bytes or self.gone.is_set()):
+            with suppress(OSError):  # the pipe is full or broken, which `_write` handles
+                data = data[os.write(stdin.fileno(), data) :]
+            if not data:
+                return
         self._outbox.send_nowait(data)
         self.unread_bytes += len(data)
 
@@ -127,7 +135,7 @@ class Child:
     async def _read(self) -> None:
         stdout = self.process.stdout
         assert stdout is not None
-        while data := await stdout.receive_some(_READ_BYTES):
+        while data := await _receive(stdout):
             self._on_output(data)
 
     async def _read_stderr(self) -> None:
@@ -159,3 +167,12 @@ class Child:
             # Earlier output seldom explains the signal. SIGKILL, for example, mostly means that memory ran out.
             return f"{self._what} was killed by {name}" + (last if name != "SIGKILL" else "")
         return f"{self._what} exited with code {code}{last}"
+
+
+async def _receive(stream: trio.abc.ReceiveStream) -> bytes | bytearray:
+    """Read some bytes. trio would first spend a turn of its loop, and then try a pipe that is mostly empty."""
+    if isinstance(stream, trio.lowlevel.FdStream):
+        await trio.lowlevel.wait_readable(stream)
+        with suppress(OSError):
+            return os.read(stream.fileno(), _READ_BYTES)
+    return await stream.receive_some(_READ_BYTES)

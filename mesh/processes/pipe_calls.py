@@ -137,14 +137,13 @@ class PipeCalls:
             packed = encode({"id": number, **message})
         except (OverflowError, TypeError, ValueError) as error:  # a user's number may be too large for msgpack
             raise WorkerError(f"{self._what} cannot be sent {message['op']!r}: {error}") from None
-        child = await self.ensure_running()
+        await trio.lowlevel.checkpoint_if_cancelled()
+        child = self._child if self._child is not None and self.runs else await self.ensure_running()
         call = self._calls[number] = _Call(on_event)
         taken = False
         try:
             child.send(packed)
-            with trio.move_on_after(deadline_s):
-                await self._answered(call, child)
-                taken = True
+            taken = await self._answered(call, child, deadline_s)
         except trio.BrokenResourceError:
             raise WorkerError(f"{self._what} is gone") from None
         finally:
@@ -158,17 +157,23 @@ class PipeCalls:
             raise WorkerError(str(call.answer["died"]))
         return call.answer
 
-    async def _answered(self, call: _Call, child: Child) -> None:
-        """Wait for the child's reply to `call`. A suspended child is killed, because it may never be resumed."""
-        halt = liveness.Halt(trio.current_time())
-        while not call.done.is_set():
-            with trio.move_on_after(liveness.LOOK_S):
+    async def _answered(self, call: _Call, child: Child, deadline_s: float) -> bool:
+        """Wait for the child's reply to `call`, and return whether it came in time.
+
+        A suspended child is killed, because it may never be resumed.
+        """
+        now = trio.current_time()
+        halt, deadline, look_s = liveness.Halt(now), now + deadline_s, liveness.LOOK_S
+        while now < deadline:
+            with trio.move_on_at(min(deadline, now + look_s)):
                 await call.done.wait()
-                return
-            if halt.lasts(liveness.looked_at(child.process.pid), trio.current_time()):
+                return True
+            now = trio.current_time()
+            if now < deadline and halt.lasts(liveness.looked_at(child.process.pid), now):
                 logger.warning("%s was suspended: it was ended, and another one starts when needed", self._what)
                 child.kill()
-                await call.done.wait()
+                look_s = deadline_s
+        return False
 
     async def _keep(self, task_status: trio.TaskStatus[Child]) -> None:
         """Start the child and serve it until it exits, then fail all pending calls."""

@@ -170,7 +170,7 @@ async def test_a_tokenizer_that_loads_slowly_holds_up_the_texts_of_its_own_strea
         def __init__(self, kind):
             self.kind = kind
 
-        async def call(self, request, limit_s):
+        async def call(self, request, limit_s, inline=False):
             await trio.lowlevel.checkpoint()
             asked.append((self.kind, type(request), near := request.near))
             if isinstance(request, DecodeBatch):
@@ -192,7 +192,7 @@ async def test_texts_of_many_streams_go_to_their_helper_together_and_fail_alone(
     messages, answers = [], {}
 
     class Pool:
-        async def call(self, request, limit_s):
+        async def call(self, request, limit_s, inline=False):
             await trio.lowlevel.checkpoint()
             streams = [call.stream for call in request.requests]
             messages.append(streams)
@@ -321,3 +321,16 @@ async def test_a_helper_says_what_the_loss_of_a_site_would_do(nursery):
         assert "j7" in await helpers.losses(snapshot, jobs, ["a"])
         with pytest.raises(RequestError, match="b cannot be lost"):
             await helpers.losses(snapshot, jobs, ["b"])
+
+
+async def test_a_message_never_overtakes_the_rest_of_one_that_filled_the_pipe():
+    heard, parts = bytearray(), [b"a", b"b" * (1 << 20), b"c"]
+    child = await Child.spawn(["head", "-c", str(sum(map(len, parts)))], heard.extend, "the helper")
+    child.send(parts[0])
+    assert not child.unread_bytes
+    for part in parts[1:]:
+        child.send(part)
+    await child.run()
+    assert heard == b"".join(parts)
+    with pytest.raises(trio.BrokenResourceError):
+        child.send(b"d")

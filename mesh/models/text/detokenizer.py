@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import codecs
 import copy
+import functools
 import json
 import re
 from collections.abc import Iterable, Sequence
@@ -20,6 +21,8 @@ from tokenizers import Tokenizer
 _REPLACEMENT = "\ufffd"
 #: How many previous tokens can affect how a new one decodes: with a space, or as the end of a character.
 _CONTEXT = 8
+#: How many tokens' bytes are cached: each new token asks again for those of its context.
+_CACHED = 4096
 _BYTE_TOKEN = re.compile(r"<0x([0-9A-Fa-f]{2})>")
 #: The strings from which transformers' `clean_up_tokenization` removes spaces, in its order.
 _SPACED = (" .", " ?", " !", " ,", " ' ", " n't", " 'm", " 's", " 've", " 're")
@@ -33,9 +36,11 @@ class DecodingRules:
         self._clean = clean
         self._special = {index for index, token in tokenizer.get_added_tokens_decoder().items() if token.special}
         kinds = _kinds(tokenizer.decoder)
-        self._spelling = byte_level() if "ByteLevel" in kinds else None
+        spelling = byte_level() if "ByteLevel" in kinds else None
         #: Whether single bytes are tokens. One invalid byte in a run of them garbles the text of the whole run.
-        self.byte_fallback = self._spelling is None and "ByteFallback" in kinds
+        self.byte_fallback = spelling is None and "ByteFallback" in kinds
+        bytes_of = functools.partial(_bytes_of, tokenizer, spelling, byte_fallback=self.byte_fallback)
+        self._bytes_of = functools.lru_cache(_CACHED)(bytes_of)
 
     def showing(self, special: Iterable[int]) -> DecodingRules:
         """A copy of these rules that decodes the given special tokens as ordinary text."""
@@ -53,13 +58,7 @@ class DecodingRules:
 
     def raw(self, token: int) -> bytes:
         """The bytes that a token decodes to; empty for a special or unknown token."""
-        if token in self._special:
-            return b""
-        name: str = self._tokenizer.id_to_token(token) or ""
-        if self._spelling is not None and all(letter in self._spelling for letter in name):
-            return bytes(self._spelling[letter] for letter in name)
-        byte = _BYTE_TOKEN.fullmatch(name) if self.byte_fallback else None
-        return bytes([int(byte[1], 16)]) if byte else name.encode()
+        return b"" if token in self._special else self._bytes_of(token)
 
     def partial(self, tokens: Sequence[int]) -> bool:
         """Whether the last of these tokens ends in the middle of a multi-byte UTF-8 character."""
@@ -127,9 +126,19 @@ class Detokenizer:
     def _added(self, tokens: list[int]) -> str:
         """The text that `tokens` adds to the text already emitted."""
         before, text = self._decoding.text(self._before), self._decoding.text(tokens)
-        # The old text is a prefix of the new, unless the prompt ended inside a character that is now complete.
+        if text.startswith(before):
+            return text[len(before) :]
+        # The prompt ended inside a character that is now complete.
         same = takewhile(lambda pair: pair[0] == pair[1], zip(before, text, strict=False))
         return text[sum(1 for _ in same) :]
+
+
+def _bytes_of(tokenizer: Tokenizer, spelling: dict[str, int] | None, token: int, *, byte_fallback: bool) -> bytes:
+    name: str = tokenizer.id_to_token(token) or ""
+    if spelling is not None and all(letter in spelling for letter in name):
+        return bytes(spelling[letter] for letter in name)
+    byte = _BYTE_TOKEN.fullmatch(name) if byte_fallback else None
+    return bytes([int(byte[1], 16)]) if byte else name.encode()
 
 
 def _kinds(decoder: Any) -> set[str]:
