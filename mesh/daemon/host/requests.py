@@ -129,6 +129,7 @@ FIELDS: Mapping[str, FieldBounds] = MappingProxyType(
         "grows": FieldBounds(0, 1),
         "switched": FieldBounds(0, 1),
         "open": FieldBounds(0, 1),
+        "joins_tokens": FieldBounds(0, 1),
         "undrafted": FieldBounds(0, 1),
         "state": FieldBounds(0, 1),
         "held_only": FieldBounds(0, 1),

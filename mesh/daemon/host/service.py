@@ -13,12 +13,13 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import aclosing, asynccontextmanager, suppress
 from functools import partial
 from itertools import product
 
 import trio
 
+from mesh.daemon.host.event_batches import with_joined_tokens
 from mesh.daemon.host.hosted import HostedJob, OfJob
 from mesh.daemon.host.leases import LEASE_S, Leases
 from mesh.daemon.host.links import WorkerLinks
@@ -298,7 +299,8 @@ class PeerService:
         send, receive = trio.open_memory_channel[peer_pb2.WorkerEvent](math.inf)
         job.subscribe(send)
         try:
-            yield receive
+            async with aclosing(with_joined_tokens(receive)) as joined:
+                yield joined if request.joins_tokens else receive
         finally:
             job.listeners.discard(send)
             if not job.listeners:

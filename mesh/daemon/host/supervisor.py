@@ -8,9 +8,10 @@ from types import MappingProxyType
 
 import trio
 
+from mesh.daemon.host.event_batches import next_batch
 from mesh.daemon.host.hosted import HostedJob
 from mesh.daemon.host.site_load import SiteLoad
-from mesh.daemon.host.workers import WorkerPool
+from mesh.daemon.host.workers import PoolEvent, WorkerPool
 from mesh.daemon.host.workloads import HostedWorkload, WorkerSlots
 from mesh.errors import MeshError, ModelMissing, RequestError
 from topology.plan import device_of
@@ -89,23 +90,27 @@ class WorkerSupervisor:
 
     async def forward_events(self, nursery: trio.Nursery) -> None:
         """Pass each worker's events to its workload or its job's owner. Runs until cancelled."""
-        async for event in self._pool.events:
-            job = self._load.jobs.by_name.get(event.job)
-            workloads = self._workloads.values()
-            if job is not None and event.lacks is not None:
+        while events := await next_batch(self._pool.events):
+            for event in events:
+                self._forward(event, nursery)
+
+    def _forward(self, event: PoolEvent, nursery: trio.Nursery) -> None:
+        job = self._load.jobs.by_name.get(event.job)
+        workloads = self._workloads.values()
+        if job is not None and event.lacks is not None:
+            for each in workloads:
+                nursery.start_soon(each.fetch, job, event.message.device, event.lacks)
+        elif job is not None and not any(each.absorbs(job, event.message, nursery) for each in workloads):
+            message = event.message
+            if message.HasField("alive"):
+                steps = message.alive.steps
+                self._load.activity.note(job, message.device, steps, event.decoded, trio.current_time())
+            if message.HasField("failure") and message.failure.fatal and job.is_present(message):
+                job.forget_worker(message.device)
                 for each in workloads:
-                    nursery.start_soon(each.fetch, job, event.message.device, event.lacks)
-            elif job is not None and not any(each.absorbs(job, event.message, nursery) for each in workloads):
-                message = event.message
-                if message.HasField("alive"):
-                    steps = message.alive.steps
-                    self._load.activity.note(job, message.device, steps, event.decoded, trio.current_time())
-                if message.HasField("failure") and message.failure.fatal and job.is_present(message):
-                    job.forget_worker(message.device)
-                    for each in workloads:
-                        each.worker_ended(job, message.device)
-                    self._load.notify()
-                job.emit(message)
+                    each.worker_ended(job, message.device)
+                self._load.notify()
+            job.emit(message)
 
     async def end_job(self, job: HostedJob, keep: frozenset[str]) -> None:
         """Stop the job's workers, except those on the devices in `keep`. On cancellation the workers are killed."""

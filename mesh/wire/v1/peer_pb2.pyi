@@ -1368,7 +1368,10 @@ class EventsRequest(_message.Message):
 
     JOB_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
+    JOINS_TOKENS_FIELD_NUMBER: _builtins.int
     job: _builtins.str
+    joins_tokens: _builtins.bool
+    """whether the caller reads `WorkerEvent.more_tokens`"""
     @_builtins.property
     def epoch(self) -> Global___Epoch: ...
     def __init__(
@@ -1376,10 +1379,11 @@ class EventsRequest(_message.Message):
         *,
         job: _builtins.str = ...,
         epoch: Global___Epoch | None = ...,
+        joins_tokens: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "job", b"job"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "job", b"job", "joins_tokens", b"joins_tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1398,6 +1402,7 @@ class WorkerEvent(_message.Message):
     HOLDS_FIELD_NUMBER: _builtins.int
     RECLAIM_FIELD_NUMBER: _builtins.int
     DIRECT_FIELD_NUMBER: _builtins.int
+    MORE_TOKENS_FIELD_NUMBER: _builtins.int
     device: _builtins.str
     @_builtins.property
     def epoch(self) -> Global___Epoch: ...
@@ -1425,6 +1430,10 @@ class WorkerEvent(_message.Message):
     def direct(self) -> Global___DirectEvent:
         """of the peer itself, when its load changes"""
 
+    @_builtins.property
+    def more_tokens(self) -> _containers.RepeatedCompositeFieldContainer[Global___TokenEvent]:
+        """those that follow `token`, of any requests"""
+
     def __init__(
         self,
         *,
@@ -1437,10 +1446,11 @@ class WorkerEvent(_message.Message):
         holds: Global___HoldsEvent | None = ...,
         reclaim: Global___ReclaimEvent | None = ...,
         direct: Global___DirectEvent | None = ...,
+        more_tokens: _abc.Iterable[Global___TokenEvent] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["alive", b"alive", "direct", b"direct", "epoch", b"epoch", "event", b"event", "failure", b"failure", "holds", b"holds", "reclaim", b"reclaim", "report", b"report", "token", b"token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alive", b"alive", "device", b"device", "direct", b"direct", "epoch", b"epoch", "event", b"event", "failure", b"failure", "holds", b"holds", "reclaim", b"reclaim", "report", b"report", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alive", b"alive", "device", b"device", "direct", b"direct", "epoch", b"epoch", "event", b"event", "failure", b"failure", "holds", b"holds", "more_tokens", b"more_tokens", "reclaim", b"reclaim", "report", b"report", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["token", "failure", "alive", "report", "holds", "reclaim", "direct"]  # noqa: Y015
     _WhichOneofArgType_event: _TypeAlias = _typing.Literal["event", b"event"]  # noqa: Y015

@@ -316,7 +316,7 @@ class LiveEpoch:
 
     async def _listen(self, site: str, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Read the events of one site's workers, and suspect the site when the stream ends."""
-        request = peer_pb2.EventsRequest(job=self.ring.id, epoch=wire_epoch(self.epoch))
+        request = peer_pb2.EventsRequest(job=self.ring.id, epoch=wire_epoch(self.epoch), joins_tokens=True)
         reason = f"the peer at {site} stopped reporting"
         started = False
         try:
@@ -348,8 +348,9 @@ class LiveEpoch:
         self._workers.reported(worker, now)
         match event.WhichOneof("event"):
             case "token":
-                self._tokens.token(now)
-                self.serving.accept(event.token)
+                for token in (event.token, *event.more_tokens):
+                    self._tokens.token(now)
+                    self.serving.accept(token)
             case "alive":
                 if self._workers.stepped(worker, event.alive.steps + event.alive.layers, now):
                     self.serving.worked_s = now
