@@ -8,6 +8,7 @@ wheel, or that in DIR. Chats are streamed over HTTP.
 
 Single runs vary by a third, so the servers alternate. `ms` is the median time for a token of all streams together,
 prompts included, and `ratio` the median of the pairs' ratios. `cpu_ms` counts all processes of the sites that compute.
+`added_ms` is `ms` less that of the first plan: for two stages after one device, what the further stage costs.
 Without options llama-server samples from the top 40 tokens, and Isthmus from all.
 """
 
@@ -146,13 +147,16 @@ def _rows(model: Path, options: argparse.Namespace) -> Iterator[dict[str, Any]]:
     ):
         wait_converged(fleet, SITES[0], serve.TIMEOUT_S)
         theirs = Contender(ChatServer("llama-server", address), _cpu_clock([pid]))
+        first_ms: dict[str, float] = {}
         for plan in options.plans:
             with serving(fleet, model, plan) as ours:
                 for name, load in LOADS.items():
                     for contender in (ours, theirs):
                         run(contender, load._replace(tokens=2, requests=1))
                     pairs = [(run(ours, load), run(theirs, load)) for _ in range(options.pairs)]
-                    yield {"plan": plan, "load": name, **figures(pairs)}
+                    found = figures(pairs)
+                    added_ms = found["ms"] - first_ms.setdefault(name, found["ms"])
+                    yield {"plan": plan, "load": name, **found, "added_ms": added_ms}
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
