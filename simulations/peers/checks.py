@@ -14,6 +14,7 @@ from mesh.daemon.owner.coordinator import Coordinator
 from mesh.daemon.owner.crashes import REPEATS, Suspect
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.requests import quarantine
+from mesh.daemon.owner.succession.claims import own_claim
 from mesh.errors import (
     DeadlineExceeded,
     IdentityError,
@@ -252,9 +253,9 @@ def owners_are_lost_before_they_are_succeeded(simulation: CheckedRun) -> Iterato
                 job.ownership.dormant
                 and former is not None
                 and former[1].ownership.provisional
-                and former[1].ownership.yielded
+                and (former[1].ownership.yielded or own_claim(job) > own_claim(former[1]))
             ):
-                del simulation.owners[job.id]  # a site that had reached nobody has left the job to its restarted owner
+                del simulation.owners[job.id]  # a site that had reached nobody leaves the job to its restarted owner
             if job.ownership.dormant or (site.name, site.starts, job.id) in simulation.owned:
                 continue
             simulation.owned.add((site.name, site.starts, job.id))
