@@ -85,7 +85,10 @@ def _compare(fleet: Fleet, options: argparse.Namespace) -> list[dict[str, Any]]:
             job.wait(TIMEOUT_S)
             assert job.plan is not None
             plans[name] = {
-                "layers": " + ".join(f"{each.rank0.site} {each.end - each.start}" for each in job.plan.stages),
+                "layers": " | ".join(
+                    f"{' + '.join(shard.site for shard in each.shards)} {each.end - each.start}"
+                    for each in job.plan.stages
+                ),
                 "predicted": round(job.plan.planned_tokens_per_s, 2),
                 "why": main_reason(job.plan, "auto"),
             }

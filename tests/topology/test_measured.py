@@ -1,5 +1,7 @@
 """A model's plans learn from the times that its stages really took."""
 
+from dataclasses import replace
+
 import pytest
 from meshes import MIB, SMOL, cpu, mesh, site
 
@@ -31,6 +33,12 @@ def test_the_same_device_is_then_predicted_as_it_was_measured(factor):
 def test_a_device_that_was_not_tried_is_corrected_like_the_others():
     found = speeds(corrected(SNAPSHOT, ring(x=0.2, y=0.2)))
     assert min(found["x"], found["y"]) <= found["z"] <= max(found["x"], found["y"]) < 5e9
+
+
+def test_the_error_of_a_preliminary_speed_is_not_held_against_a_calibrated_device():
+    sites = [replace(s, devices=(replace(s.devices[0], preliminary=s.name != "z"),)) for s in SNAPSHOT.sites]
+    found = speeds(corrected(replace(SNAPSHOT, sites=tuple(sites)), ring(x=0.2, y=0.2)))
+    assert found["x"] < 5e9 and found["z"] == 10e9
 
 
 def test_a_device_that_was_much_slower_is_left():

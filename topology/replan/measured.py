@@ -50,19 +50,19 @@ def corrected(snapshot: Snapshot, measured: MeasuredRing) -> Snapshot:
     """The snapshot with each measured device as fast as its stage was.
 
     The other devices of a measured kind get the median correction: most of an error is the cost model's, and would
-    otherwise make every device look better than those that were tried. Sites with shards of llama.cpp also get the
-    latency that their all-reduces had.
+    otherwise make every device look better than those that were tried. But the error of a preliminary speed says
+    nothing about a calibrated device. Sites with shards of llama.cpp also get the latency that their all-reduces had.
     """
     own, delays_s = dict[str, float](), dict[str, float]()
     for stage, step, cost in _predictions(snapshot, measured):
         own |= dict.fromkeys((node.key for node in cost.nodes), _factor(measured.plan, stage, step, cost))
         if delay_s := _delay_s(stage, step, cost):
             delays_s |= dict.fromkeys((node.site for node in cost.nodes), delay_s)
-    kinds = {device_of(shard.key): shard.kind for shard in measured.plan.shards}
+    kinds = {f"{site.name}/{d.name}": (d.kind, d.preliminary) for site in snapshot.sites for d in site.devices}
     usual = {kind: median(own[key] for key in own if kinds[key] == kind) for kind in {kinds[key] for key in own}}
 
     def factor(key: str, kind: str) -> float:
-        common = usual.get(kind, 1.0)
+        common = usual.get(kinds[key], usual.get((kind, False), 1.0))
         found = own.get(key, common)
         return common if common / ALIKE <= found <= common * ALIKE else found
 

@@ -249,7 +249,7 @@ class DraftChoice:
         if plain.model.head is not None:
             return []
         devices = sum(len(site.devices) for site in self._view.recent().sites)
-        may_grow = plain.objective == "latency" and not constraints.forced and devices > len(plain.shards)
+        may_grow = plain.objective == "latency" and not constraints.forced and devices > len(plain.stages)
         found = (each for each in await self._drafters.candidates(info) if each.name not in self._refused)
         return ranked(found, plain, len(plain.stages) + may_grow)
 
