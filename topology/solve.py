@@ -21,7 +21,7 @@ from topology.replan.nearby import WORK, around
 from topology.replan.prefer import already_there, has_cached_parts
 from topology.replan.standby import place
 from topology.search import dtypes
-from topology.search.draft_stages import is_shaped_by_drafts, lengthened, shortened
+from topology.search.draft_stages import is_shaped_by_drafts, lengthened, shortened, unsharded
 from topology.search.drafted import arranged, drafted_value, quickest
 from topology.search.formats import LEFT_OUT, changed, held_by, preferred
 from topology.search.host_experts import with_host_experts
@@ -458,7 +458,7 @@ def with_quickest_ring(request: PlanRequest, solution: Solution) -> Solution:
     if previous is None and model.has_drafter:
         # A ring that only adds devices has to gain more, which `lengthened` sees to.
         others = (each for each in solution.archive.best if not _devices(each) > _devices(solution.chosen))
-        ring = quickest(ring, filter(is_allowed, others), model)
+        ring = quickest(ring, [*filter(is_allowed, others), *unsharded(search.assembler, ring, is_allowed)], model)
         ring = lengthened(search.assembler, ring, is_allowed)
     elif previous is not None and wanted.rebalance and _devices(ring) == {each.key for each in previous.shards}:
         ring = shortened(search.assembler, ring, is_allowed) if is_shaped_by_drafts(previous) else ring

@@ -12,11 +12,12 @@ from meshes import MIB, assert_covers, cpu, mesh, site
 from mesh.common.codec import decode, encode
 from mesh.daemon.jobs.progress import weight_sizes
 from mesh.daemon.owner.planning.changes import STEADY_S, Changes
+from mesh.daemon.owner.planning.draft_choice import objection
 from mesh.daemon.owner.requests.pass_log import PassLog
 from mesh.protocol.assignment import assignments
 from topology import ModelSpec, NoFeasiblePlan, Plan, Site, Snapshot, partition
 from topology.cache_size import CacheSize, resized
-from topology.model import AdapterSpec, DraftHeadSpec, Format, Sharding, uncut_extras
+from topology.model import AdapterSpec, DraftHeadSpec, Drafting, Format, Sharding, uncut_extras
 from topology.replan.keep import STAY
 from topology.replan.measured import MeasuredRing, StageStep, corrected
 from topology.snapshot import Decoding
@@ -302,3 +303,14 @@ def test_gpus_get_no_shards_if_their_measured_stops_take_the_gain(launch_s: floa
     decoding = {"ggml q4_k": Decoding(5e-5, 0.0, 7e9, flops=60e9, launch_s=launch_s)}
     gpu = replace(peer("a").devices[0], name="mps0", kind="mps", decoding=decoding)
     assert len(planned(near(*(site(name, gpu, ggml_shards=True) for name in "ab"))).shards) == shards
+
+
+def test_stages_with_drafts_win_against_shards_that_are_milliseconds_apart_and_predicted_as_fast():
+    drafted = replace(MODEL, drafting=Drafting("small", 87 * MIB, 30, 0.6), beside_bytes=130 * MIB)
+    slow = [peer("a", 0.57, flops=50e9), peer("b", 0.52, flops=40e9)]
+    apart, low = near(*slow, rtt_ms=2.75, bandwidth=GBIT), {"min_latency": "low"}
+    plain, plan = partition(apart, MODEL, low), partition(apart, drafted, low)
+    assert (widths(plain), widths(plan), objection(plain, plan)) == ([2], [1, 1], "")
+    assert widths(partition(near(*slow), drafted, low)) == [2]
+    for shape in ({"shards": 2}, {"stages": 1}):
+        assert widths(partition(apart, drafted, low | shape)) == widths(partition(apart, MODEL, low | shape))

@@ -57,6 +57,12 @@ def shortened(assembler: Assembler, ring: Candidate, is_allowed: RingFilter) -> 
     return ring
 
 
+def unsharded(assembler: Assembler, ring: Candidate, is_allowed: RingFilter) -> list[Candidate]:
+    """The ring's devices as a stage each, if it has shards and they may be stages; else nothing."""
+    groups: list[Group] = [(node,) for each in ring.fits for node in each.nodes]
+    return list(_rings(assembler, [groups], is_allowed)) if len(ring.fits) < len(groups) <= _MAX_STAGES else []
+
+
 def _rate(assembler: Assembler, ring: Candidate) -> float:
     return expected(ring, assembler.model).tokens_per_s
 

@@ -27,6 +27,9 @@ from topology.search.rings.objective import value
 MOST: Final = 16
 #: Another plan is preferred if speculation makes it faster by this factor.
 WORTH: Final = 1.05
+#: Shards at several sites count as slower by this factor beside stages with drafts. Each all-reduce waits for the
+#: slower site and the later packet, which the cost model's mean times leave out.
+_FAR_SHARDS: Final = 1.2
 #: The assumed acceptance rate of a model's own quantisation, and the most that is assumed of any draft model.
 OWN_CHANCE: Final = 0.8
 #: `DraftCosts.early_rows` that is assumed of llama.cpp on a CPU, whose kernels for prompts take four rows at a time.
@@ -144,11 +147,19 @@ def rough_gain(plan: Plan, chance: float, share: float, stages: int) -> float:
     return best_windows([chance] * MOST, MOST, costs).tokens_per_s * costs.pass_s
 
 
+def discounted(tokens_per_s: float, sites: Iterable[set[str]]) -> float:
+    """The rate by which to compare a ring with others when there are drafts. `sites` has those of each stage."""
+    return tokens_per_s / _FAR_SHARDS if any(len(each) > 1 for each in sites) else tokens_per_s
+
+
 def quickest(chosen: Candidate, others: Iterable[Candidate], model: ModelSpec) -> Candidate:
     """The fastest candidate for one stream with speculative decoding: `chosen`, unless another is clearly faster."""
-    best = max((chosen, *others), key=lambda each: expected(each, model).tokens_per_s)
-    gain = expected(best, model).tokens_per_s / expected(chosen, model).tokens_per_s
-    return best if gain >= WORTH else chosen
+
+    def rate(ring: Candidate) -> float:
+        return discounted(expected(ring, model).tokens_per_s, ({n.site for n in each.nodes} for each in ring.fits))
+
+    best = max((chosen, *others), key=rate)
+    return best if rate(best) >= WORTH * rate(chosen) else chosen
 
 
 def arranged(assembler: Assembler, chosen: Candidate) -> Candidate:
