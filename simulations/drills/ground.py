@@ -10,6 +10,8 @@ from itertools import combinations
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+import psutil
+
 import mesh
 from mesh.cli.models.inspection import inspected
 from mesh.errors import ConfigError, MeshError
@@ -156,6 +158,8 @@ class DrillSites:
         """Call `ask` with a client of each running site's own account. Returns the results by site."""
         found = {}
         for site in filter(self.fleet.alive, self.fleet.sites):
+            if psutil.Process(self.fleet.pid(site)).status() == psutil.STATUS_STOPPED:
+                continue  # a drill may leave its victim frozen until `restore`
             with mesh.Mesh(self.fleet.address(site)) as client:
                 found[site] = ask(client)
         return found
