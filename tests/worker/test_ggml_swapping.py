@@ -278,3 +278,20 @@ def test_a_swapped_prefix_gives_the_output_of_its_text_or_says_that_its_window_i
             for _ in range(chance.choice((0, 4, 12))):
                 gpu.step(1000, 0, chance.choice((1, 12)))
         assert compared > 15 and len(gpu.writes) > 50
+
+
+@pytest.mark.parametrize("architecture", ["qwen35", "nemotron_h_moe"])
+def test_a_hybrid_models_keys_and_values_can_wait_for_an_idle_moment_to_be_saved(model_of, architecture):
+    block = BatchSlice(1, 0, 128)
+    with hasty(model_of(architecture)) as gpu:
+        gpu.step(1, 0, 128)
+        at_once = gpu.stage.export_cache(block)
+        gpu.step(1, 128, 172)
+        gpu.stage.fork(2, 1, 300, max_len=0, move=False)
+        expected = gpu.step(2, 300)
+        gpu.stage.drop(2)
+        assert at_once and gpu.stage.export_cache(block) == at_once
+        for position in range(100):
+            gpu.step(3, position)
+        assert gpu.attended == 256 and gpu.stage.export_cache(block) == at_once
+        assert_close(gpu.step(1, 300), expected)

@@ -127,8 +127,6 @@ class Context:
                 has_indexer = any(".attention.indexer." in key for key in held.stream.settings)
                 #: Whether llama.cpp copies only whole sequences. It ends its process over a part of one.
                 self.copies_whole = self.separate_caches or (hybrid and has_indexer)
-                #: Whether the cache has just a cell for each position, which lasts and may lie anywhere.
-                self.has_plain_cache = not (self.recurrent or self.window or self.separate_caches or has_indexer)
                 #: Whether a sequence's keys and values can leave the cache and return to other cells.
                 self.has_movable_cells = not (self.separate_caches or has_indexer or (self.recurrent and self.window))
                 self.batching = BatchRules(

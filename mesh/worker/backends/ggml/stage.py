@@ -67,7 +67,8 @@ class GgmlStage(WholeStage):
         self._cache = _new_cache(a, held, context)
         self._swapping = self._cache if isinstance(self._cache, SwappingCache) else None
         self.max_sequences = context.sequences - self._cache.borrowed_ids
-        self.saves_when_idle = bool(context.backend) and context.has_plain_cache
+        # The next steps overwrite the cells that leave a sliding window.
+        self.saves_when_idle = bool(context.backend) and context.has_movable_cells and not context.window
         self.numeric_class = f"ggml {held.kind.lower()}"
         self.numeric_class += f" on {context.backend}" if context.backend else ""
         self.numeric_class += f" with a {a.cache.cache_format} KV cache" if a.cache.cache_format else ""
