@@ -6,6 +6,7 @@ import itertools
 import os
 import socket
 import statistics
+import sys
 import time
 import timeit
 from collections.abc import Callable
@@ -36,7 +37,7 @@ class Lockstep:
                 self._sock = server.accept()[0]
         self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._sock.setblocking(False)
-        if hasattr(os, "sched_setaffinity"):
+        if sys.platform == "linux":
             cores = sorted(os.sched_getaffinity(0))
             os.sched_setaffinity(0, [cores[rank % len(cores)]])
 
