@@ -73,7 +73,13 @@ class ForkEnded(Struct, array_like=True, tag="ended"):
     code: int
 
 
-ForkReport = ForkStarted | ForkRefused | ForkEnded
+class ForkImporting(Struct, array_like=True, tag="importing"):
+    """A fork of the server has begun an import. The daemon tells a slow one from a hung one by its CPU time."""
+
+    pid: int
+
+
+ForkReport = ForkStarted | ForkRefused | ForkEnded | ForkImporting
 
 
 def main() -> NoReturn:
@@ -206,6 +212,7 @@ class ForkServerLoop:
             return
         if self._successor:
             back.close()
+            _send(self._daemon, encode(ForkImporting(self._successor)))
             return
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         signal_when_orphaned(signal.SIGKILL)

@@ -25,9 +25,18 @@ import trio
 
 from mesh.common.codec import decode, encode
 from mesh.processes import accounts
-from mesh.processes.fork_server import MESSAGE_BYTES, ForkEnded, ForkOrder, ForkRefused, ForkReport, ForkStarted
+from mesh.processes.fork_server import (
+    MESSAGE_BYTES,
+    ForkEnded,
+    ForkImporting,
+    ForkOrder,
+    ForkRefused,
+    ForkReport,
+    ForkStarted,
+)
 from mesh.processes.interpreter import python_module
 from mesh.processes.libraries import NO_PYTORCH
+from mesh.processes.liveness import looked_at
 from mesh.processes.orphans import end_session
 
 logger = logging.getLogger(__name__)
@@ -52,8 +61,9 @@ IMPORTS = {
 }
 #: The entry points that import PyTorch unless they get `NO_PYTORCH`.
 _WITH_PYTORCH = ("mesh.worker.", "mesh.training.")
-#: How long the fork server may take for a child: importing transformers takes up to ten seconds from a cold disk.
-FORK_S = 60.0
+#: A fork server that owes a child is given up after `STUCK_S` without using a CPU, or else after `FORK_S`. Its imports
+#: take over a minute on a busy machine, where a new interpreter would only begin them again.
+STUCK_S, FORK_S = 30.0, 600.0
 #: How long a killed process may take to give its memory back.
 END_S = 10.0
 #: How long the fork server may take to kill its children's subprocesses and exit.
@@ -186,6 +196,8 @@ class ForkServer:
         self._environment = environment
         self._opening = trio.Lock()
         self._socket: trio.socket.SocketType | None = None
+        #: The process that began to import last.
+        self._importer = 0
         self._numbers = itertools.count(1)
         self._pending: dict[int, trio.MemorySendChannel[ForkedProcess]] = {}
         self._children: dict[int, ForkedProcess] = {}
@@ -250,7 +262,7 @@ class ForkServer:
                 connection = await self._connected()
                 rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array("i", theirs))]
                 await connection.sendmsg([_request(number, module, arguments)], rights)
-                process = await answer.receive()
+                process = await self._started(answer)
         except BaseException as error:
             _close(ours)
             with suppress(trio.WouldBlock, trio.EndOfChannel):
@@ -266,6 +278,15 @@ class ForkServer:
         process.stdin, process.stdout, process.stderr = stdin, stdout, stderr
         return process
 
+    async def _started(self, answer: trio.MemoryReceiveChannel[ForkedProcess]) -> ForkedProcess:
+        """Wait for a child for as long as the server's imports go on. Raises trio.TooSlowError if they do not."""
+        before = None
+        while (sight := (self._importer, looked_at(self._importer))) != before:
+            before = sight
+            with trio.move_on_after(STUCK_S):
+                return await answer.receive()
+        raise trio.TooSlowError
+
     async def _connected(self) -> trio.socket.SocketType:
         """Return the socket to the fork server, starting the server if it is not running."""
         async with self._opening:
@@ -280,7 +301,7 @@ class ForkServer:
                     except BaseException:
                         ours.close()
                         raise
-                self._socket = trio.socket.from_stdlib_socket(ours)
+                self._socket, self._importer = trio.socket.from_stdlib_socket(ours), process.pid
                 self._nursery.start_soon(self._read_messages, process, self._socket)
             return self._socket
 
@@ -315,6 +336,8 @@ class ForkServer:
         match report:
             case ForkEnded(pid, code):
                 self._children.pop(pid).end(code)
+            case ForkImporting(pid):
+                self._importer = pid
             case ForkRefused(number) if number in self._pending:
                 self._pending[number].close()
             case ForkStarted(number, pid):

@@ -191,6 +191,18 @@ async def test_what_was_imported_before_is_not_imported_by_the_first_child(monke
             assert made_by == parent
 
 
+@pytest.mark.parametrize(("wait", "is_forked"), [("pass", True), ("time.sleep(600)", False)], ids=["slow", "hung"])
+async def test_only_a_hung_import_gives_way_to_a_new_interpreter(monkeypatch, tmp_path, wait, is_forked):
+    monkeypatch.setattr(forking, "STUCK_S", 1.0)
+    monkeypatch.setitem(forking.IMPORTS, "isthmus_child", ("isthmus_slow",))
+    slow = f"import time\nend = time.monotonic() + 2.5\nwhile time.monotonic() < end: {wait}\n"
+    (tmp_path / "isthmus_slow.py").write_text(slow)
+    (tmp_path / "isthmus_child.py").write_text("import sys\nsys.exit('isthmus_slow' in sys.modules)\n")
+    with trio.fail_after(60):
+        async with ForkServer.open() as server:
+            assert (await server.run_process(child())).returncode == is_forked
+
+
 async def test_while_it_imports_for_one_child_another_is_forked_at_once(monkeypatch, tmp_path):
     monkeypatch.setitem(forking.IMPORTS, "isthmus_child", ("isthmus_slow",))
     slow = "import pathlib, time\nwhile not pathlib.Path(__file__).with_name('go').exists(): time.sleep(0.01)\n"
