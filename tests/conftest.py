@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 from durations import SLOW_S, Stopwatch, recorded
 from hypothesis import HealthCheck, settings
+from scheduling import FleetScheduling
 
 #: Assertions in the modules that tests share are to say what differed, as those in tests do.
 pytest.register_assert_rewrite(*{path.stem for path in Path(__file__).parent.glob("*/*.py")} - {"conftest", "__main__"})
@@ -62,6 +63,10 @@ def pytest_configure(config):
     if not hasattr(config, "workerinput"):  # xdist's workers send their reports to this process
         config.pluginmanager.register(Stopwatch())
         config.pluginmanager.register(FailurePrinter(config))
+
+
+def pytest_xdist_make_scheduler(config, log):
+    return FleetScheduling(config, log) if config.getvalue("dist") == "loadfile" else None
 
 
 @pytest.fixture(scope="session", autouse=True)
