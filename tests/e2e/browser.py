@@ -73,8 +73,12 @@ class Tab:
 
     def _told(self, message):
         # Chromium also warns of what took long, as everything may on a busy machine.
-        if message.type == "error":
-            self.complaints.append(message.text)
+        if message.type != "error":
+            return
+        # It logs every refused request. A job can end between being listed and being fetched, which the page expects.
+        url = message.location["url"]
+        if not ("/page/jobs/" in url and "404" in message.text):
+            self.complaints.append(f"{message.text} ({url})")
 
     def _asked(self, request):
         if not request.url.startswith(f"http://{self.address}/"):

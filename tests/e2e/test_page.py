@@ -162,8 +162,6 @@ def test_a_model_is_planned_started_asked_and_stopped_from_the_page(open_tab, ti
         expect(each).to_have_count(0, timeout=LOST_MS)
     expect(tab.view.locator("#held").get_by_label("Start second")).to_be_visible(timeout=TOLD_MS)
     assert "400" in tab.complaints.pop()  # the browser logs the refusal
-    # The other peer's page may have fetched the job's details in the moment in which it ended.
-    other.complaints[:] = [each for each in other.complaints if "404" not in each]
 
 
 def test_no_other_origin_starts_or_stops_a_model(fleet, tiny_gguf):
