@@ -79,7 +79,7 @@ def write_model(folder, tokenizer, *, config=None, weights=None):
     return folder
 
 
-def write_gguf(path, tokenizer):
+def write_gguf(path, tokenizer, seed=7):
     """A Q8_0 file with the chat template and the most frequent tokens of the model at `tokenizer`.
 
     Its logits depend on the batch by more than MARGIN, so its tokens may differ after a recovery.
@@ -97,7 +97,7 @@ def write_gguf(path, tokenizer):
     _add_tokenizer(writer, tokenizer, vocab)
     matrices = ("attn_q", "attn_k", "attn_v", "attn_output", "ffn_gate", "ffn_up", "ffn_down")
     rows = {f"blk.{layer}.{name}": hidden for layer in range(LAYERS) for name in matrices}
-    random = numpy.random.default_rng(7)
+    random = numpy.random.default_rng(seed)
     for name, count in {"token_embd": vocab, "output": vocab, **rows}.items():
         values = random.standard_normal((count, hidden), numpy.float32) * (0.1 if name in rows else 1)
         writer.add_tensor(f"{name}.weight", gguf.quantize(values, kind), raw_dtype=kind)

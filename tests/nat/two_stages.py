@@ -1,47 +1,48 @@
 """A job of two stages on two sites of a fleet, with the tokens that it must give."""
 
+from itertools import takewhile
 from pathlib import Path
 
 import psutil
+from llama_server import answers
 
 import mesh
-from tests.e2e.small import MARGIN, tensors, write_model
+from tests.e2e.small import write_gguf
 from topology.network.pair_report import pair_reports
 
 TOKENIZER = Path(__file__).parents[2] / ".models" / "SmolLM2-135M-Instruct"
 PROMPT, TOKENS = [5, 6, 7], 12
 READY_S = 240.0
+#: In nats. The logits of quantised weights depend on the batch.
+MARGIN = 0.3
+_SEEDS = iter(range(1000))
 
 
 def new_model(fleet, site):
     """A tiny model that only `site` has, with no block in common with an earlier one; and its reference tokens."""
-    number = sum(len(list(fleet.models(each).iterdir())) for each in fleet.sites)
-    weights = {name: each * (1 + number / 64) for name, each in tensors().items()}
-    folder = write_model(fleet.models(site) / f"tiny{number}", TOKENIZER, weights=weights)
-    return str(folder), reference(folder)
+    for seed in _SEEDS:
+        path = write_gguf(fleet.models(site) / f"tiny{seed}.gguf", TOKENIZER, seed)
+        if len(tokens := reference(path)) >= TOKENS // 2:
+            return str(path), tokens
+        path.unlink()
+    raise AssertionError("no model has a steady answer")
 
 
-def reference(folder):
-    """What transformers says in one process, up to the first token that the order of sums could change."""
-    import torch
-    from transformers import AutoModelForCausalLM
-
-    model, tokens = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32), []
-    with torch.inference_mode():
-        while len(tokens) < TOKENS:
-            best = model(torch.tensor([[*PROMPT, *tokens]])).logits[0, -1].topk(2)
-            if best.values[0] - best.values[1] < MARGIN:
-                break
-            tokens.append(int(best.indices[0]))
-    assert len(tokens) >= TOKENS // 2
-    return tokens
+def reference(path):
+    """What llama-server says, up to the first token that rounding could change."""
+    body = {"prompt": PROMPT, "max_tokens": TOKENS, "temperature": 0, "logprobs": 2}
+    (answer,) = answers(path, [("completions", body)])
+    tops = [each["top_logprobs"] for each in answer["choices"][0]["logprobs"]["content"]]
+    if len(tops) < TOKENS:  # it leaves out tokens that end inside a character
+        return []
+    return [top[0]["id"] for top in takewhile(lambda top: top[0]["logprob"] - top[1]["logprob"] > MARGIN, tops)]
 
 
 def submit(fleet, owner, model, sites):
     """The id of a job that is ready, with one stage at each of the sites."""
 
     def ready(client):
-        job = client.submit(model, "pipeline", {"sites": list(sites), "stages": 2, "dtype": "float32", "draft": "off"})
+        job = client.submit(model, "pipeline", {"sites": list(sites), "stages": 2, "draft": "off"})
         job.wait(READY_S)
         assert sorted(job.plan.ring) == sorted(sites)
         return job.id
@@ -63,7 +64,7 @@ def serve(fleet, owner, other, while_ready=lambda: None):
     job = submit(fleet, owner, model, (owner, other))
     try:
         assert generate(fleet, owner, job, len(expected)) == expected
-        assert list(fleet.data_dir(other).glob("weights/**/*.safetensors"))
+        assert list(fleet.data_dir(other).glob("weights/**/*.gguf"))
         while_ready()
     finally:
         fleet.call(owner, lambda client: client.job(job).cancel())
