@@ -445,6 +445,7 @@ def with_quickest_ring(request: PlanRequest, solution: Solution) -> Solution:
     """Change to the ring that is clearly fastest with drafts, if latency is wanted, with its standbys and price.
 
     A running job only gains or loses stages (`topology.search.draft_stages`), and not while it recovers from a loss.
+    Its shards may become stages once, when its draft model arrives.
     """
     search, ring, previous, model = solution.search, solution.chosen, request.previous, solution.search.model
     if request.constraints.effective_objective != "latency" or solution.fleet is not None:
@@ -461,6 +462,8 @@ def with_quickest_ring(request: PlanRequest, solution: Solution) -> Solution:
         ring = quickest(ring, [*filter(is_allowed, others), *unsharded(search.assembler, ring, is_allowed)], model)
         ring = lengthened(search.assembler, ring, is_allowed)
     elif previous is not None and wanted.rebalance and _devices(ring) == {each.key for each in previous.shards}:
+        if model.has_drafter and not previous.model.has_drafter:
+            ring = quickest(ring, unsharded(search.assembler, ring, is_allowed), model)
         ring = shortened(search.assembler, ring, is_allowed) if is_shaped_by_drafts(previous) else ring
         ring = lengthened(search.assembler, ring, is_allowed)
     if ring is solution.chosen:

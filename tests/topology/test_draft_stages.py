@@ -69,6 +69,16 @@ def test_a_running_job_takes_the_stage_with_its_draft_model_and_keeps_it():
     assert planned(DRAFTED, previous=alone, rebalance=False).ring == ("y",)
 
 
+@pytest.mark.parametrize(("rtt_ms", "more", "shards"), [(0.2, {}, [2]), (1, {}, [1, 1]), (1, {"shards": 2}, [2])])
+def test_a_draft_model_that_arrives_late_gives_the_shape_that_it_gives_at_the_start(rtt_ms, more, shards):
+    def after(previous, model=DRAFTED):
+        return partition(pair(rtt_ms), model, LOW | more, origin="y", previous=previous)
+
+    late = after(after(None, PLAIN))
+    for plan in (after(None), late, after(late)):
+        assert [len(stage.shards) for stage in plan.stages] == shards
+
+
 @pytest.mark.parametrize(("model", "rtt_ms"), [(PLAIN, 2), (accepted(0.05), 2), (DRAFTED, 60)])
 def test_a_running_job_gives_the_stage_up_when_it_no_longer_pays(model, rtt_ms):
     assert planned(model, pair(rtt_ms), previous=planned(DRAFTED)).ring == ("y",)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
 from topology.cost.computing import PREFILL_TOKENS, overhead_s
@@ -83,9 +84,9 @@ def expected(candidate: Candidate, model: ModelSpec) -> Window:
 
 
 def drafted_value(candidate: Candidate, model: ModelSpec, objective: str) -> float:
-    """`value`, but for the objective latency the seconds of a token with the model's drafts."""
+    """`value`, but for the objective latency the seconds of a token with the model's drafts, `discounted`."""
     if objective == "latency" and model.has_drafter:
-        return 1 / expected(candidate, model).tokens_per_s
+        return 1 / _rate(candidate, model)
     return value(candidate, objective)
 
 
@@ -152,12 +153,13 @@ def discounted(tokens_per_s: float, sites: Iterable[set[str]]) -> float:
     return tokens_per_s / _FAR_SHARDS if any(len(each) > 1 for each in sites) else tokens_per_s
 
 
+def _rate(ring: Candidate, model: ModelSpec) -> float:
+    return discounted(expected(ring, model).tokens_per_s, ({node.site for node in each.nodes} for each in ring.fits))
+
+
 def quickest(chosen: Candidate, others: Iterable[Candidate], model: ModelSpec) -> Candidate:
     """The fastest candidate for one stream with speculative decoding: `chosen`, unless another is clearly faster."""
-
-    def rate(ring: Candidate) -> float:
-        return discounted(expected(ring, model).tokens_per_s, ({n.site for n in each.nodes} for each in ring.fits))
-
+    rate = partial(_rate, model=model)
     best = max((chosen, *others), key=rate)
     return best if rate(best) >= WORTH * rate(chosen) else chosen
 
