@@ -74,6 +74,15 @@ async def test_a_suspect_tunnel_that_answers_again_keeps_its_place(autojump_cloc
         assert list(tunnels) == [before]
 
 
+def test_a_relay_is_tried_before_a_suspect_tunnel_and_after_a_sound_one():
+    tunnels = TunnelTable(Mock(site="home", relay_bytes_per_s=0), on_message=Mock(), on_change=Mock())
+    direct, relay = Mock(is_suspect=False), Mock(is_suspect=False)
+    tunnels.get, tunnels.relays_to = {"office": direct}.get, {"office": [relay]}.get
+    assert tunnels.paths("office") == [direct, relay] and tunnels.first_hop("office") is direct
+    direct.is_suspect = True
+    assert tunnels.paths("office") == [relay, direct] and tunnels.first_hop("office") is relay
+
+
 async def test_a_site_that_stays_alone_dials_less_often(autojump_clock):
     async with home() as (router, _):
         router.is_up = False
