@@ -11,9 +11,10 @@ from typing import Final
 import trio
 
 from mesh.app.systemd import notify
+from mesh.common.peer_lock import lock_holder
 from mesh.config import PeerConfig
 from mesh.daemon.host.places import advertised, own_host
-from mesh.errors import MachineNotReady, MeshError
+from mesh.errors import DataDirInUse, MachineNotReady, MeshError
 
 AGAIN_S: Final = 1.0
 #: More than the files that a peer writes as it starts.
@@ -32,6 +33,13 @@ async def wait_for_machine(config: PeerConfig, tell: Callable[[str], None]) -> N
         await trio.sleep(AGAIN_S)
     if told:
         notify("STATUS=")
+
+
+async def check_vacancy(config: PeerConfig) -> None:
+    """Raise DataDirInUse, AddressInUse or ConfigError if a peer could not have its data directory or its port."""
+    if lock_holder(config.data_dir) is not None:
+        raise DataDirInUse(f"a peer runs on {config.data_dir}: run `mesh down`, and then this command again")
+    await own_host(config)
 
 
 async def _lack_of_network(config: PeerConfig) -> str:

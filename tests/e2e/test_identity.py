@@ -180,6 +180,23 @@ def test_an_invitation_is_good_once_and_for_its_name_only(cluster, tmp_path):
     assert again.returncode == 15 and "used" in again.stderr
 
 
+def test_an_invitation_outlasts_a_running_peer_and_a_taken_port(cluster, tmp_path, monkeypatch):
+    ams, data = cluster[0], tmp_path / "ber"
+    invitation = ams.run("invite", "--site", "ber")
+    for name, value in {"DATA_DIR": data, "HTTP": "off", "DEVICE": "none"}.items():
+        monkeypatch.setenv(f"MESH_{name}", str(value))
+    free = f"127.0.0.1:{free_ports(1)[0]}"
+    try:
+        assert command("up", "-d", "--site", "ber", "--listen", free).returncode == 0
+        assert "`mesh down`" in command("join", "-", "--listen", free, given=invitation).stderr
+        assert command("down", "ber").returncode == 0
+        assert "another --listen" in command("join", "-", "--listen", ams.address, given=invitation).stderr
+        assert command("join", "-", "--listen", free, given=invitation).returncode == 0
+        until(lambda: ams.members().get("ber") == "alive", "ber has not joined")
+    finally:
+        command("down", "ber")
+
+
 def test_a_rotation_reaches_all_and_nobody_is_lost_meanwhile(cluster):
     ams = cluster[0]
     before = ams.keyring()

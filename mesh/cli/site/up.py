@@ -113,6 +113,9 @@ def join(
     site: Annotated[
         str | None, typer.Option(metavar="NAME", help="This site's name [default: the invited one, or the machine's].")
     ] = None,
+    listen: Annotated[
+        str | None, typer.Option(metavar="HOST:PORT", help="As for `mesh up` [default: 0.0.0.0:7700].")
+    ] = None,
     device: Annotated[
         list[str] | None, typer.Option(metavar="SPEC", help="What you lend, as for `mesh up`; repeatable.")
     ] = None,
@@ -128,8 +131,8 @@ def join(
     from mesh.identity.invitation import Invitation
 
     text = secret("mesh join", invitation, "MESH_INVITE") or ""
-    given = {"site": site or Invitation.parse(text).site, "device": device}
-    if "listen" not in load(has_identity=lambda folder: True).model_fields_set:
+    given = {"site": site or Invitation.parse(text).site, "listen": listen, "device": device}
+    if not listen and "listen" not in load(has_identity=lambda folder: True).model_fields_set:
         given["listen"] = f"0.0.0.0:{split_address(DEFAULT_ADDRESS)[1]}"
     _start({key: value for key, value in given.items() if value}, None, text, must_enrol=True, detach=True)
     note("`mesh autostart` starts it at boot, and `mesh lend --help` shows how to keep the machine for your own work")
@@ -160,9 +163,11 @@ def _start(
     if invitation is not None or detach:
         import trio
 
-        from mesh.app.readiness import wait_for_machine
+        from mesh.app.readiness import check_vacancy, wait_for_machine
 
-        trio.run(wait_for_machine, loaded, note)
+        trio.run(wait_for_machine, loaded, lambda line: note(f"{line} (Ctrl-C ends the wait)"))
+        if invitation is not None and not has_identity(loaded.data_dir):
+            trio.run(check_vacancy, loaded)  # while the same command can still be repeated
     if invitation is not None:
         from mesh.app.enrolment import enrol
 

@@ -200,7 +200,8 @@ def free_port(host: str, port: int) -> tuple[str, int]:
             else:
                 return host, number
     raise AddressInUse(
-        f"listen={join_address(host, port)}: the port is taken; stop what listens there or give another --listen"
+        f"listen={join_address(host, port)}: the port is taken; stop what listens there (a peer with `mesh down`), "
+        "or give another --listen"
     )
 
 
