@@ -12,7 +12,7 @@ from mesh.cli.frame import note
 from mesh.cli.load_meter import LoadMeter, duration
 from mesh.cli.progress import LINE_S
 from mesh.errors import MeshError
-from mesh.protocol.job_states import MOVING, JobState
+from mesh.protocol.job_states import MOVING, WAITING, JobState
 
 if TYPE_CHECKING:
     from mesh.client.blocking import Job, Stream
@@ -95,4 +95,9 @@ class _PauseReporter:
                 gap = "\n" if self._within_line and sys.stdout.isatty() else ""
                 self._within_line = False
                 details = "".join(f"; {line}" for line in self._meter.details())
-                note(f"{gap}paused: the job {_doing(status)}, and the answer goes on where it stopped{details}")
+                if status.condition == WAITING:
+                    details += "; `mesh status` says what would help"
+                if self._has_begun:
+                    note(f"{gap}paused: the job {_doing(status)}, and the answer goes on where it stopped{details}")
+                else:
+                    note(f"paused before the first token: the job is {status.condition}{details}")

@@ -40,6 +40,10 @@ def test_each_difference_has_its_cause(seen, causes):
     assert sorted((each.where, each.cause) for each in at_home(**seen)) == sorted(causes.items())
 
 
+def test_a_hub_that_was_stopped_only_has_to_be_started():
+    assert [each.advice for each in at_home(hub="left") if each.where == "hub"] == ["run `mesh up -d` at hub"]
+
+
 def test_the_status_blames_the_hub_and_not_the_homes_behind_it(capsys):
     show_status({"problems": [each._asdict() for each in at_home(hub="dead", b="dead")]})
     shown = capsys.readouterr().out

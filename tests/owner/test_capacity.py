@@ -16,7 +16,7 @@ from topology import TopologyError
 
 def test_what_is_missing_is_told_in_words():
     error = TopologyError("no feasible plan")
-    assert missing(error, {}) == "sites that its constraints allow"
+    assert missing(error, {}) == "a site that it can use"
     error.missing_bytes = 312 << 20
     told = missing(error, {"frankfurt": 47.3, "rome": 300.0})
     assert told == "312 MiB on any site; frankfurt was lost 40 s ago; rome was lost 5 min ago"
@@ -36,6 +36,7 @@ async def test_a_job_goes_on_by_itself_when_a_lost_site_is_back(tmp_path, autoju
             await trio.sleep(45)
             job = world.coordinator.job
             assert (job.state, job.status().waiting_for) == ("recovering", told[-1])
+            assert job.status().loaded_bytes == 0
             assert not world.peers["a"].released  # its host parks the worker
             world.peers["b"].dead = False
 

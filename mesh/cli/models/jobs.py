@@ -81,7 +81,8 @@ def submit(
             print_json(job.last.to_dict())
             return
         if wait and (plan := job.last.plan) is not None:
-            note(f"{plan.strategy} over {ring_of(job)}, {plan.predicted.token_ms:.1f} ms a token predicted")
+            shape = "one device at" if plan.strategy == "single" else f"{plan.strategy} over"
+            note(f"{shape} {ring_of(job)}, {plan.predicted.token_ms:.1f} ms a token predicted")
         print(printable(job.id), flush=True)
 
 

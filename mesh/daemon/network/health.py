@@ -93,17 +93,20 @@ def _missing(seen: Observations, others: Sequence[KnownSite]) -> Iterator[Proble
     for site, address, _, state in others:
         if site in seen.clocks_off_s or state == "alive" or (state == "left" and site not in hubs):
             continue
-        found = "was stopped" if state == "left" else "does not answer"
         why = f" ({reasons.pop(address)})" if address in reasons else ""
         check = "its machine is awake and online" if outbound_site(address) else f"its port {address} is open"
         advice = f"see if its peer runs and {check}"
-        if site in hubs:
+        if state == "left":
+            yield Problem(site, "hub_down", "is the hub, and was stopped", f"run `mesh up -d` at {site}")
+        elif site in hubs:
             advice += ", and if this machine is online" if is_alone else ""
-            yield Problem(site, "hub_down", f"is the hub, and {found}{why}", advice)
+            yield Problem(site, "hub_down", f"is the hub, and does not answer{why}", advice)
         elif hubs and outbound_site(address):
             yield Problem(site, "missing", "cannot be found while the hub is down", f"bring {' or '.join(hubs)} back")
         else:
-            yield Problem(site, "missing", found + why, f"{advice}; if it is gone for good, `mesh forget {site}`")
+            yield Problem(
+                site, "missing", f"does not answer{why}", f"{advice}; if it is gone for good, `mesh forget {site}`"
+            )
     for site, ahead_s in sorted(seen.clocks_off_s.items()):
         found = f"is ignored, because its clock is {ahead_s:+.0f} s from the one here"
         yield Problem(site, "clock", found, "let both machines set their clocks by NTP")

@@ -70,8 +70,9 @@ def advice_for(status: JobStatus, sites: Mapping[str, Mapping[str, Any]] | None)
 
 def progress(job: OwnedJob) -> dict[str, Any]:
     """How far a job's weights are fetched or loaded, in all and in the step that is under way at each site."""
-    steps = [] if job.ended else [step._asdict() for step in job.progress.steps]
-    return {"loaded_bytes": job.progress.loaded_bytes, "total_bytes": job.progress.total_bytes, "progress": steps}
+    shown = job.shown_progress
+    steps = [] if job.ended else [step._asdict() for step in shown.steps]
+    return {"loaded_bytes": shown.loaded_bytes, "total_bytes": shown.total_bytes, "progress": steps}
 
 
 def described(coordinator: Workload, snapshot: Snapshot, wall: Callable[[], float] = time.time) -> str:

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 import trio
 
 from mesh.daemon.jobs.memory import LOWEST, Claimant, Purpose
+from mesh.daemon.jobs.progress import JobProgress
 from mesh.daemon.jobs.rights import Rights
 from mesh.daemon.owner.ring_state import ReplicaState, RingState
 from mesh.daemon.owner.state.ownership import Ownership
@@ -16,7 +17,7 @@ from mesh.daemon.owner.state.scaled import ScaledReplicas
 from mesh.daemon.owner.state.successors import Successors
 from mesh.errors import UNLOADED, RequestError
 from mesh.names.fingerprint import UNKNOWN, Fingerprint
-from mesh.protocol.job_states import ASLEEP, ENDED, JobState
+from mesh.protocol.job_states import ASLEEP, ENDED, WAITING, JobState
 from mesh.weights.locate import shown
 from mesh.wire.v1 import mesh_pb2
 from topology.placement import is_confined
@@ -119,6 +120,12 @@ class OwnedJob(RingState):
         return self.recovery_log.condition(self.waiting) if is_down else str(self.state)
 
     @property
+    def shown_progress(self) -> JobProgress:
+        """The progress as people are told it: none while the job waits for a plan, whatever its last ring loaded."""
+        is_stale = self.condition == WAITING and self.progress.loaded_bytes == self.progress.total_bytes
+        return JobProgress() if is_stale else self.progress
+
+    @property
     def priority(self) -> int:
         """The job's eviction priority: the one in its constraints, or the lowest if only its keep-alive keeps it
         running.
@@ -213,6 +220,7 @@ class OwnedJob(RingState):
         """Build the job's status message for clients."""
         # Only a request wakes a job, so a client that waited for it to be ready first would wait for ever.
         state = JobState.READY if self.is_asleep else self.state
+        progress = self.shown_progress
         return mesh_pb2.JobStatus(
             job=self.id,
             model=self.model_name,  # every user sees it
@@ -221,10 +229,10 @@ class OwnedJob(RingState):
             owner=self.owner,
             epoch=self.counter,
             plan_json=self._plan_json(),
-            loaded_bytes=self.progress.loaded_bytes,
-            total_bytes=self.progress.total_bytes,
-            verifying=self.progress.is_verifying and state in (JobState.LOADING, JobState.RECOVERING),
-            progress=[mesh_pb2.SiteProgress(**each._asdict()) for each in self.progress.steps if not self.ended],
+            loaded_bytes=progress.loaded_bytes,
+            total_bytes=progress.total_bytes,
+            verifying=progress.is_verifying and state in (JobState.LOADING, JobState.RECOVERING),
+            progress=[mesh_pb2.SiteProgress(**each._asdict()) for each in progress.steps if not self.ended],
             recovering_from=self.recovery_log.cause if state == JobState.RECOVERING else "",
             error=str(self.error or ""),
             error_code=self.error.code if self.error else "",

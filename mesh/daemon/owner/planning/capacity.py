@@ -165,7 +165,7 @@ def missing(error: TopologyError | MeshError, lost_ago_s: Mapping[str, float], s
     `sources` are the absent sites that may have the weights which `error` lacks.
     """
     lacks = getattr(error, "missing_bytes", 0)
-    what = f"{format_bytes(lacks)} on any site" if lacks else "sites that its constraints allow"
+    what = f"{format_bytes(lacks)} on any site" if lacks else "a site that it can use"
     if names := " or ".join(sorted(sources)):
         what = f"{names}, because no site in reach has all of the weights"
     elif isinstance(error, PlanError):  # of a site whose memory another job took first
