@@ -14,7 +14,7 @@ from mesh.frontend.forms import Document, Form, TranslatedBody, content_of, imag
 _LOADING = frozenset(
     "num_batch num_gpu num_thread num_keep main_gpu numa low_vram f16_kv use_mmap use_mlock".split()  # noqa: SIM905
 )
-#: Ollama's documented defaults. Its `repeat_penalty` of 1.1 is left out: its own engine ignores it.
+#: Ollama's defaults (`DefaultOptions`). It has had no default `repeat_penalty` since ollama#17679.
 OLLAMA_SAMPLING = {"temperature": 0.8, "top_k": 40, "top_p": 0.9}
 _UNITS_S = {"ns": 1e-9, "us": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0, "": 1.0}
 _TERM = rf"(\d++\.?+\d*+|\.\d++)({'|'.join(_UNITS_S)})"
