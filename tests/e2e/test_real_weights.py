@@ -18,8 +18,9 @@ from tests.combinations.oracle import Answer, deviation, oracle_peer, whole_mode
 pytestmark = pytest.mark.long
 GRANITE = MODEL.with_name("granite-3.1-1b-a400m-instruct.Q4_K_M.gguf")
 SMOLLM3 = MODEL.with_name("SmolLM3-3B.Q4_K_M.gguf")
-#: Quantised activations round otherwise in each split, and may choose another expert.
-NATS = 0.5
+#: Quantised activations round otherwise in each split, and may choose another expert. In llama-server itself,
+#: batches of 16 rows in place of 512 move the gap between Granite's two best tokens by up to 0.9 nats.
+NATS = {GRANITE: 1.0, SMOLLM3: 0.5}
 ANSWER_S = 900.0
 QUESTION = [{"role": "user", "content": "Why is the sky blue?"}]
 CITY = {"type": "object", "properties": {"city": {"type": "string"}}, "required": ["city"]}
@@ -56,9 +57,9 @@ def check_text(fleet, job, oracle, model, fault=lambda: None):
         found = stream.result()
     answer = Answer(QUESTION, options, found.token_ids, [each[0][0] for each in found.logprobs], [], found.timings)
     with whole_model(oracle, model) as whole:
-        worst = deviation(whole, answer, NATS)
+        worst = deviation(whole, answer, NATS[model])
     print(f"{worst.nats:.3f} nats: {found.text!r}")
-    assert len(found.token_ids) == 32 and worst.nats <= NATS
+    assert len(found.token_ids) == 32 and worst.nats <= NATS[model]
     return found.timings
 
 
