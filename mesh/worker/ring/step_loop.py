@@ -46,6 +46,7 @@ from mesh.worker.blame import describe, device_died
 from mesh.worker.checks.recomputation import recompute
 from mesh.worker.inbox import CommandQueue, Interrupted
 from mesh.worker.loading import load_stage
+from mesh.worker.measures.native_progress import NATIVE_PROGRESS
 from mesh.worker.ring.cache.caches import SequenceTable
 from mesh.worker.ring.cache.outputs import MAX_BYTES, MAX_SHARE, SPILLED_BYTES, ActivationStore
 from mesh.worker.ring.cache.rewinding import survives_epoch, with_rewinding
@@ -112,9 +113,9 @@ class StepLoop(EpochLoop):
 
     @property
     def layers(self) -> int:
-        """Layers computed by the present model, also in a step that is under way. Arriving rows count too."""
+        """Layers computed by the present model, also within a step. Arriving rows and `NativeProgress` count too."""
         model = self._model
-        return 0 if model is None else model.layers_computed + self.links.arrivals
+        return 0 if model is None else model.layers_computed + self.links.arrivals + NATIVE_PROGRESS.units()
 
     @property
     def decoded(self) -> DecodeTotals:

@@ -35,6 +35,7 @@ from mesh.worker.backends.ggml.taps import GraphTaps
 from mesh.worker.backends.ggml.weights import WeightPlacement, load_weights, place
 from mesh.worker.blame import DeviceLost
 from mesh.worker.log import tell
+from mesh.worker.measures.native_progress import NATIVE_PROGRESS
 from topology.model import state_slots
 
 #: The most rows that llama.cpp computes together; more of them cost memory and are no faster.
@@ -340,7 +341,8 @@ class Context:
     def _decode(self, batch: LlamaBatch) -> None:
         if self._reuse is not None:
             self._reuse.expect(self._rows.sequences)
-        code = self.call.llama_decode(self._context, batch)
+        with nullcontext() if self.backend else NATIVE_PROGRESS:
+            code = self.call.llama_decode(self._context, batch)
         if self.sums is not None:
             self.sums.check()
         if code == _NO_SLOT:

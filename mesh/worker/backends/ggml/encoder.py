@@ -33,6 +33,7 @@ from mesh.worker.backends.ggml.placeholders import untouched_outputs
 from mesh.worker.backends.ggml.survey import check_loadable
 from mesh.worker.backends.ggml.weights import check_device, load_weights, place
 from mesh.worker.measures.memory import check_bytes
+from mesh.worker.measures.native_progress import NATIVE_PROGRESS
 from topology.model import Format, ModelSpec, uncut_extras
 
 #: The one setting of the tokenizer that gives a tensor its shape.
@@ -108,7 +109,7 @@ class GgmlEncoder(WholeInputStage):
         tokens, positions = np.concatenate(inputs), np.concatenate([np.arange(each) for each in lengths])
         self._batch.fill(tokens, positions, np.repeat(np.arange(len(inputs)), lengths), np.ones(len(tokens), bool))
         call.llama_memory_clear(call.llama_get_memory(self._context), False)  # a decoder's architecture has a cache
-        with self._room_for(len(tokens)):
+        with self._room_for(len(tokens)), nullcontext() if self._gpu else NATIVE_PROGRESS:
             if code := call.llama_decode(self._context, self._batch.batch):
                 raise RuntimeError(f"llama.cpp failed with {code}: {self._lib.last_errors()}")
         self.layers_computed += 1
