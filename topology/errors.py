@@ -7,6 +7,9 @@ from typing import Any
 
 from topology.units import format_bytes
 
+#: The shortfall of a plan that would do if its sites reached each other.
+CUT_LINKS = "reachable links"
+
 
 class TopologyError(ValueError):
     """The base of this package's errors. Raised directly for an invalid model or an inconsistent snapshot."""

@@ -8,7 +8,7 @@ import trio
 from job_fakes import generate
 from test_coordinator import expected, request, running, tokens_of
 
-from mesh.daemon.owner.planning.capacity import RECOVERY_TIMEOUT_S, missing
+from mesh.daemon.owner.planning.capacity import PATHS_S, RECOVERY_TIMEOUT_S, missing
 from mesh.daemon.owner.requests.manager import HEARTBEAT_S
 from mesh.errors import PlanError
 from topology import TopologyError
@@ -20,6 +20,16 @@ def test_what_is_missing_is_told_in_words():
     error.missing_bytes = 312 << 20
     told = missing(error, {"frankfurt": 47.3, "rome": 300.0})
     assert told == "312 MiB on any site; frankfurt was lost 40 s ago; rome was lost 5 min ago"
+
+
+@pytest.mark.parametrize(("cut_s", "state"), [(PATHS_S / 2, "ready"), (2 * PATHS_S, "failed")])
+async def test_a_new_job_waits_some_seconds_for_a_path_between_its_sites(tmp_path, autojump_clock, cut_s, state):
+    async with running(tmp_path, names=("a", "b"), constraints={"stages": 2}) as world:
+        world.split.add(frozenset("ab"))
+        await trio.sleep(cut_s)
+        world.split.clear()
+        await trio.sleep(PATHS_S)
+        assert world.coordinator.job.state == state
 
 
 async def test_a_job_goes_on_by_itself_when_a_lost_site_is_back(tmp_path, autojump_clock):

@@ -15,7 +15,7 @@ from typing import Any, Final
 from topology.constraints import Constraints
 from topology.cost.memory import needed_bytes
 from topology.cost.weights import states_bytes
-from topology.errors import Shortfall
+from topology.errors import CUT_LINKS, Shortfall
 from topology.model import JAX, ModelSpec
 from topology.network.network_model import NetworkModel, Node, build_network_model
 from topology.placement import placement
@@ -90,7 +90,7 @@ def shortfalls(
         sites = [each.nodes[0].site for each in joined.fits]
         pairs = list(zip(sites, [*sites[1:], sites[0]], strict=True))
         cut = sum(not network.path(a, b).reachable for a, b in pairs)
-        found.append(Shortfall("reachable links", len(pairs), len(pairs) - cut, max(cut, 1), "links"))
+        found.append(Shortfall(CUT_LINKS, len(pairs), len(pairs) - cut, max(cut, 1), "links"))
     for name, lifted in (
         ("sites", replace(constraints, sites=())),
         ("exclude_sites", replace(constraints, exclude_sites=())),

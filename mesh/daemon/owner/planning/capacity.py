@@ -16,6 +16,7 @@ from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.losses import RingLosses
 from mesh.errors import MeshError, PlanError, WorkerError, is_without_source
 from topology import Plan, TopologyError
+from topology.errors import CUT_LINKS
 from topology.explain.eviction import held_by
 from topology.snapshot import Snapshot
 from topology.units import format_bytes
@@ -39,6 +40,8 @@ MAX_BACKOFF_S: Final = 270.0
 RACE_S: Final = 3.0
 #: Within this time an owner yields to a better claim, or has found it stale (`mesh.daemon.owner.succession.successor`).
 YIELD_S: Final = 6.0
+#: How long a new job waits for paths between live sites. After a start, a site is a member before it has its paths.
+PATHS_S: Final = 15.0
 #: Smaller changes of free memory are no reason to plan again.
 WORTH_BYTES: Final = 16 << 20
 
@@ -58,10 +61,19 @@ class Shortage:
         self._since: float | None = None
         self._seen: Mapping[str, int] = {}
         self._lost_s: dict[str, float] = {}
+        self._path_looks = round(PATHS_S / LOOK_S)
 
     def over(self) -> None:
         """End the wait for capacity and reset its deadline, because the job has a plan again."""
         self._since = None
+
+    async def wait_for_paths(self, error: TopologyError | MeshError) -> bool:
+        """Pause if a first plan lacks only paths, for `PATHS_S` in all. Returns whether to plan again."""
+        if f"{CUT_LINKS}:" not in str(error) or not self._path_looks:  # the planner's process sends only the text
+            return False
+        self._path_looks -= 1
+        await trio.sleep(LOOK_S)
+        return True
 
     def away(self) -> frozenset[str]:
         """The sites of the job's ring that are lost, by its own experience or by gossip."""

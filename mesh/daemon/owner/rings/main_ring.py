@@ -260,7 +260,7 @@ class MainRing(RingRunner):
 
     async def _wait_for_plan(self, error: PlanError | TopologyError) -> EpochSpec | None:
         away = self._away
-        if await self.wake_for_plan():
+        if await self.wake_for_plan() or (self.job.plan is None and await self._shortage.wait_for_paths(error)):
             return EpochSpec()
         self.waking.explained(error)
         if self.job.plan is None or not self._has_served:
