@@ -14,7 +14,7 @@ from typing import Final
 from topology.cost.stage import shares_memory
 from topology.network.network_model import Group
 from topology.plan import Plan, device_of
-from topology.search.drafted import WORTH, arranged, expected, in_order
+from topology.search.drafted import WORTH, arranged, drafted_rate, in_order
 from topology.search.rings.assembler import Assembler
 from topology.search.rings.candidate import Candidate
 
@@ -38,8 +38,8 @@ def lengthened(assembler: Assembler, ring: Candidate, is_allowed: RingFilter) ->
         groups = [each.nodes for each in ring.fits]
         orders = ([*groups, spare] for spare in _spares(assembler, ring))
         rings = (each for each in _rings(assembler, orders, is_allowed) if each.price_per_hour <= ring.price_per_hour)
-        best = max(rings, key=lambda each: _rate(assembler, each), default=ring)
-        if _rate(assembler, best) < STAGE_WORTH * _rate(assembler, ring):
+        best = max(rings, key=lambda each: drafted_rate(each, assembler.model), default=ring)
+        if drafted_rate(best, assembler.model) < STAGE_WORTH * drafted_rate(ring, assembler.model):
             break
         ring = best
     return ring
@@ -48,9 +48,11 @@ def lengthened(assembler: Assembler, ring: Candidate, is_allowed: RingFilter) ->
 def shortened(assembler: Assembler, ring: Candidate, is_allowed: RingFilter) -> Candidate:
     """The ring without the stages that only lengthen a pass. Its last stages go first."""
     while 1 < len(ring.fits) <= _MAX_STAGES:
-        groups, rate = [each.nodes for each in ring.fits], _rate(assembler, ring)
+        groups, rate = [each.nodes for each in ring.fits], drafted_rate(ring, assembler.model)
         orders = (groups[:index] + groups[index + 1 :] for index in reversed(range(len(groups))))
-        rings = (each for each in _rings(assembler, orders, is_allowed) if WORTH * _rate(assembler, each) > rate)
+        rings = (
+            each for each in _rings(assembler, orders, is_allowed) if WORTH * drafted_rate(each, assembler.model) > rate
+        )
         if (shorter := next((each for each in rings if each.token_s < ring.token_s), None)) is None:
             break
         ring = shorter
@@ -61,10 +63,6 @@ def unsharded(assembler: Assembler, ring: Candidate, is_allowed: RingFilter) -> 
     """The ring's devices as a stage each, if it has shards and they may be stages; else nothing."""
     groups: list[Group] = [(node,) for each in ring.fits for node in each.nodes]
     return list(_rings(assembler, [groups], is_allowed)) if len(ring.fits) < len(groups) <= _MAX_STAGES else []
-
-
-def _rate(assembler: Assembler, ring: Candidate) -> float:
-    return expected(ring, assembler.model).tokens_per_s
 
 
 def _rings(assembler: Assembler, orders: Iterable[Sequence[Group]], is_allowed: RingFilter) -> Iterator[Candidate]:

@@ -86,7 +86,7 @@ def expected(candidate: Candidate, model: ModelSpec) -> Window:
 def drafted_value(candidate: Candidate, model: ModelSpec, objective: str) -> float:
     """`value`, but for the objective latency the seconds of a token with the model's drafts, `discounted`."""
     if objective == "latency" and model.has_drafter:
-        return 1 / _rate(candidate, model)
+        return 1 / drafted_rate(candidate, model)
     return value(candidate, objective)
 
 
@@ -153,13 +153,14 @@ def discounted(tokens_per_s: float, sites: Iterable[set[str]]) -> float:
     return tokens_per_s / _FAR_SHARDS if any(len(each) > 1 for each in sites) else tokens_per_s
 
 
-def _rate(ring: Candidate, model: ModelSpec) -> float:
+def drafted_rate(ring: Candidate, model: ModelSpec) -> float:
+    """The tokens/s of one stream with drafts, `discounted`, by which rings of different shapes are compared."""
     return discounted(expected(ring, model).tokens_per_s, ({node.site for node in each.nodes} for each in ring.fits))
 
 
 def quickest(chosen: Candidate, others: Iterable[Candidate], model: ModelSpec) -> Candidate:
     """The fastest candidate for one stream with speculative decoding: `chosen`, unless another is clearly faster."""
-    rate = partial(_rate, model=model)
+    rate = partial(drafted_rate, model=model)
     best = max((chosen, *others), key=rate)
     return best if rate(best) >= WORTH * rate(chosen) else chosen
 
