@@ -245,6 +245,11 @@ class Snapshot:
         """The devices, as `site/device`, whose speeds are only estimates and not yet calibrated."""
         return frozenset(f"{site.name}/{each.name}" for site in self.sites for each in site.devices if each.preliminary)
 
+    @property
+    def calibrated(self) -> frozenset[str]:
+        """The devices, as `site/device`, whose speeds are not `preliminary`."""
+        return frozenset(f"{site.name}/{each.name}" for site in self.sites for each in site.devices) - self.preliminary
+
     def without_devices(self, keys: Collection[str]) -> Snapshot:
         """A copy without these devices, named `site/device`.
 

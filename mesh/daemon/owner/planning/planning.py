@@ -404,7 +404,7 @@ class RingPlanner:
 
         Empty while requests run, because another plan may change the last bits of their results.
         """
-        return [] if self._serving.live else sorted(self._preliminary - self._view.recent().preliminary)
+        return [] if self._serving.live else sorted(self._preliminary & self._view.recent().calibrated)
 
     async def with_fetched_draft(self, info: ModelInfo) -> Plan | None:
         """A plan with the draft model that has arrived while the job served. None if there is none, or no place for it.
