@@ -16,6 +16,8 @@ class TopologyError(ValueError):
 
     #: The memory that a plan lacks; 0 if the error is not about memory.
     missing_bytes = 0
+    #: Whether a plan lacks paths between its sites.
+    lacks_paths = False
 
 
 class ConstraintError(TopologyError):
@@ -99,6 +101,7 @@ class NoFeasiblePlan(TopologyError):
         self.notes = notes
         self.relaxations = relaxations
         self.missing_bytes = round(max((each.missing for each in shortfalls if each.unit == "bytes"), default=0))
+        self.lacks_paths = any(each.constraint == CUT_LINKS for each in shortfalls)
         reasons = "; ".join(str(shortfall) for shortfall in shortfalls)
         ways = f"; possible with {', or '.join(map(str, relaxations))}" if relaxations else ""
         suffix = f" ({'; '.join(notes)})" if notes else ""

@@ -51,7 +51,8 @@ class HelperOperations:
             return _error(error.code, str(error))
         except BaseException as error:  # a library in Rust panics with an exception that is no Exception
             if isinstance(error, TopologyError) and operation == "MakePlan":  # other callers expect a MeshError
-                return {**_error(TOPOLOGY, str(error)), "missing_bytes": error.missing_bytes}
+                lacks = {"missing_bytes": error.missing_bytes, "lacks_paths": error.lacks_paths}
+                return {**_error(TOPOLOGY, str(error)), **lacks}
             blamed = getattr(declared, operation).blamed
             return _error(blamed.code, f"{operation} failed with {type(error).__name__}: {error}")
 

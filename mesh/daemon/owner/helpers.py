@@ -222,7 +222,7 @@ def _checked(answer: Mapping[str, Any]) -> Any:
         return answer["ok"]
     if answer["error"] == TOPOLOGY:
         error = TopologyError(answer["message"])
-        error.missing_bytes = answer["missing_bytes"]
+        error.missing_bytes, error.lacks_paths = answer["missing_bytes"], answer["lacks_paths"]
         raise error
     if answer["error"] == RequestError.code:
         raise RequestError(answer["message"], field=answer.get("field", ""), reason=answer.get("reason", ""))

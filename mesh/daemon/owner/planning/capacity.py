@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import math
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 from typing import Final
@@ -16,7 +17,6 @@ from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.losses import RingLosses
 from mesh.errors import MeshError, PlanError, WorkerError, is_without_source
 from topology import Plan, TopologyError
-from topology.errors import CUT_LINKS
 from topology.explain.eviction import held_by
 from topology.snapshot import Snapshot
 from topology.units import format_bytes
@@ -61,17 +61,17 @@ class Shortage:
         self._since: float | None = None
         self._seen: Mapping[str, int] = {}
         self._lost_s: dict[str, float] = {}
-        self._path_looks = round(PATHS_S / LOOK_S)
+        self._paths_until_s = math.inf
 
     def over(self) -> None:
         """End the wait for capacity and reset its deadline, because the job has a plan again."""
         self._since = None
 
     async def wait_for_paths(self, error: TopologyError | MeshError) -> bool:
-        """Pause if a first plan lacks only paths, for `PATHS_S` in all. Returns whether to plan again."""
-        if f"{CUT_LINKS}:" not in str(error) or not self._path_looks:  # the planner's process sends only the text
+        """Pause if a first plan lacks paths, for `PATHS_S` in all. Returns whether to plan again."""
+        if not (isinstance(error, TopologyError) and error.lacks_paths) or trio.current_time() >= self._paths_until_s:
             return False
-        self._path_looks -= 1
+        self._paths_until_s = min(self._paths_until_s, trio.current_time() + PATHS_S)
         await trio.sleep(LOOK_S)
         return True
 
