@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 import socket
 import sys
@@ -18,7 +19,7 @@ from transport.tcp.fabric import _tune
 from transport.tcp.preface import FIRST_SUBFLOW, Preface
 from transport.tcp.records import FIRST_CONNECTION_RECORDS, LOSSES, POSITION
 from transport.tcp.stripes import cut
-from transport.tcp.subflows import SUBFLOWS, Subflow
+from transport.tcp.subflows import MAX_RETRIES, SUBFLOWS, Subflow
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="these tests read the congestion control of sockets")
 KEY = bytes(range(32))
@@ -219,6 +220,27 @@ def test_subflows_that_are_refused_leave_the_channel_on_its_first_connection(pai
         assert receive(receiver, sender).meta == b"plain"
     until(lambda: not subflows(near), near.fabric)
     near.check()
+
+
+@pytest.mark.parametrize(("failures", "opened"), [(SUBFLOWS + 5, SUBFLOWS), (1000, 0)])
+def test_subflows_that_fail_to_connect_are_tried_again_but_not_for_ever(pair, monkeypatch, failures, opened):
+    monkeypatch.setattr("transport.tcp.subflows.RETRY_S", 0.0)
+    (near, far), tried = pair, []
+    connect = near._pipe.connect_further
+
+    def unreliable(index):
+        tried.append(index)
+        return len(tried) <= failures or connect(index)
+
+    near._pipe.connect_further = unreliable
+    for end in pair:
+        end.stripe()
+    expected = SUBFLOWS + min(failures, MAX_RETRIES)
+    until(lambda: len(tried) >= expected and sum(s.ready for s in subflows(near)) == opened, near.fabric, far.fabric)
+    near._pipe.subflows.retry(math.inf)
+    assert len(tried) == expected
+    near.send(b"whole", bytes(8192))
+    assert receive(far, near).meta == b"whole"
 
 
 def test_a_bad_stripe_breaks_the_channel(striped):

@@ -41,7 +41,7 @@ from transport.tcp.records import (
     read_figure,
 )
 from transport.tcp.stripes import Resequencer
-from transport.tcp.subflows import SUBFLOWS, SubflowGroup
+from transport.tcp.subflows import SubflowGroup
 from transport.tickets import DONE, PendingTicket, again, flat, size_bytes
 
 #: Messages up to this size are joined and sent by one call; longer ones use scatter-gather I/O without a copy. Copying
@@ -204,9 +204,7 @@ class TcpPipe:
             return
         offer, self._offer = self._offer, None
         if offer == OFFER_WIDE or self._is_wide():
-            for index in range(len(self.subflows.members), SUBFLOWS):
-                if not self.connect_further(FIRST_SUBFLOW + index):
-                    break
+            self.subflows.open(self.connect_further)
 
     def join(self, index: int, sock: socket.socket, preface: bytes | None = None) -> bool:
         """Add a further connection: an accepted one, or a connecting one with its `preface`. False if unwanted."""
@@ -480,6 +478,8 @@ class TcpPipe:
         elif self._ended is None:
             self.bundle.expire(now)
             self.subflows.expire(now)
+            if not (self._ended or self.closing) and self._last_piece is None:
+                self.subflows.retry(now)
             if now >= self._received_at:
                 self._received_at = now + self._driver.link_s / 16
                 self._listen_for_life()

@@ -10,10 +10,11 @@ record. Until then, and for what does not fit, messages take the pipe's first co
 
 from __future__ import annotations
 
+import math
 import selectors
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final, Protocol
 
@@ -22,6 +23,7 @@ from transport.errors import FrameError
 from transport.tcp.congestion import congestion_in_use
 from transport.tcp.connection import TcpConnection
 from transport.tcp.info import TcpInfo, reordered_segments
+from transport.tcp.preface import FIRST_SUBFLOW
 from transport.tcp.receive import Receiver
 from transport.tcp.records import READY, STRIPE, SUBFLOW_RECORDS, RecordReader, head
 from transport.tcp.stripe_policy import MAX_FLIGHT_BYTES, StripePolicy
@@ -30,6 +32,11 @@ from transport.tcp.windows import WindowReader
 
 #: Their initial windows hold 340 kB, and under 1 % loss enough of them are whole for 64 kB and its parity.
 SUBFLOWS: Final = 24
+#: Missing subflows are opened again after this pause, a few at a time: through routers each needs its own hole punch,
+#: and a busy machine misses their deadlines if all come at once. The total is limited, since a relay may refuse them.
+RETRY_S: Final = 2.0
+RETRY_BATCH: Final = 4
+MAX_RETRIES: Final = 3 * SUBFLOWS
 _QUICKACK: Final[int | None] = getattr(socket, "TCP_QUICKACK", None)
 
 
@@ -152,6 +159,27 @@ class SubflowGroup:
         self.policy = StripePolicy(first_bears_loss=congestion_in_use(first).startswith("bbr"))
         self._reordered = 0
         self._paused = False
+        self._connect: Callable[[int], bool] | None = None
+        self._retry_at, self._retries_left = math.inf, MAX_RETRIES
+
+    def open(self, connect: Callable[[int], bool]) -> None:
+        """Open all subflows, at the connecting end. `connect` starts the connection of an index, or returns False."""
+        self._connect = connect
+        self._open(SUBFLOWS - len(self.members), time.monotonic())
+
+    def retry(self, now: float) -> None:
+        """Open some missing subflows again, if that is due and no other is still connecting."""
+        count = min(SUBFLOWS - len(self.members), RETRY_BATCH, self._retries_left)
+        if count and now >= self._retry_at and not any(each.connection.connecting for each in self.members):
+            self._retries_left -= count
+            self._open(count, now)
+
+    def _open(self, count: int, now: float) -> None:
+        assert self._connect is not None, "only the connecting end opens subflows"
+        self._retry_at = now + RETRY_S
+        for _ in range(count):
+            if not self._connect(FIRST_SUBFLOW + len(self.members)):
+                break
 
     def join(self, sock: socket.socket, preface: bytes | None = None) -> bool:
         """Add an accepted socket, or a connecting one with a `preface` to send. False if there are enough."""
