@@ -126,20 +126,26 @@ async def remember_members(
 ) -> None:
     """Save the known members, so that a restart finds the mesh without its seeds. Runs until cancelled."""
 
-    def save(known: list[KnownSite], offline_since: dict[str, int]) -> None:
+    def save(known: list[KnownSite], since: dict[str, int]) -> None:
         data.keep_known_peers(cluster, known)
-        data.keep_offline_since(offline_since)
+        data.keep_offline_since(since)
         try:
             data.record_incarnation(next((each.incarnation for each in known if each.site == site), 0))
         except ConfigError as error:
             logger.warning("%s", error)
 
+    def offline_since(known: list[KnownSite]) -> dict[str, int]:
+        return {each.site: at for each in known if (at := presence.offline_since.get(each.site))}
+
     kept: list[KnownSite] = []
-    while True:
-        await trio.sleep(REMEMBER_S)
-        known = gossip.known()
-        if known != kept:
-            since = {each.site: at for each in known if (at := presence.offline_since.get(each.site))}
-            # A sync takes seconds while weights arrive, and probes must not wait.
-            await in_thread(partial(save, known, since))
-            kept = known
+    try:
+        while True:
+            await trio.sleep(REMEMBER_S)
+            known = gossip.known()
+            if known != kept:
+                # A sync takes seconds while weights arrive, and probes must not wait.
+                await in_thread(partial(save, known, offline_since(known)))
+                kept = known
+    finally:
+        # Not the members: two sites that stop together would each save that the other has left, and never call it.
+        data.keep_offline_since(offline_since(gossip.known()))

@@ -4,8 +4,10 @@ import time
 from types import SimpleNamespace
 
 import pytest
+import trio
 
 from mesh.app.datadir import OFFLINE_FILE, DataDir
+from mesh.app.members import REMEMBER_S, remember_members
 from mesh.cli.view.overview import show_overview
 from mesh.daemon.network.device_entries import device_entries
 from mesh.daemon.network.presence import Presence, processor_name
@@ -76,6 +78,15 @@ def test_the_time_of_a_loss_outlasts_a_restart_and_not_the_sites_return(presence
         for damaged in (b"{", b'{"bob": 1e30}', b'{"\xff": 1}'):
             (data.path / OFFLINE_FILE).write_bytes(damaged)
             assert data.offline_since() == {}
+
+
+async def test_the_time_of_a_loss_is_saved_by_a_peer_that_stops_right_after_it(presence, tmp_path, autojump_clock):
+    gossip = SimpleNamespace(known=lambda: [KnownSite("bob", "127.0.0.1:7700", 1, "left")])
+    presence.note("left", "bob")
+    with DataDir(tmp_path / "data") as data:
+        with trio.move_on_after(REMEMBER_S / 2):
+            await remember_members(gossip, data, "kim", "lab", trio.to_thread.run_sync, presence=presence)
+        assert data.offline_since() == {"bob": 10**9}
 
 
 @pytest.mark.parametrize(
