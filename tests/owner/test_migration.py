@@ -236,12 +236,24 @@ async def test_a_plan_on_preliminary_speeds_is_made_again_when_the_devices_are_c
 
 async def test_a_calibration_moves_no_job_to_another_shape_than_was_asked_for(tmp_path, autojump_clock):
     async with running(tmp_path, ("a", "b"), 2 * MEMORY, {"stages": 2}) as world:
-        world.preliminary.add("b")
+        world.preliminary.add("a")
         job, whole = world.coordinator.job, world.snapshot
         await job.wait_ready()
         world.snapshot = world.recent = lambda: whole().without({"b"})  # as while gossip suspects it
+        world.preliminary.clear()
         await trio.sleep(5)
         assert (len(job.plan.stages), job.counter) == (2, 1)
+
+
+async def test_a_site_that_leaves_before_its_calibration_moves_no_job(tmp_path, autojump_clock):
+    async with running(tmp_path, memory_bytes=2 * MEMORY, constraints={"rebalance": False}) as world:
+        world.preliminary.add("c")
+        job, whole = world.coordinator.job, world.snapshot
+        await job.wait_ready()
+        world.bandwidths["b"] = 1e10  # so that planning again would move the job
+        world.snapshot = world.recent = lambda: whole().without({"c"})
+        await trio.sleep(5)
+        assert (job.plan.sites, job.counter) == (("a",), 1)
 
 
 async def test_a_plan_that_proves_right_stays_and_tells_the_measured_figures(tmp_path, autojump_clock):
