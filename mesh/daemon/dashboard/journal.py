@@ -63,7 +63,8 @@ class Journal:
         for job, seen in jobs.items():
             former = self._jobs.get(job)
             if former is not None and seen.recovery is not None and seen.recovery is not former.recovery:
-                self._note("recovered", seen.name, f"recovered: {seen.recovery}", job, seen.recovery.to_dict())
+                text = f"{'moved' if seen.recovery.is_move else 'recovered'}: {seen.recovery}"
+                self._note("recovered", seen.name, text, job, seen.recovery.to_dict())
             if former is not None and (former.state, former.epoch) == (seen.state, seen.epoch):
                 continue
             told = seen.condition or seen.state

@@ -201,7 +201,7 @@ function Exchange({ question, images = [], answer, busy, again }) {
       ${answer.reasoning && html`<details class="reasoning"><summary>${busy && !answer.content ? "Reasoning…" : "Reasoning"}</summary><${Markdown} text=${answer.reasoning} /></details>`}
       <${Markdown} text=${answer.content} />
       ${answer.error && html`<p class="error" role="alert"><${Ticked} text=${answer.error} /></p>`}
-      ${answer.finish === "length" && html`<p class="quiet">The answer ends here because the model's context is full. Begin a new chat.</p>`}
+      ${answer.finish === "length" && html`<p class="quiet">The answer has reached its length limit. If the chat has filled the model's context, begin a new chat.</p>`}
       <footer>
         ${busy ? html`<i class="pulse"></i>` : answer.content && html`<${Copy} text=${answer.content} label="answer" />`}
         ${again && html`<button type="button" class="small" onClick=${again}>Retry</button>`}

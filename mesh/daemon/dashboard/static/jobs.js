@@ -1,7 +1,7 @@
 // Jobs: which layers lie where, why there, and what is wrong or missing where one does not serve.
 import { html, useEffect, useRef, useState } from "/page/vendor/htm-preact.js";
 import { request } from "/page/live.js";
-import { Confirm, State, Table, Ticked, bytes, called, colour, condition, duration, ended, part, perSecond, seconds } from "/page/words.js";
+import { Confirm, State, Table, Ticked, bytes, called, colour, condition, duration, ended, part, perSecond, seconds, some } from "/page/words.js";
 
 /** How often a job of another peer is fetched, when it is ready and while it is not. The stream has this peer's own. */
 const [READY_MS, LOADING_MS] = [5_000, 900];
@@ -98,7 +98,7 @@ function activity({ rate, running, waiting, cache }) {
 
 /** How far a job's weights are: in all, and at each site with its step, rate and time left. */
 export function Progress({ job, load, plan, sites }) {
-  if (!load?.total_bytes || condition(job) === "waiting") return null;
+  if (!load?.total_bytes || ["waiting", "asleep"].includes(condition(job))) return null;
   const downloading = job.state === "fetching" && load.steps.length === 0;
   const steps = downloading ? [{ site: job.owner, step: "downloading", done_bytes: load.loaded_bytes, total_bytes: load.total_bytes, rate: load.rate }] : load.steps;
   // A site without a step has not begun, or has finished and waits for the others.
@@ -128,7 +128,10 @@ export function Advice({ reason, next }) {
 
 function Recoveries({ of }) {
   const took = (each) => Object.values(each.ms).reduce((sum, ms) => sum + ms, 0) / 1000;
-  return html`<details><summary>${of.length} ${of.length > 1 ? "recoveries" : "recovery"}</summary><ul>
+  const moves = of.filter((each) => each.move).length;
+  const losses = of.length - moves;
+  const counts = [losses && `${losses} ${losses > 1 ? "recoveries" : "recovery"}`, moves && some(moves, "move")];
+  return html`<details><summary>${counts.filter(Boolean).join(", ")}</summary><ul>
     ${of.map((each) => html`<li key=${each.epoch}>${seconds(took(each))}: ${each.failed}, noticed by ${each.noticed.by} (${each.noticed.how});${" "}
       ${each.strategies && `from ${each.strategies.join(" to ").replaceAll("_", " ")}; `}
       ${Object.entries(each.ms).map(([step, ms]) => `${step.replace("_", " ")} ${ms} ms`).join(", ")}${each.exact ? "" : `; tokens may differ in their last bits: ${each.inexact}`}</li>`)}

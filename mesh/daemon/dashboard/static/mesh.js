@@ -21,7 +21,7 @@ export function Mesh({ here, problems, sites, links, jobs, live, details, counts
   const sum = (name) => devices.reduce((all, device) => all + device[name], 0);
   return html`<section id="mesh" aria-labelledby="mesh-title">
     <header><h2 id="mesh-title">Sites</h2>
-      <span class="quiet">${sites.filter(({ state }) => state === "online").length} of ${some(sites.length, "site")} online, ${some(devices.length, "device")} lent, ${part(sum("free_bytes"), sum("memory_bytes"))} free</span></header>
+      <span class="quiet">${sites.filter(({ state }) => state === "online").length} of ${some(sites.length, "site")} online, ${some(devices.length, "device")} lent${devices.length > 0 && `, ${part(sum("free_bytes"), sum("memory_bytes"))} free`}</span></header>
     ${problems.length > 0 && html`<ul aria-label="Problems">${problems.map(({ where, cause, found, advice }) => html`<li key=${`${where} ${cause}`}>
       <span class="error"><b>${where}</b> ${found}</span>: <${Ticked} text=${advice} /></li>`)}</ul>`}
     <${Graph} ...${{ sites, links, ring: details[shownJob]?.plan?.ring ?? [], chosen, choose }} />
