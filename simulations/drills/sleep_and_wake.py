@@ -96,6 +96,8 @@ class SleepAndWake:
         self._fleet, self._model = fleet, model
         self._provider = Provider(fleet)
         self._events: list[DrillEvent] = []
+        #: No waker has seen this boot begin, so `mesh usage` cannot count it.
+        self._manual_boot_s = 0.0
 
     def run(self) -> DrillRecord:
         """Set the sites up and use them. Raises DrillError for what goes wrong before the notice."""
@@ -149,7 +151,10 @@ class SleepAndWake:
             for site in (PC, CLOUD)
         }
         fleet.type(PC, "up", "-d", "--config", "peer.toml", *joining[PC])
+        began_s = time.monotonic()
         provider.boot(*joining[CLOUD])
+        self._manual_boot_s = time.monotonic() - began_s
+        self._note("drill", f"{CLOUD} was started by hand, in {self._manual_boot_s:.0f} s")
 
     def _preempt(self, record: DrillRecord) -> None:
         ask = partial(complete, self._fleet, LAPTOP, LARGE[0], tokens=LONG)
@@ -173,7 +178,8 @@ class SleepAndWake:
     def _check_bill(self) -> None:
         provider = self._provider
         billed = sum(day["cost"] for day in json.loads(self._fleet.type(LAPTOP, "usage", "--json"))["costs"])
-        real, error = (seconds * PRICE_PER_HOUR / 3600 for seconds in (provider.on_s, provider.starts * MISCOUNTED_S))
+        on_s = provider.on_s - self._manual_boot_s
+        real, error = (seconds * PRICE_PER_HOUR / 3600 for seconds in (on_s, provider.starts * MISCOUNTED_S))
         spent = self._sites()[LAPTOP]["power"]["spent"]
         told = f"{CLOUD} has cost {real:.2f} in {provider.starts} runs; `mesh usage` says {billed:.2f}"
         self._note("drill", f"{told}, and the budget has paid {spent:.2f} for the woken ones")

@@ -13,4 +13,4 @@ from mesh.cli import main
 def test_every_answer_is_whole_through_the_faults_of_the_drill(namespaces, capsys, name):
     code = main(["drill", "run", name, "--json"])
     (drill,) = json.loads(capsys.readouterr().out)["drills"]
-    assert (code, drill["runs"][0]["faults"]) == (0, [])
+    assert (code, drill["runs"][0]["faults"]) == (0, []), "\n".join(drill["runs"][0]["faults"])
