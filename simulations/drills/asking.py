@@ -19,7 +19,7 @@ from simulations.drills.record import DrillRecord, ObservedRequest
 from simulations.nat.typed import TypedFleet
 from simulations.processes import POLL_S, DrillError
 
-#: The deadlines of a wait, and of an answer.
+#: The deadlines of a wait, and of an answer's next token.
 WAIT_S, ANSWER_S = 120.0, 180.0
 #: An answer is under way once it has so many characters.
 UNDER_WAY: Final = 8
@@ -39,6 +39,8 @@ def complete(fleet: TypedFleet, site: str, model: str, answer: ObservedRequest, 
                 text = "".join(choice["text"] for choice in event.get("choices", ()))
                 answer.arrivals += [time.time()] * len(text)
                 answer.tokens += map(ord, text)
+                if text:
+                    deadline = time.monotonic() + ANSWER_S
     except (OSError, HTTPException) as error:
         answer.error = repr(error)
     return answer

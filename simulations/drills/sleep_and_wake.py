@@ -154,7 +154,6 @@ class SleepAndWake:
         began_s = time.monotonic()
         provider.boot(*joining[CLOUD])
         self._manual_boot_s = time.monotonic() - began_s
-        self._note("drill", f"{CLOUD} was started by hand, in {self._manual_boot_s:.0f} s")
 
     def _preempt(self, record: DrillRecord) -> None:
         ask = partial(complete, self._fleet, LAPTOP, LARGE[0], tokens=LONG)
