@@ -4,6 +4,7 @@ import itertools
 from contextlib import ExitStack
 
 import pytest
+from friends import until
 
 import mesh
 from simulations.processes import Fleet, SiteSpec, wait_converged
@@ -14,10 +15,17 @@ pytestmark = pytest.mark.long
 DEVICE = "cpu,threads=1,memory=100MiB,flops=5e7,bandwidth={}"
 #: The ring takes the two faster sites, and the others mirror its stages.
 BANDWIDTHS = {"a": 1e8, "b": 1e8, "c": 0.85e8, "d": 0.85e8}
-CONSTRAINTS = {"context": 2048, "concurrency": 1, "draft": "off"}
+CONSTRAINTS = {"context": 2048, "concurrency": 1, "draft": "off", "rebalance": False}
 PROMPT = list(range(3, 1003))
 ANSWER = {"max_tokens": 1000, "ignore_eos": True}
 TIMEOUT_S = 120
+
+
+def lend_only(fleet, client, sites):
+    for site in fleet.sites:
+        with mesh.connect(fleet.address(site)) as there:
+            there.drain(site not in sites)
+    until(lambda: {row["site"] for row in client.status()["sites"] if row["state"] == "online"} == sites)
 
 
 @pytest.fixture
@@ -27,10 +35,14 @@ def mirrored(tiny):
     with Fleet([SiteSpec(name, (DEVICE.format(rate),)) for name, rate in BANDWIDTHS.items()], rtts_ms=rtts_ms) as fleet:
         wait_converged(fleet, "a", TIMEOUT_S)
         with mesh.connect(fleet.address("a")) as client:
+            # On a busy machine the measured links differ by more than the devices do, and the ring might leave out `a`.
+            lend_only(fleet, client, {"a", "b"})
             job = client.submit(str(tiny), "auto", {**CONSTRAINTS, "stages": 2})
             job.wait(TIMEOUT_S)
+            lend_only(fleet, client, set(BANDWIDTHS))
             with job.stream(PROMPT, **ANSWER) as stream:
-                next(token for token in stream if len(job.refresh().standing_by) == 2)
+                assert any(len(job.refresh().standing_by) == 2 for _ in stream), fleet.log("a")
+                assert "a" in job.plan.ring, fleet.log("a")
                 mirror = next(standby for standby in job.plan.standbys if job.plan.ring[standby.stage] == "a")
                 yield fleet, client, job, stream, mirror
 
