@@ -29,6 +29,7 @@ KEY = bytes(range(32))
 def pair(monkeypatch):
     """Two channels on what counts as a wide link, the connecting end first."""
     monkeypatch.setattr("transport.tcp.bulk_streams.WIDE_RTT_S", 0.0)
+    monkeypatch.setattr("transport.tcp.subflows.RETRY_S", math.inf)  # or a slow test sees a dropped subflow return
     near, far = open_fabric("tcp"), open_fabric("tcp")
     near.linger_s = far.linger_s = 0.2
     acceptor = Acceptor(far, far.listen())
