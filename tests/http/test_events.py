@@ -29,3 +29,31 @@ async def test_a_quiet_stream_sends_comments_by_which_a_client_sees_that_its_pee
     assert comments == [5.0, 6.0, 7.9]
     # An empty line would end an event without data, at which openai's client fails.
     assert [text for _, text in sent if "\n\n" in text] == ['data: {"text":"The"}\n\n']
+
+
+def stream_with_slow_headers():
+    """A stream whose headers take a second to send, and the kinds of the messages in the order of their arrival."""
+    sent = []
+
+    async def send(message):
+        kind = message["type"].removeprefix("http.response.")
+        await trio.sleep(1 if kind == "start" else 0)
+        sent.append(kind)
+
+    return EventStream(send, OPENAI_STREAM), sent
+
+
+async def test_the_headers_come_once_and_first_when_several_choices_write_at_once(autojump_clock):
+    stream, sent = stream_with_slow_headers()
+    async with trio.open_nursery() as nursery:
+        for index in range(3):
+            nursery.start_soon(stream.event, {"index": index})
+    assert sent == ["start", "body", "body", "body"]
+
+
+async def test_the_headers_arrive_although_the_keep_alive_that_sends_them_is_cancelled(autojump_clock):
+    stream, sent = stream_with_slow_headers()
+    with trio.move_on_after(5.5):
+        await stream.beat()
+    await stream.event({"text": "The"})
+    assert sent == ["start", "body"]

@@ -30,6 +30,8 @@ UNBUFFERED = [
 _SILENT_S = 5.0
 #: The keep-alive interval once the response has started, by which a client sees that its peer is alive.
 BEAT_S = 1.0
+#: The deadline for sending the headers. A connection gives up on a client that reads nothing before that.
+_HEADERS_S = 60.0
 
 
 #: One event of a stream, before JSON encoding.
@@ -101,6 +103,7 @@ class EventStream:
 
     def __init__(self, send: Send, framing: Framing) -> None:
         self.begun = False
+        self._headers_sent = trio.Event()
         self._send = send
         self._framing = framing
         #: When the next keep-alive is due.
@@ -136,12 +139,22 @@ class EventStream:
         """Finish the streamed HTTP response."""
         if self._framing.end:
             await self._write(self._framing.end)
+        await self._begin()
         await self._send({"type": "http.response.body", "body": b"", "more_body": False})
 
     async def _write(self, text: str) -> None:
         self._due_s = trio.current_time() + BEAT_S
+        await self._begin()
+        await self._send({"type": "http.response.body", "body": text.encode(), "more_body": True})
+
+    async def _begin(self) -> None:
+        """Return once the status line and the headers are sent, by this task or by another."""
         if not self.begun:
             self.begun = True
             headers = [(b"content-type", self._framing.content_type.encode()), *UNBUFFERED]
-            await self._send({"type": "http.response.start", "status": 200, "headers": headers})
-        await self._send({"type": "http.response.body", "body": text.encode(), "more_body": True})
+            # Shielded, because other tasks go on writing the body when this one is cancelled.
+            with trio.fail_after(_HEADERS_S, shield=True):
+                await self._send({"type": "http.response.start", "status": 200, "headers": headers})
+            self._headers_sent.set()
+        elif not self._headers_sent.is_set():
+            await self._headers_sent.wait()
