@@ -81,6 +81,16 @@ def test_no_pattern_lets_a_guest_wake_a_site(allowed, who):
     assert [user.name for user in (KIM, GUEST, User("local@ada")) if may_wake(allowed, user)] == who.split()
 
 
+def test_a_spent_budget_does_not_move_the_end_of_a_lease():
+    budget = Budget()
+    budget.settle(DAY_S)
+    budget.open("cloud", 3600.0)
+    for now in (DAY_S, DAY_S + 50, DAY_S + 200):
+        budget.settle(now)
+        budget.extend(["cloud"], 45.0)
+        assert budget.leases["cloud"].until == DAY_S + 45
+
+
 STEPS = st.tuples(st.floats(0, 700), st.sampled_from(["open", "extend", "close"]), st.sampled_from("abc"))
 
 

@@ -11,6 +11,7 @@ import trio
 from sites import Sites
 
 from mesh.daemon.power.budget import LEASE_S
+from mesh.daemon.power.machine import CommandResult
 from mesh.errors import NotAllowed, PlanError, QuotaExceeded
 from mesh.protocol.values import JobStatus
 from mesh.tasks.client.runner import Runner
@@ -18,7 +19,7 @@ from mesh.tasks.client.work import Work
 from mesh.tasks.messages import TaskEnd, pack
 from mesh.wire.v1 import mesh_pb2
 from simulations.peers import tasks, training
-from simulations.peers.power import HUNG, REFUSED, SleepingMachine
+from simulations.peers.power import FAILED, HUNG, REFUSED, SleepingMachine
 from simulations.peers.run import Simulation
 from simulations.peers.scenario import with_sleepers
 from simulations.peers.tokens import tokens_of
@@ -251,6 +252,35 @@ def test_a_site_whose_sleep_command_fails_comes_back_and_says_so():
         mesh.wait(IDLE_S + 15)
         assert mesh.row("pc")["state"] == "online"
         assert [each["found"] for each in mesh.problems()] == ["did not sleep: its sleep_command ended with code 1"]
+
+
+@pytest.mark.parametrize(
+    ("result", "is_in_use", "most"),
+    [(FAILED, False, 0.06), (FAILED, True, 0.11), (CommandResult(), False, 0.18)],
+    ids=["idle", "in use until the budget is spent", "the command does nothing"],
+)
+def test_a_woken_machine_that_cannot_stop_itself_is_charged_and_stopped_by_its_waker(result, is_in_use, most):
+    with sleeping(budget=0.1 if is_in_use else 1.0, machines={"cloud": CLOUD}) as mesh:
+        mesh.submit()
+        mesh.sites["cloud"].machine.has_user = is_in_use
+        mesh.sites["cloud"].machine.on_command = lambda command: result if command[0] == "stop" else FAILED
+        mesh.until(lambda: not mesh.on)
+        mesh.wait(30)
+        assert mesh.switches.cost(woken=True) < most and mesh.row("cloud")["state"] == "asleep"
+        assert mesh.row("a")["power"]["spent"] == pytest.approx(mesh.switches.cost(woken=True), abs=0.015)
+
+
+def test_a_machine_that_nothing_stops_is_charged_past_the_budget_until_a_stop_command_works():
+    # Only the waker gets the small budget: no invariant can hold a machine that obeys no command to it.
+    with sleeping(machines={"cloud": CLOUD}, settings={"a": {"budget_per_day": 0.1}}) as mesh:
+        mesh.submit()
+        works = mesh.sites["a"].machine.on_command
+        for site in mesh.sites.values():
+            site.machine.on_command = lambda command: FAILED
+        mesh.until(lambda: mesh.switches.cost(woken=True) > 0.2)
+        assert mesh.row("a")["power"]["spent"] == pytest.approx(0.2, abs=0.02)
+        mesh.sites["a"].machine.on_command = works
+        mesh.until(lambda: not mesh.on)
 
 
 def test_the_authority_and_a_waker_stay_awake():

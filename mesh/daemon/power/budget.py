@@ -5,6 +5,7 @@
    partition, can spend no more than is reserved.
 3. A lease is charged from the wake until the site says that it sleeps, or else until the lease ends.
 4. Leases are extended towards one common time, as far as the budget goes. None is ever shortened.
+5. A site that comes back because it failed to sleep has run all the time. That is charged, also past the budget.
 """
 
 from __future__ import annotations
@@ -18,6 +19,8 @@ from mesh.daemon.power.entry import Money, Seconds
 
 #: The longest lease, and so for how long a priced site works on without its waker.
 LEASE_S: Final = 900.0
+#: The shortest lease, so that the rounding error of a spent budget renews none.
+SHORTEST_S: Final = 1.0
 DAY_S: Final = 86400.0
 
 
@@ -28,6 +31,8 @@ class Lease(Struct):
     until: Seconds
     #: Whether the site's machine is known to have stopped.
     is_closed: bool = False
+    #: Up to when the machine has been charged for running past `until`.
+    overrun_until: Seconds = 0.0
 
 
 class Budget(Struct):
@@ -70,8 +75,20 @@ class Budget(Struct):
                 until += left * 3600 / price
                 break
             left, until, price = left - price * step_s / 3600, until + step_s, price + lease.price_per_hour
-        for lease in leases:
-            lease.until = max(lease.until, until)
+        if until >= self.settled_at + SHORTEST_S:
+            for lease in leases:
+                lease.until = max(lease.until, until)
+
+    def charge_overrun(self, site: str) -> None:
+        """Charge a site for the time since its lease ended, in which its machine has failed to stop.
+
+        One call charges at most `LEASE_S`: a waker that was away for longer cannot know that the machine ran.
+        """
+        lease, now = self.leases[site], self.settled_at
+        since = max(lease.until, lease.overrun_until, now - LEASE_S, now - now % DAY_S)
+        if since < now:
+            self.spent += lease.price_per_hour * (now - since) / 3600
+            lease.overrun_until = now
 
     def close(self, site: str) -> None:
         """End the lease of a site whose machine has stopped, and free what it had reserved."""

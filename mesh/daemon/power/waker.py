@@ -1,4 +1,4 @@
-"""Starts the sites in this site's `wake`, stops those whose peer never comes, and keeps the budget for them."""
+"""Starts the sites in this site's `wake`, stops those that do not stop themselves, and keeps the budget for them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from mesh.common.backoff import Backoff
 from mesh.config.power import WakeMethod
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.jobs.sleepers import Sleeper, refusal
-from mesh.daemon.power.budget import LEASE_S, Budget
+from mesh.daemon.power.budget import LEASE_S, Budget, Lease
 from mesh.daemon.power.entry import Seconds, WakeState
 from mesh.daemon.power.machine import Machine
 from mesh.daemon.power.records import SiteRecords
@@ -59,8 +59,11 @@ class _Target:
     failure: str = ""
     rests_until: float = -math.inf
     rests: Backoff = field(default_factory=lambda: Backoff(FIRST_REST_S, LONGEST_REST_S))
+    #: The earliest time for the next stop command, and whether one runs now.
     stops_at: float = -math.inf
     is_stopping: bool = False
+    #: Until when its peer may still answer, although its stop command has succeeded.
+    shuts_down_until: float = -math.inf
 
 
 class Waker:
@@ -157,7 +160,9 @@ class Waker:
                 await self._lease({each.name: each.price_per_hour for each in new if each.price_per_hour})
             for each in new:
                 logger.info("%s is woken for %s", each.name, ", ".join(sorted({user.name for user in users})))
-                self._targets[each.name].attempt = trio.Event()
+                target = self._targets[each.name]
+                target.attempt = trio.Event()
+                target.stops_at = target.shuts_down_until = -math.inf
                 self._spawn(self._attempt, each.name)
             self._on_change()
         for each in wanted:
@@ -272,6 +277,7 @@ class Waker:
         if is_stopped:
             async with self._lock:
                 self.budget.close(site)
+                target.shuts_down_until = trio.current_time() + STOPPING_S
                 self._records.note_stopped(site)
                 await self._save(self.budget)
         self._on_change()
@@ -285,15 +291,23 @@ class Waker:
             paid: dict[str, float] = {}
             for site, lease in list(budget.leases.items()):
                 target, power, is_up = self._targets.get(site), self._records.power(site), self._records.is_up(site)
+                if target is not None and trio.current_time() < target.shuts_down_until:
+                    if not is_up:
+                        self._records.note_stopped(site)
+                    continue
                 if target is None or (lease.is_closed and is_up and not power.failure):
                     del budget.leases[site]  # somebody else has started it
-                elif is_up or target.attempt is not None:
+                    continue
+                if is_up and power.failure:
+                    budget.charge_overrun(site)
+                    if lease.is_closed:  # it said that it sleeps, and has come back
+                        self._begin_stop(site, target)
+                if is_up or target.attempt is not None:
                     paid[site] = lease.price_per_hour
                 elif power.is_asleep and self._wall() >= power.taken_at and not target.failure:
                     budget.close(site)
-                if target is not None and not lease.is_closed and self._is_overdue(site, target, lease.until):
+                if self._is_overdue(site, lease) and self._begin_stop(site, target):
                     target.failure = target.failure or "it was stopped, because its lease had ended"
-                    self._spawn(self._stop, site)
             is_new = any(budget.leases[site].is_closed or budget.leases[site].until <= self._wall() for site in paid)
             is_due = trio.current_time() >= self._extended_at + (LOOK_S * 20 if is_new else EXTEND_S)
             if paid and is_due:
@@ -302,11 +316,18 @@ class Waker:
             elif codec.encode(budget.leases) != before:
                 await self._save(budget)
 
-    def _is_overdue(self, site: str, target: _Target, until: float) -> bool:
-        """Whether a site should have stopped itself by now, and is due for its stop command."""
-        if target.is_stopping or trio.current_time() < target.stops_at or self._wall() < until + STOP_S:
+    def _is_overdue(self, site: str, lease: Lease) -> bool:
+        """Whether a site should have stopped itself by now, because its lease has ended."""
+        if lease.is_closed or self._wall() < lease.until + STOP_S:
             return False
-        if self._records.is_up(site) and self.budget.left(self.limit or 0.0) > 0:
-            return False  # this peer was away, and the lease is about to be extended
+        # If there is money for a site that is up, this peer was away, and the lease is about to be extended.
+        has_money = self.budget.left(self.limit or 0.0) >= lease.price_per_hour * STOP_S / 3600
+        return not (has_money and self._records.is_up(site))
+
+    def _begin_stop(self, site: str, target: _Target) -> bool:
+        """Start a task that stops a site, unless one runs or has run lately. Returns whether it was started."""
+        if target.is_stopping or trio.current_time() < target.stops_at:
+            return False
         target.is_stopping = True
+        self._spawn(self._stop, site)
         return True
