@@ -4,6 +4,7 @@ import errno
 import os
 import platform
 import plistlib
+import re
 import shutil
 import subprocess
 import sys
@@ -40,7 +41,7 @@ def _home(monkeypatch, tmp_path):
         monkeypatch.setenv(name, str(tmp_path))
     for name in ("MESH_PEER", "SUDO_USER"):
         monkeypatch.delenv(name, raising=False)
-    for name in ("SYSTEM_UNITS", "SYSTEM_JOBS"):
+    for name in ("SYSTEM_UNITS", "SYSTEM_JOBS", "POLKIT"):
         monkeypatch.setattr(service_managers, name, tmp_path / "system")
     monkeypatch.setattr(service_managers, "sys", SimpleNamespace(platform="linux"))
     monkeypatch.setattr(platform, "release", lambda: "6.1.0")
@@ -79,6 +80,40 @@ def test_a_system_unit_may_listen_on_443_and_keeps_the_remembered_options(tmp_pa
     text = (tmp_path / "system/isthmus-hub.service").read_text()
     assert "\nAmbientCapabilities=CAP_NET_BIND_SERVICE\n" in text and "\nUser=" in text
     assert " up --site=hub --device=none --listen=127.0.0.1:443\n" in text
+
+
+@pytest.fixture
+def as_ada(monkeypatch):
+    """The installer takes its user for an ordinary account, also where the tests run as root."""
+    monkeypatch.setattr(service_managers, "os", SimpleNamespace(**{**vars(os), "getuid": lambda: 1000}))
+    monkeypatch.setattr("pwd.getpwuid", lambda uid: SimpleNamespace(pw_name="ada"))
+
+
+def test_a_system_unit_comes_and_goes_with_the_permission_for_its_sleep_command(tmp_path, monkeypatch, as_ada):
+    monkeypatch.setenv("MESH_SLEEP_COMMAND", "systemctl poweroff")
+    (tmp_path / "system/localauthority").mkdir(parents=True)
+    assert main(["autostart", "kim", "--system"]) == 0
+    rules = tmp_path / "system/rules.d/50-isthmus-kim.rules"
+    pkla = tmp_path / "system/localauthority/50-local.d/isthmus-kim.pkla"
+    assert 'subject.user === "ada" &&' in rules.read_text() and "\nIdentity=unix-user:ada\n" in pkla.read_text()
+    for file in (rules, pkla):
+        assert re.findall(r"login1\.([\w-]+)", file.read_text()) == ["power-off", "power-off-multiple-sessions"]
+    assert main(["autostart", "kim", "--off"]) == 0 and not rules.exists() and not pkla.exists()
+
+
+@pytest.mark.parametrize(
+    ("command", "flags", "advice"),
+    [
+        ("sudo poweroff", ["--system"], "cannot stop itself"),
+        ("sh -c 'sync; /usr/bin/sudo systemctl poweroff'", ["--system"], "cannot stop itself"),
+        ("systemctl suspend", [], "`mesh autostart --system` allows it"),
+    ],
+)
+@pytest.mark.usefixtures("as_ada")
+def test_a_sleep_command_that_the_service_cannot_run_is_named(command, flags, advice, tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("MESH_SLEEP_COMMAND", command)
+    assert main(["autostart", "kim", *flags]) == 0
+    assert advice in capsys.readouterr().err and not list(tmp_path.rglob("*.rules"))
 
 
 def test_a_running_peer_is_handed_over_with_its_options_unless_no_manager_answers(tmp_path, monkeypatch, spawn):

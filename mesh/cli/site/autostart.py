@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
@@ -121,17 +122,28 @@ def _service(peer: RunningPeer | None, site: str, listen: str | None) -> tuple[S
     arguments, variables, folder = _started_with(peer) if peer else ([], dict(os.environ), str(Path.cwd()))
     config = loaded(given, None)
     arguments = [f"--site={config.site}", *_without(arguments, "--invite", "--site")]
+    named = [part for word in arguments for part in word.split("=", 1)]
+    file = folder / Path(named[named.index("--config") + 1]).expanduser() if "--config" in named else None
     if listen is not None:
         listen = loaded({"site": config.site, "data_dir": config.data_dir, "listen": listen}, None).listen
         # With --listen, `mesh up` recalls nothing by itself.
-        named = [part for word in arguments for part in word.split("=", 1)]
-        file = folder / Path(named[named.index("--config") + 1]).expanduser() if "--config" in named else None
         former = [] if "--listen" in named else as_flags(recalled(given, variables, file))
         arguments += [flag for flag in former if flag.partition("=")[0] not in named]
         arguments = [*_without(arguments, "--listen"), f"--listen={listen}"]
     port = split_address(listen or (peer or config).listen)[1]
     command = python_module("mesh.cli", "up", *arguments)
-    return ServiceSpec(config.site, command, "", _inherited(variables), folder, 0 < port < 1024), config.data_dir
+    sleep_command = config.sleep_command
+    with suppress(MeshError):  # the peer's file may be valid only with its flags, or in its folder
+        sleep_command = loaded(given, file, variables).sleep_command
+    service = ServiceSpec(
+        config.site,
+        command,
+        environment=_inherited(variables),
+        folder=folder,
+        has_low_ports=0 < port < 1024,
+        sleep_command=sleep_command,
+    )
+    return service, config.data_dir
 
 
 def _started_with(peer: RunningPeer) -> tuple[list[str], dict[str, str], str]:

@@ -40,14 +40,14 @@ def check(
     table(["key", "value"], [[key, _shown(value)] for key, value in values.items()])
 
 
-def loaded(given: Mapping[str, Any], file: Path | None) -> PeerConfig:
+def loaded(given: Mapping[str, Any], file: Path | None, variables: Mapping[str, str] = os.environ) -> PeerConfig:
     """The configuration that `mesh up` would use with these options. Raises ConfigError and IdentityRequired."""
     from mesh.config import load
     from mesh.config.remembered import recalled
     from mesh.identity.folders import has_identity
 
     options = {key: str(value) for key, value in given.items() if value is not None}
-    return load(recalled(options, os.environ, file) | options, dict(os.environ), file, has_identity=has_identity)
+    return load(recalled(options, variables, file) | options, dict(variables), file, has_identity=has_identity)
 
 
 def _shown(value: Any) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -13,10 +14,12 @@ from pathlib import Path
 from typing import Final
 
 from mesh.cli.frame import note
+from mesh.cli.site import polkit
 from mesh.cli.site.units import ServiceSpec, launchd_job, systemd_unit
 from mesh.errors import ConfigError
 
 SYSTEM_UNITS, SYSTEM_JOBS = Path("/etc/systemd/system"), Path("/Library/LaunchDaemons")
+POLKIT: Final = Path("/etc/polkit-1")
 #: `systemctl restart` returns when the peer is ready, for which its unit allows 600 s.
 COMMAND_S: Final = 700.0
 
@@ -45,12 +48,12 @@ class ServiceManager(ABC):
     def remove(self) -> None:
         """Stop the service, and remove its file."""
 
-    def _write(self, text: str) -> None:
+    def _write(self, path: Path, text: str) -> None:
         with tempfile.NamedTemporaryFile() as file:
             file.write(os.fsencode(text))
             file.flush()
-            self._run("mkdir", "-p", str(self.path.parent))
-            self._run("install", "-m", "644", file.name, str(self.path))
+            self._run("mkdir", "-p", str(path.parent))
+            self._run("install", "-m", "644", file.name, str(path))
 
     def _run(self, *command: str) -> None:
         command = ("sudo", *command) if self._is_system and os.geteuid() else command
@@ -73,8 +76,9 @@ class _Systemd(ServiceManager):
 
     def install(self, service: ServiceSpec, log: Path) -> None:
         self._systemctl("daemon-reload")  # no file is left where no systemd answers
-        self._write(systemd_unit(service, is_installed=True))
+        self._write(self.path, systemd_unit(service, is_installed=True))
         self._systemctl("enable", self.path.name)
+        self._allow_sleep(service)
         if not self._is_system:
             try:
                 self._run("loginctl", "enable-linger", str(os.getuid()))
@@ -87,7 +91,39 @@ class _Systemd(ServiceManager):
     def remove(self) -> None:
         self._systemctl("disable", "--now", self.path.name)
         self._run("rm", "-f", str(self.path))
+        self._remove_rules()
         self._systemctl("daemon-reload")
+
+    @property
+    def _rule_files(self) -> tuple[Path, Path]:
+        return POLKIT / f"rules.d/50-{self._name}.rules", POLKIT / f"localauthority/50-local.d/{self._name}.pkla"
+
+    def _remove_rules(self) -> None:
+        if self._is_system:
+            self._run("rm", "-f", *map(str, self._rule_files))
+
+    def _allow_sleep(self, service: ServiceSpec) -> None:
+        """Let the service run its `sleep_command`, or tell the user why it cannot."""
+        self._remove_rules()
+        actions = polkit.actions_of(service.sleep_command)
+        if os.getuid() == 0:
+            return
+        if polkit.needs_setuid(service.sleep_command):
+            if self._is_system:
+                note(
+                    "this machine cannot stop itself, because sudo does not work in its service: "
+                    'set sleep_command = "systemctl poweroff", and run this command again'
+                )
+        elif actions and not self._is_system:
+            note("logind may refuse the sleep_command while you are logged out: `mesh autostart --system` allows it")
+        elif actions:
+            rules, pkla = self._rule_files
+            self._write(rules, polkit.rule(service.account, actions))
+            if (POLKIT / "localauthority").exists():
+                self._write(pkla, polkit.local_authority(service.account, actions))
+            note(f"{rules} lets {service.account} run the sleep_command without a password")
+            if not shutil.which("pkaction"):
+                note("this machine cannot stop itself until you install polkit: its package is `polkitd` or `polkit`")
 
     def _systemctl(self, *arguments: str) -> None:
         self._run("systemctl", "--system" if self._is_system else "--user", *arguments)
@@ -104,7 +140,7 @@ class _Launchd(ServiceManager):
 
     def install(self, service: ServiceSpec, log: Path) -> None:
         self._run("launchctl", "enable", f"{self._domain}/{self._name}")
-        self._write(launchd_job(service, self._name, log))
+        self._write(self.path, launchd_job(service, self._name, log))
         if not self._is_system:
             note("macOS starts it when you log in; with --system, at boot")
 

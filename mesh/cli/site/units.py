@@ -22,6 +22,8 @@ class ServiceSpec:
     folder: str = ""
     #: Whether a system unit may listen on ports below 1024.
     has_low_ports: bool = True
+    #: The command with which the peer stops its machine, and which the service must be allowed to run.
+    sleep_command: Sequence[str] = ()
 
 
 def systemd_unit(service: ServiceSpec, *, is_installed: bool) -> str:

@@ -1,0 +1,57 @@
+"""The polkit rule with which a service's account may run its `sleep_command` while nobody is logged in. Pure.
+
+The actions are those of org.freedesktop.login1(5). The rule does not let the account ignore an inhibitor.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Sequence
+from typing import Final
+
+#: logind's action for each verb of systemctl that stops a machine.
+_ACTIONS: Final = {
+    "poweroff": "power-off",
+    "suspend": "suspend",
+    "hibernate": "hibernate",
+    "hybrid-sleep": "hibernate",
+    "suspend-then-hibernate": "hibernate",
+}
+_HEAD: Final = "`mesh autostart` wrote this file, and `mesh autostart --off` removes it."
+
+
+def actions_of(command: Sequence[str]) -> list[str]:
+    """The polkit actions that a command needs; none unless it calls systemctl to stop the machine."""
+    words = _words(command)
+    names = {_ACTIONS[word] for word in words if word in _ACTIONS and "systemctl" in words}
+    return [f"org.freedesktop.login1.{name}{suffix}" for name in sorted(names) for suffix in ("", "-multiple-sessions")]
+
+
+def needs_setuid(command: Sequence[str]) -> bool:
+    """Whether a command gains rights in a way that the system unit's `NoNewPrivileges` forbids."""
+    return bool(_words(command) & {"sudo", "doas", "pkexec"})
+
+
+def rule(account: str, actions: Sequence[str]) -> str:
+    """The text of a `.rules` file that allows `actions` to `account`: see polkit(8)."""
+    return (
+        f"// {_HEAD}\n"
+        "polkit.addRule(function (action, subject) {\n"
+        f"    if (subject.user === {json.dumps(account)} && {json.dumps(list(actions))}.indexOf(action.id) >= 0) {{\n"
+        "        return polkit.Result.YES;\n"
+        "    }\n"
+        "});\n"
+    )
+
+
+def local_authority(account: str, actions: Sequence[str]) -> str:
+    """The same as a `.pkla` file, which polkit 0.105 of Ubuntu 22.04 reads instead: see pklocalauthority(8)."""
+    identity = account.replace("\\", "\\\\").replace(";", "\\;")
+    results = "".join(f"Result{login}=yes\n" for login in ("Any", "Inactive", "Active"))
+    return f"# {_HEAD}\n[Isthmus]\nIdentity=unix-user:{identity}\nAction={';'.join(actions)}\n{results}"
+
+
+def _words(command: Sequence[str]) -> set[str]:
+    """The words of a command, also those in a path or in a script for `sh -c`."""
+    return set(re.findall(r"[\w.-]+", " ".join(command)))
