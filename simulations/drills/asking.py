@@ -21,6 +21,8 @@ from simulations.processes import POLL_S, DrillError
 
 #: The deadlines of a wait, and of an answer's next token.
 WAIT_S, ANSWER_S = 120.0, 180.0
+#: A whole answer has `ANSWER_S`, and this much more for each token that it asks for.
+TOKEN_S: Final = 0.5
 #: An answer is under way once it has so many characters.
 UNDER_WAY: Final = 8
 
@@ -29,6 +31,7 @@ def complete(fleet: TypedFleet, site: str, model: str, answer: ObservedRequest, 
     """Stream a completion into `answer`, whose tokens are its characters. An error is recorded there."""
     body = {"model": model, "prompt": COUNTING, "max_tokens": tokens, "temperature": 0, "stream": True}
     deadline = time.monotonic() + ANSWER_S
+    final_deadline = deadline + TOKEN_S * tokens
     try:
         with fleet.post(site, "/v1/completions", body) as response:
             if response.status != HTTPStatus.OK:
@@ -40,7 +43,9 @@ def complete(fleet: TypedFleet, site: str, model: str, answer: ObservedRequest, 
                 answer.arrivals += [time.time()] * len(text)
                 answer.tokens += map(ord, text)
                 if text:
-                    deadline = time.monotonic() + ANSWER_S
+                    deadline = min(time.monotonic() + ANSWER_S, final_deadline)
+            if time.monotonic() >= deadline:
+                answer.error = answer.error or "the answer did not end in time"
     except (OSError, HTTPException) as error:
         answer.error = repr(error)
     return answer

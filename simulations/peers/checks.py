@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 
 from mesh.daemon.owner.coordinator import Coordinator
-from mesh.daemon.owner.crashes import REPEATS, Suspect
+from mesh.daemon.owner.crashes import Suspect
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.requests import quarantine
 from mesh.daemon.owner.succession.claims import own_claim
@@ -65,6 +65,9 @@ CLEAR = (
 OF_OURS = ("the peer failed", "an internal error", "Traceback")
 #: How often the ring may break under one request: three times because of the request, and more by other faults.
 MAX_BREAKS = 6
+#: A job that has never answered may blame so many devices or options first, with two more breaks for each. The figures
+#: are stated here and not taken from the product, so that a product which blames without end fails the check.
+MAX_SUSPECTS, BREAKS_PER_SUSPECT = 3, 2
 #: Owners that plan at the same moment may compete for memory. One of them may have to replan this many times.
 RACES = 3
 #: While a fault lasts, a job may recover once in this many seconds.
@@ -285,8 +288,9 @@ def breaks_are_bounded(simulation: CheckedRun) -> Iterator[str]:
     restarts = sum(simulation.sites[site].starts > starts for site, starts in owners)  # no request is stored on disk
     # Until a job has answered, its devices and options are blamed before the request, each of them once.
     simulation.suspects |= {suspect for each in _served(simulation) for suspect, _ in each.job.crashes.fallbacks.taken}
+    excused = BREAKS_PER_SUSPECT * min(len(simulation.suspects), MAX_SUSPECTS)
     for times in simulation.floor.breaks.values():
-        if times > MAX_BREAKS + restarts * quarantine.MAX_BREAKS + REPEATS * len(simulation.suspects):
+        if times > MAX_BREAKS + restarts * quarantine.MAX_BREAKS + excused:
             yield f"a request has broken its ring {times} times"
 
 

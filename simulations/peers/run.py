@@ -86,8 +86,7 @@ class Simulation(CheckedRun):
         pairs = {(a, b): latency_s[frozenset((a, b))] for a in names for b in names if a != b}
         self.network = PeerNetwork(self.clock, chance, pairs, jitter=chance.uniform(0.0, 0.3), note=note)
         self.floor = WorkerRegistry(self.network)
-        # A plan with a lost site that can be woken tells whether waking it would help.
-        planner = Planner(self.misplaced.append, lambda site: set(self.dead(site)).difference(scenario.sleepers))
+        planner = Planner(self.misplaced.append, self._unusable)
         self.identities = identities = Identities(self.network, names, scenario.hub)
         self.tasks = Tasks(self.network, identities, chance_of(scenario.seed, "tasks"))
         tasks = self.tasks if scenario.tasks else None
@@ -182,16 +181,23 @@ class Simulation(CheckedRun):
             self._comes_good(AT_THE_END, LEAVING_S + longer_s)
 
     def _end_with_sleepers(self) -> None:
-        """Have every user served if the budget allows it, and then have every site sleep while the jobs stay."""
+        """Have open requests end, every user served if the budget allows it, and then every site sleep."""
         served, asleep = WITH_SLEEPERS
         self.switches.machines = {
             name: replace(each, fails=0, preempted=0) for name, each in self.scenario.sleepers.items()
         }
         for user in self.users:
             user.gap_s = 0.0
-        if self.scenario.budget_per_day != AMPLE_BUDGET or self._comes_good([served], WAKING_S):
+        begun = list(self.answers())
+
+        def answers_end(simulation: CheckedRun) -> Iterator[str]:
+            return (f"a request of {each.user} has no end" for each in begun if each.ended_s is None)
+
+        has_money = self.scenario.budget_per_day == AMPLE_BUDGET
+        if self._comes_good([answers_end, served] if has_money else [answers_end], WAKING_S):
             for user in (*self.users, *self.accounts):
-                user.answers[:] = [each for each in user.answers if each.ended_s is not None]  # the others are given up
+                for answer in user.answers:
+                    answer.is_abandoned = answer.ended_s is None
                 user.process.kill()
             self._comes_good([asleep], WAKING_S)
 
@@ -274,6 +280,18 @@ class Simulation(CheckedRun):
         """The sites that the peer of `observer` considers dead."""
         peer = self.sites[observer].peer
         return [] if peer is None else [each.site for each in peer._gossip.members() if each.state == "dead"]
+
+    def _unusable(self, observer: str) -> set[str]:
+        """The dead sites on which `observer` may not even try a plan.
+
+        A trial plan tells whether waking a site would help. So a dead site is excused while a live waker offers to
+        wake it, unless it is also in the snapshot from which real plans are made.
+        """
+        dead, peer = set(self.dead(observer)), self.sites[observer].peer
+        if peer is None or dead.isdisjoint(self.scenario.sleepers):
+            return dead
+        offered = {each.name for each in peer._view.sleepers.known()}
+        return dead - offered.difference(site.name for site in peer._view.snapshot().sites if site.devices)
 
     def answers(self) -> Iterator[RequestOutcome]:
         """The outcomes of all requests that the simulated users have sent so far."""

@@ -48,6 +48,8 @@ class RequestOutcome:
     ended_s: float | None = None
     error: MeshError | None = None
     poison: int = 0
+    #: Whether the end of the run has killed its user. The tokens that arrived must still be right.
+    is_abandoned: bool = False
 
     _right: int = 0
 
@@ -62,7 +64,7 @@ class RequestOutcome:
             at = next(at for at, token in enumerate(self.tokens) if [token] != expected[at : at + 1])
             return f"token {at} of {self.asked} is {self.tokens[at]}, not {expected[at : at + 1]}"
         self._right = len(self.tokens)
-        if self.ended_s is not None and self.error is None and self._right != self.asked:
+        if self.ended_s is not None and self.error is None and not self.is_abandoned and self._right != self.asked:
             return f"it ended with {self._right} of {self.asked} tokens and no error"
         return ""
 

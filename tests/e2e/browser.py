@@ -66,6 +66,8 @@ class Tab:
         self.address = address
         self.complaints = []
         self.foreign = []
+        #: The ids of the jobs whose details the peer did not find.
+        self._not_found = set()
         self.view.on("console", self._told)
         self.view.on("pageerror", lambda error: self.complaints.append(str(error)))
         self.view.on("request", self._asked)
@@ -77,7 +79,9 @@ class Tab:
             return
         # It logs every refused request. A job can end between being listed and being fetched, which the page expects.
         url = message.location["url"]
-        if not ("/page/jobs/" in url and "404" in message.text):
+        if "/page/jobs/" in url and "404" in message.text:
+            self._not_found.add(url.rpartition("/")[2])
+        else:
             self.complaints.append(f"{message.text} ({url})")
 
     def _asked(self, request):
@@ -103,5 +107,11 @@ class Tab:
         test = os.environ.get("PYTEST_CURRENT_TEST", "last (teardown)")  # a module's fixture may end outside any test
         name = re.sub(r"\W+", "_", test.rpartition("::")[2].rpartition(" ")[0])
         self.view.screenshot(path=PICTURES / f"{name.strip('_')}.png", full_page=True)
-        self.context.close()
+        try:
+            if self._not_found:
+                self.show("Models")
+            for job in self._not_found:  # only a job that has ended may be missing, and the page then drops it
+                expect(self.view.locator("article.job", has_text=job)).to_have_count(0)
+        finally:
+            self.context.close()
         assert (self.complaints, self.foreign) == ([], [])
