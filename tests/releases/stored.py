@@ -209,6 +209,47 @@ def prefixes(root):
     return {"prefix": records}
 
 
+def marks(root):
+    """The trust marks of ams, which name fra alone."""
+    if first_module("mesh.identity.marks") is None:
+        return {}
+    site = first_module("mesh.identity.site").SiteIdentity.load(root / "ams", NOW)
+    authority = first_module("mesh.identity.authority.authority").Authority.load(root / "ams")
+    signed, trusted = authority.marks(site.marks, NOW, ["fra"], trusted=True)
+    site.take_marks(signed)
+    return {"trusted": trusted}
+
+
+async def power_of(root, now):
+    """The waker of ams, which wakes fra for at most 5 a day, its records of sites, and its own sleep timer."""
+    machine = first_module("mesh.daemon.power.machine").LocalMachine(root / "ams")
+    records = first_module("mesh.daemon.power.records").SiteRecords(MagicMock(), MagicMock(), machine, lambda: now, set)
+    unused = dict.fromkeys(("spawn", "on_change", "own_nodes"))
+    kind = first_module("mesh.daemon.power.waker").Waker
+    waker = kind("ams", {"fra": MagicMock()}, 5.0, records, machine, wall=lambda: now, **unused)
+    timer = first_module("mesh.daemon.power.sleep").SleepTimer(MagicMock(site="ams"), machine, lambda: now)
+    return waker, records, timer
+
+
+def power(root):
+    """A budget with a lease that has just begun, the record of a sleeping site, and the name of a waker."""
+    if (entries := first_module("mesh.daemon.power.entry")) is None:
+        return {}
+
+    async def write():
+        waker, records, timer = await power_of(root, NOW)
+        waker.budget.spent = 1.25
+        await waker._lease({"fra": 3.6})
+        link = first_module("topology").Link("ams", "fra", 0.008, 0.002, 0.001, 5e7)
+        asleep = entries.PowerEntry(idle_s=600.0, is_asleep=True)
+        records._keep("fra", first_module("mesh.daemon.power.records").SiteRecord(NOW, {"tasks": 1}, [link], asleep))
+        await records.save()
+        await timer.hear({"hub": entries.PowerEntry(wakes={"ams": entries.WakeState()})}, ["hub"])
+
+    trio.run(write)
+    return {"spent": 1.25}
+
+
 def recording(root):
     if (recordings := first_module("simulations.peers.records.recording")) is None:
         return {}
@@ -221,9 +262,11 @@ def recording(root):
     return {}
 
 
+WRITERS = (cluster, peer, weights, training, plans, served, outline, settings, prefixes, marks, power, recording)
+
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as folder:
         held = {}
-        for write in (cluster, peer, weights, training, plans, served, outline, settings, prefixes, recording):
+        for write in WRITERS:
             held |= write(Path(folder))
         print(json.dumps({"held": held, "files": pack(Path(folder))}, indent=1))

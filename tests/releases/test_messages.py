@@ -9,7 +9,7 @@ from messages import samples
 from simulations.drills.earlier import PREVIOUS_RELEASE
 
 #: By release, the messages with fields that it skips.
-GROWN = {PREVIOUS_RELEASE: {"succession 0"}}
+GROWN = {"668d916b": {"succession 0"}, PREVIOUS_RELEASE: set()}
 PINNED = {release: json.loads((Path(__file__).parent / release / "messages.json").read_text()) for release in GROWN}
 SAMPLES = samples()
 
