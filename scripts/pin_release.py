@@ -1,7 +1,7 @@
 """Pins a release: `python scripts/pin_release.py COMMIT [PART ...]` writes `tests/releases/COMMIT/`.
 
-Each part is a program in `tests/releases/` that runs on the code of that commit and writes what the tests then hold
-every later release to. Default: all parts.
+Each part is a program in `tests/support/releases/` that runs on the code of that commit and writes what the tests then
+hold every later release to. Default: all parts.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import os
 import runpy
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -28,11 +29,13 @@ def pin(commit: str, parts: list[str]) -> None:
     with tempfile.TemporaryDirectory() as tree:
         archive = subprocess.run(["git", "archive", commit], cwd=ROOT, check=True, stdout=subprocess.PIPE).stdout
         subprocess.run(["tar", "-x", "-C", tree], input=archive, check=True)
+        shutil.rmtree(Path(tree, "tests"))
+        Path(tree, "tests").symlink_to(ROOT / "tests")
         env = {key: value for key, value in os.environ.items() if not key.startswith("MESH_")} | {"PYTHONPATH": tree}
         env["HF_HUB_CACHE"] = str(Path(tree, "hub"))  # this machine's downloads would add keys to the documents
         folder.mkdir(exist_ok=True)
         for part in parts:
-            command = [sys.executable, str(PINS / f"{part}.py")]
+            command = [sys.executable, "-m", f"tests.support.releases.{part}"]
             if part == "documents":
                 command.append(str(_small_model(Path(tree, "tiny"))))
             written = subprocess.run(command, cwd=tree, env=env, check=True, stdout=subprocess.PIPE).stdout
@@ -41,7 +44,7 @@ def pin(commit: str, parts: list[str]) -> None:
 
 
 def _small_model(folder: Path) -> Path:
-    write_model = runpy.run_path(str(ROOT / "tests" / "e2e" / "small.py"))["write_model"]
+    write_model = runpy.run_path(str(ROOT / "tests" / "support" / "e2e" / "small.py"))["write_model"]
     return Path(write_model(folder, TOKENIZER))
 
 

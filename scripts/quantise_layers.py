@@ -1,4 +1,4 @@
-"""Write tests/worker/quantised_layers.safetensors: small matrices as the libraries of each format store them.
+"""Write tests/support/worker/quantised_layers.safetensors: small matrices as each format's library stores them.
 
     pip download --no-deps auto-gptq==0.7.1 autoawq==0.2.9 compressed-tensors==0.12.2 loguru
     (unpack them into one folder)
@@ -20,7 +20,7 @@ from typing import Any
 import torch
 from safetensors.torch import save_file
 
-OUT = Path(__file__).resolve().parents[1] / "tests" / "worker" / "quantised_layers.safetensors"
+OUT = Path(__file__).resolve().parents[1] / "tests" / "support" / "worker" / "quantised_layers.safetensors"
 ROWS, COLUMNS, GROUP = 32, 64, 16
 
 

@@ -26,8 +26,8 @@ import trio
 
 from mesh.daemon.http.server import serve
 
-sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "http"))
-from scripted import ScriptedJob, write_tokenizer  # type: ignore[import-not-found]
+sys.path.insert(0, str(Path(__file__).parent.parent))
+from tests.support.http.scripted import ScriptedJob, write_tokenizer
 
 TEMPLATE = (
     "{{ tools | tojson if tools }}{% for m in messages %}"

@@ -3,7 +3,7 @@
     scripts/install_rdma && python scripts/try_rdma.py [--no-guests | PYTEST ARGUMENTS]
 
 Both guests see this machine's files, read-only. Their only network is a socket to each other. The first runs pytest,
-and starts processes in the second through a shell that listens there (`tests/transport/other_host.py`).
+and starts processes in the second through a shell that listens there (`tests/support/transport/other_host.py`).
 
 With --no-guests it writes the models and a guest's file system, collects the tests, and opens the UCX that has verbs.
 """
@@ -131,7 +131,7 @@ def main() -> int:
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         # The reference's tokens are computed here, where that takes seconds.
-        subprocess.run([sys.executable, ROOT / "tests/transport/rdma_job.py", folder / "job"], check=True)
+        subprocess.run([sys.executable, "-m", "tests.support.transport.rdma_job", folder / "job"], cwd=ROOT, check=True)
         if sys.argv[1:] == ["--no-guests"]:
             check_setup(folder)
             return 0

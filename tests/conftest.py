@@ -10,15 +10,13 @@ import signal
 import sys
 import tempfile
 import time
-from pathlib import Path
 
 import pytest
-from durations import SLOW_S, Stopwatch, recorded
 from hypothesis import HealthCheck, settings
-from scheduling import FleetScheduling
 
-#: Assertions in the modules that tests share are to say what differed, as those in tests do.
-pytest.register_assert_rewrite(*{path.stem for path in Path(__file__).parent.glob("*/*.py")} - {"conftest", "__main__"})
+from tests.support.durations import SLOW_S, Stopwatch, recorded
+from tests.support.scheduling import FleetScheduling
+
 #: Tests run what XLA compiles a few times only, so it is to compile fast instead of well.
 os.environ.setdefault("XLA_FLAGS", "--xla_backend_optimization_level=0")
 #: Tests share the cores, where a thread that spins takes the time of the one that it waits for: small operations of

@@ -5,8 +5,6 @@ import random
 from copy import deepcopy
 from types import SimpleNamespace
 
-from fuzzing import ODD, rounds, spoilt
-
 from mesh.app.members import ports_of
 from mesh.daemon.dashboard.documents import Documents
 from mesh.daemon.host.weights.holdings import HELD, described
@@ -19,6 +17,7 @@ from mesh.gossip.distances import COORDINATES, LINKS
 from mesh.gossip.protocol.coordinates import DIMENSIONS, Coordinate
 from mesh.gossip.state.values import pack_value, unpack_value
 from mesh.version import RELEASE_KEY, THIS_RELEASE
+from tests.support.fuzzing import ODD, rounds, spoilt
 
 DEVICE = {
     "name": "cpu0", "kind": "cpu", "vendor": "amd", "memory_bytes": 1000, "free_bytes": 1000, "reserve": 0.2,

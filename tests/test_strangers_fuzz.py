@@ -7,7 +7,6 @@ tests/test_strangers_fuzz.py` tries a million for each.
 import random
 
 import pytest
-from fuzzing import refuses, rounds
 from google.protobuf.message import DecodeError
 
 from mesh.common.codec import encode
@@ -27,6 +26,7 @@ from mesh.identity.users.access import Access, peer_proof, user_proof
 from mesh.rpc.credentials import AUTHORIZATION
 from mesh.wire import limits
 from mesh.wire.v1.identity_pb2 import Packet
+from tests.support.fuzzing import refuses, rounds
 from transport import AddressError, FrameError
 from transport.tcp.preface import Preface, endpoint, question, read_preface
 from transport.wire.handshake import answer_hello, read_hello, read_welcome, write_hello

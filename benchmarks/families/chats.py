@@ -28,9 +28,7 @@ from mesh.errors import RequestError, one_line
 from mesh.models.gguf_header import Header
 from mesh.models.text import gguf_tokenizer
 from mesh.models.text.chat_template import ChatTemplate
-
-sys.path.insert(0, str(Path(__file__).parents[2] / "tests" / "http"))
-from scripted import ScriptedJob, write_tokenizer  # type: ignore[import-not-found]
+from tests.support.http.scripted import ScriptedJob, write_tokenizer
 
 WORKS: Final = "yes"
 _DAYS, _TOWN = {"type": "integer", "description": "How long."}, {"type": "string", "description": "Where."}

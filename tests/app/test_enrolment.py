@@ -8,7 +8,6 @@ from types import SimpleNamespace
 
 import pytest
 import trio
-from serving import serving
 
 from mesh.app.enrolment import ask_member, enrol
 from mesh.daemon.trust.cluster import Cluster
@@ -23,6 +22,7 @@ from mesh.identity.invitation import Invitation
 from mesh.identity.site import Joiner, SiteIdentity
 from mesh.rpc.diagnosis import look
 from mesh.wire.v1 import identity_pb2, identity_pb2_grpc, peer_pb2_grpc
+from tests.support.serving import serving
 
 NOW = time.time()
 pytestmark = pytest.mark.usefixtures("present")

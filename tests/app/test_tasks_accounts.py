@@ -13,7 +13,9 @@ import cloudpickle
 import psutil
 import pytest
 import trio
-from task_site import GIB, USERS, WAIT_S, kept, site, value
+
+from tests.support.app.task_site import GIB, USERS, WAIT_S, kept, site, value
+from tests.support.paths import ROOT
 
 UNCONFINED = "this kernel has no Landlock"
 # So that a task's process need not import this.
@@ -106,17 +108,17 @@ import json, os, sys
 from pathlib import Path
 import trio
 from mesh.processes import accounts, sandbox
-folder, tests = map(Path, sys.argv[1:])
-accounts.take(folder, [*sandbox.of_python(), tests])
-sys.path.append(str(tests))
-from test_tasks_accounts import ordinary
+folder, root = map(Path, sys.argv[1:])
+accounts.take(folder, [*sandbox.of_python(), root])
+sys.path.append(str(root))
+from tests.app.test_tasks_accounts import ordinary
 print(json.dumps([os.getuid(), *trio.run(ordinary, folder)]))
 """
 
 
 @as_root
 def test_a_peer_that_is_not_root_runs_tasks_under_its_own_account(tmp_path):
-    command = [sys.executable, "-c", _ORDINARY, str(tmp_path), str(Path(__file__).parent)]
+    command = [sys.executable, "-c", _ORDINARY, str(tmp_path), str(ROOT)]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=False)
     assert ended.returncode == 0, ended.stderr
     own, *found = json.loads(ended.stdout)

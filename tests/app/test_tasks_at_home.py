@@ -11,7 +11,6 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from task_site import site
 
 from mesh.errors import RequestError
 from mesh.processes import sandbox
@@ -21,6 +20,7 @@ from mesh.tasks.client.own_modules import is_own
 from mesh.tasks.client.work import Ref, Work
 from mesh.tasks.messages import TaskEnd
 from mesh.tasks.shipped import ShippedProgram
+from tests.support.app.task_site import site
 
 pytestmark = pytest.mark.skipif(bool(sandbox.lacking(Path("/nowhere"))), reason="tasks cannot be confined here")
 

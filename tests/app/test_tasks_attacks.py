@@ -13,12 +13,12 @@ import cloudpickle
 import msgpack
 import psutil
 import pytest
-from task_site import site, value
 
 from mesh.processes import sandbox
 from mesh.tasks import folders
 from mesh.tasks.daemon import host
 from mesh.tasks.messages import OUTPUT_BYTES, TaskEnd
+from tests.support.app.task_site import site, value
 
 # So that a task's process need not import this.
 cloudpickle.register_pickle_by_value(sys.modules[__name__])

@@ -1,11 +1,11 @@
 """The folder of tasks is temporary, and others clean up there."""
 
 import trio
-from task_site import site, value
 
 from mesh.tasks.daemon.host import LOOK_S
 from mesh.tasks.folders import folder_of, remove
 from mesh.tasks.messages import TaskEnd
+from tests.support.app.task_site import site, value
 
 
 async def test_tasks_run_again_after_a_cleaner_has_removed_their_folder(tmp_path):

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from flow_pools import machine, pool
 
 from benchmarks.placement.flow import (
     SINK,
@@ -20,6 +19,7 @@ from benchmarks.placement.flow import (
     measure,
     tokens_per_s,
 )
+from tests.support.benchmarks.flow_pools import machine, pool
 from topology.errors import TopologyError
 
 PUBLISHED = Path(__file__).parents[2] / ".." / "shared" / "data" / "placement"

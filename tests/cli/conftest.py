@@ -5,7 +5,8 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 
 import pytest
-from fake_peer import FakePeer
+
+from tests.support.client.fake_peer import FakePeer
 
 
 @pytest.fixture

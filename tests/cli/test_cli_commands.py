@@ -10,9 +10,7 @@ import sys
 import termios
 from dataclasses import replace
 
-import fake_peer
 import pytest
-from fake_peer import PLAN, SNAPSHOT
 from rich.cells import cell_len
 
 from mesh.cli import main
@@ -20,6 +18,8 @@ from mesh.cli.frame import print_json, write_anything
 from mesh.cli.tables import show_layout, show_members
 from mesh.cli.view.jobs import show_top
 from mesh.cli.view.top import rates
+from tests.support.client import fake_peer
+from tests.support.client.fake_peer import PLAN, SNAPSHOT
 from topology.files.cluster import cluster_document, read_cluster
 from topology.plan import Replica
 from topology.snapshot import Snapshot

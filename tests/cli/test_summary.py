@@ -3,7 +3,6 @@
 from dataclasses import replace
 
 import pytest
-from fake_peer import PLAN
 
 from mesh.cli.models.explain import recovery_line
 from mesh.cli.models.summary import summary
@@ -12,6 +11,7 @@ from mesh.daemon.owner.recovery import Detection, Recovery
 from mesh.protocol.advice import happening, next_step
 from mesh.protocol.job_states import JobState
 from mesh.protocol.values import JobStatus
+from tests.support.client.fake_peer import PLAN
 
 
 def status_of(job):

@@ -4,10 +4,10 @@ import json
 import tomllib
 
 import pytest
-from test_plan_offline import CLUSTER, MODEL
 
 from mesh.cli import main, toml
 from mesh.cli.models import scenario
+from tests.support.cli.plan_files import CLUSTER, MODEL
 
 TOML = """
 [[sites]]

@@ -3,7 +3,8 @@
 from collections.abc import Iterator
 
 import pytest
-from fake_peer import FakePeer
+
+from tests.support.client.fake_peer import FakePeer
 
 
 @pytest.fixture

@@ -4,11 +4,11 @@ import socket
 
 import pytest
 import trio
-from fake_peer import PLAN, SNAPSHOT, FakePeer
 
 import mesh
 from mesh.client import aio
 from mesh.wire.v1 import mesh_pb2 as pb
+from tests.support.client.fake_peer import PLAN, SNAPSHOT, FakePeer
 
 
 async def dropped(peer) -> bool:

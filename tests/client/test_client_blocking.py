@@ -7,7 +7,6 @@ import threading
 
 import grpc
 import pytest
-from fake_peer import PLAN, SNAPSHOT, WORDS, FakePeer
 
 import mesh
 from mesh.client import failover as places
@@ -19,6 +18,7 @@ from mesh.wire.errors import STATUS
 from mesh.wire.v1 import mesh_pb2 as pb
 from mesh.wire.v1.mesh_pb2 import JobStatus
 from simulations.processes import free_ports
+from tests.support.client.fake_peer import PLAN, SNAPSHOT, WORDS, FakePeer
 
 
 @pytest.fixture

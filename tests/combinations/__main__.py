@@ -11,10 +11,10 @@ from collections import Counter
 from pathlib import Path
 
 from simulations.processes import ending_on_signals
-from tests import vulkan
-from tests.combinations.axes import Case
-from tests.combinations.runner import Runner
-from tests.combinations.search import Coverage, command, drawn, shrunk
+from tests.support import vulkan
+from tests.support.combinations.axes import Case
+from tests.support.combinations.runner import Runner
+from tests.support.combinations.search import Coverage, command, drawn, shrunk
 
 GPU = "device=vulkan"
 LOGS = Path("build/combinations")

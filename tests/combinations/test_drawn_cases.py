@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.combinations.runner import Runner
-from tests.combinations.search import Coverage, command
+from tests.support.combinations.runner import Runner
+from tests.support.combinations.search import Coverage, command
 
 pytestmark = pytest.mark.e2e
 #: A count and not a time, so that every run has the same cases.

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 import mesh
-from tests.combinations.axes import Case
-from tests.combinations.runner import Runner
-from tests.combinations.search import shrunk
+from tests.support.combinations.axes import Case
+from tests.support.combinations.runner import Runner
+from tests.support.combinations.search import shrunk
 
 pytestmark = pytest.mark.long
 #: By name: a file below mesh/worker, a text in it, what replaces the text, the case that meets it, and the symptom.

@@ -4,8 +4,8 @@ import itertools
 
 import pytest
 
-from tests.combinations.axes import AXES, Case
-from tests.combinations.search import Coverage, drawn, shrunk
+from tests.support.combinations.axes import AXES, Case
+from tests.support.combinations.search import Coverage, drawn, shrunk
 
 
 def test_seeds_draw_every_value_and_mostly_cases_that_get_a_plan():

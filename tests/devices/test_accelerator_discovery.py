@@ -9,7 +9,6 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
-from test_discovery import GIB, cpu_found, fake_torch
 
 from mesh.cli import main
 from mesh.common.codec import decode_json, encode_json
@@ -30,6 +29,7 @@ from mesh.errors import ConfigError, WorkerError
 from mesh.processes.cgroup import Cgroup
 from mesh.worker.backends.ggml import inventory
 from mesh.worker.backends.ggml.inventory import Build, GgmlDevice, Inventory
+from tests.support.devices.fake_hardware import GIB, cpu_found, fake_torch
 from topology.snapshot import Decoding
 
 A, B = "0000:01:00.0", "0000:02:00.0"

@@ -3,7 +3,6 @@
 from dataclasses import replace
 
 import pytest
-import vulkan
 
 from mesh.daemon.host.site_devices import placed
 from mesh.devices import ggml, ggml_process, ggml_trial
@@ -14,6 +13,7 @@ from mesh.errors import WorkerError, is_device_fault
 from mesh.worker.backends.ggml import library
 from mesh.worker.backends.ggml.inventory import GgmlDevice
 from mesh.worker.backends.ggml.sizes import layers_of
+from tests.support import vulkan
 from topology import ModelSpec, Snapshot, partition
 from topology.errors import NoFeasiblePlan
 from topology.model import Format
@@ -74,7 +74,7 @@ def test_trying_tells_whether_a_backend_computes_parts_of_models(monkeypatch, fa
 
 @pytest.mark.parametrize("whole", [False, True])
 def test_the_trial_passes_a_sound_device_and_not_one_with_wrong_weights(whole):
-    from device_faults import bad_upload
+    from tests.support.device_faults import bad_upload
 
     ggml_trial.try_device("CPU", whole=whole)
     with bad_upload(), pytest.raises(WorkerError, match="of a tiny model differs from the CPU's"):

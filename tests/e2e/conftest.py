@@ -4,8 +4,9 @@ import json
 from pathlib import Path
 
 import pytest
-from drills import MODEL
-from small import write_gguf, write_model
+
+from tests.support.e2e.fleets import MODEL
+from tests.support.e2e.small import write_gguf, write_model
 
 FAILED = pytest.StashKey[bool]()
 

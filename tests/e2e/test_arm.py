@@ -6,11 +6,11 @@ import sys
 from pathlib import Path
 
 import pytest
-from drills import DRAFT, device
-from small import below
 
 import mesh
 from simulations.processes import MESH, Fleet, SiteSpec, wait_converged
+from tests.support.e2e.fleets import DRAFT, device
+from tests.support.e2e.small import below
 
 PYTHON = Path(__file__).resolve().parents[2] / ".venv" / "arm" / "bin" / "python"
 pytestmark = [pytest.mark.long, pytest.mark.skipif(not PYTHON.exists(), reason="run `make arm`")]

@@ -13,14 +13,14 @@ import grpc
 import numpy
 import psutil
 import pytest
-from drills import READY_TIMEOUT_S, SPEED, converged
-from small import COMMAND_S, CONFIG, below, command, ended, eventually, refused, tensors, write_model
 
 import mesh
 from mesh.rpc.credentials import of_account
 from mesh.wire.v1 import mesh_pb2, mesh_pb2_grpc, peer_pb2
 from mesh.worker.inspect import inspect_model
 from simulations.processes import SiteSpec, free_ports
+from tests.support.e2e.fleets import READY_TIMEOUT_S, SPEED, converged
+from tests.support.e2e.small import COMMAND_S, CONFIG, below, command, ended, eventually, refused, tensors, write_model
 
 #: gRPC, gossip and the clients' own connections come and go by this many descriptors.
 DESCRIPTORS = 6

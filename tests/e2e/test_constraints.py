@@ -4,26 +4,24 @@ import bisect
 import contextlib
 import json
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 import torch
-from drills import MODEL, NO_PROBES, PROMPTS, TOKENS, converged, running, site
-from small import eventually, likeliest
-from test_packed import checkpoint
 from tokenizers import Tokenizer
 from tokenizers.models import WordLevel
 
 import mesh
 from mesh.worker.loader.skeleton import auto_class, skeleton
 from mesh.worker.loader.source import open_model
+from tests.support.e2e.fleets import MODEL, NO_PROBES, PROMPTS, TOKENS, converged, running, site
+from tests.support.e2e.small import eventually, likeliest
+from tests.support.worker.greedy_records import GGUF_GOLDEN
+from tests.support.worker.packed_checkpoints import checkpoint
 
 #: No single site holds the float32 model, so that every plan crosses a link.
 SITES = [site(name, memory="560MiB") for name in ("a", "b", "c", "d")]
 SMALL = {"context": 256}
 GGUF = MODEL.with_name("SmolLM2-135M-Instruct.Q4_1.gguf")
-#: What transformers says with the weights of that file.
-GREEDY = Path(__file__).parents[1] / "worker" / "smollm2_q4_1_greedy.json"
 IDLE_TIMEOUT_S = 60.0
 
 
@@ -185,6 +183,6 @@ def test_a_gguf_file_runs_at_its_own_quantisation_over_two_sites(peers):
         assert len(job.plan.sites) == 2
         # Its bytes, the embedding a second time for the head, caches, and room to compute in. In float32: 7 times.
         assert sum(job.plan.memory_bytes.values()) < 2.5 * GGUF.stat().st_size
-        case = json.loads(GREEDY.read_text())[0]
+        case = json.loads(GGUF_GOLDEN.read_text())[0]
         made = list(generate(job, case["prompt"]).token_ids)
         assert len(made) == TOKENS and made[:4] == case["tokens"][:4]

@@ -1,11 +1,11 @@
 """Real workers abort where the test says so: the job does without the suspect, or says which option is to blame."""
 
 import pytest
-from drills import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S
 
 import mesh
 from mesh.cli import main
 from simulations.processes import Fleet, SiteSpec, wait_converged
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S
 
 pytestmark = pytest.mark.e2e
 

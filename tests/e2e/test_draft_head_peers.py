@@ -1,10 +1,10 @@
 """Real peers 80 ms apart draft with a GGUF model's own head, whose weights only the first of them has."""
 
 import pytest
-from far_peers import GREEDY, SITES, far_fleet, served
 from tokenizers import Tokenizer, models
 
 from benchmarks.families.tiny_heads import PROMPT, write_safetensors_with_head, write_with_head
+from tests.support.e2e.far_peers import GREEDY, SITES, far_fleet, served
 
 TOKENS = 56
 

@@ -3,14 +3,14 @@
 import shutil
 
 import pytest
-from drills import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, converged, site
-from far_peers import GREEDY, far_fleet, served, sites_with_folders
-from small import eventually
 
 import mesh
 from benchmarks.families.tiny_head_files import write_head, write_model
 from benchmarks.families.tiny_heads import PROMPT
 from simulations.processes import wait_converged
+from tests.support.e2e.far_peers import GREEDY, far_fleet, served, sites_with_folders
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, converged, site
+from tests.support.e2e.small import eventually
 
 TOKENS, VOCAB = 32, 2000
 #: What the first stage's site logs when a ring first has a branch.

@@ -7,7 +7,6 @@ from functools import partial
 import numpy as np
 import pytest
 from safetensors.numpy import save_file
-from small import COLUMNS, CONFIG, LAYERS, tensors
 
 from benchmarks.emulated import ring as emulated
 from benchmarks.emulated.backend import counting, linear
@@ -16,6 +15,7 @@ from mesh.sampling import SamplingParams
 from mesh.worker.backends.ggml.stage import GgmlStage
 from mesh.worker.backends.kv.blocks import BLOCK
 from mesh.worker.backends.pytorch.stage import StageModel
+from tests.support.e2e.small import COLUMNS, CONFIG, LAYERS, tensors
 
 VOCAB = 1024
 LOADERS = {

@@ -3,7 +3,8 @@
 import json
 
 import pytest
-from small import command, ended
+
+from tests.support.e2e.small import command, ended
 
 
 @pytest.mark.parametrize(

@@ -10,16 +10,16 @@ import ollama
 import pytest
 import torch
 import transformers
-from drills import CONVERGE_TIMEOUT_S, running, site
-from gguf_files import write_gguf
 from openai import BadRequestError, OpenAI
-from small import HIDDEN, eventually
-from small_models import build
 
 import mesh
 import mesh.client.aio
 from mesh.rpc.credentials import api_key
 from simulations.processes import Fleet, wait_converged
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, running, site
+from tests.support.e2e.small import HIDDEN, eventually
+from tests.support.worker.gguf_files import write_gguf
+from tests.support.worker.small_models import build
 
 #: The last one takes several prefill chunks.
 TEXTS = ["The sea is", "A long road led from the harbour to the old town.", "x", "mill and garden, " * 160]

@@ -7,14 +7,14 @@ from types import SimpleNamespace
 
 import psutil
 import pytest
-import sharded
-from drills import PROMPTS, device, running
-from small import eventually
 
 import mesh
 from mesh.errors import MeshError
 from mesh.tasks.client.overview import Overview
 from simulations.processes import Fleet, SiteSpec, wait_converged
+from tests.support.e2e import sharded
+from tests.support.e2e.fleets import PROMPTS, device, running
+from tests.support.e2e.small import eventually
 
 TOKENS = 16
 

@@ -7,8 +7,9 @@ compared between plans: the random number of token i depends on the seed and on 
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from drills import DRAFT, NO_PROBES, PROMPTS, converged, needs, running, site
-from small import likeliest
+
+from tests.support.e2e.fleets import DRAFT, NO_PROBES, PROMPTS, converged, needs, running, site
+from tests.support.e2e.small import likeliest
 
 #: Three sites of one device, one of two, one of four: a plan takes as few sites as fit, so each has what it is for.
 SITES = [site("a", count=4), site("b"), site("c"), site("d"), site("e", count=2)]

@@ -5,12 +5,12 @@ import sys
 import time
 
 import pytest
-from drills import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, SPEED
-from mock_hub import MockHub, files_of
-from test_hub_models import repository
 
 import mesh
 from simulations.processes import Fleet, SiteSpec, wait_converged
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, SPEED
+from tests.support.e2e.repositories import repository
+from tests.support.weights.mock_hub import MockHub, files_of
 
 DEVICE = (f"cpu,threads=1,memory=600MiB,{SPEED}",)
 #: A peer for which the test's small models count as large, and are in the catalog.

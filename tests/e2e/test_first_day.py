@@ -6,17 +6,17 @@ import re
 import shlex
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
-from mock_hub import MockHub, files_of
-from small import write_gguf, write_model
 
 from simulations.processes import MESH, free_ports
+from tests.support.e2e.small import write_gguf, write_model
+from tests.support.paths import SMOLLM
+from tests.support.weights.mock_hub import MockHub, files_of
 
 pytestmark = pytest.mark.e2e
 
-REAL = Path(__file__).parents[2] / ".models" / "SmolLM2-135M-Instruct"
+REAL = SMOLLM
 MAKERS = "HuggingFaceTB/SmolLM2-135M-Instruct"
 ASK = ("Hi", "--max-tokens", "2", "-c", "context=256")
 

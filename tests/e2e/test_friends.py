@@ -9,12 +9,12 @@ import time
 
 import httpx
 import pytest
-from friends import WAIT_S, Friends, until
 
 import mesh
 from mesh.cli import main
 from mesh.rpc import credentials
 from simulations.processes import SiteSpec, free_ports
+from tests.support.e2e.friends import WAIT_S, Friends, until
 
 GUEST = """
 import openai

@@ -4,11 +4,11 @@ import shutil
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-import vulkan
-from drills import DRAFT, READY_TIMEOUT_S, converged, interrupted, needs, site
 
 import mesh
 from simulations.processes import SiteSpec
+from tests.support import vulkan
+from tests.support.e2e.fleets import DRAFT, READY_TIMEOUT_S, converged, interrupted, needs, site
 
 #: So slow that shards are faster even at the round trips of a busy machine.
 SLOW = ("cpu,threads=1,memory=1500MiB,flops=2e8,bandwidth=5e7",)

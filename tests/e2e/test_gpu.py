@@ -4,10 +4,10 @@ import contextlib
 import re
 
 import pytest
-import vulkan
-from drills import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, converged, interrupted, site
 
 from simulations.processes import SiteSpec, wait_converged
+from tests.support import vulkan
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, converged, interrupted, site
 
 pytestmark = vulkan.needed
 PROMPT, TOKENS = list(range(29, 41)), 48

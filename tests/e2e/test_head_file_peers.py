@@ -1,14 +1,14 @@
 """Real peers 80 ms apart draft with heads in files of their own, which only the first of them has."""
 
 import pytest
-from drills import READY_TIMEOUT_S
-from far_peers import GREEDY, far_fleet, served, sites_with_folders
-from small import eventually
 
 import mesh
 from benchmarks.families.tiny_head_files import split_off_mtp, write_head, write_model
 from benchmarks.families.tiny_heads import PROMPT, write_with_head
 from mesh.errors import ModelError
+from tests.support.e2e.far_peers import GREEDY, far_fleet, served, sites_with_folders
+from tests.support.e2e.fleets import READY_TIMEOUT_S
+from tests.support.e2e.small import eventually
 
 TOKENS, VOCAB, TAPS = 56, 2000, (1, 3, 4)
 

@@ -5,11 +5,11 @@ import shutil
 import subprocess
 
 import pytest
-from drills import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, SPEED
-from small import eventually
 
 import mesh
 from simulations.processes import MESH, Fleet, SiteSpec, wait_converged
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, SPEED
+from tests.support.e2e.small import eventually
 
 DEVICE = (f"cpu,threads=1,memory=100MiB,{SPEED}",)
 NO_DEVICE = (f"cpu,threads=1,memory=1MiB,{SPEED}",)

@@ -1,39 +1,18 @@
 """A model of the hub runs over sites of which none has room for it, and one of which may not contact the hub."""
 
-import json
-
-import numpy
 import pytest
-from drills import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, SPEED
-from mock_hub import MockHub, files_of
-from safetensors.numpy import save
-from small import CONFIG, HIDDEN, tensors
 
 import mesh
 from mesh.weights.scan import scan
 from simulations.processes import Fleet, SiteSpec, wait_converged
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, SPEED
+from tests.support.e2e.repositories import repository
+from tests.support.weights.mock_hub import MockHub
 
 ID = "Org/Wide"
-COLUMNS = 8192
 #: Two of the model's six layers and the embedding fit, in memory and in the cache.
 DEVICE, CACHE = (f"cpu,threads=1,memory=200MiB,{SPEED}",), {"weights_cache": "35MiB"}
 ASKED = {"dtype": "float32", "stages": 3, "context": 64, "concurrency": 1, "draft": "off"}
-
-
-def repository(tiny):
-    """The tiny model with layers of 4.5 MiB, in three files, and files that nobody needs."""
-    random, weights = numpy.random.default_rng(1), tensors()
-    for name in [name for name in weights if ".mlp." in name]:
-        shape = (HIDDEN, COLUMNS) if "down" in name else (COLUMNS, HIDDEN)
-        weights[name] = (random.standard_normal(shape) * 0.05).astype(numpy.float32)
-    layers = {name: int(name.split(".")[2]) if ".layers." in name else 0 for name in weights}
-    places = {name: f"model-0000{layer // 2 + 1}-of-00003.safetensors" for name, layer in layers.items()}
-    files = {name: data for name, data in files_of(tiny).items() if name != "model.safetensors"}
-    for file in set(places.values()):
-        files[file] = save({name: each for name, each in weights.items() if places[name] == file}, {"format": "pt"})
-    files["model.safetensors.index.json"] = json.dumps({"weight_map": places}).encode()
-    files["config.json"] = json.dumps({**CONFIG, "intermediate_size": COLUMNS}).encode()
-    return files
 
 
 def rows(fleet, site):

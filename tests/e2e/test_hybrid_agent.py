@@ -3,10 +3,10 @@
 import random
 
 import pytest
-from drills import converged, running, site
-from gguf_files import with_words
 
 from benchmarks.families.tiny_gguf import write
+from tests.support.e2e.fleets import converged, running, site
+from tests.support.worker.gguf_files import with_words
 
 PROMPT, TOKENS = random.Random(0).choices(range(3, 90), k=300), 120
 #: Two tokens are left to choose from, so that n-gram drafts are often right, and sampling makes some wrong.

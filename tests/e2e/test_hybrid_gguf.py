@@ -1,10 +1,10 @@
 """Two real peers split a GGUF file of a hybrid architecture, and answer with llama.cpp's own tokens."""
 
 import pytest
-from drills import READY_TIMEOUT_S, converged, site
-from gguf_files import with_words
 
 from benchmarks.families.tiny_gguf import write
+from tests.support.e2e.fleets import READY_TIMEOUT_S, converged, site
+from tests.support.worker.gguf_files import with_words
 
 PROMPT, TOKENS = list(range(29, 41)), 24
 

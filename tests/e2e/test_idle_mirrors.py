@@ -4,10 +4,10 @@ import itertools
 from contextlib import ExitStack
 
 import pytest
-from friends import until
 
 import mesh
 from simulations.processes import Fleet, SiteSpec, wait_converged
+from tests.support.e2e.friends import until
 
 pytestmark = pytest.mark.long
 

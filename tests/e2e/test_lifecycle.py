@@ -16,14 +16,25 @@ import grpc
 import httpx
 import psutil
 import pytest
-from drills import CONVERGE_TIMEOUT_S, NO_PROBES, READY_TIMEOUT_S, SPEED
-from noise import make_noise, ports_of
-from small import COMMAND_S, all_ended, command, ended, eventually, interpreters, member, python, steady, workers
 
 import mesh
 from mesh.daemon.services.slots import SIZES
 from mesh.wire.v1 import mesh_pb2
 from simulations.processes import Fleet, SiteSpec, free_ports, wait_converged
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, NO_PROBES, READY_TIMEOUT_S, SPEED
+from tests.support.e2e.noise import make_noise, ports_of
+from tests.support.e2e.small import (
+    COMMAND_S,
+    all_ended,
+    command,
+    ended,
+    eventually,
+    interpreters,
+    member,
+    python,
+    steady,
+    workers,
+)
 
 SITES = ("a", "b", "c")
 DISTANCES = {frozenset(pair): 30.0 for pair in (("a", "b"), ("a", "c"), ("b", "c"))}

@@ -5,16 +5,15 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import httpx
-import llama_server
 import psutil
 import pytest
-import tiny_files
-from friends import WAIT_S, Friends, until
-from ggml_chains import FIRST_TOKEN
 
 import mesh
 from mesh.cli import main
 from simulations.processes import SiteSpec
+from tests.support.e2e.friends import WAIT_S, Friends, until
+from tests.support.worker import llama_server, tiny_files
+from tests.support.worker.ggml_chains import FIRST_TOKEN
 
 DEVICE = "cpu,threads=1,memory=1GiB,flops=50e9,bandwidth=10e9"
 #: The default encodings round the states between two stages.

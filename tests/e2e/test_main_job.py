@@ -3,10 +3,10 @@
 import httpx
 import psutil
 import pytest
-from drills import CONVERGE_TIMEOUT_S, DRAFT, site
 
 import mesh
 from simulations.processes import Fleet, wait_converged
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, DRAFT, site
 
 pytestmark = pytest.mark.main
 

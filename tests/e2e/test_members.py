@@ -7,7 +7,6 @@ import time
 import grpc
 import msgpack
 import pytest
-from test_identity import MESH, Site, command, until
 
 import mesh
 from mesh.app.enrolment import _ask
@@ -20,6 +19,7 @@ from mesh.protocol.assignment import Assignment
 from mesh.rpc.channel import Connection
 from mesh.wire.v1 import identity_pb2, identity_pb2_grpc, peer_pb2, peer_pb2_grpc
 from simulations.processes import free_ports
+from tests.support.e2e.operated_sites import MESH, Site, command, until
 
 HIGHEST = 2**62
 OPTIONS = {"max_tokens": 60, "temperature": 1.0, "seed": 5, "ignore_eos": True, "idle_timeout_s": 60.0}

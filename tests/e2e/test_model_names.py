@@ -5,12 +5,12 @@ import shutil
 
 import httpx
 import pytest
-from drills import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, SPEED
-from small import eventually
 
 import mesh
 from mesh.cli import main
 from simulations.processes import Fleet, SiteSpec, wait_converged
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, SPEED
+from tests.support.e2e.small import eventually
 
 LLAMA, COMMIT = "meta-llama/Meta-Llama-3-70B-Instruct", "12fd25f77366fa6b3b4b768ec3050bf629380bac"
 DEVICE = (f"cpu,threads=1,memory=100MiB,{SPEED}",)

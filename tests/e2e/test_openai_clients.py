@@ -8,14 +8,14 @@ import ollama
 import pytest
 import torch
 import trio
-from drills import CONVERGE_TIMEOUT_S, NO_PROBES, running, site
 from openai import AsyncOpenAI, BadRequestError, NotFoundError, OpenAI, pydantic_function_tool
 from pydantic import BaseModel, Field
-from small import write_model
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import mesh
 from simulations.processes import Fleet, wait_converged
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, NO_PROBES, running, site
+from tests.support.e2e.small import write_model
 
 CHAT = [{"role": "user", "content": "Why is the sky blue?"}]
 NAME, LENGTH = "SmolLM2-135M-Instruct", 12

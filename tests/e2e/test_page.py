@@ -12,8 +12,6 @@ from pathlib import Path
 
 import httpx
 import pytest
-from browser import VIEWS, Tab, chromium
-from drills import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, device
 from playwright.sync_api import expect
 
 import mesh
@@ -24,6 +22,8 @@ from simulations.peers.records.recording import recorded
 from simulations.peers.run import Simulation
 from simulations.peers.scenario import Scenario
 from simulations.processes import MESH, Fleet, SiteSpec, wait_converged
+from tests.support.e2e.browser import VIEWS, Tab, chromium
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, device
 
 #: What anybody may call a job.
 MARKUP = "<img/src=x/onerror=document.title='taken'>"

@@ -6,10 +6,11 @@ import io
 import re
 
 import pytest
-from browser import VIEWS, Tab, chromium
 from PIL import Image
 from playwright.sync_api import expect
-from scripted_peer import GIB, ScriptedPeer
+
+from tests.support.e2e.browser import VIEWS, Tab, chromium
+from tests.support.e2e.scripted_peer import GIB, ScriptedPeer
 
 MARKUP = "<img/src=x/onerror=document.title='taken'><b>&amp;"
 CODE = 'def greet(name):\n    return f"<b>Hello, {name}</b> &amp; welcome"'

@@ -5,12 +5,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
-from drills import CONVERGE_TIMEOUT_S, SPEED
 from huggingface_hub import constants, snapshot_download
-from pipelines import WAIT_S, PipelineProof
 
 import mesh
 from simulations.processes import Fleet, SiteSpec, wait_converged
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, SPEED
+from tests.support.e2e.pipelines import WAIT_S, PipelineProof
 
 MODEL = "HuggingFaceTB/SmolLM2-360M-Instruct"
 #: The model takes 1.4 GiB in float32.

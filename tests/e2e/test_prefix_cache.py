@@ -4,11 +4,11 @@ import contextlib
 
 import httpx
 import pytest
-from friends import WAIT_S, Friends, until
 
 import mesh
 from mesh.cli import main
 from simulations.processes import SiteSpec
+from tests.support.e2e.friends import WAIT_S, Friends, until
 
 PROMPT = " ".join(f"Harbour {number} lies north of the town." for number in range(28))
 #: Stages copy cached layers only if that beats the predicted prefill, which on a fast device is a close call.

@@ -7,13 +7,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 import httpx
 import pytest
-from friends import WAIT_S, Friends, until
-from ollama_store import create
 
 import mesh
 from mesh.cli import main
 from mesh.tasks.client.overview import Overview
 from simulations.processes import SiteSpec
+from tests.support.e2e.friends import WAIT_S, Friends, until
+from tests.support.weights.ollama_store import create
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 DEVICE = "cpu,threads=1,memory=1GiB,flops=1e9,bandwidth=10e9"

@@ -7,7 +7,6 @@ from contextlib import contextmanager
 import httpx
 import pytest
 import trio
-from friends import WAIT_S, Friends, until
 
 import mesh
 from mesh.cli import main
@@ -17,6 +16,7 @@ from mesh.rpc.channel import Connection
 from mesh.rpc.credentials import api_key
 from mesh.wire.v1.identity_pb2 import Quota
 from simulations.processes import SiteSpec
+from tests.support.e2e.friends import WAIT_S, Friends, until
 
 pytestmark = pytest.mark.e2e
 

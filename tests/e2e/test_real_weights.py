@@ -8,12 +8,12 @@ import json
 
 import httpx
 import pytest
-from drills import MODEL
 
 import mesh
 from simulations.processes import Fleet, SiteSpec, wait_converged
-from tests.combinations.cluster import WAIT_S, until
-from tests.combinations.oracle import Answer, deviation, oracle_peer, whole_model
+from tests.support.combinations.cluster import WAIT_S, until
+from tests.support.combinations.oracle import Answer, deviation, oracle_peer, whole_model
+from tests.support.e2e.fleets import MODEL
 
 pytestmark = pytest.mark.long
 GRANITE = MODEL.with_name("granite-3.1-1b-a400m-instruct.Q4_K_M.gguf")

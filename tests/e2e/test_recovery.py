@@ -8,8 +8,6 @@ import time
 
 import psutil
 import pytest
-import vulkan
-from drills import CONVERGE_TIMEOUT_S, NO_PROBES, PROMPTS, TOKENS, converged, needs, running, site
 
 import mesh
 from mesh.cli import main
@@ -17,6 +15,8 @@ from simulations.drills.catalogue import DRILLS
 from simulations.drills.ground import DrillSites
 from simulations.drills.play import Question, perform
 from simulations.processes import wait_converged
+from tests.support import vulkan
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, NO_PROBES, PROMPTS, TOKENS, converged, needs, running, site
 
 SITES = ("here", "there", "yonder")
 #: Emulated round trips in milliseconds.

@@ -5,11 +5,11 @@ import sys
 import time
 
 import pytest
-from drills import CONVERGE_TIMEOUT_S, device, running
-from small import likeliest
 
 import mesh
 from simulations.processes import Fleet, SiteSpec
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, device, running
+from tests.support.e2e.small import likeliest
 
 APART = frozenset(("a", "b"))
 RTTS_MS = {frozenset(("a", "c")): 10.0, frozenset(("b", "c")): 20.0}

@@ -6,20 +6,20 @@ import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
-from pathlib import Path
 
 import httpx
 import pytest
-import small
-import tiny_files
-from friends import WAIT_S, until
-from ollama_store import create
 
 import mesh
 from mesh.cli import main
 from mesh.client.admin import Admin
 from mesh.wire.v1.identity_pb2 import Quota
 from simulations.processes import Fleet, SiteSpec, wait_converged
+from tests.support.e2e import small
+from tests.support.e2e.friends import WAIT_S, until
+from tests.support.paths import SMOLLM
+from tests.support.weights.ollama_store import create
+from tests.support.worker import tiny_files
 
 pytestmark = pytest.mark.e2e
 #: A model takes 8.7 MiB with 2,048 tokens of context, and 3.25 MiB for each 1,024 more.
@@ -453,7 +453,7 @@ def test_a_withheld_model_is_listed_and_runs_at_home_although_another_site_is_fa
 def test_a_checkpoints_name_follows_its_folder_also_after_a_restart(tmp_path):
     def write_tuned(site, scale):
         weights = {name: tensor * scale for name, tensor in small.tensors().items()}
-        tokenizer = Path(__file__).parents[2] / ".models" / "SmolLM2-135M-Instruct"
+        tokenizer = SMOLLM
         return small.write_model(tmp_path / site / "tuned", tokenizer, weights=weights) / "model.safetensors"
 
     def answering(site):

@@ -7,15 +7,15 @@ from datetime import UTC, datetime
 import httpx
 import ollama
 import pytest
-import vulkan
-from friends import Friends, until
-from mock_hub import MockHub
 
 import mesh
 from mesh.cli import main
 from mesh.client.admin import Admin
 from mesh.rpc.credentials import api_key
 from simulations.processes import SiteSpec
+from tests.support import vulkan
+from tests.support.e2e.friends import Friends, until
+from tests.support.weights.mock_hub import MockHub
 
 #: The catalog would read this name as a file at the hub.
 NAME = "SmolLM2-135M-Instruct.F32"

@@ -2,11 +2,10 @@
 
 import shutil
 
-from drills import CONVERGE_TIMEOUT_S, NO_PROBES, READY_TIMEOUT_S, SPEED
-from small import eventually
-
 import mesh
 from simulations.processes import Fleet, SiteSpec, wait_converged
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, NO_PROBES, READY_TIMEOUT_S, SPEED
+from tests.support.e2e.small import eventually
 
 DEVICE = (f"cpu,threads=1,memory=100MiB,{SPEED}",)
 

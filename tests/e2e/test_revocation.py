@@ -9,7 +9,6 @@ import time
 
 import grpc
 import pytest
-from test_identity import MESH, Site, until
 
 import mesh
 from mesh.client.admin import Admin
@@ -20,6 +19,7 @@ from mesh.rpc.credentials import Credentials
 from mesh.rpc.diagnosis import look
 from mesh.wire.v1 import peer_pb2, peer_pb2_grpc
 from simulations.processes import free_ports
+from tests.support.e2e.operated_sites import MESH, Site, until
 
 pytestmark = pytest.mark.e2e
 

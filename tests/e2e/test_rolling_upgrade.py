@@ -1,21 +1,15 @@
 """The release before this one, from the git history, is upgraded site by site while it answers."""
 
 import json
-import subprocess
-from pathlib import Path
 
 import pytest
-from small import command, ended
 
 from simulations.drills.earlier import PREVIOUS_RELEASE
+from tests.support.e2e.history import in_history
+from tests.support.e2e.small import command, ended
 
 #: Round trips in ms. With longer ones the test waits for tokens; with shorter ones the streams take all processors.
 NEAR = ",a,b,c,d\na,0,30,30,30\nb,30,0,30,30\nc,30,30,0,30\nd,30,30,30,0\n"
-
-
-def in_history(commit):
-    asked = ["git", "-C", Path(__file__).parent, "cat-file", "-e", f"{commit}^{{commit}}"]
-    return subprocess.run(asked, capture_output=True, check=False).returncode == 0
 
 
 @pytest.mark.long

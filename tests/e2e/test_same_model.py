@@ -3,12 +3,12 @@
 import shutil
 
 import numpy
-from drills import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, SPEED
 from safetensors.numpy import load_file, save_file
-from small import workers
 
 import mesh
 from simulations.processes import Fleet, SiteSpec, wait_converged
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, SPEED
+from tests.support.e2e.small import workers
 
 DEVICE = (f"cpu,threads=1,memory=64MiB,{SPEED}",)
 SPLIT = {"dtype": "float32", "stages": 2}

@@ -8,15 +8,15 @@ from functools import partial
 
 import httpx
 import pytest
-import tiny_files
-import vulkan
-from drills import MODEL
-from friends import WAIT_S, Friends, until
 
 import mesh
 from mesh.client.admin import Admin
 from mesh.wire.v1.identity_pb2 import Quota
 from simulations.processes import Fleet, SiteSpec, wait_converged
+from tests.support import vulkan
+from tests.support.e2e.fleets import MODEL
+from tests.support.e2e.friends import WAIT_S, Friends, until
+from tests.support.worker import tiny_files
 
 DEVICE = "cpu,threads=1,memory=140MiB,flops=50e9,bandwidth=10e9"
 LARGE = MODEL.with_name(f"{MODEL.name}.Q4_1.gguf")

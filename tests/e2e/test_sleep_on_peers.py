@@ -4,13 +4,13 @@ import contextlib
 
 import httpx
 import pytest
-from small import eventually
-from test_rolling_upgrade import in_history
 
 import mesh
 from mesh.cli import main
 from simulations.drills.earlier import PREVIOUS_RELEASE, MixedFleet, earlier_command
 from simulations.processes import Fleet, SiteSpec
+from tests.support.e2e.history import in_history
+from tests.support.e2e.small import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 DEVICE = "cpu,threads=1,memory=1GiB,flops=1e9,bandwidth=10e9"

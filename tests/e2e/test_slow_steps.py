@@ -1,10 +1,10 @@
 """A prefill chunk may take a CPU longer than the owner waits for a step."""
 
 import pytest
-from drills import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, device
 
 import mesh
 from simulations.processes import Fleet, SiteSpec, wait_converged
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, device
 
 #: In every process. The owner's patience is 8 s, and while the file exists a call of llama.cpp computes for 12 s.
 SLOW = """

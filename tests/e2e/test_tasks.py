@@ -15,8 +15,6 @@ import dask.base
 import joblib
 import psutil
 import pytest
-from drills import CONVERGE_TIMEOUT_S, device
-from small import below, command, ended, eventually
 from tqdm import tqdm
 
 import mesh
@@ -24,6 +22,8 @@ from mesh.errors import DeadlineExceeded, NotAllowed, PlanError, RequestError, W
 from mesh.tasks.client.overview import Overview
 from mesh.tasks.joblib import MeshBackend
 from simulations.processes import Fleet, SiteSpec, wait_converged
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, device
+from tests.support.e2e.small import below, command, ended, eventually
 
 WAIT_S = 60.0
 #: A command line that no other test on this machine has.

@@ -1,21 +1,21 @@
 """Real sites train a small model, while some are killed: the one that owns the job, too."""
 
 import time
-from pathlib import Path
 
 import psutil
 import pytest
-from drills import CONVERGE_TIMEOUT_S, NO_PROBES, SPEED
-from pipelines import PipelineProof
 from safetensors.numpy import load_file
-from small import eventually
 
 import mesh
 from mesh.client.training import TrainingProgress
 from simulations.processes import Fleet, SiteSpec, wait_converged
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, NO_PROBES, SPEED
+from tests.support.e2e.pipelines import PipelineProof
+from tests.support.e2e.small import eventually
+from tests.support.paths import PROGRAMS
 
 DEVICES = (f"cpu,threads=1,memory=600MiB,{SPEED}",)
-PROGRAM = Path(__file__).parent.parent / "training" / "small_program.py"
+PROGRAM = PROGRAMS / "small_program.py"
 DATA = str(PROGRAM)
 LOAD_S = 120.0
 

@@ -2,11 +2,11 @@
 
 import psutil
 import pytest
-from drills import CONVERGE_TIMEOUT_S, device
-from sharded import LOAD_S, PROGRAM, check_equal, checkpoint, train, until
 
 import mesh
 from simulations.processes import Fleet, SiteSpec, wait_converged
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, device
+from tests.support.e2e.sharded import LOAD_S, PROGRAM, check_equal, checkpoint, train, until
 
 
 @pytest.fixture(scope="module")

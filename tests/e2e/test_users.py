@@ -7,8 +7,6 @@ from types import SimpleNamespace
 
 import httpx
 import pytest
-from drills import CONVERGE_TIMEOUT_S, NO_PROBES, READY_TIMEOUT_S, device
-from small import eventually
 
 import mesh
 from mesh.client.admin import Admin
@@ -23,6 +21,8 @@ from mesh.rpc.channel import Connection
 from mesh.rpc.credentials import Credentials, api_key
 from mesh.wire.v1 import identity_pb2, identity_pb2_grpc, mesh_pb2
 from simulations.processes import Fleet, SiteSpec
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, NO_PROBES, READY_TIMEOUT_S, device
+from tests.support.e2e.small import eventually
 
 ASKED = {"context": 256, "sites": ["ams"]}
 PROMPT = list(range(3, 19))

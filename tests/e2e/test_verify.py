@@ -5,12 +5,12 @@ import subprocess
 import sys
 
 import pytest
-import vulkan
-from device_faults import plant_in_peers
-from drills import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, SPEED, converged, site
 
 import mesh
 from simulations.processes import Fleet, SiteSpec, wait_converged
+from tests.support import vulkan
+from tests.support.device_faults import plant_in_peers
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, SPEED, converged, site
 
 PROMPT, TOKENS = list(range(29, 41)), 16
 GGML = {"backend": "ggml", "context": 128}

@@ -6,17 +6,17 @@ import time
 
 import httpx
 import pytest
-from browser import PICTURES
-from drills import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, device
-from friends import Friends, until
 from playwright.sync_api import expect
-from views import _run, _tabs, assert_all_say, line_of, row_of  # noqa: F401 - fixtures
 
 import mesh
 from mesh.cli import main
 from mesh.client.admin import Admin
 from mesh.protocol.figures import per_second
 from simulations.processes import SiteSpec, wait_converged
+from tests.support.e2e.browser import PICTURES
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, device
+from tests.support.e2e.friends import Friends, until
+from tests.support.e2e.views import _run, _tabs, assert_all_say, line_of, row_of  # noqa: F401 - fixtures
 
 
 @pytest.fixture(scope="module", name="fleet")

@@ -4,14 +4,14 @@ import contextlib
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from browser import PICTURES
-from drills import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, device
-from friends import Friends, until
 from playwright.sync_api import expect
-from views import _run, _tabs, assert_all_say, line_of  # noqa: F401 - fixtures
 
 import mesh
 from simulations.processes import MESH, SiteSpec, wait_converged
+from tests.support.e2e.browser import PICTURES
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, device
+from tests.support.e2e.friends import Friends, until
+from tests.support.e2e.views import _run, _tabs, assert_all_say, line_of  # noqa: F401 - fixtures
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 

@@ -7,13 +7,13 @@ from functools import partial
 import anthropic
 import ollama
 import pytest
-from drills import CONVERGE_TIMEOUT_S, running, site
 from openai import BadRequestError, OpenAI
-from small import eventually
-from vision_models import generated, picture, processor_of, user, write_model
 
 import mesh
 from simulations.processes import Fleet, wait_converged
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, running, site
+from tests.support.e2e.small import eventually
+from tests.support.vision_models import generated, picture, processor_of, user, write_model
 
 NAME, LENGTH = "qwen3_vl", 12
 CAT, DOG = picture(1), picture(2, 30, 60, "JPEG")

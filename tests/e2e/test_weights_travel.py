@@ -5,11 +5,11 @@ import shutil
 import time
 
 import pytest
-from drills import CONVERGE_TIMEOUT_S, NO_PROBES, READY_TIMEOUT_S, SPEED
-from small import likeliest
 
 import mesh
 from simulations.processes import Fleet, SiteSpec, wait_converged
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, NO_PROBES, READY_TIMEOUT_S, SPEED
+from tests.support.e2e.small import likeliest
 
 #: Three of these hold the tiny model with its caches, two do not.
 DEVICE = (f"cpu,threads=1,memory=16MiB,{SPEED}",)

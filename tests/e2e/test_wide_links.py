@@ -2,7 +2,7 @@
 
 import time
 
-from drills import converged, site
+from tests.support.e2e.fleets import converged, site
 
 
 def test_the_bandwidth_of_a_link_is_measured_by_a_burst_and_told_to_everybody():

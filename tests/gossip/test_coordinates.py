@@ -5,7 +5,6 @@ import random
 
 import numpy as np
 import pytest
-from fuzzing import nearly
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -21,6 +20,7 @@ from mesh.gossip.protocol.coordinates import (
     Coordinates,
     estimate_s,
 )
+from tests.support.fuzzing import nearly
 
 
 def plane(count, seed=1):

@@ -6,7 +6,6 @@ import random
 
 import msgpack
 import pytest
-from fuzzing import nearly
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -14,6 +13,7 @@ from mesh.gossip import config
 from mesh.gossip.state import values
 from mesh.gossip.state.store import PageOutcome, StateEntry, StateStore
 from mesh.gossip.state.values import pack_value, unpack_value
+from tests.support.fuzzing import nearly
 
 entries = st.tuples(
     st.sampled_from(["a", "b"]),

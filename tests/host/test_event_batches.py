@@ -4,10 +4,10 @@ import math
 
 import pytest
 import trio
-from test_service import epoch, serving
 
 from mesh.daemon.host.event_batches import MAX_EVENTS, MAX_JOINED_BYTES, with_joined_tokens
 from mesh.wire.v1 import peer_pb2
+from tests.support.host.services import epoch, serving
 
 
 def token(index, device="cpu0", counter=1, **fields):

@@ -9,9 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 import trio
-from mock_hub import MockHub, files_of
 from safetensors.numpy import load_file, save
-from weight_models import assignment, write_folder
 
 from mesh.daemon.host.requests import check
 from mesh.daemon.host.weights.hub_models import Downloader, share_out
@@ -31,6 +29,8 @@ from mesh.weights.hub.hashing import HashBook
 from mesh.weights.hub.staging import provisional_manifest
 from mesh.weights.scan import scan
 from mesh.wire.v1 import peer_pb2
+from tests.support.weights.mock_hub import MockHub, files_of
+from tests.support.weights.weight_models import assignment, write_folder
 from topology.model import ModelSpec
 from transport.place import LOOPBACK
 

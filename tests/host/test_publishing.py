@@ -6,7 +6,6 @@ from contextlib import redirect_stdout
 from pathlib import Path
 
 import pytest
-from test_weights import ROOT, site
 
 from mesh.errors import ModelMissing, RequestError
 from mesh.training import checkpoint
@@ -18,8 +17,9 @@ from mesh.training.part import TrainingAssignment
 from mesh.training.publish import main
 from mesh.training.replica import ModelCopy
 from mesh.wire.v1 import peer_pb2
+from tests.support.host.site_weights import ROOT, site
+from tests.support.paths import PROGRAMS
 
-PROGRAMS = Path(__file__).parents[1] / "training"
 TOKENIZER = PROGRAMS.parents[1] / ".models" / "SmolLM2-135M-Instruct"
 
 

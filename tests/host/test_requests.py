@@ -11,13 +11,13 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message_factory import GetMessageClass
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from test_service import MEMORY, epoch, nothing, prepare, serving
 
 from mesh.daemon.host.requests import CALLER_FIELDS, FIELDS, check, read_assignment
 from mesh.errors import MeshError, NotAllowed, RequestError
 from mesh.protocol.assignment import Assignment
 from mesh.sampling import MAX_SAMPLING_BYTES
 from mesh.wire.v1 import peer_pb2
+from tests.support.host.services import MEMORY, epoch, nothing, prepare, serving
 
 PEER = peer_pb2.DESCRIPTOR.services_by_name["Peer"]
 REQUESTS = sorted({method.input_type for method in PEER.methods}, key=lambda each: each.name)

@@ -1,30 +1,20 @@
 """What a peer does for the owners of jobs: admission by epoch and memory, and the lease."""
 
-import math
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 
-import msgpack
 import pytest
 import trio
 import trio.lowlevel
 
 from mesh.daemon.host.leases import LEASE_S
-from mesh.daemon.host.links import WorkerLinks
-from mesh.daemon.host.loading import Loader
-from mesh.daemon.host.service import PeerService
-from mesh.daemon.host.site_load import SiteLoad
-from mesh.daemon.host.supervisor import WorkerSupervisor
-from mesh.daemon.host.takeovers import Takeovers
 from mesh.daemon.host.workers import PoolEvent
 from mesh.daemon.jobs.appointments import Appointment
 from mesh.daemon.jobs.ids import new_id
 from mesh.daemon.jobs.peers import LoadedShard
 from mesh.daemon.jobs.published import PublishedJob
-from mesh.devices.local import LocalDevice
 from mesh.errors import (
     JobNotFound,
     ModelError,
@@ -35,111 +25,11 @@ from mesh.errors import (
     RequestError,
     WorkerError,
 )
-from mesh.protocol.assignment import Assignment
 from mesh.protocol.work import DecodeTotals
 from mesh.training.daemon.host import TrainingHost
 from mesh.training.daemon.policy import Trainings
 from mesh.wire.v1 import peer_pb2
-from topology.snapshot import Decoding, Device
-from transport.place import LOOPBACK
-
-MEMORY = 1000
-#: A step of one layer and nothing else takes ten milliseconds.
-DECODING = Decoding(0.01, 0.0, 1e9)
-
-
-class FakePool:
-    def __init__(self):
-        self.prepared, self.released, self.connected, self.aborted, self.asked = [], [], [], [], []
-        self.started, self.inspected = [], []
-        self.error = None
-        self.send, self.events = trio.open_memory_channel(math.inf)
-
-    async def prepare(self, assignment, progress, *, name, grows=False):
-        await trio.lowlevel.checkpoint()
-        if self.error:
-            raise self.error
-        self.prepared.append((name, assignment))
-        return LoadedShard({"tcp": b"address"})
-
-    async def connect(self, job, epoch, device, neighbours, resumed, *, site):
-        self.asked.append(job)
-        self.connected = list(neighbours)
-
-    async def start_request(self, job, request):
-        self.asked.append(job)
-        self.started.append((request.request, [neighbour.name for neighbour in self.connected]))
-
-    async def stop_request(self, job, epoch, device, request):
-        self.asked.append(job)
-
-    async def abort(self, job, epoch, device, *, keeps_caches=False):
-        self.aborted.append((job, epoch, device))
-
-    async def release(self, job, device):
-        self.released.append((job, device))
-
-    def shard(self, job, device):
-        had = [each for name, each in self.prepared if (each.job, name) == (job, device)]
-        return had[-1] if had and (job, device) not in self.released else None
-
-    def place(self, slot):
-        return LOOPBACK
-
-
-@asynccontextmanager
-async def serving(**options):
-    devices = [
-        LocalDevice(
-            Device(name, "cpu", "test", MEMORY, MEMORY, {"float32": 1.0}, 1.0, decoding={"float32": DECODING}), "cpu", 3
-        )
-        for name in ("cpu0", "cpu1")
-    ]
-    pool = FakePool()
-
-    async def inspect(model):
-        pool.inspected.append(model)
-        return SimpleNamespace(path=f"prepared/{model}")
-
-    loads = []
-
-    async def displace(request):
-        raise RequestError("no such job")
-
-    rights = {name: options.pop(name) for name in ("appoints", "responds") if name in options}
-    load = SiteLoad("here", devices, lambda: loads.append(1))
-    service = PeerService(
-        load,
-        pool,
-        supervisor=WorkerSupervisor(pool, load, options.pop("workloads", {})),
-        loader=Loader(pool, inspect, None),
-        links=WorkerLinks(site="here", delay_s=lambda site: 0.04, measure=None, relay=None, **options),
-        takeovers=Takeovers("here", load.jobs, **rights),
-        displace=displace,
-    )
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(service.run)
-        yield service, pool
-        nursery.cancel_scope.cancel()
-
-
-def epoch(counter):
-    return peer_pb2.Epoch(counter=counter, owner="owner")
-
-
-def prepare(job="j", counter=1, device="cpu0", memory=600, model="m"):
-    assignment = Assignment.of(
-        job=job, epoch=(counter, "owner"), model=model, dtype="float32", device=device, threads=0, memory_bytes=memory,
-        context=8, stage=0, stages=1, start=0, end=1, rank=0, size=1, kv_heads=(0, 1), columns=(0, 8),
-        vocabulary=(0, 8),
-    )  # fmt: skip
-    return peer_pb2.PrepareRequest(
-        job=job, epoch=epoch(counter), device=device, assignment=msgpack.packb(assignment.to_dict())
-    )
-
-
-def nothing(done, total):
-    pass
+from tests.support.host.services import DECODING, MEMORY, epoch, nothing, prepare, serving
 
 
 async def test_a_shard_gets_the_devices_own_name_and_threads_and_its_memory_is_counted(autojump_clock):

@@ -5,7 +5,6 @@ from types import SimpleNamespace
 
 import pytest
 import trio
-import vulkan
 
 from mesh.app.free_memory import PERIOD_S, follow_free_memory
 from mesh.daemon.host.hosted import HostedJob, HostedJobs
@@ -16,6 +15,7 @@ from mesh.errors import PlanError, RequestError
 from mesh.models.gguf_parts import parts
 from mesh.protocol.assignment import assignments
 from mesh.worker.backends.ggml.model_spec import spec_of
+from tests.support import vulkan
 from topology import Site, Snapshot, partition
 from topology.snapshot import Decoding, Device
 

@@ -6,7 +6,6 @@ import os
 import signal
 import sys
 from contextlib import asynccontextmanager
-from pathlib import Path
 from types import SimpleNamespace
 
 import msgpack
@@ -23,9 +22,10 @@ from mesh.processes import liveness
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.worker import CommandReply, LoadProgressEvent, WorkerPing
 from mesh.wire.v1 import peer_pb2
+from tests.support.paths import SUPPORT
 from transport.place import LOOPBACK, BindAddress
 
-STUB = (sys.executable, str(Path(__file__).with_name("worker_stub.py")))
+STUB = (sys.executable, str(SUPPORT / "host" / "worker_stub.py"))
 EPOCH = (3, "owner")
 
 

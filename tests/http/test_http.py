@@ -17,7 +17,6 @@ import msgpack
 import pytest
 import trio
 import trio.testing
-from fuzzing import rounds, spoilt
 from h2.config import H2Configuration
 from h2.connection import H2Connection
 from hypercorn.config import Config
@@ -43,6 +42,7 @@ from mesh.daemon.owner.requests.timeline import Timeline
 from mesh.errors import AddressInUse, ConfigError
 from mesh.identity.authority.authority import Authority
 from mesh.identity.certificate import tls_name
+from tests.support.fuzzing import rounds, spoilt
 
 #: How long a connection may live whose client has gone, in virtual time.
 GONE_S = 30.0

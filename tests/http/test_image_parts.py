@@ -6,13 +6,13 @@ import json
 
 import pytest
 from PIL import Image
-from scripted import ScriptedJob, write_tokenizer
 
 from mesh.errors import RequestError
 from mesh.frontend.prompts import prepare
 from mesh.protocol.limits import MAX_IMAGE_BYTES, MAX_IMAGES
 from mesh.protocol.options import generate_request
 from mesh.sampling import SamplingParams
+from tests.support.http.scripted import ScriptedJob, write_tokenizer
 
 PAD, START, END = "<|image_pad|>", "<|vision_start|>", "<|vision_end|>"
 #: As Qwen's, but it shows the images of users only.

@@ -5,9 +5,9 @@ import re
 from typing import NamedTuple
 
 import pytest
-from scripted import CHATML, ScriptedJob, write_tokenizer
 
 from mesh.protocol.options import generate_request
+from tests.support.http.scripted import CHATML, ScriptedJob, write_tokenizer
 
 PROPERTIES = {"days": {"type": "integer"}, "town": {"type": "string"}, "units": {"type": "array"}}
 SCHEMA = {"type": "object", "properties": PROPERTIES, "required": ["town"]}

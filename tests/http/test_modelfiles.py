@@ -1,7 +1,6 @@
 """Modelfiles and long chats over a scripted job. The prompts are those of ollama 0.24 (`_debug_render_only`)."""
 
 import pytest
-from scripted import CHATML, ScriptedJob, write_tokenizer
 
 from mesh.errors import RequestError
 from mesh.models.files import FROM_GGUF
@@ -9,6 +8,7 @@ from mesh.models.text.go_template import GoTemplate
 from mesh.protocol.modelfile import Modelfile
 from mesh.protocol.options import generate_request
 from mesh.sampling import SamplingParams
+from tests.support.http.scripted import CHATML, ScriptedJob, write_tokenizer
 
 PARAMETERS = {"temperature": 0, "num_predict": 5, "stop": ["xq", "qx"], "num_ctx": 4096, "num_gpu": 3}
 FLINT = Modelfile("You are Flint.", (("user", "Ahoy?"), ("assistant", "Arr.")), PARAMETERS)

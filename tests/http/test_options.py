@@ -3,7 +3,6 @@
 import json
 
 import pytest
-from scripted import CHATML, CONTEXT, ScriptedJob, write_tokenizer
 
 from mesh.daemon.http.ollama import Ollama
 from mesh.errors import CONTEXT_EXCEEDED, RequestError, context_exceeded
@@ -12,6 +11,7 @@ from mesh.rpc.errors import RpcFailure, from_rpc
 from mesh.sampling import SamplingParams
 from mesh.wire.errors import ending
 from mesh.wire.v1 import mesh_pb2
+from tests.support.http.scripted import CHATML, CONTEXT, ScriptedJob, write_tokenizer
 
 PATH = "/v1/chat/completions"
 USER = {"role": "user", "content": "Rain?"}

@@ -10,7 +10,6 @@ import ollama
 import pytest
 import trio
 from anyio.from_thread import start_blocking_portal
-from scripted import CHATML, CONTEXT, ScriptedJob, write_tokenizer
 
 from mesh.daemon.http.ollama import Ollama
 from mesh.daemon.http.server import serve
@@ -18,6 +17,7 @@ from mesh.errors import IdentityError, JobFailed
 from mesh.identity.users.access import BEARER, KEY_PREFIX
 from mesh.identity.users.tokens import LOCAL
 from mesh.weights.texts import keep
+from tests.support.http.scripted import CHATML, CONTEXT, ScriptedJob, write_tokenizer
 
 USER = {"role": "user", "content": "Rain?"}
 SCHEMA = {"type": "object", "properties": {"town": {"type": "string"}}, "required": ["town"]}
@@ -243,7 +243,7 @@ async def test_showing_a_model_does_not_start_it(tmp_path, monkeypatch):
             started.append(name)
             return "1111"
 
-    monkeypatch.setattr("scripted.Ollama", partial(Ollama, startable=Startable()))
+    monkeypatch.setattr("tests.support.http.scripted.Ollama", partial(Ollama, startable=Startable()))
     job = ScriptedJob(write_tokenizer(tmp_path))
     for name in ("own/Idle", "idle:latest"):
         shown = await job.post("/api/show", model=name)

@@ -5,10 +5,10 @@ import json
 import struct
 
 import pytest
-from scripted import ScriptedJob, write_tokenizer
 
 from mesh.sampling import SamplingParams
 from mesh.wire.v1 import mesh_pb2
+from tests.support.http.scripted import ScriptedJob, write_tokenizer
 
 RERANKER = {"model_type": "bert", "architectures": ["BertForSequenceClassification"], "id2label": {"0": "x"}}
 

@@ -5,7 +5,6 @@
 from __future__ import annotations
 
 import pytest
-from fuzzing import refuses, rounds
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -16,6 +15,7 @@ from mesh.identity.keys import open_sealed
 from mesh.identity.sealing.gossip_keys import Keyring
 from mesh.identity.users.access import Access
 from mesh.identity.users.tokens import read_token
+from tests.support.fuzzing import refuses, rounds
 
 relaxed = settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 

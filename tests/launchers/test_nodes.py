@@ -3,7 +3,6 @@
 import json
 import os
 import signal
-import subprocess
 from functools import partial
 
 import pytest
@@ -15,10 +14,10 @@ from mesh.launchers.contract import NodeInvitation
 from mesh.launchers.nodes import Nodes
 from mesh.processes.interpreter import python_module
 from mesh.processes.limits import OPEN_FILES
+from tests.support.launchers.node_processes import PIPES, output
 from transport.place import LOOPBACK
 
 DEVICE = "cpu,threads=1,memory=300MiB,flops=50e9,bandwidth=10e9"
-PIPES = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
 
 
 class Scheduler:
@@ -66,10 +65,6 @@ async def site(tmp_path, monkeypatch):
             yield nodes
             nursery.cancel_scope.cancel()
     assert scheduler.nodes == []
-
-
-async def output(stream):
-    return b"".join([data async for data in stream]).decode()
 
 
 async def test_a_site_that_sleeps_gives_its_nodes_back_and_asks_for_none_until_it_wakes(site):

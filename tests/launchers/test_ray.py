@@ -7,13 +7,13 @@ from functools import partial
 
 import pytest
 import trio
-from test_nodes import PIPES, output
 
 from mesh.errors import ConfigError
 from mesh.launchers.contract import NodeInvitation
 from mesh.launchers.nodes import Nodes
 from mesh.launchers.ray import Ray, RunNodes, run_nodes
 from mesh.processes.interpreter import python_module
+from tests.support.launchers.node_processes import PIPES, output
 from transport.place import LOOPBACK
 
 #: Says where it is, and then for each line that it reads which actors it has.

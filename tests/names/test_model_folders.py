@@ -4,13 +4,13 @@ import json
 from pathlib import Path
 
 import pytest
-from ollama_store import create
 
 from mesh.daemon.host.weights.local_models import LocalModels
 from mesh.errors import ModelError
 from mesh.models.gguf_parts import projector_of
 from mesh.names.folders import find_models, read_modelfile, unreadable_stores
 from mesh.protocol.modelfile import MAX_MODELFILE_BYTES, Modelfile
+from tests.support.weights.ollama_store import create
 
 
 def write(path, text="GGUF"):

@@ -4,12 +4,12 @@ import json
 import shutil
 
 import pytest
-from two_stages import new_model, serve, submit, wait_for_path
 
 import mesh
 from mesh.identity.invitation import Invitation
 from simulations.nat.internet import InternetAccess
 from simulations.processes import MESH
+from tests.support.nat.two_stages import new_model, serve, submit, wait_for_path
 
 pytestmark = pytest.mark.long
 

@@ -9,12 +9,12 @@ from itertools import pairwise
 
 import psutil
 import pytest
-from two_stages import READY_S, TOKENIZER, generate, hosts_of_workers, report
 
 import mesh
 from simulations.drills.earlier import earlier_command
 from simulations.nat.internet import InternetAccess
-from tests.e2e.small import write_gguf
+from tests.support.e2e.small import write_gguf
+from tests.support.nat.two_stages import READY_S, TOKENIZER, generate, hosts_of_workers, report
 
 REAL = TOKENIZER.with_name("SmolLM2-135M-Instruct.Q4_1.gguf")
 #: Rounding after a recovery changes a quantised model's prose, but not its counting.

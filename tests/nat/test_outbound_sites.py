@@ -4,11 +4,9 @@ import contextlib
 import json
 import socket
 import subprocess
-from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
-from two_stages import TOKENIZER, generate, hosts_of_workers, new_model, serve, submit, wait_for_path
 
 import mesh
 from mesh.errors import ConfigError
@@ -16,11 +14,13 @@ from simulations.drills.earlier import earlier_command
 from simulations.nat.gateway import natpmp_service
 from simulations.nat.internet import InternetAccess
 from simulations.processes import MESH
-from tests.e2e.small import write_model
+from tests.support.e2e.small import write_model
+from tests.support.nat.two_stages import TOKENIZER, generate, hosts_of_workers, new_model, serve, submit, wait_for_path
+from tests.support.paths import PROGRAMS
 
 pytestmark = pytest.mark.long
 
-PROGRAM = Path(__file__).parents[1] / "training" / "small_program.py"
+PROGRAM = PROGRAMS / "small_program.py"
 #: What is open where a firewall lets in one port.
 ONE_PORT = """table ip firewall { chain input { type filter hook input priority filter; policy drop
     iifname "lo" accept; ct state established, related accept; th dport 7700 accept; }; }"""

@@ -6,10 +6,10 @@ The cluster has one public site, `public-1`. All pairs share it and their sites,
 from itertools import combinations_with_replacement
 
 import pytest
-from two_stages import hosts_of_workers, serve, wait_for_path
 
 from simulations.nat.fleet import NatFleet
 from simulations.nat.internet import Internet, InternetAccess
+from tests.support.nat.two_stages import hosts_of_workers, serve, wait_for_path
 
 pytestmark = pytest.mark.e2e
 

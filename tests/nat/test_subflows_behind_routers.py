@@ -3,9 +3,9 @@
 import subprocess
 
 import pytest
-from two_stages import generate, new_model, submit, wait_for_path
 
 from simulations.nat.internet import InternetAccess
+from tests.support.nat.two_stages import generate, new_model, submit, wait_for_path
 from transport.tcp.subflows import SUBFLOWS
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]

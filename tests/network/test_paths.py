@@ -3,10 +3,10 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from test_view import capabilities, view
 
 from mesh.daemon.network.nat.paths import PATHS, OutboundCause, PathKind, SitePaths, pair_path, read_paths
 from mesh.gossip.links import LinkReport
+from tests.support.network.views import capabilities, view
 
 DIRECT, PUNCHED, RELAYED = PathKind.DIRECT, PathKind.PUNCHED, PathKind.RELAYED
 

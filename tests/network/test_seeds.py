@@ -6,7 +6,6 @@ import time
 
 import pytest
 import trio
-from serving import serving
 
 from mesh.daemon.network import seeds
 from mesh.daemon.network.seeds import complain_while_alone, reason_of
@@ -16,6 +15,7 @@ from mesh.identity.authority.authority import Authority
 from mesh.identity.invitation import Invitation
 from mesh.identity.site import Joiner
 from mesh.wire.v1 import peer_pb2, peer_pb2_grpc
+from tests.support.serving import serving
 
 NOW = time.time()
 pytestmark = pytest.mark.usefixtures("present")

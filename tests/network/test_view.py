@@ -1,7 +1,5 @@
 """The snapshot takes what honest peers publish and leaves out what no honest peer would."""
 
-from types import SimpleNamespace
-
 import pytest
 import trio
 import trio.testing
@@ -13,44 +11,10 @@ from mesh.daemon.network.view import APART_S, COMPLAINT_S, MeshView
 from mesh.errors import PeerUnreachable
 from mesh.gossip.protocol.coordinates import DIMENSIONS, Coordinate
 from mesh.version import THIS_RELEASE
+from tests.support.network.views import DEVICE, FakeGossip, capabilities, view
 from topology.model import ModelSpec
 from topology.planner import partition
 from topology.snapshot import Link, Site, Snapshot
-
-DEVICE = {
-    "name": "cpu0", "kind": "cpu", "vendor": "amd", "memory_bytes": 1000, "free_bytes": 1000,
-    "flops": {"float32": 1e9}, "memory_bandwidth": 1e9, "reserve": 0.2,
-}  # fmt: skip
-
-
-class FakeGossip:
-    def __init__(self, entries=None, states=None):
-        self._entries = entries or {}
-        self._states = states or {"a": "alive", "b": "alive"}
-
-    def members(self):
-        return [SimpleNamespace(site=s, state=state, address=f"127.0.0.1:{i}") for i, (s, state) in
-                enumerate(self._states.items(), 1)]  # fmt: skip
-
-    def member(self, site):
-        return next((each for each in self.members() if each.site == site), None)
-
-    def entry(self, site, key):
-        return self._entries.get(key, {}).get(site)
-
-    def entries(self, key):
-        return self._entries.get(key, {})
-
-    def links(self):
-        return {}
-
-
-def view(entries=None, states=None):
-    return MeshView("a", FakeGossip(entries, states), local=object())
-
-
-def capabilities(**changes):
-    return {"region": "here", "devices": [{**DEVICE, **changes}]}
 
 
 def test_present_sites_with_their_load_and_links_make_the_snapshot():

@@ -7,14 +7,14 @@ from dataclasses import replace
 
 import pytest
 import trio
-from job_fakes import SPEC, World, coordinator, token_at, write_tokenizer
-from test_coordinator import request
 
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.rings import wanted
 from mesh.daemon.owner.succession.record import RecordedJob, pack_job
 from mesh.wire.v1 import peer_pb2
+from tests.support.owner.coordinators import request
+from tests.support.owner.job_fakes import SPEC, World, coordinator, token_at, write_tokenizer
 from topology import Constraints
 from topology.explain.eviction import RunningJob
 

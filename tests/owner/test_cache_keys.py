@@ -4,7 +4,6 @@ from dataclasses import replace
 
 import pytest
 import trio
-from test_coordinator import ALL_NEEDED, request, running, tokens_of
 
 from mesh.daemon.host.weights.contents import WeightsOffer
 from mesh.daemon.jobs.rights import User
@@ -12,6 +11,7 @@ from mesh.daemon.owner.deployment import deploy
 from mesh.daemon.owner.planning.former import former_if_alike
 from mesh.daemon.owner.requests import cache_keys
 from mesh.errors import ModelError
+from tests.support.owner.coordinators import ALL_NEEDED, request, running, tokens_of
 from topology.cache_size import smallest
 
 

@@ -2,13 +2,13 @@
 
 import pytest
 import trio
-from test_coordinator import expected, request, running, tokens_of
 
 from mesh.common.backoff import MAX_SETBACKS
 from mesh.daemon.owner.deployment.detours import BARRED_S, BUSY_S, LOOK_S, REST_S, STEADY_S, Detours
 from mesh.daemon.owner.deployment.routes import ChannelPath
 from mesh.daemon.owner.planning.losses import MAX_ATTEMPTS
 from mesh.errors import PeerUnreachable, RequestError
+from tests.support.owner.coordinators import expected, request, running, tokens_of
 from topology.network.relays import RELAY_COST_S
 from topology.snapshot import Link, Snapshot
 

@@ -6,7 +6,6 @@ from dataclasses import replace
 import msgpack
 import pytest
 import trio
-from job_fakes import SPEC, World, helpers_here, write_tokenizer
 
 from mesh.daemon.jobs.drafts import DraftCandidate
 from mesh.daemon.jobs.model import ModelInfo
@@ -19,6 +18,7 @@ from mesh.daemon.owner.restart.stored import StoredJob
 from mesh.daemon.owner.ring_state import wire_epoch
 from mesh.errors import NO_SOURCE, ModelError, QuotaExceeded, WorkerError
 from mesh.wire.v1 import peer_pb2
+from tests.support.owner.job_fakes import SPEC, World, helpers_here, write_tokenizer
 from topology.model import DraftHeadSpec
 
 #: 1.1 billion parameters, 4.3 GB.

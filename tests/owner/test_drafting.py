@@ -4,7 +4,6 @@ from dataclasses import replace
 
 import pytest
 import trio
-from job_fakes import SPEC, VOCABULARY, World, coordinator, helpers_here, write_tokenizer
 from tokenizers import Tokenizer
 from tokenizers.models import WordLevel
 
@@ -12,6 +11,7 @@ from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.drafting import assigned, planned, with_draft
 from mesh.errors import ModelError
+from tests.support.owner.job_fakes import SPEC, VOCABULARY, World, coordinator, helpers_here, write_tokenizer
 from topology import Constraints, TopologyError
 from topology.cost.weights import end_bytes
 

@@ -2,13 +2,13 @@
 
 import pytest
 import trio
-from job_fakes import World, coordinator, helpers_here, write_tokenizer
 
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.registry import Registry
 from mesh.errors import JobFailed, RequestError
 from mesh.wire.v1 import peer_pb2
+from tests.support.owner.job_fakes import World, coordinator, helpers_here, write_tokenizer
 from topology.explain.eviction import RunningJob
 
 MEMORY = 12_000_000

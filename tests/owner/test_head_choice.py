@@ -5,7 +5,6 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
-from job_fakes import SPEC, helpers_here, write_tokenizer
 
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.owner.planning.drafting import with_counted_head, with_draft
@@ -13,6 +12,7 @@ from mesh.daemon.owner.planning.head_choice import with_head_beside
 from mesh.daemon.owner.requests.counters import RequestTotals
 from mesh.errors import ModelError
 from mesh.names.drafts import heads_beside
+from tests.support.owner.job_fakes import SPEC, helpers_here, write_tokenizer
 from topology.model import HEAD_CHANCE, DraftHeadSpec, Format
 
 MODEL = replace(SPEC, layers=8, formats=(Format("q4_k", True, 1, 1, 1, 1),))

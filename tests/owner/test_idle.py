@@ -6,8 +6,6 @@ from types import SimpleNamespace
 
 import pytest
 import trio
-from job_fakes import World, helpers_here, write_tokenizer
-from test_sharing import ADA, MEMORY
 
 from mesh.daemon.owner.idle import end_when_idle
 from mesh.daemon.owner.job import OwnedJob
@@ -15,6 +13,8 @@ from mesh.daemon.owner.registry import Registry
 from mesh.errors import ModelError, RequestError
 from mesh.protocol.job_states import JobState
 from mesh.wire.v1 import peer_pb2
+from tests.support.owner.job_fakes import World, helpers_here, write_tokenizer
+from tests.support.owner.registries import ADA, MEMORY
 
 ASKED = "toy", "auto", {"context": 64}
 

@@ -6,7 +6,6 @@ import subprocess
 
 import trio
 import trio.testing
-from job_fakes import SPEC, helpers_here
 
 from mesh.common.fair_limiter import working_for
 from mesh.daemon.jobs.fetch import HubFetch
@@ -14,6 +13,7 @@ from mesh.daemon.jobs.model import MAX_INSPECTORS, SubprocessInspector
 from mesh.daemon.owner.job import OwnedJob
 from mesh.errors import MeshError, ModelError
 from mesh.protocol.job_states import JobState
+from tests.support.owner.job_fakes import SPEC, helpers_here
 from topology import Constraints, Device, Site, Snapshot
 
 

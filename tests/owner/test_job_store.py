@@ -8,7 +8,6 @@ from pathlib import Path
 
 import msgpack
 import pytest
-from job_fakes import SPEC
 
 from mesh.app.peer import _entry
 from mesh.common.codec import convert, convert_valid, encode
@@ -22,6 +21,7 @@ from mesh.daemon.owner.state.ownership import Ownership
 from mesh.daemon.owner.state.successors import Successors
 from mesh.daemon.owner.succession.claims import claim_of, own_claim
 from mesh.daemon.owner.succession.record import RecordedJob, pack_job
+from tests.support.owner.job_fakes import SPEC
 from topology import Device, Site, Snapshot, partition
 
 DEVICE = Device("cpu0", "cpu", "test", 1 << 30, 1 << 30, {"float32": 1e10}, 1e10)

@@ -5,12 +5,12 @@ from types import SimpleNamespace
 
 import pytest
 import trio
-from job_fakes import SPEC, World, coordinator
 
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.learning import FORGET_S
 from mesh.daemon.owner.requests.pass_log import MEASURED, PassLog
+from tests.support.owner.job_fakes import SPEC, World, coordinator
 from topology.model import Drafting
 
 

@@ -2,7 +2,6 @@
 
 import pytest
 import trio
-from test_coordinator import expected, request, running, tokens_of
 
 from mesh.daemon.owner.deployment.failure_detector import (
     ANSWER_S,
@@ -16,6 +15,7 @@ from mesh.daemon.owner.deployment.failure_detector import (
 )
 from mesh.errors import DeadlineExceeded, PeerBusy, PeerUnreachable
 from mesh.wire.v1 import peer_pb2
+from tests.support.owner.coordinators import expected, request, running, tokens_of
 
 
 def looking(watch, since, until):

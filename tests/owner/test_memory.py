@@ -4,10 +4,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
-from stateful import finds_a_bug, holds
 
 from mesh.daemon.jobs.memory import LOWEST, Claim, Claimant, Purpose, Rank, is_idle, replica_purpose, victims
 from mesh.identity.users.quota import Quota
+from tests.support.stateful import finds_a_bug, holds
 
 IN_ORDER = [
     Claim("idle replica", "b", LOWEST, is_replica=True, is_idle=True),

@@ -7,8 +7,6 @@ from types import SimpleNamespace
 
 import pytest
 import trio
-from test_coordinator import MEMORY, expected, request, running, tokens_of
-from test_recovery_account import plan, shard
 
 from mesh.daemon.owner.deployment.deploy import shard_channels
 from mesh.daemon.owner.deployment.intermediate_plans import memory_freeing_step, partial_step
@@ -16,6 +14,8 @@ from mesh.daemon.owner.deployment.layer_migration import migrate_layers
 from mesh.daemon.owner.deployment.migration import beside, by_device, in_place, prepare_migration
 from mesh.daemon.owner.job import OwnedJob
 from mesh.version import THIS_RELEASE
+from tests.support.owner.coordinators import MEMORY, expected, request, running, tokens_of
+from tests.support.owner.plans import plan, shard
 from topology.model import DraftHeadSpec
 
 NOW = plan((0, 3, shard("a")), (3, 6, shard("b")))

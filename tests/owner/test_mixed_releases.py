@@ -1,11 +1,11 @@
 """Jobs over sites of several releases."""
 
 import pytest
-from test_coordinator import ALL_NEEDED, expected, request, running, tokens_of
 
 from mesh.errors import MeshError
 from mesh.sampling import SamplingParams
 from mesh.version import PROTOCOL, Release
+from tests.support.owner.coordinators import ALL_NEEDED, expected, request, running, tokens_of
 
 
 @pytest.mark.parametrize(("releases", "protocol"), [({}, PROTOCOL), ({"c": Release("0.3.0", 2, 3)}, 3)])

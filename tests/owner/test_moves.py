@@ -2,12 +2,12 @@
 
 import pytest
 import trio
-from test_coordinator import MEMORY, expected, request, running, tokens_of
 
 from mesh.common.backoff import QUARANTINE_S
 from mesh.daemon.owner.planning.changes import STEADY_S
 from mesh.daemon.owner.rings.wanted import RETRY_S
 from mesh.errors import ModelError, PlanError
+from tests.support.owner.coordinators import MEMORY, expected, request, running, tokens_of
 from topology.explain.eviction import RunningJob
 
 #: By then a job has moved, if it does.

@@ -3,7 +3,6 @@
 from dataclasses import replace
 
 import pytest
-from test_recovery_account import plan, shard
 
 from mesh.daemon.jobs.peers import LoadedShard
 from mesh.daemon.owner.deployment.deploy import EpochSpec
@@ -22,6 +21,7 @@ from mesh.daemon.owner.planning.capacity import RACE_S
 from mesh.daemon.owner.planning.losses import LossVerdict
 from mesh.errors import JobFailed, ModelError, PeerUnreachable, PlanError
 from mesh.wire.v1 import peer_pb2
+from tests.support.owner.plans import plan, shard
 from topology.plan import Standby
 
 #: A ring over a and b, with a standby at c for b's stage.

@@ -4,14 +4,14 @@ from contextlib import asynccontextmanager
 
 import pytest
 import trio
-from job_fakes import World, helpers_here, write_tokenizer
-from test_coordinator import ALL_NEEDED, running
 
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.owner.planning.dropped import dropped
 from mesh.daemon.owner.planning.holders import MAX_NAMED, holders
 from mesh.daemon.owner.registry import Registry
 from mesh.errors import ModelError, PeerUnreachable, PlanError
+from tests.support.owner.coordinators import ALL_NEEDED, running
+from tests.support.owner.job_fakes import World, helpers_here, write_tokenizer
 from topology import Constraints
 from topology.explain.eviction import RunningJob
 from topology.snapshot import Device, Site, Snapshot

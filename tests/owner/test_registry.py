@@ -6,7 +6,6 @@ import msgpack
 import pytest
 import trio
 import trio.lowlevel
-from job_fakes import World, helpers_here
 
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.owner.job import OwnedJob
@@ -16,6 +15,7 @@ from mesh.daemon.owner.succession.record import RecordedJob, pack_job
 from mesh.daemon.owner.workload import Workload
 from mesh.errors import JobFailed, NotAllowed, RequestError
 from mesh.protocol.job_states import JobState
+from tests.support.owner.job_fakes import World, helpers_here
 
 ADA, BOB = User("ada"), User("bob")
 

@@ -1,36 +1,17 @@
 """A stream goes on at another ring of its job while its own does not serve, and a ring that failed is begun again."""
 
-from contextlib import asynccontextmanager
-
 import pytest
 import trio
-from job_fakes import World, coordinator, write_tokenizer
-from test_coordinator import expected, request, tokens_of
 
 from mesh.daemon.jobs.memory import LOWEST, Claim, Purpose
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.requests.affinity import PrefixIndex
 from mesh.errors import RequestError, WorkerError
 from mesh.protocol.prefixes import MIN_STEP, prefix_hashes
+from tests.support.owner.coordinators import expected, request, tokens_of
+from tests.support.owner.job_fakes import World, coordinator, write_tokenizer
+from tests.support.owner.replicas import MEMORY, two_rings
 from topology.explain.eviction import RunningJob
-
-#: One site holds the model with its caches.
-MEMORY = 20_000_000
-
-
-@asynccontextmanager
-async def two_rings(tmp_path, names="abc"):
-    async with trio.open_nursery() as nursery:
-        world = World(tuple(names), nursery, write_tokenizer(tmp_path), MEMORY)
-        job = OwnedJob("j", "toy", "auto", {"replicas": 2, "concurrency": 6}, owner="a")
-        world.coordinator = coordinator(job, world)
-        nursery.start_soon(world.coordinator.run)
-        await job.wait_ready()
-        (replica,) = world.coordinator.replicas
-        await replica.ring.wait_ready()
-        yield world, replica
-        world.coordinator.cancel()
-        nursery.cancel_scope.cancel()
 
 
 @pytest.mark.parametrize("broken", ["own", "replica"])

@@ -2,14 +2,13 @@
 
 from dataclasses import replace
 
-from test_replica_streams import two_rings
-
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.requests.replicas import Replicas
 from mesh.daemon.owner.requests.router import RequestRouter
 from mesh.daemon.owner.ring_state import ReplicaState
 from mesh.daemon.owner.rings.reconciler import _slots_of
 from mesh.protocol.job_states import JobState
+from tests.support.owner.replicas import two_rings
 from topology import Constraints
 from topology.model import ModelSpec
 from topology.plan import Plan, Predicted, Replica, Shard, Stage

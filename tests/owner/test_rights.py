@@ -4,12 +4,12 @@ from contextlib import aclosing
 
 import pytest
 import trio
-from test_coordinator import request
-from test_sharing import ADA, registry
 
 from mesh.daemon.jobs.rights import Rights, User
 from mesh.errors import JobNotFound, NotAllowed, PlanError, QuotaExceeded, RequestError
 from mesh.identity.users.quota import Quota
+from tests.support.owner.coordinators import request
+from tests.support.owner.registries import ADA, registry
 
 BOB, OPS = User("bob"), User("ops", administrator=True)
 ASKED = "toy", "auto", {"context": 64}

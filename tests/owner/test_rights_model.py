@@ -5,10 +5,10 @@ from dataclasses import dataclass, field
 import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
-from stateful import finds_a_bug, holds
 
 from mesh.daemon.jobs.rights import Rights, User
 from mesh.errors import NotAllowed
+from tests.support.stateful import finds_a_bug, holds
 
 ACCOUNTS = {"local@hub", "local@kim", "local@new"}
 USERS = {name: User(name, administrator=name == "ops") for name in ("local@hub", "ada", "ops", "bob", "local@kim")}

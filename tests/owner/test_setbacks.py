@@ -4,8 +4,6 @@ import json
 
 import pytest
 import trio
-from job_fakes import token_at
-from test_coordinator import ALL_NEEDED, expected, request, running, tokens_of
 
 from mesh.common.backoff import (
     LONGEST_PAUSE_S,
@@ -19,6 +17,8 @@ from mesh.common.backoff import (
 from mesh.daemon.owner.requests.manager import START_AGAIN_S
 from mesh.daemon.owner.requests.quarantine import MAX_BREAKS, PROOF_TOKENS, count_break, startable
 from mesh.errors import JobFailed, RequestError, WorkerError
+from tests.support.owner.coordinators import ALL_NEEDED, expected, request, running, tokens_of
+from tests.support.owner.job_fakes import token_at
 
 POISON = "w9 w8"
 

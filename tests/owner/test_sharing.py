@@ -1,36 +1,13 @@
 """A model that is served already is shared and not loaded twice, unless somebody asks for a job of their own."""
 
-from contextlib import asynccontextmanager
-
 import pytest
 import trio
-from job_fakes import World, helpers_here, write_tokenizer
 
-from mesh.daemon.jobs.rights import User
-from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.rings.reconciler import MIRRORS_END_S
 from mesh.errors import NotAllowed, PeerUnreachable, RequestError
+from tests.support.owner.registries import ADA, registry
 from topology.plan import Standby
 from topology.recovery.mirror_offer import MirrorOffer, PlacedMirror
-
-MEMORY = 20_000_000
-ADA = User("ada")
-
-
-@asynccontextmanager
-async def registry(tmp_path):
-    """A registry for whose models the first letter is the content."""
-
-    async def serves(model, job):
-        await trio.lowlevel.checkpoint()
-        return model[0] == job.model[0]
-
-    async with trio.open_nursery() as nursery:
-        world = World(("a", "b"), nursery, write_tokenizer(tmp_path), MEMORY)
-        made = Registry("a", world, world.inspector, nursery, lambda: None, helpers=helpers_here(), serves=serves)
-        world.coordinator = made.get(made.submit(ADA, "heartbeats", "auto", {"context": 32}).id)
-        yield made
-        nursery.cancel_scope.cancel()
 
 
 async def test_the_same_content_strategy_and_constraints_are_one_job(tmp_path, autojump_clock):

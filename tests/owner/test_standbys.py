@@ -4,8 +4,6 @@ from dataclasses import replace
 
 import pytest
 import trio
-from job_fakes import World, coordinator, write_tokenizer
-from test_coordinator import expected, request, running, tokens_of
 
 from mesh.daemon.owner.deployment import standbys
 from mesh.daemon.owner.deployment.live_epoch import LiveEpoch
@@ -13,6 +11,8 @@ from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.changes import STEADY_S
 from mesh.errors import WorkerError
 from mesh.wire.v1 import peer_pb2
+from tests.support.owner.coordinators import expected, request, running, tokens_of
+from tests.support.owner.job_fakes import World, coordinator, write_tokenizer
 from topology.plan import Standby
 
 MEMORY = 2_250_000

@@ -7,8 +7,6 @@ from functools import partial
 
 import pytest
 import trio
-from job_fakes import World, helpers_here, write_tokenizer
-from test_coordinator import expected, running
 
 from mesh.daemon.jobs.appointments import Appointments
 from mesh.daemon.jobs.published import PublishedJob
@@ -23,6 +21,8 @@ from mesh.daemon.owner.succession.replication import JobReplicator
 from mesh.daemon.owner.succession.successor import EARLIER_S, SETTLED_S, SILENT_S, WARM_S, Successor
 from mesh.errors import JobFailed, JobNotFound, ModelError, ModelMissing, NotAllowed, PeerUnreachable
 from mesh.wire.v1 import mesh_pb2, peer_pb2
+from tests.support.owner.coordinators import expected, running
+from tests.support.owner.job_fakes import World, helpers_here, write_tokenizer
 
 MEMORY = 20_000_000
 ADA = User("ada")

@@ -5,7 +5,6 @@ from dataclasses import replace
 import msgpack
 import pytest
 import trio
-from job_fakes import FakePeer, World
 
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.peers import LoadedShard
@@ -18,6 +17,7 @@ from mesh.training.daemon.owner.run import TrainingRun
 from mesh.training.daemon.owner.spec import TrainingSpec
 from mesh.training.options import TrainingOptions
 from mesh.wire.v1 import peer_pb2
+from tests.support.owner.job_fakes import FakePeer, World
 from topology import Constraints, Device, ModelSpec, Site, Snapshot, TopologyError, partition
 from topology.training_stages import TrainingCosts
 

@@ -6,7 +6,6 @@ from dataclasses import replace
 import msgpack
 import pytest
 import trio
-from job_fakes import FakePeer, World
 
 from mesh.common.backoff import SOUND_S
 from mesh.daemon.jobs.peers import LoadedShard
@@ -18,6 +17,7 @@ from mesh.training.daemon.owner.run import TrainingRun
 from mesh.training.daemon.owner.spec import TrainingSpec
 from mesh.training.part import NO_TEXT
 from mesh.wire.v1 import peer_pb2
+from tests.support.owner.job_fakes import FakePeer, World
 
 MEMORY = 1 << 20
 SAID = {

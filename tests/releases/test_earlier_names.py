@@ -4,11 +4,11 @@ import pickle
 from dataclasses import astuple, replace
 
 import pytest
-from fake_peer import PLAN
 
 import mesh
 import transport
 from mesh.training.options import Options, TrainingOptions
+from tests.support.client.fake_peer import PLAN
 from topology import Constraints, Device, Plan
 from transport.channels import channel
 

@@ -4,9 +4,9 @@ import json
 from pathlib import Path
 
 import pytest
-from messages import samples
 
 from simulations.drills.earlier import PREVIOUS_RELEASE
+from tests.support.releases.messages import samples
 
 #: By release, the messages with fields that it skips.
 GROWN = {"668d916b": {"succession 0"}, PREVIOUS_RELEASE: set()}

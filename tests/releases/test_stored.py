@@ -14,8 +14,6 @@ from unittest.mock import Mock
 import msgpack
 import numpy as np
 import pytest
-import stored
-from stored import LAYOUT, NOW
 
 from mesh import config
 from mesh.app.datadir import DataDir
@@ -39,6 +37,8 @@ from mesh.models.remote.outline import Outline
 from mesh.processes.interpreter import python_module
 from mesh.training import checkpoint
 from mesh.weights import cache
+from tests.support.releases import stored
+from tests.support.releases.stored import LAYOUT, NOW
 from topology import Plan, Snapshot, partition
 from topology.files.cluster import read_cluster
 from topology.files.document import FormatError

@@ -3,7 +3,8 @@
 from pathlib import Path
 
 import pytest
-import surface
+
+from tests.support.releases import surface
 
 PINS = Path(__file__).parent
 RELEASES = sorted(path.parent.name for path in PINS.glob("*/surface.txt"))

@@ -7,7 +7,6 @@ from types import SimpleNamespace
 
 import pytest
 import trio
-from serving import Open
 
 from mesh.common.codec import convert, convert_valid
 from mesh.daemon.jobs.ids import mark
@@ -27,6 +26,7 @@ from mesh.rpc.channel import Connection
 from mesh.rpc.errors import ConnectionLost
 from mesh.rpc.server_bridge import Bridge
 from mesh.wire.v1 import mesh_pb2, mesh_pb2_grpc
+from tests.support.serving import Open
 
 ID = "a-request"
 

@@ -7,7 +7,6 @@ import grpc
 import pytest
 import trio
 import trio.lowlevel
-from serving import Open
 
 from mesh.daemon.services.server import AuthInterceptor, GrpcServer
 from mesh.daemon.services.slots import Slots
@@ -15,6 +14,7 @@ from mesh.errors import AddressInUse, JobNotFound, MeshError
 from mesh.rpc.channel import Connection
 from mesh.rpc.server_bridge import STREAM_BUFFER, Bridge
 from mesh.wire.v1 import mesh_pb2, mesh_pb2_grpc
+from tests.support.serving import Open
 
 
 class Servicer(mesh_pb2_grpc.MeshServicer):

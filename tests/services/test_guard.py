@@ -4,7 +4,6 @@ import time
 from dataclasses import replace
 
 import pytest
-from serving import serving
 
 from mesh.daemon.trust.announce import announced
 from mesh.daemon.trust.cluster import Cluster
@@ -19,6 +18,7 @@ from mesh.identity.users.tokens import LOCAL, Principal
 from mesh.rpc.channel import Connection
 from mesh.rpc.credentials import AUTHORIZATION, Credentials, for_user
 from mesh.wire.v1 import identity_pb2, identity_pb2_grpc, mesh_pb2, mesh_pb2_grpc, peer_pb2, peer_pb2_grpc
+from tests.support.serving import serving
 
 #: TLS checks certificates against the real clock.
 NOW = time.time()

@@ -1,6 +1,5 @@
 """What a name may resolve to at a peer, by who asks and by who published it."""
 
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -23,6 +22,7 @@ from mesh.names.folders import FoundModel
 from mesh.names.listing import listing
 from mesh.names.reference import parse
 from mesh.names.rules import ModelIndex, choose
+from tests.support.paths import SMOLLM
 from topology.constraints import PRIORITIES
 from topology.explain.eviction import RunningJob
 
@@ -279,7 +279,7 @@ async def test_a_site_without_pytorch_knows_which_models_of_another_site_need_it
         (tmp_path / name).mkdir()
         (tmp_path / name / file).touch()
         lima.note_opened(str(tmp_path / name), name)
-    lima.note_opened(str(Path(__file__).parents[2] / ".models" / "SmolLM2-135M-Instruct"), "converted")
+    lima.note_opened(str(SMOLLM), "converted")
     lima.hub_changed({"own/tern": 1, "own/tern-GGUF:Q4_0": 1, "own/llama": 1}, ["own/llama"])
     found = directory(tmp_path)
     found._weights.local._held = lambda: held

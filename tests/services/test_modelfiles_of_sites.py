@@ -3,7 +3,6 @@
 from types import SimpleNamespace
 
 import pytest
-from ollama_store import create
 
 from mesh.daemon.host.weights.local_models import LocalModels
 from mesh.daemon.host.weights.published import PublishedModels
@@ -12,6 +11,7 @@ from mesh.daemon.jobs.rights import User
 from mesh.daemon.services.model_directory import ModelDirectory
 from mesh.errors import ModelError, PeerUnreachable
 from mesh.names.folders import find_models
+from tests.support.weights.ollama_store import create
 
 ADA = User("ada")
 

@@ -3,13 +3,13 @@
 import grpc
 import pytest
 import trio
-from serving import serving
 
 from mesh.daemon.services.open_calls import OpenCalls
 from mesh.daemon.trust.guard import Guard
 from mesh.identity.users.tokens import Principal
 from mesh.rpc.credentials import AUTHORIZATION
 from mesh.wire.v1 import mesh_pb2, mesh_pb2_grpc
+from tests.support.serving import serving
 
 CALLERS = {
     "ann": Principal("user", "ann", "observe", b"ann", 0),

@@ -7,7 +7,6 @@ from contextlib import ExitStack, closing
 import grpc
 import pytest
 import trio
-from serving import Open, serving
 
 from mesh.daemon.services import server
 from mesh.daemon.services.slots import ALL_HELD_BYTES, HELD_BYTES, SIZES, Slots, lane_of
@@ -16,6 +15,7 @@ from mesh.identity.users.tokens import Principal
 from mesh.rpc.channel import Connection
 from mesh.wire.limits import MAX_FIELDS, MAX_REQUEST_BYTES
 from mesh.wire.v1 import identity_pb2, mesh_pb2, mesh_pb2_grpc, peer_pb2, peer_pb2_grpc
+from tests.support.serving import Open, serving
 
 
 class Idle(mesh_pb2_grpc.MeshServicer):

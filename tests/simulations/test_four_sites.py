@@ -1,7 +1,8 @@
 """The mixed scenario of faults at four sites. See `test_three_sites`."""
 
 import pytest
-from seeds import check, numbered
+
+from tests.support.simulations.seeds import check, numbered
 
 
 @pytest.mark.parametrize("seed", numbered(90, in_suite=7))

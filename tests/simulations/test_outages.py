@@ -2,12 +2,12 @@
 
 import pytest
 import trio
-from sites import running
 
 from mesh.daemon.host.leases import LEASE_S, PARKED_S
 from simulations.peers.tokens import tokens_of
 from simulations.peers.user import Client
 from simulations.peers.virtual.process import VirtualProcess, chance_of
+from tests.support.simulations.sites import running
 
 PROMPT, TOKENS = list(range(20, 60)), 120
 

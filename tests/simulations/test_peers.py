@@ -5,12 +5,12 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 import pytest
-from planted import run
 
 from mesh.errors import ConfigError
 from simulations.peers.faults import Fault
 from simulations.peers.run import RunOutcome, Simulation, Wrong, shrink
 from simulations.peers.scenario import Scenario, read
+from tests.support.simulations.planted import run
 
 
 def test_every_run_of_a_seed_is_the_same():

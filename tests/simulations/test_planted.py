@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from planted import BUGS, SEEDS
+
+from tests.support.simulations.planted import BUGS, SEEDS
 
 
 @pytest.mark.parametrize("bug", BUGS.values(), ids=BUGS.keys())

@@ -3,7 +3,6 @@
 from dataclasses import replace
 
 import pytest
-from sites import SITES, running
 
 from mesh.cli.view.links import lost
 from mesh.daemon.host.service import PeerService
@@ -19,6 +18,7 @@ from simulations.peers.faults import Fault
 from simulations.peers.run import Simulation
 from simulations.peers.scenario import Scenario
 from simulations.peers.virtual.network import Trouble
+from tests.support.simulations.sites import SITES, running
 
 LISTED = {"model": "toy", "name": "house", "constraints": {"context": 512}, "users": ["ada"]}
 

@@ -4,7 +4,6 @@ from unittest.mock import AsyncMock
 
 import pytest
 import trio
-from sites import running
 
 from mesh.daemon.jobs.rights import MEMBERS
 from mesh.daemon.owner import verification
@@ -13,6 +12,7 @@ from mesh.daemon.owner.planning import demand
 from mesh.errors import JobCancelled, NotAllowed
 from mesh.identity.users.quota import Quota
 from simulations.peers.tokens import tokens_of
+from tests.support.simulations.sites import running
 
 
 def prompt_of(number, length=300):

@@ -8,7 +8,6 @@ from hashlib import sha256
 
 import pytest
 import trio
-from sites import Sites
 
 from mesh.daemon.power.budget import LEASE_S
 from mesh.daemon.power.machine import CommandResult
@@ -24,6 +23,7 @@ from simulations.peers.run import Simulation
 from simulations.peers.scenario import with_sleepers
 from simulations.peers.tokens import tokens_of
 from simulations.peers.virtual.process import deterministic
+from tests.support.simulations.sites import Sites
 
 IDLE_S = 30.0
 PC, CLOUD = SleepingMachine(0.0, IDLE_S, 5.0), SleepingMachine(3.6, IDLE_S, 10.0)

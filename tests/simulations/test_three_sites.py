@@ -3,11 +3,11 @@
 from dataclasses import replace
 
 import pytest
-from seeds import FAULTY_S, PINNED, check, numbered
 
 from simulations.peers.faults import Fault
 from simulations.peers.run import Simulation
 from simulations.peers.scenario import Scenario, of_seed
+from tests.support.simulations.seeds import FAULTY_S, PINNED, check, numbered
 
 
 @pytest.mark.parametrize("seed", numbered(110, in_suite=18))

@@ -3,7 +3,6 @@
 import json
 
 import pytest
-from sites import running
 
 from mesh.daemon.network.view import MeshView
 from mesh.errors import PlanError
@@ -14,6 +13,7 @@ from mesh.wire.v1.identity_pb2 import TrustRequest
 from mesh.wire.v1.identity_pb2_grpc import IdentityStub
 from mesh.wire.v1.mesh_pb2 import TrainSpec
 from simulations.peers.training import ASKED
+from tests.support.simulations.sites import running
 
 ONLY = {"trusted_only": True}
 

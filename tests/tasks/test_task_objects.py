@@ -6,7 +6,6 @@ import pickle
 
 import msgpack
 import pytest
-from fuzzing import nearly
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -28,6 +27,7 @@ from mesh.tasks.messages import (
     read_outcomes,
 )
 from mesh.tasks.worker import TaskRunner
+from tests.support.fuzzing import nearly
 
 
 @pytest.fixture

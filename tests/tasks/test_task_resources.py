@@ -1,8 +1,6 @@
 """Tasks hold no more of a resource than their site declares, and others do not wait behind them."""
 
 import pytest
-from test_task_dispatcher import GIB, started, task
-from test_task_scheduler import PATHS, work
 
 from mesh.config import load
 from mesh.errors import ConfigError, RequestError
@@ -12,6 +10,8 @@ from mesh.tasks.client.scheduler import PLACE_TIMEOUT_S, TaskScheduler
 from mesh.tasks.daemon.capacity import TaskCapacity
 from mesh.tasks.daemon.dispatcher import OVERTAKEN_S, Dispatcher, StopProcess
 from mesh.tasks.messages import Needs, TaskBatch, pack, read_batch
+from tests.support.tasks.dispatching import GIB, started, task
+from tests.support.tasks.scheduling import PATHS, work
 
 ONE = (("fpga", 1.0),)
 PLAIN, BOARD = TaskSite("a", 16, 64 * GIB, 1e9), TaskSite("b", 16, 64 * GIB, 1e9, resources=ONE)

@@ -1,7 +1,5 @@
 """Each task has one outcome, whatever is lost on the way."""
 
-import hashlib
-
 import pytest
 
 from mesh.rpc import in_task as within
@@ -9,18 +7,14 @@ from mesh.rpc.credentials import Credentials
 from mesh.tasks.client.placement import TaskSite
 from mesh.tasks.client.scheduler import BACK_S, PLACE_TIMEOUT_S, TaskScheduler
 from mesh.tasks.client.session import Session
-from mesh.tasks.client.work import Ref, Work
+from mesh.tasks.client.work import Ref
 from mesh.tasks.messages import DROPPED, Accelerator, Needs, TaskEnd, TaskOutcome, pack
 from simulations.tasks import TaskWorld, run
+from tests.support.tasks.scheduling import PATHS, work
 from topology.network.paths import Path
 
 GIB = 1 << 30
 DIGEST = b"d" * 32
-PATHS = {(one, other): Path(0.001, 1e9, 0.002) for one in "ab" for other in "ab"}
-
-
-def work(*inputs, name="f", **options):
-    return Work(name, hashlib.sha256(name.encode()).digest(), b"", b"", inputs, **options)
 
 
 def value(number):

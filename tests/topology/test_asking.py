@@ -6,8 +6,8 @@ import json
 from dataclasses import replace
 
 import pytest
-from meshes import LLAMA_70B, MIB, SMOL, cpu, gpu, mesh, site
 
+from tests.support.topology.meshes import LLAMA_70B, MIB, SMOL, cpu, gpu, mesh, site
 from topology import ConstraintError, Constraints, Device, Held, NoFeasiblePlan, Plan, Snapshot, partition
 
 ROOMY = 2**30

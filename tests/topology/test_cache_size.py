@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 import pytest
-from meshes import MIB, SMOL, cpu, mesh, site
 
+from tests.support.topology.meshes import MIB, SMOL, cpu, mesh, site
 from topology import Plan, Snapshot, partition
 from topology.cache_size import CacheSize, resized, smallest, with_defaults
 from topology.model import Format

@@ -3,8 +3,8 @@
 from itertools import combinations, permutations
 
 import pytest
-from meshes import MIB, SMOL, assert_sound, cpu, mesh, site
 
+from tests.support.topology.meshes import MIB, SMOL, assert_sound, cpu, mesh, site
 from topology import Held, partition
 
 

@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 import pytest
-from meshes import LLAMA_70B, SMOL, cpu, gpu, mesh, site
 
+from tests.support.topology.meshes import LLAMA_70B, SMOL, cpu, gpu, mesh, site
 from topology import Constraints, Snapshot, partition
 from topology.cost.computing import LAYER_OVERHEAD_S, decode_s
 from topology.cost.memory import least_bytes

@@ -7,8 +7,8 @@ import random
 from dataclasses import replace
 
 import pytest
-from meshes import MIB, SMOL, TOY, assert_sound, cpu, mesh, site
 
+from tests.support.topology.meshes import MIB, SMOL, TOY, assert_sound, cpu, mesh, site
 from topology import Device, Held, NoFeasiblePlan, Plan, RunningJob, Site, Snapshot, partition
 from topology.model import Drafting
 

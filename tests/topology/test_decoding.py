@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import asdict, replace
 
 import pytest
-from meshes import SMOL, cpu, mesh, site
 
+from tests.support.topology.meshes import SMOL, cpu, mesh, site
 from topology import partition
 from topology.constraints import Constraints
 from topology.cost.computing import LAYER_OVERHEAD_S

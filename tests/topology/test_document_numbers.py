@@ -4,8 +4,8 @@ from types import MappingProxyType
 
 import numpy as np
 import pytest
-from meshes import mesh, site
 
+from tests.support.topology.meshes import mesh, site
 from topology import Snapshot
 
 

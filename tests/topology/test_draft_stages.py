@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from meshes import MIB, assert_sound, cpu, mesh, site
 
+from tests.support.topology.meshes import MIB, assert_sound, cpu, mesh, site
 from topology import ModelSpec, partition
 from topology.explain.plan_reasons import main_reason
 from topology.model import DraftHeadSpec, Drafting

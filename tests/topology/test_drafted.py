@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from meshes import MIB, SMOL, cpu, mesh, site
 
+from tests.support.topology.meshes import MIB, SMOL, cpu, mesh, site
 from topology import partition
 from topology.model import Drafting, ModelSpec
 from topology.snapshot import Held

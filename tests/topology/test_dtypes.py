@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from meshes import MIB, SMOL, assert_sound, cpu, mesh, site
 
+from tests.support.topology.meshes import MIB, SMOL, assert_sound, cpu, mesh, site
 from topology import ConstraintError, Constraints, NoFeasiblePlan, Plan, Snapshot, partition
 from topology.search.dtypes import allowed
 

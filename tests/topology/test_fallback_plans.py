@@ -3,10 +3,10 @@
 from dataclasses import replace
 
 import pytest
-from test_accelerators import QWEN_8B, QWEN_32B, desktop, joined
-from test_ggml_shard_plans import MODEL, near, peer
 
 from mesh.daemon.owner.crashes import MAX_DEVICES, Crash, CrashRecord
+from tests.support.topology.accelerators import QWEN_8B, QWEN_32B, desktop, joined
+from tests.support.topology.ggml_shards import MODEL, near, peer
 from topology import Constraints, partition
 
 ABORT = Crash.read("a/cuda0", "cuda0: the worker was killed by SIGABRT: fatal error")

@@ -5,27 +5,14 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from meshes import MIB, SMOL, assert_covers, cpu, mesh, site
 
+from tests.support.topology.formats import ALONE, BYTES, FILE, GGML, HALF, OLD, OWN, WIDE, both
+from tests.support.topology.meshes import MIB, SMOL, assert_covers, cpu, mesh, site
 from topology import ConstraintError, ModelSpec, Plan, Snapshot, partition
 from topology.cost.whole_stage import cached_bytes
-from topology.model import Format
 from topology.snapshot import Decoding
 
-#: As `mesh.worker.backends.ggml.sizes` counts SmolLM2-135M.
-WIDE = Format("float32", False, 14160384, 113246208, 113246208, 76032)
-HALF = Format("bfloat16", False, 7082496, 56623104, 56623104, 76032)
-BYTES = Format("q8_0", False, 3764736, 30081024, 30081024, 76032)
-OWN = Format("q4_1", True, 2216448, 30081024, 30081024, 76032)
 CHECKPOINT = replace(SMOL, dtype="bfloat16", formats=(WIDE, HALF, BYTES))
-FILE = replace(SMOL, formats=(OWN, WIDE, HALF, BYTES))
-GGML = {f"ggml {name}": Decoding(5e-5, 0.0, 15e9, flops=60e9) for name in ("float32", "bfloat16", "q8_0", "q4_k")}
-#: Slow in bfloat16 with PyTorch, as a processor without units for it.
-OLD = {"float32": 60e9, "bfloat16": 2e9}
-
-
-def both(name: str = "cpu", **other: object) -> object:
-    return cpu(name, flops=OLD, decoding=GGML, **other)
 
 
 def held(plan: Plan) -> list[str]:
@@ -34,9 +21,6 @@ def held(plan: Plan) -> list[str]:
 
 def told(plan: Plan, *words: str) -> bool:
     return any(all(word in line for word in words) for line in plan.why)
-
-
-ALONE = Snapshot((site("x", both(memory=2**31)),), ())
 
 
 def test_a_quantised_file_is_held_as_it_is_and_its_worker_gets_what_it_counts() -> None:

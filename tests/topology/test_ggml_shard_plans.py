@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from itertools import combinations
 from typing import Any
 
 import pytest
-from meshes import MIB, assert_covers, cpu, mesh, site
 
 from mesh.common.codec import decode, encode
 from mesh.daemon.jobs.progress import weight_sizes
@@ -15,17 +13,15 @@ from mesh.daemon.owner.planning.changes import STEADY_S, Changes
 from mesh.daemon.owner.planning.draft_choice import objection
 from mesh.daemon.owner.requests.pass_log import PassLog
 from mesh.protocol.assignment import assignments
-from topology import ModelSpec, NoFeasiblePlan, Plan, Site, Snapshot, partition
+from tests.support.topology.ggml_shards import GBIT, MODEL, Q4, SHARDING, near, peer
+from tests.support.topology.meshes import MIB, assert_covers, mesh, site
+from topology import ModelSpec, NoFeasiblePlan, Plan, Snapshot, partition
 from topology.cache_size import CacheSize, resized
-from topology.model import AdapterSpec, DraftHeadSpec, Drafting, Format, Sharding, uncut_extras
+from topology.model import AdapterSpec, DraftHeadSpec, Drafting, uncut_extras
 from topology.replan.keep import STAY
 from topology.replan.measured import MeasuredRing, StageStep, corrected
 from topology.snapshot import Decoding
 
-#: SmolLM2-1.7B in Q4_0.
-SHARDING = Sharding(32, 1, 8192, 32, 9437184, 28311552)
-Q4 = Format("q4_0", True, 37765120, 82575360, 82575360, 8192, sharding=SHARDING)
-MODEL = ModelSpec("smol", 24, 2048, 32, 32, 64, 8192, 49152, True, "float32", 8192, formats=(Q4,))
 #: The same as a model that only llama.cpp runs.
 UNCUT = replace(
     MODEL,
@@ -36,17 +32,6 @@ UNCUT = replace(
     extras=uncut_extras(MODEL.layer_parameters, 2048, 2048, 4096),
     no_pytorch="it is unknown",
 )
-GBIT = 125e6
-
-
-def peer(name: str, speed: float = 1.0, memory: int = 16384 * MIB, flops: float = 60e9) -> Site:
-    decoding = {"ggml q4_k": Decoding(5e-5, 0.0, 7e9 * speed, flops=flops * speed)}
-    return site(name, cpu(memory=memory, decoding=decoding, reserve=0.0), ggml_shards=True)
-
-
-def near(*sites: Site, rtt_ms: float = 0.1, **link: float) -> Snapshot:
-    rtts = {f"{a.name}-{b.name}": rtt_ms for a, b in combinations(sites, 2)}
-    return mesh(list(sites), rtts, **{"bandwidth": 10 * GBIT, **link})
 
 
 TWO, THREE = near(*map(peer, "ab")), near(*map(peer, "abc"))

@@ -4,9 +4,9 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
-from meshes import SMOL, cpu, mesh, site
 
 from mesh.daemon.owner.planning.encodings import measure_hops, slow_lossless_hop, with_former_codes
+from tests.support.topology.meshes import SMOL, cpu, mesh, site
 from topology import ConstraintError, Snapshot, partition
 from topology.constraints import DEFAULT_CODE
 from topology.model import Drafting, Format

@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 import pytest
-from meshes import MIB, cpu, mesh, site
 
+from tests.support.topology.meshes import MIB, cpu, mesh, site
 from topology import Constraints, ModelSpec, partition
 from topology.recovery.idle_mirrors import idle_mirrors
 from topology.snapshot import Held

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pickle
 
 import pytest
-from meshes import MIB, SMOL, TOY, cpu, mesh, site
 
+from tests.support.topology.meshes import MIB, SMOL, TOY, cpu, mesh, site
 from topology import NoFeasiblePlan, Shortfall, Snapshot, partition
 
 THREE = {"a-b": 20.0, "b-c": 40.0, "a-c": 60.0}

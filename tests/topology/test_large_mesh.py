@@ -6,9 +6,9 @@ import random
 from dataclasses import replace
 
 import pytest
-from meshes import assert_sound
 
 from benchmarks.planning.planner import mesh, model
+from tests.support.topology.meshes import assert_sound
 from topology import Constraints, Snapshot, partition
 from topology.replan.nearby import LARGE, NEAR, around
 from topology.search.rings.ring_order import ring_s, rings

@@ -2,8 +2,7 @@
 
 from dataclasses import replace
 
-from meshes import cpu, gpu, site
-
+from tests.support.topology.meshes import cpu, gpu, site
 from topology.constraints import Constraints
 from topology.learners import device_groups, why_not
 from topology.snapshot import Snapshot

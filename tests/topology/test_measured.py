@@ -3,9 +3,9 @@
 from dataclasses import replace
 
 import pytest
-from meshes import MIB, SMOL, cpu, mesh, site
 
 from mesh.common.codec import decode, encode
+from tests.support.topology.meshes import MIB, SMOL, cpu, mesh, site
 from topology import partition
 from topology.replan.measured import MeasuredRing, StageStep, corrected
 

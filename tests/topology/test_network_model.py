@@ -4,8 +4,8 @@ import math
 from dataclasses import replace
 
 import pytest
-from meshes import SMOL, cpu, gpu, mesh, site
 
+from tests.support.topology.meshes import SMOL, cpu, gpu, mesh, site
 from topology import Constraints, Link, Snapshot, TopologyError
 from topology.network.network_model import build_network_model
 from topology.network.paths import UNMEASURED_RTT_S

@@ -1,7 +1,6 @@
 """The first token's prediction counts on stages that prefill at the same time."""
 
-from meshes import MIB, SMOL, cpu, mesh, site
-
+from tests.support.topology.meshes import MIB, SMOL, cpu, mesh, site
 from topology import partition
 
 SNAPSHOT = mesh([site(name, cpu(memory=2000 * MIB)) for name in "ab"], {"a-b": 10})

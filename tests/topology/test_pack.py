@@ -8,11 +8,11 @@ from dataclasses import replace
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from meshes import TOY, assert_sound, cpu
-from meshes import mesh as small_mesh
-from meshes import site as small_site
 
 from benchmarks.planning.planner import mesh, model
+from tests.support.topology.meshes import TOY, assert_sound, cpu
+from tests.support.topology.meshes import mesh as small_mesh
+from tests.support.topology.meshes import site as small_site
 from topology import Constraints, Link, ModelSpec, NoFeasiblePlan, Plan, Snapshot, partition
 from topology.cost.bounds import bounds
 from topology.network.network_model import build_network_model

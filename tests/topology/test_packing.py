@@ -2,10 +2,9 @@
 
 from dataclasses import replace
 
-from meshes import site
-from test_accelerators import GIB, QWEN_8B, QWEN_32B, desktop, device, joined, places, planned, says
-
 from mesh.protocol.assignment import assignments
+from tests.support.topology.accelerators import GIB, QWEN_8B, QWEN_32B, desktop, device, joined, places, planned, says
+from tests.support.topology.meshes import site
 from topology import ModelSpec, Plan, partition
 from topology.model import PACKED, Format, Packing
 

@@ -6,8 +6,8 @@ import math
 from dataclasses import replace
 
 import pytest
-from meshes import LLAMA_70B, MIB, SMOL, assert_sound, cpu, gpu, mesh, site
 
+from tests.support.topology.meshes import LLAMA_70B, MIB, SMOL, assert_sound, cpu, gpu, mesh, site
 from topology import ConstraintError, Device, ModelSpec, Plan, Snapshot, TopologyError, partition
 from topology.explain.plan_reasons import main_reason
 

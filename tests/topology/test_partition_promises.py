@@ -7,8 +7,8 @@ from dataclasses import replace
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from meshes import SMOL, TOY, assert_sound, cpu
 
+from tests.support.topology.meshes import SMOL, TOY, assert_sound, cpu
 from topology import Constraints, Link, NoFeasiblePlan, Plan, Site, Snapshot, partition
 
 KIB = 1024

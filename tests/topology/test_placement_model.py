@@ -6,10 +6,10 @@ from itertools import combinations
 
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
-from meshes import TOY, cpu, mesh, site
-from stateful import finds_a_bug, holds
 
 from mesh.daemon.owner.succession.order import successors
+from tests.support.stateful import finds_a_bug, holds
+from tests.support.topology.meshes import TOY, cpu, mesh, site
 from topology import Constraints, partition
 from topology.placement import StageTrust, disk_sites, is_confined, placement, to_leave
 

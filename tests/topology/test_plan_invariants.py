@@ -9,8 +9,8 @@ from typing import Any
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from meshes import TOY, assert_covers, assert_sound, cpu
 
+from tests.support.topology.meshes import TOY, assert_covers, assert_sound, cpu
 from topology import OBJECTIVES, Link, NoFeasiblePlan, Plan, RunningJob, Site, Snapshot, partition
 from topology.plan import device_of
 

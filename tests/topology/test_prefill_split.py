@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 import pytest
-from meshes import MIB, SMOL, cpu, mesh, site
 
+from tests.support.topology.meshes import MIB, SMOL, cpu, mesh, site
 from topology import ModelSpec, partition
 from topology.search import prefill_split
 

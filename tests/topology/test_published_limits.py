@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from meshes import gpu, site
 
+from tests.support.topology.meshes import gpu, site
 from topology import Constraints, ModelSpec, Snapshot
 from topology.cost.computing import decode_s
 from topology.cost.stage import fit

@@ -7,8 +7,8 @@ import itertools
 from dataclasses import replace
 
 import pytest
-from meshes import LLAMA_70B, gpu, mesh, site
 
+from tests.support.topology.meshes import LLAMA_70B, gpu, mesh, site
 from topology import Constraints, Snapshot, partition
 from topology.search.site_search import MAX_WORK
 from topology.solve import PlanRequest, solve

@@ -3,9 +3,9 @@
 from dataclasses import replace
 
 import pytest
-from meshes import SMOL
-from test_formats import ALONE, FILE, OWN
 
+from tests.support.topology.formats import ALONE, FILE, OWN
+from tests.support.topology.meshes import SMOL
 from topology import partition
 from topology.cache_size import CacheSize, resized
 from topology.cost import whole_stage

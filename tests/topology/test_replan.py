@@ -5,8 +5,8 @@ from __future__ import annotations
 from itertools import combinations
 
 import pytest
-from meshes import MIB, SMOL, assert_sound, cpu, mesh, site
 
+from tests.support.topology.meshes import MIB, SMOL, assert_sound, cpu, mesh, site
 from topology import Plan, Snapshot, partition
 
 ROOMY = 2**30

@@ -3,8 +3,8 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from meshes import assert_covers
 
+from tests.support.topology.meshes import assert_covers
 from topology.cost.shares import cut, largest_remainder, left_out
 
 weights = st.lists(st.floats(1e-3, 1e12), min_size=1, max_size=9)

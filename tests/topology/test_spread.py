@@ -4,8 +4,8 @@ from dataclasses import replace
 from itertools import combinations
 
 import pytest
-from meshes import MIB, SMOL, cpu, mesh, site
 
+from tests.support.topology.meshes import MIB, SMOL, cpu, mesh, site
 from topology import Constraints, partition
 from topology.model import DraftHeadSpec, Drafting
 from topology.planner import spread_lost_layers

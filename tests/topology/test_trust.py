@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 import pytest
-from meshes import MIB, SMOL, assert_sound, cpu, mesh, site
 
+from tests.support.topology.meshes import MIB, SMOL, assert_sound, cpu, mesh, site
 from topology import ConstraintError, NoFeasiblePlan, partition
 from topology.plan import SLOT
 

@@ -3,9 +3,9 @@
 from dataclasses import replace
 
 import pytest
-from test_accelerators import QWEN_8B, card, desktop, joined, planned, says
 
 from mesh.protocol.assignment import assignments, weight_bytes
+from tests.support.topology.accelerators import QWEN_8B, card, desktop, joined, planned, says
 from topology import ConstraintError
 
 BLIND = replace(QWEN_8B, dtype="bfloat16")

@@ -3,9 +3,9 @@
 from dataclasses import replace
 
 import pytest
-from meshes import site
-from test_accelerators import QWEN_8B, device, joined
 
+from tests.support.topology.accelerators import QWEN_8B, device, joined
+from tests.support.topology.meshes import site
 from topology import ModelSpec, NoFeasiblePlan, partition
 from topology.network.encodings import coded_bytes
 

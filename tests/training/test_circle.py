@@ -4,13 +4,13 @@ import random
 
 import numpy as np
 import pytest
-from circle_fakes import Member, check_same, options
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from mesh.training.messages import Broken, RoundMessageKind
 from mesh.training.rounds import SILENT_S
 from simulations.training import TrainingNetwork, finished
+from tests.support.training.circle_fakes import Member, check_same, options
 
 
 def chooser(seed):

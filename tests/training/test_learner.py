@@ -1,7 +1,6 @@
 """The user's program: what it returns learns, goes on from a checkpoint, and its errors name its own lines."""
 
 from collections import UserDict
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -9,23 +8,10 @@ import torch
 
 from mesh.errors import RequestError
 from mesh.training import checkpoint
-from mesh.training.learning import program
-from mesh.training.learning.learner import TorchLearner
 from mesh.training.learning.private import _size
 from mesh.training.options import TrainingOptions
-from mesh.training.part import TrainingAssignment
 from mesh.training.replica import ModelCopy, same
-
-PROGRAM = Path(__file__).parent / "small_program.py"
-
-
-def learner(text=None, data=PROGRAM, **more):
-    text = PROGRAM.read_text() if text is None else text
-    part = TrainingAssignment(
-        job="", epoch=(0, ""), site="a", training="j", name="train.py", function="make", data=str(data), options={},
-        memory_bytes=1, program=text,
-    )  # fmt: skip
-    return TorchLearner(*program.make(part), **{"device": "cpu", "clip": 1.0, "name": "train.py", **more})
+from tests.support.training.learners import PROGRAM, learner
 
 
 def test_it_learns():

@@ -2,7 +2,6 @@
 
 import numpy as np
 import pytest
-import sharded_program
 import torch
 
 from mesh.errors import RequestError
@@ -13,6 +12,7 @@ from mesh.training.sharded.module import ELEMENTWISE, SCALAR_STATES
 from mesh.training.sharded.part import RankSetup
 from mesh.training.sharded.process_group import SiteProcessGroup
 from mesh.training.sharded.ranks import RankLost, SiteRanks, shard_spans
+from tests.support.training import sharded_program
 from transport import ChannelBroken
 from transport.place import LOOPBACK
 

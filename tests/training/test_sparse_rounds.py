@@ -4,7 +4,6 @@ import random
 
 import numpy as np
 import pytest
-from circle_fakes import Member, check_same
 
 from mesh.errors import RequestError
 from mesh.training import checkpoint
@@ -14,6 +13,7 @@ from mesh.training.messages import Broken
 from mesh.training.options import TrainingOptions
 from mesh.training.rounds import RoundProtocol, message_bytes
 from simulations.training import TrainingNetwork
+from tests.support.training.circle_fakes import Member, check_same
 
 
 def options(**more):

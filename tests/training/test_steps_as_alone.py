@@ -2,12 +2,12 @@
 
 import pytest
 import torch
-from test_learner import learner
-from test_loop import begin, finished  # noqa: F401 - a fixture
 
 from mesh.errors import RequestError
 from mesh.protocol.worker import ReportEvent
 from mesh.training.daemon.owner.report import TrainingReport
+from tests.support.training.learners import learner
+from tests.support.training.loops import finished
 
 PROGRAM = """
 import torch
@@ -64,7 +64,7 @@ def alone(scheduler, steps):
         ),
     ],
 )
-def test_a_schedule_is_that_of_an_ordinary_loop_also_over_a_resume(begin, scheduler, lines):  # noqa: F811
+def test_a_schedule_is_that_of_an_ordinary_loop_also_over_a_resume(begin, scheduler, lines):
     text = program(*lines).replace("SCHEDULER", scheduler)
     for rounds in (6, 12):
         site = begin(text, strategy="data_parallel", steps=1, rounds=rounds, clip=0)
@@ -84,7 +84,7 @@ def test_a_schedule_ends_where_it_ends_and_a_site_that_joins_catches_up():
     assert found._optimiser.param_groups[0]["lr"] == pytest.approx(alone(SCHEDULERS[-1], 19)[1])
 
 
-def test_a_scheduler_that_cannot_be_stepped_is_named(begin):  # noqa: F811
+def test_a_scheduler_that_cannot_be_stepped_is_named(begin):
     text = program(f"module.advance = {WARM_UP}.step", "return module, batches, optimiser")
     loaded = begin(text, connect=False).until(lambda event: isinstance(event, ReportEvent)).report["loaded"]
     assert "did not step LambdaLR: return it behind the optimiser" in loaded["warnings"][0]
@@ -104,7 +104,7 @@ def test_a_layer_that_the_program_froze_stays_in_eval():
     assert [name for name, each in found.module.named_modules() if not each.training] == ["norm"]
 
 
-def test_a_complex_parameter_is_learnt_and_saved(begin):  # noqa: F811
+def test_a_complex_parameter_is_learnt_and_saved(begin):
     text = program(
         "module.weight = nn.Parameter(torch.zeros(1, dtype=torch.cfloat))",
         "return module, [torch.tensor([2 + 3j])], torch.optim.Adam(module.parameters(), lr=0.2)",
@@ -117,7 +117,7 @@ def test_a_complex_parameter_is_learnt_and_saved(begin):  # noqa: F811
 
 @pytest.mark.parametrize("strategy", ["diloco", "data_parallel"])
 @pytest.mark.parametrize("kind", ["SparseAdam", "SGD"])
-def test_a_sparse_embedding_is_learnt(begin, strategy, kind):  # noqa: F811
+def test_a_sparse_embedding_is_learnt(begin, strategy, kind):
     text = program(
         "module = nn.Sequential(nn.Embedding.from_pretrained(torch.full((3, 1), 5.0), False, sparse=True), Fit())",
         "module[1].requires_grad_(False)",
@@ -158,7 +158,7 @@ def test_a_loader_that_keeps_its_iterator_begins_again():
     assert [found.learn(alone=True)[0] for _ in range(3)] == [1, 1, 1]
 
 
-def test_the_loss_on_held_out_batches_is_reported_before_the_first_round_and_after_the_last(begin):  # noqa: F811
+def test_the_loss_on_held_out_batches_is_reported_before_the_first_round_and_after_the_last(begin):
     site = begin(program("return module, batches, optimiser, [torch.tensor([3.0]), torch.tensor([1.0] * 3)]"))
     site.until(finished)
     reports = [event.report for event in site.events if isinstance(event, ReportEvent)]

@@ -5,8 +5,6 @@ import json
 
 import pytest
 import torch
-from served_program import make as tiny
-from test_publish import SMALL, trained
 
 from mesh.errors import RequestError
 from mesh.training.learning.examples import read
@@ -14,6 +12,8 @@ from mesh.training.learning.learner import TorchLearner
 from mesh.training.learning.text import PackedRows, make
 from mesh.training.options import TrainingOptions
 from mesh.training.publish import publish
+from tests.support.training.checkpoints import SMALL, trained
+from tests.support.training.served_program import make as tiny
 
 
 @pytest.fixture(scope="module")

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from transport_harness import BACKENDS, connect_pair, until
 
+from tests.support.transport.harness import BACKENDS, connect_pair, until
 from transport import open_fabric
 
 

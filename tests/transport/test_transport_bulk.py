@@ -7,8 +7,8 @@ import random
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from transport_harness import ManualClock, connect_pair, until
 
+from tests.support.transport.harness import ManualClock, connect_pair, until
 from transport import ChannelBroken, ChannelClosed, FrameError
 from transport.bulk import PIECE_BYTES
 from transport.wire.fragments import Fragmenter, Reassembler

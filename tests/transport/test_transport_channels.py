@@ -9,8 +9,8 @@ import time
 import weakref
 
 import pytest
-from transport_harness import ManualClock, connect_pair, until
 
+from tests.support.transport.harness import ManualClock, connect_pair, until
 from transport import (
     Acceptor,
     ChannelBroken,

@@ -11,8 +11,8 @@ import pytest
 import trio
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from transport_harness import connect_pair, until
 
+from tests.support.transport.harness import connect_pair, until
 from transport import ChannelBroken, TransportError, TransportTimeout, connect_channel
 from transport.channels.trio_shell import open_driver
 from transport.deadlines import Transit, TransitWatch, allowance_s

@@ -11,8 +11,8 @@ import random
 
 import numpy as np
 import pytest
-from transport_harness import UCX, connect_pair, until
 
+from tests.support.transport.harness import UCX, connect_pair, until
 from transport import FrameError, TransportError, TransportTimeout, open_fabric
 from transport.device_buffers import CudaStaging, DeviceBuffer, device_buffer
 

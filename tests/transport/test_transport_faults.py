@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from transport_harness import BACKENDS
 
 from benchmarks.transport.faults import run
+from tests.support.transport.harness import BACKENDS
 
 
 @pytest.mark.parametrize("name", BACKENDS)

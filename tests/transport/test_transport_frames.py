@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from fuzzing import nearly
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.support.fuzzing import nearly
 from transport import FrameError
 from transport.buffers import _KEPT_BYTES, Buffers
 from transport.tickets import DONE, PendingTicket

@@ -10,8 +10,8 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from transport_harness import until
 
+from tests.support.transport.harness import until
 from transport import AddressError, ChannelBroken, ChannelClosed, open_fabric
 from transport.base import FIRST_MESSAGE_BYTES
 

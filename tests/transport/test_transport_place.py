@@ -3,8 +3,8 @@
 import socket
 
 import pytest
-from transport_harness import connect_pair
 
+from tests.support.transport.harness import connect_pair
 from transport import AddressError, open_fabric
 from transport.place import BindAddress, listening
 from transport.tcp.preface import endpoint, readdressed

@@ -5,8 +5,8 @@ from __future__ import annotations
 import signal
 
 import pytest
-from transport_harness import PROCESSES, Neighbour
 
+from tests.support.transport.harness import PROCESSES, Neighbour
 from transport import ChannelBroken, ChannelClosed
 
 KEY = bytes(range(32))

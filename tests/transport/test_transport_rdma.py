@@ -10,9 +10,6 @@ from ipaddress import ip_interface
 from pathlib import Path
 
 import pytest
-import rdma_job
-from other_host import HOSTS, RemoteProcess, packets, run_there
-from transport_harness import Neighbour
 
 import mesh
 from mesh.cli.site import doctor
@@ -21,6 +18,9 @@ from mesh.cli.site.findings import FAULT, NOTICE, OK
 from mesh.processes.interpreter import pip_install
 from mesh.rpc.diagnosis import Responder, look
 from simulations.processes import MESH
+from tests.support.transport import rdma_job
+from tests.support.transport.harness import Neighbour
+from tests.support.transport.other_host import HOSTS, RemoteProcess, packets, run_there
 from transport.ucx import rdma
 
 in_guests = pytest.mark.skipif(not HOSTS, reason="runs in the guests of `make rdma`")

@@ -9,12 +9,12 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
-from fuzzing import nearly
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from transport_harness import until
 
 from mesh.common.codec import decode, encode
+from tests.support.fuzzing import nearly
+from tests.support.transport.harness import until
 from transport import Acceptor, AddressError, ChannelBroken, connect_channel, open_fabric
 from transport.links.relay import MAX_CONNECTIONS, CloseForwards, ForwardName, OpenForward
 from transport.tcp.preface import endpoint, readdressed

@@ -14,9 +14,9 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import asdict, replace
-from test_transport_collectives import noise, one_thread, run, summed  # noqa: F401
-from transport_harness import Neighbour, until
 
+from tests.support.transport.collectives import noise, one_thread, run, summed  # noqa: F401
+from tests.support.transport.harness import Neighbour, until
 from transport import ChannelBroken, TransportTimeout
 from transport.collectives import segment
 from transport.collectives.ranks import Group

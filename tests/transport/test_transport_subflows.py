@@ -9,8 +9,8 @@ import sys
 
 import pytest
 import trio
-from transport_harness import until
 
+from tests.support.transport.harness import until
 from transport import Acceptor, ChannelBroken, ChannelClosed, connect_channel, open_fabric
 from transport.links.forwarding import LegTuner, dial_unpaced
 from transport.links.relay import keep_alive

@@ -10,8 +10,8 @@ import time
 from contextlib import ExitStack
 
 import pytest
-from transport_harness import until
 
+from tests.support.transport.harness import until
 from transport import AddressError, ChannelBroken, ChannelClosed, open_fabric
 from transport.place import BindAddress
 from transport.tcp.preface import MAGIC, Endpoint, endpoint

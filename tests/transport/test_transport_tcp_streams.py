@@ -10,8 +10,8 @@ import time
 from unittest import mock
 
 import pytest
-from transport_harness import connect_pair, until
 
+from tests.support.transport.harness import connect_pair, until
 from transport import Acceptor, ChannelBroken, ChannelClosed, connect_channel, open_fabric
 from transport.channels.pump import pumping
 from transport.tcp.adapt import FIRST_STREAMS

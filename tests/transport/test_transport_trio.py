@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import trio
 import trio.testing
-from transport_harness import connect_pair
 
+from tests.support.transport.harness import connect_pair
 from transport import Acceptor, ChannelBroken, ChannelClosed, TransportTimeout, connect_channel
 from transport.channels.trio_shell import open_driver
 

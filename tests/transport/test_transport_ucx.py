@@ -13,8 +13,8 @@ import psutil
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from transport_harness import connect_pair, until
 
+from tests.support.transport.harness import connect_pair, until
 from transport import ChannelBroken, available, open_fabric
 from transport.ucx.life import WORD_BYTES, watch, word
 from transport.ucx.wire import CONTROL, LANES, LONG, SLOT_BYTES, lay_out, read_layout

@@ -10,8 +10,8 @@ from pathlib import Path
 import msgpack
 import pytest
 import torch
-from test_transport_collectives import noise, one_thread, run, summed  # noqa: F401
 
+from tests.support.transport.collectives import noise, one_thread, run, summed  # noqa: F401
 from transport import ChannelBroken, TransportTimeout
 from transport.collectives import shared_memory
 from transport.collectives.vendor import NoVendorLibrary, VendorSums, backend_for

@@ -1,7 +1,6 @@
 """What the cache keeps: bits that stay true over kills and power cuts, and models within a limit, oldest out first."""
 
 import fcntl
-import hashlib
 import os
 import shutil
 
@@ -13,24 +12,13 @@ from hypothesis import strategies as st
 from mesh.errors import ModelError, ModelMissing
 from mesh.models.blocks import have
 from mesh.models.blocks.have import BlockMap, HaveFile, parse
-from mesh.models.blocks.manifest import BLOCK_BYTES, FileEntry, Manifest
+from mesh.models.blocks.manifest import BLOCK_BYTES
 from mesh.models.blocks.presence import HAVE_FILE, Presence
 from mesh.weights.cache import Occupant, WeightsCache, victims
 from mesh.weights.store import SWEEP_S, Store
+from tests.support.weights.cached_models import model
 
 ROOTS = st.binary(min_size=1, max_size=2)
-
-
-def model(name, *sizes):
-    """A manifest and the bytes of its blocks, one file of `sizes` blocks each."""
-    files, blocks = [], []
-    for number, size in enumerate(sizes):
-        data = [bytes([number, block, ord(name[0]), 0]) * (BLOCK_BYTES // 4) for block in range(size)]
-        data[-1] = data[-1][:100]
-        length = (size - 1) * BLOCK_BYTES + 100
-        files.append(FileEntry(f"f{number}", length, 0, b"".join(hashlib.sha256(each).digest() for each in data)))
-        blocks += data
-    return Manifest(name, tuple(files), ()), blocks
 
 
 @settings(max_examples=40, deadline=None)

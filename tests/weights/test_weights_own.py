@@ -4,7 +4,6 @@ import threading
 
 import pytest
 import trio
-from weight_models import write_folder
 
 from mesh.daemon.jobs.progress import JobProgress, SiteProgress
 from mesh.daemon.owner.job import OwnedJob
@@ -13,6 +12,7 @@ from mesh.protocol.job_states import JobState
 from mesh.weights import own
 from mesh.weights.own import OwnModels
 from mesh.weights.scan import scan
+from tests.support.weights.weight_models import write_folder
 
 WAIT_S = 10.0
 

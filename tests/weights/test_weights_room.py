@@ -10,8 +10,6 @@ import trio
 import trio.testing
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from test_weights_cache import model
-from weight_models import assignment, write_folder
 
 from mesh.common.codec import decode, encode
 from mesh.daemon.host.weights.store_process import StoreProcess
@@ -32,6 +30,8 @@ from mesh.weights.calls import (
 from mesh.weights.requests import RequestHandler
 from mesh.weights.scan import content_id, scan_file
 from mesh.weights.store import Store
+from tests.support.weights.cached_models import model
+from tests.support.weights.weight_models import assignment, write_folder
 from transport import Acceptor, open_fabric
 from transport.channels.trio_shell import open_driver
 

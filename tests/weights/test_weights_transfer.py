@@ -5,7 +5,6 @@ from contextlib import asynccontextmanager
 
 import pytest
 import trio
-from weight_models import write_folder
 
 from mesh.errors import ModelError, is_without_source
 from mesh.models.blocks.manifest import BLOCK_BYTES
@@ -16,6 +15,7 @@ from mesh.weights.transfer import fetching
 from mesh.weights.transfer.fetching import Fetch
 from mesh.weights.transfer.messages import BLOCK, HAVE, MANIFEST, THROTTLE, WANT, numbers, read_numbers
 from mesh.weights.transfer.serving import MAX_BYTES, MIN_BYTES, LocalModel, Stretch, serve
+from tests.support.weights.weight_models import write_folder
 from transport import Acceptor, TransportError, connect_channel, open_fabric
 from transport.channels.trio_shell import open_driver
 from transport.token_bucket import TokenBucket

@@ -10,7 +10,6 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
-from small_models import COLUMNS, VOCAB, Ring, build, shards, whole
 
 from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.backends.kv.blocks import BLOCK
@@ -24,6 +23,7 @@ from mesh.worker.backends.pytorch.accelerated.split_keys import MIN_KEYS
 from mesh.worker.backends.pytorch.kv_cache import CacheLayout
 from mesh.worker.backends.pytorch.stage import StageModel
 from mesh.worker.blame import DeviceDied, device_died, fault_of_request
+from tests.support.worker.small_models import COLUMNS, VOCAB, Ring, build, shards, whole
 from topology.cost.heads import blocks
 
 CONTEXT = 20 * BLOCK

@@ -15,9 +15,6 @@ from typing import NamedTuple
 import numpy as np
 import pytest
 import torch
-import vulkan
-from small_models import GGUF, REAL, whole_real
-from test_smollm import GGUF_GOLDEN, GOLDEN
 
 from mesh.errors import RequestError, WorkerError
 from mesh.protocol.worker import ProtocolError
@@ -26,6 +23,9 @@ from mesh.worker.backends.ggml.stage import GgmlStage
 from mesh.worker.backends.jax.stage import JaxStage
 from mesh.worker.backends.pytorch.stage import StageModel
 from mesh.worker.blame import out_of_memory
+from tests.support import vulkan
+from tests.support.worker.greedy_records import GGUF_GOLDEN, GOLDEN
+from tests.support.worker.small_models import GGUF, REAL, whole_real
 
 
 class Shape(NamedTuple):

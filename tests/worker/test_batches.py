@@ -1,20 +1,19 @@
 """A step is a batch: a sequence gets what it would get alone, whoever shares it. Sequences are cut and forked."""
 
 import json
-from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
-from small_models import COLUMNS, LAYERS, REAL, VOCAB, Ring, build, shards, step, whole, whole_real
 
 from mesh.errors import RequestError
 from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.backends.kv.blocks import BLOCK
 from mesh.worker.backends.pytorch.accelerated.paged_attention import OverBlocks
 from mesh.worker.backends.pytorch.stage import StageModel
+from tests.support.worker.greedy_records import GOLDEN
+from tests.support.worker.small_models import COLUMNS, LAYERS, REAL, VOCAB, Ring, build, shards, step, whole, whole_real
 
-GOLDEN = Path(__file__).with_name("smollm2_greedy.json")
 PROMPT = [(7 * place * place + 3 * place + 5) % VOCAB for place in range(2 * BLOCK + 5)]
 #: What keeps sequences: buffers of their own, blocks of a pool, and transformers' modules over buffers.
 KEPT = {"buffers": {}, "blocks": {"paged": True}, "general": {"general": True}}

@@ -5,7 +5,6 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
-from small_models import Ring, whole
 
 from benchmarks.families.tiny import write
 from mesh.protocol.worker import ProtocolError
@@ -13,6 +12,7 @@ from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.backends.pytorch.activations import Activations
 from mesh.worker.backends.pytorch.boundary_rows import BoundaryRows
 from mesh.worker.loader.boundary import Boundary, CarriedState
+from tests.support.worker.small_models import Ring, whole
 
 PROMPTS = [list(range(3, 3 + 2 * length, 2)) for length in (2, 13, 24)]
 KEYS = Boundary((CarriedState("floats", (2, 4), output=0), CarriedState("keys", (4,), output=1)))

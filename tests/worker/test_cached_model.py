@@ -2,7 +2,6 @@
 
 import pytest
 import torch
-from small_models import COLUMNS, FAMILIES, LAYERS, VOCAB, build, shards, step, whole
 
 from benchmarks.families.layouts import assignments
 from benchmarks.families.tiny import write
@@ -14,6 +13,7 @@ from mesh.worker.backends.pytorch.stage import StageModel
 from mesh.worker.loader.checkpoint import Safetensors
 from mesh.worker.loader.skeleton import look
 from mesh.worker.loader.source import open_model
+from tests.support.worker.small_models import COLUMNS, FAMILIES, LAYERS, VOCAB, build, shards, step, whole
 
 
 @pytest.fixture(scope="module")

@@ -2,13 +2,13 @@
 
 import pytest
 import torch
-from fuzzing import nearly
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from mesh.protocol.worker import ProtocolError
 from mesh.worker import activation_quantisation as codes
 from mesh.worker.activation_quantisation import NAMES, QuantisationError, row_bytes
+from tests.support.fuzzing import nearly
 from topology.constraints import CODES, DEFAULT_CODE
 
 

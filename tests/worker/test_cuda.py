@@ -5,12 +5,12 @@ import json
 import numpy as np
 import pytest
 import torch
-from small_models import REAL, greedy_of, whole_real
-from test_smollm import GOLDEN
 
 from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.backends.pytorch.accelerated.choice import Accelerations
 from mesh.worker.backends.pytorch.stage import StageModel
+from tests.support.worker.greedy_records import GOLDEN
+from tests.support.worker.small_models import REAL, greedy_of, whole_real
 
 pytestmark = [
     pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU with CUDA or ROCm"),

@@ -3,11 +3,8 @@
 from dataclasses import replace
 from types import SimpleNamespace
 
-import device_faults
 import numpy as np
 import pytest
-import vulkan
-from device_faults import bad_upload, idle_kernel
 from gguf import GGMLQuantizationType
 
 from mesh.devices.probe import write_model
@@ -18,6 +15,8 @@ from mesh.worker.checks.comparison import TOLERANCE, compare, distances
 from mesh.worker.checks.device_check import check_device, samples
 from mesh.worker.checks.windows import Window, windows_of
 from mesh.worker.loading import load_stage, load_unchecked
+from tests.support import device_faults, vulkan
+from tests.support.device_faults import bad_upload, idle_kernel
 
 
 @pytest.fixture(scope="module")

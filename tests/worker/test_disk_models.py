@@ -4,9 +4,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-import ring_fakes
 import torch
-from disk_rings import KEY, ask, entries, ring, text, write_at_once
 
 from benchmarks.families import architectures, tiny_gguf
 from benchmarks.families.tiny import VOCAB, write
@@ -17,6 +15,8 @@ from mesh.worker.backends.pytorch.stage import StageModel
 from mesh.worker.loader.skeleton import look
 from mesh.worker.loader.source import open_model
 from mesh.worker.loading import load_stage
+from tests.support.worker import ring_fakes
+from tests.support.worker.disk_rings import KEY, ask, entries, ring, text, write_at_once
 
 PROMPT = text(300)
 WHOLE = ring_fakes.assignment(context=512).changed(threads=1, drafts=False)

@@ -10,10 +10,6 @@ from types import SimpleNamespace
 
 import msgpack
 import pytest
-import ring_fakes
-from disk_rings import DAY_S, KEY, ask, entries, failures, ring, text, write_at_once
-from recurrent_fakes import threaded
-from ring_fakes import expected
 
 from mesh.common.prefix_folder import PrefixFolder
 from mesh.protocol.disk_keys import KeyChain
@@ -22,6 +18,10 @@ from mesh.protocol.worker import ProtocolError, StopGeneration
 from mesh.worker.backends.contract import check_records
 from mesh.worker.ring.cache.shard_disk import ShardDisk
 from mesh.worker.ring.disk import messages
+from tests.support.worker import ring_fakes
+from tests.support.worker.disk_rings import DAY_S, KEY, ask, entries, failures, ring, text, write_at_once
+from tests.support.worker.recurrent_fakes import threaded
+from tests.support.worker.ring_fakes import expected
 
 PROMPT = text(700)
 ANSWER = expected(PROMPT, 8)

@@ -4,8 +4,6 @@ import json
 from pathlib import Path
 
 import pytest
-from mock_hub import COMMIT, MockHub, files_of
-from weight_models import write_folder
 
 from mesh.cli.models import pull
 from mesh.daemon.jobs.fetch import HubFetch
@@ -18,6 +16,8 @@ from mesh.models.remote.client import HubUnavailable
 from mesh.models.resolve import resolve
 from mesh.processes.interpreter import python_module
 from mesh.processes.pipe_calls import PipeCalls
+from tests.support.weights.mock_hub import COMMIT, MockHub, files_of
+from tests.support.weights.weight_models import write_folder
 
 ID = "Org/Model"
 FIRST, SECOND = "model-1-of-2.safetensors", "model-2-of-2.safetensors"

@@ -7,8 +7,6 @@ from itertools import pairwise
 import msgpack
 import numpy as np
 import pytest
-from head_rings import COUNT, MESH, answer, ring_of, with_trees
-from recurrent_fakes import total
 
 from benchmarks.families import tiny_heads
 from benchmarks.families.tiny_heads import PROMPT, load, own_drafts, write_with_head
@@ -24,6 +22,8 @@ from mesh.worker.backends.ggml.sizes import layers_of
 from mesh.worker.loading import load_stage
 from mesh.worker.ring.frames import ResultFrame, SampledTokens, StepFrame
 from mesh.worker.ring.head_drafter import HeadDrafter
+from tests.support.worker.head_rings import COUNT, MESH, answer, ring_of, with_trees
+from tests.support.worker.recurrent_fakes import total
 from topology import ModelSpec, Plan, partition
 from topology.cache_size import CacheSize, resized
 

@@ -5,8 +5,6 @@ from dataclasses import replace
 
 import pytest
 import torch
-from head_rings import MESH, answer, ring_of
-from recurrent_fakes import total
 from safetensors.numpy import load_file, save_file
 from transformers import AutoModelForCausalLM
 from transformers.generation.candidate_generator import MTPCandidateGenerator
@@ -21,6 +19,8 @@ from mesh.worker.inspect import _spec
 from mesh.worker.loader.draft_head import HEAD_FAMILIES, QWEN_FAMILIES
 from mesh.worker.loader.source import open_model
 from mesh.worker.loading import load_stage
+from tests.support.worker.head_rings import MESH, answer, ring_of
+from tests.support.worker.recurrent_fakes import total
 from topology import partition
 from topology.cache_size import CacheSize, resized
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import random
 
 import pytest
-from far_ring import CONTEXT, VOCAB, FarRing, novel
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -14,6 +13,7 @@ from mesh.protocol.worker import WorkerRequest
 from mesh.sampling import SamplingParams
 from mesh.worker.speculative.drafter import MAX_DRAFTS, Drafter
 from mesh.worker.speculative.model import DraftRequest
+from tests.support.worker.far_ring import CONTEXT, VOCAB, FarRing, novel
 from topology.cost.drafts import DraftCosts, best_window
 
 PROMPT = [5, 17, 3, 60, 2, 9, 4, 33]

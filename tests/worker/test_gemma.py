@@ -2,11 +2,11 @@
 
 import numpy as np
 import pytest
-from small_models import REAL, whole
 
 from mesh.devices.bare_library import BareModel
 from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.backends.ggml.stage import GgmlStage
+from tests.support.worker.small_models import REAL, whole
 
 GEMMA = REAL.with_name("gemma-3-270m.Q4_K_M.gguf")
 BORDERS = (0, 5, 12, 18)

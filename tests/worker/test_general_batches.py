@@ -3,7 +3,6 @@
 import numpy as np
 import pytest
 import torch
-from small_models import COLUMNS, VOCAB, Ring, ThreadGroup, build, shards, whole
 
 from benchmarks.families.layouts import batch_cost
 from benchmarks.families.tiny import write
@@ -14,6 +13,7 @@ from mesh.worker.backends.pytorch.stage import StageModel
 from mesh.worker.loader.skeleton import look, skeleton
 from mesh.worker.loader.source import open_model
 from mesh.worker.ring.group import TimedGroup
+from tests.support.worker.small_models import COLUMNS, VOCAB, Ring, ThreadGroup, build, shards, whole
 from transport.collectives.ranks import Group
 
 #: One family for each module of `mesh.worker.backends.pytorch.adapters`, and for each cache of sparse attention.

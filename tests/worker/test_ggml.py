@@ -7,9 +7,6 @@ import sys
 import gguf
 import numpy as np
 import pytest
-from gguf_files import FAMILIES, rope_factors, write_gguf
-from small_models import GGUF, LLAMA3, REAL, build, whole, whole_real
-from test_smollm import GGUF_GOLDEN
 
 from benchmarks.families.tiny import write
 from mesh.errors import ModelError
@@ -30,6 +27,9 @@ from mesh.worker.backends.pytorch.stage import StageModel
 from mesh.worker.inspect import _spec
 from mesh.worker.loader.source import open_model
 from mesh.worker.loading import load_stage
+from tests.support.worker.gguf_files import FAMILIES, rope_factors, write_gguf
+from tests.support.worker.greedy_records import GGUF_GOLDEN
+from tests.support.worker.small_models import GGUF, LLAMA3, REAL, build, whole, whole_real
 from topology import Device, Link, ModelSpec, Site, Snapshot, partition
 from topology.constraints import DEFAULT_CODE
 from topology.snapshot import Decoding

@@ -3,11 +3,8 @@
 import json
 from dataclasses import replace
 
-import llama_server
 import numpy as np
 import pytest
-import tiny_files
-from ggml_chains import FIRST_TOKEN, distance, load, through
 
 from mesh.daemon.owner.requests.adapters import chosen
 from mesh.errors import ModelError, RequestError
@@ -17,6 +14,8 @@ from mesh.names.drafts import is_same_model
 from mesh.protocol.options import generate_request
 from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.inspect import inspect_model
+from tests.support.worker import llama_server, tiny_files
+from tests.support.worker.ggml_chains import FIRST_TOKEN, distance, load, through
 from topology.model import AdapterSpec, ModelSpec
 
 MESSAGES = tiny_files.chat("Who are you?")

@@ -5,10 +5,6 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-import vulkan
-from gguf_files import with_words
-from small_models import greedy_of
-from test_gguf_alone import MESH
 
 from benchmarks.families.architectures import cuts_of, load
 from benchmarks.families.tiny_gguf import LAYERS, write
@@ -20,6 +16,10 @@ from mesh.worker.backends.ggml.model_spec import spec_of
 from mesh.worker.backends.ggml.sizes import layers_of
 from mesh.worker.backends.ggml.stage import GgmlStage
 from mesh.worker.inspect import inspect_model
+from tests.support import vulkan
+from tests.support.worker.ggml_mesh import MESH
+from tests.support.worker.gguf_files import with_words
+from tests.support.worker.small_models import greedy_of
 from topology import ModelSpec, partition
 
 PROMPT = [5, 17, 33, 60, 8, 91, 44, 23, 71, 12, 50, 3, 77]

@@ -6,15 +6,15 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-import vulkan
 from gguf import GGMLQuantizationType
-from vulkan import DEVICE, HIDDEN, LAYERS, RemoteStage, assignment, write_model
 
 from benchmarks.families import tiny_gguf
 from mesh.errors import ModelError, WorkerError
 from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.backends.ggml.inventory import inventory
 from mesh.worker.backends.ggml.stage import GgmlStage
+from tests.support import vulkan
+from tests.support.vulkan import DEVICE, HIDDEN, LAYERS, RemoteStage, assignment, write_model
 
 TOKENS = list(range(5, 17))
 #: llama.cpp reports its buffers to 0.01 MiB, and aligns tensors in them.

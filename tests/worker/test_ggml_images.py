@@ -3,12 +3,8 @@
 from dataclasses import replace
 from pathlib import Path
 
-import llama_server
 import numpy as np
 import pytest
-import tiny_files
-from ggml_chains import FIRST_TOKEN, distance, load, through
-from tiny_files import chat, picture
 
 from benchmarks.families.tiny_gguf import save
 from mesh.cli.models.chat_images import parts_of
@@ -24,6 +20,9 @@ from mesh.weights.scan import scan
 from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.backends.ggml.sizes import layers_of
 from mesh.worker.inspect import inspect_model
+from tests.support.worker import llama_server, tiny_files
+from tests.support.worker.ggml_chains import FIRST_TOKEN, distance, load, through
+from tests.support.worker.tiny_files import chat, picture
 
 FILES = [picture(1), picture(2, 24, 60)]
 MESSAGES = chat("Compare ", FILES[0], " with ", FILES[1], ", please.")

@@ -7,7 +7,6 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-import vulkan
 from gguf import GGML_QUANT_SIZES, GGMLQuantizationType, dequantize
 
 from benchmarks.families.architectures import SHARDS_CLOSE, load, load_shards
@@ -26,6 +25,7 @@ from mesh.worker.backends.ggml.model_spec import spec_of
 from mesh.worker.backends.ggml.sharded_stage import GgmlShard
 from mesh.worker.backends.ggml.sizes import layers_of
 from mesh.worker.ring.cache.rewinding import RewindingStage
+from tests.support import vulkan
 from topology import ModelSpec
 from transport import TransportError
 

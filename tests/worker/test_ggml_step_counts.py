@@ -6,10 +6,6 @@ from unittest.mock import Mock
 
 import numpy as np
 import pytest
-import vulkan
-from device_calls import device_calls
-from ggml_chains import through
-from vulkan import COLUMNS, DEVICE, HIDDEN, LAYERS, VOCAB, assignment, write_model
 
 from benchmarks.families import tiny_gguf
 from benchmarks.families.architectures import load
@@ -19,6 +15,10 @@ from mesh.worker.backends.ggml.graph_cut import GraphCut
 from mesh.worker.backends.ggml.graph_reuse import GraphReuse
 from mesh.worker.backends.ggml.sharded_stage import GgmlShard
 from mesh.worker.backends.ggml.stage import GgmlStage
+from tests.support import vulkan
+from tests.support.vulkan import COLUMNS, DEVICE, HIDDEN, LAYERS, VOCAB, assignment, write_model
+from tests.support.worker.device_calls import device_calls
+from tests.support.worker.ggml_chains import through
 
 ROW_BYTES = 4 * HIDDEN
 

@@ -4,9 +4,9 @@ import subprocess
 import sys
 
 import pytest
-from small_models import build
 
 from mesh.worker.backends.ggml.support import formats, refusal
+from tests.support.worker.small_models import build
 
 
 def _config(family, **changed):

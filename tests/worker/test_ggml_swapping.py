@@ -8,8 +8,6 @@ from unittest.mock import Mock
 
 import numpy as np
 import pytest
-import vulkan
-from vulkan import DEVICE, LAYERS, assignment, write_model
 
 from benchmarks.families import tiny_gguf
 from mesh.devices.bare_library import BareModel
@@ -20,6 +18,8 @@ from mesh.worker.backends.ggml import abi, spans, swapping_cache
 from mesh.worker.backends.ggml.context import Context
 from mesh.worker.backends.ggml.library import library
 from mesh.worker.backends.ggml.stage import GgmlStage
+from tests.support import vulkan
+from tests.support.vulkan import DEVICE, LAYERS, assignment, write_model
 
 TEXT = random.Random(0).choices(range(tiny_gguf.VOCAB), k=2048)
 TENSORS, ROW_BYTES = 2 * LAYERS, 2 * vulkan.HEAD_DIM

@@ -7,9 +7,6 @@ import gguf
 import numpy as np
 import pytest
 import torch
-from gguf_files import rope_factors, write_gguf
-from mock_hub import MockHub, files_of
-from small_models import LLAMA3, VOCAB, YARN, Ring, build, step, whole
 
 from mesh.errors import ModelError
 from mesh.models.gguf_parts import parts
@@ -20,6 +17,9 @@ from mesh.worker.backends.pytorch.stage import StageModel
 from mesh.worker.inspect import _spec, inspect_model
 from mesh.worker.loader.header_spec import gguf_spec
 from mesh.worker.loader.source import open_model
+from tests.support.weights.mock_hub import MockHub, files_of
+from tests.support.worker.gguf_files import rope_factors, write_gguf
+from tests.support.worker.small_models import LLAMA3, VOCAB, YARN, Ring, build, step, whole
 
 PROMPT = [3, 14, 15, 9, 26, 5, 35, 8, 9, 79, 32, 38]
 
@@ -352,7 +352,7 @@ def test_every_end_token_of_a_header_ends_a_stream(tmp_path, keys, ends):
 
 
 def test_end_tokens_are_known_by_their_text(tmp_path):
-    from gguf_files import WORDS
+    from tests.support.worker.gguf_files import WORDS
 
     words = [*WORDS[:-3], "<|eot_id|>", "<|im_end|>", "<end_of_turn>"]
     path = write_gguf(tmp_path / "model.gguf", keys={"tokenizer.ggml.tokens": words, "tokenizer.ggml.eos_token_id": 2})
@@ -360,7 +360,7 @@ def test_end_tokens_are_known_by_their_text(tmp_path):
 
 
 def test_a_vocabulary_shorter_than_the_embedding_is_padded(tmp_path):
-    from gguf_files import WORDS
+    from tests.support.worker.gguf_files import WORDS
 
     path = write_gguf(tmp_path / "model.gguf", keys={"tokenizer.ggml.tokens": WORDS[:50]})
     answer = inspect_model(str(path), tmp_path / "cache")

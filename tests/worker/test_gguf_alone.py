@@ -3,8 +3,6 @@
 from dataclasses import replace
 
 import pytest
-from gguf_files import with_words
-from small_models import greedy_of
 
 from benchmarks.families.tiny_gguf import write
 from mesh.errors import ModelError
@@ -14,13 +12,13 @@ from mesh.worker.backends.ggml.files.gguf_stream import GGUFStream
 from mesh.worker.backends.ggml.files.slices import GGUFModel
 from mesh.worker.inspect import inspect_model
 from mesh.worker.loading import load_stage
-from topology import Device, Link, ModelSpec, Site, Snapshot, partition
+from tests.support.worker.ggml_mesh import MESH
+from tests.support.worker.gguf_files import with_words
+from tests.support.worker.small_models import greedy_of
+from topology import ModelSpec, partition
 from topology.errors import ConstraintError
-from topology.snapshot import Decoding
 
 PROMPT = [5, 17, 33, 60, 8, 91]
-CPU = Device("cpu0", "cpu", "", 2**30, 2**30, {"float32": 1e9}, 1e9, decoding={"ggml float32": Decoding(0, 0, 1e10)})
-MESH = Snapshot((Site("a", "", (CPU,)), Site("b", "", (CPU,))), (Link("a", "b", 0.01), Link("b", "a", 0.01)))
 
 
 @pytest.mark.parametrize("architecture", ["falcon", "gpt-oss", "granitemoe"])

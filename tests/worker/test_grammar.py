@@ -5,7 +5,6 @@ import json
 import numpy as np
 import pytest
 from llguidance import LLMatcher, LLTokenizer
-from small_models import REAL
 from tokenizers import Tokenizer
 
 from mesh.errors import RequestError
@@ -16,6 +15,7 @@ from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.ring.frames import SamplingSetup, StepFrame
 from mesh.worker.ring.sampler import Sampler
 from mesh.worker.ring.sampling import sample
+from tests.support.worker.small_models import REAL
 
 VOCABULARY, END = 49152, 2
 PROMPT = [5, 6, 7]

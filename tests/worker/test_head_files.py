@@ -5,8 +5,6 @@ from itertools import pairwise
 
 import numpy as np
 import pytest
-from head_rings import COUNT, MESH, answer, ring_of, with_trees
-from recurrent_fakes import total
 
 from benchmarks.families import tiny_head_files
 from benchmarks.families.tiny_head_files import assigned, split_off_mtp, write_head, write_model
@@ -24,6 +22,8 @@ from mesh.worker.backends.ggml.model_spec import spec_of
 from mesh.worker.backends.ggml.sizes import layers_of
 from mesh.worker.loading import load_stage
 from mesh.worker.ring.cache.outputs import ActivationStore
+from tests.support.worker.head_rings import COUNT, MESH, answer, ring_of, with_trees
+from tests.support.worker.recurrent_fakes import total
 from topology import ModelSpec, Plan, partition
 
 VOCAB, TAPS = 1000, (1, 3, 4)

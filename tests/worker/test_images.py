@@ -8,11 +8,8 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import transformers
-from ring_fakes import Cast, Seat, argmax
-from small_models import Ring, shards, whole
 from transformers.image_processing_backends import PilBackend
 from transformers.models.gemma4.image_processing_pil_gemma4 import get_aspect_ratio_preserving_size
-from vision_models import LAYERS, MODELS, VOCAB, generated, picture, user, write_model
 
 from mesh.errors import RequestError
 from mesh.frontend.prompts import prepare
@@ -27,6 +24,9 @@ from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.backends.pytorch.vision.encoder import VisionEncoder
 from mesh.worker.inspect import inspect_model
 from mesh.worker.loading import load_stage
+from tests.support.vision_models import LAYERS, MODELS, VOCAB, generated, picture, user, write_model
+from tests.support.worker.ring_fakes import Cast, Seat, argmax
+from tests.support.worker.small_models import Ring, shards, whole
 from topology import ModelSpec
 
 CAT, DOG, TALL = picture(1), picture(2), picture(3, 21, 64, "JPEG")
@@ -134,7 +134,7 @@ def workers(monkeypatch):
         return cast
 
     make.encoded = []
-    monkeypatch.setattr("ring_fakes.VOCAB", VOCAB)
+    monkeypatch.setattr("tests.support.worker.ring_fakes.VOCAB", VOCAB)
     monkeypatch.setattr(Seat, "_load", lambda self, *args: load_stage(*args))
     monkeypatch.setattr(VisionEncoder, "encode", lambda self, file: make.encoded.append(file) or encode(self, file))
     monkeypatch.setattr("mesh.worker.ring.scheduling.chunks.FIRST_CHUNK", 16)

@@ -9,19 +9,19 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
-from mock_hub import MockHub, files_of
-from small_models import build
 
 from mesh.errors import ModelError
 from mesh.models.families import PLAIN, ROPE_TYPES, check_served
 from mesh.worker import inspect as inspection
 from mesh.worker.inspect import inspect_model, main
+from tests.support.weights.mock_hub import MockHub, files_of
+from tests.support.worker.small_models import build
 from topology.model import Extras, ModelSpec
 
 
 @pytest.fixture
 def folder(tmp_path):
-    from test_text import bytewise
+    from tests.support.worker.byte_tokenizer import bytewise
 
     path = tmp_path / "tiny"
     build("qwen3").save_pretrained(path)

@@ -7,7 +7,6 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
-from small_models import VOCAB, build, greedy_of, whole
 
 from mesh.errors import ModelError, WorkerError
 from mesh.worker.backends.contract import BatchSlice
@@ -17,6 +16,7 @@ from mesh.worker.backends.jax.stage import JaxStage
 from mesh.worker.backends.kv.blocks import BlockAllocator, PagedSequence
 from mesh.worker.blame import DeviceLost, fault_of_request
 from mesh.worker.loading import load_stage
+from tests.support.worker.small_models import VOCAB, build, greedy_of, whole
 
 PROMPT = list(range(5, 25))
 #: Most tests need few programs.

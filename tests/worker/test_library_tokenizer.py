@@ -5,7 +5,6 @@ import json
 
 import numpy as np
 import pytest
-from test_gguf_tokenizer import BYTE, BYTES, CONTROL, NORMAL, PIECES, TEXTS, UNKNOWN, USER_DEFINED
 
 from mesh.errors import ModelError, RequestError
 from mesh.models.gguf_header import Header
@@ -18,6 +17,7 @@ from mesh.models.text.tokenizer_class import write_as_loaded
 from mesh.sampling import SamplingParams
 from mesh.weights.texts import keep
 from mesh.worker.backends.ggml.vocabulary import LlamaVocabulary
+from tests.support.worker.vocabularies import BYTE, BYTES, CONTROL, NORMAL, PIECES, TEXTS, UNKNOWN, USER_DEFINED
 
 KEY = "tokenizer.ggml."
 WORDS = ["The", " quick", "\n\n", '":', "\u4f60\u597d"]

@@ -9,12 +9,12 @@ import json
 import pytest
 import torch
 from safetensors.torch import save_file
-from small_models import BASE, LLAMA3, SLIDING, YARN, build, step, whole
 
 from mesh.errors import ModelError
 from mesh.worker.backends.pytorch.stage import StageModel
 from mesh.worker.inspect import _spec
 from mesh.worker.loader.source import open_model
+from tests.support.worker.small_models import BASE, LLAMA3, SLIDING, YARN, build, step, whole
 
 PROMPT = [(7 * place * place + 3 * place + 5) % BASE["vocab_size"] for place in range(30)]
 COUNT = 12

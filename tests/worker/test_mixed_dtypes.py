@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 import torch
-from small_models import COLUMNS, LAYERS, Ring, build, shards, whole
 
 from mesh.protocol.assignment import assignments
 from mesh.worker.backends.contract import BatchSlice
+from tests.support.worker.small_models import COLUMNS, LAYERS, Ring, build, shards, whole
 from topology import Device, Link, ModelSpec, Site, Snapshot, partition
 
 PROMPT = [5, 17, 33, 60, 8, 91, 44]

@@ -7,7 +7,8 @@ import random
 from functools import partial
 
 import pytest
-from far_ring import VOCAB, FarRing
+
+from tests.support.worker.far_ring import VOCAB, FarRing
 
 CONTEXT, REQUESTS, ROUNDS = 4200, 3, 3
 #: One request of 20 has a prompt of 4,000 tokens, and one of seven is cancelled.

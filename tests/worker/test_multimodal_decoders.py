@@ -5,11 +5,11 @@ import json
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
-from small_models import Ring, whole
 
 from benchmarks.families.tiny import write
 from mesh.models.families import check_served
 from mesh.models.files import read_config
+from tests.support.worker.small_models import Ring, whole
 
 PROMPT = [5, 17, 33, 60, 8, 91, 44, 23, 71, 12]
 

@@ -6,8 +6,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-import tiny_files
-from ggml_chains import load, through
 
 from benchmarks.families.tiny_gguf import save
 from mesh.errors import ModelError
@@ -20,6 +18,8 @@ from mesh.models.text.tokenizer import Text
 from mesh.weights.scan import scan
 from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.inspect import inspect_model
+from tests.support.worker import tiny_files
+from tests.support.worker.ggml_chains import load, through
 
 ENCODER = dict.fromkeys(("v.blk.0.attn_q.weight", "mm.0.weight"), np.ones(32, np.float32))
 PIECES = ["<pad>", "<eos>", "<bos>", "<start_of_turn>", "<end_of_turn>", "\n", "\n\n", "▁", "▁▁", "<b>", *"usermodl"]

@@ -76,8 +76,8 @@ def contract(ring):
 
 def outcome(folder, case, device):
     """The word equal, or what went wrong."""
-    from small_models import Ring, shards
-    from test_packed import checkpoint
+    from tests.support.worker.packed_checkpoints import checkpoint
+    from tests.support.worker.small_models import Ring, shards
 
     family, method, sharded = CASES[case]
     _, spec, a = checkpoint(folder, family, method)
@@ -96,7 +96,8 @@ def outcome(folder, case, device):
 
 def main():
     import torch
-    from other_device import DEVICE
+
+    from tests.support.worker.other_device import DEVICE
 
     found = {}
     for name in (*CASES, *PLANTED):
@@ -110,6 +111,5 @@ def main():
 
 
 if __name__ == "__main__":
-    sys.path.append(str(Path(__file__).parents[2]))  # for `benchmarks`
     gc.disable()  # the models are tiny, and collecting among the imports takes seconds
     main()

@@ -6,7 +6,6 @@ from dataclasses import replace
 
 import pytest
 import torch
-from small_models import BASE, COLUMNS, LAYERS, VOCAB, Ring, shards, whole
 
 from mesh.models.families import PLAIN
 from mesh.protocol.assignment import assignments, weight_bytes
@@ -15,6 +14,7 @@ from mesh.worker.loader.llama import FAMILIES as FUSED
 from mesh.worker.loader.skeleton import look
 from mesh.worker.loader.source import open_model
 from mesh.worker.loading import load_stage
+from tests.support.worker.small_models import BASE, COLUMNS, LAYERS, VOCAB, Ring, shards, whole
 from topology import Device, Link, Site, Snapshot, partition
 from topology.files.model_shape import read_model
 from topology.model import ModelSpec, ties_embeddings

@@ -8,7 +8,6 @@ from unittest.mock import Mock
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from ring_fakes import EPOCH, Cast, FakeBackend, expected
 
 from mesh.protocol.worker import FailureEvent, StopGeneration
 from mesh.worker.backends.contract import BatchSlice
@@ -17,6 +16,7 @@ from mesh.worker.ring.group import TimedGroup
 from mesh.worker.ring.links import RingChannels
 from mesh.worker.ring.scheduling.chunks import PrefillChunker
 from mesh.worker.ring.scheduling.priorities import DECODING_S, LONG_S, BulkClassifier
+from tests.support.worker.ring_fakes import EPOCH, Cast, FakeBackend, expected
 
 LONG = [token % 50 for token in range(1100)]  # several chunks, of which one a stage is in the ring beside others
 SHORT = [5, 17, 3]

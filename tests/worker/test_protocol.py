@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import msgpack
 import pytest
-from fuzzing import nearly
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -34,6 +33,7 @@ from mesh.protocol.worker import (
 from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.ring.frames import EndFrame, FailureFrame, Fork, ResultFrame, SampledTokens, SamplingSetup, StepFrame
 from mesh.worker.ring.timing import StageTimes
+from tests.support.fuzzing import nearly
 from transport.place import BindAddress
 
 ids = st.integers(0, 2**32)

@@ -1,16 +1,12 @@
 """Quantised checkpoints give the numbers that their formats' own libraries give, whole and slice by slice."""
 
-import itertools
 import json
 from dataclasses import replace
-from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
-from safetensors import safe_open
 from safetensors.torch import load_file, save_file
-from small_models import Ring, build, greedy_of, shards, whole
 
 from benchmarks.families.tiny import write
 from mesh.errors import ModelError
@@ -20,25 +16,11 @@ from mesh.worker.backends.ggml.files.numbers import Numbers
 from mesh.worker.backends.ggml.stage import GgmlStage
 from mesh.worker.loader.skeleton import look
 from mesh.worker.loader.source import open_model
+from tests.support.worker.quantised_layers import AWQ_ORDER, CASES, library_made, slices, source, words
+from tests.support.worker.small_models import Ring, build, greedy_of, shards, whole
 
 FP8 = {"quant_method": "fp8", "weight_block_size": [4, 3]}
-#: What scripts/quantise_layers.py had the libraries make.
-LAYERS_FILE = Path(__file__).with_name("quantised_layers.safetensors")
-with safe_open(LAYERS_FILE, "pt") as file:
-    CASES = {name: json.loads(config) for name, config in file.metadata().items()}
 PROMPT = [5, 17, 33, 60, 8, 91, 44]
-AWQ_ORDER = [0, 2, 4, 6, 1, 3, 5, 7]
-
-
-def source(folder, tensors, quantised):
-    (folder / "config.json").write_text(json.dumps({"model_type": "llama", "quantization_config": quantised}))
-    save_file(tensors, folder / "model.safetensors")
-    return open_model(str(folder))
-
-
-def slices(shape):
-    """Blocks that begin and end inside groups, and the whole."""
-    return itertools.product(*({(0, size), (size // 3, size), (1, size // 2 + 1)} for size in shape))
 
 
 def check(found, name, expected):
@@ -70,11 +52,6 @@ def test_experts_in_four_bits_as_transformers_unpacks_them(tmp_path):
     check(found, "e", convert_moe_packed_tensors(blocks, scales, dtype=torch.float32))
 
 
-def library_made(name):
-    found = load_file(LAYERS_FILE).items()
-    return {key.removeprefix(f"{name}/"): tensor for key, tensor in found if key.startswith(f"{name}/")}
-
-
 @pytest.mark.parametrize("name", sorted(CASES))
 def test_a_layer_is_what_the_library_of_its_format_makes_of_it(tmp_path, name):
     stored = library_made(name)
@@ -85,12 +62,6 @@ def test_a_layer_is_what_the_library_of_its_format_makes_of_it(tmp_path, name):
     numbers = Numbers(tmp_path, read_config(tmp_path))
     for first, last in ((0, 32), (5, 18)):
         np.testing.assert_array_equal(numbers.rows("layer.weight", first, last - first), expected[first:last])
-
-
-def words(codes, axis, order=range(8)):
-    """Eight codes of four bits in each whole number, along an axis."""
-    parts = codes.int().unflatten(axis, (-1, 8)).unbind(axis + 1)
-    return sum((parts[place] << 4 * shift for shift, place in enumerate(order)), torch.zeros_like(parts[0]))
 
 
 def quantise(method, weight):

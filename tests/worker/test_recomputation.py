@@ -2,8 +2,6 @@
 
 import numpy as np
 import pytest
-import tiny_files
-import vulkan
 
 from mesh.devices.probe import write_model
 from mesh.errors import WorkerError
@@ -13,6 +11,8 @@ from mesh.worker.backends.ggml.sizes import layers_of
 from mesh.worker.checks.recomputation import recompute
 from mesh.worker.checks.recorder import SampleRecorder
 from mesh.worker.loading import load_unchecked
+from tests.support import vulkan
+from tests.support.worker import tiny_files
 from topology.constraints import DEFAULT_CODE
 
 TOKENS, PROMPT, REQUEST = list(range(20, 40)), 12, f"job{SAMPLE_MARK}1"

@@ -4,10 +4,7 @@ import random
 
 import numpy as np
 import pytest
-import ring_fakes
 import torch
-from recurrent_fakes import always_draft, total
-from ring_fakes import Cast
 
 from benchmarks.families import architectures, tiny_gguf
 from benchmarks.families.tiny import VOCAB, write
@@ -20,6 +17,9 @@ from mesh.worker.loader.skeleton import look
 from mesh.worker.loader.source import open_model
 from mesh.worker.loading import load_stage
 from mesh.worker.ring.cache.snapshots import PROMPT_TAIL
+from tests.support.worker import ring_fakes
+from tests.support.worker.recurrent_fakes import always_draft, total
+from tests.support.worker.ring_fakes import Cast
 
 
 def cases(always, at_length):

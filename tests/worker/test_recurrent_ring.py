@@ -6,10 +6,6 @@ from dataclasses import replace
 from functools import partial
 
 import pytest
-import ring_fakes
-from recurrent_fakes import RecurrentFake, always_draft, connected, threaded, total
-from ring_fakes import VOCAB, Cast, assignment, expected
-from test_resumption import Ring
 
 from mesh.protocol.worker import FailureEvent
 from mesh.version import PROTOCOL
@@ -19,6 +15,10 @@ from mesh.worker.ring.cache.rewinding import RewindingStage
 from mesh.worker.ring.cache.snapshots import INTERVAL, MAX_JOINED_ROWS, PROMPT_TAIL
 from mesh.worker.ring.cache.spill import Spill
 from mesh.worker.ring.frames import StepFrame
+from tests.support.worker import ring_fakes
+from tests.support.worker.recurrent_fakes import RecurrentFake, always_draft, connected, threaded, total
+from tests.support.worker.resuming_ring import Ring
+from tests.support.worker.ring_fakes import VOCAB, Cast, assignment, expected
 from topology.model import recurrent_sequences
 
 

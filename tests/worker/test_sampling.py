@@ -5,7 +5,6 @@ import math
 
 import numpy as np
 import pytest
-from fuzzing import nearly
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -13,6 +12,7 @@ from mesh.errors import RequestError
 from mesh.sampling import SamplingParams
 from mesh.worker.ring.sampling import TokenHistory, logprobs, uniform
 from mesh.worker.ring.sampling import sample as sampled
+from tests.support.fuzzing import nearly
 
 
 def softmax(logits):

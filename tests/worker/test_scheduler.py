@@ -8,7 +8,6 @@ from dataclasses import replace
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from ring_fakes import following, packed
 
 from mesh.errors import RequestError
 from mesh.protocol.sequences import common
@@ -18,6 +17,7 @@ from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.ring.frames import Fork, ResultFrame, SampledTokens
 from mesh.worker.ring.scheduling.chunks import PrefillChunker
 from mesh.worker.ring.scheduling.scheduler import PlannedStep, Scheduler
+from tests.support.worker.ring_fakes import following, packed
 
 
 def request(name="r", length=5, max_tokens=10, done=0, first=0, **options) -> WorkerRequest:

@@ -5,15 +5,13 @@ are rounded to four bits. `python tests/worker/test_smollm.py` makes both files 
 """
 
 import json
-from pathlib import Path
 
 import pytest
-from small_models import GGUF, REAL, Ring, head_shards, shards, step, whole_real
 
 from mesh.worker.backends.pytorch.stage import StageModel
+from tests.support.worker.greedy_records import GGUF_GOLDEN, GOLDEN
+from tests.support.worker.small_models import GGUF, REAL, Ring, head_shards, shards, step, whole_real
 
-GOLDEN = Path(__file__).with_name("smollm2_greedy.json")
-GGUF_GOLDEN = Path(__file__).with_name("smollm2_q4_1_greedy.json")
 PROMPTS = (
     "Gravity is",
     "The capital of France is",

@@ -5,12 +5,12 @@ import json
 import pytest
 import torch
 from safetensors.torch import save_file
-from small_models import build, step, whole
 
 from mesh.errors import ModelError
 from mesh.worker.backends.pytorch.stage import StageModel
 from mesh.worker.loader.shard import Cut, Piece, fill
 from mesh.worker.loader.source import open_model
+from tests.support.worker.small_models import build, step, whole
 
 
 @pytest.fixture

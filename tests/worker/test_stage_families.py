@@ -4,13 +4,24 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from small_models import COLUMNS, FAMILIES, LAYERS, VOCAB, Ring, build, head_shards, shards, step, whole
 
 from mesh.errors import ModelError
 from mesh.worker.backends.contract import BatchSlice
 from mesh.worker.backends.pytorch.fused_model import FusedModel
 from mesh.worker.backends.pytorch.stage import StageModel
 from mesh.worker.backends.pytorch.transformers_cache import cache_keyword
+from tests.support.worker.small_models import (
+    COLUMNS,
+    FAMILIES,
+    LAYERS,
+    VOCAB,
+    Ring,
+    build,
+    head_shards,
+    shards,
+    step,
+    whole,
+)
 
 PROMPT = [5, 17, 33, 60, 8, 91, 44, 23, 71, 12, 50]
 ONE_KV_HEAD = "llama, one KV head"

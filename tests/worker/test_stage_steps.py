@@ -4,7 +4,6 @@ from dataclasses import replace
 
 import pytest
 import torch
-from small_models import COLUMNS, VOCAB, Ring, build, shards, step, whole
 
 from mesh.errors import ModelError, RequestError
 from mesh.protocol.assignment import cache_bytes
@@ -14,6 +13,7 @@ from mesh.worker.backends.extended_stage import extend, without_first
 from mesh.worker.backends.pytorch.stage import StageModel
 from mesh.worker.loader.checkpoint import Safetensors
 from mesh.worker.loading import load_stage
+from tests.support.worker.small_models import COLUMNS, VOCAB, Ring, build, shards, step, whole
 
 PROMPT = [5, 17, 33, 60, 8]
 

@@ -8,7 +8,6 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from ring_fakes import EPOCH, Cast, argmax, expected
 
 from mesh.errors import RequestError, WorkerError
 from mesh.protocol.worker import (
@@ -27,6 +26,7 @@ from mesh.protocol.worker import (
     WorkerRequest,
 )
 from mesh.sampling import SamplingParams
+from tests.support.worker.ring_fakes import EPOCH, Cast, argmax, expected
 from transport.collectives import shared_memory, vendor
 from transport.collectives.ranks import Group
 from transport.collectives.vendor import VendorSums

@@ -5,7 +5,6 @@ from types import SimpleNamespace
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from test_resumption import PROMPT, Ring
 
 from mesh.daemon.host.worker_messages import from_event
 from mesh.daemon.owner.deployment.holdings import Holdings
@@ -15,6 +14,7 @@ from mesh.protocol.worker import Connect, FailureEvent, HoldsEvent, Neighbour, S
 from mesh.wire.v1 import peer_pb2
 from mesh.worker.ring import step_loop
 from mesh.worker.ring.frames import FrameKind
+from tests.support.worker.resuming_ring import PROMPT, Ring
 from transport.place import LOOPBACK
 
 

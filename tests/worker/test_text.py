@@ -8,28 +8,18 @@ from datetime import datetime
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from small_models import REAL
-from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
 from mesh.errors import ModelError, RequestError
 from mesh.models.text.stop_strings import StopStrings
 from mesh.models.text.tokenizer import Text
+from tests.support.worker.byte_tokenizer import bytewise
+from tests.support.worker.small_models import REAL
 
 TEMPLATE = (
     "{% for m in messages %}{% generation %}<{{ m.role }}>{{ m.content }}{% endgeneration %}{% endfor %}"
     "{% if add_generation_prompt %}<assistant>{{ eos_token }}{{ strftime_now('%Y') }}{% endif %}"
 )
 real = pytest.mark.skipif(not REAL.is_dir(), reason="run scripts/fetch_small_model.py first")
-
-
-def bytewise():
-    """A tokenizer whose tokens are bytes, the hardest case for a detokenizer, and one end token."""
-    alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
-    tokenizer = Tokenizer(models.BPE(vocab={letter: index for index, letter in enumerate(alphabet)}, merges=[]))
-    tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
-    tokenizer.decoder = decoders.ByteLevel()
-    tokenizer.add_special_tokens(["</s>"])
-    return tokenizer
 
 
 @pytest.fixture

@@ -3,11 +3,11 @@
 import json
 
 import pytest
-from test_text import bytewise
 from tokenizers import AddedToken, Tokenizer, decoders, models, normalizers, pre_tokenizers, processors
 
 from mesh.errors import RequestError
 from mesh.models.text.tokenizer import Text
+from tests.support.worker.byte_tokenizer import bytewise
 
 WORDS = ["\u2581", "a", "b", "c", "\u2581a", "\u2581b", "ab", "\u2581ab", ".", "'", "s", "\u2581.", "\n", "!"]
 SPECIAL = ["<unk>", "<s>", "</s>", "<|im_start|>", "<|im_end|>"]

@@ -14,13 +14,13 @@ import pytest
 import torch
 import trio
 from transformers import AutoModelForCausalLM
-from worker_models import HALVES, LAYERS, VOCAB, WHOLE, Crew, write_model
 
 from mesh.daemon.host.workers import WorkerPool
 from mesh.errors import RequestError, WorkerError
 from mesh.processes.forking import ForkServer
 from mesh.protocol.serialization import Decoder, encode
 from mesh.protocol.worker import CommandReply, WorkerPing
+from tests.support.worker.worker_models import HALVES, LAYERS, VOCAB, WHOLE, Crew, write_model
 from transport.place import LOOPBACK
 
 PROMPT = [7, 30, 11, 52, 3]

@@ -1,0 +1,1 @@
+"""What tests share: fakes, tiny models, fleets and pytest's plugins. The folders follow those of the tests."""
