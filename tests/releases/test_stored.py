@@ -207,6 +207,17 @@ def test_plans_snapshots_and_cluster_files_open(old):
     assert partition(snapshot, plan.model).sites == plan.sites == ("ams", "fra")
 
 
+def test_a_missing_field_of_a_snapshot_is_a_key_error_and_a_wrong_one_a_type_error(old):
+    document = read(old, "snapshot.json")
+    document["links"][0]["source"] = []
+    with pytest.raises(TypeError) as wrong:
+        Snapshot.from_dict(document)
+    del document["links"][0]["source"]
+    with pytest.raises(KeyError, match="source") as missing:
+        Snapshot.from_dict(document)
+    assert (wrong.type, missing.type) == (TypeError, KeyError)
+
+
 @releases_with("served")
 def test_a_served_job_opens_and_is_written_as_it_was(old):
     (job,) = JobFolder(old.ams / "served").load().served
