@@ -126,8 +126,9 @@ def run(
         raise ConfigError("--loopback has no links that a drill could harm: leave it out, or name other drills")
     with contextlib.ExitStack() as stack:
         stack.enter_context(ending_on_signals())
-        # As peers do by default: without `preload` the first worker of a site starts seconds later.
-        settings: dict[str, Any] = {"reserve": reserve, "preload": True, "transport": transport}
+        # Without `preload` the first worker of a site starts seconds later. True also imports PyTorch.
+        preload = "auto" if wanted.get("backend") == "ggml" else True
+        settings: dict[str, Any] = {"reserve": reserve, "preload": preload, "transport": transport}
         http = record is not None
         found: DrillSites | RoutedSites
         if has_routers:
