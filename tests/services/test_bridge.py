@@ -234,7 +234,7 @@ async def test_stopping_waits_for_a_handler_that_is_slow_to_end_and_prints_no_tr
             await trio.sleep_forever()
         finally:
             with trio.CancelScope(shield=True):
-                await trio.sleep(0.3)
+                await trio.sleep(1.5)  # as on a busy machine
             ended.set()
 
     async with serving() as (servicer, connection):
