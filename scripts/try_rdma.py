@@ -127,7 +127,8 @@ def check_setup(folder: Path) -> None:
 
 def main() -> int:
     """Returns the exit code of pytest in the first guest, or 1 if that did not end."""
-    tests = shlex.join([sys.executable, "-m", "pytest", "-p", "no:cacheprovider", *(sys.argv[1:] or TESTS)])
+    options = ("-p", "no:cacheprovider", "-m", "long or not long")
+    tests = shlex.join([sys.executable, "-m", "pytest", *options, *(sys.argv[1:] or TESTS)])
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         # The reference's tokens are computed here, where that takes seconds.

@@ -1,7 +1,4 @@
-"""What holds for every test: default signals, a deadline, a tier, seeds, an empty hub cache, and hypothesis's settings.
-
-The longest files run first, so that no core is idle at the end.
-"""
+"""What holds for every test: default signals, a deadline, seeds, an empty hub cache, and hypothesis's settings."""
 
 import gc
 import os
@@ -13,10 +10,15 @@ import time
 
 import pytest
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
-from tests.support.durations import SLOW_S, Stopwatch, recorded
+from tests.support.durations import Stopwatch
+from tests.support.paths import SUPPORT
 from tests.support.scheduling import FleetScheduling
+from tests.support.tiers import mark_long_rows
 
+#: Assertions in the modules that tests share are to say what differed, as those in tests do.
+pytest.register_assert_rewrite(*(f"tests.support.{path.name}" for path in SUPPORT.iterdir() if path.is_dir()))
 #: Tests run what XLA compiles a few times only, so it is to compile fast instead of well.
 os.environ.setdefault("XLA_FLAGS", "--xla_backend_optimization_level=0")
 #: Tests share the cores, where a thread that spins takes the time of the one that it waits for: small operations of
@@ -28,6 +30,9 @@ os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")
 settings.register_profile("explore", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.register_profile("isthmus", settings.get_profile("explore"), derandomize=True)
 settings.load_profile("isthmus")
+#: Hypothesis also draws the literals of all modules that are imported, so the examples would depend on which tests a
+#: worker has run before. It has no setting against that.
+providers._get_local_constants = lambda: providers._local_constants
 
 #: The deadline of a test that is marked `long`. pyproject.toml has that of the others.
 LONG_TIMEOUT_S = 3 * 3600
@@ -53,14 +58,21 @@ def pytest_terminal_summary(terminalreporter):
             terminalreporter.write_line(summary)
 
 
+def pytest_addoption(parser):
+    parser.addoption(
+        "--budget", type=float, metavar="MINUTES", help="print the slowest files, and the time beside this"
+    )
+
+
 def pytest_configure(config):
     # A peer lists the models in the hub's cache, so those of the developer would show up in tests.
     cache = tempfile.TemporaryDirectory(prefix="isthmus-hub-")
     config.add_cleanup(cache.cleanup)
     os.environ["HF_HUB_CACHE"] = cache.name
     if not hasattr(config, "workerinput"):  # xdist's workers send their reports to this process
-        config.pluginmanager.register(Stopwatch())
         config.pluginmanager.register(FailurePrinter(config))
+        if budget := config.getoption("budget"):
+            config.pluginmanager.register(Stopwatch(budget))
 
 
 def pytest_xdist_make_scheduler(config, log):
@@ -106,22 +118,12 @@ def pytest_runtest_setup(item):
         torch.default_generator.manual_seed(0)
 
 
-def file_seconds(item):
-    """The recorded duration of a test's file; 0 for a new file."""
-    return recorded().get(item.nodeid.partition("::")[0], 0)
-
-
-def pytest_itemcollected(item):
-    if file_seconds(item) > SLOW_S:
-        item.add_marker("slow")
-    if item.get_closest_marker("long"):
-        item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_S))
-
-
-@pytest.hookimpl(trylast=True)
+@pytest.hookimpl(tryfirst=True)  # before `-m` selects
 def pytest_collection_modifyitems(items):
-    """`--no-loadscope-reorder` keeps this order. A new file with real daemons counts as slow."""
-    items.sort(key=lambda item: -(file_seconds(item) or SLOW_S * (item.path.parent.name == "e2e")))
+    mark_long_rows(items)
+    for item in items:
+        if item.get_closest_marker("long"):
+            item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_S))
 
 
 @pytest.fixture

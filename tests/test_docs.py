@@ -20,8 +20,10 @@ from pathlib import Path
 
 import pytest
 
+import mesh
 from mesh.common.address import DEFAULT_HTTP
 from mesh.config import PeerConfig, load
+from mesh.protocol.job_states import ENDED
 from simulations.processes import free_ports
 from topology.constraints import Constraints
 
@@ -41,7 +43,7 @@ DEFAULT_PORT = "7700"
 HUB_ID, FOLDER = "HuggingFaceTB/SmolLM2-135M-Instruct", ".models/SmolLM2-135M-Instruct"
 #: The file that `make setup` converts stands in, because it starts soonest. `make slim` runs the README without it.
 SHORT_NAME, GGUF_FILE = re.compile(r"smollm2:135m(-q4_K_M)?"), ".models/SmolLM2-135M-Instruct.Q4_1.gguf"
-#: CI has the pages' model fetched from the hub, as a newcomer does. Elsewhere tests need no network.
+#: Whether a newcomer's pages may fetch their model from the hub. The other pages need no network.
 FROM_HUB = os.environ.get("ISTHMUS_TEST_HUB") == "1"
 #: The pages whose peers find and calibrate their devices. That takes each peer seconds, so the others are given speeds.
 AS_FOR_A_NEWCOMER = (README, DOCS / "index.md")
@@ -51,15 +53,6 @@ COMMAND_TIMEOUT_S = 600.0
 LEAVE_TIMEOUT_S = 30.0
 #: Languages of blocks that are shown, not run.
 SHOWN = {"text", "json", "toml", "yaml"}
-END_JOBS = """
-import mesh
-from mesh.protocol.job_states import ENDED
-
-with mesh.connect() as client:
-    for job in client.jobs():
-        if job.state not in ENDED:
-            client.job(job.id).cancel()
-"""
 
 
 def blocks(page):
@@ -88,6 +81,7 @@ class Reader:
     def __init__(self, folder, calibrates):
         self.folder = folder
         self.calibrates = calibrates
+        self.uses_hub = FROM_HUB and calibrates
         (folder / ".models").symlink_to(ROOT / ".models")
         self.ports = {}
         self.peers = []
@@ -97,12 +91,12 @@ class Reader:
             "MESH_DATA_DIR": str(folder / "default"),
             "MESH_LISTEN": self.mapped(f"127.0.0.1:{DEFAULT_PORT}"),
             "MESH_PEER": self.mapped(f"127.0.0.1:{DEFAULT_PORT}"),
-            "HF_HUB_OFFLINE": "0" if FROM_HUB else "1",
+            "HF_HUB_OFFLINE": "0" if self.uses_hub else "1",
         }
 
     def mapped(self, text):
         text = SHORT_NAME.sub(GGUF_FILE, text)
-        if not FROM_HUB:
+        if not self.uses_hub:
             text = text.replace(HUB_ID, FOLDER)
 
         def port(match):
@@ -162,7 +156,10 @@ class Reader:
 
     def end_jobs(self):
         """Leave the sites empty for the next page."""
-        self.python(END_JOBS)
+        with mesh.connect(self.env["MESH_PEER"]) as client:
+            for job in client.jobs():
+                if job.state not in ENDED:
+                    client.job(job.id).cancel()
 
     def close(self):
         """Every peer leaves when it is told to, with exit code 0."""
@@ -194,6 +191,7 @@ OWN_PEERS = [
 
 @pytest.mark.e2e
 @pytest.mark.parametrize("page", OWN_PEERS, ids=name_of)
+@pytest.mark.in_ci("run-tasks")  # `make slim-pinned` runs the README, and tests/e2e the paths of the other pages
 def test_what_a_page_with_peers_of_its_own_tells_to_type_works(page, tmp_path):
     with contextlib.closing(Reader(tmp_path, calibrates=page in AS_FOR_A_NEWCOMER)) as reader:
         if page == README:  # `mesh run` starts no peer where MESH_PEER names one

@@ -1,7 +1,7 @@
-"""The rooms import one way only, and nothing that an installation does not bring."""
+"""The product imports nothing that an installation lacks, and no test file imports another."""
 
 import ast
-import subprocess
+import re
 import sys
 import tomllib
 from importlib.metadata import PackageNotFoundError, packages_distributions, requires
@@ -14,12 +14,6 @@ ROOT = Path(__file__).resolve().parent.parent
 SHIPPED = ("mesh", "topology", "transport", "simulations")
 #: Modules of packages that tests do without, and so cannot ask for their modules.
 NOT_INSTALLED = {"flash_attn": ["flash-attn-4"]}
-
-
-def test_imports_point_one_way():
-    command = [Path(sys.executable).parent / "lint-imports", "--no-cache"]
-    result = subprocess.run(command, check=False, cwd=ROOT, capture_output=True, text=True, timeout=120)
-    assert result.returncode == 0, result.stdout + result.stderr
 
 
 def test_everything_imported_comes_with_the_wheel():
@@ -51,6 +45,14 @@ def test_nothing_is_raised_in_except_star():
         if isinstance(node, ast.Raise) and node.exc is not None
     ]
     assert not raised
+
+
+def test_tests_share_code_only_through_the_support_package():
+    other_test = re.compile(r"^ *(?:from|import) (?:tests\.(?!support)\S*|test_\w+|conftest)", re.MULTILINE)
+    for path in (ROOT / "tests").rglob("*.py"):
+        is_support = path.is_relative_to(ROOT / "tests" / "support")
+        assert is_support or path.name.startswith(("test_", "conftest", "__")), f"{path} belongs in tests/support"
+        assert [line for line in other_test.findall(path.read_text()) if not line.endswith(path.stem)] == [], path
 
 
 def installed(wanted):

@@ -13,6 +13,7 @@ import pytest
 ROOT = Path(__file__).resolve().parent.parent
 
 
+@pytest.mark.long
 @pytest.mark.skipif("ISTHMUS_TEST_HUB" not in os.environ, reason="asks PyPI; set ISTHMUS_TEST_HUB=1")
 @pytest.mark.parametrize(
     ("python", "platform"),

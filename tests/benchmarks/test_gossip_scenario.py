@@ -60,6 +60,7 @@ def test_halves_of_a_partition_report_each_other_and_meet_again(capsys):
 
 
 @pytest.mark.parametrize("fault", ["slow:1:1", "loss:1:0.8", "flap-ingress:1:2:2", "oneway:1"])
+@pytest.mark.in_ci(rows=1)
 def test_under_a_lasting_fault_a_crash_of_a_healthy_site_is_timed(capsys, fault):
     found = figures(capsys, "--sites", "5", "--minutes", "0.5", "--fault", fault)
     assert found["detect_s"]["p50"] is not None

@@ -24,6 +24,7 @@ def _small(monkeypatch):
     torch.set_num_threads(threads)
 
 
+@pytest.mark.long
 def test_both_strategies_are_compared_with_data_parallelism_for_two_seeds(capsys):
     assert train.main([*TINY, "--inside"]) == 0
     runs = json.loads(capsys.readouterr().out)["runs"]

@@ -1,4 +1,4 @@
-"""Features together, on real peers: as many pairs of them as a few minutes allow. `make combinations` runs the rest."""
+"""Features together, on real peers: as many pairs of them as a minute allows. `make combinations` runs the rest."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from tests.support.combinations.search import Coverage, command
 
 pytestmark = pytest.mark.e2e
 #: A count and not a time, so that every run has the same cases.
-CASES = 6
+CASES = 3
 #: lavapipe compiles kernels for minutes at their first use. tests/e2e/test_gpu.py runs a model that needs few.
 WITHOUT = ["device=vulkan"]
 

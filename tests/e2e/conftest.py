@@ -55,3 +55,9 @@ def tiny(model, tmp_path_factory):
 def tiny_gguf(model, tmp_path_factory):
     """Such a model as a quantised GGUF file, for which no process spends seconds on importing PyTorch."""
     return write_gguf(tmp_path_factory.mktemp("models") / "tiny.gguf", model)
+
+
+@pytest.fixture(scope="session")
+def exact_gguf(model, tmp_path_factory):
+    """Such a file in float32, whose tokens stay the same through a recovery. Submit it with `ON_GGML`."""
+    return write_gguf(tmp_path_factory.mktemp("models") / "tiny.gguf", model, exact=True)

@@ -8,11 +8,16 @@ from tests.support.e2e.small import command, ended
 
 
 @pytest.mark.parametrize(
-    "names", [["kill-mirrored"], pytest.param(["kill-mirrored", "kill-entry"], marks=pytest.mark.long)], ids="+".join
+    ("fixture", "backend", "names"),
+    [
+        pytest.param("exact_gguf", "ggml", ["kill-mirrored"], id="tiny"),
+        pytest.param("model", "pytorch", ["kill-mirrored", "kill-entry"], id="real", marks=pytest.mark.long),
+    ],
 )
-def test_drills_start_their_own_sites_and_report_as_json_and_as_a_page(model, tmp_path, names):
+def test_drills_start_their_own_sites_and_report_as_json_and_as_a_page(request, tmp_path, fixture, backend, names):
+    model = ("--model", request.getfixturevalue(fixture), "--constraint", f"backend={backend}")
     page = tmp_path / "drills.html"
-    status, out, err = ended(command("drill", "run", *names, "--model", model, "--json", "--html", page), 600.0)
+    status, out, err = ended(command("drill", "run", *names, *model, "--json", "--html", page), 600.0)
     report = json.loads(out)
     runs = {drill["name"]: [run["faults"] for run in drill["runs"]] or drill["error"] for drill in report["drills"]}
     assert runs == {name: [[]] for name in names}

@@ -42,7 +42,8 @@ def test_tensor_parallelism_runs_a_real_file_as_quantised_shards_and_survives_a_
         assert [(each.site, each.held) for each in job.refresh().plan.shards] == [("a", "ggml q4_1")]
 
 
-@pytest.mark.parametrize("transport", ["tcp", pytest.param("ucx", marks=pytest.mark.long)])
+@pytest.mark.parametrize("transport", ["tcp", "ucx"])
+@pytest.mark.long
 def test_sharded_stages_stand_in_a_pipeline_and_a_stopped_rank_costs_no_token(tmp_path, transport):
     """The shards of the far site share memory."""
     needs(transport)

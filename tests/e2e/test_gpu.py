@@ -7,7 +7,14 @@ import pytest
 
 from simulations.processes import SiteSpec, wait_converged
 from tests.support import vulkan
-from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, converged, interrupted, site
+from tests.support.e2e.fleets import (
+    CONVERGE_TIMEOUT_S,
+    NO_PROBES,
+    READY_TIMEOUT_S,
+    converged,
+    interrupted,
+    site,
+)
 
 pytestmark = vulkan.needed
 PROMPT, TOKENS = list(range(29, 41)), 48
@@ -65,7 +72,7 @@ def test_a_ring_of_a_gpu_and_a_cpu_loses_either_in_mid_answer_and_no_token(gpu_s
         return interrupted(job, PROMPT, TOKENS, kill).token_ids
 
     sites = [gpu_site("vulkan:0"), site("cpu"), site("spare")]
-    with converged(sites, rtts_ms=DISTANCES) as (fleet, client):
+    with converged(sites, rtts_ms=DISTANCES, **NO_PROBES) as (fleet, client):
         fleet.leave("spare")  # on a busy machine, measured distances alone would not keep it out of the plan
         with ready(client, gguf, stages=2) as job:
             assert devices(job) == {"gpu/vulkan0", "cpu/cpu0"} and offloads(fleet) == 1
@@ -77,6 +84,7 @@ def test_a_ring_of_a_gpu_and_a_cpu_loses_either_in_mid_answer_and_no_token(gpu_s
             assert devices(job) == {"gpu/vulkan0", "spare/cpu0"}
 
 
+@pytest.mark.long
 def test_a_gpu_and_a_cpu_with_two_releases_of_llama_cpp_share_a_stage(gpu_site, tmp_path):
     path, prompt = vulkan.write_model(tmp_path / "tiny.gguf", kv_heads=2), list(range(30, 42))
     with converged([gpu_site("vulkan:0"), site("cpu")]) as (fleet, client), ready(client, path, shards=[2]) as job:

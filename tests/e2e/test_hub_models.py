@@ -5,14 +5,14 @@ import pytest
 import mesh
 from mesh.weights.scan import scan
 from simulations.processes import Fleet, SiteSpec, wait_converged
-from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, SPEED
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, NO_PROBES, ON_GGML, READY_TIMEOUT_S, SPEED
 from tests.support.e2e.repositories import repository
 from tests.support.weights.mock_hub import MockHub
 
 ID = "Org/Wide"
 #: Two of the model's six layers and the embedding fit, in memory and in the cache.
 DEVICE, CACHE = (f"cpu,threads=1,memory=200MiB,{SPEED}",), {"weights_cache": "35MiB"}
-ASKED = {"dtype": "float32", "stages": 3, "context": 64, "concurrency": 1, "draft": "off"}
+ASKED = {**ON_GGML, "stages": 3, "context": 64, "concurrency": 1, "draft": "off"}
 
 
 def rows(fleet, site):
@@ -35,7 +35,7 @@ def test_sites_fetch_their_own_layers_and_the_name_resolves_again_without_the_hu
     with MockHub() as hub:
         hub.repositories[ID] = {**files, "consolidated.safetensors": b"twice", "original/model.safetensors": b"thrice"}
         hub.use(monkeypatch, tmp_path / "hf")
-        with Fleet(sites) as fleet:
+        with Fleet(sites, settings=NO_PROBES) as fleet:
             wait_converged(fleet, "a", CONVERGE_TIMEOUT_S)
             with mesh.connect(fleet.address("a")) as client:
                 assert client.plan(ID, "auto", ASKED).model.name == ID

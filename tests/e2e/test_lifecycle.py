@@ -21,7 +21,7 @@ import mesh
 from mesh.daemon.services.slots import SIZES
 from mesh.wire.v1 import mesh_pb2
 from simulations.processes import Fleet, SiteSpec, free_ports, wait_converged
-from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, NO_PROBES, READY_TIMEOUT_S, SPEED
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, NO_PROBES, ON_GGML, READY_TIMEOUT_S, SPEED
 from tests.support.e2e.noise import make_noise, ports_of
 from tests.support.e2e.small import (
     COMMAND_S,
@@ -40,12 +40,11 @@ SITES = ("a", "b", "c")
 DISTANCES = {frozenset(pair): 30.0 for pair in (("a", "b"), ("a", "c"), ("b", "c"))}
 DEVICES = (f"cpu,threads=1,memory=600MiB,{SPEED}",)
 PROMPT, TOKENS, SOON = "Once upon a time", 120, 15
-SAMPLING = {"temperature": 1.0, "top_k": 5, "seed": 16}
+SAMPLING = {"temperature": 1.0, "top_k": 3, "seed": 22}
 SAMPLED = {**SAMPLING, "ignore_eos": True}
 CONTEXT = 512
-SHAPE = {"shards": [1, 1, 1], "context": CONTEXT}
+SHAPE = {"shards": [1, 1, 1], "context": CONTEXT, **ON_GGML}
 NOISE_S = float(os.environ.get("ISTHMUS_NOISE_S", "6"))
-#: A recovery must replace a worker, which imports torch: seconds on a busy machine.
 RECOVERY_S = 90.0
 
 
@@ -97,14 +96,14 @@ class Mesh3:
 
 
 @pytest.fixture(scope="module")
-def mesh3(tiny):
+def mesh3(exact_gguf):
     sites = [SiteSpec(name, DEVICES) for name in SITES]
     with (
         Fleet(sites, rtts_ms=DISTANCES, settings=NO_PROBES, http=True) as fleet,
         mesh.Mesh(fleet.address("a")) as client,
     ):
         wait_converged(fleet, "a", CONVERGE_TIMEOUT_S)
-        yield Mesh3(fleet, client, tiny)
+        yield Mesh3(fleet, client, exact_gguf)
         print(*map(fleet.log, SITES), sep="\n")  # a failure ends the fleet, and pytest shows this with it
 
 
@@ -118,7 +117,8 @@ def said(mesh3):
     """What an undisturbed stream says."""
     tokens = mesh3.ready().generate(PROMPT, max_tokens=TOKENS, **SAMPLED).token_ids
     assert len(tokens) == TOKENS
-    assert steady(mesh3.model, PROMPT, tokens, **SAMPLING), "rounding could change a token: take another seed"
+    prompt = mesh3.job.tokenize(PROMPT)
+    assert steady(mesh3.model, prompt, tokens, **SAMPLING), "rounding could change a token: take another seed"
     return tokens
 
 
@@ -146,6 +146,17 @@ def metric(fleet, site, name):
 
 def all_workers(fleet):
     return [worker for name in fleet.sites if fleet.alive(name) for worker in workers(fleet.pid(name))]
+
+
+@contextlib.contextmanager
+def no_new_worker(fleet, site):
+    """Suspends a site's fork servers, so that a job stays loading for the block, however fast the machine is."""
+    servers = [each for each in interpreters(fleet.pid(site)) if "fork_server" in " ".join(each.cmdline())]
+    with contextlib.ExitStack() as stack:
+        for server in servers:
+            server.suspend()
+            stack.callback(server.resume)
+        yield
 
 
 def idle(fleet):
@@ -206,6 +217,7 @@ for chunk in job.stream("Once upon a time", max_tokens=450, ignore_eos=True, tem
 
 
 @pytest.mark.parametrize("site", ["a", "b"], ids=["of the owner", "of another peer"])
+@pytest.mark.in_ci("another")
 def test_the_request_of_a_client_that_vanishes_is_ended(mesh3, job, said, site):
     with python(CLIENT, mesh3.fleet.address(site), job.id) as client:
         for _ in range(SOON):
@@ -244,11 +256,12 @@ sys.exit(main())
 def test_ctrl_c_ends_a_submission_with_130_and_the_job_goes_on(mesh3, job):
     job.cancel(unless_shared=False)
     eventually(lambda: not all_workers(mesh3.fleet), 15.0, "the end of the workers before")
-    arguments = "submit", mesh3.model, "-c", "shards=1,1,1", "--peer", mesh3.fleet.address("a")
-    process = command(*arguments, program=(sys.executable, "-c", ANNOUNCING))
-    assert process.stdout.readline() == "\n"
-    process.send_signal(signal.SIGINT)
-    code, out, err = ended(process)
+    arguments = "submit", mesh3.model, "-c", "shards=1,1,1", "-c", "backend=ggml", "--peer", mesh3.fleet.address("a")
+    with no_new_worker(mesh3.fleet, "c"):
+        process = command(*arguments, program=(sys.executable, "-c", ANNOUNCING))
+        assert process.stdout.readline() == "\n"
+        process.send_signal(signal.SIGINT)
+        code, out, err = ended(process)
     assert (code, out) == (130, "")
     (live,) = [entry for entry in mesh3.client.jobs() if entry.state not in ("failed", "cancelled")]
     # Lines of progress may come before.
@@ -258,6 +271,7 @@ def test_ctrl_c_ends_a_submission_with_130_and_the_job_goes_on(mesh3, job):
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.in_ci(rows=1)
 def test_a_signal_ends_a_peer_that_found_nobody(tmp_path, number):
     (port,) = free_ports(1)
     process = command(
@@ -291,10 +305,11 @@ def test_ctrl_c_ends_a_peer_that_is_still_starting(tmp_path):
 def test_a_worker_that_dies_while_loading_is_replaced(mesh3, job, said):
     job.cancel(unless_shared=False)
     eventually(lambda: not all_workers(mesh3.fleet), 15.0, "the end of the workers")
-    mesh3.job = again = mesh3.client.submit(mesh3.model, constraints=SHAPE)
-    victim = eventually(lambda: workers(mesh3.fleet.pid("b")), COMMAND_S, "a worker at b")[0]
-    assert again.refresh().state == "loading"
-    victim.kill()
+    with no_new_worker(mesh3.fleet, "c"):
+        mesh3.job = again = mesh3.client.submit(mesh3.model, constraints=SHAPE)
+        victim = eventually(lambda: workers(mesh3.fleet.pid("b")), COMMAND_S, "a worker at b")[0]
+        assert again.refresh().state == "loading"
+        victim.kill()
     again.wait(READY_TIMEOUT_S)
     assert again.refresh().epoch > 1
     assert again.generate(PROMPT, max_tokens=SOON, **SAMPLED).token_ids == said[:SOON]
@@ -302,6 +317,7 @@ def test_a_worker_that_dies_while_loading_is_replaced(mesh3, job, said):
 
 
 @pytest.mark.parametrize("role", ["owner", "last"])
+@pytest.mark.in_ci("last")
 def test_a_worker_that_dies_costs_no_token_and_no_site(mesh3, job, said, role):
     fleet = mesh3.fleet
     site = "a" if role == "owner" else mesh3.victim(role)
@@ -337,6 +353,7 @@ def test_a_crowd_of_watchers_is_told_so_and_silences_nobody_else(mesh3, job, sai
 
 
 @pytest.mark.parametrize("role", ["last", "middle"])
+@pytest.mark.in_ci("middle")
 def test_a_site_that_leaves_costs_no_token(mesh3, job, said, role):
     fleet, left = mesh3.fleet, []
     site = mesh3.victim(role)
@@ -455,7 +472,7 @@ def test_a_killed_peer_costs_its_clients_no_token(mesh3, said):
     """It has no part in the job. Over gRPC the client goes on by itself, over HTTP it asks again."""
     mesh3.whole()
     fleet = mesh3.fleet
-    job = mesh3.client.submit(mesh3.model, constraints={"context": CONTEXT, "sites": ["a", "c"], "shards": [1, 1]})
+    job = mesh3.client.submit(mesh3.model, constraints={**SHAPE, "sites": ["a", "c"], "shards": [1, 1]})
     job.wait(READY_TIMEOUT_S)
     body = {"model": job.id, "prompt": PROMPT, "max_tokens": TOKENS, "stream": True, **SAMPLED}
     whole, _ = read_http(fleet, "a", body)
@@ -473,7 +490,7 @@ def read_http(fleet, site, body, *, last="", most=math.inf):
     texts = []
     headers = {"last-event-id": last} if last else {}
     with httpx.stream(
-        "POST", f"http://{fleet.http_address(site)}/v1/completions", json=body, headers=headers
+        "POST", f"http://{fleet.http_address(site)}/v1/completions", json=body, headers=headers, timeout=RECOVERY_S
     ) as answer:
         for line in answer.iter_lines():
             if line.startswith("id: "):

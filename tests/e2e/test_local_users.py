@@ -9,6 +9,7 @@ import pytest
 
 import mesh
 from simulations.processes import Fleet, SiteSpec, wait_converged
+from tests.support.e2e.fleets import device
 
 READY_S = 180.0
 ATTACK_S = 120.0
@@ -65,7 +66,7 @@ print(json.dumps(said))
 
 @pytest.mark.skipif(os.getuid() != 0, reason="only root can become another user")
 def test_another_user_of_the_machine_is_a_stranger():
-    with Fleet([SiteSpec("solo", devices=("cpu,threads=1,memory=100MiB",))], http=True) as fleet:
+    with Fleet([SiteSpec("solo", device("100MiB"))], http=True) as fleet:
         wait_converged(fleet, "solo", READY_S)
         ended = subprocess.run(
             [sys.executable, "-c", _ATTACK, fleet.address("solo")],

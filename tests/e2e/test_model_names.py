@@ -9,7 +9,7 @@ import pytest
 import mesh
 from mesh.cli import main
 from simulations.processes import Fleet, SiteSpec, wait_converged
-from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, SPEED
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, NO_PROBES, READY_TIMEOUT_S, SPEED
 from tests.support.e2e.small import eventually
 
 LLAMA, COMMIT = "meta-llama/Meta-Llama-3-70B-Instruct", "12fd25f77366fa6b3b4b768ec3050bf629380bac"
@@ -33,7 +33,7 @@ def test_a_model_of_the_hubs_cache_is_listed_run_stopped_and_removed_by_its_shor
         SiteSpec("a", DEVICE, settings={"aliases": {"house": "llama3:70b"}}),
         SiteSpec("b", DEVICE, settings={"models": str(tmp_path / "of-b")}),
     ]
-    with Fleet(sites, http=True) as fleet:
+    with Fleet(sites, settings=NO_PROBES, http=True) as fleet:
         wait_converged(fleet, "a", CONVERGE_TIMEOUT_S)
 
         def run(site, *words, code=0):

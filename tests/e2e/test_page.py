@@ -102,6 +102,7 @@ def test_it_shows_sites_links_jobs_and_the_lines_to_copy(fleet, open_tab):
 
 
 @pytest.mark.parametrize("site", ["a", "b"], ids=["at the owner", "at another peer"])
+@pytest.mark.in_ci(rows=1)
 def test_it_tells_what_a_loss_would_do(open_tab, site):
     tab = open_tab("Mesh", site)
     losses = tab.view.locator("#losses")

@@ -182,6 +182,7 @@ def test_markup_in_answers_and_in_the_names_of_sites_and_models_stays_text(visit
 
 
 @pytest.mark.parametrize(("width", "height", "long"), [(1440, 900, True), (390, 844, True), (390, 844, False)])
+@pytest.mark.in_ci(rows=2)
 def test_nothing_is_cut_off_in_any_view(visit, width, height, long):
     names = ([f"{letter * 62}{index}" for index, letter in enumerate("wmx")], f"owner/{'Model' * 30}") if long else ()
     peer, tab = visit(*names, width=width, height=height)

@@ -12,10 +12,10 @@ import mesh
 from mesh.cli import main
 from mesh.tasks.client.overview import Overview
 from simulations.processes import SiteSpec
+from tests.support.e2e.fleets import NO_PROBES
 from tests.support.e2e.friends import WAIT_S, Friends, until
 from tests.support.weights.ollama_store import create
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 DEVICE = "cpu,threads=1,memory=1GiB,flops=1e9,bandwidth=10e9"
 
 
@@ -28,7 +28,7 @@ def _fleet(tiny_gguf, tmp_path_factory):
         SiteSpec("sam", (f"{DEVICE},price=2",)),
         SiteSpec("lee", (DEVICE,), settings={"price_per_hour": 9}),
     ]
-    with Friends(sites, http=True, settings={"download_drafts": False, "tasks": "trusted"}) as fleet:
+    with Friends(sites, http=True, settings={"download_drafts": False, "tasks": "trusted", **NO_PROBES}) as fleet:
         converge(fleet)
         yield fleet
 
@@ -69,6 +69,7 @@ def test_plans_tasks_and_usage_follow_the_prices(fleet, tiny_gguf, capsys):
     assert "cost of all sites" in capsys.readouterr().out
 
 
+@pytest.mark.long
 def test_load_adds_a_replica_within_the_price_limit_and_not_at_its_dear_callers(fleet, tiny_gguf):
     limits = {"objective": "cost", "max_replicas": 2, "max_price_per_hour": 12, "concurrency": 1}
     over = threading.Event()
@@ -111,6 +112,7 @@ def test_a_job_follows_the_trust_marks_also_after_a_restart(fleet, tiny_gguf, ca
     assert main(["stop", job.id, "--peer", fleet.address("kim")]) == 0
 
 
+@pytest.mark.long
 def test_a_modelfile_applies_at_a_site_that_is_first_asked_when_the_models_site_is_away(fleet):
     with mesh.connect(fleet.address("kim")) as peer:
         job = peer.submit("flint", "auto", {"exclude_sites": ["kim"]})

@@ -16,7 +16,17 @@ from simulations.drills.ground import DrillSites
 from simulations.drills.play import Question, perform
 from simulations.processes import wait_converged
 from tests.support import vulkan
-from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, NO_PROBES, PROMPTS, TOKENS, converged, needs, running, site
+from tests.support.e2e.fleets import (
+    CONVERGE_TIMEOUT_S,
+    NO_PROBES,
+    PROMPTS,
+    TOKENS,
+    converged,
+    needs,
+    running,
+    site,
+)
+from tests.support.e2e.small import likeliest
 
 SITES = ("here", "there", "yonder")
 #: Emulated round trips in milliseconds.
@@ -81,12 +91,9 @@ def assert_recovered(record):
     assert record.epoch_after > record.epoch
 
 
-@pytest.mark.parametrize(
-    "mesh_of_three", ["tcp", pytest.param("ucx", marks=pytest.mark.long)], indirect=True, scope="module"
-)
-@pytest.mark.parametrize(
-    "name", ["kill-stage", *(pytest.param(name, marks=pytest.mark.long) for name in ("kill-middle", "kill-workers"))]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("mesh_of_three", ["tcp", "ucx"], indirect=True, scope="module")
+@pytest.mark.parametrize("name", ["kill-stage", "kill-middle", "kill-workers"])
 async def test_a_drill_costs_no_token(whole, model, expected, name):
     fleet, _ = whole
     request, constraints = Question(PROMPTS[3], TOKENS, expected[3]), {"dtype": "float32", "context": 2048}
@@ -141,9 +148,9 @@ def test_an_operator_kills_workers_of_a_running_mesh_and_sees_the_recovery(whole
 
 
 @on_one
-def test_a_job_leaves_a_drained_site_and_loses_no_token(whole, model, expected):
+def test_a_job_leaves_a_drained_site_and_loses_no_token(whole, exact_gguf):
     fleet, client = whole
-    with running(client, model, {"context": 1024}) as job:
+    with running(client, exact_gguf, {**SPREAD, "stages": 2, "draft": "off"}) as job:
         victim = next(name for name in job.plan.ring if name != SITES[0])
         with mesh.connect(fleet.address(victim)) as site, contextlib.ExitStack() as afterwards:
             site.drain()
@@ -151,23 +158,21 @@ def test_a_job_leaves_a_drained_site_and_loses_no_token(whole, model, expected):
             deadline = time.monotonic() + 60
             while victim in job.refresh().plan.sites:
                 assert time.monotonic() < deadline
-                result = job.generate(PROMPTS[4], max_tokens=TOKENS, ignore_eos=True)
-                assert result.token_ids == expected[4]
-            # Which site the ring begins at follows from measured round trips. In some rings a device has room for its
-            # new layers only after it has passed others on, and the move takes two epochs.
-            assert [each["noticed"]["how"] for each in job.last.recoveries] in (["drain"], ["drain", "drain"])
+                tokens = job.generate([5, 6, 7], max_tokens=TOKENS, ignore_eos=True).token_ids
+                assert len(tokens) == TOKENS and tokens == likeliest(exact_gguf, [5, 6, 7], tokens)
+            assert [each["noticed"]["how"] for each in job.last.recoveries] == ["drain"]
 
 
 @on_one
-def test_a_site_that_comes_back_is_planned_on_again(whole, model, expected):
+def test_a_site_that_comes_back_is_planned_on_again(whole, tiny_gguf):
     fleet, client = whole
     fleet.kill("yonder")
     with pytest.raises(mesh.PlanError):
         wait_gone(client, "yonder")
-        client.plan(model, constraints={"dtype": "float32", "context": 2048, "sites": ["yonder"]})
+        client.plan(tiny_gguf, constraints={"context": 2048, "sites": ["yonder"]})
     fleet.start("yonder")
     wait_converged(fleet, SITES[0], CONVERGE_TIMEOUT_S)
-    assert "yonder" in client.plan(model, constraints={"dtype": "float32", "shards": [1, 1, 1]}).sites
+    assert "yonder" in client.plan(tiny_gguf, constraints={"shards": [1, 1, 1]}).sites
 
 
 @on_one

@@ -8,12 +8,13 @@ import pytest
 
 import mesh
 from simulations.processes import Fleet, SiteSpec
-from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, device, running
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, ON_GGML, device, running
 from tests.support.e2e.small import likeliest
 
 APART = frozenset(("a", "b"))
 RTTS_MS = {frozenset(("a", "c")): 10.0, frozenset(("b", "c")): 20.0}
-PROMPT = "Once upon a time"
+#: No greedy token after it is near a tie.
+PROMPT = [5, 6, 7]
 #: `mesh up` whose cut ends when a file appears.
 HEALING = """
 import os, sys
@@ -80,22 +81,23 @@ def test_a_pair_that_is_cut_off_is_shown_through_the_third(relayed):
 
 
 @pytest.fixture(scope="module")
-def job(relayed, tiny):
+def job(relayed, exact_gguf):
     """A job on a and b, set up while they do not reach each other."""
     fleet, client = relayed
     until(lambda: links_of(client)["a", "b"].via, CONVERGE_TIMEOUT_S)
     until(lambda: "b is reached through c" in fleet.log("a"), CONVERGE_TIMEOUT_S)
-    with running(client, str(tiny), {"sites": ["a", "b"], "stages": 2, "context": 2048}) as job:
+    asked = {"sites": ["a", "b"], "stages": 2, "context": 2048, "draft": "off", **ON_GGML}
+    with running(client, exact_gguf, asked) as job:
         yield job
 
 
-def test_a_job_runs_over_both_with_the_right_tokens(job, tiny):
+def test_a_job_runs_over_both_with_the_right_tokens(job, exact_gguf):
     assert set(job.plan.sites) == {"a", "b"}
     tokens = job.generate(PROMPT, max_tokens=12, ignore_eos=True).token_ids
-    assert len(tokens) == 12 and tokens == likeliest(tiny, PROMPT, tokens)
+    assert len(tokens) == 12 and tokens == likeliest(exact_gguf, PROMPT, tokens)
 
 
-def test_a_stream_turns_direct_in_its_midst_and_needs_the_relay_no_more(relayed, healed, job, tiny):
+def test_a_stream_turns_direct_in_its_midst_and_needs_the_relay_no_more(relayed, healed, job, exact_gguf):
     fleet, client = relayed  # the last test that has use for it
     direct_from, tokens = 0, []
     before = job.refresh().epoch
@@ -113,7 +115,7 @@ def test_a_stream_turns_direct_in_its_midst_and_needs_the_relay_no_more(relayed,
     after = job.refresh()
     assert (after.epoch, after.state) == (before + 1, "ready")
     assert "continues over other paths: a - b directly" in fleet.log("a")
-    assert list(tokens) == likeliest(tiny, PROMPT, tokens)
+    assert list(tokens) == likeliest(exact_gguf, PROMPT, tokens)
 
 
 @pytest.mark.long

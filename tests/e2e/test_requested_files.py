@@ -130,6 +130,7 @@ def test_a_model_gets_its_turn_beside_busy_models_and_no_request_is_lost(fleet):
         assert list(clients) == [{name} for name in "aabb"]
 
 
+@pytest.mark.long
 def test_a_burst_for_more_models_than_fit_is_answered_whole(fleet):
     names = ["a", "b", "c", "c++", "own"] * 12
     with ThreadPoolExecutor(len(names)) as threads:
@@ -281,6 +282,7 @@ def test_a_submitted_job_keeps_its_content_and_its_name_goes_to_the_next_submiss
 
 
 @pytest.mark.parametrize(("owner", "is_held"), [("home", True), ("laptop", False)])
+@pytest.mark.in_ci(rows=1)
 def test_a_job_finishes_its_answers_before_the_replacement_of_its_file_takes_its_memory(fleet, root, owner, is_held):
     path = write(root / "home" / f"for-{owner}.gguf", "w")
     with mesh.connect(fleet.address("home")) as home, mesh.connect(fleet.address(owner)) as client:

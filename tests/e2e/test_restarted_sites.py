@@ -2,6 +2,8 @@
 
 import shutil
 
+import pytest
+
 import mesh
 from simulations.processes import Fleet, SiteSpec, wait_converged
 from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, NO_PROBES, READY_TIMEOUT_S, SPEED
@@ -21,6 +23,7 @@ def jobs(fleet, site):
         return [(job.id, job.owner) for job in client.jobs()]
 
 
+@pytest.mark.long
 def test_a_model_is_served_again_after_a_site_without_its_files_took_it_over(tiny_gguf, tmp_path):
     for site in "abc":
         (tmp_path / site).mkdir()

@@ -19,6 +19,7 @@ from mesh.rpc.credentials import Credentials
 from mesh.rpc.diagnosis import look
 from mesh.wire.v1 import peer_pb2, peer_pb2_grpc
 from simulations.processes import free_ports
+from tests.support.e2e.fleets import ON_GGML
 from tests.support.e2e.operated_sites import MESH, Site, until
 
 pytestmark = pytest.mark.e2e
@@ -57,13 +58,13 @@ def call_as(thief, target):
 
 
 @pytest.fixture(name="sites", scope="module")
-def _sites(tmp_path_factory, tiny):
+def _sites(tmp_path_factory, exact_gguf):
     """`ams` holds the authority, `fra` is a member; `nyc`, `osl` and `eve` are not up yet."""
     root = tmp_path_factory.mktemp("cluster")
     names = ("ams", "fra", "nyc", "osl", "eve")
     sites = {name: HastySite(root, name, port) for name, port in zip(names, free_ports(5), strict=True)}
     for site in sites.values():
-        site.models = tiny.parent
+        site.models = exact_gguf.parent
     ams = sites["ams"]
     create = [*MESH, "cluster", "create", "lab", "--site", "ams", "--data-dir", str(ams.data)]
     subprocess.run(create, check=True, capture_output=True, timeout=60)
@@ -136,7 +137,7 @@ def test_a_full_disk_neither_keeps_a_site_in_nor_ends_a_daemon(sites):
     until(lambda: own in ams.identity().document.revoked and own in fra.identity().document.revoked, "it is not kept")
 
 
-def test_what_rests_on_a_key_that_is_revoked_ends_and_a_job_goes_on_without_its_site(sites, tiny):
+def test_what_rests_on_a_key_that_is_revoked_ends_and_a_job_goes_on_without_its_site(sites, exact_gguf):
     ams, fra, osl = sites["ams"], sites["fra"], sites["osl"]
     osl.end()
     osl.data = osl.data.with_name("osl-again")
@@ -147,17 +148,17 @@ def test_what_rests_on_a_key_that_is_revoked_ends_and_a_job_goes_on_without_its_
     assert next(held_open)
     token = str(ams.data / "identity" / "local.token")
     with mesh.connect(ams.address, token=token) as client, Admin(ams.address, token=token) as admin:
-        wanted = {"sites": ["fra", "osl"], "stages": 2, "context": 1024, "dtype": "float32"}
-        job = client.submit(str(tiny), "auto", wanted)
+        wanted = {"sites": ["fra", "osl"], "stages": 2, "context": 1024, "draft": "off", **ON_GGML}
+        job = client.submit(str(exact_gguf), "auto", wanted)
         job.wait(120)
         assert set(job.plan.sites) == {"fra", "osl"}
-        with job.stream("The sea is", max_tokens=600, ignore_eos=True, idle_timeout_s=60.0) as stream:
+        with job.stream([5, 6, 7], max_tokens=600, ignore_eos=True, idle_timeout_s=60.0) as stream:
             next(stream)
             admin.revoke(site="osl")
             for _ in stream:
                 pass
         until(lambda: job.refresh().epoch > 1 and set(job.plan.sites) == {"fra"}, "the job stays at osl")
-        again = job.generate("The sea is", max_tokens=600, ignore_eos=True)
+        again = job.generate([5, 6, 7], max_tokens=600, ignore_eos=True)
         assert stream.generation.token_ids == again.token_ids
         job.cancel()
     with pytest.raises(grpc.RpcError, match="revoked"):

@@ -3,11 +3,12 @@
 import shutil
 
 import numpy
+import pytest
 from safetensors.numpy import load_file, save_file
 
 import mesh
 from simulations.processes import Fleet, SiteSpec, wait_converged
-from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, SPEED
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, NO_PROBES, READY_TIMEOUT_S, SPEED
 from tests.support.e2e.small import workers
 
 DEVICE = (f"cpu,threads=1,memory=64MiB,{SPEED}",)
@@ -25,12 +26,13 @@ def said(job):
     return job.generate([5, 6, 7], max_tokens=12, seed=3, temperature=1.0, ignore_eos=True).token_ids
 
 
+@pytest.mark.long
 def test_a_site_with_another_model_of_the_name_serves_the_owners(tiny, tmp_path):
     sites = []
     for name in ("a", "b"):
         shutil.copytree(tiny, tmp_path / name / "tiny")
         sites.append(SiteSpec(name, DEVICE, settings={"models": str(tmp_path / name)}))
-    with Fleet(sites) as fleet:
+    with Fleet(sites, settings=NO_PROBES) as fleet:
         wait_converged(fleet, "a", CONVERGE_TIMEOUT_S)
         with mesh.connect(fleet.address("a")) as client:
             alone = client.submit("tiny", "auto", {"dtype": "float32", "sites": ["a"]})

@@ -12,5 +12,6 @@ def _siege(tiny):
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.in_ci(rows=1)
 def test_no_call_of_a_member_disturbs_the_job_of_a_user(siege, seed):
     assert siege.attack(seed)[1] == []

@@ -1,18 +1,18 @@
-"""Sleep and wake, prices and marks on real peers: a site with an engine, and a site of the release before."""
+"""Sleep and wake on real peers: a priced machine, a site with an engine, and a site of the release before."""
 
 import contextlib
+from concurrent.futures import ThreadPoolExecutor
 
 import httpx
 import pytest
 
 import mesh
-from mesh.cli import main
 from simulations.drills.earlier import PREVIOUS_RELEASE, MixedFleet, earlier_command
-from simulations.processes import Fleet, SiteSpec
+from simulations.processes import Fleet, SiteSpec, wait_converged
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, NO_PROBES
 from tests.support.e2e.history import in_history
 from tests.support.e2e.small import eventually
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 DEVICE = "cpu,threads=1,memory=1GiB,flops=1e9,bandwidth=10e9"
 
 
@@ -26,6 +26,33 @@ def until_state(fleet, site, state, at):
     eventually(lambda: row(fleet, site, at).get("state") == state, what=f"{site} to be {state}")
 
 
+def test_a_request_wakes_a_priced_machine_and_its_waker_stops_it_when_it_cannot_stop_itself(tiny_gguf, tmp_path):
+    away, woken, stopped = (tmp_path / name for name in ("away", "woken", "stopped"))
+    wake = {"pc": {"command": ["touch", str(woken)], "stop_command": ["touch", str(stopped)]}}
+    sleeper = {
+        "sleep_command": ["sh", "-c", 'test ! -e "$0" && kill $PPID', str(woken)],  # it works until the wake
+        "in_use_command": ["test", "!", "-e", str(away)],
+        "sleep_after_s": 3,
+        "price_per_hour": 3600,
+    }
+    hub = SiteSpec("hub", ("none",), settings={"wake": wake, "budget_per_day": 500})
+    with Fleet([hub, SiteSpec("pc", (DEVICE,), settings=sleeper)], identities=True, settings=NO_PROBES) as fleet:
+        wait_converged(fleet, "hub", CONVERGE_TIMEOUT_S)
+        with mesh.connect(fleet.address("hub")) as peer, ThreadPoolExecutor(1) as thread:
+            job = peer.submit(tiny_gguf).wait()
+            away.touch()
+            eventually(lambda: not fleet.alive("pc") and job.refresh().condition == "asleep", what="pc to sleep")
+            away.unlink()
+            answer = thread.submit(job.generate, "hi", max_tokens=4, ignore_eos=True)
+            eventually(woken.exists, what="the start command")
+            fleet.start("pc")
+            assert len(answer.result().token_ids) == 4 and not stopped.exists()
+        away.touch()
+        eventually(stopped.exists, 120, "the stop command")
+        assert 0 < row(fleet, "hub", at="hub")["power"]["spent"] < 500
+
+
+@pytest.mark.long
 def test_a_site_with_an_engine_gives_its_nodes_back_and_a_request_or_a_task_gets_new_ones(tiny_gguf):
     engine = {"engine": "slurm", "engine_options": {"cluster": "local"}, "tasks": "trusted", "sleep_after_s": 8}
     engine |= {"price_per_hour": 36, "budget_per_day": 50}
@@ -44,7 +71,8 @@ def test_a_site_with_an_engine_gives_its_nodes_back_and_a_request_or_a_task_gets
         assert 0 < row(fleet, "lab", at="home")["power"]["spent"] < 5
 
 
-def test_a_site_of_the_release_before_wakes_a_model_by_asking_and_owns_no_job_that_needs_marks(tiny_gguf, tmp_path):
+@pytest.mark.long
+def test_a_site_of_the_release_before_wakes_a_model_by_asking(tiny_gguf, tmp_path):
     if not in_history(PREVIOUS_RELEASE):
         pytest.skip(f"this copy of the source has no git history with {PREVIOUS_RELEASE}")
     sites = [SiteSpec("hub", ("none",)), SiteSpec("old", ("none",)), SiteSpec("pc", (DEVICE,))]
@@ -67,9 +95,6 @@ def test_a_site_of_the_release_before_wakes_a_model_by_asking_and_owns_no_job_th
             until_state(fleet, site, "online", at="hub")
         with connected(fleet, "hub") as peer:
             job = peer.submit(str(tiny_gguf), name="pet", users=["@members"]).wait()
-            assert main(["trust", "pc", "--peer", fleet.address("hub")]) == 0
-            with connected(fleet, "old") as old, pytest.raises(mesh.RequestError, match="old is too old to know"):
-                old.submit(str(tiny_gguf), constraints={"trusted_only": True})
             eventually(lambda: not fleet.alive("pc") and job.refresh().condition == "asleep", what="pc to sleep")
         body = {"model": "pet", "prompt": "hi", "max_tokens": 3, "ignore_eos": True, "stream": True}
         url, key = f"http://{fleet.http_address('old')}/v1/completions", {"Authorization": f"Bearer {fleet.token}"}

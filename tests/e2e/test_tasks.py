@@ -22,7 +22,7 @@ from mesh.errors import DeadlineExceeded, NotAllowed, PlanError, RequestError, W
 from mesh.tasks.client.overview import Overview
 from mesh.tasks.joblib import MeshBackend
 from simulations.processes import Fleet, SiteSpec, wait_converged
-from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, device
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, NO_PROBES, device
 from tests.support.e2e.small import below, command, ended, eventually
 
 WAIT_S = 60.0
@@ -62,7 +62,7 @@ def _three(tmp_path_factory):
         SiteSpec("clinic", device(), settings={**tasks, "task_data": str(data)}),
         SiteSpec("fra", device(), settings=tasks | fpga),
     ]
-    with Fleet(sites) as fleet:
+    with Fleet(sites, settings=NO_PROBES) as fleet:
         wait_converged(fleet, "ams", CONVERGE_TIMEOUT_S)
         with mesh.Executor(fleet.address("ams")) as executor:
             homes = {site: executor.task(where, sites=[site]).result(WAIT_S) for site in fleet.sites}

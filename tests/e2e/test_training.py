@@ -135,6 +135,7 @@ def test_sites_take_every_step_together_on_data_named_by_path_or_reference(fleet
 
 
 @pytest.mark.parametrize("start", ["spawn", "forkserver"])
+@pytest.mark.in_ci("forkserver")
 def test_a_site_without_data_is_left_out_and_the_others_train_and_leave_no_loader(fleet, tmp_path, caplog, start):
     program = tmp_path / "train.py"
     program.write_text(

@@ -5,14 +5,14 @@ import pytest
 
 import mesh
 from simulations.processes import Fleet, SiteSpec, wait_converged
-from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, device
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, NO_PROBES, device
 from tests.support.e2e.sharded import LOAD_S, PROGRAM, check_equal, checkpoint, train, until
 
 
 @pytest.fixture(scope="module")
 def fleet():
     sites = [SiteSpec("a", device("600MiB", 2)), SiteSpec("b", device("600MiB"))]
-    with Fleet(sites, settings={"training": "on"}) as fleet:
+    with Fleet(sites, settings={"training": "on", **NO_PROBES}) as fleet:
         wait_converged(fleet, "a", CONVERGE_TIMEOUT_S)
         yield fleet
 

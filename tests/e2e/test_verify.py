@@ -10,7 +10,7 @@ import mesh
 from simulations.processes import Fleet, SiteSpec, wait_converged
 from tests.support import vulkan
 from tests.support.device_faults import plant_in_peers
-from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, SPEED, converged, site
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, NO_PROBES, READY_TIMEOUT_S, SPEED, converged, site
 
 PROMPT, TOKENS = list(range(29, 41)), 16
 GGML = {"backend": "ggml", "context": 128}
@@ -53,7 +53,7 @@ def fleet(tmp_path_factory):
     sites = [site("a"), site("b"), SiteSpec("bad", (f"cpu,threads=2,memory=1500MiB,{SPEED}",))]
     with pytest.MonkeyPatch.context() as monkeypatch:
         plant_in_peers(monkeypatch, tmp_path_factory.mktemp("planted"), "a.threads == 2")
-        with Fleet(sites, identities=True) as fleet:
+        with Fleet(sites, identities=True, settings=NO_PROBES) as fleet:
             for each in sites:
                 wait_converged(fleet, each.name, CONVERGE_TIMEOUT_S)
             yield fleet

@@ -14,7 +14,7 @@ from mesh.client.admin import Admin
 from mesh.protocol.figures import per_second
 from simulations.processes import SiteSpec, wait_converged
 from tests.support.e2e.browser import PICTURES
-from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, READY_TIMEOUT_S, device
+from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, NO_PROBES, READY_TIMEOUT_S, device
 from tests.support.e2e.friends import Friends, until
 from tests.support.e2e.views import _run, _tabs, assert_all_say, line_of, row_of  # noqa: F401 - fixtures
 
@@ -23,7 +23,7 @@ from tests.support.e2e.views import _run, _tabs, assert_all_say, line_of, row_of
 def _fleet(tiny_gguf):
     """`hub` has the authority and a job whose one stage has a shard there and one at `kim`."""
     specs = [SiteSpec(name, device()) for name in ("hub", "kim", "ada")]
-    with Friends(specs, http=True, settings={"download_drafts": False}) as fleet:
+    with Friends(specs, http=True, settings={"download_drafts": False, **NO_PROBES}) as fleet:
         wait_converged(fleet, "hub", CONVERGE_TIMEOUT_S)
         with mesh.connect(fleet.address("hub")) as fleet.client:
             asked = {"shards": 2, "stages": 1, "sites": ["hub", "kim"], "context": 256}

@@ -30,6 +30,7 @@ def ready(client, **constraints):
     return job
 
 
+@pytest.mark.long
 def test_a_model_of_one_site_runs_over_three_and_is_fetched_once_though_a_source_dies(tiny, tmp_path):
     for name in ("owner", "second"):
         shutil.copytree(tiny, tmp_path / name / "tiny")

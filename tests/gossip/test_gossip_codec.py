@@ -32,6 +32,7 @@ from mesh.gossip.protocol.messages import (
     Want,
 )
 from mesh.gossip.protocol.sealing import REFUSALS, Foreign, Forged, Malformed, Plaintext
+from tests.support.tiers import examples
 
 CODEC = GossipCodec("test")
 SENDER = Sender("a", "a:1", 1, False, bytes(8))
@@ -121,7 +122,7 @@ def test_truncated_and_extended_datagrams_are_refused(sender, sent, data):
             CODEC.decode(wrong)
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=examples(in_ci=100, thorough=200), deadline=None)
 @given(st.lists(st.one_of(junk, st.tuples(st.integers(0, 10), junk, junk, junk).map(list)), max_size=5))
 def test_a_core_survives_any_msgpack_from_a_known_sender(items):
     body = b"".join(msgpack.packb(item) for item in items)
@@ -132,7 +133,7 @@ def test_a_core_survives_any_msgpack_from_a_known_sender(items):
     target.handle_timer(5.0)
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=examples(in_ci=100, thorough=200), deadline=None)
 @given(st.lists(st.tuples(senders, st.lists(messages, max_size=5), st.floats(0, 5)), max_size=8))
 def test_a_core_survives_any_well_formed_datagrams(datagrams):
     target, now = core(), 0.0

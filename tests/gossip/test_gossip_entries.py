@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from mesh.gossip.config import GossipConfig
 from mesh.gossip.core import GossipCore
 from simulations.network import VirtualNetwork
+from tests.support.tiers import examples
 
 
 def capabilities(number: int) -> dict[str, object]:
@@ -131,7 +132,7 @@ actions = st.lists(
 )
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=examples(in_ci=20, thorough=40), deadline=None)
 @given(st.integers(0, 2**32), actions, st.sampled_from([0.0, 0.1, 0.3]))
 def test_whatever_happens_a_healed_mesh_agrees(seed, script, loss):
     """A safety phase of faults, then a healed phase in which everything must come good within a bound."""

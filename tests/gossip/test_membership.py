@@ -85,6 +85,7 @@ def test_two_of_three_dying_at_once_are_both_noticed_by_the_third():
 
 
 @pytest.mark.parametrize("loss", [0.05, 0.2])
+@pytest.mark.in_ci("0.2")
 def test_lost_datagrams_do_not_kill_anybody(loss):
     for seed in range(4):
         net = mesh(5, seed, loss=0.0)
@@ -123,6 +124,7 @@ def test_a_process_that_slept_does_not_bury_the_others_when_it_wakes():
 
 
 @pytest.mark.parametrize("lasts_s", [2.0, 30.0, 900.0])
+@pytest.mark.in_ci("2.0", "30.0")
 def test_a_partition_heals_by_itself(lasts_s):
     for seed in range(3):
         net = mesh(5, seed)

@@ -95,6 +95,7 @@ def one_way_mesh(steps: tuple[int, ...], latency: float) -> VirtualNetwork:
 
 
 @pytest.mark.parametrize(("steps", "latency"), [((1,), 0.005), ((1,), 0.1), ((1, 2), 0.02)])
+@pytest.mark.in_ci(rows=1)
 def test_five_sites_whose_paths_all_work_one_way_live(steps, latency):
     net = one_way_mesh(steps, latency)
     net.run_for(100.0)
@@ -124,6 +125,7 @@ def test_the_helper_that_reached_a_target_is_asked_again():
 
 
 @pytest.mark.parametrize("fault", ["loss:1:0.8", "flap-ingress:1:20:20", "slow:1:3", "oneway:4"])
+@pytest.mark.in_ci("loss")
 def test_healthy_sites_never_die_of_a_bad_one(fault):
     net = mesh(11, 3)
     struck = strike(net, parse_fault(fault), sorted(net.nodes), random.Random(3))

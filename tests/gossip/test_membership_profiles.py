@@ -32,6 +32,7 @@ def detection_s(profile: str, count: int, seed: int, wait_s: float) -> list[floa
         ("memberlist-wan", 11, 41.0),
     ],
 )
+@pytest.mark.in_ci("-3-")
 def test_memberlists_constants_give_memberlists_times(profile, count, real_s):
     runs = [detection_s(profile, count, seed, 2.5 * real_s) for seed in range(12)]
     assert median(median(times) for times in runs) == pytest.approx(real_s, rel=0.2)

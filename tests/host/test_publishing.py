@@ -18,9 +18,7 @@ from mesh.training.publish import main
 from mesh.training.replica import ModelCopy
 from mesh.wire.v1 import peer_pb2
 from tests.support.host.site_weights import ROOT, site
-from tests.support.paths import PROGRAMS
-
-TOKENIZER = PROGRAMS.parents[1] / ".models" / "SmolLM2-135M-Instruct"
+from tests.support.paths import PROGRAMS, SMOLLM
 
 
 async def here(command):
@@ -46,7 +44,7 @@ def save(of):
 
 async def test_the_new_model_is_found_by_its_name_and_known_by_its_root(tmp_path):
     request = peer_pb2.PublishRequest(name="parrot", user="ada")
-    of = part(tmp_path, "served_program.py", TOKENIZER)
+    of = part(tmp_path, "served_program.py", SMOLLM)
     async with site(tmp_path) as s:
         with pytest.raises(ModelMissing, match="a has no checkpoint of the training j"):
             await publish(request, of, s.weights, here)

@@ -18,6 +18,7 @@ from mesh.protocol.assignment import Assignment
 from mesh.sampling import MAX_SAMPLING_BYTES
 from mesh.wire.v1 import peer_pb2
 from tests.support.host.services import MEMORY, epoch, nothing, prepare, serving
+from tests.support.tiers import examples
 
 PEER = peer_pb2.DESCRIPTOR.services_by_name["Peer"]
 REQUESTS = sorted({method.input_type for method in PEER.methods}, key=lambda each: each.name)
@@ -162,7 +163,7 @@ def assignments():
     return changes.map(lambda changed: msgpack.packb({**good, **changed}))
 
 
-@settings(max_examples=200)
+@settings(max_examples=examples(in_ci=80, thorough=200))
 @given(st.lists(st.sampled_from(sorted(ASKED, key=lambda kind: kind.__name__)).flatmap(
     lambda kind: messages(kind.DESCRIPTOR)), max_size=4))  # fmt: skip
 def test_nothing_that_a_member_asks_touches_the_job_of_another_or_makes_memory_up(requests):

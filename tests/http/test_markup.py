@@ -146,6 +146,7 @@ def _job(family, request, tmp_path):
     return ScriptedJob(write_tokenizer(tmp_path, template, **marks))
 
 
+@pytest.mark.in_ci(rows=20)
 async def test_calls_come_as_calls_and_reasoning_apart(family, job):
     reasoning, both = "Hm." if family.think else "", [OSLO, ("rain", {"days": 2, "town": "7"})]
     job.script = family.think + family.calls("Oslo", "7")
@@ -163,6 +164,7 @@ async def test_calls_come_as_calls_and_reasoning_apart(family, job):
     assert not job.masked
 
 
+@pytest.mark.in_ci(rows=6)
 async def test_a_grammar_takes_arguments_in_any_order_further_ones_and_the_common_syntaxes(family, tmp_path):
     template = f"{{# {family.calls('')} #}}{{{{ tools }}}}{CHATML}"
     job = ScriptedJob(write_tokenizer(tmp_path, template, special=family.marks.split()))
@@ -233,6 +235,7 @@ async def test_a_call_that_an_invented_result_follows_is_a_call(tmp_path, form):
         assert (await job.chat(tools=TOOLS, **options))[:3] == ("", "", [OSLO])
 
 
+@pytest.mark.in_ci(rows=20)
 async def test_a_required_call_keeps_to_its_schema(family, job):
     for wrong in (
         "Hello.",
@@ -246,6 +249,7 @@ async def test_a_required_call_keeps_to_its_schema(family, job):
         assert job.masked
 
 
+@pytest.mark.in_ci(rows=10)
 async def test_whatever_the_grammar_of_a_call_allows_is_read_as_arguments_of_its_schema(family, tmp_path):
     job = ScriptedJob(
         write_tokenizer(tmp_path, f"{{# {family.calls('')} #}}{{{{ tools }}}}{CHATML}", special=family.marks.split())
@@ -267,6 +271,7 @@ async def test_whatever_the_grammar_of_a_call_allows_is_read_as_arguments_of_its
         assert arguments["town"] in ("Oslo", "7") and arguments["days"] in (1, 2, 3, None), job.script
 
 
+@pytest.mark.in_ci(rows=8)
 async def test_a_strict_tool_keeps_to_its_schema_where_the_model_may_also_answer(family, job):
     tools, reasoning = (
         [{"type": "function", "function": {**TOOLS[0]["function"], "strict": True}}],
@@ -282,6 +287,7 @@ async def test_a_strict_tool_keeps_to_its_schema_where_the_model_may_also_answer
         assert job.masked
 
 
+@pytest.mark.in_ci(rows=8)
 async def test_a_schema_binds_the_answer_and_not_the_reasoning(family, job):
     job.script = family.think + '{"n": 42}'
     for options in ({}, {"tools": TOOLS}):

@@ -151,6 +151,7 @@ def states(mesh, site):
 
 
 @pytest.mark.parametrize("gone_s", [0.0, 2.0, 60.0], ids=["at once", "while suspected", "after its death"])
+@pytest.mark.in_ci(rows=1)
 def test_a_revoked_site_that_joins_again_under_a_new_key_is_a_member_at_once(mesh, cluster, gone_s):
     mesh.start(cluster.oslo)
     for name in ("rome", "kyiv"):

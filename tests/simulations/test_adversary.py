@@ -7,6 +7,7 @@ from simulations.adversary.gossip import ATTACKS, attack
 
 
 @pytest.mark.parametrize(("seed", "liars"), [(18, 1), (39, 1), (13, 2), (40, 2), (36, 3), (42, 3)])
+@pytest.mark.in_ci(rows=2)
 def test_liars_harm_nobody_but_themselves(seed, liars, monkeypatch):
     runs = set()
     for name, act in tuple(ATTACKS.items()):

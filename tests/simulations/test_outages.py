@@ -35,6 +35,7 @@ def long_answer(mesh, job, site):
 
 @pytest.mark.parametrize("away_s", [3, 10, 60])
 @pytest.mark.parametrize(("kind", "site"), [("freeze", "b"), ("freeze", "a"), ("cut-off", "b"), ("cut-off", "a")])
+@pytest.mark.in_ci(rows=6)
 def test_an_answer_goes_on_with_the_same_workers_and_caches(kind, site, away_s):
     with running("ab") as mesh:
         job = mesh.submit()

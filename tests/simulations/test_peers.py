@@ -68,6 +68,7 @@ def test_owners_may_be_lost_and_requests_are_not(fault):
 
 
 @pytest.mark.parametrize(("gib", "users"), [(6.0, 1), (10.0, 2)], ids=["needed by the job", "with room"])
+@pytest.mark.in_ci("needed")
 def test_sites_that_restart_one_after_the_other_lose_no_long_answer(gib, users):
     leaves = Fault("leave", 30, 1, ("s1",)), Fault("leave", 62, 1, ("s0",))
     scenario = Scenario(users, {"s0": gib, "s1": gib}, leaves, users=users, faulty_s=104.0, tokens=500)
@@ -113,6 +114,7 @@ def test_tasks_end_once_with_the_right_result_while_sites_are_lost():
 
 
 @pytest.mark.parametrize(("kind", "for_s"), [("power", 8), ("power", 1), ("leave", 8)])
+@pytest.mark.in_ci(rows=2)
 def test_whoever_asks_while_a_job_has_no_owner_waits_for_the_next_one(kind, for_s):
     memory_gib = dict.fromkeys(("s0", "s1", "s2", "s3"), 6.0)
     lost = Fault(kind, 14, for_s, ("s0",))

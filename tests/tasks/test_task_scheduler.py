@@ -216,12 +216,13 @@ def test_a_cancelled_task_is_over_and_its_site_is_told(scheduler):
     assert [each.outcome.end for each in scheduler.over] == [TaskEnd.STOPPED] * 2 and not scheduler.busy
 
 
-def test_a_hundred_sites_run_ten_thousand_tasks_though_thirty_are_lost():
+@pytest.mark.parametrize("sites", [30, pytest.param(100, marks=pytest.mark.long)])
+def test_sites_run_a_hundred_tasks_each_though_three_in_ten_are_lost(sites):
     """Nothing that has to stay is moved, nothing is lost, and nothing ends twice. Tasks have the accelerators that they
     need, jobs get those that they take, and the urgent tasks end first.
     """
-    found = run(sites=100, tasks=10_000, seed=1, losses=30)
-    assert (found["done"], found["unended"], found["moved"], found["failed"]) == (10_000, 0, [], [])
+    found = run(sites=sites, tasks=100 * sites, seed=1, losses=3 * sites // 10)
+    assert (found["done"], found["unended"], found["moved"], found["failed"]) == (100 * sites, 0, [], [])
     assert found["again"] > 0
     assert found["misplaced"] == [] and found["given_back"] > 0
     assert found["ended_s"][2] < found["ended_s"][1] < found["ended_s"][0]

@@ -15,6 +15,7 @@ seconds = st.floats(0.1, 10.0)
 
 
 @pytest.mark.parametrize("seed", range(9_000, 9_008))
+@pytest.mark.in_ci(rows=3)
 def test_a_small_mesh_is_planned_as_well_as_by_exhaustive_search(seed: int) -> None:
     assert [row for row in compare(seed, OBJECTIVES) if not row["same"]] == []
 

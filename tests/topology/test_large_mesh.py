@@ -20,6 +20,7 @@ def snapshot() -> Snapshot:
 
 
 @pytest.mark.parametrize("needs", [1, 4])
+@pytest.mark.in_ci(rows=1)
 def test_a_large_mesh_is_planned_soundly_and_the_same_in_any_order(snapshot: Snapshot, needs: int) -> None:
     asked = Constraints(objective="latency", context=2048)
     spec = model(snapshot, needs)

@@ -8,6 +8,7 @@ from dataclasses import replace
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.support.tiers import examples
 from tests.support.topology.meshes import SMOL, TOY, assert_sound, cpu
 from topology import Constraints, Link, NoFeasiblePlan, Plan, Site, Snapshot, partition
 
@@ -39,7 +40,7 @@ def snapshots(draw: st.DrawFn, most: int = 4, least: int = 1) -> Snapshot:
 
 strategies = st.sampled_from(["auto", "tensor_parallelism", "pipeline"])
 latencies = st.sampled_from(["low", "medium", "high"])
-quick = settings(max_examples=20, deadline=None, derandomize=True)
+quick = settings(max_examples=examples(in_ci=8, thorough=20), deadline=None, derandomize=True)
 
 
 def planned(snapshot: Snapshot, strategy: str, min_latency: str, **more: object) -> Plan | None:

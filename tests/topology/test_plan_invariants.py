@@ -10,6 +10,7 @@ from typing import Any
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.support.tiers import examples
 from tests.support.topology.meshes import TOY, assert_covers, assert_sound, cpu
 from topology import OBJECTIVES, Link, NoFeasiblePlan, Plan, RunningJob, Site, Snapshot, partition
 from topology.plan import device_of
@@ -68,7 +69,7 @@ constraints = maybe(
     standbys=st.integers(0, 1),
     replicas=st.sampled_from([1, 2, "auto"]),
 )
-quick = settings(max_examples=30, deadline=None, derandomize=True)
+quick = settings(max_examples=examples(in_ci=12, thorough=30), deadline=None, derandomize=True)
 
 
 def planned(snapshot: Snapshot, asked: dict[str, Any], **more: Any) -> Plan | NoFeasiblePlan:

@@ -112,6 +112,7 @@ class Pipeline:
 
 
 @pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.in_ci(rows=2)
 def test_three_stages_take_the_steps_of_peft_and_publish_its_model(family, tmp_path, monkeypatch):
     from transformers import AutoModelForCausalLM
 

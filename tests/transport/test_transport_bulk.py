@@ -44,6 +44,7 @@ def test_a_small_message_sent_behind_bulk_arrives_before_it(channels):
     assert poll(far, near).meta == b"weights"
 
 
+@pytest.mark.in_ci(rows=3)
 def test_bulk_that_nobody_takes_stays_at_the_sender(channels):
     near, far = channels
     ticket = near.send(b"", bytes(256 << 20), bulk=True)

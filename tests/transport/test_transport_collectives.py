@@ -339,6 +339,7 @@ def test_an_impossible_group_is_refused():
 
 @pytest.mark.parametrize("backend", PROCESSES)
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+@pytest.mark.in_ci(rows=2)
 def test_all_reduce_works_across_processes_and_a_killed_rank_breaks_it(backend, dtype):
     with Neighbour(backend, "reduce", bytes(range(32))) as neighbour:
         group = Group(0, 2, {1: neighbour.channel})

@@ -35,6 +35,7 @@ def broken(channel, *fabrics):
 
 
 @pytest.mark.parametrize("bulk", [False, True], ids=["ordinary", "bulk"])
+@pytest.mark.in_ci(rows=3)
 def test_a_neighbour_that_takes_nothing_is_an_exception_at_both_ends(pair, backend, bulk):
     near, far = pair
     tickets = [near.send(b"", bytes(70_000), bulk=bulk) for _ in range(2000)]

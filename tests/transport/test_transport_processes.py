@@ -18,6 +18,7 @@ def process_backend(request):
 
 
 @pytest.mark.parametrize("key", [None, KEY], ids=["unsealed", "sealed"])
+@pytest.mark.in_ci(rows=2)
 def test_messages_of_any_size_come_back_from_another_process(process_backend, key):
     with Neighbour(process_backend, "echo", key) as neighbour:
         channel = neighbour.channel

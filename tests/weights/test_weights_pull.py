@@ -6,6 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from mesh.weights.transfer.pull import FIRST_WINDOW, MAX_WINDOW, Puller
+from tests.support.tiers import examples
 
 MIB = 1 << 20
 
@@ -93,7 +94,7 @@ def test_a_block_that_was_refused_is_asked_of_another():
     assert puller.next("b", 0.0) == 7
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=examples(in_ci=20, thorough=40), deadline=None)
 @given(data=st.data())
 def test_whatever_happens_every_block_arrives_once_and_windows_hold(data):
     blocks = data.draw(st.integers(1, 30))

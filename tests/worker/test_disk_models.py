@@ -87,6 +87,7 @@ def gguf(folder, architecture, changes=None):
         "deepseek2 deepseek32 falcon-h1 gpt-oss granitehybrid jamba lfm2 llama4 nemotron_h qwen3moe rwkv7",
     ),
 )
+@pytest.mark.in_ci(rows=3)
 def test_llama_cpp_goes_on_from_disk(tmp_path, architecture):
     model = gguf(tmp_path, architecture)
     cuts = architectures.cuts_of(tmp_path / "tiny.gguf")

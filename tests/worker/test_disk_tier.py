@@ -267,6 +267,7 @@ def test_a_gpu_saves_a_prefix_before_it_is_evicted_or_cut(start, gpu_time, share
 
 
 @pytest.mark.parametrize("seed", range(16))
+@pytest.mark.in_ci(rows=5)
 def test_answers_are_right_through_restarts_splits_cancellations_and_damage(start, tmp_path, seed, request):
     if seed >= 12:
         request.getfixturevalue("gpu_time")

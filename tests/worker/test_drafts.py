@@ -13,6 +13,7 @@ from mesh.protocol.worker import WorkerRequest
 from mesh.sampling import SamplingParams
 from mesh.worker.speculative.drafter import MAX_DRAFTS, Drafter
 from mesh.worker.speculative.model import DraftRequest
+from tests.support.tiers import examples
 from tests.support.worker.far_ring import CONTEXT, VOCAB, FarRing, novel
 from topology.cost.drafts import DraftCosts, best_window
 
@@ -133,7 +134,7 @@ def test_a_long_run_of_right_drafts_leaves_only_those_in_the_ring_uncertain():
     assert 0 < far.uncertain < 100
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=examples(in_ci=30, thorough=60), deadline=None)
 @given(
     st.lists(
         st.tuples(st.integers(1, 90), st.integers(1, 60), st.sampled_from([None, 0.8]), st.booleans()),

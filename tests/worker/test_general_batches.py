@@ -23,6 +23,7 @@ ADAPTED = ["bart", "llama4_text", "dbrx", "qwen4_exp_text", "minimax_m3_vl_text"
 @pytest.mark.parametrize(
     "family", ["qwen3_moe", "gemma3_text", "phi3", "gpt_oss", "deepseek_v3", "qwen3_next", *ADAPTED]
 )
+@pytest.mark.in_ci(rows=4)
 def test_sixteen_streams_take_at_most_one_and_a_half_times_the_operators_of_one(tmp_path, family):
     write(family, tmp_path)
     source = open_model(str(tmp_path))

@@ -40,6 +40,7 @@ CLOSE = 0.02
         pytest.param("llama", "idefics3", id="tiles"),
     ],
 )
+@pytest.mark.in_ci(rows=3)
 def test_images_give_llama_servers_logits_in_any_chunks_and_stages(tmp_path, architecture, kind):
     model = tiny_files.decoder(tmp_path / "m.gguf", architecture)
     projector = tiny_files.projector(tmp_path / "mmproj-m.gguf", kind, deepstack=architecture == "qwen3vl")

@@ -18,8 +18,9 @@ from mesh.worker.backends.ggml.files.slices import GGUFModel, cut
 from mesh.worker.backends.ggml.library import library
 from mesh.worker.backends.ggml.sizes import layers_of
 from mesh.worker.backends.ggml.stage import GgmlStage
+from tests.support.tiers import examples
 
-ROUNDS = int(os.environ.get("ISTHMUS_FUZZ", "240"))
+ROUNDS = int(os.environ.get("ISTHMUS_FUZZ", examples(in_ci=80, thorough=240)))
 ARCHITECTURES = ("deepseek", "falcon", "gemma3", "gpt-oss", "phi3", "qwen2moe")
 KEYS = sorted(
     key.removeprefix("{arch}.")
@@ -73,6 +74,7 @@ def fuzz(folder):
                 assert "\n" not in str(error)
 
 
+@pytest.mark.hypothesis  # so that `make long` runs it with all rounds
 def test_no_setting_ends_the_process(tmp_path):
     # Not a fork: threads that other tests have left in this process may abort one.
     code = "import runpy, sys; runpy.run_path(sys.argv[1])['fuzz'](sys.argv[2])"

@@ -33,6 +33,7 @@ def folder(tmp_path_factory):
 @pytest.mark.parametrize(
     "family", ["llama with biases", "llama 3 rotary, tied", "mistral sliding", "qwen2", "qwen2 sliding", "qwen3"]
 )
+@pytest.mark.in_ci(rows=3)
 def test_two_stages_give_the_logits_of_transformers(tmp_path, family):
     model = build(family)
     model.save_pretrained(tmp_path)

@@ -72,6 +72,7 @@ def layouts(path):
 
 
 @pytest.mark.parametrize(("family", "tied"), FOLDERS)
+@pytest.mark.in_ci(rows=14)
 def test_workers_hold_what_was_counted_and_compute_the_same(folder, family, tied):
     path, logits = folder(family, tied)
     spec = _spec(open_model(str(path)), path)

@@ -16,6 +16,7 @@ from mesh.worker.ring.group import TimedGroup
 from mesh.worker.ring.links import RingChannels
 from mesh.worker.ring.scheduling.chunks import PrefillChunker
 from mesh.worker.ring.scheduling.priorities import DECODING_S, LONG_S, BulkClassifier
+from tests.support.tiers import examples
 from tests.support.worker.ring_fakes import EPOCH, Cast, FakeBackend, expected
 
 LONG = [token % 50 for token in range(1100)]  # several chunks, of which one a stage is in the ring beside others
@@ -341,7 +342,7 @@ def test_what_waits_as_bulk_ends_with_its_epoch(cast):
     assert (rest(ring), broken(ring)) == ([], [])
 
 
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=examples(in_ci=10, thorough=25), deadline=None)
 @given(data=st.data())
 def test_whatever_overtakes_whatever_every_request_gets_its_tokens(data):
     ring = Ring(3)

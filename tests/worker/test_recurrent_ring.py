@@ -112,6 +112,7 @@ def test_as_many_chats_as_the_ring_holds_take_turns_without_losing_their_prefixe
 
 @pytest.mark.parametrize("lost", [0, 1, 2])
 @pytest.mark.parametrize("turns", range(4))
+@pytest.mark.in_ci(rows=6)
 def test_only_the_lost_stage_computes_the_text_again(drafting, lost, turns):
     ring = Ring([1, 1, 1], {"r": text(1000), "s": text(1000, 1)}, 200)
     ring.cast.until(lambda: len(ring.cast.last.tokens("s")) > 10)

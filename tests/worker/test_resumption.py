@@ -23,6 +23,7 @@ from mesh.worker.ring.links import RingChannels
 from mesh.worker.ring.migration import MAX_PIECE_ROWS, LayerMigration
 from mesh.worker.ring.mirror import Mirror, TokenInputs
 from mesh.worker.ring.scheduling.chunks import CHUNK
+from tests.support.tiers import examples
 from tests.support.worker.resuming_ring import PROMPT, Ring
 from tests.support.worker.ring_fakes import VOCAB, FakeBackend, assignment, expected
 from transport import Message
@@ -489,7 +490,7 @@ def test_a_standby_forgets_what_ended():
 token = st.integers(0, VOCAB - 1)
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=examples(in_ci=30, thorough=60), deadline=None)
 @given(
     stages=st.integers(1, 4),
     shared=st.integers(0, 60),

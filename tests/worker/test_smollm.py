@@ -52,13 +52,14 @@ def golden():
 
 
 @pytest.mark.parametrize("plan", PLANS)
+@pytest.mark.in_ci("query heads", "three stages")
 def test_a_plan_gives_the_tokens_of_transformers(golden, plan):
     ring = Ring(PLANS[plan])
     assert ring.greedy(golden[3]["prompt"], 10) == golden[3]["tokens"][:10]
 
 
-@pytest.mark.e2e
-@pytest.mark.parametrize("plan", [pytest.param(plan, marks=[pytest.mark.long] * (plan != MIXED)) for plan in PLANS])
+@pytest.mark.long
+@pytest.mark.parametrize("plan", PLANS)
 def test_a_plan_gives_the_tokens_of_transformers_at_length_in_one_batch(golden, plan):
     ring = Ring(PLANS[plan])
     found = ring.greedy_together([case["prompt"] for case in golden], 64)

@@ -73,6 +73,7 @@ def test_a_prompt_in_chunks_equals_the_prompt_at_once(reference, name, general):
 
 
 @pytest.mark.parametrize(("name", "general"), PATHS)
+@pytest.mark.in_ci(rows=10)
 def test_unequal_shards_and_stages_equal_transformers(reference, name, general):
     folder, logits, tokens = reference(name)
     first = whole(folder, stage=0, stages=2, end=2)
@@ -89,6 +90,7 @@ def test_unequal_shards_and_stages_equal_transformers(reference, name, general):
 
 
 @pytest.mark.parametrize(("name", "general"), PATHS)
+@pytest.mark.in_ci(rows=5)
 def test_shards_that_cut_groups_of_query_heads_equal_transformers(reference, name, general):
     """Six query heads, two a KV head. First 1 + 2 + 3, where the middle one has half of two groups; then 5 + 1."""
     folder, logits, tokens = reference(name)

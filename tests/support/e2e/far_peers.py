@@ -20,11 +20,11 @@ def sites_with_folders(root):
 
 
 @contextlib.contextmanager
-def far_fleet(sites=SITES, *, earlier=(), rtt_ms=80.0):
+def far_fleet(sites=SITES, *, earlier=(), rtt_ms=80.0, **settings):
     """A converged fleet and a client of its site `a`. The sites named in `earlier` run the release before this one."""
     rtts_ms = dict.fromkeys(map(frozenset, itertools.combinations("abc", 2)), rtt_ms)
     with earlier_command(None) if earlier else contextlib.nullcontext(MESH) as command:
-        fleet = MixedFleet(sites, command, rtts_ms=rtts_ms)
+        fleet = MixedFleet(sites, command, rtts_ms=rtts_ms, settings=settings)
         fleet.upgraded |= {site.name for site in sites} - set(earlier)
         with fleet, mesh.connect(fleet.address("a"), token=fleet.token) as client:
             wait_converged(fleet, "a", CONVERGE_TIMEOUT_S)

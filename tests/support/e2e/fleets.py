@@ -28,6 +28,8 @@ CONVERGE_TIMEOUT_S = 60.0
 READY_TIMEOUT_S = 120.0
 #: For fleets whose tests are not about links. A probe starts two processes, for each pair and after each restart.
 NO_PROBES = {"probes": False}
+#: Weights in float32 go to llama.cpp only on request. Each site would take eight seconds to import PyTorch.
+ON_GGML = {"backend": "ggml", "dtype": "float32"}
 
 
 @contextlib.contextmanager

@@ -32,6 +32,7 @@ class Site:
     def up(self, *options, invite=None):
         arguments = ["up", "--site", self.name, "--data-dir", str(self.data), "--listen", self.address]
         settings = {"MESH_INVITE": invite or "", "MESH_MODELS": str(self.models), "MESH_PRELOAD": "false"}
+        settings["MESH_PROBES"] = "false"
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
                 [*self.command, *arguments, "--device", DEVICE, *options],

@@ -5,6 +5,7 @@ with a seed, since a random model's greedy text soon repeats itself and would hi
 another order, so its logits differ in the last bits: `steady` makes sure that no sampled token hangs on those.
 """
 
+import contextlib
 import json
 import os
 import re
@@ -79,14 +80,17 @@ def write_model(folder, tokenizer, *, config=None, weights=None):
     return folder
 
 
-def write_gguf(path, tokenizer, seed=7):
+def write_gguf(path, tokenizer, seed=7, *, exact=False):
     """A Q8_0 file with the chat template and the most frequent tokens of the model at `tokenizer`.
 
-    Its logits depend on the batch by more than MARGIN, so its tokens may differ after a recovery.
+    Its logits depend on the batch by more than MARGIN, so its tokens may differ after a recovery. An `exact` file
+    is in float32, with weights so small that the rounding of llama.cpp's float16 cache stays within MARGIN.
     """
-    hidden, vocab, kind = 64, 4096, gguf.GGMLQuantizationType.Q8_0
+    hidden, vocab = 64, 4096
+    kind = gguf.GGMLQuantizationType.F32 if exact else gguf.GGMLQuantizationType.Q8_0
+    scales = {"token_embd": 1, "output": 0.2, "attn_output": 0.02} if exact else {"token_embd": 1, "output": 1}
     writer = gguf.GGUFWriter(path, "llama")
-    writer.add_file_type(gguf.LlamaFileType.MOSTLY_Q8_0)
+    writer.add_file_type(gguf.LlamaFileType.ALL_F32 if exact else gguf.LlamaFileType.MOSTLY_Q8_0)
     writer.add_block_count(LAYERS)
     writer.add_context_length(8192)  # an answer that fills it lasts long enough to be stopped
     writer.add_embedding_length(hidden)
@@ -99,7 +103,7 @@ def write_gguf(path, tokenizer, seed=7):
     rows = {f"blk.{layer}.{name}": hidden for layer in range(LAYERS) for name in matrices}
     random = numpy.random.default_rng(seed)
     for name, count in {"token_embd": vocab, "output": vocab, **rows}.items():
-        values = random.standard_normal((count, hidden), numpy.float32) * (0.1 if name in rows else 1)
+        values = random.standard_normal((count, hidden), numpy.float32) * scales.get(name.rpartition(".")[2], 0.1)
         writer.add_tensor(f"{name}.weight", gguf.quantize(values, kind), raw_dtype=kind)
     for name in ("output", *(f"blk.{layer}.{part}" for layer in range(LAYERS) for part in ("attn", "ffn"))):
         writer.add_tensor(f"{name}_norm.weight", numpy.ones(hidden, numpy.float32))
@@ -124,7 +128,12 @@ def _add_tokenizer(writer, folder, vocab):
 
 
 def logits_of(folder, prompt, tokens):
-    """transformers' logits for each of the `tokens` that follow a text, a chat or token ids: float32, in one pass."""
+    """transformers' logits for each of the `tokens` that follow a text, a chat or token ids: float32, in one pass.
+
+    For a file of `write_gguf` they are llama.cpp's, and the prompt must be token ids.
+    """
+    if folder.suffix == ".gguf":
+        return _gguf_logits(folder, [*prompt, *tokens[:-1]])[len(prompt) - 1 :]
     import torch
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
@@ -138,6 +147,17 @@ def logits_of(folder, prompt, tokens):
         return model(torch.tensor([[*prompt, *tokens]])).logits[0, len(prompt) - 1 : -1].numpy()
 
 
+def _gguf_logits(path, text):
+    from mesh.worker.backends.contract import BatchSlice
+    from mesh.worker.backends.ggml.sizes import layers_of
+    from mesh.worker.backends.ggml.stage import GgmlStage
+
+    whole = layers_of(str(path), 0, LAYERS, stage=0, stages=1).changed(backend="ggml", context=len(text) + 1)
+    with contextlib.closing(GgmlStage.load(whole)) as stage:
+        steps = (stage.forward([BatchSlice(1, at, 1, 1)], tokens=[token]) for at, token in enumerate(text))
+        return numpy.array([step.logits[0].copy() for step in steps])
+
+
 def likeliest(folder, prompt, tokens):
     """The token that transformers would choose in the place of each. Only its greedy answer is returned unchanged."""
     return logits_of(folder, prompt, tokens).argmax(1).tolist()
@@ -146,7 +166,7 @@ def likeliest(folder, prompt, tokens):
 def steady(folder, prompt, tokens, *, seed, temperature, top_k):
     """Whether exactly `tokens` follow the prompt even if each logit is wrong by MARGIN, in the worst combination."""
     logits = logits_of(folder, prompt, tokens).astype(numpy.float64)
-    params, ids = SamplingParams(seed=seed, temperature=temperature, top_k=top_k), numpy.arange(VOCAB)
+    params, ids = SamplingParams(seed=seed, temperature=temperature, top_k=top_k), numpy.arange(logits.shape[1])
     for index, (row, token) in enumerate(zip(logits, tokens, strict=True)):
         # A token's share of the walk is left at one end if all before it gain, and at the other if all behind it do.
         for gaining in (ids < token, ids > token):

@@ -1,6 +1,6 @@
 """Faults planted in the control plane, to show that simulations find them.
 
-PYTHONHASHSEED=0 python tests/support/simulations/planted.py [NAME...]     the first of 200 seeds that finds each
+PYTHONHASHSEED=0 python -m tests.support.simulations.planted [NAME...]     the first of 200 seeds that finds each
 """
 
 from __future__ import annotations

@@ -43,17 +43,13 @@ def reference(name, folder):
 
 
 @pytest.fixture(scope="module", name="served")
-def _served(tmp_path_factory):
-    """A fleet whose site `a` owns a job with one stage at `b` and one at `c`."""
+def _served(fleet, tmp_path_factory):
+    """The fleet, whose site `a` owns a job with one stage at `c` and one at `d`."""
     folder = tmp_path_factory.mktemp("models") / "seeing"
-    sites = [site("a", memory="1MiB"), site("b", memory="100MiB"), site("c", memory="100MiB")]
-    with Fleet(sites, rtts_ms={frozenset("bc"): 20.0}, http=True) as fleet:
-        fleet.expected = reference(NAME, folder)
-        wait_converged(fleet, "a", CONVERGE_TIMEOUT_S)
-        constraints = {"stages": 2, "sites": ["b", "c"], "draft": "off"}
-        with mesh.connect(fleet.address("a")) as client, running(client, folder, constraints) as fleet.job:
-            eventually(lambda: "seeing" in str(ollama.Client(fleet.http_address("b")).ps()), what="the job's gossip")
-            yield fleet
+    fleet.expected = reference(NAME, folder)
+    with running(fleet.client, folder, {"stages": 2, "sites": ["c", "d"], "draft": "off"}) as fleet.job:
+        eventually(lambda: "seeing" in str(ollama.Client(fleet.http_address("b")).ps()), what="the job's gossip")
+        yield fleet
 
 
 def test_every_client_sends_images(served, tmp_path):

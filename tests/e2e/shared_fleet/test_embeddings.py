@@ -15,8 +15,7 @@ from openai import BadRequestError, OpenAI
 import mesh
 import mesh.client.aio
 from mesh.rpc.credentials import api_key
-from simulations.processes import Fleet, wait_converged
-from tests.support.e2e.fleets import CONVERGE_TIMEOUT_S, running, site
+from tests.support.e2e.fleets import running
 from tests.support.e2e.small import HIDDEN, eventually
 from tests.support.worker.gguf_files import write_gguf
 from tests.support.worker.small_models import build
@@ -28,17 +27,9 @@ POSITIONS, OWN_LIMIT = 64, 48
 pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 
 
-@pytest.fixture(scope="module", name="fleet")
-def _fleet():
-    with Fleet([site("a"), site("b")], http=True) as fleet:
-        wait_converged(fleet, "a", CONVERGE_TIMEOUT_S)
-        with mesh.connect(fleet.address("a")) as fleet.client:
-            yield fleet
-
-
 @pytest.fixture(scope="module")
 def decoder(fleet, tiny):
-    with running(fleet.client, tiny, {"stages": 2, "backend": "pytorch"}) as job:
+    with running(fleet.client, tiny, {"sites": ["a", "b"], "stages": 2, "backend": "pytorch"}) as job:
         assert len(job.plan.sites) == 2
         yield job
 
@@ -182,7 +173,11 @@ def test_a_gguf_decoder_pools_as_its_header_says_over_two_sites(fleet, tmp_path)
     write_gguf(tmp_path / "mean.gguf", "qwen3", model=model, keys={"{arch}.pooling_type": 1})
     with torch.inference_mode():
         expected = unit(model.model(torch.tensor([ids])).last_hidden_state.mean(1).numpy())
-    with running(fleet.client, tmp_path / "mean.gguf", {"stages": 2, "backend": "ggml", "context": POSITIONS}) as job:
+    with running(
+        fleet.client,
+        tmp_path / "mean.gguf",
+        {"sites": ["a", "b"], "stages": 2, "backend": "ggml", "context": POSITIONS},
+    ) as job:
         assert np.array(job.embed([ids])) == pytest.approx(expected, abs=5e-3)
 
 
@@ -213,5 +208,7 @@ def test_two_models_of_the_hub_give_the_numbers_of_sentence_transformers(fleet):
     scores = [-10.92237, 1.49125, -10.13949, -10.74685]
     job = fleet.client.submit("sentence-transformers/all-MiniLM-L6-v2").wait()
     assert np.array(job.embed(TEXTS))[:, :3] == close(embeddings)
+    job.cancel()
     job = fleet.client.submit("cross-encoder/ms-marco-MiniLM-L6-v2").wait()
     assert np.array(job.rerank("Where does the road lead?", TEXTS)) == close(scores)
+    job.cancel()

@@ -13,22 +13,14 @@ from tokenizers.models import WordLevel
 import mesh
 from mesh.worker.loader.skeleton import auto_class, skeleton
 from mesh.worker.loader.source import open_model
-from tests.support.e2e.fleets import MODEL, NO_PROBES, PROMPTS, TOKENS, converged, running, site
+from tests.support.e2e.fleets import MODEL, PROMPTS, TOKENS, converged, running, site
 from tests.support.e2e.small import eventually, likeliest
 from tests.support.worker.greedy_records import GGUF_GOLDEN
 from tests.support.worker.packed_checkpoints import checkpoint
 
-#: No single site holds the float32 model, so that every plan crosses a link.
-SITES = [site(name, memory="560MiB") for name in ("a", "b", "c", "d")]
-SMALL = {"context": 256}
+SMALL = {"context": 256, "sites": ["a", "b", "c", "d"]}
 GGUF = MODEL.with_name("SmolLM2-135M-Instruct.Q4_1.gguf")
 IDLE_TIMEOUT_S = 60.0
-
-
-@pytest.fixture(scope="module", name="peers")
-def _peers():
-    with converged(SITES, transport="tcp", rtts_ms={frozenset(("a", "b")): 8.0}, **NO_PROBES) as (fleet, client):
-        yield fleet, client
 
 
 def generate(job, prompt, tokens=TOKENS):
@@ -40,8 +32,8 @@ def assert_greedy(folder, answers, count):
         assert len(tokens) == count and tokens == likeliest(folder, prompt, tokens)
 
 
-def test_a_private_job_keeps_token_ids_at_the_submitting_site(peers, model, expected):
-    _, client = peers
+def test_a_private_job_keeps_token_ids_at_the_submitting_site(fleet, model, expected):
+    client = fleet.client
     with running(client, model, {**SMALL, "private": True}) as job:
         stages = job.plan.stages
         assert {shard.site for stage in (stages[0], stages[-1]) for shard in stage.shards} == {"a"}
@@ -49,8 +41,8 @@ def test_a_private_job_keeps_token_ids_at_the_submitting_site(peers, model, expe
         assert list(generate(job, PROMPTS[0]).token_ids) == expected[0]
 
 
-def test_the_first_layers_and_the_last_stage_stay_at_trusted_sites(peers, tiny):
-    _, client = peers
+def test_the_first_layers_and_the_last_stage_stay_at_trusted_sites(fleet, tiny):
+    client = fleet.client
 
     def said(**constraints):
         with running(client, tiny, {**SMALL, **constraints}) as job:
@@ -63,9 +55,9 @@ def test_the_first_layers_and_the_last_stage_stay_at_trusted_sites(peers, tiny):
     assert tokens == said(max_sites=1)[1]
 
 
-def test_several_requests_of_the_whole_context_run_at_once(peers, tiny):
-    _, client = peers
-    with running(client, tiny, {"context": 96, "concurrency": 3, "stages": 2}) as job:
+def test_several_requests_of_the_whole_context_run_at_once(fleet, tiny):
+    client = fleet.client
+    with running(client, tiny, {**SMALL, "context": 96, "concurrency": 3, "stages": 2}) as job:
         assert job.plan.concurrency == 3
         with ThreadPoolExecutor(3) as pool:
             made = list(pool.map(lambda prompt: list(generate(job, prompt).token_ids), PROMPTS[:3]))
@@ -94,8 +86,8 @@ def dequantised_tokens(folder, prompt, count):
         ),
     ],
 )
-def test_a_checkpoint_that_fits_only_packed_gives_its_tokens_in_two_stages(peers, tmp_path, family, method):
-    _, client = peers
+def test_a_checkpoint_that_fits_only_packed_gives_its_tokens_in_two_stages(fleet, tmp_path, family, method):
+    client = fleet.client
     checkpoint(tmp_path, family, method)
     settings = json.loads((tmp_path / "config.json").read_text())
     (tmp_path / "config.json").write_text(json.dumps(settings | {"dtype": "float32"}))
@@ -120,7 +112,7 @@ def test_one_device_mirrors_a_stage_of_two_and_no_token_is_lost(model, expected)
     owner = site("a", memory="64MiB")  # too small to be in the plan, so that whoever is lost is another
     with (
         converged([owner, site("b", memory="560MiB", count=2), site("c")], transport="tcp") as (fleet, client),
-        running(client, model, {**SMALL, "stages": 1, "shards": 2, "standbys": 1, "mirror": True}) as job,
+        running(client, model, {"context": 256, "stages": 1, "shards": 2, "standbys": 1, "mirror": True}) as job,
     ):
         assert job.plan.sites == ("b",)
         eventually(lambda: job.refresh().standing_by, what="a standby")
@@ -136,8 +128,8 @@ def test_one_device_mirrors_a_stage_of_two_and_no_token_is_lost(model, expected)
         assert "float32 now, and were in float32 on 2 devices" in told["inexact"]
 
 
-def test_replicas_answer_with_the_same_tokens(peers, tiny):
-    _, client = peers
+def test_replicas_answer_with_the_same_tokens(fleet, tiny):
+    client = fleet.client
     with running(client, tiny, {**SMALL, "objective": "throughput", "replicas": 2, "stages": 2}) as job:
         assert len(job.plan.replicas) == 1
         for _ in range(2):  # the second ring may still load while the first answers
@@ -147,8 +139,8 @@ def test_replicas_answer_with_the_same_tokens(peers, tiny):
 
 
 @pytest.mark.long
-def test_a_second_turn_goes_to_the_replica_that_has_its_prefix(peers, tiny):
-    _, client = peers
+def test_a_second_turn_goes_to_the_replica_that_has_its_prefix(fleet, tiny):
+    client = fleet.client
     with running(client, tiny, {**SMALL, "replicas": 2, "max_sites": 2}) as job:
         own = [stage["device"] for stage in generate(job, PROMPTS[0], 1).timings["stages"]]
         starts = iter(range(1000, 2000))
@@ -165,9 +157,9 @@ def test_a_second_turn_goes_to_the_replica_that_has_its_prefix(peers, tiny):
         assert generate(job, [*turn, 7, 8], 1).timings["cached"] == len(turn)
 
 
-def test_a_job_of_higher_priority_displaces_a_lower_one_until_it_ends(peers, model):
-    _, client = peers
-    hungry = {"context": 2048, "concurrency": 8, "stages": 4}
+def test_a_job_of_higher_priority_displaces_a_lower_one_until_it_ends(fleet, model):
+    client = fleet.client
+    hungry = {**SMALL, "context": 2048, "concurrency": 8, "stages": 4}
     with running(client, model, {**hungry, "priority": 0}) as low:
         with running(client, model, {**hungry, "priority": 5}) as high:
             assert low.id in high.plan.displaces
@@ -176,9 +168,9 @@ def test_a_job_of_higher_priority_displaces_a_lower_one_until_it_ends(peers, mod
         assert generate(low, PROMPTS[0], 4).token_ids
 
 
-def test_a_gguf_file_runs_at_its_own_quantisation_over_two_sites(peers):
-    _, client = peers
-    with running(client, GGUF, {"context": 256, "stages": 2, "dtype": None}) as job:
+def test_a_gguf_file_runs_at_its_own_quantisation_over_two_sites(fleet):
+    client = fleet.client
+    with running(client, GGUF, {**SMALL, "stages": 2, "dtype": None}) as job:
         assert [(stage.rank0.backend, stage.rank0.format) for stage in job.plan.stages] == [("ggml", "q4_1")] * 2
         assert len(job.plan.sites) == 2
         # Its bytes, the embedding a second time for the head, caches, and room to compute in. In float32: 7 times.

@@ -24,8 +24,8 @@ PLANS = {
     "pipeline of 3": ({"sites": ["b", "c", "d"], "shards": [1, 1, 1]}, [[3], [3], [3]]),
     "tensor parallel stage, then a pipeline stage": ({"sites": ["b", "e"], "shards": [2, 1]}, [[2, 1], [3]]),
 }
-#: The plans that `make long` runs. tests/worker/test_smollm.py has their shapes in one process.
-LONG = ("tensor parallel over 3", "tensor parallel over 4, one KV head on two of them", "pipeline of 2")
+#: The plans that run on the shared fleet. `make long` runs all, over both transports.
+IN_CI = ("pipeline of 2 with a draft model", "tensor parallel stage, then a pipeline stage")
 #: Three shards take turns on two cores; nobody waits longer than this for a token even there.
 IDLE_TIMEOUT_S = 60.0
 #: Greedy tokens compared on each plan; plans that recover are compared over more (test_recovery.py).
@@ -33,7 +33,7 @@ TOKENS = 32
 SAMPLED = {"max_tokens": 24, "temperature": 0.9, "top_p": 0.95, "top_k": 50, "seed": 20, "ignore_eos": True}
 
 
-@pytest.fixture(scope="module", params=["tcp", pytest.param("ucx", marks=pytest.mark.long)])
+@pytest.fixture(scope="module", params=["tcp", "ucx"])
 def transport(request):
     needs(request.param)
     return request.param
@@ -51,17 +51,26 @@ def sampled():
     return []
 
 
+@pytest.mark.long
 def test_the_recorded_tokens_are_those_of_transformers(model, expected):
     """For other prompts, `python -m simulations.reference` prints the new expected.json."""
     assert [likeliest(model, *each) for each in zip(PROMPTS, expected, strict=True)] == expected
 
 
-@pytest.mark.parametrize("plan", [pytest.param(plan, marks=[pytest.mark.long] * (plan in LONG)) for plan in PLANS])
-def test_the_tokens_are_those_of_the_whole_model(client, transport, plan, model, expected, sampled):
-    if plan in ("one device", "pipeline of 2 with a draft model") and transport != "tcp":
-        pytest.skip("one device sends nothing, and drafts do not depend on what sends them")
+@pytest.mark.parametrize("plan", IN_CI)
+def test_the_tokens_are_those_of_the_whole_model(fleet, plan, model, expected, sampled):
+    check_plan(fleet.client, plan, model, expected, sampled)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("plan", PLANS)
+def test_the_tokens_are_the_same_in_every_plan_and_over_each_transport(client, plan, model, expected, sampled):
+    check_plan(client, plan, model, expected, sampled)
+
+
+def check_plan(client, plan, model, expected, sampled):
     constraints, shape = PLANS[plan]
-    with running(client, model, constraints) as job:
+    with running(client, model, {**constraints, "context": 256}) as job:
         made = job.plan
         assert list(made.sites) == constraints["sites"]
         widths = [[shard.kv_heads[1] - shard.kv_heads[0] for shard in stage.shards] for stage in made.stages]

@@ -1,0 +1,1 @@
+"""Tests of PyTorch on real peers. They share one fleet, because each site takes seconds to import it."""
