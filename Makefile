@@ -2,10 +2,10 @@
 #
 #   make setup    .venv with the pinned dependencies, and the small model in .models/
 #   make demo     three sites on this machine, a real model over them, one of them killed in mid-stream
-#   make quick    the tests of the files that take seconds
-#   make test     those, and the main job on real daemons: a chat over three sites, a killed site, the APIs, a task
-#   make test-all those and all other tests, but for `make long`; then `make durations` records how long each file took
-#   make long     the proofs that take minutes: an upgrade from the last release, and real models in each shape
+#   make test     the main job on real daemons, and the tests of each package that tests/main.txt lists
+#   make quick    the same without the daemons
+#   make test-all all tests but those of `make long`
+#   make long     the proofs that take minutes, and the rows of tables that CI leaves out
 #   make combinations  features together on real peers: all pairs of them, then fresh seeds
 #   make rdma     the transport and a tensor-parallel job over soft-RoCE, between two QEMU guests (Debian, as root)
 #   make rdma-setup  as much of that as needs no guest
@@ -14,7 +14,7 @@
 #   make check    ruff, mypy, import-linter
 #   make wheel    install the wheel outside the checkout with the newest dependencies, and serve over two sites
 #   make lowest   the same with the lowest dependencies that pyproject.toml allows
-#   make slim     the same with the distribution that has no PyTorch
+#   make slim     the same with the distribution that has no PyTorch; `make slim-pinned` with the pinned versions
 #   make bench    measured figures; `make bench ARGS="--json FILE"` writes them down
 #   make docs     the documentation as a site, in build/docs
 #   make tools    the next four
@@ -39,20 +39,26 @@ ARGS ?=
 # One more than there are cores: tests of real daemons often wait.
 WORKERS ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 1)))
 PYTHON ?= $(shell scripts/find_python 2>/dev/null)
-# With bytecode, pytest rewrites the assertions of each file once, and not in each worker of each run.
-PYTEST = PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
+PYTEST = $(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
+MAIN_TESTS = $$(grep -E '^(tests|--)' tests/main.txt)
 
 # Tests read the small model from its folder: no library may look for a hub.
 export HF_HUB_OFFLINE := 1
 export TOKENIZERS_PARALLELISM := false
+# Compiling all that is installed takes minutes, so Python compiles what it imports. Many containers turn that off.
+export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: setup demo test test-all durations quick long combinations rdma rdma-setup arm nat check lint types types-darwin
-.PHONY: wheel slim lowest bench docs tools browser nftables kube vulkan format proto clean distclean
+.PHONY: setup demo test test-all quick long combinations rdma rdma-setup arm nat check lint types types-darwin
+.PHONY: wheel slim slim-pinned lowest bench docs tools browser nftables kube vulkan format proto clean distclean
 
-# pip compiles what it installs, but not a checkout. Where Python writes no bytecode itself, as in many containers, each
-# daemon, worker and command would compile the project anew, which takes it a second.
-setup: $(VENV)/.installed $(MODEL).Q4_1.gguf
+setup: $(VENV)/.compiled $(MODEL).Q4_1.gguf
 	@$(BIN)/python -m compileall -q mesh transport topology simulations benchmarks
+
+# Otherwise the first peers would all compile the same libraries at once, or outside make at every start.
+$(VENV)/.compiled: $(VENV)/.installed
+	$(BIN)/python -c "import mesh.app.daemon, mesh.cli, mesh.frontend.operations, topology.planner, gguf"
+	$(BIN)/python -c "import mesh.worker.backends.pytorch.stage, transformers.models.llama.modeling_llama"
+	@touch $@
 
 $(VENV)/.created:
 	@test -n "$(PYTHON)" || scripts/find_python
@@ -71,10 +77,13 @@ remove-torch: | $(VENV)/.created
 	@rm -f $(VENV)/.installed
 	$(BIN)/python -m pip uninstall --quiet --quiet --yes torch triton
 
-# PyTorch first and alone: with it in place the rest installs nothing of its size again.
+# PyTorch first and alone: with it in place the rest installs nothing of its size again. uv installs the rest in a
+# fraction of pip's time. It does not read pip's configuration, so pip takes over where only pip knows the way to an index.
 $(VENV)/.installed: pyproject.toml constraints.txt | $(VENV)/.created
-	$(BIN)/python -m pip install --quiet -c constraints.txt $(TORCH)
-	PYTHONWARNINGS=ignore $(BIN)/python -m pip install --quiet -c constraints.txt -e ".[$(EXTRAS)]"
+	$(BIN)/python -m pip install --quiet --no-compile -c constraints.txt uv
+	$(BIN)/python -m pip install --quiet --no-compile -c constraints.txt $(TORCH)
+	$(BIN)/python -m uv pip install --quiet --python $(BIN)/python -c constraints.txt -e ".[$(EXTRAS)]" || \
+	  $(BIN)/python -m pip install --quiet --no-compile -c constraints.txt -e ".[$(EXTRAS)]"
 	@echo $(TORCH) > $@
 
 $(MODEL)/.complete: scripts/fetch_small_model.py | $(VENV)/.installed
@@ -92,20 +101,17 @@ demo: setup
 	$(BIN)/mesh demo $(ARGS)
 
 quick: setup
-	$(PYTEST) -m "not (slow or e2e or long)" $(ARGS)
+	$(PYTEST) --budget 5 -m 'not (e2e or long)' $(MAIN_TESTS) $(ARGS)
 
 test: setup
-	$(PYTEST) -m "main or not (slow or e2e or long)" $(ARGS)
+	$(PYTEST) --budget 5 $(MAIN_TESTS) $(ARGS)
 
 test-all: setup
-	$(PYTEST) $(ARGS)
-
-durations:
-	$(BIN)/python tests/durations.py
+	$(PYTEST) --budget 25 $(ARGS)
 
 long: setup $(GEMMA) vulkan
 	HF_HUB_OFFLINE=0 $(BIN)/python scripts/convert_real_models.py
-	$(BIN)/python -m pytest -m long --ignore tests/nat $(ARGS)
+	ISTHMUS_THOROUGH=1 $(BIN)/python -m pytest -m "long or hypothesis" --ignore tests/nat $(ARGS)
 	$(BIN)/python scripts/try_installation.py --torch "$(TORCH)" --git --large
 
 combinations: setup
@@ -129,23 +135,25 @@ nat: setup nftables
 
 check: lint types types-darwin
 
-lint: setup
+lint: $(VENV)/.installed
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/lint-imports
 
-types: setup
+types: $(VENV)/.installed
 	$(BIN)/mypy
 
-types-darwin: setup
+types-darwin: $(VENV)/.installed
 	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin
 
-# This needs nothing of `setup`, so CI runs the two side by side: pip uses one core.
 wheel: | $(VENV)/.created
 	$(BIN)/python scripts/try_installation.py --torch "$(TORCH)" $(ARGS)
 
 slim: setup
 	$(BIN)/python scripts/try_installation.py --slim $(ARGS)
+
+slim-pinned: setup
+	$(BIN)/python scripts/try_installation.py --slim --pinned
 
 lowest: setup
 	$(BIN)/python scripts/try_installation.py --lowest $(ARGS)

@@ -1,6 +1,6 @@
 """Install the project as a user would, in a new environment outside the checkout, and run models with it.
 
-The environment gets the newest versions that pyproject.toml allows, or the lowest. constraints.txt plays no part.
+The environment gets the newest versions that pyproject.toml allows, the lowest, or those of constraints.txt.
 One command must answer a question; then two sites must serve safetensors and a GGUF file, also over HTTP.
 
 With --slim, the distribution without PyTorch runs the README's first command and its Python, word for word and with an
@@ -9,7 +9,7 @@ empty cache of the hub. Then it serves the GGUF file over two sites.
 With --large, SmolLM2-1.7B-Instruct then comes from the hub to three sites of which none can hold it. It must survive
 kill -9 of one in mid-answer, and be served again by itself after all three restart. That takes 10 GB of disk.
 
-Usage: python scripts/try_installation.py [--slim] [--lowest] [--git] [--large] [--torch REQUIREMENT] [--keep FOLDER]
+`python scripts/try_installation.py --help` lists the options.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ class Installation:
             raise SystemExit(f"{done.stdout}{done.stderr}that command ended with code {done.returncode}")
         return done.stdout
 
-    def install(self, *, lowest: bool, git: bool, torch: str, slim: bool) -> None:
+    def install(self, *, lowest: bool, pinned: bool, git: bool, torch: str, slim: bool) -> None:
         """Install the wheel, or the last commit by its git URL. `torch` is installed first unless it is empty."""
         venv.create(self.folder / "venv", with_pip=True)
         project = "slim" if slim else "."
@@ -94,9 +94,10 @@ class Installation:
         pip = ("python", "-m", "pip", "install", "--no-compile")
         if torch:
             self.run(*pip, *shlex.split(torch))
-        if lowest:
+        if lowest or pinned:
             uv = (sys.executable, "-m", "uv", "pip", "install", "--python", "venv", "--only-binary", ":all:")
-            self.run(*uv, "--resolution", "lowest-direct", "--requirements", ROOT / project / "pyproject.toml")
+            versions = ("--resolution", "lowest-direct") if lowest else ("--constraints", ROOT / "constraints.txt")
+            self.run(*uv, *versions, "--requirements", ROOT / project / "pyproject.toml")
         self.run(*pip, source)
         print(" ".join(self.run("python", "-m", "pip", "list", "--format", "freeze").split()))
         self.listen, self.http, self.second = self._free_addresses(3)
@@ -212,6 +213,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--slim", action="store_true", help="the distribution without PyTorch")
     parser.add_argument("--lowest", action="store_true", help="the lowest versions of the direct dependencies")
+    parser.add_argument("--pinned", action="store_true", help="the versions of constraints.txt, the same on every day")
     parser.add_argument("--git", action="store_true", help="install the last commit by its git URL, not the wheel")
     parser.add_argument("--large", action="store_true", help="then lose and restart sites under a model of 1.7B")
     parser.add_argument("--torch", default="", metavar="REQUIREMENT", help="install this build of PyTorch first")
@@ -219,7 +221,9 @@ def main() -> None:
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:
         installation = Installation((options.keep or Path(scratch)).resolve())
-        installation.install(lowest=options.lowest, git=options.git, torch=options.torch, slim=options.slim)
+        installation.install(
+            lowest=options.lowest, pinned=options.pinned, git=options.git, torch=options.torch, slim=options.slim
+        )
         try:
             if options.slim:
                 installation.serve_slim()

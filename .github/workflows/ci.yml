@@ -16,20 +16,15 @@ concurrency:
 jobs:
   all:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0 # tests run earlier releases, from their commits
           persist-credentials: false
-      - uses: actions/setup-python@v5
-        with:
-          python-version: "3.11"
-      - name: Make room for two installations of PyTorch
-        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
-      - run: .ci/run
-        env:
-          PYTHON: python3.11
+      - uses: ./.github/actions/prepare
+      - name: .ci/run, as root for network namespaces and tasks' accounts
+        run: sudo env "PATH=$PATH" PYTHON=python3.11 .ci/run
 
   first-command:
     strategy:
