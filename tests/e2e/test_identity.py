@@ -170,7 +170,8 @@ def test_a_peer_without_an_identity_may_not_listen_beyond_loopback(tmp_path):
 
 def test_a_restarted_site_finds_the_mesh_by_itself_without_seeds_and_under_its_name(cluster):
     ams, fra, _ = cluster
-    time.sleep(6)  # whom it knows is written down every five seconds
+    known = fra.data / "known_peers"
+    until(lambda: known.exists() and ams.address.encode() in known.read_bytes(), "fra has not saved whom it knows")
     fra.end()
     until(lambda: ams.members().get("fra") == "dead", "fra is not missed")
     fra.up()
