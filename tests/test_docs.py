@@ -247,6 +247,7 @@ def test_the_first_tour_needs_both_of_its_sites(tmp_path):
     assert {shard["site"] for stage in stages for shard in stage["shards"]} == {"here", "there"}
 
 
+@pytest.mark.long
 def test_the_pages_build_as_a_site_without_a_warning(tmp_path):
     command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--quiet", "--site-dir", str(tmp_path)]
     built = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)

@@ -68,6 +68,7 @@ def test_a_tree_gains_where_the_second_choice_is_right():
 
 
 @pytest.mark.parametrize("head", [False, True])
+@pytest.mark.in_ci(rows=1)
 def test_trees_beat_chains_where_rows_are_cheap_and_change_nothing_on_cpus(head):
     recording = Recording()
     del recording.answers[1:]

@@ -122,6 +122,7 @@ def test_it_tells_what_a_loss_would_do(open_tab, site):
 
 
 @pytest.mark.parametrize("site", ["a", "b"], ids=["at the owner", "at another peer"])
+@pytest.mark.in_ci(rows=1)
 def test_one_can_chat_with_any_job(open_tab, site):
     tab = open_tab("Chat", site)
     expect(tab.view.locator(".picker span")).to_have_text(MARKUP)

@@ -210,6 +210,7 @@ def test_a_client_that_loses_its_peer_takes_prompts_only_where_the_constraints_a
     assert told == {private.id: {home}, fenced.id: {home, fleet.address("hub")}}
 
 
+@pytest.mark.long
 def test_a_revoked_site_stops_answering_from_its_replica_also_if_it_was_asleep(fleet):
     """This test comes last, because the sites cannot return."""
 

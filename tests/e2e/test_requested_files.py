@@ -193,6 +193,7 @@ def test_of_two_files_of_one_name_the_named_file_answers(fleet, root):
     assert (ask(fleet, "own", "laptop"), ask(fleet, "own")) == ("i", "h")
 
 
+@pytest.mark.long
 def test_a_replaced_file_answers_the_next_request(fleet, root):
     assert ask(fleet, "swap") == "g"
     write(root / "next.gguf", "k").rename(root / "home" / "swap.gguf")

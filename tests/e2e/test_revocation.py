@@ -93,6 +93,7 @@ def test_a_site_that_was_killed_right_after_its_invitation_sleeps_through_rotati
     until(lambda: ams.members().get("nyc") == nyc.members().get("ams") == "alive", nyc.log.read_text)
 
 
+@pytest.mark.long
 def test_a_service_that_a_member_gives_as_its_own_address_is_left_alone(sites):
     ams, fra, eve = sites["ams"], sites["fra"], sites["eve"]
     came = []

@@ -64,6 +64,7 @@ def test_a_peer_may_be_its_own_seed():
 
 
 @pytest.mark.parametrize(("count", "usual_s", "worst_s"), [(2, 3.0, 4.5), (3, 3.0, 6.0), (11, 3.0, 6.0)])
+@pytest.mark.in_ci(rows=2)
 def test_a_dead_site_is_declared_dead_by_everybody_in_time(count, usual_s, worst_s):
     times = []
     for seed in range(8):

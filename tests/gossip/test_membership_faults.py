@@ -148,6 +148,7 @@ def test_healthy_sites_do_not_even_suspect_each_other_because_of_bad_ones(fault)
 
 
 @pytest.mark.parametrize("fault", ["loss:1:0.8", "slow:1:5", "flap-ingress:1:20:20"])
+@pytest.mark.in_ci(rows=1)
 def test_a_bad_one_of_three_does_not_part_the_other_two(fault):
     net = mesh(3, 5, loss=0.02)
     struck = strike(net, parse_fault(fault), sorted(net.nodes), random.Random(5))

@@ -40,6 +40,7 @@ def test_memberlists_constants_give_memberlists_times(profile, count, real_s):
 
 
 @pytest.mark.parametrize("count", [3, 11])
+@pytest.mark.long
 def test_our_own_times_are_a_fraction_of_either(count):
     times = [max(detection_s("isthmus", count, seed, 8.0)) for seed in range(12)]
     assert median(times) < 5.5 / 1.5

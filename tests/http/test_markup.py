@@ -217,6 +217,7 @@ async def test_a_grammar_allows_just_what_a_nested_schema_does(tmp_path, argumen
 
 
 @pytest.mark.parametrize("name", ["Hermes", "Qwen3.5"])
+@pytest.mark.in_ci(rows=1)
 async def test_the_grammar_of_an_agents_many_tools_stays_within_its_size(tmp_path, name):
     family = FAMILIES[name]
     job = ScriptedJob(write_tokenizer(tmp_path, f"{{# {family.call} #}}{{{{ tools }}}}{CHATML}"), context=1 << 17)

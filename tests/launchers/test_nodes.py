@@ -78,6 +78,7 @@ async def test_a_site_that_sleeps_gives_its_nodes_back_and_asks_for_none_until_i
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR2], ids=["kubernetes", "slurm"])
+@pytest.mark.in_ci(rows=1)
 async def test_processes_run_at_nodes_until_the_scheduler_takes_them_back(site, number):
     names, staying = await site.changes.receive()
     assert sorted(names) == ["n0-cpu0", "n1-cpu0"] and staying

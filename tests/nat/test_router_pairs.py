@@ -21,9 +21,8 @@ KINDS = (
     InternetAccess.UDP_BLOCKED,
 )
 HARD = {InternetAccess.SYMMETRIC, InternetAccess.UDP_BLOCKED}
-#: A direct pair, a punched one and a relayed one.
+#: A punched pair and a relayed one. test_best_link.py has a direct pair.
 IN_EVERY_RUN = {
-    (InternetAccess.PUBLIC, InternetAccess.SYMMETRIC),
     (InternetAccess.PORT_RESTRICTED, InternetAccess.PORT_RESTRICTED),
     (InternetAccess.PORT_RESTRICTED, InternetAccess.SYMMETRIC),
 }

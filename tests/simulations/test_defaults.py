@@ -180,6 +180,7 @@ def test_jobs_that_are_submitted_at_once_all_start_without_a_recovery():
 
 @pytest.mark.parametrize("how", ["kill", "drain"])
 @pytest.mark.parametrize("prompt_tokens", [30, 5000])
+@pytest.mark.in_ci(rows=2)
 def test_a_job_goes_on_at_a_site_that_has_no_room_for_its_defaults(how, prompt_tokens):
     async def script(simulation, clients):
         job = await ready(clients["a"], sites=["b", "c"])

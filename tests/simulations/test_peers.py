@@ -60,6 +60,7 @@ def test_a_job_that_waits_for_room_goes_on_at_a_site_that_joins():
     ],
     ids=str,
 )
+@pytest.mark.in_ci(rows=1)
 def test_owners_may_be_lost_and_requests_are_not(fault):
     memory_gib = dict.fromkeys(("s0", "s1", "s2", "s3", "s4"), 6.0)
     simulation = Simulation(Scenario(3, memory_gib, (fault,), users=2, faulty_s=45.0))
@@ -114,7 +115,7 @@ def test_tasks_end_once_with_the_right_result_while_sites_are_lost():
 
 
 @pytest.mark.parametrize(("kind", "for_s"), [("power", 8), ("power", 1), ("leave", 8)])
-@pytest.mark.in_ci(rows=2)
+@pytest.mark.in_ci(rows=1)
 def test_whoever_asks_while_a_job_has_no_owner_waits_for_the_next_one(kind, for_s):
     memory_gib = dict.fromkeys(("s0", "s1", "s2", "s3"), 6.0)
     lost = Fault(kind, 14, for_s, ("s0",))

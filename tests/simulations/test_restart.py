@@ -32,6 +32,7 @@ LISTED = {"model": "toy", "name": "house", "constraints": {"context": 512}, "use
         ("leave", "acb", 8, "acb", 5),
     ],
 )
+@pytest.mark.in_ci(rows=2)
 def test_a_job_comes_back_once_with_all_that_it_had(how, stopped, stop_gap_s, started, start_gap_s):
     with running() as mesh:
         before = mesh.submit({"stages": 3, "context": 512}, name="house", users=["ada"])
@@ -306,6 +307,7 @@ def test_a_served_model_outlasts_its_requests_and_returns_with_the_site_that_it_
         ("ab", 12, {}, "b"),
     ],
 )
+@pytest.mark.in_ci(rows=2)
 def test_a_site_that_was_cut_off_yields_to_the_owner_within_seconds(names, gib, constraints, cut_off):
     with running(names, gib) as mesh:
         job = mesh.submit(constraints)

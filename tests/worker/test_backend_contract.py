@@ -139,7 +139,7 @@ def ring(two_stages):
 
 
 @pytest.mark.parametrize("stages", [1, 3], ids=["whole", "three stages"])
-@pytest.mark.in_ci("three stages")
+@pytest.mark.in_ci("GGUF-three", "Vulkan-three", "blocks-three")
 def test_greedy_tokens_are_those_of_transformers(backend, stages, golden):
     ring = Ring(backend, stages)
     assert ring.greedy(1, golden[3]["prompt"], 10) == golden[3]["tokens"][:10]

@@ -28,6 +28,7 @@ def test_a_family_gives_the_tokens_of_transformers_in_every_layout_that_it_has(r
     assert row["shards"] == row["unequal"] == expected
 
 
+@pytest.mark.long
 def test_architectures_of_llama_cpp_give_its_own_tokens_whole_and_cut():
     """Windows of some layers, scaled embeddings, states with M-RoPE, experts, a head of its own; and a refused one."""
     kinds = ("gemma2", "gemma3", "glm4", "qwen2moe", "bert")

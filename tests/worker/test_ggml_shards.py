@@ -84,6 +84,7 @@ def own_format(path):
     "architecture",
     ["llama", "mistral3", "qwen2", "qwen3", "gemma3", "phi2", "phi3", "qwen3moe", "glm4moe", "gpt-oss", "qwen35moe"],
 )
+@pytest.mark.in_ci(rows=6)
 def test_unequal_shards_split_attention_and_mlp_and_give_the_whole_models_logits(model_of, loaded, architecture):
     path = model_of(architecture)
     shards, whole = loaded(path, (1, 2)), loaded(path)

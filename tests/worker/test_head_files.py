@@ -135,6 +135,7 @@ def test_sampled_texts_in_one_batch_and_from_shared_prefixes_are_those_without_a
 @pytest.mark.parametrize(
     "change", ["first lost", "last lost", "standby", "first extends", "last extends", "middle becomes last"]
 )
+@pytest.mark.in_ci(rows=3)
 def test_drafting_goes_on_after_a_recovery(ring, model, heads, kind, change):
     cast = ring((0, 2, 4, 5), heads[kind])
     standby = cast.stand_by(2) if change == "standby" else None

@@ -285,6 +285,7 @@ def greedy(stage, number, chunks, count):
 
 
 @pytest.mark.parametrize("name", SERVED)
+@pytest.mark.in_ci(rows=30)
 def test_the_tokens_are_those_of_transformers(name, tmp_path):
     path = SERVED[name]().write(tmp_path / "model")
     tokens = expected(path)

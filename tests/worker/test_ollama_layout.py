@@ -67,6 +67,7 @@ def inspected(file):
 
 
 @pytest.mark.parametrize("architecture", LAYOUTS)
+@pytest.mark.in_ci(rows=3)
 def test_stages_give_the_logits_of_llama_cpps_layout(tmp_path, architecture):
     usual, ollamas = map(inspected, twins(tmp_path, architecture))
     starts, logits = usual["spec"]["group_starts"] or range(usual["spec"]["layers"] + 1), []

@@ -67,6 +67,7 @@ def test_a_packed_slice_has_the_numbers_of_its_formats_library(tmp_path, name):
         ("gpt_oss", "mxfp4"),
     ],
 )
+@pytest.mark.in_ci(rows=5)
 def test_a_checkpoint_stays_as_small_as_its_file_and_gives_the_widened_logits(tmp_path, family, method):
     size, spec, a = checkpoint(tmp_path, family, method)
     expected = logits(Ring([[replace(a, format="")]]))

@@ -155,6 +155,7 @@ def test_pytorch_gives_the_logits_of_transformers(tmp_path, monkeypatch, family)
 
 
 @pytest.mark.parametrize("architecture", ARCHITECTURES)
+@pytest.mark.in_ci(rows=2)
 def test_llama_cpp_gives_the_logits_of_its_plain_decoding(tmp_path, monkeypatch, architecture):
     tiny_gguf.write(architecture, path := tmp_path / "tiny.gguf", PROMPT[:5], 1)
     cut = architectures.cuts_of(path)[1]

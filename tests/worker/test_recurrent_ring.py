@@ -187,6 +187,7 @@ def test_frames_do_not_carry_the_number_of_drafts():
 
 @pytest.mark.parametrize("disk_bytes", [0, 1 << 20], ids=["full disk", "spilled"])
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.in_ci(rows=3)
 def test_any_order_of_steps_forks_and_drops_gives_the_states_of_one_run(monkeypatch, disk_bytes, seed):
     monkeypatch.setattr(rewinding, "_INPUT_BYTES", 256)
     monkeypatch.setattr(rewinding, "Spill", lambda _: Spill(disk_bytes, 64))

@@ -66,6 +66,7 @@ def test_a_plan_gives_the_tokens_of_transformers_at_length_in_one_batch(golden, 
     assert found == [case["tokens"] for case in golden]
 
 
+@pytest.mark.long
 def test_a_gguf_file_gives_the_tokens_of_transformers():
     stage = StageModel.load(whole_real(model=str(GGUF)))
     case = json.loads(GGUF_GOLDEN.read_text())[0]
