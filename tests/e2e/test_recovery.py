@@ -153,13 +153,13 @@ def test_a_job_leaves_a_drained_site_and_loses_no_token(whole, exact_gguf):
     with running(client, exact_gguf, {**SPREAD, "stages": 2, "draft": "off"}) as job:
         victim = next(name for name in job.plan.ring if name != SITES[0])
         with mesh.connect(fleet.address(victim)) as site, contextlib.ExitStack() as afterwards:
-            site.drain()
             afterwards.callback(site.drain, False)
+            tokens = stream_through(job, [5, 6, 7], 4, site.drain).token_ids
+            assert len(tokens) == TOKENS and tokens == likeliest(exact_gguf, [5, 6, 7], tokens)
             deadline = time.monotonic() + 60
             while victim in job.refresh().plan.sites:
                 assert time.monotonic() < deadline
-                tokens = job.generate([5, 6, 7], max_tokens=TOKENS, ignore_eos=True).token_ids
-                assert len(tokens) == TOKENS and tokens == likeliest(exact_gguf, [5, 6, 7], tokens)
+                assert job.generate([5, 6, 7], max_tokens=TOKENS, ignore_eos=True).token_ids == tokens
             assert [each["noticed"]["how"] for each in job.last.recoveries] == ["drain"]
 
 

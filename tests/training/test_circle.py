@@ -29,6 +29,16 @@ def test_all_sites_hold_the_same_bits_whatever_order_messages_come_in(seed, many
     assert [report["round"] for report in network.reports] == [1, 2, 3, 4, 5]
 
 
+def test_the_last_round_keeps_what_was_learnt_in_every_fragment():
+    def trained(fragments):
+        said = options(rounds=1, fragments=fragments, straggler_timeout_s=60.0)
+        network = TrainingNetwork([Member(name, said) for name in "ab"], chooser(1))
+        network.run()
+        return network.members["a"].learner.parameters.tolist()
+
+    assert trained(fragments=3) == trained(fragments=1)
+
+
 @given(st.integers(0, 10_000), st.data())
 @settings(max_examples=40, deadline=None, suppress_health_check=list(HealthCheck))
 def test_sites_that_are_lost_or_join_at_any_moment_take_no_round_twice(seed, data):
