@@ -426,7 +426,8 @@ class PrepareRequest(_message.Message):
     workload: _builtins.str
     """what is to run: empty for a shard of a model, or "training" (assignment: mesh.training.part);"""
     program: _builtins.bytes
-    """"files" only fetches the model of the assignment; "recompute" answers `sample` in `addresses`
+    """"files" only fetches the model of the assignment; "recompute" answers `sample` in `addresses`;
+    "weights" fetches all that the shard will load, and "spare" does so as a spare copy
     of a training: the user's file
     """
     grows: _builtins.bool
@@ -727,6 +728,7 @@ class WeightsRequest(_message.Message):
     ADDRESS_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     HELD_ONLY_FIELD_NUMBER: _builtins.int
+    SPARE_FIELD_NUMBER: _builtins.int
     root: _builtins.bytes
     """the model: hash of its manifest"""
     site: _builtins.str
@@ -739,6 +741,8 @@ class WeightsRequest(_message.Message):
     """it is no model but the state of the training of that name: see mesh.training.joining"""
     held_only: _builtins.bool
     """who asks reaches the hub itself: do not relay blocks from there"""
+    spare: _builtins.bool
+    """for a spare copy, which yields to all other traffic"""
     def __init__(
         self,
         *,
@@ -748,10 +752,11 @@ class WeightsRequest(_message.Message):
         address: _builtins.bytes = ...,
         state: _builtins.bool = ...,
         held_only: _builtins.bool = ...,
+        spare: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "held_only", b"held_only", "name", b"name", "root", b"root", "site", b"site", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "held_only", b"held_only", "name", b"name", "root", b"root", "site", b"site", "spare", b"spare", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
