@@ -98,7 +98,8 @@ class FetchModel(ChildRequest[FetchedModel]):
 
     The blocks that the assignment needs, or those of the `whole` model, are fetched into the cache, and stay pinned
     until `ReleaseFetch`. `own` lists local folders that may hold the model. `alone` means that no other site offers it.
-    `origin` is its packed `Listing` at the hub, if the job's owner knows one.
+    `origin` is its packed `Listing` at the hub, if the job's owner knows one. A `spare` copy pins nothing, and yields
+    to other traffic. `elsewhere` has, by root hash, the runs of layers that other sites hold of the cached models.
     """
 
     root: bytes
@@ -109,6 +110,8 @@ class FetchModel(ChildRequest[FetchedModel]):
     own: Sequence[str] = ()
     alone: bool = False
     origin: bytes = b""
+    spare: bool = False
+    elsewhere: Sequence[tuple[bytes, Sequence[tuple[int, int]]]] = ()
 
 
 class FetchFile(ChildRequest[bytes]):
@@ -236,10 +239,11 @@ class StoredModel(TypedDict):
     in_use: bool
     former_root: NotRequired[str]
     staged: NotRequired[bool]
+    hub: NotRequired[bool]
 
 
 class StoreContents(Struct, tag=True):
-    """What is here, after every change. `cache` has the bytes that are "used", and their "limit"."""
+    """What is here, after every change. For `cache` see `mesh.daemon.host.weights.holdings`."""
 
     models: list[StoredModel]
     cache: dict[str, int]

@@ -55,6 +55,10 @@ class ModelInfo:
     fingerprint: Fingerprint = UNKNOWN
     #: Whether this site's `withhold` keeps the weights from other sites.
     is_withheld: bool = False
+    #: Whether the weights can be fetched from Hugging Face.
+    is_at_hub: bool = False
+    #: Whether their repository there is known to be gated or private.
+    is_gated: bool = False
 
 
 class JobModel(Protocol):

@@ -96,6 +96,7 @@ class _ListingDocument(Struct):
     commit: Annotated[str, Meta(pattern=rf"(?a)\A{_WORD.pattern}\Z")]
     weights: Annotated[list[tuple[str, int, str]], Meta(min_length=1, max_length=MAX_FILES)]
     small: Annotated[list[tuple[str, int, str]], Meta(max_length=MAX_FILES)]
+    is_gated: bool = False
 
 
 class Listing(NamedTuple):
@@ -107,6 +108,8 @@ class Listing(NamedTuple):
     weights: tuple[HubFile, ...]
     #: The configuration and tokenizer files.
     small: tuple[HubFile, ...] = ()
+    #: Whether the hub calls the repository gated or private.
+    is_gated: bool = False
 
     @property
     def is_gguf(self) -> bool:
@@ -145,7 +148,7 @@ class Listing(NamedTuple):
             weights, small = (tuple(HubFile.checked(*row) for row in rows) for rows in (found.weights, found.small))
         except (KeyError, TypeError, ValueError) as error:
             raise ModelError(f"the list of a model's files at the hub is invalid: {error}") from None
-        return cls(found.repository, found.commit, weights, small)
+        return cls(found.repository, found.commit, weights, small, found.is_gated)
 
 
 def cached_file(listing: Listing, file: HubFile) -> Path | None:
@@ -224,7 +227,7 @@ def list_model(client: HubClient, name: HubName) -> Listing:
             raise ModelError(f"{name} is incomplete at the hub: {path} is missing")
     kept = [files[path] for path in small if path in files and files[path].size <= MAX_SMALL_BYTES]
     found = Listing(client.repository, repository.commit, tuple(files[path] for path in weights), tuple(kept))
-    return Listing.from_dict(found.to_dict())
+    return Listing.from_dict(found._replace(is_gated=repository.is_gated).to_dict())
 
 
 def _is_checkpoint(path: str) -> bool:
@@ -273,6 +276,7 @@ class _Repository:
     def __init__(self, client: HubClient, name: HubName) -> None:
         self.client = client
         self.commit = ""
+        self.is_gated = False
         self.paths: list[str] = []
         self._known: dict[str, HubFile | None] = {}
         try:
@@ -287,6 +291,7 @@ class _Repository:
 
     def _read(self, document: Mapping[str, Any]) -> None:
         self.commit = document["sha"]
+        self.is_gated = bool(document.get("gated") or document.get("private"))
         self.paths = [str(entry["rfilename"]) for entry in document["siblings"]]
         if not self.paths:
             raise KeyError("siblings")

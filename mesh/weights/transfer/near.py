@@ -1,13 +1,13 @@
-"""Ranks the sites to fetch blocks from, nearest first. Pure."""
+"""Chooses the sites to fetch blocks from, by their distance and the layers that they hold. Pure."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from topology.snapshot import Link
 
-#: The most sources used at once. Two saturate most links, and more only share them. A lost source is replaced.
+#: The most sources used at once, unless only others have some layer. Two saturate most links, and more only share them.
 MAX_SOURCES = 4
 
 
@@ -24,3 +24,24 @@ def nearest(here: str, sites: Iterable[str], links: Iterable[Link]) -> list[str]
             if link.target == here or other not in seconds:
                 seconds[other] = takes_s
     return sorted(set(sites) - {here}, key=lambda site: (seconds.get(site, 1e6), site))
+
+
+def choose_sources(
+    ranked: Sequence[str], held: Mapping[str, Collection[int]], missing: Collection[int], live: Collection[str] = ()
+) -> list[str]:
+    """Choose the sites to ask beside the `live` sources, from those that are `ranked` by `nearest`.
+
+    `held` has each site's layers, and omits a site of which they are unknown. The nearest holder of each `missing`
+    layer is always asked. Free places go first to sites that may have such a layer: the others have only headers, or
+    parts of layers.
+    """
+    uncovered = set(missing).difference(*(held.get(site, ()) for site in live))
+    chosen, others = [], []
+    for site in (site for site in ranked if site not in live):
+        if uncovered.isdisjoint(held.get(site, ())):
+            others.append(site)
+        else:
+            chosen.append(site)
+            uncovered.difference_update(held[site])
+    others.sort(key=lambda site: bool(missing) and site in held and set(missing).isdisjoint(held[site]))
+    return chosen + others[: max(0, MAX_SOURCES - len(live) - len(chosen))]

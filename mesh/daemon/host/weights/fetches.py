@@ -15,14 +15,14 @@ from typing import Any, Protocol, TypeVar
 import trio
 
 from mesh.common.backoff import Backoff
-from mesh.daemon.host.weights.holdings import ROOT_BYTES, has_root, read_held
+from mesh.daemon.host.weights.holdings import ROOT_BYTES, has_root, read_held, read_layers
 from mesh.daemon.host.weights.store_process import StoreProcess
 from mesh.daemon.host.weights.tickets import STORE_S, Tickets, Ways
 from mesh.daemon.jobs.deadlines import DOWNLOAD_DEADLINE_S
 from mesh.daemon.jobs.fetch import FetchListener
 from mesh.daemon.jobs.peers import ProgressListener
 from mesh.daemon.jobs.progress import LoadStep
-from mesh.errors import MeshError, WorkerError
+from mesh.errors import NO_SOURCE, MeshError, ModelError, WorkerError
 from mesh.processes.requests import ChildRequest
 from mesh.protocol.assignment import Assignment
 from mesh.weights.calls import (
@@ -38,7 +38,7 @@ from mesh.weights.calls import (
     StoreEvent,
 )
 from mesh.weights.transfer.fetching import HUB
-from mesh.weights.transfer.near import MAX_SOURCES, nearest
+from mesh.weights.transfer.near import choose_sources, nearest
 from mesh.wire.v1 import peer_pb2
 from topology.snapshot import Snapshot
 
@@ -49,6 +49,8 @@ _R = TypeVar("_R")
 TICKET_S = 20.0
 #: How long to wait before a failed source is tried again. The wait doubles each time.
 RETRY_S, MAX_RETRY_S = 1.0, 15.0
+#: After this long without data every holder is asked: gossip tells neither all layers nor what is outside them.
+STARVED_S = 5.0
 #: The timeout for hashing a whole model: 2 TB at 100 MB/s take 20,000 s.
 SCAN_S = 6 * 3600.0
 
@@ -126,6 +128,27 @@ class Fetches:
             site for site in dict.fromkeys([*first, *sorted(announcing)]) if site == self.site or self._trusted(site)
         ]
 
+    def elsewhere(self) -> list[tuple[bytes, list[tuple[int, int]]]]:
+        """For the root hash of each model in this site's cache, the runs of its layers that other live sites hold."""
+        entries = self._held()
+        others = [entry for site, entry in entries.items() if site != self.site and self._is_alive(site)]
+        roots = [row["root"] for row in read_held(entries.get(self.site)) if row["cached"]]
+        return [(root, [run for entry in others for run in read_layers(entry, root) or ()]) for root in roots]
+
+    def _is_alive(self, site: str) -> bool:
+        return self._view is None or self._view.alive(site)
+
+    def _choose(self, sites: Sequence[str], live: set[str], root: bytes, layers: range) -> list[str]:
+        """Which of `sites` to ask for a model's `layers`, beside the `live` sources."""
+        entries = self._held()
+        held = {
+            site: {layer for start, end in runs for layer in range(max(start, layers.start), min(end, layers.stop))}
+            for site in (self.site, *sites, *live)
+            if (runs := read_layers(entries.get(site), root)) is not None
+        }
+        links = () if self._view is None else self._view.recent().links
+        return choose_sources(nearest(self.site, sites, links), held, set(layers) - held.get(self.site, set()), live)
+
     @asynccontextmanager
     async def fetched(
         self,
@@ -141,6 +164,7 @@ class Fetches:
         alone: bool = False,
         origin: bytes = b"",
         refusal: Callable[[str], str] = str,
+        spare: bool = False,
     ) -> AsyncIterator[FetchedModel]:
         """Have the store find or fetch a model, and yield its folder, which is not evicted during the block.
 
@@ -148,11 +172,15 @@ class Fetches:
         lists local folders that may hold the model; if one does, nothing is fetched. `alone` means that no other site
         offers the blocks. For `origin`, see `WeightsOffer`. Raises ModelError, with the message that `refusal` builds
         from the cause.
+
+        A `spare` copy evicts nothing, may be evicted at any time, and travels only where `Tickets.carries_spares`.
         """
-        order = FetchModel(root, name, None if a is None else a.to_dict(), cut, whole, list(own), alone, origin)
-        request = peer_pb2.WeightsRequest(root=root, site=self.site, name=name)
+        part = None if a is None else a.to_dict()
+        order = FetchModel(root, name, part, cut, whole, list(own), alone, origin, spare, self.elsewhere())
+        request = peer_pb2.WeightsRequest(root=root, site=self.site, name=name, spare=spare)
+        layers = range(0) if a is None else range(a.start, a.end)
         try:
-            found = await self.run(order, lambda: self.holders(root, name, offered), request, progress)
+            found = await self.run(order, lambda: self.holders(root, name, offered), request, progress, layers)
         except MeshError as error:
             raise error.reworded(refusal(str(error))) from None
         try:
@@ -166,9 +194,9 @@ class Fetches:
         holders: Callable[[], Sequence[str]],
         request: peer_pb2.WeightsRequest,
         progress: ProgressListener,
+        layers: range = range(0),
     ) -> _R:
-        """Run a download in the store process, and request access tickets for it from the nearest of the sites in
-        `holders`.
+        """Run a download in the store process, and request tickets for it from those `holders` that have its `layers`.
 
         `request` is the ticket request to send. Returns the store's reply, or raises the store's error.
         """
@@ -176,7 +204,7 @@ class Fetches:
         live: set[str] = set()
         retry_at: dict[str, float] = {}
         waits: dict[str, Backoff] = defaultdict(lambda: Backoff(RETRY_S, MAX_RETRY_S))
-        number, received = 0, (0, 0)
+        number, received, moved_at = 0, (0, 0), trio.current_time()
         changed = trio.Event()
 
         def give_up(site: str, *, lied: bool = False) -> None:
@@ -185,12 +213,12 @@ class Fetches:
             changed.set()
 
         def on_event(event: StoreEvent) -> None:
-            nonlocal number, received
+            nonlocal number, received, moved_at
             match event:
                 case BytesDone(verifying=True):
                     progress(event.done, event.total, LoadStep.VERIFYING)
                 case BytesDone():
-                    received = event.done, event.total
+                    received, moved_at = (event.done, event.total), trio.current_time()
                     progress(*received, LoadStep.RECEIVING)
                 case HubWait() if event.what:
                     logger.warning("%s waits for %s", request.name, event.what)
@@ -203,24 +231,31 @@ class Fetches:
                     logger.log(level, "weights: %s is no longer used as a source: %s", event.site, event.why)
                     give_up(event.site, lied=event.lied)
                 case FetchReady():
-                    number, request.held_only = event.id, event.hub
+                    number, request.held_only, moved_at = event.id, event.hub, trio.current_time()
                     ready.set()
 
+        def may_ask(site: str) -> bool:
+            if site == self.site or site in live or retry_at.get(site, -math.inf) > trio.current_time():
+                return False
+            return self._is_alive(site) and (not request.spare or self._tickets.carries_spares(site))
+
         async def feed() -> None:
-            nonlocal changed
+            nonlocal changed, found
             await ready.wait()
-            while True:
+            while not request.spare or self._tickets.carries_spares(self.site):
                 changed = trio.Event()
-                now = trio.current_time()
-                links = () if self._view is None else self._view.recent().links
-                for site in nearest(self.site, holders(), links):
-                    if len(live) >= MAX_SOURCES:
-                        break
-                    if site not in live and retry_at.get(site, -math.inf) <= now:
-                        live.add(site)
-                        nursery.start_soon(ask, site)
+                for site in [site for site, at in retry_at.items() if at < math.inf and not self._is_alive(site)]:
+                    del retry_at[site], waits[site]  # so that it is asked as soon as it returns
+                sites = list(filter(may_ask, holders()))
+                if sites and trio.current_time() < moved_at + STARVED_S:
+                    sites = self._choose(sites, live, request.root, layers)
+                for site in sites:
+                    live.add(site)
+                    nursery.start_soon(ask, site)
                 with trio.move_on_after(RETRY_S / 2):
                     await changed.wait()
+            found = ModelError(f"{self.site} takes no spare copies now", reason=NO_SOURCE)
+            nursery.cancel_scope.cancel()
 
         async def ask(site: str) -> None:
             try:
@@ -228,7 +263,8 @@ class Fetches:
                 ticket = await self._ticket_of(site, request)
                 await self._store.call(AddSource(number, replace(ticket, held_only=held_only)), STORE_S)
             except MeshError as error:
-                logger.info("weights: %s sent no ticket: %s", site, error)
+                is_news = site not in retry_at and self._is_alive(site)
+                logger.log(logging.INFO if is_news else logging.DEBUG, "weights: %s sent no ticket: %s", site, error)
                 give_up(site)
 
         found: _R | MeshError | None = None

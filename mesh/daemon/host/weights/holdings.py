@@ -1,7 +1,8 @@
 """Builds and parses the gossip entry "held", in which a site lists the models that it holds.
 
-    {"models": [{"root", "name", "layers": [[start, end]...], "whole", "bytes", "total", "cached", "stat"}...],
-     "cache": {"used", "limit"}, "hub": [[name, bytes]...], "files": [index...], "safetensors": [index...],
+    {"models": [{"root", "name", "layers": [[start, end]...], "whole", "bytes", "total", "cached", "stat", "hub"}...],
+     "cache": {"used", "limit", "room", "spare_room", "hub_rate"},
+     "hub": [[name, bytes]...], "files": [index...], "safetensors": [index...],
      "converted": [index...], "hub_converted": [index...], "modelfiles": [[key, version]...], "ollama": [name...]}
 
 `root` is empty for files that have not been hashed yet. `total` is 0 if unknown. `hub` lists the models in the site's
@@ -10,6 +11,7 @@ those of the models in that format, and `converted` those of them that need no P
 `hub`. `stat` is the size and the time of a whole model's weight files; their `total` also counts the tokenizer.
 `modelfiles` has the `modelfile_key` of each model that has an ollama Modelfile, and a hash of that Modelfile.
 `ollama` has ollama's own names of the models that are listed as OWNER-MODEL.
+A model has `hub` if it can be fetched from Hugging Face. For the last three keys of `cache` see `read_disk`.
 """
 
 from __future__ import annotations
@@ -71,6 +73,7 @@ def of_store(row: StoredModel) -> dict[str, Any]:
         "total": row["total_bytes"],
         "cached": row["cached"],
         **_former_root(row),
+        **_at_hub(row),
     }
 
 
@@ -81,6 +84,10 @@ def has_root(row: Mapping[str, Any], root: bytes) -> bool:
 
 def _former_root(row: Mapping[str, Any]) -> dict[str, str]:
     return {"former_root": row["former_root"]} if isinstance(row.get("former_root"), str) else {}
+
+
+def _at_hub(row: Mapping[str, Any]) -> dict[str, bool]:
+    return {"hub": True} if row.get("hub") is True else {}
 
 
 def _stat(row: Mapping[str, Any]) -> dict[str, int]:
@@ -170,7 +177,7 @@ def read_held(entry: Any) -> list[dict[str, Any]]:
             row = convert({"whole": False, "bytes": 0, "total": 0, "cached": False} | given, _HeldRow)
             del row["layers"][MAX_RUNS:]
             if len(row["root"]) in (0, ROOT_BYTES) and all(start < end for start, end in row["layers"]):
-                found.append({**row, **_former_root(given), **_stat(given)})
+                found.append({**row, **_former_root(given), **_stat(given), **_at_hub(given)})
     return found
 
 
@@ -181,6 +188,25 @@ def read_cache(entry: Any) -> dict[str, int]:
     except (KeyError, TypeError, Malformed):
         return {}
     return {"used_bytes": cache["used"], "limit_bytes": cache["limit"]}
+
+
+def read_disk(entry: Any) -> dict[str, int]:
+    """The valid figures of a site's disk, from its gossip entry. Release 0.4 has none.
+
+    "room" and "spare_room" are those of `mesh.weights.eviction`. "hub_rate" is the bytes/s last measured from Hugging
+    Face, or 0, and is absent if the site may not reach the hub.
+    """
+    found: dict[str, int] = {}
+    for key in ("room", "spare_room", "hub_rate"):
+        with suppress(KeyError, TypeError, Malformed):
+            found[key] = convert(entry["cache"][key], _Size)
+    return found
+
+
+def read_layers(entry: Any, root: bytes) -> list[tuple[int, int]] | None:
+    """The runs of a model's layers in a site's gossip entry; None if that does not list the root hash."""
+    rows = [row for row in read_held(entry) if has_root(row, root)]
+    return [run for row in rows for run in ([(0, _MAX_LAYERS)] if row["whole"] else row["layers"])] if rows else None
 
 
 def described(site: str, entry: Any) -> dict[str, Any]:

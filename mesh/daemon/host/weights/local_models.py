@@ -154,6 +154,11 @@ class LocalModels:
         self.rows, self._cache = rows, cache
         self._tell()
 
+    def disk_changed(self, figures: dict[str, int]) -> None:
+        """Publish the room of a cache that is empty, because its store has never run."""
+        if "used" not in self._cache and figures != self._cache:
+            self.store_changed(self.rows, figures)
+
     def hub_changed(self, sizes: dict[str, int], converted: Collection[str] = ()) -> None:
         """Record the models that the hub's cache holds, with their sizes in bytes, and which need no PyTorch."""
         if (sizes, set(converted)) != (self.hub, self._hub_converted):

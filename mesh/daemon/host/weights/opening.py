@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -18,10 +18,15 @@ from mesh.models.hub import offline
 from mesh.models.remote.outline import prune_outlines
 from mesh.processes.interpreter import python_module
 from mesh.weights.calls import StoredModel
+from mesh.weights.disk import free_bytes
+from mesh.weights.eviction import Disk, announced
 from mesh.weights.locate import exists
 from mesh.weights.same_machine import SameMachine, default_folder
 from mesh.weights.texts import prune
 from transport.place import BindAddress
+
+#: How often the free disk space is read until the store runs, which then reports it.
+DISK_S = 30.0
 
 
 @asynccontextmanager
@@ -64,6 +69,13 @@ async def open_weights(
     def changed(rows: list[StoredModel], cache: dict[str, int]) -> None:
         weights.local.store_changed(rows, cache)
 
+    async def announce_disk() -> None:
+        while not store.runs:
+            with suppress(OSError):
+                disk = Disk(0, await trio.to_thread.run_sync(free_bytes, folder, abandon_on_cancel=True), limit_bytes)
+                weights.local.disk_changed(announced(disk, hub_rate=0 if online else None))
+            await trio.sleep(DISK_S)
+
     store = StoreProcess(command, changed, sent)
     weights = SiteWeights(
         site,
@@ -88,6 +100,7 @@ async def open_weights(
         await nursery.start(store.run)
         if has_folder:
             await store.ensure_running()
+        nursery.start_soon(announce_disk)
         weights.begin(nursery)
         try:
             yield weights

@@ -58,7 +58,14 @@ class TicketFields(Protocol):
 class Tickets:
     """Issues and requests tickets: an address and a key that let one site's weight store read data from another's."""
 
-    def __init__(self, site: str, store: StoreProcess, delay_s: Callable[[str], float]) -> None:
+    def __init__(
+        self,
+        site: str,
+        store: StoreProcess,
+        delay_s: Callable[[str], float],
+        shares_spares: Callable[[str], bool] = lambda site: True,
+    ) -> None:
+        self._shares_spares = shares_spares
         self.site = site
         #: Returns the measured bytes/s to a site, or 0.
         self.bandwidth: Callable[[str], float] = lambda site: 0.0
@@ -78,6 +85,11 @@ class Tickets:
     async def begin(self) -> None:
         """Start the store process early, so that the first ticket is not delayed. Raises WorkerError."""
         await self._store.ensure_running()
+
+    def carries_spares(self, site: str) -> bool:
+        """Whether spare bytes may travel between this site and `site`, which may be this one."""
+        via = self._view.via(self.site, site) if self._view is not None and site != self.site else ""
+        return all(map(self._shares_spares, {self.site, site, via} - {""}))
 
     async def give(
         self, site: str, address: bytes, admit: Callable[[Admission], ChildRequest[bytes]]

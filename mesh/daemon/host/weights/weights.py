@@ -51,16 +51,16 @@ from mesh.models.gguf_names import GGUF_GLOB, without_gguf
 from mesh.models.gguf_parts import is_bare
 from mesh.models.hub import HubName, revision_of
 from mesh.models.remote.client import HubUnavailable
-from mesh.models.remote.listing import Listing, listing_of_cached
+from mesh.models.remote.listing import Listing
 from mesh.models.remote.outline import Outline, find_outline, remove_outline
 from mesh.names.drafts import source_of
 from mesh.names.fingerprint import Fingerprint, fingerprint
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.disk_tier import QUICK_HASH_BYTES
 from mesh.weights.calls import AdmitToModel, BytesDone, DropRevoked, NoteTokens, RemoveModels, ScanFolder, StoreEvent
+from mesh.weights.hub.listings import listing_of
 from mesh.weights.locate import candidates, exists, places, root_of
 from mesh.weights.same_machine import SameMachine
-from mesh.weights.scan import parts
 from mesh.weights.texts import keep
 from mesh.wire.v1 import peer_pb2
 
@@ -125,7 +125,9 @@ class SiteWeights:
         self.published = PublishedModels(published)
         self.local = LocalModels(site, withhold=withhold, publish=publish, held=held)
         self._hashing = FolderHasher(store, self.local, self._open_found)
-        self.tickets = Tickets(site, store, delay_s)
+        #: Returns whether a site, this one included, may now send, receive or relay bytes of spare copies.
+        self.shares_spares: Callable[[str], bool] = lambda site: True
+        self.tickets = Tickets(site, store, delay_s, lambda other: self.shares_spares(other))  # noqa: PLW0108 - set later
         self.fetches = Fetches(
             site, store, self.tickets, held=held, trusted=lambda other: matches(other, trust_weights)
         )
@@ -338,7 +340,9 @@ class SiteWeights:
         if content.path and self._beside is not None and not info.is_withheld:
             await trio.to_thread.run_sync(self._beside.note, content.id, content.path)
         self._offers.pop(content.id, None)  # a file overwritten with its time kept has its id, but another root
-        return replace(info, content=content.id, tokenizer=tokenizer)
+        info = replace(info, content=content.id, tokenizer=tokenizer)
+        listing = await trio.to_thread.run_sync(listing_of, Path(info.path), info.outline)
+        return info if listing is None else replace(info, is_at_hub=True, is_gated=listing.is_gated)
 
     async def refresh_fingerprint(self, name: str, path: str) -> Fingerprint:
         """Announce and return the present fingerprint of one of the site's own models. Raises ModelError.
@@ -503,20 +507,21 @@ class SiteWeights:
 
     @asynccontextmanager
     async def place(
-        self, a: Assignment, offer: bytes, progress: ProgressListener, *, cut: bool = True
+        self, a: Assignment, offer: bytes, progress: ProgressListener, *, cut: bool = True, spare: bool = False
     ) -> AsyncIterator[ModelLocation]:
         """Yield the location of the model files for an assignment. They are not evicted during the block.
 
         Local files are used if they are the ones that the job's owner inspected, or have the same hash. Otherwise the
         needed blocks are fetched into the cache from the sites in `offer`. Raises ModelMissing if an offer is needed
-        but empty, and ModelError if no site sends the blocks.
+        but empty, and ModelError if no site sends the blocks. For `spare` see `Fetches.fetched`.
         """
         known = self._contents.get(a.content)
         paths = await self._candidate_folders(a.model, a.content)
         for path in paths:
             if await self._files_match(path, a.content):
                 yield ModelLocation(path, cached=False, content=a.content)
-                self._note_loaded(a, path, a.content)
+                if not spare:
+                    self._note_loaded(a, path, a.content)
                 name = without_gguf(Path(a.model).name) if known is None else known.name
                 self.local.note_opened(path, name, for_shard=True)
                 if known is not None and a.cache.disk_tier and await on_disk(path, partial(_hashes_ahead, path, a)):
@@ -551,6 +556,7 @@ class SiteWeights:
             alone=alone,
             origin=wanted.origin,
             refusal=refusal,
+            spare=spare,
         )
         async with AsyncExitStack() as stack:
             try:
@@ -560,7 +566,8 @@ class SiteWeights:
                     raise ModelMissing(str(error)) from None
                 raise
             yield ModelLocation(found.path, cached=not found.content, content=found.content)
-        self._note_loaded(a, found.path, found.content)
+        if not spare:
+            self._note_loaded(a, found.path, found.content)
         if found.content:
             self.local.note_opened(found.path, wanted.name, for_shard=True)
 
@@ -696,9 +703,9 @@ def _origin(listing: Listing) -> bytes:
 def _origin_of(folder: str) -> bytes:
     """Serialise the hub file list of a model folder in the Hugging Face cache, for `WeightsOffer.origin`.
 
-    Empty for any other folder. Raises ModelError and OSError.
+    Empty for any other folder.
     """
-    listing = listing_of_cached(parts(Path(folder))[0])
+    listing = listing_of(Path(folder))
     return b"" if listing is None else _origin(listing)
 
 
