@@ -187,6 +187,18 @@ def _control_plane(
         cut=reaching.is_cut,
         listener=reaching.listener,
     )
+    view = control.view
+    weights.tickets.tunnels = lambda site: paths.tunnels if (paths := view.site_paths(site)) else ()
+    weights.tickets.uses_ucx = lambda site: (
+        "ucx" in base.backends
+        and any(
+            link.transport == "ucx" and {link.source, link.target} == {config.site, site}
+            for link in view.annotated(view.recent()).links
+        )
+    )
+    weights.loaded_layers.shards = lambda: (
+        base.pool.shard(job.name, slot) for job in control.load.jobs for slot in job.shards
+    )
     return control
 
 

@@ -34,8 +34,11 @@ Message = dict[str, Any]
 class _Call:
     """A request to the child process that awaits its reply."""
 
-    def __init__(self, on_event: Callable[[Message], None]) -> None:
+    def __init__(self, on_event: Callable[[Message], None], renews: bool) -> None:
         self.on_event = on_event
+        self.renews = renews
+        #: The time from which the deadline counts.
+        self.since = trio.current_time()
         self.done = trio.Event()
         self.answer: Message = {}
 
@@ -126,11 +129,14 @@ class PipeCalls:
         deadline_s: float,
         on_event: Callable[[Message], None] = lambda event: None,
         cancel: Callable[[int], Message] | None = None,
+        *,
+        renews: bool = False,
     ) -> Message:
         """Send a request under a new id and return the reply, which has "ok" or "error".
 
         If the call is cancelled or times out, the child is sent the message `cancel(id)`. Raises WorkerError if the
-        process dies or the message cannot be sent, DeadlineExceeded after `deadline_s`.
+        process dies or the message cannot be sent, DeadlineExceeded after `deadline_s`. With `renews`, each event of
+        the request starts that time again.
         """
         number = next(self._numbers)
         try:
@@ -139,7 +145,7 @@ class PipeCalls:
             raise WorkerError(f"{self._what} cannot be sent {message['op']!r}: {error}") from None
         await trio.lowlevel.checkpoint_if_cancelled()
         child = self._child if self._child is not None and self.runs else await self.ensure_running()
-        call = self._calls[number] = _Call(on_event)
+        call = self._calls[number] = _Call(on_event, renews)
         taken = False
         try:
             child.send(packed)
@@ -163,8 +169,8 @@ class PipeCalls:
         A suspended child is killed, because it may never be resumed.
         """
         now = trio.current_time()
-        halt, deadline, look_s = liveness.Halt(now), now + deadline_s, liveness.LOOK_S
-        while now < deadline:
+        halt, look_s = liveness.Halt(now), liveness.LOOK_S
+        while now < (deadline := call.since + deadline_s):
             with trio.move_on_at(min(deadline, now + look_s)):
                 await call.done.wait()
                 return True
@@ -214,4 +220,6 @@ class PipeCalls:
             call.answer = message
             call.done.set()
         else:
+            if call.renews:
+                call.since = trio.current_time()
             call.on_event(message)

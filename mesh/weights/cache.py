@@ -3,69 +3,57 @@
     ROOT/manifest     the model's manifest, whose hash is ROOT
     ROOT/name         the model's name
     ROOT/have         a bitmap of the present blocks (`mesh.models.blocks.have`); its mtime is the last use
+    ROOT/spare        a bare bitmap of the blocks that were fetched as spare copies, and that no ring has needed since
     ROOT/lock         held by workers that have the model open (`mesh.models.blocks.presence`)
     ROOT/origin       the file listing at the Hugging Face hub, if it came from there (`mesh.models.remote.listing`)
     ROOT/NAME/        the model's folder: sparse files of full length
 
-Whole models are evicted, least recently used first, and never while in use or being fetched. A fetch reserves its space
-when it starts, so concurrent fetches together stay within the limit. Reservations are in memory only: after a kill the
-space is free again, and only the blocks that arrived count.
+`mesh.weights.eviction` decides what leaves. Layers are evicted by punching holes, or whole models where the file system
+has none. A fetch reserves its space when it starts, so concurrent fetches together stay within the limit. Reservations
+are in memory only: after a kill the space is free again, and only the blocks that arrived count.
 """
 
 from __future__ import annotations
 
 import contextlib
-import errno
 import fcntl
 import json
 import logging
 import os
 import shutil
+import threading
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
 from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple
 
 from mesh.common.atomic_file import write_atomically
 from mesh.errors import ModelError
-from mesh.models.blocks.have import HaveFile
+from mesh.models.blocks.have import BlockMap, HaveFile
 from mesh.models.blocks.manifest import Manifest
 from mesh.models.blocks.presence import HAVE_FILE, LOCK_FILE, MANIFEST_FILE, NAME_FILE
 from mesh.models.remote.listing import Listing
+from mesh.weights.disk import free_bytes, has_holes, punch_hole
+from mesh.weights.eviction import REST, Disk, Piece, ring_limit, room, spare_room, victims
+from mesh.weights.pieces import Layout, bytes_of, mask_of, run_mask, runs_of
 
 logger = logging.getLogger("mesh.weights")
 
-ORIGIN_FILE = "origin"
+ORIGIN_FILE, SPARE_FILE = "origin", "spare"
 #: The name prefix of files whose blocks have no hashes yet: see `mesh.weights.hub.staging`.
 STAGED = "staged-"
 #: How many of the models that fill the cache are named in the error.
 NAMED = 4
 
 
-class Occupant(NamedTuple):
-    """A cached model as the eviction policy sees it: its root hash, its size in bytes, and its time of last use."""
+class _Claim(NamedTuple):
+    """The blocks that one fetch needs, as a mask. Space is reserved for those that are missing."""
 
-    root: bytes
-    bytes: int
-    used_at: float
-
-
-def victims(occupants: Iterable[Occupant], need: int, limit: int, kept: Collection[bytes]) -> list[bytes] | None:
-    """Choose the models to evict, in LRU order and sparing `kept`, so that `need` more bytes fit within `limit`.
-
-    Returns None if evicting all candidates would not be enough. Pure.
-    """
-    held = sorted(occupants, key=lambda occupant: (occupant.used_at, occupant.root))
-    over = sum(occupant.bytes for occupant in held) + need - limit
-    chosen = []
-    for occupant in held:
-        if over <= 0:
-            break
-        if occupant.root not in kept and occupant.bytes:
-            chosen.append(occupant.root)
-            over -= occupant.bytes
-    return chosen if over <= 0 else None
+    manifest: Manifest
+    mask: int
+    is_spare: bool = False
 
 
 class CachedModel:
@@ -93,7 +81,26 @@ class CachedModel:
         self.have = self._have.map
         #: The blocks that this process has hashed, and the files' sizes and times of change at that point.
         self._verified: set[int] = set()
-        self._verified_stamp: list[tuple[int, int]] = []
+        self._stamps = {file: self._stamp(file) for file in range(len(manifest.files))}
+        self._changing = threading.Lock()
+        #: The blocks that `read` has found damaged, until they are discarded.
+        self.spoilt: set[int] = set()
+        #: The mask of the spare blocks, present or not.
+        self.spare = 0
+        with contextlib.suppress(FileNotFoundError):
+            self.spare = BlockMap(manifest.blocks, (home / SPARE_FILE).read_bytes()).mask
+
+    @cached_property
+    def layout(self) -> Layout:
+        """The blocks of the model's layers."""
+        return Layout(self.manifest)
+
+    def set_spare(self, mask: int) -> None:
+        """Record which blocks are spare."""
+        if mask != self.spare:
+            self.spare = mask
+            with contextlib.suppress(OSError):  # it only orders evictions, so a full disk must not fail a load
+                (self.home / SPARE_FILE).write_bytes(BlockMap.of_mask(self.manifest.blocks, mask).bits)
 
     @property
     def is_deleted(self) -> bool:
@@ -107,26 +114,49 @@ class CachedModel:
 
     def unverified(self, blocks: Iterable[int]) -> list[int]:
         """The present `blocks` that were not hashed since this process started, or since another changed a file."""
-        if self._stamp() != self._verified_stamp:
-            self._verified.clear()
+        with self._changing:
+            for file in range(len(self._descriptors)):
+                self._notice_change(file)
         return [block for block in blocks if block in self.have and block not in self._verified]
 
-    def note_verified(self, blocks: Iterable[int]) -> None:
-        """Record that these blocks have just been hashed, so that a recovery does not wait for that again."""
-        self._verified.update(blocks)
-        self._verified_stamp = self._stamp()
+    def _notice_change(self, file: int) -> None:
+        stamp = self._stamp(file)
+        if self._stamps[file] != stamp:
+            self._verified.clear()
+        self._stamps[file] = stamp
 
-    def _stamp(self) -> list[tuple[int, int]]:
-        return [(found.st_size, found.st_mtime_ns) for found in map(os.fstat, self._descriptors)]
+    def _stamp(self, file: int) -> tuple[int, int]:
+        found = os.fstat(self._descriptors[file])
+        return found.st_size, found.st_mtime_ns
+
+    @contextlib.contextmanager
+    def _own_change(self, file: int) -> Iterator[int]:
+        """Yield a file's descriptor for a change that leaves the other blocks verified."""
+        with self._changing:
+            self._notice_change(file)
+            yield self._descriptors[file]
+            self._stamps[file] = self._stamp(file)
 
     def damaged(self, blocks: Iterable[int]) -> list[int]:
-        """Hash the `blocks`, and return those that are wrong. Safe in any thread."""
-        return [block for block in blocks if not self._good(block)]
+        """Hash those of the `blocks` that are unverified, and return the wrong ones. Safe in any thread."""
+        return [block for block in self.unverified(blocks) if self.read(block) is None]
+
+    def evict(self, mask: int) -> None:
+        """Remove blocks, and free their space. Raises OSError."""
+        used_at = _used_at(self)
+        self.discard(block for run in runs_of(mask) for block in run)
+        os.utime(self.home / HAVE_FILE, (used_at, used_at))
+        for number, file in enumerate(self.manifest.files):
+            for run in runs_of(mask & run_mask(self.manifest.covering(number, 0, file.size))):
+                with self._own_change(number) as descriptor:
+                    punch_hole(descriptor, self.manifest.place(run.start)[1], bytes_of(self.manifest, run_mask(run)))
 
     def discard(self, blocks: Iterable[int]) -> None:
         """Mark blocks as absent, and give files that were cut short their length back. Raises OSError."""
         for block in blocks:
             self.have.discard(block)
+            self._verified.discard(block)
+            self.spoilt.discard(block)
         self._have.save()
         for file, descriptor in zip(self.manifest.files, self._descriptors, strict=True):
             if os.fstat(descriptor).st_size != file.size:
@@ -152,21 +182,6 @@ class CachedModel:
         """Save the model's file listing at the hub. Raises OSError."""
         write_atomically(self.home / ORIGIN_FILE, json.dumps(listing._replace(small=()).to_dict()).encode())
 
-    def check(self) -> int:
-        """If the machine has rebooted, rehash the blocks and drop the corrupt ones. Returns how many were dropped."""
-        if self._have.trusted:
-            return 0
-        # Staged blocks are verified when they are adopted.
-        lost = [] if self.is_staged else self.damaged(self.have)
-        self._have.trusted = True
-        self.discard(lost)
-        self.note_verified(() if self.is_staged else self.have)
-        return len(lost)
-
-    def _good(self, block: int) -> bool:
-        data = self.read(block)
-        return data is not None and self.manifest.fits(block, data)
-
     def write(self, block: int, data: bytes | memoryview) -> bool:
         """Store a block if its hash is right, else return False. Raises OSError (a full disk)."""
         good = self.put(block, data)
@@ -175,7 +190,8 @@ class CachedModel:
         return good
 
     def mark(self, block: int) -> None:
-        """Mark a block as present after `put` has written it. Raises OSError."""
+        """Mark a block as present and verified, after `put` has written it. Raises OSError."""
+        self._verified.add(block)
         self._have.add(block)
 
     def put(self, block: int, data: bytes | memoryview) -> bool:
@@ -190,8 +206,9 @@ class CachedModel:
         file, offset, length = self.manifest.place(block)
         done = 0
         view = memoryview(data)
-        while done < length:
-            done += os.pwrite(self._descriptors[file], view[done:], offset + done)
+        with self._own_change(file) as descriptor:
+            while done < length:
+                done += os.pwrite(descriptor, view[done:], offset + done)
 
     def take_file(self, number: int, other: CachedModel) -> None:
         """Move weight file `number` from the cached model `other` into this model, by renaming it.
@@ -200,7 +217,8 @@ class CachedModel:
         """
         other._forget_file(number)
         (other.folder / other.manifest.files[number].name).replace(self.folder / self.manifest.files[number].name)
-        os.dup2(other._descriptors[number], self._descriptors[number], inheritable=False)
+        with self._own_change(number) as descriptor:
+            os.dup2(other._descriptors[number], descriptor, inheritable=False)
 
     def discard_file(self, number: int) -> None:
         """Remove all blocks of a file, and free their space. Raises OSError."""
@@ -214,22 +232,21 @@ class CachedModel:
         self._have.save()
 
     def read(self, block: int) -> bytes | None:
-        """Read a block. None if it is absent or the model has been evicted, which can happen while a site is
-        fetching.
-        """
+        """Read a block, and verify it the first time. None if it is absent, damaged or evicted. Safe in any thread."""
         if block not in self.have or not self._descriptors:
             return None
         file, offset, length = self.manifest.place(block)
         data = os.pread(self._descriptors[file], length, offset)
-        return data if len(data) == length else None
+        is_good = len(data) == length and (self.is_staged or block in self._verified or self.manifest.fits(block, data))
+        if block not in self.have:  # it was evicted during the read
+            return None
+        (self._verified if is_good else self.spoilt).add(block)
+        return data if is_good else None
 
     @property
     def bytes(self) -> int:
         """The size on disk."""
-        whole = len(self.have) == self.manifest.blocks
-        if whole:
-            return self.manifest.total_bytes
-        return sum(self.manifest.size_of(block) for block in range(self.have.blocks) if block in self.have)
+        return bytes_of(self.manifest, self.have.mask)
 
     def touch(self) -> None:
         """Update the model's time of last use, which decides the LRU eviction order."""
@@ -244,18 +261,18 @@ class CachedModel:
 
 
 class WeightsCache:
-    """An LRU disk cache of models, stored in `path`.
+    """The disk cache of models in `path`. `limit_bytes` is `weights_cache`, or 0 for the default."""
 
-    `limit` returns the capacity in bytes, and is called before every addition.
-    """
-
-    def __init__(self, path: Path, limit: Callable[[int], int]) -> None:
-        """Open the existing models and delete damaged ones. `limit(used)` receives the cache's current size."""
+    def __init__(self, path: Path, limit_bytes: int = 0) -> None:
+        """Open the existing models and delete damaged ones."""
         self.path = path
-        self._limit = limit
+        self._limit_bytes = limit_bytes
         self.models: dict[bytes, CachedModel] = {}
-        self.pins: dict[bytes, int] = {}
-        self._reserved: dict[bytes, tuple[str, int]] = {}
+        #: By root hash: the mask of the blocks that workers have loaded, and the runs of layers that other sites hold.
+        self.loaded: Mapping[bytes, int] = {}
+        self.elsewhere: Mapping[bytes, Sequence[tuple[int, int]]] = {}
+        self._claims: dict[Hashable, _Claim] = {}
+        self._pins: list[bytes] = []
         for home in sorted(path.iterdir()) if path.is_dir() else ():
             try:
                 root = bytes.fromhex(home.name)
@@ -291,97 +308,150 @@ class WeightsCache:
         model.touch()
         return model
 
-    def used(self) -> list[Occupant]:
-        """The size and the time of last use of each cached model."""
-        return [Occupant(root, model.bytes, _used_at(model)) for root, model in self.models.items()]
+    @property
+    def used_bytes(self) -> int:
+        """The size of all present blocks."""
+        return sum(model.bytes for model in self.models.values())
 
-    def reserve(self, manifest: Manifest, blocks: Iterable[int]) -> list[bytes]:
-        """Reserve space for a model's missing `blocks` until `settle`, evicting other models. Returns the evicted
-        roots.
+    def disk(self, *, spare: bool = False) -> Disk:
+        """The disk as it will be after the needed fetches under way, and with `spare` after all. Raises OSError."""
+        manifests = {claim.manifest.root: claim.manifest for claim in self._claims.values()}
+        coming = sum(self._missing_bytes(each, self._claimed(root, spare)) for root, each in manifests.items())
+        return Disk(self.used_bytes + coming, free_bytes(self.path) - coming, self._limit_bytes)
 
-        Raises ModelError if eviction cannot free enough space.
+    def _claimed(self, root: bytes, spare: bool = False) -> int:
+        mask = 0
+        for claim in self._claims.values():
+            if claim.manifest.root == root and (spare or not claim.is_spare):
+                mask |= claim.mask
+        return mask
+
+    def _missing_bytes(self, manifest: Manifest, mask: int) -> int:
+        model = self.models.get(manifest.root)
+        return bytes_of(manifest, mask if model is None else mask & ~model.have.mask)
+
+    @cached_property
+    def _has_holes(self) -> bool:
+        return has_holes(self.path)
+
+    def pieces(self, wanted: _Claim | None = None) -> dict[Piece, int]:
+        """All present blocks as the rules of eviction see them, each piece with its mask."""
+        found: dict[Piece, int] = {}
+        for root, model in self.models.items():
+            found |= self._pieces_of(model, wanted.mask if wanted and wanted.manifest.root == root else 0)
+        return found
+
+    def _pieces_of(self, model: CachedModel, wanted: int) -> dict[Piece, int]:
+        root = model.manifest.root
+        kept = self._claimed(root) | self.loaded.get(root, 0) | wanted
+        if root in self._pins or (root not in self.loaded and self._in_use(root)):  # nobody has said what it reads
+            kept = model.layout.all
+        runs = None if (model.home / ORIGIN_FILE).exists() else self.elsewhere.get(root)
+        pieces = model.layout.pieces(
+            model.have.mask,
+            spare=model.spare,
+            kept=kept,
+            used_at=_used_at(model),
+            is_elsewhere=lambda layer: runs is None or any(start <= layer < end for start, end in runs),
+        )
+        if self._has_holes:
+            return pieces
+        is_spare, is_last = all(each.is_spare for each in pieces), any(each.is_last_copy for each in pieces)
+        return {Piece(root, REST, model.bytes, _used_at(model), is_spare, is_last, bool(kept)): model.have.mask}
+
+    def keep(self, model: CachedModel, blocks: Iterable[int], key: Hashable) -> None:
+        """Protect those of `blocks` that are present until `settle(key)`. A ring needs them, so none stays spare."""
+        mask = mask_of(model.manifest, blocks)
+        self._claims[key] = _Claim(model.manifest, mask & model.have.mask)
+        model.set_spare(model.spare & ~mask)
+
+    def reserve(
+        self, manifest: Manifest, blocks: Iterable[int], key: Hashable = None, *, spare: bool = False
+    ) -> list[bytes]:
+        """Make room for a model's `blocks`, and protect them until `settle(key)`. The default key is the root hash.
+
+        `spare` blocks get room only among other spare copies, and no protection. Returns the roots of the models that
+        lost blocks. Raises ModelError if there is no room, or OSError.
         """
-        chosen, size = self.check_capacity(manifest, blocks)
-        for each in chosen:
-            self.evict(each)
-        self._reserved[manifest.root] = (manifest.name, size)
-        return chosen
+        claim = _Claim(manifest, mask_of(manifest, blocks), spare)
+        chosen = self._victims(claim)
+        self._claims[manifest.root if key is None else key] = claim
+        for root, mask in chosen.items():
+            if mask == self.models[root].have.mask and not self.in_use(root):
+                self.evict(root)
+            else:
+                self.models[root].evict(mask)
+        if (model := self.open(manifest) if spare else self.models.get(manifest.root)) is not None:
+            model.set_spare(model.spare | claim.mask & ~model.have.mask if spare else model.spare & ~claim.mask)
+        return list(chosen)
 
     def make_space(self, manifest: Manifest, blocks: Iterable[int]) -> None:
-        """Evict other models until a few blocks fit. Unlike `reserve`, keeps no reservation: the blocks are written at
-        once.
-        """
-        for each in self.check_capacity(manifest, blocks)[0]:
-            self.evict(each)
+        """Make room for a few blocks that are written at once. Raises as `reserve`."""
+        key = object()
+        try:
+            self.reserve(manifest, blocks, key)
+        finally:
+            self.settle(key)
 
-    def check_capacity(self, manifest: Manifest, blocks: Iterable[int]) -> tuple[list[bytes], int]:
-        """Check whether a model's blocks would fit into the cache, without evicting anything. Raises ModelError if not.
+    def check_capacity(self, manifest: Manifest, blocks: Iterable[int]) -> None:
+        """Raise ModelError unless a model's blocks would fit into the cache. Evicts nothing."""
+        self._victims(_Claim(manifest, mask_of(manifest, blocks)))
 
-        Returns the root hashes of the models to evict, and the model's size with these blocks.
-        """
-        root, own = manifest.root, self.models.get(manifest.root)
-        need = sum(manifest.size_of(block) for block in blocks if own is None or block not in own.have)
-        used = self.used()
-        limit = self._limit(sum(each.bytes for each in used))
-        present = {each.root: each for each in used}
-        for other, (_, size) in self._reserved.items():
-            if other != root:
-                present[other] = Occupant(
-                    other, max(size, present[other].bytes if other in present else 0), time.time()
-                )
-        kept = {each for each in present if each == root or each in self._reserved or self.in_use(each)}
-        chosen = victims(present.values(), need, limit, kept)
+    def _victims(self, claim: _Claim) -> dict[bytes, int]:
+        """The masks to evict for a claim, by root hash. Raises ModelError."""
+        need = self._missing_bytes(claim.manifest, claim.mask & ~self._claimed(claim.manifest.root, claim.is_spare))
+        disk, pieces = self.disk(spare=claim.is_spare), self.pieces(claim)
+        chosen = victims(disk, pieces, need, spare=claim.is_spare)
         if chosen is None:
-            raise ModelError(self._full_error(manifest, need, limit, [present[each] for each in kept]))
-        free = shutil.disk_usage(next(path for path in (self.path, *self.path.parents) if path.exists())).free
-        if need > free + sum(present[each].bytes for each in chosen):  # `weights_cache` may exceed the disk
-            from topology.units import format_bytes
-
-            raise ModelError(
-                f"the weights of {manifest.name} need {format_bytes(need)} more and the disk of {self.path} has "
-                f"{format_bytes(free)} free: make room there"
-            )
-        return chosen, need + (0 if own is None else own.bytes)
+            raise ModelError(self._full_error(claim, need, disk, pieces))
+        masks: dict[bytes, int] = {}
+        for piece in chosen:
+            masks[piece.root] = masks.get(piece.root, 0) | pieces[piece]
+        return masks
 
     @contextlib.contextmanager
     def pinned(self, root: bytes) -> Iterator[None]:
-        """Protect a model from eviction during the `with` block."""
-        self.pins[root] = self.pins.get(root, 0) + 1
+        """Protect a whole model from eviction during the `with` block."""
+        self._pins.append(root)
         try:
             yield
         finally:
-            self.unpin(root)
+            self._pins.remove(root)
 
-    def unpin(self, root: bytes) -> None:
-        """Decrement a model's pin count. A pinned model cannot be evicted."""
-        left = self.pins.pop(root, 0) - 1
-        if left > 0:
-            self.pins[root] = left
+    def settle(self, key: Hashable) -> bool:
+        """End the reservation and the protection of a fetch. Returns whether it had any."""
+        return self._claims.pop(key, None) is not None
 
-    def settle(self, root: bytes) -> None:
-        """Release the cache space that is still reserved for a model after its fetch has ended."""
-        self._reserved.pop(root, None)
+    def is_claimed(self, root: bytes, *, spare: bool = False) -> bool:
+        """Whether a needed fetch, or with `spare` any fetch, works on a model."""
+        claims = (claim for claim in self._claims.values() if spare or not claim.is_spare)
+        return root in self._pins or any(claim.manifest.root == root for claim in claims)
 
-    def _full_error(self, manifest: Manifest, need: int, limit: int, kept: list[Occupant]) -> str:
+    def is_filling(self, manifest: Manifest) -> bool:
+        """Whether a fetch may be writing blocks of a model."""
+        return bool(self._missing_bytes(manifest, self._claimed(manifest.root, spare=True)))
+
+    def _full_error(self, claim: _Claim, need: int, disk: Disk, pieces: Collection[Piece]) -> str:
         """The error for a full cache: what is needed, what is free, and which models use the rest."""
         from topology.units import format_bytes  # a slow import, which this process rarely needs
 
-        free = max(0, limit - sum(each.bytes for each in kept))
+        lack = f"the weights of {claim.manifest.name} need {format_bytes(need)} more and"
+        if claim.is_spare:
+            return f"{lack} the cache has room for {format_bytes(spare_room(disk))} of spare copies"
+        if disk.stated > ring_limit(disk):
+            return f"{lack} the disk of {self.path} has {format_bytes(max(0, disk.free))} free: make room there"
+        manifests = {root: model.manifest for root, model in self.models.items()}
+        manifests |= {each.manifest.root: each.manifest for each in self._claims.values()}
         holders = []
-        for each in sorted(kept, key=lambda each: -each.bytes)[:NAMED]:
-            if each.bytes and each.root == manifest.root:
-                holders.append(f"{format_bytes(each.bytes)} are there of it")
-            elif each.bytes and each.root in self._reserved:
-                holders.append(
-                    f"{self._reserved[each.root][0]}, which is being fetched, holds {format_bytes(each.bytes)}"
-                )
-            elif each.bytes:
-                holders.append(f"{self.models[each.root].manifest.name}, in use, holds {format_bytes(each.bytes)}")
-        held = "".join(f", {holder}" for holder in holders)
+        for root, manifest in manifests.items():
+            coming = self._missing_bytes(manifest, self._claimed(root))
+            size = coming + sum(piece.bytes for piece in pieces if piece.root == root and piece.is_kept)
+            text = f"{manifest.name}, {'which is being fetched' if coming else 'in use'}, holds {format_bytes(size)}"
+            holders.append((size, f"{format_bytes(size)} are there of it" if root == claim.manifest.root else text))
+        held = "".join(f", {text}" for size, text in sorted(holders, reverse=True)[:NAMED] if size)
         return (
-            f"the weights of {manifest.name} need {format_bytes(need)} more and the cache has room for "
-            f"{format_bytes(free)} of its {format_bytes(limit)}{held}: "
-            f"raise weights_cache, free disk space in {self.path} or end what uses it"
+            f"{lack} the cache has room for {format_bytes(room(disk, pieces))} of its {format_bytes(ring_limit(disk))}"
+            f"{held}: raise weights_cache, free disk space in {self.path} or end what uses it"
         )
 
     def evict(self, root: bytes) -> None:
@@ -407,8 +477,8 @@ class WeightsCache:
         return False
 
     def in_use(self, root: bytes) -> bool:
-        """Whether a worker has the model open, or it is being fetched."""
-        return bool(self.pins.get(root)) or self._in_use(root)
+        """Whether a worker has the model open, or it is being fetched for a ring."""
+        return self.is_claimed(root) or self._in_use(root)
 
     def close(self) -> None:
         """Close the files of every cached model."""
@@ -431,8 +501,3 @@ def _used_at(model: CachedModel) -> float:
         return (model.home / HAVE_FILE).stat().st_mtime
     except OSError:
         return time.time()
-
-
-def disk_full(error: OSError) -> bool:
-    """Whether a write failed because the disk is full."""
-    return error.errno in (errno.ENOSPC, errno.EDQUOT)

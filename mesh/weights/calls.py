@@ -11,6 +11,9 @@ from msgspec import Struct
 from mesh.models.remote.listing import Listing
 from mesh.processes.requests import ChildRequest
 
+#: The root hash of each cached model, with the runs of its layers that other sites hold.
+Elsewhere = Sequence[tuple[bytes, Sequence[tuple[int, int]]]]
+
 
 class ScannedFolder(NamedTuple):
     """A model's root hash, and the `content_id` of its folder; that is empty in the cache."""
@@ -51,6 +54,8 @@ class BlockSource:
     delay_s: float = 0.0
     #: Whether the site sends only the blocks that it holds, and relays none from the hub.
     held_only: bool = False
+    #: Whether to move the transfer to UCX if the site offers that.
+    ucx: bool = False
 
 
 class Admission(NamedTuple):
@@ -63,6 +68,9 @@ class Admission(NamedTuple):
     delay_s: float = 0.0
     #: The measured rate to the site, or 0.
     bytes_per_s: float = 0.0
+    #: Whether the blocks are for a spare copy, and whether to offer UCX.
+    spare: bool = False
+    ucx: bool = False
 
 
 class ScanFolder(ChildRequest[ScannedFolder]):
@@ -99,7 +107,7 @@ class FetchModel(ChildRequest[FetchedModel]):
     The blocks that the assignment needs, or those of the `whole` model, are fetched into the cache, and stay pinned
     until `ReleaseFetch`. `own` lists local folders that may hold the model. `alone` means that no other site offers it.
     `origin` is its packed `Listing` at the hub, if the job's owner knows one. A `spare` copy pins nothing, and yields
-    to other traffic. `elsewhere` has, by root hash, the runs of layers that other sites hold of the cached models.
+    to other traffic.
     """
 
     root: bytes
@@ -111,7 +119,7 @@ class FetchModel(ChildRequest[FetchedModel]):
     alone: bool = False
     origin: bytes = b""
     spare: bool = False
-    elsewhere: Sequence[tuple[bytes, Sequence[tuple[int, int]]]] = ()
+    elsewhere: Elsewhere = ()
 
 
 class FetchFile(ChildRequest[bytes]):
@@ -147,6 +155,18 @@ class NoteTokens(ChildRequest[None]):
     """Say whether this site is running inference."""
 
     travel: bool
+
+
+class NoteLoaded(ChildRequest[None]):
+    """List all shards that workers have loaded from the cache: each model's root hash, and the assignment."""
+
+    shards: Sequence[tuple[bytes, dict[str, Any]]]
+
+
+class EndSpares(ChildRequest[None]):
+    """End the transfers of spare copies to and from a site."""
+
+    site: str
 
 
 class RemoveModels(ChildRequest[int]):
@@ -191,6 +211,7 @@ class ReadHubFiles(ChildRequest[HubSurvey]):
     keep: bytes
     files: Sequence[int]
     download: bool
+    elsewhere: Elsewhere = ()
 
 
 class _Event(Struct, tag=True):
@@ -207,7 +228,7 @@ class BytesDone(_Event):
 
 
 class FetchReady(_Event):
-    """A fetch takes sources now. `hub`: it can read from the hub too."""
+    """A fetch takes sources now, and has none, also after an interruption. `hub`: it can read from the hub too."""
 
     hub: bool = False
 
@@ -257,7 +278,11 @@ class BytesSent(Struct, tag=True):
     seconds: float | None = None
 
 
+class StillSending(Struct, tag=True):
+    """A long upload that a ring needs goes on."""
+
+
 StoreEvent = BytesDone | FetchReady | SourceLost | HubWait
-StoreNews = StoreContents | BytesSent
+StoreNews = StoreContents | BytesSent | StillSending
 #: Sends a message to the daemon.
 Emit = Callable[[StoreEvent | StoreNews], None]

@@ -9,6 +9,7 @@ import os
 import shutil
 import struct
 import sys
+import tempfile
 from pathlib import Path
 
 #: macOS's command of `fcntl`, and Linux's FALLOC_FL_KEEP_SIZE | FALLOC_FL_PUNCH_HOLE.
@@ -30,6 +31,17 @@ def punch_hole(descriptor: int, offset: int, length: int) -> None:
         fallocate = ctypes.CDLL(None, use_errno=True).fallocate
         if fallocate(descriptor, _PUNCH_HOLE, ctypes.c_int64(offset), ctypes.c_int64(length)):
             raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+
+
+def has_holes(folder: Path) -> bool:
+    """Whether `punch_hole` works in a folder. It does not on exFAT, HFS+ or NFS before 4.2."""
+    try:
+        with tempfile.TemporaryFile(dir=folder) as file:
+            file.truncate(2 << 20)
+            punch_hole(file.fileno(), 0, 1 << 20)
+    except OSError as error:
+        return disk_full(error)
+    return True
 
 
 def disk_full(error: OSError) -> bool:

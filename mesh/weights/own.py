@@ -8,7 +8,7 @@ from pathlib import Path
 import trio
 
 from mesh.errors import ModelError
-from mesh.models.blocks.manifest import Manifest
+from mesh.models.blocks.manifest import BLOCK_BYTES, Manifest
 from mesh.protocol.assignment import Assignment
 from mesh.weights.cache import CachedModel
 from mesh.weights.ranges import suits
@@ -127,9 +127,15 @@ def suiting(
     return None
 
 
-async def copy_shared(model: CachedModel, needed: Sequence[int], mine: Sequence[LocalModel]) -> None:
+async def copy_shared(
+    model: CachedModel, needed: Sequence[int], mine: Sequence[LocalModel], progress: Progress
+) -> None:
     """Copy the blocks that this site's own files share with the model, so that they need not be fetched."""
-    for block in needed:
+    report_at = trio.current_time() + REPORT_INTERVAL_S
+    for done, block in enumerate(needed if mine else ()):
+        if trio.current_time() > report_at:
+            report_at = trio.current_time() + REPORT_INTERVAL_S
+            progress(done * BLOCK_BYTES, len(needed) * BLOCK_BYTES)
         for local in mine if block not in model.have else ():
             place = model.manifest.found_in(local.manifest, block)
             data = None if place is None else await trio.to_thread.run_sync(local.read, place)

@@ -82,11 +82,12 @@ async def _run(options: argparse.Namespace, commands: int, events: int) -> None:
             limit_bytes=options.limit_bytes,
             bucket=bucket,
             online=options.online,
+            place=options.place,
         )
         nursery.start_soon(_write, trio.lowlevel.FdStream(events), outbox)
         await store.begin()
         nursery.start_soon(store.channels.accept)
-        nursery.start_soon(store.forget_deleted)
+        nursery.start_soon(store.watch)
         handler = RequestHandler(tell)
         unpacker = msgpack.Unpacker(max_buffer_size=MAX_MESSAGE_BYTES)
         stream = trio.lowlevel.FdStream(commands)

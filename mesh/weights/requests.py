@@ -58,7 +58,7 @@ class RequestHandler:
             case calls.FetchHashedFile(path, root, most_bytes):
                 return await store.files.fetch_hashed(number, path, root, most_bytes)
             case calls.RemoveModels(roots):
-                return store.remove(roots)
+                return await store.remove(roots)
             case calls.FindNeededBlocks(outline, folder, parts):
                 return await store.hub.needs(outline, folder, parts)
             case calls.BuildManifest(outline, folder):
@@ -71,6 +71,10 @@ class RequestHandler:
                 store.source(fetch, source)
             case calls.NoteTokens(travel):
                 store.tokens(travel)
+            case calls.NoteLoaded(shards):
+                store.note_loaded(shards)
+            case calls.EndSpares(site):
+                store.end_spares(site)
             case calls.DropRevoked(site):
                 store.drop_revoked(site)
             case calls.ReleaseFetch(fetch):

@@ -6,11 +6,12 @@ It runs in its own process: see `mesh.weights.process`.
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import Any
+from weakref import WeakValueDictionary
 
 import trio
 
@@ -18,7 +19,7 @@ from mesh.errors import NO_SOURCE, ModelError, ModelMissing
 from mesh.models.blocks.manifest import BLOCK_BYTES, Manifest
 from mesh.models.remote.listing import Listing
 from mesh.protocol.assignment import Assignment
-from mesh.weights.cache import CachedModel, WeightsCache
+from mesh.weights.cache import ORIGIN_FILE, CachedModel, WeightsCache
 from mesh.weights.calls import (
     Admission,
     BlockSource,
@@ -32,11 +33,15 @@ from mesh.weights.calls import (
     StoreContents,
     StoredModel,
 )
+from mesh.weights.eviction import announced, plain_limit
 from mesh.weights.hub.files import HubFiles
 from mesh.weights.hub.hashing import HashBook
+from mesh.weights.hub.listings import listing_of
 from mesh.weights.hub.origin import describes
 from mesh.weights.lone_files import LoneFiles
 from mesh.weights.own import OwnModels, copy_shared, suiting
+from mesh.weights.pieces import mask_of
+from mesh.weights.priority import FetchPriority
 from mesh.weights.ranges import layers_present, wanted
 from mesh.weights.scan import Progress
 from mesh.weights.transfer.channels import Channels
@@ -44,6 +49,7 @@ from mesh.weights.transfer.fetching import Fetch
 from mesh.weights.transfer.serving import BlockHolder, LocalModel
 from transport import Acceptor
 from transport.channels.trio_shell import Driver
+from transport.place import LOOPBACK, BindAddress
 from transport.token_bucket import TokenBucket
 
 logger = logging.getLogger("mesh.weights")
@@ -54,8 +60,8 @@ PROGRESS_S = 0.2
 #: while the site serves tokens, because the sender takes late acknowledgements for queueing and slows down.
 REST_S = 2e-3
 #: How many cached blocks are hashed between two reports of progress.
-VERIFIED_AT_ONCE = 256
-#: How often the store looks whether its models' files still exist.
+VERIFIED_AT_ONCE = 64
+#: How often the store looks whether its models' files still exist, and reports new layers and changes of its room.
 SWEEP_S = 5.0
 
 
@@ -73,59 +79,52 @@ class Store:
         limit_bytes: int = 0,
         bucket: TokenBucket | None = None,
         online: bool = False,
+        place: BindAddress = LOOPBACK,
     ) -> None:
-        """`limit_bytes` is the cache's capacity; 0 means half of the free disk space. `online` allows hub access."""
-        self._path = path
-        self._limit_bytes = limit_bytes
+        """`limit_bytes` is `weights_cache`, or 0. `online` allows hub access. UCX listens at `place`."""
+        self._place = place
         self._driver = driver
         self._emit = emit
-        self._cache = WeightsCache(path / "models", self._limit)
+        self._cache = WeightsCache(path / "models", limit_bytes)
         self._own = OwnModels(path / "scanned")
         self._fetches: dict[int, Fetch] = {}
-        self._pinned: dict[int, bytes] = {}
-        self._locks: dict[bytes, trio.Lock] = {}
-        self._listed: set[bytes] = set()
+        self._priority = FetchPriority()
+        self._adopting: WeakValueDictionary[bytes, trio.Lock] = WeakValueDictionary()
+        self._published: object = None
         self._serving_jobs = False
-        self.channels = Channels(driver, acceptor, nursery, emit, busy=self.busy, bucket=bucket)
+        self.channels = Channels(driver, acceptor, nursery, emit, busy=self.busy, bucket=bucket, place=place)
         self.files = LoneFiles(self.channels.admit, self.run_fetch, emit)
-        self.hub = HubFiles(self._cache, HashBook(path / "hashes"), emit, self.publish, online=online)
-
-    def _limit(self, used: int) -> int:
-        if self._limit_bytes:
-            return self._limit_bytes
-        folder = self._path if self._path.exists() else self._path.parent
-        disk = os.statvfs(folder)
-        return (used + disk.f_bavail * disk.f_frsize) // 2
+        self.hub = HubFiles(self._cache, HashBook(path / "hashes"), emit, self.publish, self._priority, online=online)
 
     # -- what is here
 
     async def begin(self) -> None:
-        """At start-up, check the cached models, load the saved hashes of local models, and report both to the
-        daemon.
-        """
-
-        def look() -> None:
-            for model in self._cache.models.values():
-                lost = model.check()
-                if lost:
-                    logger.warning("%s: %d blocks were lost with the machine's power", model.folder, lost)
-
-        await trio.to_thread.run_sync(look)
+        """At start-up, load the saved hashes of local models, and report them and the cache to the daemon."""
         await self._own.look()
         self.publish()
 
-    async def forget_deleted(self) -> None:
-        """Stop listing the models whose files somebody deletes, until cancelled."""
+    async def watch(self) -> None:
+        """Report arriving layers, deleted or damaged files and changes of the free space, until cancelled."""
         while True:
             await trio.sleep(SWEEP_S)
             with suppress(OSError):  # a disk that does not answer now has lost nothing yet
-                for root in self._cache.models.keys() - self._cache.pins.keys():
-                    self._cache.find(root)  # closing the files frees their space
+                for root, model in list(self._cache.models.items()):
+                    _discard(model, list(model.spoilt))
+                    if not self._cache.is_claimed(root, spare=True):
+                        self._cache.find(root)  # closing the files frees their space
                 for root, local in list(self._own.models.items()):
                     if not await trio.Path(local.folder).exists():
                         await self._own.with_root(root)
-                if self._listed - self._own.models.keys() - self._cache.present().keys():
-                    self.publish()
+                self._publish_changes()
+
+    def _summary(self) -> tuple[dict[str, int], object]:
+        """The disk's figures for gossip, and a value that changes with the stored blocks."""
+        figures = announced(self._cache.disk(), self._cache.pieces(), self.hub.rate if self.hub.online else None)
+        return figures, (set(self._own.models), {root: len(each.have) for root, each in self._cache.present().items()})
+
+    def _publish_changes(self) -> None:
+        if self._summary() != self._published:
+            self.publish()
 
     def publish(self) -> None:
         """Send the daemon the list of stored models and the cache's usage."""
@@ -135,9 +134,9 @@ class Store:
             for root, model in self._cache.present().items()
             if root not in self._own.models
         ]
-        self._listed = {row["root"] for row in rows}
-        used = sum(occupant.bytes for occupant in self._cache.used())
-        self._emit(StoreContents(rows, {"used": used, "limit": self._limit(used)}))
+        figures, _ = self._published = self._summary()
+        usage = {"used": self._cache.used_bytes, "limit": plain_limit(self._cache.disk())}
+        self._emit(StoreContents(rows, usage | figures))
 
     def _row(self, root: bytes, manifest: Manifest, cached: CachedModel | None) -> StoredModel:
         folder = self._own.models[root].folder if cached is None else cached.folder
@@ -157,6 +156,8 @@ class Store:
             row["former_root"] = former.manifest.root.hex()
         if cached is not None and cached.is_staged:
             row["staged"] = True
+        if listing_of(folder) if cached is None else (cached.home / ORIGIN_FILE).exists():
+            row["hub"] = True
         return row
 
     def _holding(self, root: bytes, relay: bool) -> BlockHolder:
@@ -189,86 +190,80 @@ class Store:
         return self.channels.admit(partial(self._holding, root, relay), ticket)
 
     async def fetch(self, number: int, request: FetchModel) -> FetchedModel:
-        """Find or fetch a model, which stays pinned until `release(number)`. Raises ModelError."""
-        root, name = request.root, request.name
-        part = None if request.assignment is None else Assignment.from_dict(request.assignment)
-        self._cache.pins[root] = self._cache.pins.get(root, 0) + 1
-        done = False
+        """Find or fetch a model. Unless they are spare, its blocks stay until `release(number)`. Raises ModelError."""
+        self._cache.elsewhere = dict(request.elsewhere)
+        try:
+            return await self._provide(number, request)
+        except BaseException:
+            self.release(number)
+            raise
 
-        def needs(manifest: Manifest) -> list[int]:
-            return list(range(manifest.blocks)) if request.whole else wanted(manifest, part, cut=request.cut)
+    async def _provide(self, number: int, request: FetchModel) -> FetchedModel:
+        if (cached := self._cache.find(request.root)) is not None:
+            needed = _needs(request, cached.manifest)
+            if not request.spare:
+                self._cache.keep(cached, needed, number)
+                await self._verify(number, cached, needed)
+                self._cache.keep(cached, needed, number)  # another fetch may have brought more meanwhile
+                cached.touch()
+            if all(block in cached.have for block in needed):
+                return FetchedModel(number, str(cached.folder), "", {})
+        mine = await self._mine(number, request.root, request.own, request.name)
+        chosen = suiting(mine, request.root, _part(request), None if cached is None else cached.manifest)
+        if chosen is not None:
+            return FetchedModel(number, str(chosen.folder), chosen.content, {})
+        if request.spare:
+            return await self._priority.spare(request.root, partial(self._download, number, request, mine))
+        async with self._priority.needed():
+            return await self._download(number, request, mine)
+
+    async def _download(self, number: int, request: FetchModel, mine: Sequence[LocalModel]) -> FetchedModel:
+        root, cached = request.root, self._cache.find(request.root)
+        listing = _listing(request.origin) or (None if cached is None else cached.origin)
+        has_hub = self.hub.online and listing is not None
+        if request.alone and not (has_hub and cached is not None):
+            raise ModelError(f"no site sends the weights of {request.name}", reason=NO_SOURCE)
+        folder, content = Path(), ""
+
+        async def body(fetch: Fetch) -> None:
+            nonlocal folder, content
+            self._emit(FetchReady(number, has_hub))
+            manifest = cached.manifest if cached is not None else await fetch.manifest(root, request.name)
+            if (chosen := suiting(mine, root, _part(request), manifest)) is not None:
+                folder, content = chosen.folder, chosen.content
+                return
+            needed = _needs(request, manifest)
+            async with self._adopting.setdefault(root, trio.Lock()):
+                if listing is not None:
+                    await self.hub.adopt(manifest, listing, self._verifying(number))
+                if self._cache.reserve(manifest, needed, number, spare=request.spare):
+                    self.publish()
+            model = self._cache.open(manifest)
+            if listing is not None and model.origin is None and describes(listing, manifest):
+                model.set_origin(listing)
+            await copy_shared(model, needed, mine, self._verifying(number))
+            hub = self.hub.origin(number, manifest, listing)
+            if has_hub and hub is None:
+                fetch.lose_origin("its files at the hub are others")
+            with self.hub.measuring(None if request.spare else hub):
+                await fetch.blocks(model, needed, hub)
+            folder = model.folder
 
         try:
-            async with self._locks.setdefault(root, trio.Lock()):
-                if (cached := self._cache.find(root)) is not None:
-                    await self._verify(number, cached, needs(cached.manifest))
-                if cached is not None and all(block in cached.have for block in needs(cached.manifest)):
-                    cached.touch()
-                    done = True
-                    self._pinned[number] = root
-                    return FetchedModel(number, str(cached.folder), "", {})
-                mine = await self._mine(number, root, request.own, name)
-                chosen = suiting(mine, root, part, None if cached is None else cached.manifest)
-                if chosen is not None:
-                    return FetchedModel(number, str(chosen.folder), chosen.content, {})
-                listing = _listing(request.origin) or (None if cached is None else cached.origin)
-                has_hub = self.hub.online and listing is not None
-                if request.alone and not (has_hub and cached is not None):
-                    raise ModelError(f"no site sends the weights of {name}", reason=NO_SOURCE)
-
-                found: CachedModel | None = cached
-
-                async def body(fetch: Fetch) -> None:
-                    nonlocal found, chosen
-                    self._emit(FetchReady(number, has_hub))
-                    manifest = found.manifest if found is not None else await fetch.manifest(root, name)
-                    chosen = suiting(mine, root, part, manifest)
-                    if chosen is not None:
-                        return
-                    needed = needs(manifest)
-                    if listing is not None:
-                        await self.hub.adopt(manifest, listing, self._verifying(number))
-                    for gone in self._cache.reserve(manifest, needed):
-                        self._locks.pop(gone, None)
-                    found = self._cache.open(manifest)
-                    if listing is not None and found.origin is None and describes(listing, manifest):
-                        found.set_origin(listing)
-                    await copy_shared(found, needed, mine)
-                    hub = self.hub.origin(number, manifest, listing)
-                    if has_hub and hub is None:
-                        fetch.lose_origin("its files at the hub are others")
-                    await fetch.blocks(found, needed, hub)
-                    found.note_verified(needed)
-
-                try:
-                    fetched = await self.run_fetch(number, body)
-                finally:
-                    self._cache.settle(root)
-                    self.publish()
-                if chosen is not None:
-                    return FetchedModel(number, str(chosen.folder), chosen.content, {})
-                assert found is not None
-                found.touch()
-                done = True
-                self._pinned[number] = root
-                return FetchedModel(number, str(found.folder), "", fetched)
+            fetched = await self.run_fetch(number, body, spare=request.spare)
         finally:
-            if not done:
-                self._cache.unpin(root)
+            if request.spare:
+                self._cache.settle(number)
+            self.publish()
+        return FetchedModel(number, str(folder), content, fetched)
 
     async def _verify(self, number: int, model: CachedModel, blocks: Sequence[int]) -> None:
         """Hash the cached blocks that a worker is about to load, and drop the damaged ones, to be fetched again."""
-        if not (doubtful := model.unverified(blocks)):
-            return
-        damaged: list[int] = []
+        doubtful = await trio.to_thread.run_sync(model.unverified, blocks)
         for start in range(0, len(doubtful), VERIFIED_AT_ONCE):
             if start:
                 self._verifying(number)(start * BLOCK_BYTES, len(doubtful) * BLOCK_BYTES)
-            damaged += await trio.to_thread.run_sync(model.damaged, doubtful[start : start + VERIFIED_AT_ONCE])
-        if damaged:
-            logger.warning("%s: %d blocks are damaged, and are fetched again", model.folder, len(damaged))
-        model.discard(damaged)
-        model.note_verified(doubtful)
+            _discard(model, await trio.to_thread.run_sync(model.damaged, doubtful[start : start + VERIFIED_AT_ONCE]))
 
     async def _mine(self, number: int, root: bytes, own: Sequence[str], name: str) -> list[LocalModel]:
         """Hash the candidate folders `own` and return their models. If one has the hash `root`, return only
@@ -292,7 +287,12 @@ class Store:
         return found
 
     async def run_fetch(
-        self, number: int, body: Callable[[Fetch], Awaitable[None]], lost: Callable[[str, str], None] | None = None
+        self,
+        number: int,
+        body: Callable[[Fetch], Awaitable[None]],
+        lost: Callable[[str, str], None] | None = None,
+        *,
+        spare: bool = False,
     ) -> dict[str, int]:
         """Run a block download: call `body` with a new `Fetch`, to which the daemon adds source sites (see `source`).
 
@@ -311,7 +311,16 @@ class Store:
         def tell_lost(site: str, why: str) -> None:
             self._emit(SourceLost(number, site, why, site in fetch.liars))
 
-        fetch = Fetch(self._driver, self.channels.meet, lost=lost or tell_lost, progress=progress, busy=self.busy)
+        fetch = Fetch(
+            self._driver,
+            self.channels.meet,
+            lost=lost or tell_lost,
+            progress=progress,
+            busy=self.busy,
+            spare=spare,
+            others=self._fetches.values(),
+            place=self._place,
+        )
         self._fetches[number] = fetch
         self._rest()
         try:
@@ -342,23 +351,42 @@ class Store:
 
     def release(self, fetch: int) -> None:
         """Unpin the model of a completed fetch, so that it can be evicted."""
-        root = self._pinned.pop(fetch, None)
-        if root is not None:
-            self._cache.unpin(root)
+        if self._cache.settle(fetch):
+            with suppress(OSError):
+                self._publish_changes()
 
-    def remove(self, roots: Sequence[bytes]) -> int:
+    def note_loaded(self, shards: Sequence[tuple[bytes, dict[str, Any]]]) -> None:
+        """Record which layers workers have loaded, so that they are not evicted."""
+        loaded: dict[bytes, int] = {}
+        for root, part in shards:
+            if (model := self._cache.models.get(root)) is not None:
+                blocks = wanted(model.manifest, Assignment.from_dict(part), cut=False)
+                loaded[root] = loaded.get(root, 0) | mask_of(model.manifest, blocks)
+        self._cache.loaded = loaded
+        self._publish_changes()
+
+    async def remove(self, roots: Sequence[bytes]) -> int:
         """Evict these models from the cache, and forget their hashes. Raises ModelError if one is in use."""
-        cached = [self._cache.models[root] for root in roots if root in self._cache.models]
-        for model in cached:
-            if self._cache.in_use(model.manifest.root):
-                raise ModelError(f"{model.manifest.name} is in use: end its job first, with `mesh stop`")
-        freed = sum(model.bytes for model in cached)
-        for model in cached:
-            self._cache.evict(model.manifest.root)
+        async with self._priority.needed():
+            cached = [self._cache.models[root] for root in roots if root in self._cache.models]
+            for model in cached:
+                if self._cache.in_use(model.manifest.root):
+                    raise ModelError(f"{model.manifest.name} is in use: end its job first, with `mesh stop`")
+            self._priority.remove(roots)
+            freed = sum(model.bytes for model in cached)
+            for model in cached:
+                self._cache.evict(model.manifest.root)
         for root in roots:
             self._own.models.pop(root, None)
         self.publish()
         return freed
+
+    def end_spares(self, site: str) -> None:
+        """End the transfers of spare copies to and from a site."""
+        self.channels.drop(site, only_spares=True)
+        for fetch in self._fetches.values():
+            if fetch.is_spare:
+                fetch.disconnect(site, "spare copies may not travel there now")
 
     def drop_revoked(self, site: str) -> None:
         """A site's key was revoked: end all transfers to and from it."""
@@ -369,6 +397,22 @@ class Store:
     def close(self) -> None:
         """Close the files of all cached models."""
         self._cache.close()
+
+
+def _part(request: FetchModel) -> Assignment | None:
+    return None if request.assignment is None else Assignment.from_dict(request.assignment)
+
+
+def _needs(request: FetchModel, manifest: Manifest) -> list[int]:
+    """The blocks of a request. Headers and small files come first: with them alone a site can take a job over."""
+    blocks = range(manifest.blocks) if request.whole else wanted(manifest, _part(request), cut=request.cut)
+    return list(dict.fromkeys([*manifest.headers(), *blocks]))
+
+
+def _discard(model: CachedModel, damaged: Sequence[int]) -> None:
+    if damaged:
+        logger.warning("%s: %d blocks are damaged, and are fetched again", model.folder, len(damaged))
+        model.discard(damaged)
 
 
 def _listing(origin: bytes) -> Listing | None:

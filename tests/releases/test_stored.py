@@ -76,10 +76,10 @@ def within(part, whole):
 
 def open_cache(old):
     """The blocks of each cached model, checked by their hashes."""
-    models = cache.WeightsCache(old.ams / "weights" / "models", lambda used: 1 << 30).models
+    models = cache.WeightsCache(old.ams / "weights" / "models", 1 << 30).models
     blocks = {}
     for root, model in models.items():
-        assert model.check() == 0
+        assert not model.damaged(model.have)
         blocks[root.hex()] = [(model.read(block) or b"").hex() for block in range(model.manifest.blocks)]
         model.close()
     return blocks

@@ -10,6 +10,7 @@ from ipaddress import ip_interface
 from pathlib import Path
 
 import pytest
+import trio
 
 import mesh
 from mesh.cli.site import doctor
@@ -21,6 +22,7 @@ from simulations.processes import MESH
 from tests.support.transport import rdma_job
 from tests.support.transport.harness import Neighbour
 from tests.support.transport.other_host import HOSTS, RemoteProcess, packets, run_there
+from tests.support.weights.store_processes import fetch_through_a_crash
 from transport.ucx import rdma
 
 in_guests = pytest.mark.skipif(not HOSTS, reason="runs in the guests of `make rdma`")
@@ -102,6 +104,15 @@ def test_a_long_ucx_message_passes_both_adapters():
         assert bytes(neighbour.channel.receive(30).payload) == data
         # A packet of RoCE carries 4 KiB at most.
         assert all(after - was >= len(data) // 4096 for was, after in zip(before, packets(), strict=True))
+
+
+@in_guests
+def test_weights_pass_the_adapter_over_ucx_and_a_crash_there_loses_no_block(tmp_path):
+    """Both stores run in this guest, where UCX may use only verbs."""
+    before = packets()[0]
+    over_ucx = trio.run(fetch_through_a_crash, tmp_path, "fetcher", HOSTS[0])
+    print(f"{over_ucx} bytes came over UCX, and the adapter received {(received := packets()[0] - before)} packets")
+    assert received >= over_ucx // 4096 > 0
 
 
 def up(site, host, *options, python=sys.executable, **settings):

@@ -14,11 +14,9 @@ from mesh.models.blocks import have
 from mesh.models.blocks.have import BlockMap, HaveFile, parse
 from mesh.models.blocks.manifest import BLOCK_BYTES
 from mesh.models.blocks.presence import HAVE_FILE, Presence
-from mesh.weights.cache import Occupant, WeightsCache, victims
+from mesh.weights.cache import WeightsCache
 from mesh.weights.store import SWEEP_S, Store
 from tests.support.weights.cached_models import model
-
-ROOTS = st.binary(min_size=1, max_size=2)
 
 
 @settings(max_examples=40, deadline=None)
@@ -40,42 +38,20 @@ def test_a_block_map_is_the_set_it_was_told(blocks, added, discarded):
     assert set(BlockMap(blocks, found.bits + b"\xff")) == known
 
 
-@settings(max_examples=40, deadline=None)
-@given(
-    held=st.dictionaries(ROOTS, st.tuples(st.integers(0, 9), st.integers(0, 9)), max_size=6),
-    need=st.integers(0, 20),
-    limit=st.integers(0, 40),
-    kept=st.sets(ROOTS, max_size=3),
-)
-def test_eviction_makes_room_takes_the_oldest_first_and_spares_what_is_kept(held, need, limit, kept):
-    occupants = [Occupant(root, size, float(used)) for root, (size, used) in held.items()]
-    chosen = victims(occupants, need, limit, kept)
-    spared = sum(each.bytes for each in occupants if each.root in kept)
-    if chosen is None:
-        assert spared + need > limit
-        return
-    assert not kept & set(chosen)
-    left = [each for each in occupants if each.root not in chosen]
-    assert sum(each.bytes for each in left) + need <= limit
-    used = {each.root: each.used_at for each in occupants}
-    oldest = [each.used_at for each in left if each.root not in kept and each.bytes]
-    assert all(used[root] <= other for root in chosen for other in oldest)
-
-
 def test_what_was_written_is_there_after_a_kill(tmp_path):
     manifest, blocks = model("m", 3, 2)
-    cached = WeightsCache(tmp_path, lambda used: 1 << 40).open(manifest)
+    cached = WeightsCache(tmp_path, 1 << 40).open(manifest)
     assert cached.write(1, blocks[1]) and cached.write(4, blocks[4])
     # No close, no sync: what a killed process leaves.
-    again = WeightsCache(tmp_path, lambda used: 1 << 40).models[manifest.root]
-    assert sorted(again.have) == [1, 4] and again.check() == 0
+    again = WeightsCache(tmp_path, 1 << 40).models[manifest.root]
+    assert sorted(again.have) == [1, 4] and not again.damaged(again.have)
     assert again.read(1) == blocks[1] and again.read(0) is None
     assert (again.folder / "f0").stat().st_size == manifest.files[0].size
 
 
 def test_a_block_that_is_not_what_its_hash_says_is_not_kept(tmp_path):
     manifest, blocks = model("m", 3)
-    cached = WeightsCache(tmp_path, lambda used: 1 << 40).open(manifest)
+    cached = WeightsCache(tmp_path, 1 << 40).open(manifest)
     assert not cached.write(0, blocks[1])
     assert not cached.write(0, blocks[0][:-1])
     assert 0 not in cached.have
@@ -83,16 +59,19 @@ def test_a_block_that_is_not_what_its_hash_says_is_not_kept(tmp_path):
 
 def test_after_a_power_cut_only_what_its_hash_confirms_is_believed(tmp_path, monkeypatch):
     manifest, blocks = model("m", 3)
-    cached = WeightsCache(tmp_path, lambda used: 1 << 40).open(manifest)
+    cached = WeightsCache(tmp_path, 1 << 40).open(manifest)
     for block, data in enumerate(blocks):
         cached.write(block, data)
     with (cached.folder / "f0").open("r+b") as file:
         file.seek(BLOCK_BYTES)
         file.write(bytes(BLOCK_BYTES))  # the bit reached the disk, the block did not
     monkeypatch.setattr(have, "boot_id", lambda: b"another run of the machine")
-    again = WeightsCache(tmp_path, lambda used: 1 << 40).models[manifest.root]
-    assert again.check() == 1
+    again = WeightsCache(tmp_path, 1 << 40).models[manifest.root]
+    assert again.read(0) == blocks[0] and again.unverified(range(3)) == [1, 2], "only what is read is hashed"
+    assert again.read(1) is None
+    again.discard(list(again.spoilt))
     assert sorted(again.have) == [0, 2]
+    assert not HaveFile(again.home / HAVE_FILE, 3).trusted, "release 0.4 would still hash the rest"
 
 
 @pytest.mark.parametrize("content", [b"", b"ISTHAVE1", b"nonsense" * 20])
@@ -103,7 +82,7 @@ def test_a_damaged_file_of_bits_counts_as_empty(tmp_path, content):
 
 
 def test_a_full_cache_evicts_the_model_wanted_longest_ago_but_none_that_is_open(tmp_path):
-    cache = WeightsCache(tmp_path, lambda used: 5 * BLOCK_BYTES)
+    cache = WeightsCache(tmp_path, 5 * BLOCK_BYTES)
     made = []
     for number, name in enumerate(("eldest", "open", "new")):
         manifest, blocks = model(name, 2, 1)
@@ -128,7 +107,7 @@ def test_a_full_cache_evicts_the_model_wanted_longest_ago_but_none_that_is_open(
 
 def test_a_hole_is_an_error_and_not_zeros_until_the_block_has_come(tmp_path):
     manifest, blocks = model("m", 3)
-    cached = WeightsCache(tmp_path, lambda used: 1 << 40).open(manifest)
+    cached = WeightsCache(tmp_path, 1 << 40).open(manifest)
     cached.write(0, blocks[0])
     reader = Presence.of(cached.folder)
     path = cached.folder / "f0"
@@ -148,16 +127,16 @@ def test_a_folder_that_is_not_of_the_cache_is_read_as_ever(tmp_path):
 
 def test_what_is_damaged_in_the_cache_is_removed_at_the_next_start(tmp_path):
     manifest, _ = model("m", 1)
-    cached = WeightsCache(tmp_path, lambda used: 1 << 40).open(manifest)
+    cached = WeightsCache(tmp_path, 1 << 40).open(manifest)
     (cached.home / "manifest").write_bytes(b"damaged")
     (tmp_path / "junk").mkdir()
-    assert WeightsCache(tmp_path, lambda used: 1 << 40).models == {}
+    assert WeightsCache(tmp_path, 1 << 40).models == {}
     assert not cached.home.exists()
 
 
 def test_the_lock_of_a_reader_goes_with_it(tmp_path):
     manifest, _ = model("m", 1)
-    cache = WeightsCache(tmp_path, lambda used: 1 << 40)
+    cache = WeightsCache(tmp_path, 1 << 40)
     cached = cache.open(manifest)
     reader = Presence.of(cached.folder)
     assert cache.in_use(manifest.root)
@@ -170,7 +149,7 @@ def test_the_lock_of_a_reader_goes_with_it(tmp_path):
 
 def test_who_still_fetches_a_model_that_is_evicted_hears_that_it_is_gone(tmp_path):
     manifest, blocks = model("m", 2)
-    cache = WeightsCache(tmp_path, lambda used: 10 * BLOCK_BYTES)
+    cache = WeightsCache(tmp_path, 10 * BLOCK_BYTES)
     cached = cache.open(manifest)
     assert cached.write(0, blocks[0])
     assert cached.read(0) == blocks[0]
@@ -182,17 +161,17 @@ def test_who_still_fetches_a_model_that_is_evicted_hears_that_it_is_gone(tmp_pat
 @pytest.mark.parametrize(("harm", "lost"), [("zeros", [1]), ("cut", [1, 2])])
 def test_damage_to_a_cached_file_is_found_and_an_untouched_one_is_hashed_once(tmp_path, restarts, harm, lost):
     manifest, blocks = model("m", 3)
-    cached = WeightsCache(tmp_path, lambda used: 1 << 40).open(manifest)
+    cached = WeightsCache(tmp_path, 1 << 40).open(manifest)
     for block, data in enumerate(blocks):
         cached.write(block, data)
     os.utime(cached.folder / "f0", (1, 1))  # the harm may come within one tick of the file system's clock
-    cached.note_verified(range(3))
+    assert not cached.damaged(range(3))
     assert not cached.unverified(range(3))
     with (cached.folder / "f0").open("r+b") as file:
         file.seek(BLOCK_BYTES)
         file.write(bytes(10)) if harm == "zeros" else file.truncate()
     if restarts:
-        cached = WeightsCache(tmp_path, lambda used: 1 << 40).open(manifest)
+        cached = WeightsCache(tmp_path, 1 << 40).open(manifest)
     assert cached.damaged(cached.unverified(range(3))) == lost
     cached.discard(lost)
     assert len(cached.have) == 3 - len(lost) and (cached.folder / "f0").stat().st_size == manifest.total_bytes
@@ -200,7 +179,7 @@ def test_damage_to_a_cached_file_is_found_and_an_untouched_one_is_hashed_once(tm
 
 def test_a_cache_that_was_deleted_is_made_again(tmp_path):
     manifest, blocks = model("m", 1)
-    cache = WeightsCache(tmp_path / "weights" / "models", lambda used: 1 << 40)
+    cache = WeightsCache(tmp_path / "weights" / "models", 1 << 40)
     cache.open(manifest).write(0, blocks[0])
     shutil.rmtree(tmp_path / "weights")
     again = cache.open(manifest)
@@ -209,7 +188,7 @@ def test_a_cache_that_was_deleted_is_made_again(tmp_path):
 
 async def test_a_cache_that_was_deleted_is_no_longer_listed(tmp_path, autojump_clock):
     manifest, blocks = model("m", 1)
-    cache = WeightsCache(tmp_path / "weights" / "models", lambda used: 1 << 40)
+    cache = WeightsCache(tmp_path / "weights" / "models", 1 << 40)
     cache.open(manifest).write(0, blocks[0])
     cache.close()
     told = []
@@ -217,7 +196,7 @@ async def test_a_cache_that_was_deleted_is_no_longer_listed(tmp_path, autojump_c
     store.publish()
     shutil.rmtree(tmp_path / "weights")
     with trio.move_on_after(3 * SWEEP_S):
-        await store.forget_deleted()
+        await store.watch()
     assert [[row["name"] for row in each.models] for each in told] == [["m"], []]
 
 

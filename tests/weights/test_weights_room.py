@@ -1,7 +1,6 @@
 """Room in the cache is kept from the beginning of a fetch to its end, so that several at once stay within the limit."""
 
 import shutil
-from contextlib import asynccontextmanager
 from hashlib import sha256
 from pathlib import Path
 
@@ -11,7 +10,6 @@ import trio.testing
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from mesh.common.codec import decode, encode
 from mesh.daemon.host.weights.store_process import StoreProcess
 from mesh.errors import ModelError, ModelMissing
 from mesh.models.blocks.manifest import BLOCK_BYTES
@@ -27,19 +25,13 @@ from mesh.weights.calls import (
     FetchReady,
     ReleaseFetch,
 )
-from mesh.weights.requests import RequestHandler
 from mesh.weights.scan import content_id, scan_file
-from mesh.weights.store import Store
 from tests.support.weights.cached_models import model
-from tests.support.weights.weight_models import assignment, write_folder
-from transport import Acceptor, open_fabric
-from transport.channels.trio_shell import open_driver
-
-KEY = bytes(32)
+from tests.support.weights.two_stores import KEY, piped, shop
 
 
 def cache_of(path, blocks):
-    return WeightsCache(path, lambda used: blocks * BLOCK_BYTES)
+    return WeightsCache(path, blocks * BLOCK_BYTES)
 
 
 def fill(cache, manifest, blocks, numbers):
@@ -145,89 +137,15 @@ def test_however_fetches_begin_and_end_the_cache_stays_within_its_limit(tmp_path
         elif step == "end" and number in under_way:
             cache.settle(manifest.root)
             under_way.remove(number)
-        assert sum(each.bytes for each in cache.used()) <= limit * BLOCK_BYTES
+        assert cache.used_bytes <= limit * BLOCK_BYTES
     for number in under_way:  # all that was begun may be brought to its end
         manifest, blocks = models[number]
         fill(cache, manifest, blocks, range(manifest.blocks))
-    assert sum(each.bytes for each in cache.used()) <= limit * BLOCK_BYTES
+    assert cache.used_bytes <= limit * BLOCK_BYTES
     cache.close()
 
 
 # ------------------------------------------------------------------------------------------------ the store
-
-
-def piped(message):
-    return decode(encode(message))
-
-
-class Shop:
-    """A store that fetches, and one that has the models, in one process."""
-
-    def __init__(self, here, there, nursery, said):
-        self.here, self.there, self.nursery = here, there, nursery
-        self.said = said
-        self.handler = RequestHandler(said.append)
-        self.roots = {}
-        self.number = 0
-
-    async def has(self, folder, name):
-        self.roots[name] = (await self.there.scan(0, str(folder), name)).root
-
-    def begin(self, name, **more):
-        """Ask for a whole model; the request's number."""
-        self.number += 1
-        order = {"root": self.roots[name], "name": name, "assignment": assignment(0, 4), "cut": False, **more}
-        request = {"id": self.number, **FetchModel(**order).message()}
-        self.nursery.start_soon(self.handler.take, self.here, request)
-        return self.number
-
-    async def sourced(self, number, name, *, connects=False):
-        """Once the fetch is ready for it, the other store is its source, and may be who connects."""
-        await self.until(lambda: piped(FetchReady(number)) in self.said)
-        hello = f"{name}-{number}".encode()
-        address = self.here.channels.address if connects else b""
-        address = self.there.admit(Admission("here", KEY, hello, address), self.roots[name])
-        assert bool(address) != connects
-        self.here.source(number, BlockSource("there", address, KEY, hello))
-
-    async def answer(self, number):
-        def found():
-            return [each for each in self.said if each.get("id") == number and ("ok" in each or "error" in each)]
-
-        await self.until(found)
-        return found()[0]
-
-    async def until(self, true):
-        while not true():
-            await trio.sleep(0.005)
-
-    async def tell(self, request):
-        self.number += 1
-        await self.handler.take(self.here, piped({"id": self.number, **request.message()}))
-
-
-@asynccontextmanager
-async def shop(tmp_path, limit_bytes):
-    fabric = open_fabric("tcp")
-    acceptor = Acceptor(fabric, fabric.listen())
-    said = []
-    async with open_driver(fabric) as driver, trio.open_nursery() as nursery:
-        own = Acceptor(fabric, fabric.listen())
-        here = Store(
-            tmp_path / "here", driver, own, nursery, lambda event: said.append(piped(event)), limit_bytes=limit_bytes
-        )
-        there = Store(tmp_path / "there", driver, acceptor, nursery, lambda message: None)
-        nursery.start_soon(here.channels.accept)
-        nursery.start_soon(there.channels.accept)
-        made = Shop(here, there, nursery, said)
-        for seed, name in enumerate(("one", "two")):
-            await made.has(write_folder(tmp_path / name, seed=seed), name)  # 8 MiB of weights each
-        with trio.fail_after(30):
-            yield made
-        nursery.cancel_scope.cancel()
-        here.close()
-    acceptor.close()
-    fabric.close()
 
 
 async def test_of_two_fetches_at_once_the_one_that_does_not_fit_says_so_and_the_other_comes(tmp_path):

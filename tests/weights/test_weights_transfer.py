@@ -15,8 +15,9 @@ from mesh.weights.transfer import fetching
 from mesh.weights.transfer.fetching import Fetch
 from mesh.weights.transfer.messages import BLOCK, HAVE, MANIFEST, THROTTLE, WANT, numbers, read_numbers
 from mesh.weights.transfer.serving import MAX_BYTES, MIN_BYTES, LocalModel, Stretch, serve
+from tests.support.weights.cached_models import model
 from tests.support.weights.weight_models import write_folder
-from transport import Acceptor, TransportError, connect_channel, open_fabric
+from transport import Acceptor, Message, TransportError, TransportTimeout, connect_channel, open_fabric
 from transport.channels.trio_shell import open_driver
 from transport.token_bucket import TokenBucket
 
@@ -30,7 +31,7 @@ class World:
         self.driver, self.acceptor, self.nursery = driver, acceptor, nursery
         self.manifest = scan(folder, "m")
         self.local = LocalModel(folder, self.manifest)
-        self.cache = WeightsCache(tmp_path / "cache", lambda used: 1 << 40)
+        self.cache = WeightsCache(tmp_path / "cache", 1 << 40)
         self.sent, self.lost, self.hows = {}, [], {}
 
     async def accept(self):
@@ -306,6 +307,46 @@ def test_blocks_that_leave_in_a_row_tell_what_the_link_carries():
     assert stretch.sent(MIN_BYTES, 65.0, more=False) == (MIN_BYTES, 1.0)
     stretch.began(80.0)
     assert stretch.sent(MIN_BYTES - 1, 90.0, more=False) is None, "a few blocks fit into buffers"
+
+
+def test_a_slow_line_is_measured_within_seconds_but_not_while_its_buffers_fill():
+    stretch = Stretch()
+    stretch.began(0.0)
+    assert stretch.sent(3 * BLOCK_BYTES, 2.0, more=True) is None
+    assert stretch.sent(2 * BLOCK_BYTES, 6.0, more=True) == (2 * BLOCK_BYTES, 4.0)
+
+
+async def test_a_block_that_takes_longer_than_every_deadline_arrives_while_its_bytes_do(tmp_path, autojump_clock):
+    manifest, blocks = model("m", 2)
+    cached, reports, takes_s = WeightsCache(tmp_path).open(manifest), [], 200
+
+    class Trickle:
+        missing_bytes, greeted = 0, False
+        send = close = wake = lambda *arguments, **more: None
+
+        async def meet(self, source):
+            self.fabric = self
+            return self
+
+        async def receive(self, channel, timeout_s):
+            if not self.greeted:
+                self.greeted = True
+                return Message(HAVE, numbers(0), memoryview(b""))
+            if self.missing_bytes == 1:
+                self.missing_bytes = 0
+                autojump_clock.autojump_threshold = math.inf  # a thread writes the block
+                return Message(BLOCK, numbers(0), memoryview(blocks[0]))
+            await trio.sleep(timeout_s)
+            self.missing_bytes = max(1, int(BLOCK_BYTES * (1 - trio.current_time() / takes_s)))
+            raise TransportTimeout("nothing arrived")
+
+    async def body(fetch):
+        fetch.add(BlockSource("slow", b"", KEY, b""))
+        await fetch.blocks(cached, [0])
+
+    line = Trickle()
+    await Fetch(line, line.meet, lost=pytest.fail, progress=lambda done, total: reports.append(done)).run(body)
+    assert 0 in cached.have and reports == sorted(reports) and len(set(reports)) > takes_s / 2
 
 
 async def test_a_source_whose_files_have_changed_gives_nothing_and_is_no_liar(tmp_path):

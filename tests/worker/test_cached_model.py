@@ -84,7 +84,7 @@ def test_a_shard_reads_no_byte_that_was_not_foreseen(folder, name, read):
 def test_a_shard_loads_from_a_cache_that_holds_its_blocks_alone(folder, tmp_path):
     path = folder("llama with biases")
     manifest = scan(path, "m")
-    cached = WeightsCache(tmp_path, lambda used: 1 << 40).open(manifest)
+    cached = WeightsCache(tmp_path, 1 << 40).open(manifest)
     part = whole(str(cached.folder))
     with pytest.raises(Exception, match=r"damaged or truncated|config"):
         StageModel.load(part)

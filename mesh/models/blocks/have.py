@@ -1,8 +1,8 @@
 """A bitmap file that records which blocks of a cached model are present, and stays valid if the process is killed.
 
 A block is written before its bit, and both writes are unbuffered, so a killed process loses neither. After a power
-failure the bit may be set without the block. So the file contains the kernel's boot id, and if that has changed, every
-block is verified by its hash.
+failure the bit may be set without the block. So the store hashes a block before it is first loaded or sent. Releases up
+to 0.4 hash all blocks if the kernel's boot id in the file has changed, so a file of an earlier boot gets no new id.
 """
 
 from __future__ import annotations
@@ -45,11 +45,21 @@ class BlockMap:
         if blocks & 7 and size:
             self._bits[-1] &= (1 << (blocks & 7)) - 1  # bits beyond the last block mean nothing
 
+    @classmethod
+    def of_mask(cls, blocks: int, mask: int) -> BlockMap:
+        """Create the bitmap that has this `mask`."""
+        return cls(blocks, mask.to_bytes(-(-blocks // 8), "little"))
+
+    @property
+    def mask(self) -> int:
+        """The bitmap as an integer, whose lowest bit is block 0."""
+        return int.from_bytes(self._bits, "little")
+
     def __contains__(self, block: int) -> bool:
         return 0 <= block < self.blocks and bool(self._bits[block >> 3] & 1 << (block & 7))
 
     def __len__(self) -> int:
-        return int.from_bytes(self._bits, "little").bit_count()
+        return self.mask.bit_count()
 
     def add(self, block: int) -> None:
         """Mark a block as present. Raises IndexError if its index is past the last block."""
@@ -101,14 +111,22 @@ class HaveFile:
         os.pwrite(self._descriptor, byte, _HEADER_BYTES + place)
 
     def save(self) -> None:
-        """Write the whole block bitmap to disk, stamped with the current boot id."""
-        os.pwrite(self._descriptor, _MAGIC + boot_id().ljust(_BOOT_BYTES, b"\0") + self.map.bits, 0)
+        """Write the whole block bitmap to disk, with the current boot id if it is `trusted`."""
+        boot = boot_id() if self.trusted else b""
+        os.pwrite(self._descriptor, _MAGIC + boot.ljust(_BOOT_BYTES, b"\0") + self.map.bits, 0)
 
     def close(self) -> None:
         """Close the file. Idempotent."""
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1
+
+
+def has_all(descriptor: int, blocks: range) -> bool:
+    """Whether an open bitmap file now lists all of these consecutive blocks."""
+    bits = os.pread(descriptor, len(blocks) // 8 + 2, _HEADER_BYTES + blocks.start // 8)
+    wanted = (1 << len(blocks)) - 1 << blocks.start % 8
+    return int.from_bytes(bits, "little") & wanted == wanted
 
 
 def parse(data: bytes) -> tuple[bytes, bytes]:

@@ -1,17 +1,19 @@
 """Checks that the needed parts of a cached model are present, because missing parts would read as zeros.
 
 A cached model is a folder of full-length sparse files. A reader checks here first, and holds a lock that keeps the
-cache from evicting the model. The lock is an `flock`, so it ends with the process.
+cache from deleting the model. The lock is an `flock`, so it ends with the process. Blocks arrive and layers are evicted
+meanwhile, so each check reads the bitmap.
 """
 
 from __future__ import annotations
 
 import fcntl
 import os
+import weakref
 from pathlib import Path
 
 from mesh.errors import ModelMissing
-from mesh.models.blocks.have import BlockMap, parse
+from mesh.models.blocks.have import has_all
 from mesh.models.blocks.manifest import BLOCK_BYTES, Manifest
 
 MANIFEST_FILE, NAME_FILE, HAVE_FILE, LOCK_FILE = "manifest", "name", "have", "lock"
@@ -21,13 +23,12 @@ class Presence:
     """A reader's view of which blocks of a cached model are present. Locks out eviction. Create it with `of`."""
 
     def __init__(self, home: Path, manifest: Manifest) -> None:
-        self._home = home
         self._manifest = manifest
         self._numbers = {file.name: number for number, file in enumerate(manifest.files)}
-        self._have = BlockMap(manifest.blocks)
+        self._have = os.open(home / HAVE_FILE, os.O_RDONLY | os.O_CLOEXEC)
+        weakref.finalize(self, os.close, self._have)  # embeddings are still looked up after `close`
         self._lock = os.open(home / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         fcntl.flock(self._lock, fcntl.LOCK_SH)
-        self._read()
 
     @classmethod
     def of(cls, folder: Path) -> Presence | None:
@@ -49,17 +50,9 @@ class Presence:
         number = self._numbers.get(path.name)
         if number is None:
             raise ModelMissing(f"{path} is not a file of its model")
-        blocks = self._manifest.covering(number, offset, offset + length)
-        if all(block in self._have for block in blocks):
-            return
-        self._read()  # the blocks may have arrived since the last read
-        if not all(block in self._have for block in blocks):
+        if not has_all(self._have, self._manifest.covering(number, offset, offset + length)):
             start = offset // BLOCK_BYTES
             raise ModelMissing(f"{path} is not here from MiB {start} on: the slice has to be fetched")
-
-    def _read(self) -> None:
-        _, bits = parse((self._home / HAVE_FILE).read_bytes())
-        self._have = BlockMap(self._manifest.blocks, bits)
 
     def close(self) -> None:
         """Release the lock that protects the cached model from eviction. Idempotent."""

@@ -77,6 +77,8 @@ class HubClient:
         self.endpoint = (os.environ.get("HF_ENDPOINT") or "https://huggingface.co").rstrip("/")
         #: False once a server has answered a range with the whole file.
         self.has_ranges = True
+        #: A running total of the bytes of files that have arrived.
+        self.received_bytes = 0
         self._session: Any = get_session()
         implicit = os.environ.get("HF_HUB_DISABLE_IMPLICIT_TOKEN", "").upper() not in ("1", "ON", "YES", "TRUE")
         self._token = get_token() if implicit else None
@@ -294,6 +296,7 @@ class RangeReader:
                     self._advance(offset + len(data), max(until, offset + length))
                     piece = self._take(length - len(data))
                     data.extend(piece)
+                    self._client.received_bytes += len(piece)
             except _Retry:
                 if self._response is None and self._storage != self._url:
                     self._reuses_storage = False  # its signature may hold for one request only

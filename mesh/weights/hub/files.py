@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
@@ -18,11 +19,13 @@ from mesh.models.remote.client import HubClient
 from mesh.models.remote.listing import PARALLEL, Listing, cached_file
 from mesh.models.remote.outline import Outline
 from mesh.protocol.assignment import Assignment
-from mesh.weights.cache import CachedModel, WeightsCache, disk_full
+from mesh.weights.cache import CachedModel, WeightsCache
 from mesh.weights.calls import BytesDone, Emit, HubSurvey, HubWait, ReadHubFiles
+from mesh.weights.disk import disk_full
 from mesh.weights.hub.hashing import FileHasher, HashBook
 from mesh.weights.hub.origin import HubBlocks, RelayedModel, describes
 from mesh.weights.hub.staging import adopt, no_hashes, provisional_manifest
+from mesh.weights.priority import FetchPriority
 from mesh.weights.ranges import wanted
 from mesh.weights.scan import scan
 
@@ -30,6 +33,10 @@ from mesh.weights.scan import scan
 PROGRESS_S: Final = 0.2
 #: How many interrupted hashing passes are kept so that they can resume.
 MAX_PASSES: Final = 64
+#: A download of fewer bytes says little about the hub's rate.
+MEASURED_BYTES: Final = 4 << 20
+#: How often progress is reported while a single block is arriving.
+TRICKLE_S: Final = 5.0
 
 
 class HubFiles:
@@ -44,6 +51,7 @@ class HubFiles:
         book: HashBook,
         emit: Emit,
         publish: Callable[[], None],
+        priority: FetchPriority,
         *,
         online: bool,
     ) -> None:
@@ -54,6 +62,29 @@ class HubFiles:
         self._publish = publish
         self._locks: dict[bytes, trio.Lock] = {}
         self._passes: dict[tuple[bytes, int], FileHasher] = {}
+        self._priority = priority
+        self._rate = 0.0
+        #: The downloads under way, and when each began.
+        self._measured: dict[HubClient | HubBlocks, float] = {}
+
+    @property
+    def rate(self) -> float:
+        """The bytes/s of the downloads under way, or else of the last ones; 0 if there was none."""
+        began = [(each.received_bytes, at) for each, at in self._measured.items()]
+        rates = (count / max(trio.current_time() - at, 1e-3) for count, at in began if count >= MEASURED_BYTES)
+        return sum(rates) or self._rate
+
+    @contextmanager
+    def measuring(self, download: HubClient | HubBlocks | None) -> Iterator[None]:
+        """Let a download count for `rate` during the block."""
+        if download is not None:
+            self._measured[download] = trio.current_time()
+        try:
+            yield
+        finally:
+            if download is not None:
+                self._rate = self.rate
+                del self._measured[download]
 
     # -- at the job's owner
 
@@ -97,9 +128,11 @@ class HubFiles:
         small = range(manifest.firsts[len(listing.weights)], manifest.blocks)
         try:
             with self._cache.pinned(manifest.root):
-                self._cache.make_space(manifest, small)
+                async with self._priority.needed():
+                    self._cache.make_space(manifest, small)
                 model = self._cache.open(manifest)
                 model.set_origin(listing)
+                model.discard(await trio.to_thread.run_sync(model.damaged, small))
                 for block in small:
                     if block not in model.have and await trio.to_thread.run_sync(copy, model, block):
                         model.mark(block)
@@ -152,7 +185,8 @@ class HubFiles:
         manifest = await trio.to_thread.run_sync(provisional_manifest, listed, request.name)
         kept, root = BlockMap(manifest.blocks, request.keep), manifest.root
         blocks = (block for file in files for block in manifest.covering(file, 0, manifest.files[file].size))
-        async with self._locks.setdefault(root, trio.Lock()):
+        self._cache.elsewhere = dict(request.elsewhere)
+        async with self._priority.needed(), self._locks.setdefault(root, trio.Lock()):
             try:
                 self._cache.reserve(manifest, [block for block in blocks if block in kept])
                 with self._cache.pinned(root):
@@ -200,11 +234,23 @@ class HubFiles:
                 failures.append(error)  # raising through the nursery would wrap it in an ExceptionGroup
                 nursery.cancel_scope.cancel()
 
+        async def report_trickle(client: HubClient) -> None:
+            while True:
+                before = client.received_bytes
+                await trio.sleep(TRICKLE_S)
+                if client.received_bytes != before:
+                    progress()
+
         try:
             progress()
-            async with trio.open_nursery() as nursery:
-                for file in passes:
-                    nursery.start_soon(one, file)
+            with self.measuring(client):
+                async with trio.open_nursery() as reporting:
+                    if client is not None:
+                        reporting.start_soon(report_trickle, client)
+                    async with trio.open_nursery() as nursery:
+                        for file in passes:
+                            nursery.start_soon(one, file)
+                    reporting.cancel_scope.cancel()
         finally:
             if client is not None:
                 client.stop()
@@ -229,8 +275,9 @@ class HubFiles:
         if root not in self._cache.models or lock.locked():  # another job is filling it, and adopts it later
             return
         async with lock:
-            with self._cache.pinned(root):
-                await adopt(self._cache.models[root], self._cache.open(manifest), progress)
+            with self._cache.pinned(root), self._cache.pinned(manifest.root):
+                staged, model = self._cache.models[root], self._cache.open(manifest)
+                await adopt(staged, model, progress, may_rename=not self._cache.is_filling(manifest))
             self._cache.evict(root)
 
     def origin(self, number: int, manifest: Manifest, listing: Listing | None) -> HubBlocks | None:

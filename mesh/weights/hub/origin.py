@@ -48,6 +48,11 @@ class HubBlocks:
         """Whether the server honours HTTP range requests. True until it is seen not to."""
         return self._client is None or self._client.has_ranges
 
+    @property
+    def received_bytes(self) -> int:
+        """A running total of the bytes that have arrived, also of incomplete blocks."""
+        return 0 if self._client is None else self._client.received_bytes
+
     def has(self, block: int) -> bool:
         """Whether a block belongs to a weight file. Configuration and tokenizer files come from peers instead."""
         return block < self._manifest.firsts[len(self._listing.weights)]
@@ -91,20 +96,20 @@ class RelayedModel:
     def __init__(self, model: CachedModel, listing: Listing) -> None:
         self.manifest = model.manifest
         self._model = model
-        self._hub = HubBlocks(listing, model.manifest)
+        self.hub = HubBlocks(listing, model.manifest)
         self._expected = self._streak = 0
         self._failed = False
 
     def read(self, block: int) -> bytes | None:
         """Read a block from the cache, or else from the hub. None if the hub does not deliver it."""
         data = self._model.read(block)
-        if data is not None or self._failed or not self._hub.has(block):
+        if data is not None or self._failed or not self.hub.has(block):
             return data
         # The other site may fetch the next blocks elsewhere, so read ahead only while its requests are sequential.
         self._streak, self._expected = self._streak + 1 if block == self._expected else 0, block + 1
         try:
             for last in (block + min(self._streak // 2, MAX_READ_AHEAD), block):
-                if self.manifest.fits(block, data := self._hub.read(0, block, last)):
+                if self.manifest.fits(block, data := self.hub.read(0, block, last)):
                     return data
             raise ModelError(f"the hub sent a block {block} that is not of the model")
         except ModelError as error:
@@ -114,4 +119,4 @@ class RelayedModel:
 
     def close(self) -> None:
         """Close the HTTP request with which missing blocks are read from the hub."""
-        self._hub.close()
+        self.hub.close()

@@ -40,10 +40,12 @@ def provisional_manifest(listing: Listing, name: str) -> Manifest:
     return Manifest(name, tuple(files), ())
 
 
-async def adopt(staged: CachedModel, model: CachedModel, progress: Callable[[int, int], None]) -> None:
+async def adopt(
+    staged: CachedModel, model: CachedModel, progress: Callable[[int, int], None], *, may_rename: bool
+) -> None:
     """Move blocks from a provisional cache entry into the model's final entry, if their hashes match its manifest.
 
-    `progress` counts bytes. Raises OSError.
+    `progress` counts bytes. `may_rename`: no fetch writes to the model meanwhile. Raises OSError.
     """
     done, total = 0, staged.bytes
 
@@ -61,7 +63,9 @@ async def adopt(staged: CachedModel, model: CachedModel, progress: Callable[[int
 
     for number, file in enumerate(staged.manifest.files):
         # If the model has no block of this file yet, rename the staged file, which needs no extra space.
-        untouched = not any(block in model.have for block in model.manifest.covering(number, 0, file.size))
+        untouched = may_rename and not any(
+            block in model.have for block in model.manifest.covering(number, 0, file.size)
+        )
         good = await trio.to_thread.run_sync(verified, number, model.manifest.fits if untouched else model.put)
         if good and untouched:
             model.take_file(number, staged)

@@ -2,40 +2,47 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Final, NamedTuple
 
 import trio
 
 from mesh.errors import MeshError, ModelError
-from mesh.weights.calls import Admission, BlockSource, BytesSent, Emit
+from mesh.weights.calls import Admission, BlockSource, BytesSent, Emit, StillSending
 from mesh.weights.hub.origin import RelayedModel
 from mesh.weights.transfer.fetching import HELLO_S
-from mesh.weights.transfer.serving import BlockHolder, serve
+from mesh.weights.transfer.serving import BlockHolder, Terms, serve
+from mesh.weights.transfer.ucx import accept_ucx
 from transport import Acceptor, Channel, TransportError, connect_channel
 from transport.channels.trio_shell import Driver
+from transport.place import LOOPBACK, BindAddress
 from transport.token_bucket import TokenBucket
 
 #: An unused ticket expires after this long.
 TICKET_S: Final = 60.0
 #: The timeout of one accept call, which is then repeated.
 ACCEPT_S: Final = 3600.0
+#: The transport's own deadline, which assumes 1 Mbit/s. Both ends have shorter ones, which progress renews.
+TRANSIT_S: Final = 6 * 3600.0
+#: A needed upload counts as running for this long after its last progress, and is reported this often.
+ACTIVE_S: Final = 3.0
 
 
 class _Ticket(NamedTuple):
-    """A pending permission for `site` to read the blocks that `find` returns, until `ends_at`."""
+    """A pending permission to read the blocks that `find` returns, until `ends_at`."""
 
     find: Callable[[], BlockHolder]
-    site: str
+    admission: Admission
     ends_at: float
-    bytes_per_s: float
 
 
 class Channels:
     """Opens and accepts transfer channels, and serves blocks on them. Start `accept` in a nursery.
 
     `emit` receives the bytes sent to each site, and the rate. `busy()` returns whether this site is serving tokens.
-    `bucket` limits the upload rate.
+    `bucket` limits the upload rate. UCX listens at `place`.
     """
 
     def __init__(
@@ -47,7 +54,11 @@ class Channels:
         *,
         busy: Callable[[], bool],
         bucket: TokenBucket | None = None,
+        place: BindAddress = LOOPBACK,
     ) -> None:
+        self._place = place
+        #: Until when each upload that a ring needs counts as running.
+        self._needed_until: dict[Channel, float] = {}
         self._driver = driver
         self._acceptor = acceptor
         self._nursery = nursery
@@ -56,7 +67,7 @@ class Channels:
         self._bucket = bucket
         self._sources: dict[bytes, trio.MemorySendChannel[Channel]] = {}
         self._tickets: dict[bytes, _Ticket] = {}
-        self._giving: dict[trio.CancelScope, str] = {}
+        self._giving: dict[trio.CancelScope, Admission] = {}
 
     @property
     def address(self) -> bytes:
@@ -68,21 +79,27 @@ class Channels:
 
         Raises ModelError, or what `find` raises.
         """
-        site, key, hello, address, delay_s, bytes_per_s = admission
+        site, key, hello, address, delay_s = admission[:5]
         held = find()
         if address:
             try:
                 channel = connect_channel(
-                    self._driver.fabric, address, name=site, key=key, hello=hello, delay_s=delay_s
+                    self._driver.fabric,
+                    address,
+                    name=site,
+                    key=key,
+                    hello=hello,
+                    delay_s=delay_s,
+                    stall_timeout_s=TRANSIT_S,
                 )
             except TransportError as error:
                 raise ModelError(f"cannot connect to {site}: {error}") from error
-            self._nursery.start_soon(self._give, channel, held, site, bytes_per_s)
+            self._nursery.start_soon(self._give, channel, held, admission)
             return b""
         now = trio.current_time()
         self._forget(lambda ticket: ticket.ends_at < now)
-        self._tickets[hello] = _Ticket(find, site, now + TICKET_S, bytes_per_s)
-        self._acceptor.expect(hello, name=site, key=key, delay_s=delay_s)
+        self._tickets[hello] = _Ticket(find, admission, now + TICKET_S)
+        self._acceptor.expect(hello, name=site, key=key, delay_s=delay_s, stall_timeout_s=TRANSIT_S)
         return self.address
 
     async def meet(self, source: BlockSource) -> Channel:
@@ -98,9 +115,12 @@ class Channels:
                 key=source.key,
                 hello=source.hello,
                 delay_s=source.delay_s,
+                stall_timeout_s=TRANSIT_S,
             )
         self._sources[source.hello], arrived = trio.open_memory_channel[Channel](1)
-        self._acceptor.expect(source.hello, name=source.site, key=source.key, delay_s=source.delay_s)
+        self._acceptor.expect(
+            source.hello, name=source.site, key=source.key, delay_s=source.delay_s, stall_timeout_s=TRANSIT_S
+        )
         try:
             with trio.fail_after(HELLO_S):
                 return await arrived.receive()
@@ -129,36 +149,54 @@ class Channels:
                 if ticket is None or held is None:
                     channel.close()
                 else:
-                    self._nursery.start_soon(self._give, channel, held, ticket.site, ticket.bytes_per_s)
+                    self._nursery.start_soon(self._give, channel, held, ticket.admission)
 
-    async def _give(self, channel: Channel, held: BlockHolder, site: str, bytes_per_s: float) -> None:
-        def report(count: int, seconds: float) -> None:
-            self._emit(BytesSent(site, count, seconds))
+    async def _give(self, channel: Channel, held: BlockHolder, admission: Admission) -> None:
+        gave, reported_at = 0, trio.current_time()
 
+        def moved(count: int) -> None:
+            nonlocal gave, reported_at
+            gave, now = gave + count, trio.current_time()
+            if not admission.spare:
+                self._needed_until[channel] = now + ACTIVE_S
+                if now > reported_at + ACTIVE_S:
+                    reported_at = now
+                    self._emit(StillSending())
+
+        async def upgrade() -> None:
+            async with accept_ucx(self._place, self._driver, channel) as (driver, faster):
+                await serve(driver, faster, held, self._bucket, replace(terms, upgrade=None))
+
+        terms = Terms(
+            report=lambda count, seconds: self._emit(BytesSent(admission.site, count, seconds)),
+            moved=moved,
+            busy=self._busy,
+            line_bytes_per_s=admission.bytes_per_s,
+            waits_until=(lambda: max(self._needed_until.values(), default=-math.inf)) if admission.spare else None,
+            relayed_bytes=lambda: held.hub.received_bytes if isinstance(held, RelayedModel) else 0,
+            upgrade=upgrade if admission.ucx else None,
+        )
         scope = trio.CancelScope()
-        self._giving[scope] = site
+        self._giving[scope] = admission
         try:
             with scope:
-                gave = await serve(
-                    self._driver,
-                    channel,
-                    held,
-                    self._bucket,
-                    report=report,
-                    busy=self._busy,
-                    line_bytes_per_s=bytes_per_s,
-                )
-                self._emit(BytesSent(site, gave))
+                await serve(self._driver, channel, held, self._bucket, terms)
+                self._emit(BytesSent(admission.site, gave))
         finally:
             del self._giving[scope]
+            self._needed_until.pop(channel, None)
             if isinstance(held, RelayedModel):
                 held.close()
 
-    def drop(self, site: str) -> None:
-        """Cancel a site's tickets and all uploads to it."""
-        self._forget(lambda ticket: ticket.site == site)
-        for scope, other in list(self._giving.items()):
-            if other == site:
+    def drop(self, site: str, *, only_spares: bool = False) -> None:
+        """Cancel a site's tickets and the uploads to it."""
+
+        def ends(admission: Admission) -> bool:
+            return admission.site == site and (admission.spare or not only_spares)
+
+        self._forget(lambda ticket: ends(ticket.admission))
+        for scope, admission in list(self._giving.items()):
+            if ends(admission):
                 scope.cancel()
 
     def _forget(self, which: Callable[[_Ticket], bool]) -> None:

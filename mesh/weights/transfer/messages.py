@@ -1,12 +1,14 @@
 """The messages between the two ends of a transfer of weights. Pure.
 
     fetcher -> server   WANT(block)  CANCEL(block)  MANIFEST(chunk)
-    server  -> fetcher  HAVE(bits, or nothing for all blocks), first of all    BLOCK(block, bytes)  GONE(block)
+    server  -> fetcher  HAVE(flags; bits, or nothing for all blocks), first of all    BLOCK(block, bytes)  GONE(block)
                         MANIFEST(chunk, of how many; bytes)
+                        WAIT: the next block is held back, or still comes from the hub
     either              THROTTLE: this site serves tokens, or may; repeated as long as it does
+                        UPGRADE: the request for UCX, and its answer (`mesh.weights.transfer.ucx`)
 
-Everything except THROTTLE is sent as bulk. The transport throttles bulk while it sees small messages beside it, and no
-other message here should have that effect.
+Everything except THROTTLE and UPGRADE is sent as bulk. The transport throttles bulk while it sees small messages beside
+it, and no other message here should have that effect. Release 0.4 sets no flags, and ignores them and WAIT.
 """
 
 from __future__ import annotations
@@ -16,7 +18,9 @@ import struct
 from mesh.errors import RequestError
 
 #: Kinds of `transport.Channel` messages, one set for both directions.
-HAVE, WANT, CANCEL, BLOCK, GONE, MANIFEST, THROTTLE = range(1, 8)
+HAVE, WANT, CANCEL, BLOCK, GONE, MANIFEST, THROTTLE, WAIT, UPGRADE = range(1, 10)
+#: The flags of HAVE: the server paces its line, and it would answer an UPGRADE.
+IS_PACED, HAS_UCX = 1, 2
 #: The interval between THROTTLE messages. Shorter than the 5 s for which the transport remembers a small message.
 THROTTLE_S = 1.0
 #: The size of the chunks in which a manifest is sent.

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from itertools import islice
 
@@ -40,6 +40,8 @@ class _Source:
     latency_s: float = math.inf
     counted_at: float = 0.0
     counted_bytes: int = 0
+    #: When a part of a block last arrived.
+    heard_at: float = -math.inf
     #: The blocks to request from this source, in order. Searching all missing blocks for each request would take
     #: seconds if a source has only the last layers of a large model.
     candidates: deque[int] = field(default_factory=deque)
@@ -51,10 +53,14 @@ class _Source:
 class Puller:
     """Decides which block of a download to request from which source next.
 
-    `sizes(block)` returns a block's size in bytes. Times are seconds on any one clock.
+    `sizes(block)` returns a block's size in bytes. `is_taken(block)` says that another download is getting it. Times
+    are seconds on any one clock.
     """
 
-    def __init__(self, wanted: Iterable[int], sizes: Callable[[int], int]) -> None:
+    def __init__(
+        self, wanted: Iterable[int], sizes: Callable[[int], int], is_taken: Callable[[int], bool] = lambda block: False
+    ) -> None:
+        self._is_taken = is_taken
         self._left: OrderedDict[int, None] = OrderedDict.fromkeys(wanted)
         self._sizes = sizes
         self._sources: dict[str, _Source] = {}
@@ -119,7 +125,7 @@ class Puller:
         """
         state = self._sources[source]
         others = [other for other in self._sources.values() if other.has != state.has]
-        free = [block for block in islice(self._free, _LOOK_AHEAD) if state.gives(block)]
+        free = [block for block in islice(self._free, _LOOK_AHEAD) if state.gives(block) and not self._is_taken(block)]
         rare = (block for block in free if not any(other.gives(block) for other in others))
         first = next(rare, free[0] if free else None)
         if first is None:
@@ -128,7 +134,7 @@ class Puller:
         if first is None:
             return range(0)
         end = first + 1
-        while end - first < maximum and end in self._free and state.gives(end):
+        while end - first < maximum and end in self._free and state.gives(end) and not self._is_taken(end):
             end += 1
         for block in range(first, end):
             self._assign(source, state, block, now)
@@ -177,6 +183,28 @@ class Puller:
         self._free.pop(block, None)
         return True, others
 
+    @property
+    def requested(self) -> Collection[int]:
+        """The blocks that some source owes."""
+        return self._under_way.keys()
+
+    def wants(self, block: int) -> bool:
+        """Whether a block is still to be downloaded."""
+        return block in self._left
+
+    def is_asked(self, source: str) -> bool:
+        """Whether a source owes any block."""
+        return source in self._sources and bool(self._sources[source].asked)
+
+    def heard(self, source: str, now: float) -> None:
+        """Restart a source's stall timeout, because a part of a block has arrived."""
+        self._sources[source].heard_at = now
+
+    def obtained(self, block: int) -> None:
+        """Stop wanting a block that another download has stored."""
+        del self._left[block]
+        self._free.pop(block, None)
+
     def spoilt(self, block: int) -> None:
         """Put a block that failed verification back at the front of the queue."""
         self._left[block] = None
@@ -192,7 +220,7 @@ class Puller:
         return [
             name
             for name, state in self._sources.items()
-            if state.asked and now - state.received_at > self._stall_timeout_s(state)
+            if state.asked and now - max(state.received_at, state.heard_at) > self._stall_timeout_s(state)
         ]
 
     def _stall_timeout_s(self, state: _Source) -> float:
@@ -250,7 +278,8 @@ class Puller:
         candidates = state.candidates
         while candidates and not (candidates[0] in self._free and state.gives(candidates[0])):
             candidates.popleft()
-        return candidates[0] if candidates else None
+        free = (block for block in candidates if block in self._free and state.gives(block))
+        return next((block for block in free if not self._is_taken(block)), None)
 
     def _typical(self) -> int:
         return next((self._sizes(block) for block in self._left), 1)

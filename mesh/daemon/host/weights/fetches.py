@@ -51,8 +51,10 @@ TICKET_S = 20.0
 RETRY_S, MAX_RETRY_S = 1.0, 15.0
 #: After this long without data every holder is asked: gossip tells neither all layers nor what is outside them.
 STARVED_S = 5.0
-#: The timeout for hashing a whole model: 2 TB at 100 MB/s take 20,000 s.
+#: How long hashing a model, or fetching a file, may go without progress.
 SCAN_S = 6 * 3600.0
+#: How long weights come from a site over TCP after a transfer over UCX has failed.
+AVOID_UCX_S = 600.0
 
 
 class Remote(Protocol):
@@ -98,6 +100,7 @@ class Fetches:
         self._store = store
         self._tickets = tickets
         self._held = held
+        self._tcp_until: dict[str, float] = {}
         self._view: HolderView | None = None
         self._peer: Callable[[str], Remote] | None = None
 
@@ -200,15 +203,25 @@ class Fetches:
 
         `request` is the ticket request to send. Returns the store's reply, or raises the store's error.
         """
+        has_weights = not isinstance(order, FetchModel) or order.whole or order.assignment is not None
         ready = trio.Event()
         live: set[str] = set()
+        over_ucx: set[str] = set()
+        added_at: dict[str, float] = {}
         retry_at: dict[str, float] = {}
         waits: dict[str, Backoff] = defaultdict(lambda: Backoff(RETRY_S, MAX_RETRY_S))
         number, received, moved_at = 0, (0, 0), trio.current_time()
         changed = trio.Event()
 
+        def avoid_ucx(sites: set[str]) -> None:
+            self._tcp_until |= dict.fromkeys(sites, trio.current_time() + AVOID_UCX_S)
+            over_ucx.difference_update(sites)
+
         def give_up(site: str, *, lied: bool = False) -> None:
             live.discard(site)
+            avoid_ucx(over_ucx & {site})
+            if trio.current_time() > added_at.pop(site, math.inf) + 2 * MAX_RETRY_S:
+                waits.pop(site, None)  # it has worked, so this is a new drop-out
             retry_at[site] = math.inf if lied else trio.current_time() + waits[site].next_s()
             changed.set()
 
@@ -232,7 +245,9 @@ class Fetches:
                     give_up(event.site, lied=event.lied)
                 case FetchReady():
                     number, request.held_only, moved_at = event.id, event.hub, trio.current_time()
+                    live.clear()
                     ready.set()
+                    changed.set()
 
         def may_ask(site: str) -> bool:
             if site == self.site or site in live or retry_at.get(site, -math.inf) > trio.current_time():
@@ -261,7 +276,17 @@ class Fetches:
             try:
                 held_only = request.held_only
                 ticket = await self._ticket_of(site, request)
-                await self._store.call(AddSource(number, replace(ticket, held_only=held_only)), STORE_S)
+                if request.spare:
+                    self._tickets.watch_spares(site)
+                elif (
+                    has_weights
+                    and self._tcp_until.get(site, -math.inf) < trio.current_time()
+                    and self._tickets.uses_ucx(site)
+                ):
+                    over_ucx.add(site)
+                added_at[site] = trio.current_time()
+                source = replace(ticket, held_only=held_only, ucx=site in over_ucx)
+                await self._store.call(AddSource(number, source), STORE_S)
             except MeshError as error:
                 is_news = site not in retry_at and self._is_alive(site)
                 logger.log(logging.INFO if is_news else logging.DEBUG, "weights: %s sent no ticket: %s", site, error)
@@ -280,6 +305,10 @@ class Fetches:
             if isinstance(found, FetchedModel):  # cancelled at the last moment
                 await self._release(found.fetch)
             raise
+        if isinstance(found, WorkerError) and over_ucx:  # the store has died, and left its blocks on the disk
+            logger.warning("weights: %s goes on over TCP: %s", request.name, found)
+            avoid_ucx(set(holders()) | over_ucx)
+            return await self.run(order, holders, request, progress, layers)
         if isinstance(found, MeshError):
             raise found
         return found

@@ -23,6 +23,7 @@ from mesh.weights.calls import (
     BuildManifest,
     BytesDone,
     CompareHeaders,
+    Elsewhere,
     FindNeededBlocks,
     HubWait,
     ReadHubFiles,
@@ -83,7 +84,7 @@ class HubModels:
 
     `online`: this site may contact the hub. `uses_cache`: it may read the Hugging Face cache. `trusted(site)`: whether
     weights, and so their hashes, are accepted from a site. `has_copy(name)`: whether a local folder may hold that
-    model.
+    model. `elsewhere()`: what other sites hold of the cached models.
     """
 
     def __init__(
@@ -95,7 +96,9 @@ class HubModels:
         uses_cache: bool,
         trusted: Callable[[str], bool],
         has_copy: Callable[[str], Awaitable[bool]],
+        elsewhere: Callable[[], Elsewhere] = tuple,
     ) -> None:
+        self._elsewhere = elsewhere
         self._site = site
         self._store = store
         self.online = online
@@ -219,7 +222,12 @@ class HubModels:
         allowed = {n for n in request.files if own or Checksum(listing.weights[n]).is_binding}
         has_copy = await self._has_copy(request.name)
         order = ReadHubFiles(
-            request.name, listing, b"" if has_copy else request.blocks, sorted(allowed), request.download
+            request.name,
+            listing,
+            b"" if has_copy else request.blocks,
+            sorted(allowed),
+            request.download,
+            self._elsewhere(),
         )
         events = []
         if request.download:

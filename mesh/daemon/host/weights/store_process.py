@@ -12,7 +12,7 @@ from mesh.common.codec import convert
 from mesh.errors import DeadlineExceeded, ModelError, ModelMissing, WorkerError
 from mesh.processes.pipe_calls import Message, PipeCalls
 from mesh.processes.requests import ChildRequest
-from mesh.weights.calls import BytesSent, ReleaseFetch, StoreContents, StoredModel, StoreEvent, StoreNews
+from mesh.weights.calls import BytesSent, ReleaseFetch, StillSending, StoreContents, StoredModel, StoreEvent, StoreNews
 
 _R = TypeVar("_R")
 
@@ -35,7 +35,7 @@ class StoreProcess(PipeCalls):
         self._on_held = on_held
         self._on_sent = on_sent
         self._on_gave = on_gave
-        #: When the store last reported on weights that it is sending, on trio's clock.
+        #: When the store last reported on weights that it sends for a ring, on trio's clock.
         self.sent_at = -math.inf
 
     async def call(
@@ -43,7 +43,8 @@ class StoreProcess(PipeCalls):
     ) -> _R:
         """Send a request of `mesh.weights.calls`, and return its result. Raises the store's error.
 
-        Cancellation propagates to the store, which also releases a fetch that has already completed.
+        Cancellation propagates to the store, which also releases a fetch that has already completed. Each report of
+        progress renews the deadline.
         """
         try:
             answer = await self.ask(
@@ -51,6 +52,7 @@ class StoreProcess(PipeCalls):
                 deadline_s,
                 lambda event: on_event(convert(event, StoreEvent)),
                 lambda number: ReleaseFetch(number).message(),
+                renews=True,
             )
         except DeadlineExceeded as error:
             raise WorkerError(str(error)) from None
@@ -68,3 +70,5 @@ class StoreProcess(PipeCalls):
             case BytesSent(site, count, float(seconds)):
                 self.sent_at = trio.current_time()
                 self._on_sent(site, count, seconds)
+            case StillSending():
+                self.sent_at = trio.current_time()

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import logging
 import secrets
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from typing import Protocol
 
 from mesh.daemon.host.places import Listener, anywhere, refusal
 from mesh.daemon.host.weights.store_process import StoreProcess
-from mesh.errors import MeshError, PeerUnreachable, RequestError, WorkerError
+from mesh.errors import MeshError, NotAllowed, PeerUnreachable, RequestError, WorkerError
 from mesh.processes.requests import ChildRequest
-from mesh.weights.calls import Admission, BlockSource, GetAddress
+from mesh.weights.calls import Admission, BlockSource, EndSpares, GetAddress
 from mesh.wire.v1 import peer_pb2
 
 logger = logging.getLogger(__name__)
@@ -69,6 +69,12 @@ class Tickets:
         self.site = site
         #: Returns the measured bytes/s to a site, or 0.
         self.bandwidth: Callable[[str], float] = lambda site: 0.0
+        #: Returns whether tensors travel to a site over UCX.
+        self.uses_ucx: Callable[[str], bool] = lambda site: False
+        #: Returns the sites to which a site's NAT switch has tunnels.
+        self.tunnels: Callable[[str], Collection[str]] = lambda site: ()
+        #: By the other end, all sites that spare bytes may be passing. A channel keeps its way when the routes change.
+        self._spare_ways: dict[str, set[str]] = {}
         self._store = store
         self._delay_s = delay_s
         self._view: Ways | None = None
@@ -88,20 +94,45 @@ class Tickets:
 
     def carries_spares(self, site: str) -> bool:
         """Whether spare bytes may travel between this site and `site`, which may be this one."""
-        via = self._view.via(self.site, site) if self._view is not None and site != self.site else ""
-        return all(map(self._shares_spares, {self.site, site, via} - {""}))
+        return all(map(self._shares_spares, self._way(site)))
+
+    def _way(self, site: str) -> set[str]:
+        """The ends of a channel to `site`, and its possible relays: a NAT switch takes any that leads there."""
+        way = {self.site, site}
+        if self._view is not None and site != self.site and (via := self._view.via(self.site, site)):
+            way.add(via)
+            if self._view.switched(self.site, site):
+                way.update(set(self.tunnels(self.site)).intersection(self.tunnels(site)))
+        return way
+
+    def watch_spares(self, site: str) -> None:
+        """Put a transfer of spare bytes to or from `site` under `end_barred_spares`. Raises NotAllowed."""
+        if not self.carries_spares(site):
+            raise NotAllowed(f"no spare copies travel between {self.site} and {site} now")
+        self._spare_ways.setdefault(site, set()).update(self._way(site))
+
+    async def end_barred_spares(self) -> None:
+        """End the transfers of spare copies that may no longer take their way. Raises the store's error."""
+        for site, way in list(self._spare_ways.items()):
+            if not all(map(self._shares_spares, way | self._way(site))):
+                del self._spare_ways[site]
+                await self._store.call(EndSpares(site), STORE_S)
 
     async def give(
-        self, site: str, address: bytes, admit: Callable[[Admission], ChildRequest[bytes]]
+        self, site: str, address: bytes, admit: Callable[[Admission], ChildRequest[bytes]], *, spare: bool = False
     ) -> peer_pb2.WeightsTicket:
         """Issue a ticket (address and key) that lets `site` read data from the local weight store.
 
         The callback `admit` builds the store's request, which selects the data. If `address` is given, the local
-        store connects to it. Raises PeerUnreachable if that address cannot be reached, or the store's error.
+        store connects to it. Raises PeerUnreachable if that address cannot be reached, or the store's error, and
+        NotAllowed for a `spare` copy that may not travel.
         """
         address = await self._reachable(site, address) if address else b""
         key, hello = secrets.token_bytes(32), b"weights/" + secrets.token_hex(8).encode()
-        request = admit(Admission(site, key, hello, address, self._delay_s(site), self.bandwidth(site)))
+        if spare:
+            self.watch_spares(site)
+        ucx = not spare and self.uses_ucx(site)  # only TCP can yield to other traffic
+        request = admit(Admission(site, key, hello, address, self._delay_s(site), self.bandwidth(site), spare, ucx))
         return peer_pb2.WeightsTicket(address=await self._store.call(request, STORE_S), key=key, hello=hello)
 
     async def _reachable(self, site: str, address: bytes) -> bytes:

@@ -36,6 +36,7 @@ from mesh.daemon.host.weights.files import FileExchange
 from mesh.daemon.host.weights.hashing import FolderHasher, hashing_request
 from mesh.daemon.host.weights.holdings import MAX_HELD, has_root, size_of
 from mesh.daemon.host.weights.hub_models import HubModels, load_outline
+from mesh.daemon.host.weights.loaded import LoadedLayers
 from mesh.daemon.host.weights.local_models import LocalModels, matches
 from mesh.daemon.host.weights.names import ModelNames
 from mesh.daemon.host.weights.published import PublishedModels
@@ -72,7 +73,7 @@ OFFER_S = 30.0
 RATE_LIMIT_S = 30.0
 #: Sites refuse an offer of more than 64 KiB.
 MAX_ORIGIN_BYTES = 56 << 10
-#: How often to check whether workers are generating tokens, and notify the store of a change.
+#: How often the store is told of changes: whether tokens travel, what workers have loaded, where spare bytes may go.
 TOKENS_S = 1.0
 #: A site counts as sending weights for this long after its store's last report of that.
 SENDING_S = 10.0
@@ -131,6 +132,7 @@ class SiteWeights:
         self.fetches = Fetches(
             site, store, self.tickets, held=held, trusted=lambda other: matches(other, trust_weights)
         )
+        self.loaded_layers = LoadedLayers(store)
         self.files = FileExchange(store, self.tickets)
         self.names = ModelNames(
             site,
@@ -150,6 +152,7 @@ class SiteWeights:
             uses_cache=models is None,
             trusted=lambda other: matches(other, trust_weights),
             has_copy=self._has_copy,
+            elsewhere=self.fetches.elsewhere,
         )
         self.drafters = DraftSearch(
             self.local,
@@ -198,22 +201,26 @@ class SiteWeights:
     def begin(self, nursery: trio.Nursery) -> None:
         """Publish the models in the site's folder, and use `nursery` for background work such as hashing."""
         self._hashing.nursery = nursery
-        nursery.start_soon(self._warn_of_tokens)
+        nursery.start_soon(self._inform_store)
         if self._models is not None:
             self.local.publish_folder(self._models)
         self.local.publish_folder(self.published.folder)
 
-    async def _warn_of_tokens(self) -> None:
+    async def _inform_store(self) -> None:
         warned = False
         while True:
             await trio.sleep(TOKENS_S)
             warned = warned and self._store.runs  # a restarted store has lost the flag
-            if self._store.runs and self._stepping() != warned:
-                try:
+            if not self._store.runs:
+                continue
+            try:
+                await self.tickets.end_barred_spares()
+                await self.loaded_layers.tell()
+                if self._stepping() != warned:
                     await self._store.call(NoteTokens(travel=not warned), STORE_S)
                     warned = not warned
-                except MeshError as error:
-                    logger.warning("%s", error)
+            except MeshError as error:
+                logger.warning("%s", error)
 
     def work(self) -> str:
         """What keeps the site awake for its weights; empty if nothing does."""
@@ -545,6 +552,7 @@ class SiteWeights:
             others = {path: rows[path] for path in paths if rows.get(path, wanted.root) != wanted.root}
             return wanted.refusal(self.site, others, why)
 
+        await self.loaded_layers.tell()
         fetching = self.fetches.fetched(
             wanted.root,
             wanted.name,
@@ -566,6 +574,7 @@ class SiteWeights:
                     raise ModelMissing(str(error)) from None
                 raise
             yield ModelLocation(found.path, cached=not found.content, content=found.content)
+            await self.loaded_layers.tell()  # while the fetch still protects the blocks
         if not spare:
             self._note_loaded(a, found.path, found.content)
         if found.content:
@@ -669,7 +678,10 @@ class SiteWeights:
             raise RequestError("a root has 32 bytes")
         await self._hashing.find(request.root, request.name, TICKET_S / 2)
         ticket = await self.tickets.give(
-            request.site, request.address, partial(AdmitToModel, root=request.root, relay=not request.held_only)
+            request.site,
+            request.address,
+            partial(AdmitToModel, root=request.root, relay=not request.held_only),
+            spare=request.spare,
         )
         # The store reports its models before any reply, so a model that it issued a ticket for is among the rows.
         rows = [row for row in self.local.rows if has_root(row, request.root)]
