@@ -105,7 +105,8 @@ class Fleet:
     `rtts_ms` holds emulated round trips by unordered pair of sites; a pair that is not there is as near as loopback is.
     `cut` holds pairs that cannot exchange anything. With `places` each site runs in its own namespace, as a member of a
     cluster: beyond loopback peers need identities. With `identities` they have them on loopback too.
-    `folder` is where data directories and logs lie.
+    `folder` is where data directories and logs lie. With `own_disks` no site finds the models of another, or those of
+    this account's Hugging Face cache, so weights have to travel.
     `settings` are configuration keys for every peer (`transport`, `reserve`). `command` is what `up --config FILE` is
     appended to.
     """
@@ -122,7 +123,9 @@ class Fleet:
         folder: Path | None = None,
         command: Sequence[str] = MESH,
         identities: bool = False,
+        own_disks: bool = False,
     ) -> None:
+        self._has_own_disks = own_disks
         self._has_identities = identities or bool(places)
         self.sites = {site.name: site for site in sites}
         self._rtts_ms = dict(rtts_ms or {})
@@ -220,7 +223,7 @@ class Fleet:
                 stdout=log,
                 stderr=subprocess.STDOUT,
                 start_new_session=True,
-                env=self._environment(),
+                env=self._environment() | self._own_disk(site),
             )
         self._processes[site] = process
         self._watch("+", process.pid)
@@ -343,6 +346,13 @@ class Fleet:
         """The environment without the user's `MESH_*` variables, which would override the configuration."""
         own = {key: value for key, value in os.environ.items() if not key.startswith("MESH_") or key == VARIABLE}
         return {**own, "TOKENIZERS_PARALLELISM": "false"}
+
+    def _own_disk(self, site: str) -> dict[str, str]:
+        """The variables that name the folders in which sites of one machine would find each other's models."""
+        if not self._has_own_disks:
+            return {}
+        (disk := self._root / f"{site}.disk").mkdir(mode=0o700, exist_ok=True)
+        return {"XDG_RUNTIME_DIR": str(disk), "HF_HOME": str(disk), "HF_HUB_CACHE": str(disk / "hub")}
 
     def _last_words(self, site: str) -> str:
         lines = [line for line in self.log(site).splitlines() if line.strip()]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from simulations.drills.drill import Act, Drill, DrillStep, Role
-from simulations.drills.record import left, mirrored, stayed
+from simulations.drills.record import left, mirrored, stayed, waited_for_no_weights
 
 #: Tokens before the first step: enough for a steady rate, few enough that most of the answer is still to come.
 UNDER_WAY = 12
@@ -19,6 +19,17 @@ TWO_HOMES = Drill("two-homes", "two homes and a hub share a model through reboot
 #: And these: see `simulations.drills.sleep_and_wake` and `simulations.drills.lose_region`.
 SLEEP_AND_WAKE = Drill("sleep-and-wake", "a PC and a priced machine sleep, wake for requests, and one is preempted", ())
 LOSE_REGION = Drill("lose-region", "kill -9 of the region with the job's owner and the authority, under load", ())
+#: Its sites are those of `simulations.drills.slow_links`.
+SLOW_LINKS = Drill(
+    "slow-links",
+    "weights take minutes to travel: SIGSTOP of a site for 5 s, and kill -9 once the spare copy is in place",
+    (
+        DrillStep(Act.STOP, (Role.LAST,), UNDER_WAY),
+        DrillStep(Act.CONTINUE, (Role.LAST,), after_s=5.0, settled=True),
+        DrillStep(Act.KILL, (Role.LAST,), UNDER_WAY, after_spares=True),
+    ),
+    (left, waited_for_no_weights),
+)
 
 DRILLS = {
     drill.name: drill
@@ -136,6 +147,7 @@ DRILLS = {
         TWO_HOMES,
         SLEEP_AND_WAKE,
         LOSE_REGION,
+        SLOW_LINKS,
         Drill(
             "partition",
             "a site is cut off from all others, and comes back 15 s later",

@@ -73,6 +73,8 @@ class DrillStep:
     after_s: float = 0.0
     #: Whether to wait afterwards until all sites see each other again.
     settled: bool = False
+    #: Whether to wait first until the job's spare copies are complete.
+    after_spares: bool = False
 
 
 #: A check beyond that of the tokens. It takes the run's `DrillRecord`, and returns the violation, or "".

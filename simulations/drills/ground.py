@@ -19,7 +19,7 @@ from mesh.models.resolve import resolve
 from mesh.names.local import resolve_here
 from mesh.processes.libraries import has_pytorch
 from simulations.drills.drill import OF_LINKS, Act
-from simulations.drills.surroundings import BALLAST, EmulatedLinks, fill, small_disk, wide_links
+from simulations.drills.surroundings import BALLAST, RATE, EmulatedLinks, fill, small_disk, wide_links
 from simulations.latency import Matrix, load_rtt
 from simulations.processes import POLL_S, DrillError, Fleet, SiteSpec, wait_converged
 from simulations.regions import LOCATIONS, REGIONS, matrix
@@ -220,6 +220,8 @@ def ground(
     namespaces: bool = False,
     http: bool = False,
     identities: bool = True,
+    rate: float = RATE,
+    own_disks: bool = False,
     **settings: Any,
 ) -> Iterator[DrillSites]:
     """Start the sites of `apart`, each with one `device`, and yield them once they see each other.
@@ -227,12 +229,14 @@ def ground(
     The sites run in network namespaces if `acts` affect links, and with `namespaces` if this OS account may create
     some. Otherwise they run on loopback and emulate the latency themselves: for gossip and channels, but not for calls.
     With `http` each has an HTTP port, except in a namespace. Only on loopback can they do without `identities`.
+    Another `rate` of the links, in bits per second, needs namespaces too. For `own_disks` see `Fleet`.
     Call this before any other thread starts.
     """
     names: Sequence[str] = apart.names
     with contextlib.ExitStack() as stack:
         disk = stack.enter_context(small_disk()) if Act.FILL in acts else None
-        links = None if OF_LINKS.isdisjoint(acts) else stack.enter_context(wide_links(apart))
+        needs_links = rate != RATE or not OF_LINKS.isdisjoint(acts)
+        links = stack.enter_context(wide_links(apart, rate)) if needs_links else None
         if links is None and namespaces:
             with contextlib.suppress(DrillError):
                 links = stack.enter_context(wide_links(apart))
@@ -242,7 +246,14 @@ def ground(
         places = None if links is None else links.places
         fleet = stack.enter_context(
             Fleet(
-                specs, rtts_ms=rtts_ms, settings=settings, places=places, folder=disk, http=http, identities=identities
+                specs,
+                rtts_ms=rtts_ms,
+                settings=settings,
+                places=places,
+                folder=disk,
+                http=http,
+                identities=identities,
+                own_disks=own_disks,
             )
         )
         found = DrillSites(fleet, links, disk)

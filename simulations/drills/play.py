@@ -231,6 +231,8 @@ async def play(
             for number in range(drill.streams):
                 streams.start_soon(listen, job, scene, number)
             for step in drill.steps:
+                if step.after_spares:
+                    await _spares_in_place(job, scene)
                 await _step(step, world, scene)
             if drill.enough and await _has_enough(scene):
                 streams.cancel_scope.cancel()
@@ -241,6 +243,17 @@ async def play(
     record.ended(await job.refresh())
     record.events += noticed(await trio.to_thread.run_sync(world.told), record.struck_s)
     return record
+
+
+async def _spares_in_place(job: aio.Job, scene: Scene) -> None:
+    """Wait until the job's spare copies are complete. A timeout is recorded as a problem of the drill."""
+    with trio.move_on_after(LOADING_S):
+        while True:
+            if (survival := (await job.refresh()).survival).get("spare_share") == 1:
+                scene.note("drill", f"the spare copies are in place: {survival['line']}")
+                return
+            await trio.sleep(1.0)
+    scene.record.problems.append(f"the spare copies were not in place within {LOADING_S:g} s")
 
 
 async def _step(step: DrillStep, world: DrillTarget, scene: Scene) -> None:

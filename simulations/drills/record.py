@@ -14,6 +14,8 @@ from topology.plan import Plan
 
 #: A wait that is this many times the usual one gets its own line in the time line.
 STALLED = 4.0
+#: On slow links a longer pause means that weights have travelled during it.
+WITHOUT_TRANSFER_S = 15.0
 
 
 class DrillEvent(NamedTuple):
@@ -200,6 +202,12 @@ def stayed(record: DrillRecord) -> str:
     """Check that the job was not redeployed during the drill. Returns the problem, or ""."""
     times = record.epoch_after - record.epoch
     return f"the job was deployed {times} times more, though nothing was lost" if times else ""
+
+
+def waited_for_no_weights(record: DrillRecord) -> str:
+    """Check that no pause was as long as a transfer of weights. Returns the problem, or ""."""
+    is_long = record.stall_s > WITHOUT_TRANSFER_S
+    return f"an answer waited {record.stall_s:.0f} s, as if weights had to travel first" if is_long else ""
 
 
 def mirrored(record: DrillRecord) -> str:

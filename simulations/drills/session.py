@@ -11,8 +11,8 @@ import trio
 
 from mesh.cli.models.offline import model_from
 from mesh.errors import ConfigError, MeshError
-from simulations.drills import lose_region, sleep_and_wake, two_homes, upgrade
-from simulations.drills.catalogue import DRILLS, LOSE_REGION, ROLLING_UPGRADE, SLEEP_AND_WAKE, TWO_HOMES
+from simulations.drills import lose_region, sleep_and_wake, slow_links, two_homes, upgrade
+from simulations.drills.catalogue import DRILLS, LOSE_REGION, ROLLING_UPGRADE, SLEEP_AND_WAKE, SLOW_LINKS, TWO_HOMES
 from simulations.drills.drill import OF_LINKS, OF_ROUTERS, Act, Drill
 from simulations.drills.earlier import earlier_command
 from simulations.drills.ground import (
@@ -42,8 +42,13 @@ PROMPT = "A long road led from the harbour to the old town, past gardens and a m
 CONTEXT, BESIDE = 2048, 1024
 #: The default number of sites, unless the drills need more.
 MIN_SITES = 3
-#: The drills whose sites are set up by commands, each with the function that runs it on a GGUF file.
-_TYPED = {TWO_HOMES.name: two_homes.run, SLEEP_AND_WAKE.name: sleep_and_wake.run, LOSE_REGION.name: lose_region.run}
+#: The drills that set up their own sites, each with the function that runs it on a GGUF file.
+_WITH_OWN_SITES = {
+    TWO_HOMES.name: two_homes.run,
+    SLEEP_AND_WAKE.name: sleep_and_wake.run,
+    LOSE_REGION.name: lose_region.run,
+    SLOW_LINKS.name: slow_links.run,
+}
 
 
 def run(
@@ -83,11 +88,13 @@ def run(
     prompt = prompt_of(text) if text else PROMPT if wanted["dtype"] else COUNTING
     if context > CONTEXT:  # the loss would shrink the default concurrency, and drop the caches being measured
         wanted.setdefault("concurrency", 1)
-    if typed := next((drill for drill in drills if drill.name in _TYPED), None):
+    if alone := next((drill for drill in drills if drill.name in _WITH_OWN_SITES), None):
         if any((drills[1:], sites, rtt, constraints, text, loopback, record, earlier, transport != "auto")):
-            raise ConfigError(f"{typed.name} starts sites of its own: run it alone, with --model or --repeats at most")
-        records = (_TYPED[typed.name](gguf_file(model)) for _ in range(repeats))
-        return _report([_summed_up(records, show)], "routers", html, quiet=quiet)
+            raise ConfigError(f"{alone.name} starts sites of its own: run it alone, with --model or --repeats at most")
+        records = (_WITH_OWN_SITES[alone.name](gguf_file(model)) for _ in range(repeats))
+        return _report(
+            [_summed_up(records, show)], "namespaces" if alone is SLOW_LINKS else "routers", html, quiet=quiet
+        )
     if ROLLING_UPGRADE in drills:
         if len(drills) > 1 or record is not None:
             raise ConfigError(f"{ROLLING_UPGRADE.name} starts sites of its own: run it alone, and without --record")

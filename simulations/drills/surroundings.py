@@ -30,8 +30,8 @@ _IDLE_THREAD_S = 30.0
 class EmulatedLinks:
     """Emulated wide-area links between sites in network namespaces, with the latencies of a round-trip matrix."""
 
-    def __init__(self, sites: Sites, apart: Matrix) -> None:
-        self._sites, self._names = sites, apart.names
+    def __init__(self, sites: Sites, apart: Matrix, rate: float = RATE) -> None:
+        self._sites, self._names, self._rate = sites, apart.names, rate
         self._rtts_s = apart.pair_ms() / 1e3
         self.places = {name: Place(host(i), sites.spaces[i]) for i, name in enumerate(apart.names)}
         for name in apart.names:
@@ -42,7 +42,7 @@ class EmulatedLinks:
         here = self._names.index(site)
         for there in range(len(self._names)):
             if there != here:
-                usual = Line(RATE, float(self._rtts_s[here, there]))
+                usual = Line(self._rate, float(self._rtts_s[here, there]))
                 changed = {Act.LOSE: replace(usual, loss=0.1), Act.NARROW: replace(usual, rate=1e6)}.get(act, usual)
                 cut = act in (Act.CUT, Act.MUTE)
                 self._sites.set(here, there, None if cut else changed)
@@ -50,14 +50,14 @@ class EmulatedLinks:
 
 
 @contextlib.contextmanager
-def wide_links(apart: Matrix) -> Iterator[EmulatedLinks]:
+def wide_links(apart: Matrix, rate: float = RATE) -> Iterator[EmulatedLinks]:
     """Yield emulated links between namespaces. This process enters the first site's namespace permanently, so call this
     before any other thread starts.
     """
     try:
         with Sites(len(apart)) as sites:
             enter(sites.spaces[0])
-            yield EmulatedLinks(sites, apart)
+            yield EmulatedLinks(sites, apart, rate)
     except WideAreaUnavailable as error:
         raise DrillError(
             f"drills of links cannot run here: {error}; as root, or after `unshare -rmn`, they can"
