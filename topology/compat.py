@@ -18,6 +18,7 @@ _LATER: Final = (
     "ggml_shards",
     "lossless",
     "relay_bandwidth",
+    "disk",
     "shared_memory",
     "host",
     "quantised_cache",

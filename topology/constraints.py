@@ -32,6 +32,7 @@
 | `replicas` | integer >= 1, or "auto" | rings of the model, over which requests are split; "auto": as many as help the objective. Default: one, and with objective "throughput" several on a mesh so large that one ring cannot keep it busy |
 | `max_replicas` | integer >= 1 | the job gains rings up to this number while requests queue and devices are idle, and loses them with the load. Default: none, and 8 for a model that `mesh run` or a request has loaded |
 | `disk_cache` | true or false | the prefix cache has a tier on the sites' disks; default true |
+| `spare_weights` | true or false | sites fetch in the background the layers that they would need after the loss of a site. Default: for a job over several sites; see `topology.weights.rules` |
 | `rebalance` | true or false | a running job moves when another place has become clearly better; default true |
 | `recovery_timeout` | number > 0 | seconds to wait for capacity when no plan is left after a loss, before the job fails; by default a served model waits until it is stopped |
 | `adapters` | a name or a list of names | LoRA adapters that requests may choose: GGUF files or folders of peft. Their ids count from 0 in this order |
@@ -126,6 +127,7 @@ class Constraints:
     disk_cache: bool = True
     max_replicas: int | None = None
     adapters: tuple[str, ...] = ()
+    spare_weights: bool | None = None
 
     def __post_init__(self) -> None:
         """Validate all fields, so that instances built in code obey the same rules as parsed ones.
@@ -296,5 +298,6 @@ _CHECKS: Final[dict[str, Check]] = {
     "kv_cache": checks.word(KV_CACHES, optional=False),
     "host_experts": checks.flag,
     "images": lambda name, value: None if value is None else checks.flag(name, value),
+    "spare_weights": lambda name, value: None if value is None else checks.flag(name, value),
     "recovery_timeout": checks.amount("seconds"),
 }

@@ -40,6 +40,7 @@ from topology.search.rings.pareto import alternatives, pareto
 from topology.search.vision import encoder_reason, with_and_without_encoder
 from topology.snapshot import Snapshot
 from topology.solve import PlanRequest, Solution, gain, solve, with_quickest_ring
+from topology.weights.room import within_disks
 
 #: Values of `strategy`.
 STRATEGIES: Final = ("auto", "tensor_parallelism", "pipeline")
@@ -72,12 +73,12 @@ def partition(
     requested = _computed(model, Constraints.parse(constraints))
 
     def plan_of(each: ModelSpec) -> Plan:
-        plan = partial(_partition, snapshot, each, strategy=strategy, previous=previous, origin=origin, running=running)
+        search = partial(_partition, model=each, strategy=strategy, previous=previous, origin=origin, running=running)
         *preferred, last = backend_choices(snapshot, each, for_taps(each, _computed(each, requested)), previous)
         for choice in preferred:
             with suppress(NoFeasiblePlan):
-                return plan(choice)
-        return plan(last)
+                return within_disks(snapshot, partial(search, requested=choice))
+        return within_disks(snapshot, partial(search, requested=last))
 
     refusals = []
     kinds = with_and_without_encoder(model, requested, previous)

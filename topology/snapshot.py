@@ -137,6 +137,34 @@ class Device:
 
 
 @dataclass(frozen=True, slots=True)
+class ModelCopy:
+    """What a site's disk has of one model."""
+
+    model: str
+    #: The ranges `[start, end)` of whole layers, as the model's files number them.
+    layers: tuple[tuple[int, int], ...]
+    #: The bytes on this disk, with those of unfinished layers, and the bytes of the whole model. 0 if unknown.
+    size_bytes: int = 0
+    total_bytes: int = 0
+    #: Whether Hugging Face has the model too.
+    is_at_hub: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Disk:
+    """A site's store of weights."""
+
+    copies: tuple[ModelCopy, ...] = ()
+    #: The bytes that a ring's layers may still take; None if unknown.
+    room_bytes: int | None = None
+    #: The bytes that spare copies may still take, and whether the site sends, relays and receives them now.
+    spare_room_bytes: int = 0
+    shares_spares: bool = False
+    #: The bytes/s from Hugging Face. 0 if they were not measured, and None if the site may not go there.
+    hub_bandwidth: float | None = 0.0
+
+
+@dataclass(frozen=True, slots=True)
 class Site:
     """A site with its devices. `local_rtt_s` and `local_bandwidth` (bytes/s) describe the link between its devices."""
 
@@ -161,6 +189,8 @@ class Site:
     lossless: bool = False
     #: The bytes/s that it relays at most, for all pairs together; 0 if unknown.
     relay_bandwidth: float = 0.0
+    #: None if nothing is known of it. Its devices' `held` then say which layers it has.
+    disk: Disk | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -253,13 +283,14 @@ class Snapshot:
     def without_devices(self, keys: Collection[str]) -> Snapshot:
         """A copy without these devices, named `site/device`.
 
-        A site with no device left is removed too, unless it relays between two others.
+        A site with no device left is removed too, unless it has weights on disk or relays between two others.
         """
         left = [
             replace(site, devices=tuple(each for each in site.devices if f"{site.name}/{each.name}" not in keys))
             for site in self.sites
         ]
-        return replace(self, sites=tuple(left)).computing_at({site.name for site in left if site.devices})
+        kept = {site.name for site in left if site.devices or (site.disk and site.disk.copies)}
+        return replace(self, sites=tuple(left)).computing_at(kept)
 
     def computing_at(self, names: Collection[str]) -> Snapshot:
         """A copy with only the named sites and the relays between them. The relays' devices are removed."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import Final
 
 from topology.constraints import Constraints
@@ -16,7 +17,7 @@ from topology.model import QUANTISED_CACHE, ModelSpec
 from topology.network.network_model import NetworkModel, build_network_model
 from topology.placement import may_run_head
 from topology.plan import Plan, Stage, Standby, device_of
-from topology.replan.keep import STAY, kept, steadiest, unchanged
+from topology.replan.keep import STAY, can_serve, kept, steadiest, unchanged
 from topology.replan.nearby import WORK, around
 from topology.replan.prefer import already_there, has_cached_parts
 from topology.replan.standby import place
@@ -32,6 +33,8 @@ from topology.search.rings.objective import Key, sort_key, value
 from topology.search.rings.pareto import Archive
 from topology.search.site_search import LISTED_SITES, MAX_WORK, SearchOutcome, SiteSearch
 from topology.snapshot import Snapshot
+from topology.weights.disks import Disks
+from topology.weights.rules import is_clearly_sooner, tolerance
 
 #: The objectives that are searched to build the Pareto front, and the work budget of each search: about 0.2 s.
 FRONT: Final = ("latency", "throughput", "balanced")
@@ -61,6 +64,17 @@ class PlanRequest:
     several: bool = False
     #: Whether GPUs that are too small keep experts in host memory.
     host_experts: bool = False
+    #: The whole mesh, if `snapshot` is only a part of it. Weights can come from all of its sites.
+    mesh: Snapshot | None = None
+
+    @cached_property
+    def disks(self) -> Disks:
+        """Where the model's layers lie."""
+        return Disks(self.mesh or self.snapshot, self.model, self.previous)
+
+    def among(self, part: Snapshot) -> PlanRequest:
+        """The request for a part of its snapshot."""
+        return replace(self, snapshot=part, mesh=self.mesh or self.snapshot)
 
     def search(
         self,
@@ -205,6 +219,8 @@ def _is_worth(new: Solution, old: Solution, request: PlanRequest) -> bool:
         return False
     if old.search.constraints.forced and not new.search.constraints.forced:
         return False  # a running job gives its shape up only where nothing else fits
+    if (is_sooner := _serves_sooner(new, old, request)) or _serves_sooner(old, new, request):
+        return is_sooner
     if _fixes_shape(request.constraints) and _spares_cpus(new, old) and not (previous and _uses_cpu(previous.stages)):
         return True
     costs = len(new.sites) > len(old.sites) or new.search.model.kv_cache != old.search.model.kv_cache
@@ -224,20 +240,28 @@ def _solve(
     if request.previous is not None:
         # Each replica recovers separately, so replan one ring, which need not reach the throughput of all rings.
         request = replace(request, constraints=_one_ring(request.constraints, request.previous))
-    near = around(request.snapshot, request.previous)
+    near = around(request.snapshot, request.previous, request.disks.layers)
     if near is not None:
-        solution, outcome = _solve(replace(request, snapshot=near), thorough, min(WORK, max_work), None)
+        solution, outcome = _solve(request.among(near), thorough, min(WORK, max_work), None)
         if solution is not None:
             line = f"planned again among {len(near.sites)} sites: those left of the plan and near, or most capable"
             return replace(solution, extra=(*solution.extra, line)), outcome
     constraints = request.constraints
     outcome = SearchOutcome(None, None, False)
-    for requested, reserve, loyal in _attempts(request):
-        extra = (_lost(constraints),) if constraints.forced and not requested.forced else ()
+
+    def attempt(requested: Constraints, reserve: bool, loyal: bool) -> tuple[Solution | None, SearchOutcome]:
         if any(dtype != request.model.dtype for dtype in request.dtypes):
-            solution, outcome = _with_dtypes(request, requested, reserve, loyal, max_work, spent)
-        else:
-            solution, outcome = _on(request, request.look(requested, reserve=reserve), requested, max_work, spent)
+            return _with_dtypes(request, requested, reserve, loyal, max_work, spent)
+        return _on(request, request.look(requested, reserve=reserve), requested, max_work, spent)
+
+    for requested, keeps_reserve, loyal in _attempts(request):
+        extra = (_lost(constraints),) if constraints.forced and not requested.forced else ()
+        reserve = keeps_reserve
+        solution, outcome = attempt(requested, reserve, loyal)
+        if solution is not None and reserve and is_clearly_sooner(0.0, _waiting_s(request, solution)):
+            tight, ended = attempt(requested, False, loyal)  # the reserve is there for losses
+            if tight is not None and _serves_sooner(tight, solution, request):
+                solution, outcome, reserve = tight, ended, False
         if solution is not None:
             if thorough and request.previous is None and solution.fleet is None and requested.replicas == 1:
                 solution = replace(solution, archive=_whole_front(request, solution.search, solution.archive))
@@ -246,6 +270,22 @@ def _solve(
                 outcome,
             )
     return None, outcome
+
+
+def _waiting_s(request: PlanRequest, solution: Solution) -> float:
+    """How long a job's users would wait for the weights of a solution. 0 for a new job, and while its ring serves."""
+    if request.previous is None or can_serve(solution.search, request.previous, request.disks):
+        return 0.0
+    return request.disks.transfer(solution.chosen.stages).seconds
+
+
+def _serves_sooner(own: Solution, other: Solution, request: PlanRequest) -> bool:
+    """Whether a solution spares waiting users enough of another's transfer to make up for its speed."""
+    own_s, other_s = _waiting_s(request, own), _waiting_s(request, other)
+    objective, margin = request.constraints.effective_objective, 1 + tolerance(other_s - own_s, is_serving=False)
+    return is_clearly_sooner(own_s, other_s) and value(own.chosen, objective) <= (margin + STAY) * value(
+        other.chosen, objective
+    )
 
 
 def gain(request: PlanRequest, chosen: Candidate) -> float:
@@ -414,14 +454,14 @@ def _single(request: PlanRequest, search: SiteSearch, best: Candidate) -> Soluti
     extra: tuple[str, ...] = ()
     chosen = best
     if previous is not None:
-        alike = kept(search, previous, best)
+        alike = kept(search, previous, best, request.disks)
         if request.strategy == "pipeline":  # the previous plan may be of another strategy
             alike = [each for each in alike if all(len(stage.shards) == 1 for stage in each.stages)]
-        chosen, extra = steadiest(search, best, alike, previous)
+        chosen, extra = steadiest(search, best, alike, previous, request.disks)
     else:
-        chosen, extra = already_there(request.snapshot, search, best)
+        chosen, extra = already_there(request.snapshot, search, best, request.disks)
         # Another arrangement gives every site other layers, which counts where sites have cached only their own.
-        if not has_cached_parts(request.snapshot, search):
+        if not has_cached_parts(search, request.disks):
             ring = arranged(search.assembler, chosen)
             if not constraints.standbys:  # they have to fit the stages
                 ring = evened_for_prompts(search.assembler, ring)

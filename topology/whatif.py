@@ -9,25 +9,18 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from topology.cache_size import smallest
 from topology.constraints import Constraints
-from topology.cost.weights import spanned_bytes
+from topology.cost.computing import PREFILL_TOKENS
 from topology.errors import TopologyError
 from topology.placement import may_change_owner, placement
-from topology.plan import Plan, Replica, Shard, Stage, device_of
+from topology.plan import Plan, Replica, device_of
 from topology.planner import partition
 from topology.snapshot import Snapshot
-
-#: Seconds until a silent site counts as lost, and until new workers have started and connected. Measured with `mesh
-#: drill run stop-stage` and `kill-workers`, excluding the time to load weights.
-NOTICE_S: Final = 1.0
-START_S: Final = 1.0
-#: Seconds until a successor replaces an owner whose machine is gone: gossip must first confirm the death.
-SUCCEED_S: Final = 3.0
-#: Reading weights from a warm disk into a worker.
-READ_BYTES_PER_S: Final = 1e9
+from topology.weights.disks import Disks, layers_by_site, with_layers
+from topology.weights.estimate import NOTICE_S, REPLAN_S, SUCCEED_S, intact, predicted_prefill, replay_s, time_to_serve
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +37,8 @@ class PlacedJob:
     successors: tuple[str, ...] | None = None
     #: The tokens/s that the job's users request.
     load: float = 0.0
+    #: The tokens of its texts in flight.
+    positions: int = PREFILL_TOKENS
 
     @property
     def sites(self) -> frozenset[str]:
@@ -60,8 +55,11 @@ class Fate:
     plan: Plan | None
     #: The predicted pause of the job's streams: 0 if no ring is affected, infinite if the job waits for capacity.
     stall_s: float = 0.0
+    #: The weights that workers load.
     moved_bytes: int = 0
     why: str = ""
+    #: The weights that first have to travel between sites.
+    fetched_bytes: int = 0
 
     @property
     def rates(self) -> tuple[float, float]:
@@ -75,6 +73,7 @@ class Fate:
             "job": self.job.id,
             "stall_s": None if plan is None else round(self.stall_s, 2),
             "moved_bytes": self.moved_bytes,
+            "fetched_bytes": self.fetched_bytes,
             "tokens_per_s": [round(rate, 2) for rate in self.rates],
             "ring": list(self.job.plan.ring),
             "ring_after": None if plan is None else list(plan.ring),
@@ -135,6 +134,8 @@ def aftermath(snapshot: Snapshot, jobs: Sequence[PlacedJob], lost: Collection[st
     known = {site.name for site in snapshot.sites}
     if unknown := sorted(set(lost) - known):
         raise KeyError(unknown[0])
+    for job in jobs:
+        snapshot = with_layers(snapshot, job.plan.model, layers_by_site(job.plan))
     left = snapshot.without(lost)
     fates: dict[str, Fate] = {}
     for job in sorted(jobs, key=lambda job: (-job.constraints.priority, job.id)):
@@ -142,7 +143,7 @@ def aftermath(snapshot: Snapshot, jobs: Sequence[PlacedJob], lost: Collection[st
             fates[job.id] = Fate(job, job.plan)
             continue
         left = left.with_freed(job.plan.needed_bytes)
-        fate = fates[job.id] = _fate(left, job, lost)
+        fate = fates[job.id] = _fate(left, job, lost, Disks(snapshot, job.plan.model, job.plan).without(lost))
         if fate.plan is not None:
             left = beside(left, [fate.plan])
     return Aftermath(tuple(sorted(lost)), tuple(fates[job.id] for job in jobs))
@@ -187,7 +188,7 @@ def _needed(found: Aftermath) -> set[str]:
     return sites
 
 
-def _fate(left: Snapshot, job: PlacedJob, lost: Collection[str]) -> Fate:
+def _fate(left: Snapshot, job: PlacedJob, lost: Collection[str], disks: Disks) -> Fate:
     """Predict one job's recovery on `left`, a snapshot in which the job's own memory is free.
 
     Each ring recovers separately, the primary ring first.
@@ -197,7 +198,7 @@ def _fate(left: Snapshot, job: PlacedJob, lost: Collection[str]) -> Fate:
     own, *replicas = before = _rings(smallest(job.plan))
     while True:
         try:
-            first = _recovered(left, job, own, replicas, lost)
+            first = _recovered(left, job, own, replicas, lost, disks=disks)
             break
         except TopologyError as error:
             if not replicas:
@@ -208,18 +209,24 @@ def _fate(left: Snapshot, job: PlacedJob, lost: Collection[str]) -> Fate:
     for index, ring in enumerate(replicas):
         others = [*(each.plan for each in rings), *replicas[index + 1 :]]
         with suppress(TopologyError):  # the job goes on with fewer rings
-            rings.append(_recovered(left, alone, ring, others, lost))
+            rings.append(_recovered(left, alone, ring, others, lost, disks=disks))
     whole = [ring for ring in (own, *replicas) if set(ring.sites).isdisjoint(lost)]
     if job.owner in lost:  # replicas start anew at its successor
         stall_s = SUCCEED_S + first.wait_s
     elif len(whole) == len(before):
         stall_s = 0.0
     elif whole:  # streams move to an intact ring, which prefills them again
-        stall_s = NOTICE_S + min(ring.predicted.first_token_ms for ring in whole) / 1e3
+        stall_s = NOTICE_S + min(replay_s(ring, job.positions) for ring in whole)
     else:
         stall_s = NOTICE_S + min(ring.wait_s for ring in rings)
     after = _crowded([ring.plan for ring in rings], before)
-    return Fate(job, _joined(after), stall_s, sum(ring.moved_bytes for ring in rings))
+    return Fate(
+        job,
+        _joined(after),
+        stall_s,
+        sum(ring.moved_bytes for ring in rings),
+        fetched_bytes=sum(ring.fetched_bytes for ring in rings),
+    )
 
 
 def _ends_with_owner(left: Snapshot, job: PlacedJob, lost: Collection[str]) -> str:
@@ -236,9 +243,12 @@ class _Ring(NamedTuple):
     plan: Plan
     wait_s: float
     moved_bytes: int = 0
+    fetched_bytes: int = 0
 
 
-def _recovered(left: Snapshot, job: PlacedJob, ring: Plan, others: Sequence[Plan], lost: Collection[str]) -> _Ring:
+def _recovered(
+    left: Snapshot, job: PlacedJob, ring: Plan, others: Sequence[Plan], lost: Collection[str], *, disks: Disks
+) -> _Ring:
     """Recover one ring next to the job's `others`, by standbys or by replanning.
 
     Raises TopologyError if nothing fits.
@@ -248,7 +258,7 @@ def _recovered(left: Snapshot, job: PlacedJob, ring: Plan, others: Sequence[Plan
         changed = [index for index, stage in enumerate(ring.stages) if stage != promoted.stages[index]]
         followers = [each for each in map(ring.follower, changed) if each is not None and each.site not in lost]
         replays = len(followers if job.constraints.mirror or not job.constraints.standbys else ()) < len(changed)
-        return _Ring(promoted, (ring.predicted.first_token_ms if replays else ring.predicted.token_ms) / 1e3)
+        return _Ring(promoted, replay_s(ring, job.positions) if replays else ring.predicted.token_ms / 1e3)
     left, origin = beside(left, others), None if job.owner in lost else job.owner or None
     plan_on = partial(
         partition, model=ring.model, constraints=job.constraints, strategy=job.strategy, previous=ring, origin=origin
@@ -258,9 +268,16 @@ def _recovered(left: Snapshot, job: PlacedJob, ring: Plan, others: Sequence[Plan
         with suppress(TopologyError):
             plan = plan_on(left.without_devices(taken))
     plan = plan or plan_on(left)
-    loads = _loads(ring, plan)
-    slowest_s = max(loads.values(), default=0) / READ_BYTES_PER_S
-    return _Ring(plan, START_S + slowest_s + plan.predicted.first_token_ms / 1e3, sum(loads.values()))
+    estimate = time_to_serve(
+        disks, plan.stages, loaded=intact(ring, lost), layer_prefill_s=predicted_prefill(plan, job.positions)
+    )
+    if count := len(estimate.transfer.unavailable):
+        raise TopologyError(
+            f"no site that is left has {count} of its layers, so it waits for {', '.join(sorted(lost))}"
+        )
+    return _Ring(
+        plan, REPLAN_S + estimate.seconds, estimate.loaded_bytes, sum(estimate.transfer.lacking_bytes.values())
+    )
 
 
 def _rings(plan: Plan) -> list[Plan]:
@@ -295,25 +312,6 @@ def _devices(ring: Plan) -> set[str]:
 
 def _at_rate(plan: Plan, tokens_per_s: float) -> Plan:
     return replace(plan, predicted=replace(plan.predicted, saturated_tokens_per_s=tokens_per_s))
-
-
-def _loads(before: Plan, after: Plan) -> dict[str, int]:
-    """Bytes of layers that each device must load, by `site/device`. Slices that it holds are reused."""
-    held = {shard.key: (stage, shard) for stage in before.stages for shard in stage.shards}
-    loads: dict[str, int] = {}
-    for stage in after.stages:
-        for shard in stage.shards:
-            layers = stage.end - stage.start - _common(held.get(shard.key), stage, shard)
-            layer = spanned_bytes(after.model, shard.spans(after.model))
-            loads[shard.key] = loads.get(shard.key, 0) + layers * layer
-    return loads
-
-
-def _common(held: tuple[Stage, Shard] | None, stage: Stage, shard: Shard) -> int:
-    """How many of the stage's layers the device already holds, with the same slice and format."""
-    if held is None or (held[1].kv_heads, held[1].columns, held[1].held) != (shard.kv_heads, shard.columns, shard.held):
-        return 0
-    return max(0, min(held[0].end, stage.end) - max(held[0].start, stage.start))
 
 
 def _rate(plan: Plan) -> float:

@@ -21,7 +21,6 @@ from topology.network.network_model import Node
 from topology.plan import Plan, Stage, Standby, device_of
 from topology.recovery.mirror_offer import MirrorOffer
 from topology.replan.keep import STAY
-from topology.replan.prefer import cached_layers
 from topology.replan.standby import fit_alone
 from topology.search.formats import held_by
 from topology.search.rings.candidate import shards_of
@@ -74,7 +73,7 @@ class _MirroredStage:
         formats |= dict.fromkeys(idle, formats[device_of(self._stage.rank0.key)])
         self._network = request.look(request.constraints, reserve=True, dtypes=formats)
         search = request.search(self._network, request.constraints)
-        self._assembler, self._cached = search.assembler, cached_layers(request.snapshot, search)
+        self._assembler, self._disks = search.assembler, request.disks
         self._nodes = {node.key: node for each in self._network.nodes.values() for node in each}
         self._idle = [node for key, node in self._nodes.items() if key in idle]
         self._by_ucx = {(link.source, link.target) for link in request.snapshot.links if link.transport == "ucx"}
@@ -126,11 +125,7 @@ class _MirroredStage:
 
     def _may_hold(self, node: Node, memory_bytes: int) -> bool:
         """Whether `node` is free of charge, trusted, of the stage's kind, and has the memory and nearly all weights."""
-        stage, model = self._stage, self._plan.model
-        missing = set(range(stage.start, stage.end)) - self._cached.get(node.site, frozenset())
-        # A site that lacks the first or the last layer lacks the embedding or the LM head too.
-        ends = len(missing & {0, model.layers - 1})
-        ends_bytes = model.embedding_bytes * (min(ends, 1) if model.tied_embeddings else ends)
+        stage = self._stage
         is_end = self._index in (0, len(self._plan.stages) - 1)
         return (
             not self._network.price_per_hour([node])
@@ -138,7 +133,7 @@ class _MirroredStage:
             and not (node.site in self._network.lossless_sites and DEFAULT_CODE in (self._code_in, stage.code))
             and node.kind == stage.rank0.kind
             and node.real_bytes(node.usable_bytes) >= memory_bytes
-            and (len(missing) * model.layer_bytes + ends_bytes) * node.scale <= MAX_FETCHED_BYTES
+            and self._disks.lacking_bytes(node.site, range(stage.start, stage.end)) <= MAX_FETCHED_BYTES
         )
 
     def _is_fed_in_time(self, node: Node) -> bool:

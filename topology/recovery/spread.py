@@ -22,18 +22,15 @@ from topology.network.network_model import Group, Node
 from topology.plan import SLOT, Plan, Stage, device_of
 from topology.replan.keep import STAY
 from topology.replan.nearby import around
-from topology.replan.prefer import cached_layers, fetch_layer_s
 from topology.search.formats import held_by
 from topology.search.rings.candidate import Candidate
 from topology.snapshot import EXCLUSIVE_KINDS
 from topology.solve import PlanRequest, Solution
+from topology.weights.disks import Disks
+from topology.weights.estimate import START_S, new_layers, time_to_serve
 
 #: Spreading must shorten the predicted stall by this many seconds: less is within the error of the prediction.
 MIN_GAIN_S: Final = 0.5
-#: The time to start a worker, which is forked off a process that has imported torch.
-START_S: Final = 0.3
-#: The share of the other devices' time that the busiest one waits, while the pipeline fills and drains.
-_FILL: Final = 0.1
 #: The most steps of one search for boundaries: stages x layers x layers.
 _STEPS: Final = 200_000
 
@@ -54,18 +51,17 @@ def spread(request: PlanRequest, plain: Plan, positions: int) -> Solution | None
         constraints = replace(constraints, stages=None, shards=None)
     idle = _idle_device(request, constraints, plain)
     sites = {*previous.sites, *plain.sites, *(key.partition("/")[0] for key in idle)}
-    request = replace(request, snapshot=request.snapshot.computing_at(sites))
+    request = request.among(request.snapshot.computing_at(sites))
     network = request.look(constraints, reserve=False, dtypes=idle | held_by(plain) | held_by(previous))
     search = request.search(network, constraints)
     nodes = {node.key: node for each in network.nodes.values() for node in each}
-    cached = cached_layers(request.snapshot, search)
     layer_s = {}
     for node in nodes.values():
         if (fit := search.assembler.middle((node,))) is not None:
             layer_s[node.key] = fit.prefill_layer_s * positions / min(PREFILL_TOKENS, request.context)
-    fetch_s = {site: fetch_layer_s(search, site, cached) for site in network.sites}
+    fetch_s = {site: request.disks.layer_s(site) for site in network.sites}
     former = {stage.rank0.key: stage for stage in previous.stages}
-    stall = _StallModel(former, layer_s, cached, fetch_s)
+    stall = _StallModel(former, layer_s, request.disks, fetch_s)
     found: list[Candidate] = []
     for groups in _layouts(nodes, previous, plain, [(nodes[key],) for key in idle]):
         counts = stall.best_counts(groups, search.assembler.capacities(groups), previous.model.layers)
@@ -98,14 +94,14 @@ def _idle_device(request: PlanRequest, constraints: Constraints, plain: Plan) ->
     index = next((index for index, site in enumerate(previous.ring) if site not in present), None)
     if index is None or len(plain.sites) >= len(previous.sites):
         return {}
-    lost, snapshot = previous.stages[index], around(snapshot, previous) or snapshot
+    lost, snapshot = previous.stages[index], around(snapshot, previous, request.disks.layers) or snapshot
     held = held_by(previous)[device_of(lost.rank0.key)]
     others = (site for site in snapshot.sites if site.name not in {*previous.sites, *plain.sites})
     formats = {f"{site.name}/{d.name}": held for site in others for d in site.devices if d.kind == lost.rank0.kind}
-    request = replace(request, snapshot=snapshot)
+    request = request.among(snapshot)
     network = request.look(constraints, reserve=False, dtypes=formats | held_by(plain))
     search = request.search(network, constraints)
-    cached, layers = cached_layers(snapshot, search), range(lost.start, lost.end)
+    cached, layers = request.disks.layers, range(lost.start, lost.end)
     beside = [previous.ring[each % len(previous.ring)] for each in (index - 1, index + 1)]
     options = []
     for node in (node for each in network.nodes.values() for node in each if node.key in formats):
@@ -173,27 +169,26 @@ def _with_second_worker(node: Node, held_bytes: int) -> Group:
 
 @dataclass(frozen=True, slots=True)
 class _StallModel:
-    """Predicts how long streams stall while a ring loads its new layers and prefills them."""
+    """Searches for the stage boundaries with which streams stall least, by `topology.weights.estimate`."""
 
     #: The stages whose KV caches are there to keep, by the worker of rank 0.
     former: Mapping[str, Stage]
     #: The seconds to prefill all positions through one layer, by `site/device`.
     layer_s: Mapping[str, float]
-    #: By site: the layers on its disk, and the seconds to fetch another one.
-    cached: Mapping[str, frozenset[int]]
+    disks: Disks
+    #: The seconds to fetch one layer, by site.
     fetch_s: Mapping[str, float]
 
     def of(self, stages: Sequence[Stage]) -> float:
         """The stall in seconds if the job continues on these stages."""
-        costs = []
-        for stage in stages:
-            former = self.former.get(stage.rank0.key)
-            same = former is not None and _cuts(former) == _cuts(stage)
-            model = self if same else replace(self, former={})
-            workers = [shard.key for shard in stage.shards]
-            costs.append(model._stage_s(workers, stage.start, stage.end, narrows=not stage.rank0.backend))
-        loads_s, prefills_s = zip(*costs, strict=True)
-        return float(max(loads_s) + max(prefills_s) + _FILL * (sum(prefills_s) - max(prefills_s)))
+
+        def layer_s(stage: Stage) -> float:
+            return self._layer_s([shard.key for shard in stage.shards])
+
+        return time_to_serve(self.disks, stages, loaded=self.former.values(), layer_prefill_s=layer_s).seconds
+
+    def _layer_s(self, workers: Sequence[str]) -> float:
+        return max(self.layer_s.get(device_of(worker), math.inf) for worker in workers) / len(workers)
 
     def best_counts(self, groups: Sequence[Group], capacity: Sequence[int], layers: int) -> tuple[int, ...]:
         """The layers of each group, within `capacity`, with the most even stalls. Empty if there is no such split.
@@ -220,20 +215,7 @@ class _StallModel:
         `narrows` says whether their backend keeps its caches when it gives up its first layers.
         """
         former, site = self.former.get(workers[0]), workers[0].partition("/")[0]
-        new, start_s = [range(start, end)], START_S
-        if former is not None:
-            if (start, end) == (former.start, former.end):
-                return 0.0, 0.0
-            start_s = 0.0
-            if len(workers) == 1 and start < former.end <= end and (narrows or start <= former.start):
-                new = [range(start, former.start), range(former.end, end)]
-        layer_s = max(self.layer_s.get(device_of(worker), math.inf) for worker in workers) / len(workers)
-        held = self.cached.get(site, frozenset())
-        missing = sum(len(each) - len(held.intersection(each)) for each in new)
-        count = sum(map(len, new))
-        return start_s + missing * self.fetch_s.get(site, 0.0), count * layer_s if count else 0.0
-
-
-def _cuts(stage: Stage) -> list[tuple[object, ...]]:
-    """What must stay the same in a stage for its workers to keep their KV caches, apart from its layers."""
-    return [(shard.key, shard.held, shard.kv_heads, shard.columns, shard.heads) for shard in stage.shards]
+        new = new_layers(former, start, end, narrows=narrows)
+        missing = len(new) - len(self.disks.layers.get(site, frozenset()).intersection(new))
+        load_s = (START_S if former is None else 0.0) + missing * self.fetch_s.get(site, 0.0)
+        return load_s, len(new) * self._layer_s(workers) if new else 0.0

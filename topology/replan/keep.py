@@ -15,20 +15,22 @@ from topology.cost.stage import POLICIES, Fit, fit
 from topology.model import GGML, ModelSpec
 from topology.network.network_model import Group, Node
 from topology.plan import SLOT, Plan, Shard, Stage, Standby, device_of
+from topology.replan.cached import following
 from topology.replan.loaded import LoadedWeights
 from topology.search.drafted import drafted_value
 from topology.search.fold import halves
 from topology.search.rings.candidate import Candidate
 from topology.search.rings.objective import sort_key
 from topology.search.site_search import SiteSearch
+from topology.weights.disks import Disks
+from topology.weights.estimate import time_to_serve
+from topology.weights.rules import fetches_first, is_clearly_sooner, tolerance
 
 #: A plan that keeps more weights in place may be this much worse than the best: twice the noise of calibration.
 TOLERANCE: Final = 0.10
 #: The tolerance for a plan that keeps all surviving weights. Nothing moves if its devices get 10 % slower and the
 #: others 10 % faster (1.1 / 0.9).
 STAY: Final = 0.25
-#: The gain of a better plan over this many seconds is compared with the time for moving weights.
-HORIZON_S: Final = 600.0
 #: How many boundary positions are tried between two surviving stages, if the ring has several gaps.
 _SPLITS: Final = 3
 #: The budget of each kind of candidate (stretched or refilled) in total stages, and the minimum number of candidates.
@@ -39,8 +41,8 @@ _MIN: Final = 8
 LONG: Final = 32
 
 
-def kept(search: SiteSearch, previous: Plan, best: Candidate) -> list[Candidate]:
-    """Candidates that keep the previous ring's order, best first.
+def kept(search: SiteSearch, previous: Plan, best: Candidate, disks: Disks) -> list[Candidate]:
+    """Candidates that keep the previous ring's order, or that follow the layers on the sites' disks, best first.
 
     Lost stages are taken over by standbys, absorbed by the survivors, or replaced by devices of unused sites.
     """
@@ -62,8 +64,10 @@ def kept(search: SiteSearch, previous: Plan, best: Candidate) -> list[Candidate]
         stretched = itertools.islice(_stretched(groups, spans), maximum)
         for counts in dict.fromkeys(_within(each, capacity) for each in stretched):
             found += _all(search, survivors, counts)
-        filled = itertools.islice(_filled(search, groups, best), maximum)
+        filled = itertools.islice(_filled(search, groups, best, disks), maximum)
         found += [c for choice in filled for c in _all(search, choice, spans)]
+    if len(groups) <= LONG and fetches_first(disks.transfer(best.stages).seconds):
+        found += following(search, [best], disks)
     found += [_with_running_shards(search, previous, nodes, each) for each in (best, *found) if each]
     limit = search.constraints.max_sites
     good = [c for c in found if c is not None and search.meets(c) and (limit is None or len(c.sites) <= limit)]
@@ -137,31 +141,41 @@ def _workers(stages: Sequence[Stage]) -> set[tuple[object, ...]]:
     }
 
 
+def can_serve(search: SiteSearch, previous: Plan, disks: Disks) -> bool:
+    """Whether a job's previous plan serves it as it is: with all its devices, its weights and enough context."""
+    has_devices = _nodes(search, previous).keys() >= {shard.key for shard in previous.shards}
+    is_enough = search.assembler.context <= previous.context or any(unchanged(search, previous))
+    return has_devices and is_enough and not disks.transfer(previous.stages).lacking_bytes
+
+
 def steadiest(
-    search: SiteSearch, best: Candidate, candidates: Sequence[Candidate], previous: Plan
+    search: SiteSearch, best: Candidate, candidates: Sequence[Candidate], previous: Plan, disks: Disks
 ) -> tuple[Candidate, tuple[str, ...]]:
     """Choose the candidate that keeps the most weights in place among those nearly as good as `best`.
 
-    Also returns a sentence for the plan's reasons. A candidate's tolerance grows by the transfer time that it saves,
-    divided by `HORIZON_S`. One that keeps all surviving weights gets the larger tolerance `STAY`, because leaving it
-    would lose the KV caches as well.
+    Also returns a sentence for the plan's reasons. A candidate's tolerance grows with the transfer that it saves
+    (`topology.weights.rules`). One that keeps all surviving weights gets the larger tolerance `STAY`, because leaving it
+    would lose the KV caches as well. A candidate whose weights arrive clearly sooner goes before all others.
     """
     objective = search.constraints.effective_objective
     value = partial(drafted_value, model=search.model, objective=objective)
     loaded = LoadedWeights(search, previous)
     present = set(_nodes(search, previous))
     left = sum(size for key, size in loaded.bytes_by_device.items() if key in present)
-    moving_s = loaded.moving_s(best)
-
-    def near(candidate: Candidate) -> bool:
-        if value(candidate) > value(best) * (1 + STAY + moving_s / HORIZON_S):
-            return False  # too slow, however many weights it keeps
+    is_serving = can_serve(search, previous, disks)
+    estimate = partial(time_to_serve, disks, loaded=previous.stages)
+    moving_s = estimate(best.stages).seconds
+    transfers_s = [(best, disks.transfer(best.stages).seconds)]
+    for candidate in candidates:
+        if value(candidate) > value(best) * (1 + STAY + tolerance(moving_s, is_serving=is_serving)):
+            continue  # too slow, however many weights it keeps
+        own = estimate(candidate.stages)
         everything = loaded.kept_bytes(candidate) >= left * (1 - 1e-9) and previous.objective == objective
-        tolerance = STAY if everything else TOLERANCE
-        tolerance += max(moving_s - loaded.moving_s(candidate), 0.0) / HORIZON_S
-        return value(candidate) <= value(best) * (1 + tolerance)
-
-    close = [best, *filter(near, candidates)]
+        margin = (STAY if everything else TOLERANCE) + tolerance(moving_s - own.seconds, is_serving=is_serving)
+        if value(candidate) <= value(best) * (1 + margin):
+            transfers_s.append((candidate, own.transfer.seconds))
+    least_s = min(seconds for _, seconds in transfers_s)
+    close = [candidate for candidate, seconds in transfers_s if not is_clearly_sooner(least_s, seconds)]
     running = _workers(previous.stages)
     chosen = max(close, key=lambda c: (round(loaded.kept_bytes(c)), len(running & _workers(c.stages)), -close.index(c)))
     line = f"{loaded.kept_bytes(chosen) / loaded.whole_bytes:.0%} of the layer weights stay where they are"
@@ -272,13 +286,13 @@ def _within(counts: Sequence[int], capacity: Sequence[int]) -> tuple[int, ...]:
     return fitted if ends[-1] == layers else tuple(counts)
 
 
-def _filled(search: SiteSearch, groups: Sequence[Group | None], best: Candidate) -> Iterator[list[Group]]:
+def _filled(search: SiteSearch, groups: Sequence[Group | None], best: Candidate, disks: Disks) -> Iterator[list[Group]]:
     """Yield rings in which each lost stage is replaced by devices of an unused site. The best plan's are tried
-    first.
+    first, and then those of the sites with the most layers on disk.
     """
     used = {node.site for group in groups if group for node in group}
     spare: list[Group] = [each.nodes for each in best.fits if not used & {node.site for node in each.nodes}]
-    for name in search.network.sites:
+    for name in sorted(search.network.sites, key=lambda name: -len(disks.layers.get(name, ()))):
         if name not in used:
             nodes = search.network.nodes[name]
             spare += [nodes[:1], nodes[: search.model.max_shards]]

@@ -1,9 +1,8 @@
-"""Compares a running plan's loaded weights with a candidate: what it reuses, and how long the rest takes to load."""
+"""Compares a running plan's loaded weights with a candidate, to find what the candidate reuses."""
 
 from __future__ import annotations
 
 from topology.cost.weights import Spans, attention_bytes, common_spans, mlp_bytes
-from topology.network.paths import UNMEASURED_BANDWIDTH
 from topology.plan import Plan
 from topology.search.rings.candidate import Candidate
 from topology.search.site_search import SiteSearch
@@ -14,7 +13,7 @@ class LoadedWeights:
 
     def __init__(self, search: SiteSearch, previous: Plan) -> None:
         model = previous.model
-        self._search, self._sites = search, previous.sites
+        self._search = search
         self._head_bytes, self._kv_bytes = attention_bytes(model, 0, 1), attention_bytes(model, 1, 0)
         self._column_bytes = mlp_bytes(model, model.intermediate) / model.intermediate
         self.whole_bytes = model.layers * self._layer(((0, model.kv_heads), (0, model.heads), (0, model.intermediate)))
@@ -33,7 +32,6 @@ class LoadedWeights:
             spans = shard.spans(model)
             self._spans[standby.key], self._held_in[standby.key] = ((stage.start, stage.end), spans), shard.held
         self._kept: dict[tuple[object, ...], dict[str, float]] = {}
-        self._widest: dict[str, float] = {}
 
     def _layer(self, spans: Spans) -> float:
         sizes = self._kv_bytes, self._head_bytes, self._column_bytes
@@ -61,22 +59,3 @@ class LoadedWeights:
     def kept_bytes(self, candidate: Candidate) -> float:
         """The total weight bytes that the candidate would reuse in place."""
         return sum(self.kept_by_device(candidate).values())
-
-    def moving_s(self, candidate: Candidate) -> float:
-        """Seconds to transfer the candidate's missing weights, one device after another, each over its fastest path."""
-        kept = self.kept_by_device(candidate)
-        took_s = 0.0
-        for each, layers in zip(candidate.fits, candidate.counts, strict=True):
-            for rank, node in enumerate(each.nodes):
-                size = layers * self._layer(each.spans(self._search.model, rank))
-                took_s += (size - kept.get(node.key, 0.0)) / self._bandwidth(node.site)
-        return took_s
-
-    def _bandwidth(self, site: str) -> float:
-        """The highest bandwidth to `site` from any site that has weights, in bytes/s."""
-        if site not in self._widest:
-            network = self._search.network
-            sources = [name for name in self._sites if name in network.nodes] or list(network.sites)
-            paths = [network.path(name, site) for name in sources]
-            self._widest[site] = max((p.bandwidth for p in paths if p.reachable), default=UNMEASURED_BANDWIDTH)
-        return self._widest[site]

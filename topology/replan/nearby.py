@@ -9,10 +9,13 @@ from __future__ import annotations
 
 import heapq
 import math
+from collections import Counter
+from collections.abc import Mapping
 from typing import Final
 
 from topology.plan import Plan
 from topology.snapshot import Site, Snapshot
+from topology.weights.disks import layers_by_site
 
 #: On larger meshes only the remaining sites of the plan and this many others are considered first.
 LARGE: Final = 16
@@ -21,10 +24,13 @@ NEAR: Final = 8
 WORK: Final = 1_500
 
 
-def around(snapshot: Snapshot, previous: Plan | None) -> Snapshot | None:
+def around(
+    snapshot: Snapshot, previous: Plan | None, cached: Mapping[str, frozenset[int]] | None = None
+) -> Snapshot | None:
     """Shrink a large snapshot for replanning, to the previous plan's surviving sites and their nearest neighbours.
 
-    Returns None if the whole snapshot should be used.
+    Sites that have `cached` more of the lost layers count as nearer. Returns None if the whole
+    snapshot should be used.
     """
     if previous is None or len(snapshot.sites) <= LARGE:
         return None
@@ -32,8 +38,11 @@ def around(snapshot: Snapshot, previous: Plan | None) -> Snapshot | None:
     used |= {standby.site for standby in previous.standbys}
     present = {site.name for site in snapshot.sites}
     left = used & present
+    lost = {layer for site, own in layers_by_site(previous).items() if site not in left for layer in own}
+    has = Counter({site: len(own & lost) for site, own in (cached or {}).items()})
     if not left:
-        return _capable(snapshot)
+        kept = _capable(snapshot).union(site for site, _ in has.most_common(NEAR))
+        return snapshot.computing_at(kept) if len(kept & present) < len(present) else None
     others = {site.name for site in snapshot.sites if site.name not in left and _has_capacity(site)}
     nearest_s: dict[str, float] = {}
     direct_s = {(link.source, link.target): link.rtt_s for link in snapshot.links if link.reachable}
@@ -42,7 +51,9 @@ def around(snapshot: Snapshot, previous: Plan | None) -> Snapshot | None:
             legs = [(link.source, link.via), (link.via, link.target)] if link.via else [(link.source, link.target)]
             if math.isfinite(rtt_s := sum(direct_s.get(leg, math.inf) for leg in legs)):
                 nearest_s[link.target] = min(rtt_s, nearest_s.get(link.target, math.inf))
-    near = heapq.nsmallest(NEAR + len(used) - len(left), nearest_s, key=lambda name: (nearest_s[name], name))
+    near = heapq.nsmallest(
+        NEAR + len(used) - len(left), nearest_s, key=lambda name: (-has[name], nearest_s[name], name)
+    )
     kept = left | set(near)
     return snapshot.computing_at(kept) if len(kept) < len(present) else None
 
@@ -52,16 +63,15 @@ def _has_capacity(site: Site) -> bool:
     return any(device.free_bytes > device.reserve * device.memory_bytes for device in site.devices)
 
 
-def _capable(snapshot: Snapshot) -> Snapshot:
+def _capable(snapshot: Snapshot) -> set[str]:
     """The sites with the most memory bandwidth, in total and per price. Used if no site of the plan is left."""
     speed, value = {}, {}
     for site in snapshot.sites:
         speed[site.name] = sum(device.memory_bandwidth for device in site.devices if device.free_bytes)
         price = site.price_per_hour + sum(device.price_per_hour for device in site.devices)
         value[site.name] = speed[site.name] / price if price > 0 else 0.0
-    kept = {
+    return {
         name
         for figures in (speed, value)
         for name in heapq.nsmallest(NEAR, figures, key=lambda name: (-figures[name], name))
     }
-    return snapshot.computing_at(kept)

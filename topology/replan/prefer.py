@@ -5,14 +5,16 @@ from __future__ import annotations
 from typing import Final
 
 from topology.cost.heads import whole_groups
-from topology.cost.weights import attention_bytes, common_spans, mlp_bytes, spanned_bytes
-from topology.network.paths import UNMEASURED_BANDWIDTH
-from topology.replan.cached import Layers, following
-from topology.replan.keep import HORIZON_S, STAY, TOLERANCE
+from topology.cost.weights import common_spans, spanned_bytes
+from topology.replan.cached import cached_layers, following
+from topology.replan.keep import STAY, TOLERANCE
 from topology.search.rings.candidate import Candidate
 from topology.search.rings.objective import value
 from topology.search.site_search import SiteSearch
 from topology.snapshot import Held, Snapshot
+from topology.units import format_duration
+from topology.weights.disks import Disks
+from topology.weights.rules import is_clearly_sooner, tolerance
 
 #: Plans within this share of the best count as equally good: the noise of calibration.
 AS_GOOD: Final = 0.02
@@ -20,38 +22,42 @@ AS_GOOD: Final = 0.02
 _SEEDS: Final = 4
 
 
-def already_there(snapshot: Snapshot, search: SiteSearch, best: Candidate) -> tuple[Candidate, tuple[str, ...]]:
+def already_there(
+    snapshot: Snapshot, search: SiteSearch, best: Candidate, disks: Disks
+) -> tuple[Candidate, tuple[str, ...]]:
     """Among candidates about as good as `best`, choose the one whose devices already have the most weights.
 
-    Also returns a sentence for the plan's reasons. If sites have cached parts of the model, rings that match those
-    parts are tried too, with the tolerance of replanning: see `topology.replan.keep.steadiest`.
+    Also returns a sentence for the plan's reasons. Rings that match the sites' cached layers are tried too. A
+    candidate may be up to `STAY` slower if its weights arrive sooner: see `topology.weights.rules`.
     """
     held = {f"{site.name}/{device.name}": device.held for site in snapshot.sites for device in site.devices}
-    if not any(held.values()):
+    if not any(held.values()) and not any(site.disk for site in snapshot.sites):
         return best, ()
     objective, limit = search.constraints.effective_objective, search.constraints.max_sites
-    candidates, layers = list(search.assembler.archive.best), cached_layers(snapshot, search)
-    is_cached = has_cached_parts(snapshot, search)
-    if is_cached:
-        candidates += filter(search.meets, following(search, [best, *candidates[:_SEEDS]], layers))
-    fetching_s = _fetching_s(search, best, layers) if is_cached else 0.0
-
-    def tolerance(candidate: Candidate) -> float:
-        if not is_cached:
-            return AS_GOOD
-        own_s = _fetching_s(search, candidate, layers)
-        minimum = TOLERANCE if fetching_s and not own_s else AS_GOOD
-        return min(STAY, minimum + max(fetching_s - own_s, 0.0) / HORIZON_S)
-
-    near = [best] + [
-        candidate
-        for candidate in candidates
-        if value(candidate, objective) <= value(best, objective) * (1 + tolerance(candidate))
-        and (objective != "fewest_sites" or len(candidate.sites) <= len(best.sites))
-        and (limit is None or len(candidate.sites) <= limit)
-    ]
+    candidates = list(search.assembler.archive.best)
+    best_s = disks.transfer(best.stages).seconds
+    if is_cached := has_cached_parts(search, disks):
+        candidates += filter(search.meets, following(search, [best, *candidates[:_SEEDS]], disks))
+    elif is_clearly_sooner(0.0, best_s):  # a site with the whole model takes the place of one without it
+        holders = sorted(cached_layers(search, disks).keys() - best.sites)[:_SEEDS]
+        sets = (best.sites - {site} | {holder} for holder in holders for site in sorted(best.sites)[:_SEEDS])
+        candidates += filter(search.meets, filter(None, map(search.on, sets)))
+    transfers_s = [(best, best_s)]
+    for candidate in candidates:
+        most_sites = len(best.sites) if objective == "fewest_sites" else limit or len(candidate.sites)
+        own_s = disks.transfer(candidate.stages).seconds
+        saves = is_clearly_sooner(own_s, best_s) or (is_cached and best_s and not own_s)
+        margin = min(STAY, (TOLERANCE if saves else AS_GOOD) + tolerance(best_s - own_s, is_serving=False))
+        if value(candidate, objective) <= value(best, objective) * (1 + margin) and len(candidate.sites) <= most_sites:
+            transfers_s.append((candidate, own_s))
+    least_s = min(seconds for _, seconds in transfers_s)
+    near = [candidate for candidate, seconds in transfers_s if not is_clearly_sooner(least_s, seconds)]
     chosen = min(near, key=lambda candidate: (-_present(search, candidate, held), value(candidate, objective)))
     here, there = _present(search, chosen, held), _present(search, best, held)
+    if here <= there and best not in near:
+        return chosen, (
+            f"its weights arrive in {format_duration(least_s)}, and the best plan's in {format_duration(best_s)}",
+        )
     # Shares, because `_present` counts in the model's dtype, and a quantised file has far fewer bytes.
     if here == there:
         return best, (f"{there / _needed(search, best):.0%} of the weights lie there already",) if there else ()
@@ -61,39 +67,9 @@ def already_there(snapshot: Snapshot, search: SiteSearch, best: Candidate) -> tu
     return chosen, (f"{line}, which is {worse:.1%} better",)
 
 
-def has_cached_parts(snapshot: Snapshot, search: SiteSearch) -> bool:
+def has_cached_parts(search: SiteSearch, disks: Disks) -> bool:
     """Whether a usable site has some of the model's layers, and not all."""
-    return any(len(own) < search.model.layers for own in cached_layers(snapshot, search).values())
-
-
-def cached_layers(snapshot: Snapshot, search: SiteSearch) -> dict[str, frozenset[int]]:
-    """The layers of the model that each usable site has at least a slice of. Sites with none are omitted."""
-    found = {}
-    for site in snapshot.sites:
-        spans = {(each.start, each.end) for d in site.devices for each in d.held if each.model == search.model.name}
-        own = frozenset(layer for start, end in spans for layer in range(start, min(end, search.model.layers)))
-        if own and site.name in search.network.sites:
-            found[site.name] = own
-    return found
-
-
-def _fetching_s(search: SiteSearch, candidate: Candidate, layers: Layers) -> float:
-    """Seconds to fetch the candidate's missing layers, one site after another, each over its fastest path."""
-    took_s, start = 0.0, 0
-    for each, count in zip(candidate.fits, candidate.counts, strict=True):
-        site = each.nodes[0].site
-        if lacking := len(set(range(start, start + count)) - layers.get(site, frozenset())):
-            took_s += lacking * fetch_layer_s(search, site, layers)
-        start += count
-    return took_s
-
-
-def fetch_layer_s(search: SiteSearch, site: str, layers: Layers) -> float:
-    """Seconds for `site` to fetch one layer, over its fastest path from a site that has cached `layers`."""
-    model = search.model
-    paths = (search.network.path(source, site) for source in layers if source != site)
-    widest = max((path.bandwidth for path in paths if path.reachable), default=UNMEASURED_BANDWIDTH)
-    return (attention_bytes(model, model.kv_heads, model.heads) + mlp_bytes(model, model.intermediate)) / widest
+    return any(len(own) < search.model.layers for own in cached_layers(search, disks).values())
 
 
 def _present(search: SiteSearch, candidate: Candidate, held: dict[str, tuple[Held, ...]]) -> int:
