@@ -48,6 +48,7 @@ def main() -> int:
     parser.add_argument("--recurrent", action="store_true", help="the model has recurrent layers")
     parser.add_argument("--draft-model", action="store_true", help="first stages run a draft model")
     parser.add_argument("--sleep", action="store_true", help="sites sleep, fail to start, and have a budget")
+    parser.add_argument("--weights", action="store_true", help="a model of 60 to 400 GB travels over home lines")
     parser.add_argument("--processes", type=int, metavar="N", help="run so many seeds at once (default: one a core)")
     parser.add_argument("--trace", type=Path, metavar="FILE", help="write what happens, a line each")
     parser.add_argument("--record", type=Path, metavar="FILE", help="write a recording that the page replays")
@@ -65,6 +66,7 @@ def main() -> int:
         options.recurrent,
         options.draft_model,
         options.sleep,
+        options.weights,
     )
     if options.seeds is not None:
         return _run_many(source, options.seeds, options.processes, as_json=options.json)

@@ -20,7 +20,7 @@ from mesh.app.reaching import PeerDialer
 from mesh.app.sleeping import work_of_devices, work_of_peer
 from mesh.config import PeerConfig
 from mesh.daemon.host.links import WorkerLinks
-from mesh.daemon.host.loading import Loader
+from mesh.daemon.host.loading import Loader, ModelFiles
 from mesh.daemon.host.places import Listener, anywhere, refusal
 from mesh.daemon.host.prefixes import SitePrefixes
 from mesh.daemon.host.service import PeerService
@@ -106,6 +106,8 @@ class Surroundings:
     cluster: Cluster | None = None
     switch: Switching | None = None
     weights: SiteWeights | None = None
+    #: In place of `weights`, at a simulated site with a disk.
+    files: ModelFiles | None = None
     prefixes: SitePrefixes | None = None
     trainings: Trainings
     states: StateTransfer
@@ -131,7 +133,7 @@ class ControlPlane:
     def __init__(self, s: Surroundings) -> None:
         config, gossip, reaching, weights = s.config, s.gossip, s.reaching, s.weights
         site, proves = config.site, s.appointments.prove
-        self._around = s
+        self._around, files = s, weights or s.files
         #: Called whenever this peer's own jobs change.
         self.on_jobs: Callable[[], None] = lambda: None
         #: Called after each change with the bytes that jobs leave free on each device, and the spare bytes that they
@@ -163,7 +165,7 @@ class ControlPlane:
             self.load,
             s.pool,
             supervisor=WorkerSupervisor(s.pool, self.load, {TRAINING: training}, s.cleared),
-            loader=Loader(s.pool, s.inspect, weights, learn_drafts=config.learn_drafts, prefix_folder=prefix_folder),
+            loader=Loader(s.pool, s.inspect, files, learn_drafts=config.learn_drafts, prefix_folder=prefix_folder),
             links=links,
             takeovers=Takeovers(site, self.load.jobs, s.appointments.appoints, self._responds),
             displace=self._displace,
@@ -175,7 +177,7 @@ class ControlPlane:
             gossip,
             self.service,
             reaching.dial,
-            None if weights is None else weights.offer,
+            None if files is None else files.offer,
             cut=reaching.cut,
             proves=proves,
             clock=s.clock,
@@ -271,6 +273,7 @@ class ControlPlane:
         #: Resolves the names of models; None in a simulation, which has no files.
         self.directory: ModelDirectory | None = None
         if weights is not None:
+            weights.shares_spares = self.view.shares_spares
             weights.names.is_open = self.registry.is_open
             weights.local.asleep = partial(self.power.entries, HELD)
             self.directory = self.registry.sources = ModelDirectory(

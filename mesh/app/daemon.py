@@ -47,6 +47,7 @@ from mesh.daemon.services.open_calls import OpenCalls
 from mesh.daemon.services.server import AuthInterceptor, GrpcServer, Service
 from mesh.daemon.services.slots import Slots
 from mesh.daemon.sharing.pacing import GossipPacer
+from mesh.daemon.sharing.power import watch_battery
 from mesh.daemon.trust.announce import announced
 from mesh.daemon.trust.cluster import Cluster
 from mesh.daemon.trust.guard import Guard
@@ -111,6 +112,7 @@ async def open_peer(
             control.run_in(base.nursery, data, base.mesh)
             for task in (pacer.run, sharing.lender.run, sharing.usage.run):
                 base.nursery.start_soon(task)
+            base.nursery.start_soon(watch_battery, control.peer.note_battery)
             _run_beside(config, base, control, documents)
             if base.cluster is not None:
                 _run_identity(config, base.cluster, base, control, open_calls)

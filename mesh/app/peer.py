@@ -33,7 +33,9 @@ from mesh.daemon.trust.cluster import Cluster
 from mesh.daemon.trust.guard import Guard
 from mesh.gossip import Gossip
 from mesh.gossip.protocol.sealing import REFUSALS
+from mesh.protocol.survival import Survival
 from mesh.version import RELEASE_KEY, THIS_RELEASE
+from topology.weights.rules import shares_spares
 
 logger = logging.getLogger(__name__)
 
@@ -49,6 +51,8 @@ MAX_JOBS_ENTRY_BYTES, MAX_MODEL_CHARACTERS = 30_000, 64
 MAX_WAITING_CHARACTERS = 200
 #: How long jobs have to move away from a site that pauses, and from one that gives way, which takes a second to notice.
 PAUSE_S, GIVE_WAY_S = 3.0, 2.0
+#: A site with workers of more rings than this does not list them in gossip.
+MAX_HOSTED = 16
 
 
 class Peer:
@@ -75,6 +79,7 @@ class Peer:
         self._cluster = cluster
         self._guard = guard
         self._config = config
+        self._on_battery = False
         self._gossip = gossip
         self._registry = registry
         self._view = view
@@ -186,6 +191,23 @@ class Peer:
         with trio.move_on_after(GRACE_S):
             await self._service.drain()
 
+    @property
+    def _shares_spares(self) -> bool:
+        prices = self._config.price_per_hour, *(each.device.price_per_hour for each in self._service.load.devices)
+        return shares_spares(
+            self._config.spare_weights,
+            is_priced=any(prices),
+            is_drained=self._is_drained or not self.staying,
+            on_battery=self._on_battery,
+            probes=self._config.probes,
+        )
+
+    def note_battery(self, on_battery: bool) -> None:
+        """Record whether the machine runs on its battery, and publish what follows from that."""
+        if on_battery != self._on_battery:
+            self._on_battery = on_battery
+            self.publish_load()
+
     def publish_load(self) -> None:
         """Publish the memory available to a new job, how much of that is lent to running jobs as spare memory, and
         which devices are busy, or slower than calibrated.
@@ -198,6 +220,9 @@ class Peer:
             "slowdown": dict(self._service.load.activity.slowdowns),
             "busy": sorted(self._service.load.activity.busy),
         }
+        if len(hosted := sorted(job.id for job in self._service.load.jobs if job.reserved_bytes)) <= MAX_HOSTED:
+            load["hosts"] = hosted
+        load |= {"spares": True} if self._shares_spares else {}
         load |= {} if self.staying and not self._is_drained else {"drained": True}
         if self._is_paused or self._paused_for:  # which term it is would tell others what its owner is doing
             load["paused"] = "owner" if self._is_paused else "terms"
@@ -396,6 +421,11 @@ class Peer:
         """The state of each job that this peer owns, by job id."""
         return {coordinator.job.id: str(coordinator.job.state) for coordinator in self._registry}
 
+    def survivals(self) -> Mapping[str, Survival]:
+        """What the loss of a site would cost, for each of this peer's jobs that knows."""
+        jobs = (coordinator.job for coordinator in self._registry)
+        return {job.id: job.survival for job in jobs if job.survival and not job.ended}
+
     def code_errors(self) -> Mapping[str, float]:
         """The RMS error of activation quantisation, for each of this peer's jobs that uses it."""
         return {
@@ -492,4 +522,6 @@ def _published(job: OwnedJob, used_s: float | None = None) -> PublishedJob:
         waiting=job.waiting[:MAX_WAITING_CHARACTERS] if job.lacking or (title.dormant and job.wakes is None) else "",
         waking="" if job.wakes is None else job.waiting[:MAX_WAITING_CHARACTERS],
         wakes=job.wakes or (),
+        fetching=job.parked_plan is not None,
+        survival=job.survival.line[:MAX_WAITING_CHARACTERS] if job.survival else "",
     )

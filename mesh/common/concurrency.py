@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
+from typing import TypeVar
 
 import trio
 
 from mesh.errors import MeshError
+
+_First = TypeVar("_First")
 
 
 async def run_all(functions: Iterable[Callable[[], Awaitable[None]]], limit: int) -> None:
@@ -31,3 +34,23 @@ async def run_all(functions: Iterable[Callable[[], Awaitable[None]]], limit: int
             nursery.start_soon(work, first)
     if failures:
         raise failures[0]
+
+
+async def first_of(*steps: Callable[[], Awaitable[_First]]) -> _First:
+    """Run the steps at once until one ends. Returns its result, or raises its error without an exception group."""
+    results: list[_First] = []
+    errors: list[Exception] = []
+
+    async def run(step: Callable[[], Awaitable[_First]]) -> None:
+        try:
+            results.append(await step())
+        except Exception as error:
+            errors.append(error)
+        nursery.cancel_scope.cancel()
+
+    async with trio.open_nursery() as nursery:
+        for step in steps:
+            nursery.start_soon(run, step)
+    if errors:
+        raise errors[0]
+    return results[0]

@@ -181,6 +181,8 @@ class PeerConfig(BaseSettings):
     transport: Literal["auto", "tcp", "ucx"] = "auto"
     #: Whether short bursts may measure the bandwidth of this site's links.
     probes: bool = True
+    #: Whether this site sends, relays and keeps spare copies of weights. By default it does unless it has a price.
+    spare_weights: bool | None = None
     #: Patterns of network interfaces, such as `wwan*`, on which this site looks for no members or better links.
     exclude_interfaces: Words = ()
     #: What to import ahead for workers. "auto" is what GGUF models need, at the start and until half an hour after

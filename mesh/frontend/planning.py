@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 from mesh.errors import PlanError, RequestError
 from mesh.frontend.calls import HelperRequest
 from topology import Constraints, Plan, Snapshot
+from topology.cost.computing import PREFILL_TOKENS
 from topology.explain.eviction import RunningJob
 from topology.model import ModelSpec
 from topology.recovery.mirror_offer import MirrorOffer
@@ -119,6 +120,7 @@ class PredictLosses(_PlannerRequest[str]):
                 each["owner"],
                 each["strategy"],
                 Constraints.parse(each["constraints"]),
+                positions=each.get("positions") or PREFILL_TOKENS,
             )
             for each in self.jobs
         ]

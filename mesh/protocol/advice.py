@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from mesh.errors import JobFailed, ModelError, PlanError, QuotaExceeded, WorkerError
 from mesh.protocol.job_states import ASLEEP, MOVING, JobState
 from mesh.protocol.site_states import BY_TERMS, SiteState
+from topology.units import format_bytes, format_duration
 
 if TYPE_CHECKING:
     from mesh.protocol.values import JobStatus
@@ -31,14 +32,14 @@ def happening(status: JobStatus, progress: Callable[[dict[str, Any]], str] = lam
     if status.state == JobState.PLANNING and status.waiting_for:
         return f"it waits for {status.waiting_for}"
     if status.state == JobState.FETCHING:
-        return f"{status.owner} downloads the model from its hub: {_loaded(status)}"
+        return f"{status.owner} downloads the model from its hub: {_loaded(status)}{_left(status.progress)}"
     if status.state == JobState.PLANNING:
         return f"{status.owner} reads the model's shape and plans; the devices are not touched yet"
     if status.condition == JobState.LOADING:
         if status.waiting_for:
             return f"it waits for {status.waiting_for}"
         if receiving := [each["site"] for each in status.progress if each["step"] == "receiving"]:
-            return f"weights are on their way to {', '.join(receiving)}: {_loaded(status)}"
+            return f"weights are on their way to {', '.join(receiving)}: {_loaded(status)}{_left(status.progress)}"
         doing = "its sites hash their own files, to see whether they are the same model" if status.verifying else ""
         return doing or f"its sites load their layers: {_loaded(status)}"
     if status.waiting_for:
@@ -48,8 +49,8 @@ def happening(status: JobStatus, progress: Callable[[dict[str, Any]], str] = lam
         return f"it moves to another plan{why}; requests wait, and go on with their next token"
     if status.state == JobState.RECOVERING and not status.workload:
         return (
-            f"a site, a worker or a path was lost, and the job is deployed anew: {_loaded(status)}; requests wait, and "
-            f"go on with their next token"
+            f"a site, a worker or a path was lost, and the job is deployed anew: {_loaded(status)}"
+            f"{_left(status.progress)}; requests wait, and go on with their next token"
         )
     if status.state == JobState.FAILED:
         return status.error or "it failed without a reason"
@@ -94,6 +95,20 @@ def _cures(sites: Mapping[str, Mapping[str, Any]]) -> Iterator[str]:
             is_by_terms = site["cause"] == BY_TERMS
             yield f"change the terms of {name} with `mesh lend` there" if is_by_terms else f"`mesh resume` at {name}"
     yield from (f"bring {name} back online" for name, site in sites.items() if site["state"] == SiteState.OFFLINE)
+
+
+def transfers(steps: Iterable[Mapping[str, Any]]) -> str:
+    """Describe the transfers among a job's `progress`: "fra has 2 GiB of 40 GiB, 3 h left". Empty without any."""
+    return "; ".join(
+        f"{each['site']} has {format_bytes(each['done_bytes'])} of {format_bytes(each['total_bytes'])}{_left([each])}"
+        for each in steps
+        if each["step"] == "receiving"
+    )
+
+
+def _left(steps: Iterable[Mapping[str, Any]]) -> str:
+    left_s = max((each.get("left_s", 0.0) for each in steps), default=0.0)
+    return f", {format_duration(left_s)} left" if left_s else ""
 
 
 def _loaded(status: JobStatus) -> str:

@@ -63,7 +63,7 @@ class JobStatus:
     #: The standbys that are ready to take over a lost shard at once, by `site/device`.
     standing_by: tuple[str, ...] = ()
     #: The steps under way: the `site`, the `step` (hashing, verifying, receiving or loading), and its `done_bytes` of
-    #: `total_bytes`.
+    #: `total_bytes`. A transfer whose rate is known has its `left_s`. A job that is ready may have transfers too.
     progress: tuple[dict[str, Any], ...] = ()
     #: The cause of the recovery under way.
     recovering_from: str = ""
@@ -77,6 +77,8 @@ class JobStatus:
     told_condition: str = field(default="", repr=False)
     #: Whether requests grow its context, because it was given none. False in another peer's list of jobs.
     context_may_grow: bool = False
+    #: What the loss of a site would cost: the fields of `mesh.protocol.survival.Survival`. Empty if that is unknown.
+    survival: dict[str, Any] = field(default_factory=dict)
 
     @property
     def condition(self) -> str:
@@ -139,12 +141,14 @@ class JobStatus:
             keep_alive_s=message.keep_alive_s,
             workload=message.workload,
             report=document_from(message.report_json) if message.report_json else {},
+            survival=document_from(message.survival_json) if message.survival_json else {},
             standing_by=tuple(message.standing_by),
             recovering_from=message.recovering_from,
             sites=tuple(message.sites),
             adapters=tuple(message.adapters),
             progress=tuple(
                 {"site": each.site, "step": each.step, "done_bytes": each.done_bytes, "total_bytes": each.total_bytes}
+                | ({"left_s": round(each.left_s, 1)} if each.left_s else {})
                 for each in message.progress
             ),
         )

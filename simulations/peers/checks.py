@@ -6,9 +6,11 @@ when all users have gone.
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterator
+from itertools import combinations
 
 from mesh.daemon.owner.coordinator import Coordinator
 from mesh.daemon.owner.crashes import Suspect
@@ -46,8 +48,10 @@ from simulations.peers.stand_ins import fingerprint_at
 from simulations.peers.tasks import Tasks
 from simulations.peers.user import MODEL_NAME, RequestOutcome, SimulatedUser
 from simulations.peers.virtual.network import PeerNetwork
+from simulations.peers.weights.ways_back import quickest_s
 from simulations.peers.workers.floor import WorkerRegistry
 from simulations.peers.workers.serving import ServingLoop
+from topology.plan import Plan
 
 #: The errors that a user may get while sites fail. An error of any other class, or one whose text points to a bug in
 #: our code, is not actionable.
@@ -76,6 +80,8 @@ RECOVERY_S = 5.0
 MAX_MESSAGES = 400.0
 #: Work that its user has given up ends within this time, with the wakes that it has begun.
 SETTLING_S = 150.0
+#: A job may be down so many times as long as its quickest way back takes, and so many seconds more.
+WAY_BACK_FACTOR, WAY_BACK_S = 2.0, 20.0
 
 
 class CheckedRun(ABC):
@@ -109,6 +115,9 @@ class CheckedRun(ABC):
         self.origins: dict[str, str] = {}
         #: What any job has done without, because its workers crashed.
         self.suspects: set[Suspect] = set()
+        #: By job: the plan that has served last, and while it is down, by when it has to serve again on which sites.
+        self.served: dict[str, Plan] = {}
+        self.due_s: dict[str, tuple[float, set[str]]] = {}
         self.sent_before = 0
         #: When a user last waited for something, or a fault last went on.
         self.needed_s = 0.0
@@ -157,6 +166,8 @@ def errors_are_clear(simulation: CheckedRun) -> Iterator[str]:
 def _is_clear(error: MeshError, scenario: Scenario) -> bool:
     if isinstance(error, IdentityError):  # a local token is out of date if its peer restarts during the call
         return str(error).startswith("local token") or ("clock" in str(error) and scenario.has(CLOCKS))
+    if scenario.weights is not None and "no data came" in str(error):  # a new job whose only source is lost
+        return True
     if isinstance(error, QuotaExceeded):
         return "budget_per_day" in str(error) and scenario.budget_per_day is not None
     return isinstance(error, CLEAR) and not any(words in str(error) for words in OF_OURS)
@@ -359,6 +370,51 @@ def budgets_hold(simulation: CheckedRun) -> Iterator[str]:
         yield f"woken sites have cost {cost:.3f}, and the budget is {budget:.3f}"
 
 
+def answers_take_the_quickest_way_back(simulation: CheckedRun) -> Iterator[str]:
+    """No job is down much longer than the quickest way back takes, from the time when its sites last changed."""
+    world, now_s = simulation.world.weights, simulation.clock.now_s
+    if world is None:
+        return
+    for job in (each.job for each in _served(simulation)):
+        if job.is_ready and job.plan is not None:
+            simulation.served[job.id] = job.plan
+        troubled = {site for site in simulation.sites if not simulation.calm(job.owner, site)}
+        # A site that still answers may rightly be tried, so only those that are surely gone leave a sure way.
+        is_sure = not any(simulation.sites[site].runs for site in troubled) and all(
+            simulation.calm(*pair) for pair in combinations(simulation.sites.keys() - troubled, 2)
+        )
+        if (
+            any(ring.is_ready for ring in job.rings)
+            or job.id not in simulation.served
+            or not is_sure
+            or job.ownership.dormant
+        ):
+            simulation.due_s.pop(job.id, None)
+            continue
+        free_bytes = {
+            name: site.memory_bytes for name, site in simulation.sites.items() if site.stays and name not in troubled
+        }
+        for other in (each.job for each in _served(simulation) if each.job.id != job.id):
+            free_bytes = {site: size - other.held_bytes.get(f"{site}/gpu0", 0) for site, size in free_bytes.items()}
+        way_s = quickest_s(world, simulation.served[job.id], free_bytes, may_move=not job.confines_prompts)
+        due_s, sites = simulation.due_s.get(job.id, (math.inf, set()))
+        due_s = min(due_s if sites <= free_bytes.keys() else math.inf, now_s + WAY_BACK_FACTOR * way_s + WAY_BACK_S)
+        simulation.due_s[job.id] = due_s, set(free_bytes)
+        if now_s > due_s:
+            doing = job.waiting or job.progress.steps
+            yield f"job {job.id} is still down, although a way back of {way_s:.0f} s has been there: {doing}"
+
+
+def disks_follow_the_rules(simulation: CheckedRun) -> Iterator[str]:
+    """No disk is overfull, and no spare byte goes to or from a site that has turned spare copies off."""
+    if (world := simulation.world.weights) is None:
+        return
+    yield from (f"the disk of {site} is overfull" for site in world.disks if world.space(site).free < 0)
+    for source, target, is_spare in +world.sent_bytes:
+        if is_spare and {source, target} & set(world.setup.no_spares):
+            yield f"{source} has sent spare weights to {target}"
+
+
 def all_sleep(simulation: CheckedRun) -> Iterator[str]:
     """Without users, every machine that can sleep is off."""
     yield from (f"{name} is on" for name in simulation.switches.on_since)
@@ -551,6 +607,8 @@ ALWAYS: tuple[Check, ...] = (
     messages_are_bounded,
     sites_are_awake_for_a_reason,
     budgets_hold,
+    answers_take_the_quickest_way_back,
+    disks_follow_the_rules,
 )
 HEALED: tuple[Check, ...] = (
     sites_are_back,

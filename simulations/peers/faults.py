@@ -15,7 +15,6 @@ from mesh.errors import ConfigError
 from simulations.clock import VirtualClock
 from simulations.peers.identities import Identities
 from simulations.peers.peer import SimulatedSite
-from simulations.peers.stand_ins import Disk
 from simulations.peers.user import SimulatedUser
 from simulations.peers.virtual.network import PeerNetwork, Trouble
 from simulations.peers.workers.floor import WorkerRegistry
@@ -90,7 +89,7 @@ def _wiped(simulation: FaultTarget, fault: Fault) -> None:
     """Fault: the peer is killed, and restarts with nothing on its disk but its identity."""
     _down(simulation, fault)
     for name in fault.sites:
-        simulation.sites[name].disk = Disk()
+        simulation.sites[name].wipe()
 
 
 def _power(simulation: FaultTarget, fault: Fault) -> None:

@@ -43,12 +43,14 @@ from simulations.peers.evictions import watch_evictions
 from simulations.peers.identities import CLUSTER, Identities
 from simulations.peers.lies import distort
 from simulations.peers.machine import SimulatedMachine
-from simulations.peers.stand_ins import DECODING, MODEL, Disk, Planner, adopt, at_once, inspect, serves
+from simulations.peers.stand_ins import Disk, Planner, adopt, at_once, decoding_for, inspect, serves
 from simulations.peers.switch import SimulatedSwitch
 from simulations.peers.tasks import Tasks
 from simulations.peers.virtual.network import INSIDE_S, PeerNetwork, Socket, VirtualStream
 from simulations.peers.virtual.process import VirtualAlarm, VirtualProcess, chance_of
 from simulations.peers.virtual.server import VirtualServer
+from simulations.peers.weights.files import SimulatedFiles
+from simulations.peers.weights.world import WeightsWorld
 from simulations.peers.workers.floor import WorkerRegistry
 from simulations.peers.workers.states import SimulatedStateExchange
 from topology.snapshot import Device
@@ -72,6 +74,8 @@ class PeerWorld:
     tasks: Tasks | None = None
     #: The names of all sites.
     names: Sequence[str] = ()
+    #: None if every site has the model's file.
+    weights: WeightsWorld | None = None
 
 
 class SimulatedSite:
@@ -134,6 +138,12 @@ class SimulatedSite:
                 self._server.vanish()
             self.process.kill()
 
+    def wipe(self) -> None:
+        """Delete the peer's data, with its cache of weights. A model's own file lies elsewhere."""
+        self.disk = Disk()
+        if self._world.weights is not None:
+            self._world.weights.disks[self.name].blocks.clear()
+
     def leave(self) -> None:
         """Ask the peer to leave the mesh, as SIGTERM does."""
         if self.process is not None:
@@ -178,6 +188,13 @@ class SimulatedSite:
         assert process is not None
         switch = SimulatedSwitch(network, self.name, self._world.names) if network.routers else None
         settings = {"probes": False, "relay_mbps": 0 if switch is None else 1000, **self.settings}
+        weights, model = self._world.weights, self._world.floor.model
+        if weights is not None:  # no probe runs here, but without them a site would take no spare copies
+            settings |= {
+                "probes": True,
+                "spare_weights": False if self.name in weights.setup.no_spares else None,
+                **self.settings,
+            }
         config = PeerConfig(site=self.name, region=self.name, listen=self.address, http=OFF, **settings)
         announced = outbound_address(self.name) if self.name in network.routers else self.address
         cluster = self._world.identities.open(self.name)
@@ -206,6 +223,7 @@ class SimulatedSite:
             trio.open_nursery() as nursery,
             WorkerPool.open(place=LOOPBACK, backends=("tcp",), open_process=open_process) as pool,
         ):
+            files = None if weights is None else SimulatedFiles(weights, self.name, gossip, self._reaches)
             control = ControlPlane(
                 Surroundings(
                     config=config,
@@ -222,9 +240,10 @@ class SimulatedSite:
                     place=LOOPBACK,
                     backends=("tcp",),
                     call_helper=self._world.planner,
-                    inspect=partial(inspect, site=self.name),
+                    inspect=partial(inspect, site=self.name, spec=model),
                     serves=serves,
                     adopt=adopt,
+                    files=files,
                     refuses=self._refuses,
                     store=self.disk,
                     machine=self.machine,
@@ -239,6 +258,9 @@ class SimulatedSite:
                     token_hex=lambda count: random.Random.randbytes(chance, count).hex(),
                 )
             )
+            if files is not None:
+                files.attach(control)
+                nursery.start_soon(files.measure_links)
             watch_evictions(control.registry, self.wrongly_evicted.append)
             gossip.publish(IDENTITY, identity.entry())
             control.introduce(self.disk.known)
@@ -273,8 +295,9 @@ class SimulatedSite:
         return departure
 
     def _device(self) -> LocalDevice:
-        size_bytes, speeds = self.memory_bytes, ({MODEL.dtype: DECODING.flops}, DECODING.bandwidth)
-        device = Device("gpu0", "gpu", "simulated", size_bytes, size_bytes, *speeds, decoding={MODEL.dtype: DECODING})
+        dtype, decoding = self._world.floor.model.dtype, decoding_for(self._world.floor.model)
+        size_bytes, speeds = self.memory_bytes, ({dtype: decoding.flops}, decoding.bandwidth)
+        device = Device("gpu0", "gpu", "simulated", size_bytes, size_bytes, *speeds, decoding={dtype: decoding})
         return LocalDevice(device, "cuda:0", 1)
 
     async def _refusal(self, address: bytes) -> str:

@@ -28,6 +28,7 @@ from simulations.peers.training import TrainingUser
 from simulations.peers.user import RemoteUser, RequestOutcome, SimulatedUser
 from simulations.peers.virtual.network import Note, PeerNetwork
 from simulations.peers.virtual.process import Livelock, chance_of, deterministic
+from simulations.peers.weights.world import WeightsWorld
 from simulations.peers.workers.floor import WorkerRegistry
 
 #: The initial sites start one after another within this time, before the first user arrives.
@@ -42,6 +43,8 @@ TOKEN_S = 0.3
 CALM_S = 8.0
 #: Where sites sleep: the mean of users' gaps, and how long it may take until a site is tried again, or is stopped.
 GAP_S, WAKING_S = 150.0, 1500.0
+#: Weights keep their true speed for this long after the last fault, which shows any way back that is not taken.
+TRAVELLING_S = 150.0
 #: The interval between checks.
 LOOK_S = 1.0
 #: The interval between garbage collections, which happen at the same moments in every run of a seed.
@@ -92,7 +95,9 @@ class Simulation(CheckedRun):
         tasks = self.tasks if scenario.tasks else None
         self.world = world = PeerWorld(scenario.seed, self.network, self.floor, planner, identities, tasks)
         self.floor.recurrent, self.floor.draft_model = scenario.recurrent, scenario.draft_model
-        self.planner = planner
+        self.planner, self.floor.model = planner, scenario.model
+        if scenario.weights is not None:
+            world.weights = WeightsWorld(scenario.weights, scenario.model, self.network, names)
         self.network.routers, world.names = scenario.routers, names
         seeds = [f"{name}:7700" for name in scenario.first_sites if name not in scenario.routers][:2]
         self.sites = {
@@ -124,6 +129,7 @@ class Simulation(CheckedRun):
             "rounds": len(self.floor.rounds.models),
             "tasks": self.tasks.results,
             **({"wakes": self.switches.wakes.total()} if self.scenario.sleepers else {}),
+            **({"sent_gb": round(self.world.weights.sent_bytes.total() / 1e9)} if self.world.weights else {}),
             **{name: count for name, count in sorted(self.floor.counts.items()) if count},
         }
         return RunOutcome(self.scenario, list(self._wrongs.values()), self.network.trace, figures)
@@ -144,6 +150,7 @@ class Simulation(CheckedRun):
                 self.identities, name, at, chance, poisons=poisons, tokens=tokens, is_account=is_account
             )
             user.guests = [f"visitor{each}" for each in range(self.scenario.visitors)]
+            user.long_prompts = self.scenario.long_prompts
             user.submits_again = self.scenario.has(FORGETFUL)
             self.users.append(user)
         self.accounts = [
@@ -175,6 +182,9 @@ class Simulation(CheckedRun):
             self._end_with_sleepers()
             return
         longer_s = TOKEN_S * max(0, self.scenario.tokens - TOKENS)
+        if self.world.weights is not None:
+            self.world.weights.skips_from_s = self.healed_s + TRAVELLING_S
+            longer_s += TRAVELLING_S
         if self._comes_good(HEALED, HEALING_S + 2 * longer_s):  # for the answers under way, and the next ones
             for user in (*self.users, *self.accounts):
                 user.close()

@@ -16,6 +16,7 @@ sites = ["london"]
 
 from __future__ import annotations
 
+import math
 import tomllib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
@@ -25,11 +26,14 @@ from typing import Any
 from mesh.common.user_text import decode
 from mesh.daemon.owner.planning.capacity import RECOVERY_TIMEOUT_S
 from mesh.errors import ConfigError
-from simulations.peers.faults import JOIN, Fault, draw, draw_join
+from simulations.peers.faults import FIRST_S, JOIN, Fault, draw, draw_join
 from simulations.peers.power import SleepingMachine
+from simulations.peers.stand_ins import MODEL
 from simulations.peers.virtual.network import HOME, SYMMETRIC
 from simulations.peers.virtual.process import chance_of
+from simulations.peers.weights.world import WeightsSetup
 from topology import ConstraintError, Constraints
+from topology.model import ModelSpec
 
 #: With the time for recovering, and for the users to leave, a run takes some ten virtual minutes.
 FAULTY_S = 540.0
@@ -57,6 +61,26 @@ CONSTRAINTS: tuple[Mapping[str, Any], ...] = (
 )
 #: The share of seeds in which that job also keeps its weights or its text from one site.
 CONFINED = 0.2
+#: Where weights travel: the layers, hidden size and MLP columns of models with 60 to 400 GB, the Mbit/s of uplinks, the
+#: time for a first load before any fault, and the faults.
+LARGE_SHAPES, UPLINKS_MBPS = ((60, 6144, 20480), (80, 8192, 28672), (96, 12288, 49152)), (20, 50, 100, 300, 1000)
+FIRST_LOAD_S = 45.0
+BESIDE_WEIGHTS = (
+    "crash",
+    "wiped",
+    "power",
+    "leave",
+    "drain",
+    "freeze",
+    "cut-off",
+    "flap",
+    "sleep",
+    "worker",
+    "hub",
+    "partition",
+    "pair",
+    "throttled",
+)
 
 
 @dataclass(frozen=True)
@@ -99,6 +123,12 @@ class Scenario:
     #: The sites that sleep when idle, and that the hub wakes. Users then leave long gaps between their requests.
     sleepers: Mapping[str, SleepingMachine] = field(default_factory=dict)
     budget_per_day: float | None = None
+    #: The model's shape. A file gives the fields that differ from the default.
+    model: ModelSpec = MODEL
+    #: Some prompts have up to so many tokens. With 0 all are short.
+    long_prompts: int = 0
+    #: None if every site has the model's file.
+    weights: WeightsSetup | None = None
 
     @property
     def hub(self) -> str:
@@ -169,6 +199,41 @@ def with_sleepers(seed: int, sites: int, faulty_s: float) -> Scenario:
     )
 
 
+def with_weights(seed: int, sites: int, faulty_s: float, kinds: Sequence[str] = ()) -> Scenario:
+    """Draw a scenario of users' sizes: a large model at one site or at Hugging Face, home lines, and long prompts."""
+    chance, names = chance_of(seed, "weights"), [f"s{number}" for number in range(sites)]
+    layers, hidden, columns = chance.choice(LARGE_SHAPES)
+    model = replace(MODEL, layers=layers, hidden=hidden, heads=hidden // MODEL.head_dim, intermediate=columns)
+    model_gib = layers * model.layer_bytes / 2**30
+    memory_gib = {name: model_gib * max(chance.choice((0.35, 0.5, 0.8)), 1.6 / sites) for name in names}
+    up_mbps = {name: float(chance.choice(UPLINKS_MBPS)) for name in names}
+    is_at_hub = chance.random() < 0.3
+    weights = WeightsSetup(
+        files_at=[] if is_at_hub else [chance.choice(names)],
+        hub_mbps=400.0 * is_at_hub,
+        up_mbps=up_mbps,
+        down_mbps={name: min(1000.0, 5 * up) for name, up in up_mbps.items()},
+        disk_gib={name: gib * chance.choice((1.2, 5.0, 20.0, 20.0)) for name, gib in memory_gib.items()},
+        no_spares=[name for name in names if chance.random() < 0.1],
+        loaded_by_s=FIRST_LOAD_S * (chance.random() < 0.85),
+        copied_by_s=chance.choice((0.0, FIRST_LOAD_S + FIRST_S, math.inf)),
+    )
+    faults = draw(chance, names, faulty_s, kinds or BESIDE_WEIGHTS)
+    drawn = Scenario(
+        seed,
+        memory_gib,
+        tuple(replace(each, at_s=each.at_s + FIRST_LOAD_S) for each in faults),
+        users=1,
+        faulty_s=FIRST_LOAD_S + faulty_s,
+        constraints={**chance.choice(({}, chance.choice(CONSTRAINTS))), **_placement_constraints(seed, names)},
+        accounts=[chance.choice(names)],
+        model=model,
+        long_prompts=chance.choice((0, 1000, 3500)),
+        weights=weights,
+    )
+    return behind_routers(drawn, sites) if chance.random() < HOMES else drawn
+
+
 def behind_routers(scenario: Scenario, count: int) -> Scenario:
     """The scenario with `count` sites behind NAT, chosen by its seed. The hub stays public."""
     chance = chance_of(scenario.seed, "routers")
@@ -186,10 +251,14 @@ def read(path: Path, seed: int) -> Scenario:
         if unknown := document.keys() - {each.name for each in fields(Scenario)}:
             raise ConfigError(f"{', '.join(sorted(unknown))}: no such key")
         sleepers = {name: SleepingMachine(**each) for name, each in document.pop("sleepers", {}).items()}
-        scenario = Scenario(seed, faults=faults, sleepers=sleepers, **document)
+        weights = WeightsSetup(**document.pop("weights")) if "weights" in document else None
+        model = replace(MODEL, **document.pop("model", {}), name=MODEL.name)
+        scenario = Scenario(seed, faults=faults, sleepers=sleepers, model=model, weights=weights, **document)
         Constraints.parse(scenario.constraints)
         if (
-            absent := {name for fault in faults for name in fault.sites}.union(scenario.accounts, sleepers)
+            absent := {name for fault in faults for name in fault.sites}.union(
+                scenario.accounts, sleepers, weights.sites if weights else ()
+            )
             - scenario.memory_gib.keys()
         ):
             raise ConfigError(f"{', '.join(sorted(absent))}: such a site is not in memory_gib")

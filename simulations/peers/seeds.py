@@ -14,7 +14,16 @@ from multiprocessing import get_context
 from pathlib import Path
 
 from simulations.peers.run import RunOutcome, Simulation
-from simulations.peers.scenario import FAULTY_S, TOKENS, Scenario, behind_routers, of_seed, read, with_sleepers
+from simulations.peers.scenario import (
+    FAULTY_S,
+    TOKENS,
+    Scenario,
+    behind_routers,
+    of_seed,
+    read,
+    with_sleepers,
+    with_weights,
+)
 
 #: A run leaves about 3 MB behind, so a process is replaced after so many.
 SEEDS_A_PROCESS = 100
@@ -39,6 +48,8 @@ class ScenarioSource:
     draft_model: bool = False
     #: Whether all sites but the hub sleep.
     sleep: bool = False
+    #: Whether the model has users' size, and has to travel.
+    weights: bool = False
 
     def scenario(self, seed: int) -> Scenario:
         """Return the scenario to simulate for a random seed. Raises ConfigError."""
@@ -46,7 +57,7 @@ class ScenarioSource:
             return read(self.file, seed)
         if self.sleep:
             return with_sleepers(seed, self.sites, self.faulty_s)
-        drawn = of_seed(seed, self.sites, self.faulty_s, self.kinds)
+        drawn = (with_weights if self.weights else of_seed)(seed, self.sites, self.faulty_s, self.kinds)
         drawn = replace(drawn, tokens=self.tokens, recurrent=self.recurrent, draft_model=self.draft_model)
         return behind_routers(drawn, self.routers) if self.routers else drawn
 

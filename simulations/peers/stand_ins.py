@@ -25,7 +25,7 @@ from mesh.wire.v1 import mesh_pb2
 from topology.model import ModelSpec
 from topology.snapshot import Decoding
 
-#: What every job here runs: 8 GiB of weights in 16 layers.
+#: What jobs run unless a scenario says otherwise: 8 GiB of weights in 16 layers.
 MODEL = ModelSpec("toy", 16, 4096, 32, 8, 128, 14336, 32000, False, "bfloat16", 4096)
 #: The calibration of every simulated device. A layer takes 4 ms for a token.
 DECODING = Decoding(layer_s=5e-4, row_s=1e-8, bandwidth=1.5e11, flops=5e12)
@@ -156,20 +156,25 @@ async def at_once(work: Callable[[], None]) -> None:
     work()
 
 
+def decoding_for(model: ModelSpec) -> Decoding:
+    """The calibration of the devices that run a model. Any but the default model gets a data centre's GPUs."""
+    return DECODING if model == MODEL else Decoding(layer_s=5e-5, row_s=1e-9, bandwidth=1e12, flops=2e14)
+
+
 def fingerprint_at(site: str) -> Fingerprint:
     """The fingerprint of a site's file of the toy model. Sites have one of two files under that name."""
     return Fingerprint(site, f"toy {sum(site.encode()) % 2}")
 
 
-async def inspect(model: str, site: str = "") -> ModelInfo:
+async def inspect(model: str, site: str = "", spec: ModelSpec = MODEL) -> ModelInfo:
     """Stand in for inspecting a model's files: return the toy model's description, whatever the name."""
     await trio.sleep(0.05)
-    return ModelInfo(MODEL, Path("toy"), frozenset(), model, content="toy", fingerprint=fingerprint_at(site))
+    return ModelInfo(spec, Path("toy"), frozenset(), model, content="toy", fingerprint=fingerprint_at(site))
 
 
 async def adopt(model: str, info: ModelInfo, offer: bytes) -> ModelInfo:
     """Return the toy model for a job that is taken over from another site."""
-    return replace(await inspect(model), fingerprint=info.fingerprint)
+    return replace(await inspect(model, spec=info.spec), fingerprint=info.fingerprint)
 
 
 async def serves(model: str, job: Any) -> bool:

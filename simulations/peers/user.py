@@ -34,6 +34,8 @@ LOOK_S = 10.0
 SHARED_PREFIXES, MAX_PREFIX = 0.4, 80
 #: The share of a user's pauses that are gaps, if the user leaves some.
 GAPS = 0.2
+#: The share of prompts that are long, if the user sends such.
+LONG_PROMPTS = 0.25
 
 
 @dataclass
@@ -138,6 +140,8 @@ class SimulatedUser:
         self.at_once = 1
         #: The mean length of the gaps that the user leaves now and then; 0 for none.
         self.gap_s = 0.0
+        #: See `Scenario.long_prompts`.
+        self.long_prompts = 0
         self.is_pausing = False
         #: The constraints of the user's jobs, unless no plan meets them.
         self.constraints: Mapping[str, Any] = {}
@@ -263,6 +267,8 @@ class SimulatedUser:
         if self.answers and not self.answers[-1].poison and chance.random() < SHARED_PREFIXES:
             earlier = [*self.answers[-1].prompt, *self.answers[-1].tokens]
             prompt = [*earlier[: chance.randint(1, min(len(earlier), MAX_PREFIX))], *prompt[:8]]
+        if self.long_prompts and chance.random() < LONG_PROMPTS:
+            prompt += chance.choices(range(FIRST_TOKEN, VOCABULARY), k=chance.randrange(self.long_prompts))
         poison = chance.choice((BREAKS, CRASHES, FAILS)) if self._poisons and chance.random() < 0.4 else 0
         if poison:
             prompt.append(poison)

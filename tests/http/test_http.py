@@ -42,6 +42,7 @@ from mesh.daemon.owner.requests.timeline import Timeline
 from mesh.errors import AddressInUse, ConfigError
 from mesh.identity.authority.authority import Authority
 from mesh.identity.certificate import tls_name
+from mesh.protocol.survival import Survival
 from tests.support.fuzzing import rounds, spoilt
 
 #: How long a connection may live whose client has gone, in virtual time.
@@ -83,6 +84,9 @@ class Daemon:
 
     def recoveries_total(self) -> int:
         return 2
+
+    def survivals(self):
+        return {"job-1": Survival("", "ams", None, 600, 0.4)}
 
     def code_errors(self):
         return {"job-1": 0.0066}
@@ -209,6 +213,8 @@ async def test_metrics_are_read_anew_at_each_scrape() -> None:
         ("isthmus_request_recoveries_count", ""): 6,
         ("isthmus_request_recoveries_sum", ""): 3,
         ("isthmus_code_error_ratio", "job-1"): 0.0066,
+        ("isthmus_site_loss_pause_seconds", "job-1", "ams"): float("inf"),
+        ("isthmus_spare_copy_ratio", "job-1"): 0.4,
         ("isthmus_gossip_refused_total", "forged"): 3,
         ("isthmus_gossip_refused_total", "replayed"): 0,
         ("isthmus_problems", "hub_down"): 1,

@@ -248,7 +248,7 @@ def test_latencies_that_drift_by_a_tenth_move_nothing() -> None:
             assert again.stages == plan.stages
 
 
-def test_weights_that_would_take_long_to_move_hold_a_plan_longer() -> None:
+def test_weights_that_would_take_days_to_move_hold_a_plan_longer() -> None:
     pairs = {"a-b": 20.0}
 
     def at(speed: float, bandwidth: float, previous: Plan | None) -> Plan:
@@ -258,7 +258,8 @@ def test_weights_that_would_take_long_to_move_hold_a_plan_longer() -> None:
     first = at(10e9, 125e6, None)
     assert first.ring == ("a",)
     assert at(22e9, 125e6, first).ring == ("b",)
-    assert at(22e9, 1e6, first).ring == ("a",)
+    assert at(22e9, 1e6, first).ring == ("b",), "minutes in the background pay within days"
+    assert at(22e9, 1e3, first).ring == ("a",)
 
 
 def test_of_equal_plans_the_one_whose_weights_are_there_is_taken() -> None:

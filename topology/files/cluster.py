@@ -36,7 +36,7 @@ from topology.network.nodes import (
     MAX_TOGETHER,
 )
 from topology.network.paths import MAX_AGE_S, MAX_LINK_BANDWIDTH, MAX_LOSS, MAX_RTT_S
-from topology.snapshot import MAX_PRICE, Decoding, Device, Held, Link, Site, Snapshot
+from topology.snapshot import MAX_PRICE, Decoding, Device, Disk, Held, Link, ModelCopy, Site, Snapshot
 from topology.versions import NewerDocument, check_version
 
 #: The link inside a site that does not state its own: as `topology.snapshot.Site`.
@@ -45,6 +45,7 @@ LOCAL_BANDWIDTH: Final = 2e9
 #: Bounds on sizes, far above any mesh that could be planned: a file with more is a mistake.
 MAX_SITES: Final = 10_000
 MAX_DEVICES: Final = 1_000
+MAX_DISK_BYTES: Final = 1 << 60
 
 Rtt = Annotated[float, Field(ge=0, le=MAX_RTT_S * 1e3)]
 Bandwidth = Annotated[float, Field(gt=0, le=MAX_LINK_BANDWIDTH)]
@@ -149,6 +150,36 @@ class LocalLinkEntry(Document):
     bandwidth_bytes_per_s: Bandwidth = LOCAL_BANDWIDTH
 
 
+class CopyEntry(Document):
+    """What a disk has of one model: see `topology.snapshot.ModelCopy`."""
+
+    model: str = Field(max_length=4096)
+    layers: list[Range] = Field(max_length=4096)
+    size_bytes: int = Field(0, ge=0, le=MAX_DISK_BYTES)
+    total_bytes: int = Field(0, ge=0, le=MAX_DISK_BYTES)
+    is_at_hub: bool = False
+
+    def on_disk(self) -> ModelCopy:
+        """Convert this cluster file entry to the planner's `ModelCopy`."""
+        layers = tuple((run[0], run[1]) for run in self.layers)
+        return ModelCopy(self.model, layers, self.size_bytes, self.total_bytes, self.is_at_hub)
+
+
+class DiskEntry(Document):
+    """A site's store of weights: see `topology.snapshot.Disk`."""
+
+    copies: list[CopyEntry] = Field(default_factory=list, max_length=4096)
+    room_bytes: int | None = Field(None, ge=0, le=MAX_DISK_BYTES)
+    spare_room_bytes: int = Field(0, ge=0, le=MAX_DISK_BYTES)
+    shares_spares: bool = False
+    hub_bandwidth: float | None = Field(0.0, ge=0, le=MAX_DISK_BYTES)
+
+    def disk(self) -> Disk:
+        """Convert this cluster file entry to the planner's `Disk`."""
+        copies = tuple(each.on_disk() for each in self.copies)
+        return Disk(copies, self.room_bytes, self.spare_room_bytes, self.shares_spares, self.hub_bandwidth)
+
+
 class SiteEntry(Document):
     """A site with its devices."""
 
@@ -164,6 +195,7 @@ class SiteEntry(Document):
     ggml_shards: bool = Field(False, description="Its release runs tensor-parallel shards of llama.cpp")
     lossless: bool = Field(False, description="Its links get no default encoding, as those of release 0.2.0")
     relay_bandwidth: float = Field(0.0, ge=0, le=MAX_LINK_BANDWIDTH, description="bytes/s that it relays; 0: no limit")
+    disk: DiskEntry | None = Field(None, description="The weights on its disk, and the room for more")
 
     def site(self) -> Site:
         """Convert this cluster file entry to the planner's `Site`."""
@@ -181,6 +213,7 @@ class SiteEntry(Document):
             ggml_shards=self.ggml_shards,
             lossless=self.lossless,
             relay_bandwidth=self.relay_bandwidth,
+            disk=self.disk.disk() if self.disk else None,
         )
 
 

@@ -12,6 +12,7 @@ from typing import Any
 from pydantic import Field
 
 from topology.constraints import nearest
+from topology.cost.computing import PREFILL_TOKENS
 from topology.files.document import Document, FormatError, check
 from topology.plan import Plan
 from topology.snapshot import Snapshot
@@ -28,6 +29,8 @@ class JobEntry(Document):
     owner: str = ""
     successors: list[str] | None = None
     load_tokens_per_s: float = Field(default=0.0, ge=0)
+    #: The tokens of its texts in flight.
+    positions: int = Field(default=PREFILL_TOKENS, ge=0, le=1 << 40)
 
 
 class _Jobs(Document):

@@ -154,8 +154,8 @@ def steadiest(
     """Choose the candidate that keeps the most weights in place among those nearly as good as `best`.
 
     Also returns a sentence for the plan's reasons. A candidate's tolerance grows with the transfer that it saves
-    (`topology.weights.rules`). One that keeps all surviving weights gets the larger tolerance `STAY`, because leaving it
-    would lose the KV caches as well. A candidate whose weights arrive clearly sooner goes before all others.
+    (`topology.weights.rules`). One that keeps all surviving weights gets the larger tolerance `STAY`, because leaving
+    it would lose the KV caches as well. A candidate whose weights arrive clearly sooner goes before all others.
     """
     objective = search.constraints.effective_objective
     value = partial(drafted_value, model=search.model, objective=objective)

@@ -20,6 +20,7 @@ from mesh.cli.pauses import reporting_pauses
 from mesh.cli.progress import drop, load_or_drop, load_or_leave, ring_of, submitting
 from mesh.errors import ConfigError, MeshError, RequestError
 from mesh.protocol.job_states import ENDED, JobState
+from topology.units import format_bytes
 
 if TYPE_CHECKING:
     from mesh.client.blocking import Job, Mesh
@@ -36,6 +37,9 @@ Timeout = Annotated[
     ),
 ]
 JobArgument = Annotated[str, typer.Argument(metavar="JOB", help="A job's id or name, or its model's name.")]
+
+#: How long `mesh submit` waits to learn the size of a job's spare copies.
+SPARES_KNOWN_S = 2.0
 
 
 def submit(
@@ -83,7 +87,22 @@ def submit(
         if wait and (plan := job.last.plan) is not None:
             shape = "one device at" if plan.strategy == "single" else f"{plan.strategy} over"
             note(f"{shape} {ring_of(job)}, {plan.predicted.token_ms:.1f} ms a token predicted")
+        _note_spare_copies(job)
         print(printable(job.id), flush=True)
+
+
+def _note_spare_copies(job: Job) -> None:
+    """Say how much sites will copy for a job. Its owner knows that a moment after its plan."""
+    status, deadline = job.last, time.monotonic() + SPARES_KNOWN_S
+    with suppress(MeshError):  # the job is there, and its id has to be printed
+        while not status.survival and status.plan and len(status.plan.sites) > 1 and time.monotonic() < deadline:
+            time.sleep(SPARES_KNOWN_S / 20)
+            status = job.refresh()
+    if size := status.survival.get("spare_bytes"):
+        note(
+            f"sites will copy {format_bytes(size)} of spare weights in the background, for the loss of a site; "
+            f"-c spare_weights=false prevents that"
+        )
 
 
 def generate(

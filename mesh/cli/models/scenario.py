@@ -33,6 +33,7 @@ def running(mesh: Mesh) -> WhatIfCluster:
     """Build a `mesh whatif` scenario from the running mesh, leaving out jobs that have no plan yet or have ended."""
     from mesh.protocol.values import plan_from
     from topology.constraints import Constraints
+    from topology.cost.computing import PREFILL_TOKENS
     from topology.whatif import PlacedJob
 
     jobs: list[PlacedJob] = []
@@ -47,7 +48,17 @@ def running(mesh: Mesh) -> WhatIfCluster:
             name, plan = f"{Path(status.model).name} ({status.id})", plan_from(description["plan"])
             submitted = description.get("strategy", "auto"), Constraints.parse(description.get("constraints"))
             load = load_of(description.get("requests", ()), time.time())
-            jobs.append(PlacedJob(name, plan, status.owner, *submitted, status.successors, load))
+            jobs.append(
+                PlacedJob(
+                    name,
+                    plan,
+                    status.owner,
+                    *submitted,
+                    status.successors,
+                    load,
+                    description.get("positions", PREFILL_TOKENS),
+                )
+            )
     return WhatIfCluster(mesh.topology(), jobs)
 
 
@@ -82,6 +93,7 @@ def _entry(job: PlacedJob, known: Sequence[str]) -> dict[str, Any]:
         "owner": job.owner if job.owner in known else "",  # it may be lost already
         "successors": job.successors,
         "load_tokens_per_s": job.load,
+        "positions": job.positions,
         "strategy": job.strategy,
         "constraints": job.constraints.to_dict(),
         "plan": replace(job.plan, why=(), pareto=(), alternatives=()).to_dict(),
@@ -128,7 +140,16 @@ def written(path: Path, model: str | None, overrides: Mapping[str, Any]) -> What
         name = entry.name or f"{plan.model.name} ({len(jobs) + 1})"
         successors = None if entry.successors is None else tuple(entry.successors)
         jobs.append(
-            PlacedJob(name, plan, entry.owner, entry.strategy, constraints, successors, entry.load_tokens_per_s)
+            PlacedJob(
+                name,
+                plan,
+                entry.owner,
+                entry.strategy,
+                constraints,
+                successors,
+                entry.load_tokens_per_s,
+                entry.positions,
+            )
         )
     return WhatIfCluster(snapshot, jobs)
 

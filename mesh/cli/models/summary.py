@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
+from mesh.protocol.advice import transfers
 from mesh.protocol.figures import last_answer, model_figures, per_second
 from topology.explain.plan_reasons import main_reason
 
@@ -31,6 +32,8 @@ def summary(status: JobStatus, plan: Plan, described: Mapping[str, Any]) -> dict
         if measured
         else f"{predicted}; no answer has been measured yet",
         "limit": _bottleneck(plan, answer),
+        **({"loss": status.survival["line"]} if status.survival else {}),
+        **({"weights": moving} if (moving := transfers(status.progress)) else {}),
     }
 
 

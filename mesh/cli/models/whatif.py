@@ -12,6 +12,7 @@ from mesh.cli.answer import versioned
 from mesh.cli.frame import Debug, Json, Peer, print_json
 from mesh.cli.models.plan import ConstraintsOption
 from mesh.errors import ConfigError
+from topology.units import format_bytes, format_duration
 
 if TYPE_CHECKING:
     from topology.whatif import Aftermath, Fate
@@ -100,6 +101,8 @@ def _show(found: Aftermath, load: float | None) -> None:
     rows = [[fate.job.id, _becomes(fate), _rates(fate.rates), *_places(fate)] for fate in found.fates]
     table(["job", "its streams", "tokens/s", "ring now", "ring then"], rows)
     _plot("job", [(fate.job.id, fate.stall_s, fate.rates) for fate in found.fates])
+    for fate in (each for each in found.fates if each.fetched_bytes):
+        say(f"{fate.job.id} first needs {format_bytes(fate.fetched_bytes)} of weights from other sites")
     for fate in found.stranded:
         say(f"{fate.job.id} no longer fits: {fate.why}")
     say(f"in all {_rates(found.rates)} tokens/s over many requests{_at(found, load)}")
@@ -129,7 +132,7 @@ def _plot(title: str, rows: list[tuple[str, float, tuple[float, float]]]) -> Non
     longest_s = max((stall_s for _, stall_s, _ in rows if stall_s < math.inf), default=0.0) or 1.0
     shown = []
     for name, stall_s, (before, after) in rows:
-        stall = min(1.0, stall_s / longest_s), f"{stall_s:.1f} s" if stall_s < math.inf else "no room"
+        stall = min(1.0, stall_s / longest_s), _stall(stall_s) if stall_s < math.inf else "no room"
         left = after / before if before else 1.0
         shown.append((name, [stall, (min(1.0, left), f"{left:.0%}")]))
     bars([title, "stall", "capacity left"], shown)
@@ -138,7 +141,11 @@ def _plot(title: str, rows: list[tuple[str, float, tuple[float, float]]]) -> Non
 def _becomes(fate: Fate) -> str:
     if fate.plan is None:
         return "wait for room"
-    return f"wait {fate.stall_s:.1f} s" if fate.stall_s else "notice nothing"
+    return f"wait {_stall(fate.stall_s)}" if fate.stall_s else "notice nothing"
+
+
+def _stall(seconds: float) -> str:
+    return f"{seconds:.1f} s" if seconds < 600 else format_duration(seconds)
 
 
 def _places(fate: Fate) -> list[str]:

@@ -59,15 +59,19 @@ def overview(mesh: Mesh) -> dict[str, Any]:
 
 
 def _served(mesh: Mesh, job: JobStatus, sites: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
-    from mesh.protocol.advice import happening, next_step
+    from mesh.protocol.advice import happening, next_step, transfers
     from mesh.protocol.figures import described_figures
 
     found = {"job": job.id, "name": next(iter(job.names), job.model), "condition": job.condition}
-    found["note"] = f"{happening(job)}; next: {next_step(job, sites)}" if job.waiting_for else job.workload
-    if job.condition == JobState.READY and sites.get(job.owner, {}).get("state") in ANSWERING:
+    notes = [f"{happening(job)}; next: {next_step(job, sites)}" if job.waiting_for else job.workload]
+    if job.condition == JobState.READY:
+        notes.append(job.survival.get("line", ""))
+    if not job.waiting_for and sites.get(job.owner, {}).get("state") in ANSWERING:
         with suppress(MeshError):
-            return {**found, **described_figures(mesh.describe(job.id))}
-    return found
+            described = mesh.describe(job.id)
+            notes.append(transfers(described.get("progress", ())))
+            found |= described_figures(described) if job.condition == JobState.READY else {}
+    return {**found, "note": "; ".join(filter(None, notes))}
 
 
 def with_other_jobs(mesh: Mesh) -> dict[str, Any]:

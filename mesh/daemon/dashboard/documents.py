@@ -132,6 +132,7 @@ class Documents:
                 "error": str(job.error or ""),
                 "advice": figures.advice(job, states),
                 "workload": job.workload,
+                **({"survival": job.survival.line} if job.survival else {}),
                 **figures.progress(job),
             }
             for job in (coordinator.job for coordinator in self._registry)
@@ -191,6 +192,7 @@ def _remote_job(job: str, owner: str, entry: PublishedJob, states: dict[str, dic
     status = JobStatus.from_wire(status_from_gossip(job, owner, entry))
     return {
         **({"advice": figures.advice_for(status, states)} if entry.waiting else {}),
+        **({"survival": entry.survival} if entry.survival else {}),
         "job": job,
         "model": entry.model,
         "names": list(entry.names),

@@ -48,5 +48,5 @@ class LossForecast:
         except MeshError:
             return None
         owner = self._jobs.site_of(job.job) or self._view.site
-        spec = {key: detail.get(key) for key in ("plan", "strategy", "constraints")}
+        spec = {key: detail.get(key) for key in ("plan", "strategy", "constraints", "positions")}
         return {"job": job.job, "owner": owner, **spec} if spec["plan"] else None

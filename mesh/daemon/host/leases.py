@@ -6,7 +6,7 @@
 3. Their memory is published as free, and any other job or task takes it (`mesh.daemon.host.spare_memory`).
 4. The job's next epoch adopts them, under whichever site then proves to own the job.
 5. They end after `PARKED_S`, when the site is paused or drained, and a lease after the site was revoked or the job
-   has gone on without them.
+   has gone on without them. While a replacement fetches its weights, they outlast `PARKED_S`.
 """
 
 from __future__ import annotations
@@ -48,11 +48,13 @@ class Leases:
     async def enforce(self, job: HostedJob, nursery: trio.Nursery) -> None:
         """Apply the rules to one job. Call it each second."""
         now = trio.current_time()
+        is_racing = job.needed_at > -math.inf and bool(job.parked) and self._is_fetching(job)
         if job.orphaned_at is None:
+            job.needed_at = now if is_racing else job.needed_at
             if job.parked and (now - job.needed_at > self.lease_s or not self.may_park):
                 await self._end_parked(job)
             return
-        entry = self._entry_if_needed(job) if now - job.orphaned_at < PARKED_S else None
+        entry = self._entry_if_needed(job) if is_racing or now - job.orphaned_at < PARKED_S else None
         if entry is not None:
             job.needed_at = now
             # Gossip may still say "waiting" of a job whose next epoch has begun here, and is about to subscribe.
@@ -88,6 +90,9 @@ class Leases:
     def _is_genuine(self, job: HostedJob) -> bool:
         """Whether the workers are surely those of the job with this id. Any site can deploy under any id."""
         return job.first_owner == self._load.site or id_is_of(job.id, job.first_owner)
+
+    def _is_fetching(self, job: HostedJob) -> bool:
+        return (entry := self._entry_if_needed(job)) is not None and entry.fetching
 
     def _entry_if_needed(self, job: HostedJob) -> PublishedJob | None:
         """The job's gossip entry if its workers may be parked; else None."""

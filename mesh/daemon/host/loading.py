@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from itertools import chain, repeat
 from pathlib import Path
+from typing import Protocol
 
 from mesh.common.codec import encode
 from mesh.daemon.host import site_devices
-from mesh.daemon.host.weights.weights import ModelLocation, SiteWeights
+from mesh.daemon.host.weights.weights import ModelLocation
 from mesh.daemon.host.workers import WorkerPool
 from mesh.daemon.jobs.model import Inspector
 from mesh.daemon.jobs.peers import LoadedShard, ProgressListener
@@ -22,6 +23,18 @@ from mesh.protocol.assignment import Assignment
 from mesh.wire.v1 import peer_pb2
 
 logger = logging.getLogger(__name__)
+
+
+class ModelFiles(Protocol):
+    """The methods of `mesh.daemon.host.weights.weights.SiteWeights` that get a job's files to its shards."""
+
+    async def offer(self, model: str, content: str, progress: ProgressListener) -> bytes: ...
+
+    def place(
+        self, a: Assignment, offer: bytes, progress: ProgressListener, *, cut: bool = True, spare: bool = False
+    ) -> AbstractAsyncContextManager[ModelLocation]: ...
+
+    async def confirm(self, placed: ModelLocation) -> None: ...
 
 
 class Loader:
@@ -35,7 +48,7 @@ class Loader:
         self,
         pool: WorkerPool,
         inspector: Inspector,
-        weights: SiteWeights | None,
+        weights: ModelFiles | None,
         *,
         learn_drafts: bool = False,
         prefix_folder: tuple[object, ...] = (),
@@ -62,10 +75,20 @@ class Loader:
         ):
             return await self._load(complete, request, progress)
 
-    async def fetch(self, whole: Assignment, offer: bytes, progress: ProgressListener) -> None:
-        """Get the files of a draft model ahead of the epoch that loads it. Raises the errors of `SiteWeights.place`."""
-        if self._weights is not None:
-            async with self._weights.place(whole, offer, progress, cut=False):
+    async def fetch(self, part: Assignment, request: peer_pb2.PrepareRequest, progress: ProgressListener) -> None:
+        """Get all files of a shard ahead of the epoch that loads it. Raises the errors of `SiteWeights.place`."""
+        if self._weights is None:
+            return
+        wanted = [
+            (part, request.weights),
+            *zip(part.adapter_files, chain(request.adapter_weights, repeat(b"")), strict=False),
+        ]
+        if (draft := part.draft or part.head_file) is not None:
+            wanted.append((draft, request.draft_weights))
+        for each, offer in wanted:
+            # A spare copy has whole layers, so that it serves any shard of them.
+            cut = each is part and part.size > 1 and not request.spare
+            async with self._weights.place(each, offer, progress, cut=cut, spare=request.spare):
                 pass
 
     async def recompute(self, own: Assignment, request: peer_pb2.PrepareRequest, progress: ProgressListener) -> bytes:
@@ -150,7 +173,7 @@ class Loader:
 
     async def _open(
         self,
-        weights: SiteWeights,
+        weights: ModelFiles,
         placed: ModelLocation,
         own: Assignment,
         request: peer_pb2.PrepareRequest,

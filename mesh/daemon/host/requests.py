@@ -126,6 +126,7 @@ FIELDS: Mapping[str, FieldBounds] = MappingProxyType(
         "bidirectional": FieldBounds(0, 1),
         "seal": FieldBounds(0, 1),
         "late": FieldBounds(0, 1),
+        "spare": FieldBounds(0, 1),
         "grows": FieldBounds(0, 1),
         "switched": FieldBounds(0, 1),
         "open": FieldBounds(0, 1),

@@ -19,6 +19,7 @@ from itertools import product
 
 import trio
 
+from mesh.common.concurrency import first_of
 from mesh.daemon.host.event_batches import with_joined_tokens
 from mesh.daemon.host.hosted import HostedJob, OfJob
 from mesh.daemon.host.leases import LEASE_S, Leases
@@ -96,20 +97,15 @@ class PeerService:
         """Load one shard on a device of this site. Raises PlanError if memory is short, WorkerError if the worker
         fails.
         """
-        if not self.leases.lease_s:
-            raise PeerUnreachable(f"{self.site} is leaving the mesh")
-        if self.is_paused:
-            raise PlanError(f"{self.site} is paused")
+        self._check_open()
+        if request.workload == FILES:
+            await self._fetch(request, progress)
+            return LoadedShard({FILES: b""})  # an event with addresses ends the call
         await self.leases.hand_over(request)
         job = self._admit(request, begins=True)
         if not job.listeners:
             job.orphaned_at = trio.current_time()  # the owner is alive, and is subscribing concurrently
         local = self.load.capacity.of(request.device)
-        if request.workload == FILES:
-            await self._loader.fetch(
-                read_assignment(request.assignment, job.name, job.epoch), request.weights, progress
-            )
-            return LoadedShard({FILES: b""})  # an event with addresses ends the call
         if request.workload == RECOMPUTE:
             return LoadedShard(verdict_as_addresses(await self._recompute(request, job, local, progress)))
         if request.workload:
@@ -138,6 +134,28 @@ class PeerService:
                 if is_device_fault(error):
                     self.load.capacity.note_fault(request.device, own.model, error)
                 raise
+
+    def _check_open(self) -> None:
+        if not self.leases.lease_s:
+            raise PeerUnreachable(f"{self.site} is leaving the mesh")
+        if self.is_paused:
+            raise PlanError(f"{self.site} is paused")
+
+    async def _fetch(self, request: peer_pb2.PrepareRequest, progress: ProgressListener) -> None:
+        """Get a shard's files onto the disk, whatever epoch its job's workers are in. A pause ends that."""
+        epoch = request.epoch.counter, request.epoch.owner
+        part = read_assignment(request.assignment, f"{epoch[1]}/{request.job}", epoch)
+
+        async def watch() -> None:
+            while True:
+                await trio.sleep(LEASE_S / 5)
+                self._check_open()
+
+        self.load.loading += not request.spare  # a spare copy keeps no site awake
+        try:
+            await first_of(partial(self._loader.fetch, part, request, progress), watch)
+        finally:
+            self.load.loading -= not request.spare
 
     async def _recompute(
         self, request: peer_pb2.PrepareRequest, job: HostedJob, local: LocalDevice, progress: ProgressListener

@@ -1,10 +1,8 @@
 """The deadlines of the calls from an owner to a host, in seconds. Both ends enforce them."""
 
-#: Loading is limited by the disk, or by the link if weights have to be fetched: 70 GB at 5 MB/s take 4 hours. A peer
-#: that dies meanwhile is noticed much earlier, and a fetch that gets nothing ends by itself.
-PREPARE_DEADLINE_S = 6 * 3600.0
-#: A download ends by itself when nothing comes. This only bounds one that crawls: 1 TB at 2 MB/s take six days.
-DOWNLOAD_DEADLINE_S = 7 * 86400.0
+#: A load or a download may go this long without progress. A peer that dies is noticed much earlier, and a fetch that
+#: gets nothing ends by itself. But a shard may wait for another that is told of the progress.
+PREPARE_DEADLINE_S = DOWNLOAD_DEADLINE_S = 6 * 3600.0
 #: Opening channels takes a few round trips.
 CONNECT_DEADLINE_S = 30.0
 #: Comparing the transports of a link takes a second or two. This is the sum of its steps' own deadlines: each end waits

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, contextmanager
 from typing import NamedTuple, Protocol
 
+import trio
+
+from mesh.daemon.jobs.deadlines import PREPARE_DEADLINE_S
 from mesh.daemon.jobs.memory import Claim
 from mesh.daemon.jobs.progress import LoadStep
 from mesh.daemon.jobs.sleepers import SleepingSites
-from mesh.errors import ModelMissing
+from mesh.errors import DeadlineExceeded, ModelMissing
 from mesh.protocol.assignment import Assignment
 from mesh.version import THIS_RELEASE, Release, common_protocol
 from mesh.wire.v1 import peer_pb2
@@ -190,6 +193,10 @@ class ClusterView(Protocol):
         """
         ...
 
+    def has_workers(self, site: str, job: str) -> bool:
+        """Whether a site has workers of a ring, running or parked. True for a site that does not publish that."""
+        ...
+
     async def offer(self, model: str, content: str, progress: ProgressListener) -> bytes:
         """Build the weights offer (`PrepareRequest.weights`) that lets a site verify or fetch this model `content`.
 
@@ -244,18 +251,36 @@ async def load_shard(
 ) -> LoadedShard:
     """Have a site load one shard, from its own files if their content matches, or else from sites that have it.
 
-    Raises the site's error, and ModelError if no site has the model.
+    Raises the site's error, ModelError if no site has the model, and DeadlineExceeded.
     """
+    with renewed_deadline(f"{site}/{request.device}", progress) as report:
 
-    def hashing(done: int, total: int, step: LoadStep = LoadStep.VERIFYING) -> None:
-        progress(done, total, LoadStep.HASHING)
+        def hashing(done: int, total: int, step: LoadStep = LoadStep.VERIFYING) -> None:
+            report(done, total, LoadStep.HASHING)
 
-    peer = view.peer(site)
-    try:
-        return await peer.prepare(request, progress)
-    except ModelMissing:
-        request.weights = await view.offer(part.model, part.content, hashing)
-        if (draft := part.draft or part.head_file) is not None:
-            request.draft_weights = await view.offer(draft.model, draft.content, hashing)
-        request.adapter_weights[:] = [await view.offer(name, content, hashing) for name, content in part.adapters]
-    return await peer.prepare(request, progress)
+        peer = view.peer(site)
+        try:
+            return await peer.prepare(request, report)
+        except ModelMissing:
+            request.weights = await view.offer(part.model, part.content, hashing)
+            if (draft := part.draft or part.head_file) is not None:
+                request.draft_weights = await view.offer(draft.model, draft.content, hashing)
+            request.adapter_weights[:] = [await view.offer(name, content, hashing) for name, content in part.adapters]
+        return await peer.prepare(request, report)
+
+
+@contextmanager
+def renewed_deadline(worker: str, progress: ProgressListener) -> Iterator[ProgressListener]:
+    """Yield a listener for a worker's load. Raises DeadlineExceeded after `PREPARE_DEADLINE_S` without progress."""
+    last = None
+
+    def report(done: int, total: int, step: LoadStep = LoadStep.LOADING) -> None:
+        nonlocal last
+        if last != (last := (done, step)):
+            scope.relative_deadline = PREPARE_DEADLINE_S
+        progress(done, total, step)
+
+    with trio.move_on_after(PREPARE_DEADLINE_S) as scope:
+        yield report
+    if scope.cancelled_caught:
+        raise DeadlineExceeded(f"{worker} made no progress for {PREPARE_DEADLINE_S:.0f} s loading its weights")

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from topology.cost.shares import width
 from topology.cost.weights import end_bytes, layer_bytes
@@ -33,10 +33,18 @@ class LoadStep(IntEnum):
 
 #: Which steps a shard needs is not known in advance, so each step covers this part of what was left when it began.
 _SHARES: Final = {LoadStep.HASHING: 0.2, LoadStep.VERIFYING: 0.2, LoadStep.RECEIVING: 0.75, LoadStep.LOADING: 0.99}
+#: A transfer's rate is that of the last one or two such spans.
+_RATE_WINDOW_S: Final = 60.0
 
 
 def _share_of(step: LoadStep) -> LoadStep:
     return LoadStep.RECEIVING if step == LoadStep.RATE_LIMITED else step
+
+
+class ShardListener(Protocol):
+    """A progress callback for several shards, each named `site/device`."""
+
+    def __call__(self, key: str, done: int, total: int, step: LoadStep = LoadStep.LOADING, /) -> None: ...
 
 
 class SiteProgress(NamedTuple):
@@ -46,6 +54,8 @@ class SiteProgress(NamedTuple):
     step: str
     done_bytes: int
     total_bytes: int
+    #: The time that a transfer still needs at its recent rate; 0 if unknown.
+    left_s: float = 0.0
 
 
 class JobProgress(NamedTuple):
@@ -73,6 +83,20 @@ class _ShardLoad:
     total_bytes: int = 0
     base: float = 0.0
     fraction: float = 0.0
+    #: Two earlier reports of a transfer, as (time, bytes done), and the time left since the older one.
+    marks: tuple[tuple[float, int], ...] = ()
+    left_s: float = 0.0
+
+    def time_transfer(self, now: float) -> None:
+        """Update `left_s` after a report."""
+        if self.step != LoadStep.RECEIVING or not self.marks or self.done_bytes < self.marks[-1][1]:
+            self.marks, self.left_s = ((now, self.done_bytes),) if self.step == LoadStep.RECEIVING else (), 0.0
+            return
+        if now - self.marks[-1][0] > _RATE_WINDOW_S:
+            self.marks = (self.marks[-1], (now, self.done_bytes))
+        since, done_bytes = self.marks[0]
+        if self.done_bytes > done_bytes:
+            self.left_s = (self.total_bytes - self.done_bytes) * (now - since) / (self.done_bytes - done_bytes)
 
 
 class LoadProgress:
@@ -82,9 +106,10 @@ class LoadProgress:
     wholly once its worker is ready.
     """
 
-    def __init__(self, owner: str, sizes: Mapping[str, int]) -> None:
-        """`sizes` are the bytes of each shard's weights, by `site/device`."""
+    def __init__(self, owner: str, sizes: Mapping[str, int], clock: Callable[[], float] = lambda: 0.0) -> None:
+        """`sizes` are the bytes of each shard's weights, by `site/device`. `clock` times the transfers."""
         self._owner = owner
+        self._clock = clock
         self._shards = {key: _ShardLoad(size) for key, size in sizes.items()}
         self._lacking_bytes: dict[str, int] = {}
         self.total_bytes = sum(sizes.values())
@@ -104,6 +129,7 @@ class LoadProgress:
             shard.step, shard.done_bytes, shard.total_bytes = LoadStep(step), min(done, total), total
             reached = shard.base + (1 - shard.base) * _SHARES[_share_of(step)] * shard.done_bytes / total
             shard.fraction = max(shard.fraction, reached)
+            shard.time_transfer(self._clock())
 
     def finish(self, key: str) -> None:
         """Record that a shard's worker is ready."""
@@ -130,17 +156,17 @@ class LoadProgress:
     @property
     def sites(self) -> tuple[SiteProgress, ...]:
         """The progress of each loading step that is under way at each site, summed over the site's shards."""
-        sums: dict[tuple[str, LoadStep], tuple[int, int]] = {}
+        sums: dict[tuple[str, LoadStep], tuple[int, int, float]] = {}
         for key, shard in self._shards.items():
             if shard.fraction == 1.0 or not shard.total_bytes:
                 continue
             if shard.step == LoadStep.HASHING:
                 if shard.done_bytes < shard.total_bytes:
-                    sums[self._owner, shard.step] = shard.done_bytes, shard.total_bytes
+                    sums[self._owner, shard.step] = shard.done_bytes, shard.total_bytes, 0.0
                 continue
             place = key.partition("/")[0], shard.step
-            done, total = sums.get(place, (0, 0))
-            sums[place] = done + shard.done_bytes, total + shard.total_bytes
+            done, total, left_s = sums.get(place, (0, 0, 0.0))
+            sums[place] = done + shard.done_bytes, total + shard.total_bytes, max(left_s, shard.left_s)
         return tuple(SiteProgress(site, step.name.lower(), *counts) for (site, step), counts in sorted(sums.items()))
 
 

@@ -56,6 +56,10 @@ class PublishedJob(Struct, rename={"granted": "for"}):
     confined: bool = False
     #: See `JobStatus.condition`. Empty if it is the `state`.
     condition: str = ""
+    #: Whether a replacement fetches its weights, while the former workers stay for a lost site's return.
+    fetching: bool = False
+    #: See `mesh.protocol.survival.Survival.line`.
+    survival: str = ""
 
     def to_entry(self, always: tuple[str, ...] = ()) -> dict[str, Any]:
         """The fields that differ from their defaults, and those named in `always`."""

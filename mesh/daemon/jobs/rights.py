@@ -137,6 +137,11 @@ class Rights:
         """Whether the cluster's policy decides if members may use the job: an account's job without `--for`."""
         return MEMBERS_IF_OPEN in self.granted or (self.submitter.startswith(LOCAL) and not self.granted)
 
+    @property
+    def names_users(self) -> bool:
+        """Whether the job was submitted `--for` some users, and not for all members."""
+        return bool(self.granted) and not self.is_on_request and self.granted.isdisjoint({MEMBERS, MEMBERS_IF_OPEN})
+
     def is_for_members(self, *, is_open: bool) -> bool:
         """Whether the accounts of all sites may use the job. `is_open` is the cluster's policy."""
         return MEMBERS in self.granted or (is_open and self._follows_policy)

@@ -15,7 +15,6 @@ from mesh.daemon.jobs.deadlines import (
     CONNECT_DEADLINE_S,
     COPY_PREFIXES_DEADLINE_S,
     DISPLACE_DEADLINE_S,
-    DOWNLOAD_DEADLINE_S,
     LIST_PREFIXES_DEADLINE_S,
     MEASURE_DEADLINE_S,
     PREPARE_DEADLINE_S,
@@ -24,7 +23,7 @@ from mesh.daemon.jobs.deadlines import (
 from mesh.daemon.jobs.fetch import FetchListener
 from mesh.daemon.jobs.peers import LoadedShard, ProgressListener
 from mesh.daemon.jobs.progress import LoadStep
-from mesh.errors import ModelMissing, PeerBusy, PeerUnreachable, one_line
+from mesh.errors import DeadlineExceeded, ModelMissing, PeerBusy, PeerUnreachable, one_line
 from mesh.rpc.channel import IMPATIENT, PATIENT, PUBLISH_S, Connection, Pings
 from mesh.rpc.client_bridge import ReplyStream, unary
 from mesh.rpc.credentials import Credentials
@@ -135,10 +134,10 @@ class RemotePeer(Connection):
 
     async def _prepare(self, request: peer_pb2.PrepareRequest, progress: ProgressListener) -> LoadedShard:
         await self.check_place()
-        call = self.begin(self._peer.Prepare, request, timeout=PREPARE_DEADLINE_S)
+        call = self.begin(self._peer.Prepare, request)
         events: ReplyStream[peer_pb2.PrepareEvent] = ReplyStream(call)
         try:
-            while (event := await self._receive(events, "prepare")) is not None:
+            while (event := await self._next_report(events, "prepare")) is not None:
                 if event.missing:
                     raise ModelMissing(event.missing)
                 step = LoadStep.RECEIVING if event.receiving else LoadStep.LOADING
@@ -160,13 +159,16 @@ class RemotePeer(Connection):
         Raises MeshError.
         """
         await self.check_place()
-        timeout_s = DOWNLOAD_DEADLINE_S if request.download else STREAM_BUSY_S
+        timeout_s = None if request.download else STREAM_BUSY_S
         events: ReplyStream[peer_pb2.HubFilesEvent] = ReplyStream(
             self.begin(self._peer.HubFiles, request, timeout=timeout_s)
         )
         results: list[peer_pb2.HubFilesEvent] = []
         try:
-            while len(results) <= len(request.files) and (event := await self._receive(events, "download")) is not None:
+            while (
+                len(results) <= len(request.files)
+                and (event := await self._next_report(events, "download")) is not None
+            ):
                 if event.is_progress:
                     listener(event.done_bytes, event.total_bytes, one_line(event.waiting)[:200])
                 else:
@@ -361,6 +363,12 @@ class RemotePeer(Connection):
                 yield events
             finally:
                 messages.close()
+
+    async def _next_report(self, messages: ReplyStream[M], what: str) -> M | None:
+        """As `_receive`, for a call that may last for days: each report renews its deadline."""
+        with trio.move_on_after(PREPARE_DEADLINE_S):
+            return await self._receive(messages, what)
+        raise DeadlineExceeded(f"the peer at {self.address} reported no progress for {PREPARE_DEADLINE_S:.0f} s")
 
     async def _receive(self, messages: ReplyStream[M], what: str) -> M | None:
         try:

@@ -6,7 +6,7 @@ The bounds are those of the declared types: a figure beyond them is a mistake or
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Annotated, Any, Final
 
 from msgspec import Meta, Struct
@@ -14,11 +14,11 @@ from msgspec.structs import asdict
 
 from mesh.common.codec import Share, convert
 from mesh.daemon.host.slowdown import MAX_SLOWDOWN
-from mesh.daemon.host.weights.holdings import read_held
+from mesh.daemon.host.weights.holdings import read_disk, read_held
 from mesh.daemon.jobs.published import Sizes
 from mesh.daemon.network.device_entries import each_device
 from topology.network.nodes import MAX_LAYER_S, MAX_TOGETHER
-from topology.snapshot import MAX_PRICE, Decoding, Device, Held, Site
+from topology.snapshot import MAX_PRICE, Decoding, Device, Disk, Held, ModelCopy, Site
 
 #: The exceptions for reading an invalid document.
 MALFORMED: Final = (KeyError, TypeError, ValueError, AttributeError, OverflowError)
@@ -81,18 +81,35 @@ class _Capabilities(Struct):
 def read_site(name: str, capabilities: Any, load: Any, weights: Any, *, trusted: bool = True) -> Site:
     """Build a site from its entries "capabilities", "load" and "held". Only the first is needed."""
     load = as_mapping(load)
+    rows = read_held(weights)
     # The whole layers on the site's disk count for each of its devices, in any dtype.
     held = tuple(
-        Held(row["name"], "", start, end, _ALL_HEADS, _ALL_COLUMNS)
-        for row in read_held(weights)
-        for start, end in row["layers"]
+        Held(row["name"], "", start, end, _ALL_HEADS, _ALL_COLUMNS) for row in rows for start, end in row["layers"]
     )
     devices = tuple(_device(each, load, held) for each in each_device(capabilities["devices"]))
     if len({device.name for device in devices}) < len(devices):
         raise ValueError("two devices have one name")  # no plan could be made of a mesh with such a site
     given = {key: value for key, value in asdict(convert(capabilities, _Capabilities)).items() if value is not None}
     drained, lossless = load.get("drained") is True, capabilities.get("encodes") is not True
+    if weights is not None:
+        given["disk"] = _disk(rows, read_disk(weights), shares_spares=load.get("spares") is True)
     return Site(name, devices=devices, drained=drained, trusted=trusted, ggml_shards=True, lossless=lossless, **given)
+
+
+def _disk(rows: Iterable[Mapping[str, Any]], figures: Mapping[str, int], *, shares_spares: bool) -> Disk:
+    """Build a site's disk from its models and the `read_disk` of its entry, which is empty for release 0.4."""
+    copies = tuple(
+        ModelCopy(
+            row["name"],
+            tuple(row["layers"]),
+            size_bytes=row["bytes"],
+            total_bytes=row["total"] if row["root"] else 0,  # a folder that is not hashed may have other files too
+            is_at_hub="hub" in row,
+        )
+        for row in rows
+    )
+    hub_bandwidth = figures.get("hub_rate") if figures else 0.0
+    return Disk(copies, figures.get("room"), figures.get("spare_room", 0), shares_spares, hub_bandwidth)
 
 
 def _device(entry: Mapping[str, Any], load: Mapping[str, Any], held: tuple[Held, ...]) -> Device:

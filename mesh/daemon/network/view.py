@@ -360,6 +360,15 @@ class MeshView:
         except MALFORMED:
             return None
 
+    def has_workers(self, site: str, job: str) -> bool:
+        """See `ClusterView.has_workers`."""
+        hosted = as_mapping(self._gossip.entry(site, "load")).get("hosts")
+        return not isinstance(hosted, list) or job in hosted
+
+    def shares_spares(self, site: str) -> bool:
+        """Whether a site sends, relays and receives spare copies now: see `topology.weights.rules`."""
+        return as_mapping(self._gossip.entry(site, "load")).get("spares") is True
+
     async def hears(self, site: str) -> bool:
         """Whether gossip considers the site alive and its peer answers a ping from here."""
         if not self.alive(site):

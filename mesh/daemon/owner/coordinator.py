@@ -22,6 +22,7 @@ from mesh.daemon.owner.requests.router import RequestRouter
 from mesh.daemon.owner.rings.context import Admit, JobContext
 from mesh.daemon.owner.rings.main_ring import MainRing
 from mesh.daemon.owner.rings.reconciler import Reconciler
+from mesh.daemon.owner.rings.spare_copies import SpareCopies
 from mesh.daemon.owner.workload import Workload
 from mesh.errors import MeshError
 from topology import Plan
@@ -91,6 +92,7 @@ class Coordinator(Workload):
         async with trio.open_nursery() as nursery:
             self._reconciler = Reconciler(self._context, self.main, nursery)
             nursery.start_soon(self._reconciler.run)
+            nursery.start_soon(SpareCopies(self._context, self.main).run)
             try:
                 await self.main.run()
             except Exception as error:  # the nursery would wrap it in a group

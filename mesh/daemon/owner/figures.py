@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 import trio
+from msgspec.structs import asdict
 
 from mesh.daemon.owner.idle import ends_in_s
 from mesh.protocol.advice import happening, next_step
@@ -89,8 +90,12 @@ def described(coordinator: Workload, snapshot: Snapshot, wall: Callable[[], floa
         "left_out": [each._asdict() for each in excluded if each.what not in used],
         "strategy": job.strategy,
         "recoveries": [recovery.to_dict() for recovery in job.recovery_log.last],
-        # The draft model's path is private.
-        "constraints": {key: value for key, value in job.constraints.items() if key not in ("draft", "adapters")},
+        "survival": job.survival and asdict(job.survival),
+        "positions": job.recent_positions,
+        # The draft model's path is private, and release 0.4 refuses a constraint that it does not know.
+        "constraints": {
+            key: value for key, value in job.constraints.items() if key not in ("draft", "adapters", "spare_weights")
+        },
     }
     return f'{{"plan":{job.status().plan_json or "null"},{json.dumps(rest)[1:]}'
 

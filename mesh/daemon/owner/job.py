@@ -18,8 +18,10 @@ from mesh.daemon.owner.state.successors import Successors
 from mesh.errors import UNLOADED, RequestError
 from mesh.names.fingerprint import UNKNOWN, Fingerprint
 from mesh.protocol.job_states import ASLEEP, ENDED, WAITING, JobState
+from mesh.protocol.survival import Survival
 from mesh.weights.locate import shown
 from mesh.wire.v1 import mesh_pb2
+from topology.cost.computing import PREFILL_TOKENS
 from topology.placement import is_confined
 from topology.plan import Plan
 from topology.recovery.mirror_offer import PlacedMirror
@@ -64,6 +66,10 @@ class OwnedJob(RingState):
     kept_at_s: float = 0.0
     #: Whether a user has ended the job, or it has done its work. That also ends it at every other site that owns it.
     withdrawn: bool = False
+    #: What the loss of a site would cost it; None while that is unknown.
+    survival: Survival | None = None
+    #: The tokens that it usually has in flight while it has requests.
+    recent_positions: int = PREFILL_TOKENS
 
     # Its parts, most of them in `mesh.daemon.owner.state`.
 
@@ -123,7 +129,12 @@ class OwnedJob(RingState):
     def shown_progress(self) -> JobProgress:
         """The progress as people are told it: none while the job waits for a plan, whatever its last ring loaded."""
         is_stale = self.condition == WAITING and self.progress.loaded_bytes == self.progress.total_bytes
-        return JobProgress() if is_stale else self.progress
+        progress = JobProgress() if is_stale else self.progress
+        beside = [
+            *(step for ring in self.rings for step in ring.transfers),
+            *(step for ring in self.replicas for step in ring.progress.steps if step.step == "receiving"),
+        ]
+        return progress._replace(steps=(*progress.steps, *beside))
 
     @property
     def priority(self) -> int:
@@ -242,6 +253,7 @@ class OwnedJob(RingState):
             adapters=self.adapter_names,
             recoveries_json=self.recovery_log.to_json(),
             fallbacks_json=self.crashes.fallbacks.to_json(),
+            survival_json=self.survival.to_json() if self.survival and not self.ended else "",
             waiting_for="" if self.ended else self.waiting,
             successors=self.successors.in_sync(self.counter),
             keep_alive_s=0.0 if self.held else self.keep_alive_s,

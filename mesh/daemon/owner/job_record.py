@@ -160,13 +160,24 @@ class InfoDocument(Struct, omit_defaults=True):
     named: str
     #: `Fingerprint.sampled`, which every site can compare.
     fingerprint: Annotated[str, Meta(max_length=32)] = ""
+    is_withheld: bool = False
+    is_gated: bool = False
 
 
 def info_document(info: ModelInfo) -> InfoDocument:
     """Describe a model without its local paths, for a successor or the disk."""
     draft = None if info.draft is None else info_document(info.draft)
     named = shown(info.named) if info.named else ""
-    return InfoDocument(info.spec.to_dict(), sorted(info.eos), info.content, draft, named, info.fingerprint.sampled)
+    return InfoDocument(
+        info.spec.to_dict(),
+        sorted(info.eos),
+        info.content,
+        draft,
+        named,
+        info.fingerprint.sampled,
+        info.is_withheld,
+        info.is_gated,
+    )
 
 
 def read_info(document: InfoDocument) -> ModelInfo:
@@ -175,7 +186,15 @@ def read_info(document: InfoDocument) -> ModelInfo:
     spec, eos = ModelSpec.from_dict(document.spec), frozenset(document.eos)
     fingerprint = Fingerprint(sampled=document.fingerprint)
     return ModelInfo(
-        spec, Path(), eos, content=document.content, draft=draft, named=document.named, fingerprint=fingerprint
+        spec,
+        Path(),
+        eos,
+        content=document.content,
+        draft=draft,
+        named=document.named,
+        fingerprint=fingerprint,
+        is_withheld=document.is_withheld,
+        is_gated=document.is_gated,
     )
 
 

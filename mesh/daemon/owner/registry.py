@@ -153,7 +153,7 @@ class Registry:
             may_join = partial(Rights.may_join, user=user, others=others, adds_name=bool(name))
             for coordinator in (each for each in self if each.may_be_shared):
                 job = coordinator.job
-                present = job.wanted
+                present = replace(job.wanted, spare_weights=requested.spare_weights)
                 longer = 0 if index else _longer_context(job, requested, user)
                 if (
                     (not index or (job.plan is not None and job.plan.index == index))
@@ -169,6 +169,8 @@ class Registry:
                         job.rights.submitted(user, others)  # last: whoever is refused does not hold the job
                         if not requested.auto_mirror:
                             job.forbid_mirrors()
+                        if requested.spare_weights is False or (requested.spare_weights and job.rights.owned_by(user)):
+                            job.constrain(spare_weights=requested.spare_weights)
                         job.notify()  # its successors need to know
                         self._on_change()
                         break

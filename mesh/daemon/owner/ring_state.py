@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cached_property
 
 import trio
 
 from mesh.daemon.jobs.memory import Claimant, Purpose
-from mesh.daemon.jobs.progress import JobProgress
+from mesh.daemon.jobs.progress import JobProgress, LoadProgress, ShardListener, SiteProgress, weight_sizes
 from mesh.daemon.owner.crashes import CrashRecord
 from mesh.daemon.owner.recovery import RecoveryLog
 from mesh.daemon.owner.state.feedback import DeviceFeedback
@@ -19,7 +21,7 @@ from mesh.protocol.job_states import ENDED, JobState, next_state
 from mesh.weights.locate import root_of, shown
 from mesh.wire.v1 import peer_pb2
 from topology.constraints import Constraints
-from topology.plan import Plan
+from topology.plan import Plan, Stage
 
 logger = logging.getLogger(__name__)
 
@@ -48,6 +50,12 @@ class RingState:
     #: The number of the present epoch; 0 before the first.
     counter: int = 0
     plan: Plan | None = None
+    #: While `plan` fetches its weights after a loss: the former plan, whose surviving workers stay meanwhile.
+    parked_plan: Plan | None = None
+    #: The stages that have served last, and so are on their sites' disks whatever gossip says.
+    on_disk: tuple[Stage, ...] = field(default=(), repr=False)
+    #: The last epoch in which weights have arrived; 0 if none have.
+    fetched_in: int = 0
     #: The total memory that the first plan needs, set once the quota check has passed.
     claimed_bytes: int = 0
     #: The submitter's memory quota: infinite if there is none, and 0 if it is unknown.
@@ -75,6 +83,7 @@ class RingState:
     crashes: CrashRecord = field(default_factory=CrashRecord, repr=False, compare=False)
     standbys: StandbyState = field(default_factory=StandbyState)
     recovery_log: RecoveryLog = field(default_factory=RecoveryLog, repr=False)
+    _background: list[LoadProgress] = field(default_factory=list, repr=False, compare=False)
     _changed: trio.Event = field(default_factory=trio.Event, repr=False)
 
     @cached_property
@@ -168,7 +177,25 @@ class RingState:
     def set_progress(self, progress: JobProgress) -> None:
         """Record how far the weights are fetched or loaded."""
         self.progress = progress
+        if receiving := {each.site for each in progress.steps if each.step == "receiving" and each.done_bytes}:
+            self.fetched_in = self.counter
+            self.on_disk = tuple(each for each in self.on_disk if receiving.isdisjoint(s.site for s in each.shards))
         self.notify()
+
+    @contextmanager
+    def in_background(self, plan: Plan) -> Iterator[ShardListener]:
+        """Yield a listener for the shards of `plan`, whose transfers show in `transfers` during the block."""
+        self._background.append(progress := LoadProgress(self.owner, weight_sizes(plan), trio.current_time))
+        try:
+            yield progress.report
+        finally:
+            self._background.remove(progress)
+
+    @property
+    def transfers(self) -> list[SiteProgress]:
+        """The transfers for which the ring does not wait: of moves, longer contexts, standbys and spare copies."""
+        steps = (step for each in self._background for step in each.sites)
+        return [each for each in steps if each.step == "receiving" and each.done_bytes < each.total_bytes]
 
     def set_waiting(self, what: str) -> None:
         """Set the text that shows users what the ring waits for; empty when the wait is over."""

@@ -458,6 +458,7 @@ def status_from_gossip(job: str, owner: str, entry: PublishedJob) -> mesh_pb2.Jo
         names=entry.names[:MAX_NAMES],
         successors=entry.successors,
         waiting_for=entry.waiting or entry.waking,
+        survival_json=json.dumps({"line": entry.survival}) if entry.survival else "",
         workload=entry.workload,
         sites=sorted({device.partition("/")[0] for held in (entry.held, *entry.scaled.values()) for device in held}),
         adapters=entry.adapters[:MAX_ADAPTERS],

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
 import psutil
+import trio
 
 SUPPLIES: Final = Path("/sys/class/power_supply")
+LOOK_S: Final = 5.0
 
 
 def on_battery(supplies: Path = SUPPLIES) -> bool:
@@ -29,6 +32,13 @@ def on_battery(supplies: Path = SUPPLIES) -> bool:
             chargers.add(online != "0")
     # Some firmware knows no state, and some chargers are not listed.
     return not any(chargers) and ("Discharging" in states or (states == {"Unknown"} and bool(chargers)))
+
+
+async def watch_battery(report: Callable[[bool], None], read: Callable[[], bool] = on_battery) -> None:
+    """Report every `LOOK_S` whether the machine runs on its battery, until cancelled."""
+    while True:
+        report(await trio.to_thread.run_sync(read, abandon_on_cancel=True))
+        await trio.sleep(LOOK_S)
 
 
 def _read(attribute: Path) -> str:

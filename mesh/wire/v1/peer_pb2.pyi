@@ -414,6 +414,7 @@ class PrepareRequest(_message.Message):
     PROGRAM_FIELD_NUMBER: _builtins.int
     GROWS_FIELD_NUMBER: _builtins.int
     ADAPTER_WEIGHTS_FIELD_NUMBER: _builtins.int
+    SPARE_FIELD_NUMBER: _builtins.int
     SAMPLE_FIELD_NUMBER: _builtins.int
     job: _builtins.str
     device: _builtins.str
@@ -426,12 +427,13 @@ class PrepareRequest(_message.Message):
     workload: _builtins.str
     """what is to run: empty for a shard of a model, or "training" (assignment: mesh.training.part);"""
     program: _builtins.bytes
-    """"files" only fetches the model of the assignment; "recompute" answers `sample` in `addresses`;
-    "weights" fetches all that the shard will load, and "spare" does so as a spare copy
+    """"files" only fetches the model of the assignment; "recompute" answers `sample` in `addresses`
     of a training: the user's file
     """
     grows: _builtins.bool
     """the worker serves on, and takes in what it lacks of this for an epoch to come"""
+    spare: _builtins.bool
+    """with "files": as a spare copy, see topology.weights.rules"""
     sample: _builtins.bytes
     """msgpack of mesh.protocol.samples.StageSample"""
     @_builtins.property
@@ -453,11 +455,12 @@ class PrepareRequest(_message.Message):
         program: _builtins.bytes = ...,
         grows: _builtins.bool = ...,
         adapter_weights: _abc.Iterable[_builtins.bytes] | None = ...,
+        spare: _builtins.bool = ...,
         sample: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adapter_weights", b"adapter_weights", "assignment", b"assignment", "device", b"device", "draft_weights", b"draft_weights", "epoch", b"epoch", "grows", b"grows", "job", b"job", "program", b"program", "sample", b"sample", "weights", b"weights", "workload", b"workload"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adapter_weights", b"adapter_weights", "assignment", b"assignment", "device", b"device", "draft_weights", b"draft_weights", "epoch", b"epoch", "grows", b"grows", "job", b"job", "program", b"program", "sample", b"sample", "spare", b"spare", "weights", b"weights", "workload", b"workload"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

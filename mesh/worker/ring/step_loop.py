@@ -236,7 +236,9 @@ class StepLoop(EpochLoop):
         granted = self._assignment.memory_bytes if self._assignment is not None else 0
         self._caches.outputs.clear()
         self._caches = SequenceTable(
-            ActivationStore(min(MAX_BYTES, int(MAX_SHARE * granted) or MAX_BYTES), Spill(SPILLED_BYTES))
+            ActivationStore(
+                min(MAX_BYTES, int(MAX_SHARE * granted) or MAX_BYTES), Spill(max(SPILLED_BYTES, granted // 2))
+            )
         )
 
     # -- layer migration

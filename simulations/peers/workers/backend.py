@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 import struct
 from collections.abc import Collection, Sequence
-from typing import Any, Final
+from typing import Any
 
 import numpy as np
 
@@ -21,16 +21,11 @@ from mesh.protocol.sequences import is_branch
 from mesh.protocol.work import DecodingWork, step_work
 from mesh.worker.backends.contract import MAX_SEQUENCES, BatchOutput, BatchSlice
 from mesh.worker.blame import DeviceLost
-from simulations.peers.stand_ins import DECODING, MODEL
+from simulations.peers.stand_ins import decoding_for
 from simulations.peers.tokens import BREAKS, CRASHES, FAILS, POISONED_AT, VOCABULARY, advance, next_token, state_after
 from simulations.peers.workers.fabric import BYTE_WEIGHT
 from simulations.peers.workers.process import SegmentationFault, SimulatedWorker
 from topology.model import state_slots
-
-#: What `step_work` reads of a model's config.json.
-_CONFIG: Final = {"num_attention_heads": MODEL.heads, "num_key_value_heads": MODEL.kv_heads}
-#: One position's hidden state. On the network it weighs as much as the model's, which has two bytes an element.
-_ROW: Final = struct.Struct(f"<QQQ{2 * MODEL.hidden // BYTE_WEIGHT - 24}x")
 
 
 def sample(logits: np.ndarray, *_: Any, **__: Any) -> int:
@@ -51,10 +46,15 @@ class HashBackend:
     prefix_ttl_rows = math.inf
     numeric_class = "simulated"
     quantisation_error = (0.0, 0.0)
-    hidden, vocab, kv_bytes = MODEL.hidden, VOCABULARY, 0
+    vocab, kv_bytes = VOCABULARY, 0
 
     def __init__(self, worker: SimulatedWorker, assignment: Assignment) -> None:
-        work = step_work(assignment, _CONFIG, MODEL.hidden, MODEL.head_dim)
+        model = worker.world.model
+        self.hidden, self._decoding = model.hidden, decoding_for(model)
+        #: One position's hidden state. On the network it weighs as much as the model's, with two bytes an element.
+        self._row = struct.Struct(f"<QQQ{max(0, 2 * model.hidden // BYTE_WEIGHT - 24)}x")
+        config = {"num_attention_heads": model.heads, "num_key_value_heads": model.kv_heads}
+        work = step_work(assignment, config, model.hidden, model.head_dim)
         assert work is not None
         self.assignment = assignment
         self.layers_computed = 0
@@ -83,13 +83,13 @@ class HashBackend:
         """
         a, num_rows = self.assignment, sum(part.num_tokens for part in parts)
         inputs: list[tuple[Any, ...]]
-        inputs = [(token, None, 0) for token in tokens or ()] if states is None else list(_ROW.iter_unpack(states))
+        inputs = [(token, None, 0) for token in tokens or ()] if states is None else list(self._row.iter_unpack(states))
         if not a.rank0:
             inputs = [(0, None, a.start)] * num_rows
         self._require(not self._closed, "a closed backend is to compute")
         self._require(len(inputs) == num_rows, "a step has the wrong inputs")
         # A parameter has two bytes, and takes two operations for each further row.
-        seconds = self._work.seconds(DECODING) + (num_rows - 1) * self._work.size_bytes / DECODING.flops
+        seconds = self._work.seconds(self._decoding) + (num_rows - 1) * self._work.size_bytes / self._decoding.flops
         self._worker.compute(seconds * self._worker.world.slowdowns.get(self._worker.site, 1.0))
         outputs: list[bytes] = []
         logits: list[int] = []
@@ -99,7 +99,7 @@ class HashBackend:
             text, hashes = self._append(part, inputs[first : first + part.num_tokens])
             first += part.num_tokens
             if a.rank0 and not a.last:
-                outputs += (_ROW.pack(text[at], hashes[at], a.end) for at in range(part.position, len(text)))
+                outputs += (self._row.pack(text[at], hashes[at], a.end) for at in range(part.position, len(text)))
             elif a.rank0 and part.num_logits:
                 logits += (next_token(text, hashes[at], at + 1) for at in range(len(text) - part.num_logits, len(text)))
                 non_finite += [index] * self._fails(part, text, hashes)

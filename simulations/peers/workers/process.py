@@ -27,10 +27,12 @@ from mesh.worker.inbox import CommandQueue
 from mesh.worker.process import ALIVE_S
 from mesh.worker.ring.epochs import EpochLoop
 from mesh.worker.ring.links import RingChannels
+from simulations.peers.stand_ins import MODEL
 from simulations.peers.virtual.network import PeerNetwork
 from simulations.peers.virtual.pipes import Input, VirtualStdout
 from simulations.peers.virtual.process import Livelock, VirtualProcess
 from simulations.peers.workers.fabric import VirtualFabric
+from topology.model import ModelSpec
 
 #: A worker that ticks this often at one instant is in an endless loop.
 MAX_TICKS: Final = 5_000
@@ -50,6 +52,7 @@ class WorkerWorld:
     listeners: dict[bytes, VirtualFabric] = field(default_factory=dict)
     #: By site, the factor by which its device is slower than calibrated.
     slowdowns: dict[str, float] = field(default_factory=dict)
+    model: ModelSpec = MODEL
     #: Whether the model has recurrent layers.
     recurrent: bool = False
     #: Whether first stages run a draft model.

@@ -322,6 +322,9 @@ class World:
     def busy_devices(self):
         return frozenset()
 
+    def has_workers(self, site, job):
+        return True
+
     def lent_bytes(self, site):
         return self.lent.get(site)
 

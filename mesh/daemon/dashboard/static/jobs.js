@@ -76,7 +76,8 @@ function Job({ job, detail, sites, count, load, requests, controls, choose }) {
     </header>
     ${stopping.error && html`<p class="error" role="alert"><${Ticked} text=${stopping.error} /></p>`}
     ${advice?.state === job.state && html`<p><${Advice} ...${advice} /></p>`}
-    ${job.state !== "ready" && html`<${Progress} ...${{ job, load, plan, sites }} />`}
+    ${job.state === "ready" && job.survival && html`<p class="survival">${job.survival[0].toUpperCase()}${job.survival.slice(1)}.</p>`}
+    ${(job.state !== "ready" || load?.steps.length > 0) && html`<${Progress} ...${{ job, load, plan, sites }} />`}
     ${count?.context && job.state === "ready" && html`<${Speed} ...${count} />`}
     ${count && job.state === "ready" && !job.workload && html`<p class="figures">${activity(count)}${acceptance(requests)}</p>`}
     ${plan && condition(job) === "waiting" && html`<p class="quiet">Where it ran last:</p>`}
@@ -108,10 +109,10 @@ export function Progress({ job, load, plan, sites }) {
     <progress aria-label=${`${site} ${step}`} max=${total} value=${done}></progress><small>${words}</small>
   </li>`;
   return html`<ul class="progress">
-    ${!downloading && row("", "all weights", load.loaded_bytes, load.total_bytes, part(load.loaded_bytes, load.total_bytes))}
+    ${!downloading && job.state !== "ready" && row("", "all weights", load.loaded_bytes, load.total_bytes, part(load.loaded_bytes, load.total_bytes))}
     ${steps.map(({ site, step, done_bytes: done, total_bytes: total, rate }) => row(site, step.replaceAll("_", " "), done, total,
       `${part(done, total)}${rate > 0 && done < total ? `, ${bytes(rate)}/s, ${duration((total - done) / rate)} left` : ""}`))}
-    ${waiting.length > 0 && steps.length > 0 && html`<li><small>Nothing under way at ${waiting.join(", ")}.</small></li>`}
+    ${job.state !== "ready" && waiting.length > 0 && steps.length > 0 && html`<li><small>Nothing under way at ${waiting.join(", ")}.</small></li>`}
   </ul>`;
 }
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -14,6 +15,7 @@ from prometheus_client.registry import Collector
 from mesh.daemon.http.monitoring.request_metrics import RequestCollector
 from mesh.daemon.network.health import Problem
 from mesh.daemon.owner.requests.counters import RequestTotals
+from mesh.protocol.survival import Survival
 
 #: Every state is always present, so that a query sees a zero and not an absence.
 MEMBER_STATES = ("alive", "suspect", "dead", "left")
@@ -83,6 +85,10 @@ class Observer(Protocol):
 
     def code_errors(self) -> Mapping[str, float]:
         """The largest measured relative error of activation quantisation, by job of this peer."""
+        ...
+
+    def survivals(self) -> Mapping[str, Survival]:
+        """What the loss of a site would cost, by job of this peer."""
         ...
 
     def served(self) -> Mapping[str, RequestTotals]:
@@ -158,6 +164,7 @@ class _PeerCollector(Collector):
         for job, rms in sorted(observer.code_errors().items()):
             coded.add_metric([job], rms)
         yield coded
+        yield from _survival_metrics(observer.survivals())
         refused = CounterMetricFamily("isthmus_gossip_refused", "What gossip refused.", labels=["kind"])
         for kind, count in sorted(observer.gossip_refused_total().items()):
             refused.add_metric([kind], count)
@@ -185,3 +192,18 @@ def build_registry(observer: Observer, names: str = "") -> CollectorRegistry:
         registry.register(_PeerCollector(observer))
         registry.register(RequestCollector(observer.served, "isthmus_"))
     return registry
+
+
+def _survival_metrics(survivals: Mapping[str, Survival]) -> Iterator[GaugeMetricFamily]:
+    pause = GaugeMetricFamily(
+        "isthmus_site_loss_pause_seconds",
+        "Predicted pause after a job's worst loss of one site; +Inf if it would wait for that site.",
+        labels=["job", "lost_site"],
+    )
+    copied = GaugeMetricFamily(
+        "isthmus_spare_copy_ratio", "Share of a job's spare copies that is in place.", labels=["job"]
+    )
+    for job, each in sorted(survivals.items()):
+        pause.add_metric([job, each.site], math.inf if each.pause_s is None else each.pause_s)
+        copied.add_metric([job], each.spare_share)
+    yield from (pause, copied)

@@ -7,6 +7,7 @@ peer, or one if the workers have already reported their state (`mesh.daemon.owne
 
 from __future__ import annotations
 
+import math
 import secrets
 import zlib
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -18,7 +19,7 @@ from typing import Any, NamedTuple, Protocol
 import trio
 
 from mesh.common.codec import encode
-from mesh.daemon.jobs.deadlines import CONNECT_DEADLINE_S, PREPARE_DEADLINE_S
+from mesh.daemon.jobs.deadlines import CONNECT_DEADLINE_S
 from mesh.daemon.jobs.peers import ClusterView, LoadedShard, load_shard, ring_protocol
 from mesh.daemon.jobs.progress import LoadProgress, LoadStep, weight_sizes
 from mesh.daemon.owner.deployment.detours import Move
@@ -151,7 +152,7 @@ async def deploy(
     parts = _ring_assignments(live, spec, draft)
     shards = {shard.key: shard for stage in plan.stages for shard in stage.shards}
     loaded = dict(spec.holdings or {})
-    progress = downloaded or LoadProgress(ring.owner, weight_sizes(plan))
+    progress = downloaded or LoadProgress(ring.owner, weight_sizes(plan), trio.current_time)
 
     def publish() -> None:
         ring.set_progress(progress.snapshot())
@@ -183,7 +184,7 @@ async def deploy(
 
     if not spec.holdings:
         try:
-            await on_all(shards, prepare, PREPARE_DEADLINE_S, "loading its weights")
+            await on_all(shards, prepare, math.inf, "loading its weights")  # progress renews each shard's deadline
         finally:
             if ring.waiting:
                 ring.set_waiting("")

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import trio
+
 from mesh.daemon.jobs.fetch import Download, FetchListener
 from mesh.daemon.jobs.progress import LoadProgress, LoadStep, weight_sizes
 from mesh.daemon.owner.job import OwnedJob
@@ -19,7 +21,7 @@ async def download_for(
 
     The `progress` callback also gets what a site waits for, if anything.
     """
-    load = LoadProgress(job.owner, weight_sizes(plan))
+    load = LoadProgress(job.owner, weight_sizes(plan), trio.current_time)
     parts = assignments(plan, job=job.id, epoch=job.epoch, model=shown(job.model), content=job.content)
     by_site: dict[str, list[Assignment]] = {}
     for shard in plan.shards:

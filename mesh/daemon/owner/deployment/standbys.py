@@ -12,11 +12,12 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 
 import trio
 
-from mesh.daemon.jobs.deadlines import CONNECT_DEADLINE_S, PREPARE_DEADLINE_S
-from mesh.daemon.jobs.peers import ClusterView, LoadedShard, load_shard, ring_protocol, unheard
+from mesh.daemon.jobs.deadlines import CONNECT_DEADLINE_S
+from mesh.daemon.jobs.peers import ClusterView, LoadedShard, load_shard, ring_protocol
 from mesh.daemon.owner.deployment.deploy import ShardChannel, WorkerLocation, both_ends, on_all, pack, shard_channels
 from mesh.daemon.owner.deployment.holdings import Holdings
 from mesh.daemon.owner.deployment.resumption import followed
@@ -27,9 +28,10 @@ from mesh.protocol.assignment import assignments
 from mesh.weights.locate import shown
 from mesh.wire.v1 import peer_pb2
 from topology.plan import Plan, Standby
+from topology.weights.estimate import replay_s
 
 #: A mirror has caught up when it reports so, or when this many reports, half a second apart, show no newly computed
-#: layer. `CATCH_UP_S` limits the wait for a mirror that is slower than its stage.
+#: layer. A mirror that is slower than its stage gets `CATCH_UP_S` more than a prefill of full KV caches would take.
 IDLE_REPORTS = 3
 CATCH_UP_S = 60.0
 #: Reports that arrive within this time were sent before the mirror began to follow.
@@ -89,8 +91,7 @@ class Standbys:
         """
         peer, epoch = self.view.peer(standby.site), wire_epoch(self.ring.epoch)
         async with peer.events(peer_pb2.EventsRequest(job=self.ring.id, epoch=epoch)) as events:
-            with trio.fail_after(PREPARE_DEADLINE_S):
-                loaded = await self._load(standby)
+            loaded = await self._load(standby)
             self._holdings.addresses[standby.key] = loaded.addresses
             await self._probe_routes(standby, loaded.addresses)
             if follow:
@@ -120,7 +121,7 @@ class Standbys:
     async def _caught_up(self, events: AsyncIterator[peer_pb2.WorkerEvent], standby: Standby) -> None:
         """Wait until a mirror reports that it has caught up with its stage, or was idle for `IDLE_REPORTS` reports."""
         layers, idle, since = -1, 0, trio.current_time() + STALE_REPORT_S
-        with trio.move_on_after(CATCH_UP_S):
+        with trio.move_on_after(CATCH_UP_S + replay_s(self.plan, self.plan.context * self.plan.concurrency)):
             async for event in events:
                 if self._on_event(event, standby) and event.HasField("alive") and trio.current_time() > since:
                     idle += event.alive.layers == layers
@@ -138,7 +139,8 @@ class Standbys:
             job=ring.id, epoch=wire_epoch(ring.epoch), device=standby.device, assignment=pack(part)
         )
         try:
-            return await load_shard(self.view, standby.site, request, part, unheard)
+            with ring.in_background(then) as report:
+                return await load_shard(self.view, standby.site, request, part, partial(report, standby.key))
         except MeshError as error:
             ring.feedback.note_refusal(standby.key, error)
             raise

@@ -6,15 +6,18 @@ import hashlib
 import logging
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
 import trio
 
+from mesh.daemon.jobs.ids import job_of_ring
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.jobs.sleepers import Sleeper, passed_over
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.losses import RingLosses
+from mesh.daemon.owner.ring_state import RingState
 from mesh.errors import MeshError, PlanError, WorkerError, is_without_source
 from topology import Plan, TopologyError
 from topology.explain.eviction import held_by
@@ -80,24 +83,6 @@ class Shortage:
         lost, sites = self._losses.sites(trio.current_time()), self._job.plan.sites if self._job.plan else ()
         return frozenset(site for site in sites if site in lost or not self._view.alive(site))
 
-    async def former_plan(self) -> Plan | None:
-        """The job's last plan, which its parked workers still hold. None if its devices are gone or taken.
-
-        The planner cannot tell: right after an outage, gossip still shows the parked workers' memory as used.
-        """
-        job = self._job
-        assert job.plan is not None, "only a job with a plan has workers"
-        # Both sides of an outage may own the job now. The worse claim is about to yield, and must not take the workers.
-        with trio.move_on_after(YIELD_S):
-            while self._view.running().get(job.id, (job.owner,))[0] != job.owner:  # noqa: ASYNC110
-                await trio.sleep(RETURN_S)
-        plan = replace(job.standbys.without_mirrors(job.standbys.without_failed(job.plan)), displaces=())
-        taken = held_by(other for name, (_, other) in self._view.running().items() if name != job.id)
-        sites = (site for site in self._view.snapshot().sites if not site.drained)
-        sizes = {f"{site.name}/{each.name}": each.memory_bytes for site in sites for each in site.devices}
-        needed = replace(plan, replicas=(), standbys=()).needed_bytes
-        return plan if all(size + taken.get(key, 0) <= sizes.get(key, 0) for key, size in needed.items()) else None
-
     async def wait(self, error: TopologyError | MeshError, pause_s: float = 0.0) -> None:
         """Wait until planning is worth retrying, such as when free memory changes or a lost site returns.
 
@@ -149,22 +134,44 @@ class Shortage:
 
     async def _somebody_is_back(self, sources: frozenset[str]) -> bool:
         """Whether a lost site or one of `sources` answers again. The job has no other capacity, so it may use it."""
-        back: set[str] = set()
-
-        async def ask(site: str) -> None:
-            try:
-                await self._view.peer(site).ping(LOOK_S)
-                back.add(site)
-            except MeshError:
-                pass
-
-        async with trio.open_nursery() as nursery:
-            for site in sorted(self._losses.sites(trio.current_time()) | sources):
-                nursery.start_soon(ask, site)
+        back = await answering(self._view, self._losses.sites(trio.current_time()) | sources)
         self._losses.pardon(back)
         for site in back:
             self._lost_s.pop(site, None)
         return bool(back)
+
+
+async def restored(ring: RingState, view: ClusterView, former: Plan) -> Plan | None:
+    """A ring's `former` plan, which its parked workers may still hold. None if its devices are gone or taken.
+
+    The planner cannot tell: right after an outage, gossip still shows the parked workers' memory as used.
+    """
+    # Both sides of an outage may own the job now. The worse claim is about to yield, and must not take the workers.
+    with trio.move_on_after(YIELD_S):
+        while view.running().get(ring.id, (ring.owner,))[0] != ring.owner:  # noqa: ASYNC110
+            await trio.sleep(RETURN_S)
+    plan = replace(ring.standbys.without_mirrors(ring.standbys.without_failed(former)), displaces=())
+    own = ring.id, job_of_ring(ring.id)
+    taken = held_by(other for name, (_, other) in view.running().items() if name not in own)
+    sites = (site for site in view.snapshot().sites if not site.drained)
+    sizes = {f"{site.name}/{each.name}": each.memory_bytes for site in sites for each in site.devices}
+    needed = replace(plan, replicas=(), standbys=()).needed_bytes
+    return plan if all(size + taken.get(key, 0) <= sizes.get(key, 0) for key, size in needed.items()) else None
+
+
+async def answering(view: ClusterView, sites: Iterable[str]) -> set[str]:
+    """Those of the sites that answer a ping within `LOOK_S`."""
+    back: set[str] = set()
+
+    async def ask(site: str) -> None:
+        with suppress(MeshError):
+            await view.peer(site).ping(LOOK_S)
+            back.add(site)
+
+    async with trio.open_nursery() as nursery:
+        for site in sorted(sites):
+            nursery.start_soon(ask, site)
+    return back
 
 
 def _wakeable(sleepers: Iterable[Sleeper]) -> set[str]:

@@ -8,10 +8,13 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
+from itertools import pairwise
 from typing import Final
 
 from topology import Plan, Snapshot
 from topology.cache_size import smallest
+from topology.constraints import Constraints
+from topology.placement import placement
 
 #: Predictions that differ by less than this share show no clear change: the former one was corrected by real steps.
 _NOISE: Final = 0.5
@@ -23,6 +26,20 @@ def fits(plan: Plan, snapshot: Snapshot) -> bool:
     sites = (site for site in snapshot.sites if not site.drained)
     free_bytes = {f"{site.name}/{device.name}": device.free_bytes for site in sites for device in site.devices}
     return all(free_bytes.get(key, -1) >= size for key, size in plan.needed_bytes.items())
+
+
+def still_fits(plan: Plan, snapshot: Snapshot, asked: Constraints) -> bool:
+    """Whether a plan that was made earlier `fits`, at sites that are still allowed and still reach each other."""
+    allowed, hops = placement(snapshot, asked).weights, set(pairwise((*plan.ring, plan.ring[0])))
+    present = {site.name for site in snapshot.sites}
+    links = (link for link in snapshot.links if (link.source, link.target) in hops)
+    is_connected = all(link.reachable or link.via in present for link in links)
+    return is_connected and allowed >= {*plan.sites, *(each.site for each in plan.standbys)} and fits(plan, snapshot)
+
+
+def ring_index(plan: Plan) -> str:
+    """The `Plan.index` of a plan's first ring."""
+    return replace(plan, replicas=()).index
 
 
 def former_if_alike(former: Plan, found: Plan, snapshot: Snapshot) -> Plan:

@@ -2,7 +2,8 @@
 
 The KV caches take free memory on the ring's devices, then that of models without requests there, and then the model
 spreads to further devices, which are woken if the prompt does not fit without them. Each is a new epoch. What requests
-add stays spare memory, which other jobs may reclaim. A job whose files were replaced does not grow.
+add stays spare memory, which other jobs may reclaim. The ring serves on while sites fetch further
+layers. A job whose files were replaced does not grow.
 """
 
 from __future__ import annotations
@@ -23,7 +24,9 @@ from mesh.daemon.jobs.rights import User
 from mesh.daemon.owner.deployment.eviction import evict_for
 from mesh.daemon.owner.deployment.live_epoch import LiveEpoch
 from mesh.daemon.owner.deployment.outcomes import PlanChange
+from mesh.daemon.owner.deployment.prefetch import prefetch_beside
 from mesh.daemon.owner.job import OwnedJob
+from mesh.daemon.owner.planning.drafting import assigned
 from mesh.daemon.owner.planning.planning import RingPlanner
 from mesh.daemon.owner.planning.sizing import LOOK_S
 from mesh.daemon.owner.planning.waking import Waking
@@ -53,7 +56,11 @@ class ContextGrowth:
         waking: Waking,
         *,
         can_reload: Callable[[], Awaitable[bool]],
+        spawn: Callable[..., None],
     ) -> None:
+        self._spawn = spawn
+        #: Whether weights have been travelling for a longer context for a second or more.
+        self._is_fetching = False
         self._can_reload = can_reload
         self._waking = waking
         self._job = job
@@ -74,7 +81,7 @@ class ContextGrowth:
         if contexts[0] > CacheSize.least(self._plan).context:
             sizing.note_long_request()
         if tokens + len(message.received) < sizing.context:
-            can_wait = self._job.is_ready and not (message.received or sizing.is_reclaimed)
+            can_wait = self._job.is_ready and not (message.received or sizing.is_reclaimed or self._is_fetching)
             if contexts[0] <= sizing.context or not can_wait or trio.current_time() < self._again_at:
                 return
         async with trio.open_nursery() as nursery:
@@ -106,8 +113,19 @@ class ContextGrowth:
         """Make a longer `context` the job's constraint, and begin an epoch with it. False if there is no room now."""
         if self._lock.locked():
             return False
-        async with self._lock:
-            return await self._grow(context, user, is_firm=True)
+        has_room, is_done = True, trio.Event()
+
+        async def grow() -> None:
+            nonlocal has_room
+            async with self._lock:
+                has_room = await self._grow(context, user, is_firm=True)
+            is_done.set()
+
+        self._spawn(grow)  # a transfer outlasts the submission's call. Requests that need the context wait for it
+        while not (is_done.is_set() or self._is_fetching):
+            with trio.move_on_after(LOOK_S):
+                await is_done.wait()
+        return has_room
 
     async def _wait_settled(self) -> None:
         """Wait until the ring serves and no site reclaims its memory, or until requests are not to wait for the job."""
@@ -125,6 +143,7 @@ class ContextGrowth:
         job = self._job
         claimant = Claimant(job.id, job.owner, context_purpose(user.quota, 0))
         evictable = self._planning.victims(claimant)
+        fetched: set[tuple[object, ...]] = set()
         while (serving := self._serving()) is not None:
             live, info = serving
             try:
@@ -136,6 +155,14 @@ class ContextGrowth:
             claimant = claimant._replace(purpose=context_purpose(user.quota, more_bytes))
             if spared := set(plan.displaces).difference(each.id for each in self._planning.victims(claimant)):
                 evictable = [each for each in evictable if each.id not in spared]
+            elif (layers := _layers(plan)) not in {*fetched, _layers(live.plan)}:
+                try:
+                    if await self._fetch(plan, serving):
+                        fetched.add(layers)
+                except MeshError as error:
+                    logger.warning("job %s lacks the weights for context %d: %s", job.id, context, error)
+                    return False
+                await self._wait_settled()
             elif answering := await evict_for(self._view, claimant, plan.displaces):
                 evictable = [each for each in evictable if each.id not in answering]
             elif self._serving() == serving:
@@ -148,6 +175,22 @@ class ContextGrowth:
                     await job.changed()
                 return True
         return False
+
+    async def _fetch(self, plan: Plan, serving: tuple[LiveEpoch, ModelInfo]) -> bool:
+        """Bring a plan's weights to disk. Returns False if the ring or the sites change meanwhile. Raises MeshError."""
+
+        def is_wanted() -> bool:
+            self._is_fetching = True
+            return self._serving() == serving
+
+        try:
+            return await prefetch_beside(self._view, self._job, plan, is_wanted, assigned(serving[1], plan, self._job))
+        finally:
+            self._is_fetching = False
+
+
+def _layers(plan: Plan) -> tuple[object, ...]:
+    return tuple((stage.end, *(shard.site for shard in stage.shards)) for stage in plan.stages)
 
 
 async def _beat(emit: EventSink) -> None:

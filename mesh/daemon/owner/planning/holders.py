@@ -1,4 +1,4 @@
-"""Who holds what a plan needs: the jobs and processes that use its memory, and the sites with its weights."""
+"""Who holds what a plan needs: the jobs and processes that use its memory."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from collections.abc import Mapping
 from mesh.daemon.jobs.peers import ClusterView
 from topology.errors import TopologyError
 from topology.explain.eviction import RunningJob
-from topology.model import ModelSpec
 from topology.plan import device_of
 from topology.snapshot import Snapshot
 from topology.units import format_bytes
@@ -27,13 +26,6 @@ def held_up(error: TopologyError, view: ClusterView, but: str) -> str:
     running = {name: job for name, job in view.running().items() if name != but}
     named = holders(view.snapshot(), running)
     return f"{reason}; held now: {', '.join(named)}" if named else reason
-
-
-def has_layers(snapshot: Snapshot, model: ModelSpec) -> bool:
-    """Whether the snapshot's sites together announce all layers of a model."""
-    devices = (device for site in snapshot.sites for device in site.devices)
-    runs = {(held.start, held.end) for device in devices for held in device.held if held.model == model.name}
-    return all(any(start <= layer < end for start, end in runs) for layer in range(model.layers))
 
 
 def holders(snapshot: Snapshot, running: Mapping[str, tuple[str, RunningJob]]) -> list[str]:

@@ -12,11 +12,15 @@ from typing import Final, NamedTuple
 
 import trio
 
+from mesh.common.backoff import Backoff
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.owner.deployment.migration import by_device, in_place
-from mesh.daemon.owner.planning.changes import Changes
+from mesh.daemon.owner.deployment.prefetch import prefetch_beside
+from mesh.daemon.owner.planning.changes import STEADY_S, Changes
+from mesh.daemon.owner.planning.drafting import assigned
 from mesh.daemon.owner.planning.dropped import dropped
+from mesh.daemon.owner.planning.former import fits
 from mesh.daemon.owner.planning.losses import RingLosses
 from mesh.daemon.owner.planning.planning import RingPlanner
 from mesh.daemon.owner.ring_state import RingState
@@ -32,6 +36,8 @@ logger = logging.getLogger(__name__)
 LOOK_S: Final = 1.0
 #: The delay before the next attempt if no other sites have capacity.
 AGAIN_S: Final = 5.0
+#: A move is planned again after this long in its transfer. A failed transfer is repeated within the same time.
+RECONSIDER_S: Final = 600.0
 #: The values of `Cause.how`.
 DRAIN, CALIBRATION, REBALANCING, DRAFT = "drain", "calibration", "rebalancing", "draft model"
 
@@ -65,10 +71,20 @@ class Moves:
         self._changes = Changes()
         #: The target plan of the last drain, and the counter of the epoch that takes the next step towards it.
         self._goal: tuple[Plan, int] | None = None
+        #: The cause of a move that is to be planned again, and when.
+        self._pending: tuple[Cause, float] | None = None
+        self._backoff = Backoff(AGAIN_S, RECONSIDER_S)
+        self._losses_seen = 0
 
     async def wait(self, info: ModelInfo) -> tuple[Plan, Cause]:
         """Wait until the ring should migrate. Returns the next plan, and the cause of the migration."""
         ring, requested, logged = self._ring, self._ring.wanted, ""
+        if requested.rebalance and ring.recovery_log.losses > self._losses_seen:
+            self._losses_seen = ring.recovery_log.losses
+            self._pending = (
+                Cause("it has recovered with the weights at hand", REBALANCING),
+                trio.current_time() + STEADY_S,
+            )
         while True:
             await trio.sleep(LOOK_S)
             surprise = "its steps take other times than predicted" if self._planning.learning.update() else ""
@@ -103,13 +119,46 @@ class Moves:
             if cause.how == CALIBRATION and (following.index != own.index or _codes(following) != _codes(own)):
                 return following, cause
             if cause.how == REBALANCING and self._pays(plan, following):
-                self._changes.note_move(trio.current_time())
                 return following, cause
             if plan.objective == "latency":
                 self._planning.drafts.look_again()
             if cause.how == CALIBRATION:
                 renewed = own.judged_as(following)
                 ring.amend_plan(self._planning.with_replicas(renewed))
+
+    async def fetch(self, info: ModelInfo, following: Plan, cause: Cause) -> bool:
+        """Bring the weights of a move to disk while the ring serves. Returns False if the move has to be planned again.
+
+        The next plan finds the blocks that have arrived, also in a later epoch.
+        """
+        ring, began, is_drain = self._ring, trio.current_time(), cause.how == DRAIN
+        self._pending = None if is_drain else (cause, began)
+
+        def is_wanted() -> bool:
+            return bool(self._drained(self._view.recent())) == is_drain and trio.current_time() < began + RECONSIDER_S
+
+        try:
+            draft = assigned(self._planning.for_plan(info, following), following, ring)
+            if not await prefetch_beside(self._view, ring, following, is_wanted, draft):
+                return False
+        except MeshError as error:
+            logger.warning("job %s stays for now although %s: %s", ring.id, cause.why, error)
+            self._pending = None if is_drain else (cause, trio.current_time() + self._backoff.next_s())
+            await trio.sleep(AGAIN_S * is_drain)
+            return False
+        self._backoff.reset()
+        if trio.current_time() > began + AGAIN_S and cause.how != DRAFT and not self._is_current(following):
+            return False
+        self._pending = None
+        if cause.how == REBALANCING:
+            self._changes.note_move(trio.current_time())
+        return True
+
+    def _is_current(self, following: Plan) -> bool:
+        """Whether a plan still has its memory and holds the running requests, after a long transfer."""
+        assert self._ring.plan is not None, "a job that serves has a plan"
+        snapshot = self._view.snapshot().with_freed(self._ring.plan.needed_bytes)
+        return fits(following, snapshot) and not self._planning.sizing.is_outgrown(following)
 
     def _on_the_way(self, plan: Plan) -> Plan | None:
         """The final plan of an unfinished migration off a drained site, if `plan` is an intermediate step towards it.
@@ -131,6 +180,9 @@ class Moves:
         # The cached snapshot may be from before a site woke.
         if self._drained(snapshot) and (drained := self._drained(self._view.snapshot())):
             return Cause(f"{_are(drained)} drained", DRAIN)
+        if self._pending is not None and now >= self._pending[1]:
+            (cause, _), self._pending = self._pending, None
+            return cause
         if calibrated := self._planning.calibrated():
             return Cause(f"{_are(calibrated)} calibrated now", CALIBRATION)
         if requested.rebalance and not change and (link := self._planning.slow_link(plan)):

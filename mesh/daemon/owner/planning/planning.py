@@ -27,7 +27,8 @@ from mesh.daemon.owner.planning.draft_choice import DraftChoice, objection
 from mesh.daemon.owner.planning.drafting import chance_of, planned, token_bytes, with_counted_head
 from mesh.daemon.owner.planning.dropped import DROPPED, dropped
 from mesh.daemon.owner.planning.encodings import measure_hops, slow_lossless_hop, with_former_codes
-from mesh.daemon.owner.planning.former import former_if_alike
+from mesh.daemon.owner.planning.estimates import estimate, with_served_layers
+from mesh.daemon.owner.planning.former import former_if_alike, ring_index, still_fits
 from mesh.daemon.owner.planning.head_choice import with_head_beside
 from mesh.daemon.owner.planning.learning import Learning
 from mesh.daemon.owner.planning.losses import RingLosses
@@ -102,6 +103,9 @@ class RingPlanner:
         self._no_head = ""
         #: The fallbacks that `without_suspect` is trying.
         self._trial: Fallbacks | None = None
+        #: The plan for the loss of each site, and the ring that they are for: see `rings.spare_copies`.
+        self.fallback_plans: dict[str, Plan] = {}
+        self.fallbacks_for = ""
         self._slow_in: int | None = None
         self.sizing = CacheSizer(ring, view, serving, replicas)
         self.learning = Learning(ring, serving)
@@ -186,11 +190,11 @@ class RingPlanner:
         present = ring.plan and smallest(ring.standbys.without_failed(ring.plan))
         previous = present and by_device(present)
         holds = not (ring.waiting or self._doubts_memory)
-        held = self._held_bytes(present) if present and holds else {}
+        held = self._held_bytes(smallest(ring.parked_plan or present)) if present and holds else {}
         self._preliminary = self._view.recent().preliminary
         snapshot = self._usable(avoid, taken).with_freed(held).with_freed(freed)
         try:
-            found = await self._partition(info, snapshot, constraints, previous)
+            found = self._take_fallback(info, snapshot) or await self._partition(info, snapshot, constraints, previous)
             found, context = await self._holding_requests(found, info, snapshot, previous)
         except PeerBusy:
             if ring.plan is None:
@@ -209,6 +213,33 @@ class RingPlanner:
         found = in_place(found, ring.plan)
         found = await self._spread(found, ring.plan, snapshot) if holds and not self._serving.ready else found
         return with_former_codes(found, ring.plan, snapshot) if self._serving.live and not constraints.codes else found
+
+    def _take_fallback(self, info: ModelInfo, snapshot: Snapshot) -> Plan | None:
+        """The fallback plan for the one site that the ring has lost, if it fits and its weights are in place."""
+        ring = self._ring
+        if ring.plan is None or ring.is_ready or ring_index(ring.plan) != self.fallbacks_for or self._trial:
+            return None
+        lost = set(ring.plan.sites).difference(site.name for site in snapshot.sites)
+        # Each is tried once, in case that it fails for a reason which the planner knows.
+        if len(lost) != 1 or (plan := self.fallback_plans.pop(lost.pop(), None)) is None:
+            return None
+        has_draft = (plan.model.drafting is None) == (info.draft is None) and not (plan.model.head and self._no_head)
+        is_usable = has_draft and not plan.displaces and still_fits(plan, snapshot, ring.wanted)
+        return plan if is_usable and not estimate(snapshot, ring, plan).transfer.lacking_bytes else None
+
+    def for_fallbacks(self, plan: Plan, snapshot: Snapshot) -> Snapshot:
+        """The snapshot as a recovery of `plan` would see it: with the ring's memory free, and no faulty device."""
+        faulty = {*self._ring.feedback.faulty, *self._fallbacks.of(DEVICE)}
+        return snapshot.without_devices(faulty).with_freed(self._held_bytes(smallest(plan)))
+
+    async def fallback(self, info: ModelInfo, plan: Plan, snapshot: Snapshot) -> Plan:
+        """The plan that would follow `plan` on this snapshot. It changes nothing. Raises TopologyError, MeshError."""
+        wanted, previous = self._ring.wanted, by_device(smallest(self._ring.standbys.without_failed(plan)))
+        if self.has_optional_draft(info):
+            with contextlib.suppress(TopologyError):
+                return await self._partition(info, snapshot, wanted, previous)
+            info = replace(info, draft=None)
+        return await self._partition(info, snapshot, wanted, previous)
 
     async def with_woken(self, info: ModelInfo, woken: frozenset[str], **more: Any) -> Plan:
         """The plan that the job would get if these sleeping sites were awake, with `more` constraints.
@@ -231,6 +262,7 @@ class RingPlanner:
         """The mesh without these sites and devices and those that are lost or faulty, and with the `woken` sites."""
         snapshot = self._view.snapshot().without(avoid | self._losses.sites(trio.current_time()))
         snapshot = self._view.sleepers.added(snapshot, woken) if woken else snapshot
+        snapshot = with_served_layers(snapshot, self._ring, self._ring.plan) if self._ring.plan else snapshot
         return snapshot.without_devices(taken.union(self._ring.feedback.faulty, self._fallbacks.of(DEVICE)))
 
     async def longer(self, info: ModelInfo, context: int, evictable: Sequence[RunningJob], *, exactly: bool) -> Plan:

@@ -99,6 +99,9 @@ class RequestRouter:
         self._refused: dict[trio.CancelScope, MeshError] = {}
         #: How many of them have not reached a ring yet.
         self._preparing = 0
+        #: The time from the first request that was no guest's to the latest one.
+        self.used_by_members_s = 0.0
+        self._first_use_at = math.inf
         self._held_back_until = -math.inf
 
     async def serve(
@@ -161,6 +164,9 @@ class RequestRouter:
 
     async def _serve(self, message: mesh_pb2.GenerateRequest, emit: EventSink, spend: Spend, user: User) -> None:
         self._entries.append(entry := user.through or self.job.owner)
+        if user.may_load:
+            self._first_use_at = min(self._first_use_at, trio.current_time())
+            self.used_by_members_s = trio.current_time() - self._first_use_at
         self._preparing += 1
         try:
             while not self.choose().admits:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TypeVar
@@ -14,6 +14,7 @@ from mesh.daemon.jobs.deadlines import DISPLACE_DEADLINE_S
 from mesh.daemon.jobs.fetch import Download, Fetch
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.progress import JobProgress, LoadProgress
+from mesh.daemon.jobs.sleepers import Sleeper, refusal
 from mesh.daemon.owner.deployment.deploy import EpochSpec
 from mesh.daemon.owner.deployment.download import download_for
 from mesh.daemon.owner.deployment.eviction import Eviction
@@ -28,10 +29,9 @@ from mesh.daemon.owner.next_action import (
     WaitForCapacity,
 )
 from mesh.daemon.owner.planning.adapters import open_with_adapters, with_roots
-from mesh.daemon.owner.planning.capacity import AGAIN_S, Shortage, missing
+from mesh.daemon.owner.planning.capacity import AGAIN_S, Shortage, missing, restored
 from mesh.daemon.owner.planning.drafting import with_draft
 from mesh.daemon.owner.planning.growth import ContextGrowth
-from mesh.daemon.owner.planning.holders import has_layers
 from mesh.daemon.owner.planning.planning import PlanningAids
 from mesh.daemon.owner.planning.waking import ModelSources, Waking
 from mesh.daemon.owner.recovery import Detection, Recovery
@@ -39,9 +39,10 @@ from mesh.daemon.owner.requests.replicas import Replicas
 from mesh.daemon.owner.requests.router import RequestRouter
 from mesh.daemon.owner.rings.context import Admit, JobContext
 from mesh.daemon.owner.rings.runner import RingRunner
-from mesh.errors import REPLACED, MeshError, ModelError, PlanError
+from mesh.errors import REPLACED, MeshError, ModelError, PlanError, is_without_source
 from mesh.protocol.job_states import JobState
 from topology import Plan, TopologyError
+from topology.weights.disks import Disks
 
 logger = logging.getLogger(__name__)
 
@@ -76,7 +77,13 @@ class MainRing(RingRunner):
             job, view, self._losses, lambda: self.requests, release=self._release_rings, on_change=self._changed
         )
         self.growth = ContextGrowth(
-            job, view, self.planning, self.serving_epoch, self.waking, can_reload=context.can_reload
+            job,
+            view,
+            self.planning,
+            self.serving_epoch,
+            self.waking,
+            can_reload=context.can_reload,
+            spawn=context.spawn,
         )
         self.requests: RequestRouter = RequestRouter(job, self.serving, self.replicas, self.growth.for_request)
         #: The job's first plan at this owner, from the time when the replicas that it lists may start.
@@ -179,6 +186,7 @@ class MainRing(RingRunner):
         assert self.job.plan is not None, "a job without a plan has nothing to go on with"
         self._has_served = self.serving.inherited = True
         self.job.crashes.note_answer(self.job.id, self.job.plan)
+        self._race.note_served(self.job.plan)
         # A provisional owner has reached no site. An epoch with them would fail, and the workers here would then be too
         # new for the owner that this site yields to.
         lost = frozenset({owner, *(self.job.sites - {self.job.owner} if self.job.ownership.provisional else ())})
@@ -238,7 +246,7 @@ class MainRing(RingRunner):
 
     @property
     def _may_wait(self) -> bool:
-        return self._has_served
+        return self._has_served or self._is_interrupted
 
     @property
     def _persists(self) -> bool:
@@ -254,24 +262,31 @@ class MainRing(RingRunner):
             self._losses.note_wait()
         self.job.is_failing_over = False
         self._transition(JobState.RECOVERING)
-        await self.release_workers(self.job.plan)
-        await self._wait_for_capacity(action.error, AGAIN_S if isinstance(action, RetryLater) else 0.0)
-        return EpochSpec()
+        is_outage = is_without_source(action.error) and bool(self._shortage.away())
+        return await self._wait_out(
+            action.error, AGAIN_S if isinstance(action, RetryLater) else 0.0, is_outage=is_outage
+        )
 
     async def _wait_for_plan(self, error: PlanError | TopologyError) -> EpochSpec | None:
         away = self._away
         if await self.wake_for_plan() or (self.job.plan is None and await self._shortage.wait_for_paths(error)):
             return EpochSpec()
         self.waking.explained(error)
-        if self.job.plan is None or not self._has_served:
+        if self.job.plan is None or not self._may_wait:
             return None
         if self.job.crashes.pardon(self.job.id):
             logger.info("job %s tries the suspects of its crashes again: %s", self.job.id, error)
             return EpochSpec()
-        if not away:  # or the hosts park the workers. Without an outage, others may need the memory more
+        return await self._wait_out(error, is_outage=bool(away))
+
+    async def _wait_out(self, error: MeshError | TopologyError, pause_s: float = 0.0, *, is_outage: bool) -> EpochSpec:
+        """Wait for capacity. If the ring's sites are back from an outage, the next epoch has the former plan."""
+        if not is_outage:  # or the hosts park the workers. Without an outage, others may need the memory more
             await self.release_workers(self.job.plan)
-        await self._wait_for_capacity(error)
-        return EpochSpec(await self._shortage.former_plan() if away and not self._shortage.away() else None)
+        await self._wait_for_capacity(error, pause_s)
+        if self.job.plan is None or not is_outage or self._shortage.away():
+            return EpochSpec()
+        return EpochSpec(await restored(self.job, self._view, self.job.plan))
 
     async def _new_plan(self) -> Plan:
         self._away = self._shortage.away()
@@ -307,11 +322,16 @@ class MainRing(RingRunner):
         former = self.job.plan
         if self._sources is None or not self._view.sleepers.known() or (former and former.stages == plan.stages):
             return False
-        return not has_layers(self._view.snapshot(), plan.model) and await self.waking.for_weights(self._sources)
+        awake = frozenset().union(*Disks(self._view.snapshot(), plan.model).layers.values())
+        return len(awake) < plan.model.layers and await self.waking.for_weights(self._sources)
 
     async def _wake_for_move(self) -> None:
         with suppress(MeshError):  # the recovery tells the requests, if it comes to that
             await self.waking.beside(partial(self.planning.with_woken, self.model), self.requests.users)
+
+    async def _wake_for_race(self, sleepers: Sequence[Sleeper]) -> None:
+        if (users := list(self.requests.users)) and refusal(sleepers, users) is None:
+            await self._view.sleepers.wake(sleepers, users)
 
     async def _admit_first(self, plan: Plan) -> tuple[Plan, LoadProgress | None]:
         plan, _ = await super()._admit_first(plan)
@@ -320,6 +340,8 @@ class MainRing(RingRunner):
         return plan, await download_for(self.job, plan, self._download, self._report_download)
 
     async def _begin_epoch(self, plan: Plan, spec: EpochSpec, downloaded: LoadProgress | None) -> None:
+        if 0 < self.job.fetched_in == self.job.counter and not self.job.wanted.recovery_timeout:
+            self._shortage.over()  # progress renews its deadline
         await super()._begin_epoch(plan, spec, downloaded)
         self._list_replicas(plan)
 

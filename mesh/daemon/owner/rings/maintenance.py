@@ -87,12 +87,13 @@ class Maintenance:
                 self.spares = None
 
     async def _next_move(self, info: ModelInfo) -> tuple[Plan, Cause]:
-        """Wait for a reason to migrate. A ring with replaced files stays, unless it has to leave a site."""
+        """Wait for a reason to migrate, and for the weights. A ring with replaced files stays, unless it is drained."""
         while True:
             plan, cause = await self._moves.wait(info)
-            if cause.how == DRAIN or await self._context.can_reload():
+            if cause.how != DRAIN and not await self._context.can_reload():
+                await trio.sleep(STAY_S)
+            elif await self._moves.fetch(info, plan, cause):
                 return plan, cause
-            await trio.sleep(STAY_S)
 
     async def resize_caches(self, live: LiveEpoch) -> None:
         """Wait until the ring's KV caches should have another size, and then end the epoch, even if it is still

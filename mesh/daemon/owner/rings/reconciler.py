@@ -118,7 +118,14 @@ class Reconciler:
     def _observe(self, spares: Collection[Spares]) -> JobFacts:
         job, requests, now = self._job, self._main.requests, trio.current_time()
         scaled = [
-            ScaledFacts(ring.id, ring.sites, ring.is_ready, ring.has_to_move, each.serving.load)
+            ScaledFacts(
+                ring.id,
+                ring.sites,
+                ring.is_ready,
+                ring.has_to_move,
+                each.serving.load,
+                is_fetching=not ring.is_ready and bool(ring.fetched_in),
+            )
             for each in self._replicas.values()
             if (ring := each.ring).is_scaled
         ]

@@ -12,6 +12,7 @@ does the waiting and the calls.
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -19,9 +20,10 @@ import trio
 
 from mesh.daemon.jobs.memory import Purpose
 from mesh.daemon.jobs.model import ModelInfo
-from mesh.daemon.jobs.progress import LoadProgress
+from mesh.daemon.jobs.progress import LoadProgress, weight_sizes
+from mesh.daemon.jobs.sleepers import Sleeper
 from mesh.daemon.owner.crashes import Crash
-from mesh.daemon.owner.deployment.deploy import EpochSpec, deploy, release
+from mesh.daemon.owner.deployment.deploy import Deployment, EpochSpec, deploy, release
 from mesh.daemon.owner.deployment.detours import Detours
 from mesh.daemon.owner.deployment.eviction import FINISH_S, evict_for, evict_when_idle
 from mesh.daemon.owner.deployment.live_epoch import PING_DEADLINE_S, LiveEpoch
@@ -59,9 +61,10 @@ from mesh.daemon.owner.requests.replicas import Replicas
 from mesh.daemon.owner.ring_state import RingState
 from mesh.daemon.owner.rings.context import Admit, JobContext
 from mesh.daemon.owner.rings.maintenance import Maintenance, wait_recovered
+from mesh.daemon.owner.rings.race import Race
 from mesh.daemon.owner.rings.spares import Spares
 from mesh.daemon.owner.workload import FREED_S, user_error
-from mesh.errors import JobFailed, MeshError, PlanError, QuotaExceeded, WorkerError, is_device_fault
+from mesh.errors import JobFailed, MeshError, PlanError, QuotaExceeded, WorkerError, is_device_fault, is_without_source
 from mesh.protocol.job_states import JobState
 from topology import Plan, TopologyError
 from topology.placement import is_confined, to_leave
@@ -95,6 +98,9 @@ class RingRunner:
         )
         moves = Moves(ring, view, self.planning, self._losses, self._wake_for_move)
         self._maintenance = Maintenance(context, self.planning, moves, self._detours)
+        self._race = Race(ring, view, self.planning, self._losses, self._wake_for_race)
+        #: Whether a first load that has fetched weights was interrupted by an outage, and so waits instead of failing.
+        self._is_interrupted = False
         #: Whether any epoch has served, here or at a former owner.
         self._has_served = False
         #: When the last epoch began to serve, and the longest time that one took to load.
@@ -162,6 +168,9 @@ class RingRunner:
 
     async def _wake_for_move(self) -> None:
         """Wake sites for a ring with requests that has to leave its own."""
+
+    async def _wake_for_race(self, sleepers: Sequence[Sleeper]) -> None:
+        """Wake these sites if requests wait, whose users may wake them. Raises MeshError."""
 
     def _note_served(self, loaded_in_s: float) -> None:
         self._has_served, self.ring.is_failing_over = True, False
@@ -333,13 +342,19 @@ class RingRunner:
         ring.recovery_log.planned(plan, trio.current_time())
         claimant = ring.claimant(Purpose.RECOVERY if self._has_served else Purpose.START)
         answering = await evict_for(self._view, claimant, plan.displaces)
+        # Workers that stay would go on sending to a site that the job has to leave.
+        may_stay = former is not None and not (
+            spec.holdings or spec.restart_worker or answering or self._excluded(former)
+        )
+        ring.parked_plan = former if may_stay and self._race.fetches_first(plan) else None
         ring.begin_epoch(plan)
         self._changed()
         if downloaded is not None:
             ring.set_progress(downloaded.snapshot())
         if ring.state in (JobState.PLANNING, JobState.FETCHING):
             self._transition(JobState.LOADING)
-        await self.release_workers(former, plan, restart=spec.restart_worker)
+        if ring.parked_plan is None:
+            await self.release_workers(former, plan, restart=spec.restart_worker)
         ring.recovery_log.step("released", trio.current_time())
         if answering and claimant.purpose is Purpose.START:
             await evict_when_idle(self._view, ring, answering, self._changed)
@@ -354,8 +369,10 @@ class RingRunner:
         nursery.start_soon(self._leave_excluded, live)
         if live.plan.elastic is not None:
             nursery.start_soon(self._maintenance.resize_caches, live)
-        draft = assigned(self.model, live.plan, self.ring)
-        deployment = await live.unless_ended(partial(deploy, live, spec, routes, draft=draft, downloaded=downloaded))
+        if not spec.holdings:
+            is_first = not (self._has_served or self.ring.recovery_log.losses)
+            nursery.start_soon(partial(self._race.run, live, self.model, is_first=is_first))
+        deployment = await live.unless_ended(partial(self._deploy, live, spec, routes, downloaded))
         if isinstance(deployment, ShardFailed):
             return await self._diagnose(deployment, live, spec)
         if isinstance(deployment, PlannedEnd):
@@ -364,6 +381,7 @@ class RingRunner:
         live.mark_ready()
         self._detours.begin(routes.paths)
         self._losses.note_served()
+        self._race.note_served(live.plan)
         self.planning.note_deployment(None)
         self._note_served(trio.current_time() - began)
         self._transition(JobState.READY)
@@ -373,6 +391,23 @@ class RingRunner:
         nursery.start_soon(self._maintenance.run, live, deployment, self.model)
         nursery.start_soon(self.planning.drafts.fetch, self.model, live.plan)
         return await live.wait_outcome()
+
+    async def _deploy(
+        self, live: LiveEpoch, spec: EpochSpec, routes: Routes, progress: LoadProgress | None
+    ) -> Deployment:
+        """Deploy an epoch's plan, after fetching its weights if former workers stay for that. Raises ShardFailed."""
+        ring, plan = self.ring, live.plan
+        if (former := ring.parked_plan) is not None:
+            progress = LoadProgress(ring.owner, weight_sizes(plan), trio.current_time)
+            try:
+                await self._race.fetch(plan, progress, partial(self.release_workers, former))
+            except BaseException:
+                ring.amend_plan(former)  # its workers are those that the next epoch finds
+                raise
+            finally:
+                ring.parked_plan = None
+            await self.release_workers(former, plan)
+        return await deploy(live, spec, routes, draft=assigned(self.model, plan, ring), downloaded=progress)
 
     async def _diagnose(self, failure: ShardFailed, live: LiveEpoch, spec: EpochSpec) -> EpochOutcome:
         """Decide why a shard failed to start, and return that as the epoch's outcome.
@@ -410,6 +445,7 @@ class RingRunner:
     ) -> tuple[LossVerdict, Plan | None]:
         """Count a crash. If it repeats, also returns a plan without its suspect, where there is one."""
         ring, crashes = self.ring, self.ring.crashes
+        self._is_interrupted = False
         self._transition(JobState.RECOVERING if self._has_served else ring.state)
         if not crashes.repeats(ring.id, crash):
             return self._count_loss(loss, spec), None
@@ -440,6 +476,9 @@ class RingRunner:
             if not loss.blameless and self.ring.plan is not None:
                 self.planning.drafts.note_break(self.model, self.ring.plan)
             return self._losses.note(loss, now, excused=self.serving.lost(loss.reason, blameless=loss.blameless) > 0)
+        self._is_interrupted = bool(self.ring.fetched_in and (loss.sites or is_without_source(loss.shard.error)))
+        if self._is_interrupted and self.ring.fetched_in == self.ring.counter:
+            self._losses.note_wait()  # an attempt that has made progress is no failure
         self.planning.note_deployment(loss.shard)
         self.ring.dials.clear()  # a site that could connect when this worked may not any more
         if spec.move is not None and not loss.sites:

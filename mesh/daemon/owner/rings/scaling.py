@@ -20,6 +20,7 @@ import trio
 from mesh.common.backoff import Backoff
 from mesh.daemon.jobs.memory import replica_purpose
 from mesh.daemon.owner.planning.demand import Demand
+from mesh.daemon.owner.planning.estimates import estimate
 from mesh.daemon.owner.ring_state import ReplicaState
 from mesh.daemon.owner.rings.context import JobContext
 from mesh.daemon.owner.rings.main_ring import MainRing
@@ -28,6 +29,8 @@ from mesh.daemon.owner.rings.wanted import idle_devices
 from mesh.errors import MeshError, PlanError, QuotaExceeded
 from topology import Plan
 from topology.plan import device_of
+from topology.units import format_duration
+from topology.weights.rules import replica_may_fetch
 
 logger = logging.getLogger(__name__)
 
@@ -49,6 +52,7 @@ class ReplicaPlacer:
         self._backoff = Backoff(AGAIN_FIRST_S, AGAIN_LONGEST_S)
         #: When the next attempt may begin, and when sites may be woken again. Infinite while one is under way.
         self.again_at = self._wakes_at = -math.inf
+        self._queued_s = 0.0
 
     @property
     def _own(self) -> Plan:
@@ -57,7 +61,7 @@ class ReplicaPlacer:
 
     def add(self, demand: Demand, nursery: trio.Nursery) -> None:
         """Begin an attempt to add a replica, whose tasks run in `nursery`."""
-        self.again_at = math.inf
+        self.again_at, self._queued_s = math.inf, demand.lasting_s
         nursery.start_soon(self._attempt, demand, nursery)
 
     async def _attempt(self, demand: Demand, nursery: trio.Nursery) -> None:
@@ -142,6 +146,9 @@ class ReplicaPlacer:
             raise PlanError("the idle devices do not hold the model")
         if plan.predicted.token_ms > MAX_SLOWDOWN * own.predicted.token_ms:
             raise PlanError("the idle devices are too slow")
+        transfer_s = estimate(self._view.recent(), self._job, plan).transfer.seconds
+        if not replica_may_fetch(transfer_s, self._queued_s):
+            raise PlanError(f"its weights would travel for {format_duration(transfer_s)}")
         price = sum(each.predicted.price_per_hour for each in (own, plan, *self._job.scaled.plans.values()))
         if price > (self._job.wanted.max_price_per_hour or math.inf):
             raise PlanError("it would exceed max_price_per_hour")

@@ -71,6 +71,8 @@ class ScaledFacts(NamedTuple):
     is_ready: bool = True
     has_to_move: bool = False
     load: int = 0
+    #: Whether weights arrive for it: see rule 4 of `topology.weights.rules`.
+    is_fetching: bool = False
 
 
 class MirrorFacts(NamedTuple):
@@ -183,7 +185,7 @@ def _surplus(job: JobFacts, rings: int) -> tuple[str, str]:
             return each.id, "it would have to move, perhaps to busy devices"
         if job.quota_left_bytes < 0:
             return each.id, _NO_QUOTA
-    unused = [each.id for each in job.scaled if not each.load]
+    unused = [each.id for each in job.scaled if not (each.load or each.is_fetching)]
     return (unused[-1], "its load has fallen") if unused and job.demand.wants_fewer(rings) else ("", "")
 
 

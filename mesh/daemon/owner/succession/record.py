@@ -83,6 +83,8 @@ class _SentJob(Struct, kw_only=True):
     weights: bytes
     foreground: dict[str, int]
     listed: tuple[str, str]
+    #: Beside the other constraints, because release 0.4 refuses those that it does not know.
+    spare_weights: bool | None = None
 
 
 def pack_job(job: OwnedJob, info: ModelInfo | None, appointment: bytes, weights: bytes = b"") -> bytes:
@@ -101,7 +103,8 @@ def pack_record(record: JobRecord, appointment: bytes, weights: bytes) -> bytes:
         id=record.id,
         model=shown(record.model),
         strategy=record.strategy,
-        constraints=record.constraints,
+        constraints={key: value for key, value in record.constraints.items() if key != "spare_weights"},
+        spare_weights=record.constraints.get("spare_weights"),
         names=list(record.names),
         alone=record.alone,
         submitter=record.submitter,
@@ -156,7 +159,9 @@ class RecordedJob:
             sent = decode(packed, _SentJob)
             if sent.id != job:
                 raise ValueError("the record of another job")
-            constraints = sent.constraints
+            constraints = sent.constraints | (
+                {} if sent.spare_weights is None else {"spare_weights": sent.spare_weights}
+            )
             if constraints.get("priority", 0) > 0:
                 del constraints["priority"]
             info = None if sent.info is None else read_info(sent.info)

@@ -20,8 +20,7 @@ import trio
 
 from mesh.common.backoff import Backoff, Setbacks
 from mesh.common.codec import decode
-from mesh.daemon.jobs.deadlines import PREPARE_DEADLINE_S
-from mesh.daemon.jobs.peers import ClusterView
+from mesh.daemon.jobs.peers import ClusterView, renewed_deadline
 from mesh.daemon.jobs.progress import JobProgress, LoadProgress, LoadStep
 from mesh.daemon.owner.deployment.deploy import on_all
 from mesh.daemon.owner.deployment.outcomes import ShardFailed
@@ -251,10 +250,11 @@ class PipelineSupervisor:
             stage = stages[key]
             spec = replace(self._spec, memory_bytes=stage.memory_bytes)
             request = request_for(job, spec, stage.site, stage.device, self._position(stage))
-            loaded = await self._view.peer(stage.site).prepare(request, partial(note, key))
+            with renewed_deadline(key, partial(note, key)) as report:
+                loaded = await self._view.peer(stage.site).prepare(request, report)
             members[key] = TrainingMember(stage.site, stage.device, loaded.addresses)
 
-        await on_all(stages, prepare, PREPARE_DEADLINE_S, "loading its layers")
+        await on_all(stages, prepare, math.inf, "loading its layers")
         job.set_progress(JobProgress(progress.total_bytes, progress.total_bytes))
         return {key: members[key] for key in stages}
 

@@ -18,7 +18,8 @@ from mesh.worker.ring.cache.spill import Spill
 MAX_BYTES: Final = 256 << 20
 #: Max fraction of the shard's memory. The planner leaves a fifth of each device free (`reserve`).
 MAX_SHARE: Final = 1 / 8
-#: The most bytes on disk: 128 such sequences of 2,048 positions.
+#: The most bytes on disk: 128 such sequences of 2,048 positions. A large shard may take half as much as its memory,
+#: because a position needs several times as much in its KV cache.
 SPILLED_BYTES: Final = 4 << 30
 #: Rows that are copied at a time, so that a long sequence is never in memory as a whole.
 _COPIED: Final = 256

@@ -1,0 +1,97 @@
+"""Has sites fetch a plan's weights to their disks, without touching any worker."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Iterable
+from functools import partial
+from typing import Final
+
+import trio
+
+from mesh.common.concurrency import first_of
+from mesh.daemon.jobs.drafts import FILES
+from mesh.daemon.jobs.peers import ClusterView, load_shard
+from mesh.daemon.jobs.progress import ShardListener
+from mesh.daemon.owner.deployment.deploy import on_all, pack
+from mesh.daemon.owner.ring_state import RingState, wire_epoch
+from mesh.protocol.assignment import Assignment, assignments
+from mesh.weights.locate import shown
+from mesh.wire.v1 import peer_pb2
+from topology.placement import placement
+from topology.plan import Plan, Shard
+from topology.snapshot import Snapshot
+
+#: How often a fetch beside a serving ring checks that it is still wanted.
+LOOK_S: Final = 1.0
+
+
+def changed_shards(plan: Plan, present: Plan, sites: Collection[str]) -> list[Shard]:
+    """The shards of `plan` at these sites that may read other weights than their site does for the plan `present`."""
+    alone = [each for each in present.stages if len(each.shards) == 1]
+    return [
+        shard
+        for stage in plan.stages
+        for shard in stage.shards
+        if shard.site in sites and stage not in present.stages
+        if not any(
+            each.rank0.site == shard.site and each.start <= stage.start < stage.end <= each.end for each in alone
+        )
+    ]
+
+
+async def prefetch(
+    view: ClusterView,
+    ring: RingState,
+    plan: Plan,
+    shards: Iterable[Shard],
+    report: ShardListener,
+    *,
+    draft: Assignment | None = None,
+    spare: bool = False,
+) -> None:
+    """Return once these shards of `plan` are on their sites' disks, the first with its `draft`. Raises ShardFailed."""
+    parts = assignments(plan, job=ring.id, epoch=ring.epoch, model=shown(ring.model), content=ring.content)
+    first, by_key = plan.stages[0].rank0.key, {each.key: each for each in shards}
+    parts[first] = parts[first].changed(draft=draft)
+
+    async def fetch(key: str) -> None:
+        request = peer_pb2.PrepareRequest(
+            job=ring.id,
+            epoch=wire_epoch(ring.epoch),
+            device=by_key[key].device,
+            assignment=pack(parts[key]),
+            workload=FILES,
+            spare=spare,
+        )
+        await load_shard(view, by_key[key].site, request, parts[key], partial(report, key))
+
+    await on_all(by_key, fetch, math.inf, "fetching its weights")  # progress renews each shard's deadline
+
+
+async def prefetch_beside(
+    view: ClusterView, ring: RingState, plan: Plan, is_wanted: Callable[[], bool], draft: Assignment | None
+) -> bool:
+    """Fetch the weights of a ring's next `plan` while the ring serves. Raises ShardFailed.
+
+    Returns False as soon as the plan is no longer wanted, or one of its sites is lost or drained.
+    """
+    assert ring.plan is not None, "a ring that serves has a plan"
+    shards = changed_shards(plan, ring.plan, [site.name for site in view.snapshot().sites if site.disk])
+
+    async def fetch() -> bool:
+        with ring.in_background(plan) as report:
+            await prefetch(view, ring, plan, shards, report, draft=draft)
+        return True
+
+    def is_usable(snapshot: Snapshot) -> bool:
+        return placement(snapshot, ring.wanted, ring.owner).weights.issuperset(plan.sites)
+
+    async def watch() -> bool:
+        while True:
+            await trio.sleep(LOOK_S)
+            # The cached snapshot may be from before a site woke.
+            if not (is_wanted() and (is_usable(view.recent()) or is_usable(view.snapshot()))):
+                return False
+
+    return not shards or await first_of(fetch, watch)

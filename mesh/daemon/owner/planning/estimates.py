@@ -1,0 +1,49 @@
+"""Asks `topology.weights.estimate` with what a ring's owner knows beyond gossip."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from mesh.daemon.owner.ring_state import RingState
+from topology.plan import Plan, Stage
+from topology.snapshot import Snapshot
+from topology.weights.disks import Disks, layers_by_site, with_layers
+from topology.weights.estimate import Estimate, predicted_prefill, time_to_serve
+
+
+def with_served_layers(snapshot: Snapshot, ring: RingState, plan: Plan) -> Snapshot:
+    """The snapshot with the layers that the ring has served from, as far as they are of use to `plan`."""
+    # Each site of a stage that spans several has only its slices.
+    whole = (each for each in ring.on_disk if each in plan.stages or len({shard.site for shard in each.shards}) == 1)
+    return with_layers(snapshot, plan.model, layers_by_site(replace(plan, stages=tuple(whole), standbys=())))
+
+
+def estimate(
+    snapshot: Snapshot,
+    ring: RingState,
+    plan: Plan,
+    *,
+    loaded: Iterable[Stage] = (),
+    positions: int = 0,
+    wake_s: float = 0.0,
+) -> Estimate:
+    """How long `plan` needs until it serves texts of so many `positions`. See `time_to_serve`."""
+    return time_to_serve(
+        Disks(with_served_layers(snapshot, ring, plan), plan.model),
+        plan.stages,
+        loaded=loaded,
+        layer_prefill_s=predicted_prefill(plan, positions),
+        wake_s=wake_s,
+        fetching=with_stores(snapshot),
+    )
+
+
+def with_stores(snapshot: Snapshot) -> set[str]:
+    """The sites that can fetch weights. Any other opens a model by its name."""
+    return {site.name for site in snapshot.sites if site.disk is not None}
+
+
+def usable_sites(snapshot: Snapshot) -> set[str]:
+    """The sites that take work."""
+    return {site.name for site in snapshot.sites if not site.drained}

@@ -1,0 +1,190 @@
+"""The race between a replacement and a lost site's return: rule 3 of `topology.weights.rules`.
+
+    the replacement:  fetch to disk (the former workers stay) ──> load ──> serve
+    its rivals:       the former plan, once its sites answer; a new plan, once other sites are there
+
+A rival that wins ends the replacement's epoch. The blocks that have arrived stay on disk.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+import trio
+
+from mesh.common.concurrency import first_of
+from mesh.daemon.jobs.model import ModelInfo
+from mesh.daemon.jobs.peers import ClusterView
+from mesh.daemon.jobs.progress import LoadProgress, LoadStep
+from mesh.daemon.jobs.sleepers import Sleeper
+from mesh.daemon.owner.deployment.live_epoch import LiveEpoch
+from mesh.daemon.owner.deployment.outcomes import PlanChange
+from mesh.daemon.owner.deployment.prefetch import prefetch
+from mesh.daemon.owner.planning.capacity import AGAIN_S, LOOK_S, RETURN_S, answering, restored
+from mesh.daemon.owner.planning.dropped import dropped
+from mesh.daemon.owner.planning.estimates import estimate, usable_sites
+from mesh.daemon.owner.planning.losses import RingLosses
+from mesh.daemon.owner.planning.planning import RingPlanner
+from mesh.daemon.owner.ring_state import RingState
+from mesh.errors import MeshError
+from topology.errors import TopologyError
+from topology.placement import placement
+from topology.plan import Plan, Stage
+from topology.snapshot import Snapshot
+from topology.weights.estimate import intact
+from topology.weights.rules import fetches_first, goes_back, is_clearly_sooner
+
+logger = logging.getLogger(__name__)
+
+#: The time to wake a site that has never been woken.
+USUAL_WAKE_S: Final = 60.0
+
+
+class Race:
+    """The races of one ring. `wake(sites)` wakes sites for the users who wait, if they may. It raises MeshError."""
+
+    def __init__(
+        self,
+        ring: RingState,
+        view: ClusterView,
+        planning: RingPlanner,
+        losses: RingLosses,
+        wake: Callable[[Sequence[Sleeper]], Awaitable[None]],
+    ) -> None:
+        self._ring = ring
+        self._view = view
+        self._planning = planning
+        self._losses = losses
+        self._wake = wake
+        #: The plan that has served last, or else the ring's first.
+        self._home: Plan | None = None
+
+    def note_served(self, plan: Plan) -> None:
+        """Record the plan that serves, here or at a former owner."""
+        self._home, self._ring.on_disk = plan, plan.stages
+
+    def fetches_first(self, plan: Plan) -> bool:
+        """Whether a plan lacks weights that should go to disk before the former plan's workers are touched."""
+        transfer = estimate(self._view.recent(), self._ring, plan).transfer
+        return bool(transfer.unavailable) or fetches_first(transfer.seconds)
+
+    async def fetch(self, plan: Plan, progress: LoadProgress, give_up_workers: Callable[[], Awaitable[None]]) -> None:
+        """Fetch what a plan lacks. The former workers go if a site reclaims their memory. Raises ShardFailed."""
+        ring = self._ring
+
+        def report(key: str, done: int, total: int, step: LoadStep = LoadStep.LOADING) -> None:
+            progress.report(key, done, total, step)
+            ring.set_progress(progress.snapshot())
+
+        async def yield_memory() -> None:
+            while not self._planning.sizing.is_reclaimed:  # noqa: ASYNC110 - sites remind each second
+                await trio.sleep(LOOK_S / 2)
+            await give_up_workers()
+            await trio.sleep_forever()
+
+        lacking = estimate(self._view.recent(), ring, plan).transfer.lacking_bytes
+        shards = [each for each in plan.shards if each.site in lacking]
+        await first_of(partial(prefetch, self._view, ring, plan, shards, report), yield_memory)
+
+    async def run(self, live: LiveEpoch, info: ModelInfo, *, is_first: bool) -> None:
+        """End an epoch that loads as soon as a rival would serve sooner. The `is_first` plan of a job has no rival."""
+        home = self._home = self._home or live.plan
+        if is_first:
+            return
+        away = set(home.sites) - (usable_sites(self._view.recent()) - self._losses.absent) - set(live.plan.sites)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._look_for_better, live, info)
+            if away:
+                nursery.start_soon(self._wake_home, live, home, away)
+                await self._await_return(live, home, away)
+
+    async def _await_return(self, live: LiveEpoch, home: Plan, away: set[str]) -> None:
+        view, looked_at = self._view, 0.0
+        while live.is_loading:
+            await trio.sleep(RETURN_S)
+            if dead := sorted(site for site in away if not view.alive(site)):
+                if trio.current_time() >= looked_at + LOOK_S:
+                    looked_at = trio.current_time()
+                    for site in dead:
+                        view.look_for(site)
+                continue
+            if await answering(view, away) != away:
+                continue
+            plan, snapshot = await restored(self._ring, view, home), view.snapshot()
+            if plan is not None and placement(snapshot, self._ring.wanted).weights.issuperset(plan.sites):
+                own_s = self._wait_s(live, snapshot, plan, self._loaded(live, home, away))
+                if live.is_loading and goes_back(own_s, self._left_s(live, snapshot)):
+                    logger.info("job %s goes back to %s", self._ring.id, ", ".join(sorted(away)))
+                    self._losses.pardon(away)
+                    live.end(PlanChange(plan))
+                    return
+                await trio.sleep(LOOK_S)
+            await trio.sleep(RETURN_S)
+
+    async def _wake_home(self, live: LiveEpoch, home: Plan, away: set[str]) -> None:
+        """Wake the former plan's sites if they sleep, and would serve clearly sooner than the replacement."""
+        while live.is_loading:
+            asleep = [each for each in self._view.sleepers.known() if each.name in away and not each.obstacle]
+            if len(asleep) == len(away):
+                snapshot = self._view.recent()
+                wake_s = max(each.wake_s or USUAL_WAKE_S for each in asleep)
+                own = estimate(self._view.sleepers.added(snapshot, away), self._ring, home, wake_s=wake_s)
+                try:
+                    if is_clearly_sooner(own.wait_s, estimate(snapshot, self._ring, live.plan).wait_s):
+                        await self._wake(asleep)
+                except MeshError as error:
+                    logger.info("job %s wakes no site in place of its transfer: %s", self._ring.id, error)
+                    await trio.sleep(AGAIN_S)
+            await trio.sleep(LOOK_S)
+
+    async def _look_for_better(self, live: LiveEpoch, info: ModelInfo) -> None:
+        """Plan again during a long transfer: when sites have come or gone, and every `AGAIN_S`."""
+        ring, again_at = self._ring, trio.current_time() + AGAIN_S
+        seen = self._usable()
+        while live.is_loading:
+            await trio.sleep(LOOK_S)
+            if seen == (seen := self._usable()) and trio.current_time() < again_at:
+                continue
+            again_at = trio.current_time() + AGAIN_S
+            if not is_clearly_sooner(LOOK_S, estimate(self._view.recent(), ring, live.plan).transfer.seconds):
+                continue
+            with suppress(MeshError, TopologyError):
+                plan, snapshot = await self._planning.elsewhere(info, must=False), self._view.snapshot()
+                own, other = (len(dropped(ring.wanted, each, rings=1)) for each in (plan, live.plan))
+                own_s = self._wait_s(live, snapshot, plan, self._survivors())
+                if live.is_loading and own <= other and is_clearly_sooner(own_s, self._left_s(live, snapshot)):
+                    logger.info("job %s has its weights sooner at %s", ring.id, ", ".join(plan.sites))
+                    live.end(PlanChange(plan))
+                    return
+
+    def _usable(self) -> set[str]:
+        return usable_sites(self._view.recent()) - self._losses.sites(trio.current_time())
+
+    def _loaded(self, live: LiveEpoch, home: Plan, away: Collection[str]) -> list[Stage]:
+        """The stages of the former plan that still have their workers."""
+        present = (self._ring.parked_plan or live.plan).stages
+        kept = [each for each in self._ring.on_disk if each in present or all(s.site in away for s in each.shards)]
+        without = [site for site in home.sites if not self._view.has_workers(site, self._ring.id)]
+        return intact(replace(home, stages=tuple(kept)), without)
+
+    def _survivors(self) -> list[Stage]:
+        absent = self._losses.absent
+        return [each for each in self._ring.on_disk if absent.isdisjoint(shard.site for shard in each.shards)]
+
+    def _wait_s(self, live: LiveEpoch, snapshot: Snapshot, plan: Plan, loaded: Sequence[Stage]) -> float:
+        return estimate(snapshot, self._ring, plan, loaded=loaded, positions=live.serving.positions).wait_s
+
+    def _left_s(self, live: LiveEpoch, snapshot: Snapshot) -> float:
+        """The time that the replacement still needs."""
+        ring = self._ring
+        whole = estimate(snapshot, ring, live.plan, loaded=self._survivors(), positions=live.serving.positions)
+        shares = (each.done_bytes / each.total_bytes for each in ring.progress.steps if each.step == "loading")
+        left_s = whole.wait_s - whole.load_s * (0.0 if whole.transfer.lacking_bytes else min(shares, default=0.0))
+        # Gossip may make a transfer look brief: it lists no embedding, and may not have measured the link.
+        is_brief = not is_clearly_sooner(LOOK_S, whole.transfer.seconds)
+        return left_s + is_brief * max((each.left_s for each in ring.progress.steps), default=0.0)

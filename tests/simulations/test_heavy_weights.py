@@ -1,0 +1,120 @@
+"""Losses and moves where weights take half an hour to travel, in virtual time."""
+
+import pytest
+
+from mesh.daemon.host import leases
+from mesh.daemon.jobs import peers
+from mesh.daemon.network import calls
+from mesh.daemon.owner.rings import race
+from tests.support.simulations.heavy import heavy
+
+
+@pytest.mark.in_ci(rows=2)
+@pytest.mark.parametrize(
+    ("fault", "site", "away_s", "late_s", "routers"),
+    [
+        ("freeze", "b", 5, 3, None),
+        ("power", "b", 5, 5, None),
+        ("cut-off", "b", 20, 3, None),
+        ("cut-off", "a", 20, 3, {"a": "home"}),
+        ("freeze", "a", 8, 3, None),
+    ],
+)
+def test_an_answer_goes_on_when_a_lost_site_returns_before_its_replacement(fault, site, away_s, late_s, routers):
+    with heavy(routers=routers) as mesh:
+        times_s = mesh.stream(mesh.serve_on_a_and_b())
+        mesh.begin(fault, away_s, site)
+        mesh.wait(away_s + 12)
+        assert mesh.pause_s(times_s) < away_s + late_s
+        assert [job.plan.sites for job in mesh.jobs()] == [("a", "b")]
+
+
+def test_survivors_keep_their_workers_for_as_long_as_the_replacement_fetches(monkeypatch):
+    monkeypatch.setattr(leases, "PARKED_S", 8.0)
+    with heavy() as mesh:
+        job = mesh.serve_on_a_and_b()
+        times_s = mesh.stream(job)
+        survivors = [each for each in mesh.simulation.floor.workers if each.site == "a"]
+        mesh.begin("power", 1000, "b")
+        mesh.wait(25)
+        assert list(mesh.simulation.floor.workers) == survivors
+        assert not job.lacking, "HTTP requests wait, and get no 503"
+        (step,) = job.status().progress
+        assert step.left_s == pytest.approx((step.total_bytes - step.done_bytes) / 2.5e6, rel=0.05)
+        with mesh.hours():
+            assert mesh.served().plan.sites == ("a", "c")
+        assert times_s[-1] > mesh.now_s - 1
+        assert job.recovery_log.last[-1].cached
+
+
+def test_the_invariant_finds_a_job_that_ignores_a_return(monkeypatch):
+    monkeypatch.setattr(race, "goes_back", lambda *_: False)
+    monkeypatch.setattr(race, "is_clearly_sooner", lambda *_: False)
+    with heavy() as mesh:
+        mesh.serve_on_a_and_b()
+        mesh.begin("freeze", 5, "b")
+        with pytest.raises(AssertionError, match="quickest_way_back"):
+            mesh.wait(45)
+
+
+def test_a_first_load_goes_on_at_a_site_that_was_silent():
+    with heavy(mbps=400) as mesh:
+        with mesh.without("c"):
+            mesh.ask("a", lambda client: client.submit("toy"))
+            mesh.wait(25)
+        mesh.wait(2)
+        mesh.begin("cut-off", 8, "b")
+        mesh.wait(14)
+        with mesh.hours():
+            assert mesh.served().plan.sites == ("a", "b")
+
+
+def test_a_long_load_outlasts_its_deadline_and_outages_at_either_end(monkeypatch):
+    for module in (peers, calls):
+        monkeypatch.setattr(module, "PREPARE_DEADLINE_S", 5.0)
+    with heavy("ab", mbps=200) as mesh:
+        mesh.ask("a", lambda client: client.submit("toy"))
+        mesh.wait(12)
+        assert mesh.jobs()[0].counter == 1
+        for fault, site in [("cut-off", "b")] * 6 + [("power", "b"), ("power", "a")]:
+            mesh.begin(fault, 6, site)
+            mesh.wait(16)
+        with mesh.hours():
+            job = mesh.served()
+        assert mesh.answers("b", job)
+        unfinished_bytes = 8 * mesh.weights.block_bytes(0)
+        assert mesh.sent_bytes(spare=False) < mesh.weights.space("b").used + unfinished_bytes
+
+
+def test_a_ring_serves_while_a_drain_fetches_and_stays_after_an_undrain():
+    with heavy(no_spares=["c"]) as mesh:
+        job = mesh.serve_on_a_and_b()
+        times_s = mesh.stream(job)
+        with mesh.without("b"):
+            mesh.wait(8)
+            assert [each.site for each in job.status().progress if each.left_s > 600] == ["c"]
+        mesh.wait(6)
+        assert not job.status().progress
+        with mesh.without("b"), mesh.hours():
+            mesh.until(lambda: job.is_ready and job.plan.sites == ("a", "c"))
+        assert mesh.pause_s(times_s) < 2
+
+
+def test_only_the_request_that_needs_a_longer_context_waits_for_its_weights():
+    with heavy(gib=4.3, no_spares=["c"]) as mesh:
+        job = mesh.serve_on_a_and_b({"concurrency": 6})
+        assert job.plan.context < 4000
+        times_s, long_s = mesh.stream(job), mesh.stream(job, 3, "b", [20] * 4000)
+        mesh.wait(8)
+        assert mesh.answers("c", job)
+        assert not long_s
+        assert mesh.pause_s(times_s) < 1
+        with mesh.hours():
+            mesh.until(lambda: long_s)
+        assert job.plan.sites == ("a", "b", "c")
+
+
+def test_a_plan_leaves_out_a_site_whose_disk_is_too_small():
+    for small, other in ("bc", "cb"):
+        with heavy(disk_gib={small: 2.0}) as mesh, mesh.hours():
+            assert mesh.submit().plan.sites == ("a", other)
