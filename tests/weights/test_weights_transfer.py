@@ -225,6 +225,7 @@ async def test_a_source_that_has_a_part_gives_that_part(tmp_path):
 
 async def test_nobody_that_gives_anything_is_an_error_of_one_line(tmp_path, monkeypatch):
     monkeypatch.setattr(fetching, "STALL_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(fetching, "HELLO_S", 1.0)
     async with world(tmp_path) as w:
         with pytest.raises(ModelError, match=r"no data came .* no site that has them answers", check=is_without_source):
             await w.fetch()

@@ -16,6 +16,7 @@ from mesh.models.remote.client import HubUnavailable
 from mesh.models.resolve import resolve
 from mesh.processes.interpreter import python_module
 from mesh.processes.pipe_calls import PipeCalls
+from mesh.weights.hub.listings import listing_of
 from tests.support.weights.mock_hub import COMMIT, MockHub, files_of
 from tests.support.weights.weight_models import write_folder
 
@@ -172,6 +173,13 @@ def test_the_token_opens_a_gated_model_and_goes_to_the_hub_alone(hub, monkeypatc
     assert files_of(resolve(ID)) == NEEDED
     sent = {(path.startswith("/storage"), "Authorization" in headers) for _, path, headers in hub.requests}
     assert sent == {(True, False), (False, True)}
+
+
+@pytest.mark.parametrize("is_gated", [False, True])
+def test_a_downloaded_model_is_known_to_be_gated_without_the_hub(hub, monkeypatch, is_gated):
+    hub.gated = {ID} if is_gated else set()
+    monkeypatch.setenv("HF_TOKEN", hub.token)
+    assert listing_of(resolve(ID)).is_gated is is_gated
 
 
 @pytest.mark.parametrize("headers", [{"RateLimit": '"resolvers";r=0;t=0'}, {"Retry-After": "0"}])

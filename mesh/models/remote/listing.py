@@ -35,6 +35,8 @@ _USUAL: Final = (
     *sorted({*SMALL_NAMES, *POOLING_FILES} - {FLAT_POOLING}), "tokenizer.model", "spiece.model", "tiktoken.model",
     "chat_template.jinja",
 )  # fmt: skip
+#: A file in a repository's folder of the Hugging Face cache, which does not record by itself that it is gated.
+GATED_MARK: Final = ".gated"
 _IN_CACHE: Final = re.compile(r"/models--(?P<repository>[^/]+)/snapshots/(?P<commit>[0-9a-f]{40})/(?P<path>.+)")
 _WORD: Final = re.compile(r"[A-Za-z0-9][\w.-]{0,127}", re.ASCII)
 
@@ -178,8 +180,9 @@ def listing_of_cached(weights: Sequence[Path]) -> Listing | None:
     if len(places) != 1:
         return None
     repository, commit = places.pop()
+    is_gated = any((home / GATED_MARK).exists() for home in repository_folders(repository))
     try:
-        return Listing.from_dict(Listing(repository, commit, ()).to_dict() | {"weights": files})
+        return Listing.from_dict(Listing(repository, commit, (), is_gated=is_gated).to_dict() | {"weights": files})
     except ModelError:
         return None
 

@@ -119,7 +119,8 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             etag = hub.etag(name, data)
             hashed = {"lfs": {"sha256": etag}, "blobId": "0" * 40} if name.endswith(LARGE) else {"blobId": etag}
             siblings.append({"rfilename": name, "size": len(data), **hashed})
-        body = json.dumps({"id": repository, "sha": COMMIT, "siblings": siblings}).encode()
+        gated = "manual" if repository in hub.gated else False
+        body = json.dumps({"id": repository, "gated": gated, "sha": COMMIT, "siblings": siblings}).encode()
         self._answer(200, length=len(body))
         self.wfile.write(body)
 

@@ -204,6 +204,7 @@ class Fetches:
         `request` is the ticket request to send. Returns the store's reply, or raises the store's error.
         """
         has_weights = not isinstance(order, FetchModel) or order.whole or order.assignment is not None
+        found: _R | MeshError | None = None
         ready = trio.Event()
         live: set[str] = set()
         over_ucx: set[str] = set()
@@ -292,7 +293,6 @@ class Fetches:
                 logger.log(logging.INFO if is_news else logging.DEBUG, "weights: %s sent no ticket: %s", site, error)
                 give_up(site)
 
-        found: _R | MeshError | None = None
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(feed)
