@@ -249,8 +249,10 @@ async def _spares_in_place(job: aio.Job, scene: Scene) -> None:
     """Wait until the job's spare copies are complete. A timeout is recorded as a problem of the drill."""
     with trio.move_on_after(LOADING_S):
         while True:
-            if (survival := (await job.refresh()).survival).get("spare_share") == 1:
-                scene.note("drill", f"the spare copies are in place: {survival['line']}")
+            status = await job.refresh()
+            if status.state == "ready" and status.plan is not None and status.survival.get("spare_share") == 1:
+                scene.note("drill", f"the spare copies are in place: {status.survival['line']}")
+                scene.record.cast = cast(status.plan, status.owner)  # the job may have moved in the minutes before
                 return
             await trio.sleep(1.0)
     scene.record.problems.append(f"the spare copies were not in place within {LOADING_S:g} s")
