@@ -148,6 +148,12 @@ AXES = {
         "mirror": Value({"standbys": 1, "mirror": True}),
         "replicas": Value({"replicas": 2}),
     },
+    # The sites' disks are apart, and only the owner has the file. What the others hold of it:
+    "copies": {
+        "cached": Value(weight=2),  # whatever earlier cases have left
+        "none": Value({"spare_weights": False}),  # nothing, so each load and each recovery fetches
+        "spare": Value({"spare_weights": True}, lambda trial: trial.has_spare_copies),  # complete before the fault
+    },
     "private": {"no": Value(weight=2), "yes": Value({"private": True})},
     "asker": {"owner": _PLAIN, "member": _PLAIN, "laptop": _PLAIN, "http": _PLAIN},
     "beside": {"nothing": Value(weight=8), "task": Value(weight=2), "training": _PLAIN},

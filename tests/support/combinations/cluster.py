@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
@@ -18,13 +19,16 @@ WAIT_S = 180.0
 #: By site, the MiB and the relative speed of each CPU device. They differ, so that stages and shards do.
 _DEVICES = {OWNER: ((128, 4), (96, 2)), "near": ((256, 4), (192, 3)), "far": ((128, 4), (96, 2))}
 _FAR_MS = 10.0
-#: Peers that take every link for a home line, and measure none, encode even the rows of a tiny model.
+#: Peers that take every link for a home line, and measure none, encode even the rows of a tiny model. They make spare
+#: copies all the same.
 _HOME_LINES = """
-from mesh.app import members
+from mesh.app import members, peer
 from mesh.daemon.network import pairs
 from mesh.gossip import links
 pairs.USUAL_BANDWIDTH /= 50
 links.MIN_TRANSFER_BYTES = 1 << 62
+shares_spares = peer.shares_spares
+peer.shares_spares = lambda setting, **facts: shares_spares(setting, **facts | {"probes": True})
 capabilities = members.capabilities
 members.capabilities = lambda *arguments: capabilities(*arguments) | {"encodes": True}
 """
@@ -72,7 +76,7 @@ class Cluster(Fleet):
             sites.append(SiteSpec("gpu", (spec("vulkan:0", 128, 12),), settings={"llama_library": str(vulkan.PREFIX)}))
         settings = {"models": str(empty), "training": "trusted", "probes": False}
         command = (*MESH[:-1], _HOME_LINES + (_PATIENT if gpu else "") + MESH[-1])
-        super().__init__(sites, settings=settings, http=True, identities=True, command=command)
+        super().__init__(sites, settings=settings, http=True, identities=True, command=command, own_disks=True)
 
     def start(self, site):
         with mock.patch.dict(os.environ, vulkan.ENVIRONMENT if site == "gpu" else {}):
@@ -86,6 +90,17 @@ class Cluster(Fleet):
     def client(self, site):
         """A client with the rights of the site's own account."""
         return mesh.Mesh(self.address(site))
+
+    def empty_caches(self):
+        """Delete the weights that sites have fetched, and wait until the owner knows that."""
+
+        def is_empty():
+            with self.client(OWNER) as client:
+                return not any(row["cached"] for each in client.models()["sites"] for row in each["models"])
+
+        for site in self.sites:
+            shutil.rmtree(self.data_dir(site) / "weights" / "models", ignore_errors=True)
+        until(is_empty, "the caches to be empty")
 
     def asleep_during(self, ask):
         """Let the sleeper go to sleep, call `ask`, and start the sleeper when it is woken. Returns what `ask` does."""

@@ -35,6 +35,7 @@ class Trial:
         self.case, self._cluster, self._files = case, cluster, files
         #: The job's first plan and all that were seen, its `Answer`s, and whether the fault reached it.
         self.plan, self.plans, self.answers, self.disturbed = None, [], [], False
+        self.has_spare_copies = False
         self._random = random.Random(case.seed)
         self._user = secrets.token_hex(4)  # has its own prefix cache, so no case depends on an earlier case
         self._strategy = "tensor_parallelism" if case.shape == "tensor" else "auto"
@@ -55,6 +56,8 @@ class Trial:
 
     def run(self):
         case, story = self.case, self._prompt(self._random.randrange(270, 420))
+        if case.copies != "cached":
+            self._cluster.empty_caches()
         with self._cluster.client(OWNER) as client:
             constraints = case.constraints | self._files.draft | self._files.adapters
             if case.shape.startswith("tight"):
@@ -69,6 +72,9 @@ class Trial:
         with self._beside():
             self.answers.append(first := self._ask(story, _SHORT))
         turn = [*story, {"role": "assistant", "content": "".join(first.pieces)}, *self._prompt(20)]
+        if case.copies == "spare":
+            until(lambda: self._status(OWNER).survival.get("spare_bytes") == 0, "the spare copies")
+            self.has_spare_copies = self._status(OWNER).survival["spare_share"] == 1
         self._ask_together([turn, self._prompt(5), self._prompt(150)])
         for site in self._restarted:
             self._cluster.kill(site)
