@@ -27,12 +27,14 @@ def test_an_answer_goes_on_when_a_lost_site_returns_before_its_replacement(fault
         mesh.wait(away_s + 12)
         assert mesh.pause_s(times_s) < away_s + late_s
         assert [job.plan.sites for job in mesh.jobs()] == [("a", "b")]
+        if fault != "power":
+            assert mesh.jobs()[0].recovery_log.last[-1].replayed < 10, "the KV caches were kept"
 
 
 def test_survivors_keep_their_workers_for_as_long_as_the_replacement_fetches(monkeypatch):
     monkeypatch.setattr(leases, "PARKED_S", 8.0)
     with heavy() as mesh:
-        job = mesh.serve_on_a_and_b()
+        job = mesh.serve_on_a_and_b({"context": 2048, "concurrency": 1})
         times_s = mesh.stream(job)
         survivors = [each for each in mesh.simulation.floor.workers if each.site == "a"]
         mesh.begin("power", 1000, "b")
@@ -44,7 +46,7 @@ def test_survivors_keep_their_workers_for_as_long_as_the_replacement_fetches(mon
         with mesh.hours():
             assert mesh.served().plan.sites == ("a", "c")
         assert times_s[-1] > mesh.now_s - 1
-        assert job.recovery_log.last[-1].cached
+        assert survivors[0] in mesh.simulation.floor.workers
 
 
 def test_the_invariant_finds_a_job_that_ignores_a_return(monkeypatch):

@@ -20,6 +20,7 @@ def test_with_spare_copies_a_loss_costs_no_byte_also_of_the_site_with_the_file(l
         mesh.begin("power", 1000, lost)
         mesh.wait(15)
         assert mesh.pause_s(times_s) < 10
+        assert mesh.jobs()[0].plan.context == 4096
         assert mesh.weights.sent_bytes == sent, "and nothing is copied for a second loss, which no plan survives"
 
 

@@ -23,7 +23,7 @@ from topology.search.rings.candidate import Candidate
 from topology.search.rings.objective import sort_key
 from topology.search.site_search import SiteSearch
 from topology.weights.disks import Disks
-from topology.weights.estimate import time_to_serve
+from topology.weights.estimate import Estimate, time_to_serve
 from topology.weights.rules import fetches_first, is_clearly_sooner, tolerance
 
 #: A plan that keeps more weights in place may be this much worse than the best: twice the noise of calibration.
@@ -164,14 +164,14 @@ def steadiest(
     left = sum(size for key, size in loaded.bytes_by_device.items() if key in present)
     is_serving = can_serve(search, previous, disks)
     estimate = partial(time_to_serve, disks, loaded=previous.stages)
-    moving_s = estimate(best.stages).seconds
+    moving_s = _moving_s(estimate(best.stages))
     transfers_s = [(best, disks.transfer(best.stages).seconds)]
     for candidate in candidates:
         if value(candidate) > value(best) * (1 + STAY + tolerance(moving_s, is_serving=is_serving)):
             continue  # too slow, however many weights it keeps
         own = estimate(candidate.stages)
         everything = loaded.kept_bytes(candidate) >= left * (1 - 1e-9) and previous.objective == objective
-        margin = (STAY if everything else TOLERANCE) + tolerance(moving_s - own.seconds, is_serving=is_serving)
+        margin = (STAY if everything else TOLERANCE) + tolerance(moving_s - _moving_s(own), is_serving=is_serving)
         if value(candidate) <= value(best) * (1 + margin):
             transfers_s.append((candidate, own.transfer.seconds))
     least_s = min(seconds for _, seconds in transfers_s)
@@ -186,6 +186,12 @@ def steadiest(
             f"it would have to move weights for {moving_s:.3g} s"
         )
     return chosen, (line,)
+
+
+def _moving_s(estimate: Estimate) -> float:
+    """The time to serve if the sites fetched one after another: transfers at once are quick, but occupy more lines."""
+    sizes = estimate.transfer.lacking_bytes.values()
+    return estimate.seconds + estimate.transfer.seconds * (sum(sizes) / max([1, *sizes]) - 1)
 
 
 def _surviving(nodes: Mapping[str, Node], shards: Sequence[Shard | Standby]) -> Group | None:

@@ -179,7 +179,9 @@ class RingState:
         self.progress = progress
         if receiving := {each.site for each in progress.steps if each.step == "receiving" and each.done_bytes}:
             self.fetched_in = self.counter
-            self.on_disk = tuple(each for each in self.on_disk if receiving.isdisjoint(s.site for s in each.shards))
+            stages = () if self.plan is None else self.plan.stages
+            lacking = [each for each in stages if any(shard.site in receiving for shard in each.shards)]
+            self.on_disk = tuple(each for each in self.on_disk if each not in lacking)
         self.notify()
 
     @contextmanager

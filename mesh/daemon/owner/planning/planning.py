@@ -27,7 +27,7 @@ from mesh.daemon.owner.planning.draft_choice import DraftChoice, objection
 from mesh.daemon.owner.planning.drafting import chance_of, planned, token_bytes, with_counted_head
 from mesh.daemon.owner.planning.dropped import DROPPED, dropped
 from mesh.daemon.owner.planning.encodings import measure_hops, slow_lossless_hop, with_former_codes
-from mesh.daemon.owner.planning.estimates import estimate, with_served_layers
+from mesh.daemon.owner.planning.estimates import estimate, with_served_layers, with_stores
 from mesh.daemon.owner.planning.former import former_if_alike, ring_index, still_fits
 from mesh.daemon.owner.planning.head_choice import with_head_beside
 from mesh.daemon.owner.planning.learning import Learning
@@ -56,6 +56,7 @@ from topology.explain.eviction import RunningJob, held_by
 from topology.network.eligible import WARNING, with_members
 from topology.placement import withheld_sites
 from topology.plan import device_of
+from topology.replan.keep import STAY
 from topology.snapshot import Snapshot
 
 logger = logging.getLogger(__name__)
@@ -195,6 +196,8 @@ class RingPlanner:
         snapshot = self._usable(avoid, taken).with_freed(held).with_freed(freed)
         try:
             found = self._take_fallback(info, snapshot) or await self._partition(info, snapshot, constraints, previous)
+            if ring.plan is not None and (ring.is_ready or not ring.on_disk):  # no answer is interrupted
+                found = await self._keeping_size(found, ring.plan, info, snapshot)
             found, context = await self._holding_requests(found, info, snapshot, previous)
         except PeerBusy:
             if ring.plan is None:
@@ -232,14 +235,41 @@ class RingPlanner:
         faulty = {*self._ring.feedback.faulty, *self._fallbacks.of(DEVICE)}
         return snapshot.without_devices(faulty).with_freed(self._held_bytes(smallest(plan)))
 
-    async def fallback(self, info: ModelInfo, plan: Plan, snapshot: Snapshot) -> Plan:
-        """The plan that would follow `plan` on this snapshot. It changes nothing. Raises TopologyError, MeshError."""
-        wanted, previous = self._ring.wanted, by_device(smallest(self._ring.standbys.without_failed(plan)))
-        if self.has_optional_draft(info):
+    async def fallback(self, info: ModelInfo, plan: Plan, snapshot: Snapshot, *, is_copied: bool) -> Plan:
+        """The plan that would follow `plan` on this snapshot. It changes nothing. Raises TopologyError, MeshError.
+
+        If it `is_copied` in advance, its transfer matters less than its KV caches.
+        """
+        try:
+            found = await self._partition(info, snapshot, self._ring.wanted, by_device(smallest(plan)))
+        except TopologyError:
+            if not self.has_optional_draft(info):
+                raise
+            return await self.fallback(replace(info, draft=None), plan, snapshot, is_copied=is_copied)
+        return await self._keeping_size(found, plan, info, snapshot) if is_copied else found
+
+    async def _keeping_size(self, quickest: Plan, present: Plan, info: ModelInfo, snapshot: Snapshot) -> Plan:
+        """A plan on no more sites with room for the `present` KV caches, or for their context; else `quickest`.
+
+        To save a transfer, the planner fills the devices that have the weights up to the smallest caches.
+        """
+        if present.elastic is None or quickest.displaces or not with_stores(snapshot):
+            return quickest
+        previous = by_device(smallest(self._ring.standbys.without_failed(present)))
+        for size in dict.fromkeys([CacheSize.of(present), CacheSize(present.context, present.elastic.concurrency)]):
+            if quickest.stages == previous.stages or fits(
+                resized(quickest, size), free_beside(quickest, snapshot, reserve=False)
+            ):
+                break
+            wanted = replace(self._ring.wanted, context=size.context, concurrency=size.concurrency, replicas=1)
             with contextlib.suppress(TopologyError):
-                return await self._partition(info, snapshot, wanted, previous)
-            info = replace(info, draft=None)
-        return await self._partition(info, snapshot, wanted, previous)
+                found = await self._partition(info, snapshot, wanted, previous, ())
+                is_as_fast = found.predicted.token_ms <= (1 + STAY) * max(
+                    each.predicted.token_ms for each in (quickest, present)
+                )
+                if is_as_fast and len(found.sites) <= max(len(quickest.sites), len(present.sites)):
+                    return smallest(resized(replace(found, elastic=present.elastic), size))
+        return quickest
 
     async def with_woken(self, info: ModelInfo, woken: frozenset[str], **more: Any) -> Plan:
         """The plan that the job would get if these sleeping sites were awake, with `more` constraints.

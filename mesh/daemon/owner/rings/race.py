@@ -123,6 +123,8 @@ class Race:
                     self._losses.pardon(away)
                     live.end(PlanChange(plan))
                     return
+                if self._ring.parked_plan is not None:
+                    self._losses.pardon(away)  # another plan may make use of what their disks have
                 await trio.sleep(LOOK_S)
             await trio.sleep(RETURN_S)
 

@@ -64,7 +64,17 @@ from mesh.daemon.owner.rings.maintenance import Maintenance, wait_recovered
 from mesh.daemon.owner.rings.race import Race
 from mesh.daemon.owner.rings.spares import Spares
 from mesh.daemon.owner.workload import FREED_S, user_error
-from mesh.errors import JobFailed, MeshError, PlanError, QuotaExceeded, WorkerError, is_device_fault, is_without_source
+from mesh.errors import (
+    DeadlineExceeded,
+    JobFailed,
+    MeshError,
+    PeerUnreachable,
+    PlanError,
+    QuotaExceeded,
+    WorkerError,
+    is_device_fault,
+    is_without_source,
+)
 from mesh.protocol.job_states import JobState
 from topology import Plan, TopologyError
 from topology.placement import is_confined, to_leave
@@ -476,8 +486,10 @@ class RingRunner:
             if not loss.blameless and self.ring.plan is not None:
                 self.planning.drafts.note_break(self.model, self.ring.plan)
             return self._losses.note(loss, now, excused=self.serving.lost(loss.reason, blameless=loss.blameless) > 0)
-        self._is_interrupted = bool(self.ring.fetched_in and (loss.sites or is_without_source(loss.shard.error)))
-        if self._is_interrupted and self.ring.fetched_in == self.ring.counter:
+        error, has_progressed = loss.shard.error, self.ring.fetched_in == self.ring.counter
+        is_dropout = has_progressed and isinstance(error, PeerUnreachable | DeadlineExceeded)
+        self._is_interrupted = is_dropout or bool(self.ring.fetched_in and (loss.sites or is_without_source(error)))
+        if self._is_interrupted and has_progressed:
             self._losses.note_wait()  # an attempt that has made progress is no failure
         self.planning.note_deployment(loss.shard)
         self.ring.dials.clear()  # a site that could connect when this worked may not any more

@@ -166,7 +166,7 @@ class SpareCopies:
             hoped = with_layers(hoped, plan.model, layers_by_site(other))  # so that the plans share their copies
         try:
             self._plans[lost] = await self._main.planning.fallback(
-                self._main.model, plan, before_loss(hoped, plan, lost, takers)
+                self._main.model, plan, before_loss(hoped, plan, lost, takers), is_copied=bool(takers)
             )
         except TopologyError as error:
             logger.debug("job %s would not survive the loss of %s: %s", self._job.id, lost, error)
