@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import shutil
 import subprocess
 import tempfile
@@ -50,13 +51,16 @@ class Trial:
     @contextmanager
     def job(self) -> Iterator[mesh.Job]:
         """The job, as a client at s2 sees it."""
-        with mesh.Mesh(self.fleet.address("s2")) as client:
+        with mesh.Mesh(self.fleet.address("s2"), token=self.fleet.token) as client:
             yield client.job(self._id)
 
     def run(self, *words: str, at: str = "s2") -> str:
         """Run a command at a site, and return its output."""
         line = [*MESH, *words, "--peer", self.fleet.address(at)]
-        return subprocess.run(line, stdout=subprocess.PIPE, text=True, check=True, timeout=_WAIT_S).stdout
+        environment = {**os.environ, "MESH_TOKEN": self.fleet.token or ""}
+        return subprocess.run(
+            line, env=environment, stdout=subprocess.PIPE, text=True, check=True, timeout=_WAIT_S
+        ).stdout
 
     def submit(self, *words: str) -> None:
         """Submit the model at s0 while s2 is drained."""
@@ -181,9 +185,8 @@ def main() -> None:
                 wait_converged(fleet, SITES[0], _WAIT_S)
                 wait_calibrated(fleet, SITES[0], _WAIT_S)
                 trial = Trial(fleet, model := Path(shutil.copy(options.model, folder)))
-                print(
-                    f"with all sites, the plan takes {json.loads(trial.run('plan', str(model), '--json', at='s0'))['sites']}"
-                )
+                plan = json.loads(trial.run("plan", str(model), "--json", at="s0"))
+                print(f"with all sites, the plan takes {', '.join(plan['sites'])}")
                 CASES[case](trial)
 
 

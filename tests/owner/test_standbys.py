@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 import trio
 
-from mesh.daemon.owner.deployment import standbys
+from mesh.daemon.jobs import peers
 from mesh.daemon.owner.deployment.live_epoch import LiveEpoch
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.changes import STEADY_S
@@ -100,7 +100,7 @@ async def test_the_next_standby_takes_over_without_a_plan_too(tmp_path, autojump
 
 async def test_a_standby_that_never_finishes_loading_is_no_loss_to_the_job(tmp_path, autojump_clock, monkeypatch):
     deadline_s = 600.0  # six hours take a minute to simulate
-    monkeypatch.setattr(standbys, "PREPARE_DEADLINE_S", deadline_s)
+    monkeypatch.setattr(peers, "PREPARE_DEADLINE_S", deadline_s)
     async with trio.open_nursery() as nursery:
         world = World(("a", "b", "c", "d", "e", "f"), nursery, write_tokenizer(tmp_path), MEMORY)
         job = OwnedJob("j", "toy", "auto", {"standbys": 1}, owner="a")

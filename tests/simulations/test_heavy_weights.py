@@ -94,7 +94,7 @@ def test_a_ring_serves_while_a_drain_fetches_and_stays_after_an_undrain():
         times_s = mesh.stream(job)
         with mesh.without("b"):
             mesh.wait(8)
-            assert [each.site for each in job.status().progress if each.left_s > 600] == ["c"]
+            assert [each.site for each in job.status().progress if each.left_s > 300] == ["c"]
         mesh.wait(6)
         assert not job.status().progress
         with mesh.without("b"), mesh.hours():

@@ -9,6 +9,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
+from statistics import median
 from typing import Final, NamedTuple
 
 from topology.cost.weights import spanned_bytes
@@ -163,7 +164,7 @@ class Disks:
     @cached_property
     def _links(self) -> dict[tuple[str, str], Link]:
         sound = (link for link in self._snapshot.links if 0 < link.bandwidth <= MAX_LINK_BANDWIDTH)
-        links = {(link.source, link.target): link for link in sound}
+        links = _without_guesses({(link.source, link.target): link for link in sound})
         return {
             (b, a): replace(link, source=b, target=a) for (a, b), link in links.items() if (b, a) not in links
         } | links
@@ -200,6 +201,21 @@ def with_layers(snapshot: Snapshot, model: ModelSpec, layers: Mapping[str, Colle
         return replace(site, disk=replace(site.disk, copies=(*site.disk.copies, added))) if missing else site
 
     return replace(snapshot, sites=tuple(map(extended, snapshot.sites))) if layers else snapshot
+
+
+def _without_guesses(links: dict[tuple[str, str], Link]) -> dict[tuple[str, str], Link]:
+    """Assume of a line that nobody has measured no more than of the way back, or else of the mesh's typical line.
+
+    A site that has just started has measured nothing, and would seem to send a stage in seconds.
+    """
+    far = {pair: link for pair, link in links.items() if link.rtt_s >= LINE_RTT_S}
+    if not (measured := {pair: link.bandwidth for pair, link in far.items() if link.bandwidth_measured}):
+        return links
+    senders, typical = {source for source, _ in measured}, median(measured.values())
+    guessed = ((pair, link) for pair, link in far.items() if link.source not in senders)
+    return links | {
+        (a, b): replace(link, bandwidth=min(link.bandwidth, measured.get((b, a), typical))) for (a, b), link in guessed
+    }
 
 
 def _copies(site: Site, model: str) -> list[ModelCopy]:

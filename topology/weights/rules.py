@@ -8,7 +8,8 @@ All times come from `topology.weights.estimate`.
 2. While users wait, a slower plan is taken if it serves sooner by more than it loses within `WAITING_HORIZON_S`.
 3. After a loss, the replacement races the site's return. The survivors keep their workers until the replacement's
    weights are on disk, unless another job or a task needs the memory. The job goes back to its former plan if that
-   serves no later, and changes to any other plan, or wakes a site, if that serves clearly sooner.
+   serves no later, and changes to any other plan, or wakes a site, if that serves clearly sooner. A replacement that
+   would make survivors load for long first waits a tenth of that time for the return.
 4. A replica that follows load starts a long transfer only once requests have queued for a share of its time. It then
    finishes the transfer, whatever the load.
 5. A job has a *fallback plan* for the loss of each of its sites, and keeps that plan while it fits. Sites fetch their
@@ -35,6 +36,8 @@ WAITING_HORIZON_S, BACKGROUND_HORIZON_S = 600.0, 7 * 86400.0
 BRIEF_S: Final = 0.05
 #: Two estimates differ clearly by this factor and these seconds.
 CLEAR_FACTOR, CLEAR_S = 1.1, 1.0
+#: No site returns within the minimum, and a restart takes longer than the maximum.
+_PATIENCE_SHARE, _MIN_PATIENCE_S, _MAX_PATIENCE_S = 0.1, 2.0, 15.0
 #: A replica starts a transfer of up to `_QUICK_S` at once. For the rest, requests must have queued this share of it.
 _QUICK_S, _QUEUED_SHARE = 30.0, 0.02
 #: A model that nobody has submitted gets spare copies once members' requests span this time.
@@ -49,6 +52,11 @@ def tolerance(saved_s: float, *, is_serving: bool) -> float:
 def fetches_first(transfer_s: float) -> bool:
     """Whether the weights go to disk before any worker is touched."""
     return transfer_s > BRIEF_S
+
+
+def patience_s(reload_s: float) -> float:
+    """How long survivors wait for a lost site before they give up workers that would take `reload_s` to restore."""
+    return min(reload_s * _PATIENCE_SHARE, _MAX_PATIENCE_S) if reload_s * _PATIENCE_SHARE >= _MIN_PATIENCE_S else 0.0
 
 
 def is_clearly_sooner(own_s: float, other_s: float) -> bool:

@@ -57,7 +57,7 @@ from topology.network.eligible import WARNING, with_members
 from topology.placement import withheld_sites
 from topology.plan import device_of
 from topology.replan.keep import STAY
-from topology.snapshot import Snapshot
+from topology.snapshot import Device, Snapshot
 
 logger = logging.getLogger(__name__)
 
@@ -256,14 +256,19 @@ class RingPlanner:
         if present.elastic is None or quickest.displaces or not with_stores(snapshot):
             return quickest
         previous = by_device(smallest(self._ring.standbys.without_failed(present)))
-        for size in dict.fromkeys([CacheSize.of(present), CacheSize(present.context, present.elastic.concurrency)]):
-            if quickest.stages == previous.stages or fits(
-                resized(quickest, size), free_beside(quickest, snapshot, reserve=False)
+        if [(each.end, each.rank0.key) for each in quickest.stages] == [
+            (each.end, each.rank0.key) for each in previous.stages
+        ]:
+            return quickest
+        guarded, longest = _without_reserves(snapshot), CacheSize(present.context, present.elastic.concurrency)
+        for size, mesh in ((CacheSize.of(present), guarded), (longest, guarded), (longest, snapshot)):
+            if fits(
+                resized(replace(quickest, elastic=present.elastic), size), free_beside(quickest, mesh, reserve=False)
             ):
                 break
             wanted = replace(self._ring.wanted, context=size.context, concurrency=size.concurrency, replicas=1)
             with contextlib.suppress(TopologyError):
-                found = await self._partition(info, snapshot, wanted, previous, ())
+                found = await self._partition(info, mesh, wanted, previous, ())
                 is_as_fast = found.predicted.token_ms <= (1 + STAY) * max(
                     each.predicted.token_ms for each in (quickest, present)
                 )
@@ -588,3 +593,16 @@ class RingPlanner:
         for line in lines:
             logger.warning("job %s: %s", self._ring.id, line)
         return replace(plan, why=(*(line for line in plan.why if line not in lines), *lines))
+
+
+def _without_reserves(snapshot: Snapshot) -> Snapshot:
+    """The snapshot in which no plan can take the devices' reserves, as KV caches beyond their minimum cannot."""
+
+    def guarded(device: Device) -> Device:
+        return replace(
+            device, free_bytes=max(0, device.free_bytes - int(device.reserve * device.memory_bytes)), reserve=0.0
+        )
+
+    return replace(
+        snapshot, sites=tuple(replace(each, devices=tuple(map(guarded, each.devices))) for each in snapshot.sites)
+    )

@@ -36,8 +36,8 @@ from topology.errors import TopologyError
 from topology.placement import placement
 from topology.plan import Plan, Stage
 from topology.snapshot import Snapshot
-from topology.weights.estimate import intact
-from topology.weights.rules import fetches_first, goes_back, is_clearly_sooner
+from topology.weights.estimate import Estimate, intact
+from topology.weights.rules import fetches_first, goes_back, is_clearly_sooner, patience_s
 
 logger = logging.getLogger(__name__)
 
@@ -68,10 +68,17 @@ class Race:
         """Record the plan that serves, here or at a former owner."""
         self._home, self._ring.on_disk = plan, plan.stages
 
-    def fetches_first(self, plan: Plan) -> bool:
-        """Whether a plan lacks weights that should go to disk before the former plan's workers are touched."""
-        transfer = estimate(self._view.recent(), self._ring, plan).transfer
-        return bool(transfer.unavailable) or fetches_first(transfer.seconds)
+    def keeps_workers(self, plan: Plan) -> bool:
+        """Whether the former plan's workers stay at first: for a plan's transfer, or for a lost site's return."""
+        found = estimate(self._view.recent(), self._ring, plan, loaded=self._survivors())
+        return bool(found.transfer.unavailable or self._patience_s(plan, found)) or fetches_first(
+            found.transfer.seconds
+        )
+
+    def _patience_s(self, plan: Plan, found: Estimate) -> float:
+        kept = {(each.start, each.end, each.rank0.key) for each in plan.stages}
+        reloads = any((each.start, each.end, each.rank0.key) not in kept for each in self._survivors())
+        return patience_s(found.load_s) if reloads and self._losses.absent else 0.0
 
     async def fetch(self, plan: Plan, progress: LoadProgress, give_up_workers: Callable[[], Awaitable[None]]) -> None:
         """Fetch what a plan lacks. The former workers go if a site reclaims their memory. Raises ShardFailed."""
@@ -87,9 +94,11 @@ class Race:
             await give_up_workers()
             await trio.sleep_forever()
 
-        lacking = estimate(self._view.recent(), ring, plan).transfer.lacking_bytes
-        shards = [each for each in plan.shards if each.site in lacking]
+        found = estimate(self._view.recent(), ring, plan, loaded=self._survivors())
+        patient_until = trio.current_time() + self._patience_s(plan, found)
+        shards = [each for each in plan.shards if each.site in found.transfer.lacking_bytes]
         await first_of(partial(prefetch, self._view, ring, plan, shards, report), yield_memory)
+        await trio.sleep_until(patient_until)
 
     async def run(self, live: LiveEpoch, info: ModelInfo, *, is_first: bool) -> None:
         """End an epoch that loads as soon as a rival would serve sooner. The `is_first` plan of a job has no rival."""
@@ -118,7 +127,8 @@ class Race:
             plan, snapshot = await restored(self._ring, view, home), view.snapshot()
             if plan is not None and placement(snapshot, self._ring.wanted).weights.issuperset(plan.sites):
                 own_s = self._wait_s(live, snapshot, plan, self._loaded(live, home, away))
-                if live.is_loading and goes_back(own_s, self._left_s(live, snapshot)):
+                left_s = self._left_s(live, snapshot)
+                if live.is_loading and goes_back(own_s, left_s):
                     logger.info("job %s goes back to %s", self._ring.id, ", ".join(sorted(away)))
                     self._losses.pardon(away)
                     live.end(PlanChange(plan))

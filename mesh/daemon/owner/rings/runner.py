@@ -356,7 +356,7 @@ class RingRunner:
         may_stay = former is not None and not (
             spec.holdings or spec.restart_worker or answering or self._excluded(former)
         )
-        ring.parked_plan = former if may_stay and self._race.fetches_first(plan) else None
+        ring.parked_plan = former if may_stay and self._race.keeps_workers(plan) else None
         ring.begin_epoch(plan)
         self._changed()
         if downloaded is not None:

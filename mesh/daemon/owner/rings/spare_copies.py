@@ -35,8 +35,8 @@ from topology.weights.rules import SpareFacts, SpareScope, spare_scope
 logger = logging.getLogger(__name__)
 
 LOOK_S: Final = 2.0
-#: A loss without a usable fallback plan is planned again after this time if free memory has changed, and at once if the
-#: sites have.
+#: A loss without a usable fallback plan is planned again after this time if free memory or disk space has changed,
+#: and at once if the sites or their paths have.
 AGAIN_S: Final = 30.0
 #: The first and the longest pause after a site has failed to fetch a copy.
 RETRY_FIRST_S, RETRY_LONGEST_S = 10.0, 600.0
@@ -154,19 +154,17 @@ class SpareCopies:
         known, now = self._plans.get(lost), trio.current_time()
         if known and still_fits(known, snapshot, self._job.wanted) and not _obstacle(known, snapshot, takers):
             return known
-        memory = free_units(snapshot), {(link.source, link.target) for link in snapshot.links if not link.reachable}
-        sites = set(memory[0]), takers, self._job.counter
+        memory = free_units(snapshot), {site.name: site.disk.spare_room_bytes for site in snapshot.sites if site.disk}
+        cut = {(link.source, link.target, link.via) for link in snapshot.links if not link.reachable}
+        sites = set(memory[0]), snapshot.preliminary, cut, takers, self._job.counter
         former_sites, former_memory, planned_at = self._planned.get(lost, (None, None, now))
         if sites == former_sites and (memory == former_memory or now < planned_at + AGAIN_S):
             return known
         self._planned[lost] = sites, memory, now
         self._plans.pop(lost, None)
-        hoped = snapshot
-        for other in (each for each in self._plans.values() if not _obstacle(each, snapshot, takers)):
-            hoped = with_layers(hoped, plan.model, layers_by_site(other))  # so that the plans share their copies
         try:
             self._plans[lost] = await self._main.planning.fallback(
-                self._main.model, plan, before_loss(hoped, plan, lost, takers), is_copied=bool(takers)
+                self._main.model, plan, before_loss(snapshot, plan, lost, takers), is_copied=bool(takers)
             )
         except TopologyError as error:
             logger.debug("job %s would not survive the loss of %s: %s", self._job.id, lost, error)
