@@ -7,9 +7,10 @@ All times come from `topology.weights.estimate`.
    stopped or excluded does not wait for that: the job loses it.
 2. While users wait, a slower plan is taken if it serves sooner by more than it loses within `WAITING_HORIZON_S`.
 3. After a loss, the replacement races the site's return. The survivors keep their workers until the replacement's
-   weights are on disk, unless another job or a task needs the memory. The job goes back to its former plan if that
-   serves no later, and changes to any other plan, or wakes a site, if that serves clearly sooner. A replacement that
-   would make survivors load for long first waits a tenth of that time for the return.
+   weights are on disk, unless another job or a task needs the memory. If the replacement would make survivors load
+   for long, it first waits a tenth of that time. The job goes back to its former plan if that serves no later, and
+   wakes that plan's sites if they serve clearly sooner. Between two plans that both have to fetch, the former or the
+   present one stays unless the other is much sooner.
 4. A replica that follows load starts a long transfer only once requests have queued for a share of its time. It then
    finishes the transfer, whatever the load.
 5. A job has a *fallback plan* for the loss of each of its sites, and keeps that plan while it fits. Sites fetch their
@@ -36,6 +37,7 @@ WAITING_HORIZON_S, BACKGROUND_HORIZON_S = 600.0, 7 * 86400.0
 BRIEF_S: Final = 0.05
 #: Two estimates differ clearly by this factor and these seconds.
 CLEAR_FACTOR, CLEAR_S = 1.1, 1.0
+_MUCH_FACTOR: Final = 1.6
 #: No site returns within the minimum, and a restart takes longer than the maximum.
 _PATIENCE_SHARE, _MIN_PATIENCE_S, _MAX_PATIENCE_S = 0.1, 2.0, 15.0
 #: A replica starts a transfer of up to `_QUICK_S` at once. For the rest, requests must have queued this share of it.
@@ -64,9 +66,14 @@ def is_clearly_sooner(own_s: float, other_s: float) -> bool:
     return own_s * CLEAR_FACTOR + CLEAR_S < other_s
 
 
-def goes_back(former_s: float, left_s: float) -> bool:
-    """Whether a job returns to its former plan, while the replacement still needs `left_s`."""
-    return former_s <= left_s and left_s > CLEAR_S
+def is_much_sooner(own_s: float, other_s: float) -> bool:
+    """Whether one transfer is worth giving up another for. Two measurements of one line may differ by a third."""
+    return own_s * _MUCH_FACTOR + CLEAR_S < other_s
+
+
+def goes_back(former_s: float, left_s: float, *, has_to_fetch: bool) -> bool:
+    """Whether a job returns to its former plan, which needs `former_s`, while the replacement still needs `left_s`."""
+    return left_s > CLEAR_S and (not is_much_sooner(left_s, former_s) if has_to_fetch else former_s <= left_s)
 
 
 def replica_may_fetch(transfer_s: float, queued_s: float) -> bool:

@@ -37,7 +37,7 @@ from topology.placement import placement
 from topology.plan import Plan, Stage
 from topology.snapshot import Snapshot
 from topology.weights.estimate import Estimate, intact
-from topology.weights.rules import fetches_first, goes_back, is_clearly_sooner, patience_s
+from topology.weights.rules import fetches_first, goes_back, is_clearly_sooner, is_much_sooner, patience_s
 
 logger = logging.getLogger(__name__)
 
@@ -126,9 +126,9 @@ class Race:
                 continue
             plan, snapshot = await restored(self._ring, view, home), view.snapshot()
             if plan is not None and placement(snapshot, self._ring.wanted).weights.issuperset(plan.sites):
-                own_s = self._wait_s(live, snapshot, plan, self._loaded(live, home, away))
-                left_s = self._left_s(live, snapshot)
-                if live.is_loading and goes_back(own_s, left_s):
+                own = self._estimate(live, snapshot, plan, self._loaded(live, home, away))
+                has_to_fetch = bool(own.transfer.lacking_bytes)
+                if live.is_loading and goes_back(own.wait_s, self._left_s(live, snapshot), has_to_fetch=has_to_fetch):
                     logger.info("job %s goes back to %s", self._ring.id, ", ".join(sorted(away)))
                     self._losses.pardon(away)
                     live.end(PlanChange(plan))
@@ -168,8 +168,8 @@ class Race:
             with suppress(MeshError, TopologyError):
                 plan, snapshot = await self._planning.elsewhere(info, must=False), self._view.snapshot()
                 own, other = (len(dropped(ring.wanted, each, rings=1)) for each in (plan, live.plan))
-                own_s = self._wait_s(live, snapshot, plan, self._survivors())
-                if live.is_loading and own <= other and is_clearly_sooner(own_s, self._left_s(live, snapshot)):
+                own_s = self._estimate(live, snapshot, plan, self._survivors()).wait_s
+                if live.is_loading and own <= other and is_much_sooner(own_s, self._left_s(live, snapshot)):
                     logger.info("job %s has its weights sooner at %s", ring.id, ", ".join(plan.sites))
                     live.end(PlanChange(plan))
                     return
@@ -188,13 +188,13 @@ class Race:
         absent = self._losses.absent
         return [each for each in self._ring.on_disk if absent.isdisjoint(shard.site for shard in each.shards)]
 
-    def _wait_s(self, live: LiveEpoch, snapshot: Snapshot, plan: Plan, loaded: Sequence[Stage]) -> float:
-        return estimate(snapshot, self._ring, plan, loaded=loaded, positions=live.serving.positions).wait_s
+    def _estimate(self, live: LiveEpoch, snapshot: Snapshot, plan: Plan, loaded: Sequence[Stage]) -> Estimate:
+        return estimate(snapshot, self._ring, plan, loaded=loaded, positions=live.serving.positions)
 
     def _left_s(self, live: LiveEpoch, snapshot: Snapshot) -> float:
         """The time that the replacement still needs."""
         ring = self._ring
-        whole = estimate(snapshot, ring, live.plan, loaded=self._survivors(), positions=live.serving.positions)
+        whole = self._estimate(live, snapshot, live.plan, self._survivors())
         shares = (each.done_bytes / each.total_bytes for each in ring.progress.steps if each.step == "loading")
         left_s = whole.wait_s - whole.load_s * (0.0 if whole.transfer.lacking_bytes else min(shares, default=0.0))
         # Gossip may make a transfer look brief: it lists no embedding, and may not have measured the link.
