@@ -1,8 +1,8 @@
 """Which sites may hold a job's weights, see its hidden states, and see its text. Pure.
 
 1. Weights. A site may hold them unless `sites`, `regions`, their exclusions or `trusted_only` exclude it. That goes
-   for stages, replicas, standbys, mirrors, `mesh verify` and trainings. A drained site gets nothing new. A job leaves
-   a site that becomes excluded as it leaves a lost site.
+   for stages, replicas, standbys, mirrors, spare copies, `mesh verify` and trainings. A drained site gets nothing new.
+   A job leaves a site that becomes excluded as it leaves a lost site.
 2. Withheld weights do not travel, so their job runs where they are.
 3. Hidden states. A site that may hold the weights may see them. They can be turned back into the prompt, more easily
    after fewer layers. So the first `trusted_layers` stay at the `trusted_sites` and, with `private`, at the origin: the

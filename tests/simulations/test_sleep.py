@@ -23,6 +23,7 @@ from simulations.peers.run import Simulation
 from simulations.peers.scenario import with_sleepers
 from simulations.peers.tokens import tokens_of
 from simulations.peers.virtual.process import deterministic
+from simulations.peers.weights.world import WeightsSetup
 from tests.support.simulations.sites import Sites
 
 IDLE_S = 30.0
@@ -385,3 +386,13 @@ def test_a_task_wakes_its_site_and_keeps_it_awake():
 def test_sites_sleep_and_budgets_hold_through_faults_and_failed_starts(seed):
     outcome = Simulation(with_sleepers(seed, 3, 400.0)).run()
     assert not outcome.wrongs and outcome.figures["wakes"]
+
+
+def test_a_request_wakes_the_site_with_the_weights_instead_of_waiting_for_a_transfer():
+    weights = WeightsSetup(files_at=["a", "pc"], up_mbps={"a": 20.0, "pc": 20.0})
+    with sleeping(machines={"pc": PC}, others={"desk": WHOLE}, asleep=False, weights=weights) as mesh:
+        job = mesh.submit()
+        assert job.plan.sites == ("pc",)
+        mesh.all_asleep()
+        assert mesh.answers("a", job)
+        assert job.plan.sites == ("pc",)

@@ -2,6 +2,8 @@
 
 import pytest
 
+from mesh.common.codec import decode
+from mesh.daemon.owner.succession.record import RecordedJob, pack_job
 from tests.support.simulations.heavy import heavy
 from topology.whatif import PlacedJob, aftermath
 
@@ -72,3 +74,11 @@ def test_a_copy_rests_while_its_site_is_on_battery():
             site.process.call(site.peer.note_battery, on_battery)
             mesh.wait(8)
             assert bool(job.transfers) != on_battery
+
+
+def test_a_successor_gets_the_option_beside_the_constraints_that_release_0_4_knows():
+    with heavy() as mesh:
+        job = mesh.serve_on_a_and_b({"spare_weights": False})
+        packed = pack_job(job, mesh.sites["a"].registry.get(job.id).info, b"")
+        assert decode(packed)["constraints"] == {}
+        assert RecordedJob.read(packed, job.id, "b").job.wanted.spare_weights is False

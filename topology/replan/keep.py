@@ -24,7 +24,7 @@ from topology.search.rings.objective import sort_key
 from topology.search.site_search import SiteSearch
 from topology.weights.disks import Disks
 from topology.weights.estimate import Estimate, time_to_serve
-from topology.weights.rules import fetches_first, is_clearly_sooner, tolerance
+from topology.weights.rules import fetches_first, is_clearly_sooner, is_much_sooner, tolerance
 
 #: A plan that keeps more weights in place may be this much worse than the best: twice the noise of calibration.
 TOLERANCE: Final = 0.10
@@ -67,7 +67,12 @@ def kept(search: SiteSearch, previous: Plan, best: Candidate, disks: Disks) -> l
         filled = itertools.islice(_filled(search, groups, best, disks), maximum)
         found += [c for choice in filled for c in _all(search, choice, spans)]
     if len(groups) <= LONG and fetches_first(disks.transfer(best.stages).seconds):
-        found += following(search, [best], disks)
+        cached = list(following(search, [best], disks))
+        most = max(len(best.sites), len(previous.sites))
+        found += [each for each in cached if len(each.sites) <= most]
+        # A further site has to earn its place.
+        least_s = min(disks.transfer(each.stages).seconds for each in (best, *found) if each)
+        found += [each for each in cached if is_much_sooner(disks.transfer(each.stages).seconds, least_s)]
     found += [_with_running_shards(search, previous, nodes, each) for each in (best, *found) if each]
     limit = search.constraints.max_sites
     good = [c for c in found if c is not None and search.meets(c) and (limit is None or len(c.sites) <= limit)]

@@ -14,11 +14,13 @@ import secrets
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 import trio
 
 from mesh.common.address import join_address, split_address
+from mesh.common.concurrency import first_of
 from mesh.config import is_loopback
 from mesh.daemon.network.nat.candidates import covers
 from mesh.daemon.network.nat.messages import CandidateAddress, DialledBack, PunchAnswer, PunchOffer, SwitchMessage
@@ -121,9 +123,24 @@ class Rendezvous:
         with trio.move_on_after(deadline_s):
             if address := self._tunnels.dialled_address(site):
                 return await self.dial(address, site, limit)
-            if (connection := await self._offer(site, limit)) is not None:
-                return connection
+            while True:
+                hop = self._tunnels.first_hop(site)
+                connection = await first_of(partial(self._offer, site, limit), partial(self._wait_replaced, site, hop))
+                if connection is not None:
+                    return connection
+                if not self._is_replaced(site, hop):
+                    break
         raise TimeoutError(f"no direct connection within {deadline_s:.0f} s")
+
+    def _is_replaced(self, site: str, hop: Tunnel | None) -> bool:
+        """Whether a tunnel has turned out dead, as after a router's restart, so that an offer has to take another."""
+        paths = self._tunnels.paths(site)
+        return hop is not None and (hop.is_suspect or hop not in paths) and bool(paths) and not paths[0].is_suspect
+
+    async def _wait_replaced(self, site: str, hop: Tunnel | None) -> SecureConnection | None:
+        while not self._is_replaced(site, hop):  # noqa: ASYNC110 - a tunnel becomes suspect without any event
+            await trio.sleep(REDIAL_S / 2)
+        return None
 
     async def _offer(self, site: str, segment_bytes: int) -> SecureConnection | None:
         won: list[SecureConnection] = []
