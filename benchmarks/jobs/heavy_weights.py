@@ -98,7 +98,8 @@ class Trial:
                     ) as stream:
                         times_s.extend(time.monotonic() for _ in stream)
                 longest_s = max(later - at for at, later in pairwise(times_s))
-                print(f"{what}: answers waited {longest_s:.1f} s; {_described(job.refresh())}", flush=True)
+                print(f"{what}: answers waited {longest_s:.1f} s; {_described(status := job.refresh())}")
+                print(*(f"  the last recovery, in ms: {each['ms']}" for each in status.recoveries[-1:]), flush=True)
 
         (thread := threading.Thread(target=ask, daemon=True)).start()
         time.sleep(5)
@@ -136,7 +137,9 @@ def outages(trial: Trial) -> None:
     with trial.asking("s1 starts again 5 s after a kill"):
         trial.fleet.kill("s1")
         time.sleep(5)
+        began_s = time.monotonic()
         trial.fleet.start("s1")
+        print(f"its peer took {time.monotonic() - began_s:.1f} s to start")
     print(trial.run("status"))
     for site in ("s1", "s0"):
         trial.until(lambda status: status.survival.get("spare_share") == 1, "copied")
@@ -181,7 +184,7 @@ def main() -> None:
                 sites.set(*pair, Line(options.mbits * 1e6, 0.03))
             enter(sites.spaces[-1])
             places = {name: Place(host(number), sites.spaces[number]) for number, name in enumerate(SITES)}
-            with Fleet(specs, places=places, own_disks=True) as fleet:
+            with Fleet(specs, places=places, settings={"preload": "auto"}, own_disks=True) as fleet:
                 wait_converged(fleet, SITES[0], _WAIT_S)
                 wait_calibrated(fleet, SITES[0], _WAIT_S)
                 trial = Trial(fleet, model := Path(shutil.copy(options.model, folder)))

@@ -124,7 +124,7 @@ class Scenario:
     sleepers: Mapping[str, SleepingMachine] = field(default_factory=dict)
     budget_per_day: float | None = None
     #: The model's shape. A file gives the fields that differ from the default.
-    model: ModelSpec = MODEL
+    model: ModelSpec = field(default_factory=lambda: MODEL)
     #: Some prompts have up to so many tokens. With 0 all are short.
     long_prompts: int = 0
     #: None if every site has the model's file.

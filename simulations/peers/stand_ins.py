@@ -157,8 +157,12 @@ async def at_once(work: Callable[[], None]) -> None:
 
 
 def decoding_for(model: ModelSpec) -> Decoding:
-    """The calibration of the devices that run a model. Any but the default model gets a data centre's GPUs."""
-    return DECODING if model == MODEL else Decoding(layer_s=5e-5, row_s=1e-9, bandwidth=1e12, flops=2e14)
+    """The calibration of the devices that run a model. One with larger layers gets a data centre's GPUs."""
+    return (
+        DECODING
+        if model.layer_bytes <= MODEL.layer_bytes
+        else Decoding(layer_s=5e-5, row_s=1e-9, bandwidth=1e12, flops=2e14)
+    )
 
 
 def fingerprint_at(site: str) -> Fingerprint:

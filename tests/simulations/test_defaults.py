@@ -12,7 +12,7 @@ from mesh.daemon.owner.planning.sizing import STEADY_S
 from mesh.errors import PlanError, RequestError
 from mesh.protocol.advice import happening
 from mesh.wire.v1 import mesh_pb2
-from simulations.peers import stand_ins
+from simulations.peers import scenario, stand_ins
 from simulations.peers.run import Simulation
 from simulations.peers.scenario import Scenario
 from simulations.peers.tokens import tokens_of
@@ -28,7 +28,7 @@ SHORT = {"context": 2048}
 
 @pytest.fixture(autouse=True)
 def long_model(monkeypatch):
-    monkeypatch.setattr(stand_ins, "MODEL", replace(stand_ins.MODEL, context=LONGEST))
+    monkeypatch.setattr(scenario, "MODEL", replace(stand_ins.MODEL, context=LONGEST))
 
 
 def play(memory_gib, script):

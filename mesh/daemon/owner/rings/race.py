@@ -105,7 +105,8 @@ class Race:
         home = self._home = self._home or live.plan
         if is_first:
             return
-        away = set(home.sites) - (usable_sites(self._view.recent()) - self._losses.absent) - set(live.plan.sites)
+        await trio.sleep(RETURN_S)  # a quick recovery is not to wait for a snapshot
+        away = set(home.sites) - (usable_sites(self._view.snapshot()) - self._losses.absent) - set(live.plan.sites)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._look_for_better, live, info)
             if away:
