@@ -139,6 +139,9 @@ def outages(trial: Trial) -> None:
         time.sleep(5)
         began_s = time.monotonic()
         trial.fleet.start("s1")
+        while trial.fleet.log("s1").count("\nready\n") < 2:
+            trial.fleet.check()
+            time.sleep(0.1)
         print(f"its peer took {time.monotonic() - began_s:.1f} s to start")
     print(trial.run("status"))
     for site in ("s1", "s0"):

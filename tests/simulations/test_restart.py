@@ -203,10 +203,10 @@ def test_a_job_is_stored_once_a_full_disk_has_room_again(caplog):
 
 
 def test_a_job_whose_model_is_not_there_at_first_is_tried_again(monkeypatch):
-    async def inspect(model, site):
+    async def inspect(model, **more):
         if not mounted:
             raise ModelError("no model at toy")
-        return await real(model, site=site)
+        return await real(model, **more)
 
     real, mounted = peer.inspect, True
     monkeypatch.setattr(peer, "inspect", inspect)
@@ -221,10 +221,10 @@ def test_a_job_whose_model_is_not_there_at_first_is_tried_again(monkeypatch):
 
 
 def test_a_job_is_tried_again_although_a_submission_that_shared_it_was_refused(monkeypatch):
-    async def inspect(model, site):
+    async def inspect(model, **more):
         if not mounted:
             raise ModelError("no model at toy")
-        return await real(model, site=site)
+        return await real(model, **more)
 
     real, mounted = peer.inspect, True
     monkeypatch.setattr(peer, "inspect", inspect)

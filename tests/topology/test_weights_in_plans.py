@@ -14,7 +14,7 @@ from topology.plan import Shard, Stage
 from topology.snapshot import Disk, ModelCopy
 from topology.units import format_duration
 from topology.weights import rules
-from topology.weights.disks import Disks
+from topology.weights.disks import GOODPUT, Disks
 from topology.weights.estimate import time_to_serve
 from topology.weights.rules import SpareFacts, SpareScope
 from topology.whatif import PlacedJob, aftermath
@@ -42,7 +42,7 @@ def stage(name, start, end):
 
 def layers_s(snapshot, *stages):
     """A transfer's time, in the time of one layer on one line."""
-    return Disks(snapshot, MODEL).transfer(stages).seconds * LINE / MODEL.layer_bytes
+    return Disks(snapshot, MODEL).transfer(stages).seconds * GOODPUT * LINE / MODEL.layer_bytes
 
 
 @pytest.fixture(scope="module")
@@ -75,7 +75,7 @@ def test_a_line_that_nobody_has_measured_counts_as_its_way_back():
 def test_quantised_weights_travel_at_their_stored_size():
     quantised = replace(MODEL, formats=(Format("q4_k", True, 500_000_000, 10**9, 10**9, 0),))
     transfer = Disks(mesh(site("a", (0, 80)), site("b")), quantised).transfer([stage("b", 70, 80)])
-    assert transfer.lacking_bytes == {"b": 6 * 10**9}
+    assert transfer.lacking_bytes == {"b": pytest.approx(6e9, rel=0.02)}
 
 
 def test_the_site_with_the_file_takes_a_stage_although_it_seems_a_little_slower():
@@ -119,7 +119,7 @@ def test_whatif_counts_the_transfer_also_from_a_site_without_devices(running):
     )
     assert alone.plan is None
     assert "waits for b" in alone.why
-    assert format_duration(helped.stall_s) == "8 h"
+    assert format_duration(helped.stall_s) == "9 h"
 
 
 def test_disks_come_back_from_documents():

@@ -23,6 +23,9 @@ from topology.snapshot import Link, ModelCopy, Site, Snapshot
 MAX_SOURCES: Final = 4
 #: A link with less than this share of its source's uplink is limited by its target's downlink.
 _AT_UPLINK: Final = 0.8
+#: The share of a line's measured rate that weights get: they leave some of it to the household.
+GOODPUT: Final = 0.9
+_MAX_COMMON_BYTES: Final = 64 << 20
 #: Stands for Hugging Face among the sources. No site has this name.
 _HUB: Final = ""
 
@@ -57,6 +60,8 @@ class Disks:
         self._is_tracked = bool(total_bytes)
         self._is_at_hub = any(each.is_at_hub for each in everywhere)
         self.layer_bytes, self._embedding_bytes, self._head_bytes = _stored_sizes(model, total_bytes)
+        #: The bytes of headers and of the tokenizer, which every site needs.
+        self._common_bytes = min(max(0.0, total_bytes - self.size_bytes(range(model.layers))), _MAX_COMMON_BYTES)
         self._sources: dict[tuple[str, frozenset[str]], dict[str, float]] = {}
         self._holders: dict[int, frozenset[str]] = {}
 
@@ -83,7 +88,7 @@ class Disks:
         own = self.layers.get(site, frozenset())
         if not (missing := set(layers) - own):
             return 0.0
-        unfinished_bytes = max(0.0, self._stored_bytes.get(site, 0) - self.size_bytes(own))
+        unfinished_bytes = max(0.0, self._stored_bytes.get(site, 0) - self.size_bytes(own)) - self._common_bytes
         # Unfinished layers are most likely the wanted ones, but they need not be.
         size_bytes = self.size_bytes(own | missing) - self.size_bytes(own)
         return max(size_bytes - unfinished_bytes, len(missing) * self.layer_bytes / 2)
@@ -120,7 +125,7 @@ class Disks:
     def _send(self, busy_s: dict[tuple[str, ...], float], site: str, sources: Mapping[str, float], size: float) -> None:
         """Add the time of sending `size` bytes to a site to each link, uplink and downlink on the way."""
         sources = sources or {_HUB: self._hub_rate(site) or self._widest[1].get(site, UNMEASURED_BANDWIDTH)}
-        seconds, uplinks = size / sum(sources.values()), self._widest[0]
+        seconds, uplinks = size / GOODPUT / sum(sources.values()), self._widest[0]
         for source, rate in sources.items():
             busy_s["link", source, site] += seconds
             for link in self._legs(source, site):
