@@ -1,12 +1,19 @@
 """Losses and moves where weights take half an hour to travel, in virtual time."""
 
+from dataclasses import replace
+
 import pytest
 
+from mesh.app import control_plane
 from mesh.daemon.host import leases
 from mesh.daemon.jobs import peers
 from mesh.daemon.network import calls
+from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.rings import race
+from mesh.errors import NO_SOURCE, ModelError
+from simulations.peers import peer
 from tests.support.simulations.heavy import heavy
+from tests.support.simulations.sites import running
 
 
 @pytest.mark.in_ci(rows=2)
@@ -120,3 +127,27 @@ def test_a_plan_leaves_out_a_site_whose_disk_is_too_small():
     for small, other in ("bc", "cb"):
         with heavy(disk_gib={small: 2.0}) as mesh, mesh.hours():
             assert mesh.submit().plan.sites == ("a", other)
+
+
+def test_a_first_download_from_the_hub_outlasts_an_outage_and_a_restart(monkeypatch):
+    attempts, real = [], peer.inspect
+
+    async def inspect(model, **more):
+        return replace(await real(model, **more), outline="at the hub")
+
+    async def download(content, shards, listener_of):
+        attempts.append(content)
+        listener_of("a")(len(attempts), 3)
+        if len(attempts) < 3:
+            raise ModelError("nothing more came", reason=NO_SOURCE)
+
+    monkeypatch.setattr(peer, "inspect", inspect)
+    monkeypatch.setattr(
+        control_plane, "Registry", lambda *given, **more: Registry(*given, **more | {"download": download})
+    )
+    with running("a", gib=12.0) as mesh:
+        job = mesh.ask("a", lambda client: client.submit("toy"))
+        mesh.until(lambda: len(attempts) == 2)
+        mesh.stop("a")
+        mesh.start("a")
+        assert mesh.served().id == job.id

@@ -66,6 +66,8 @@ class OwnedJob(RingState):
     kept_at_s: float = 0.0
     #: Whether a user has ended the job, or it has done its work. That also ends it at every other site that owns it.
     withdrawn: bool = False
+    #: The plan for which its sites download the model from the hub, before its first epoch.
+    download_plan: Plan | None = field(default=None, repr=False)
     #: What the loss of a site would cost it; None while that is unknown.
     survival: Survival | None = None
     #: The tokens that it usually has in flight while it has requests.

@@ -17,7 +17,7 @@ from typing import Any, Final, TypeVar
 from urllib.parse import quote, urljoin, urlsplit
 
 from mesh.common.backoff import Backoff
-from mesh.errors import ModelError, one_line
+from mesh.errors import NO_SOURCE, ModelError, one_line
 from mesh.models.hub import offline
 
 T = TypeVar("T")
@@ -153,11 +153,12 @@ class HubClient:
                 moved_at = time.monotonic()
                 continue
             if not self._answered and (not failure.answered or attempts >= _FIRST_ATTEMPTS):
-                raise HubUnavailable(f"{self.endpoint} does not answer ({failure})")
+                raise HubUnavailable(f"{self.endpoint} does not answer ({failure})", reason=NO_SOURCE)
             if time.monotonic() - moved_at > SILENT_S:
                 raise ModelError(
                     f"nothing more of {self.repository} came from {self.endpoint} for {SILENT_S:.0f} s ({failure}): "
-                    f"try again to resume"
+                    f"try again to resume",
+                    reason=NO_SOURCE,
                 )
             self._stopped.wait(pauses.next_s())
 

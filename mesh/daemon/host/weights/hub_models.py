@@ -14,7 +14,7 @@ import trio
 from mesh.daemon.host.weights.store_process import StoreProcess
 from mesh.daemon.jobs.deadlines import DOWNLOAD_DEADLINE_S
 from mesh.daemon.jobs.fetch import FetchListener, ignore_progress
-from mesh.errors import MeshError, ModelError, RequestError
+from mesh.errors import NO_SOURCE, MeshError, ModelError, RequestError, is_without_source
 from mesh.models.blocks.manifest import MAX_NAME_CHARACTERS
 from mesh.models.remote.listing import Checksum, Listing
 from mesh.models.remote.outline import Outline
@@ -178,7 +178,9 @@ class HubModels:
 
     def _failure(self, outline: Outline, failures: Mapping[str, MeshError]) -> ModelError:
         if self._site in failures:
-            return ModelError(str(failures[self._site]))
+            return ModelError(
+                str(failures[self._site]), reason=NO_SOURCE if is_without_source(failures[self._site]) else ""
+            )
         why = "".join(f"; {site}: {error}" for site, error in failures.items())
         return ModelError(f"HF_HUB_OFFLINE forbids {self._site} to fetch {outline.name}, and no other site can{why}")
 

@@ -325,11 +325,10 @@ class JobKeeper:
                 self._forget(job.id)
             return
         if entry is None:
-            if job.plan is None or info is None:
+            if (first := coordinator.inherited_plan or job.plan or job.download_plan) is None or info is None:
                 return
             if job.id in self._tombstones:  # it has come back from another site
                 self._forget(job.id)
-            first = coordinator.inherited_plan or job.plan
             entry = self._entries[job.id] = _Entry(StoredJob.of(job, first, info, info.path, 0.0))
         before, entry.job, entry.yielded_at = entry.stored, job, math.inf
         plan, known, path = before.plan, before.info, before.path

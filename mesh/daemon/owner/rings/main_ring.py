@@ -337,7 +337,19 @@ class MainRing(RingRunner):
         plan, _ = await super()._admit_first(plan)
         if not self.model.outline or self._download is None:
             return plan, None
-        return plan, await download_for(self.job, plan, self._download, self._report_download)
+        self.job.download_plan = plan  # so that a download of days outlasts a restart
+        self._changed()
+        has_begun = False
+        while True:
+            try:
+                return plan, await download_for(self.job, plan, self._download, self._report_download)
+            except ModelError as error:
+                has_begun = has_begun or self.job.progress.loaded_bytes > 0
+                if not (has_begun and is_without_source(error) and self.job.is_desired):
+                    raise
+                self.job.set_waiting(f"the hub: {error}")
+                self._changed()
+            await trio.sleep(AGAIN_S)
 
     async def _begin_epoch(self, plan: Plan, spec: EpochSpec, downloaded: LoadProgress | None) -> None:
         if 0 < self.job.fetched_in == self.job.counter and not self.job.wanted.recovery_timeout:
