@@ -190,6 +190,7 @@ def _control_plane(
         listener=reaching.listener,
     )
     view = control.view
+    weights.tickets.direct_listener = partial(reaching.listener, may_relay=False)
     weights.tickets.tunnels = lambda site: paths.tunnels if (paths := view.site_paths(site)) else ()
     weights.tickets.uses_ucx = lambda site: (
         "ucx" in base.backends

@@ -76,10 +76,10 @@ class PeerDialer:
         await trio.sleep(2 * self.delays.get(address))  # the same emulated round trip as for datagrams
         return await self._view.stream(site, address).gossip(data, STREAM_S)
 
-    async def listener(self, site: str, address: bytes) -> bytes:
+    async def listener(self, site: str, address: bytes, *, may_relay: bool = True) -> bytes:
         """The address to dial for a worker's listener at `site`, after the site's key was verified at its host."""
         if (switch := await self._view.switch_for_data(site)) is not None:
-            return switch.listener_address(site, address)
+            return switch.listener_address(site, address, "" if may_relay else site)
         if self.proven is not None:
             await self.proven.check(site, self._view.own_address(site))
         return await dialled_beside(self._view.own_address(site), address)

@@ -34,7 +34,9 @@ class _Tickets(Tickets):
 
     reaches: Callable[[str], Awaitable[bool]]
 
-    async def get(self, site: str, ask: Callable[[bytes], Awaitable[TicketFields]]) -> BlockSource:
+    async def get(
+        self, site: str, ask: Callable[[bytes], Awaitable[TicketFields]], *, spare: bool = False
+    ) -> BlockSource:
         if not await self.reaches(site):
             raise PeerUnreachable(f"{site} does not answer")
         return BlockSource(site, b"", b"", b"")

@@ -328,4 +328,4 @@ class Fetches:
             mine.MergeFrom(request)
             return await self._peer(site).weights(mine, TICKET_S)
 
-        return await self._tickets.get(site, ask)
+        return await self._tickets.get(site, ask, spare=request.spare)

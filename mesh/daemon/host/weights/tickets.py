@@ -81,6 +81,8 @@ class Tickets:
         self._peer: Callable[[str], Relays] | None = None
         self._cut: Callable[[str], bool] = lambda site: False
         self._listener: Listener = anywhere
+        #: The same for connections that must not fall back to a relay.
+        self.direct_listener: Listener = anywhere
 
     def attach(self, view: Ways, peer: Callable[[str], Relays], cut: Callable[[str], bool], listener: Listener) -> None:
         """Set the network view, the RPC client factory and the dialling callbacks, which are created after this
@@ -127,7 +129,7 @@ class Tickets:
         store connects to it. Raises PeerUnreachable if that address cannot be reached, or the store's error, and
         NotAllowed for a `spare` copy that may not travel.
         """
-        address = await self._reachable(site, address) if address else b""
+        address = await self._reachable(site, address, self._listener_for(site, spare=spare)) if address else b""
         key, hello = secrets.token_bytes(32), b"weights/" + secrets.token_hex(8).encode()
         if spare:
             self.watch_spares(site)
@@ -135,16 +137,22 @@ class Tickets:
         request = admit(Admission(site, key, hello, address, self._delay_s(site), self.bandwidth(site), spare, ucx))
         return peer_pb2.WeightsTicket(address=await self._store.call(request, STORE_S), key=key, hello=hello)
 
-    async def _reachable(self, site: str, address: bytes) -> bytes:
+    def _listener_for(self, site: str, *, spare: bool) -> Listener:
+        """How to dial a site. Spare bytes take no relay that `carries_spares` has not looked at."""
+        return self.direct_listener if spare and set(self._way(site)) == {self.site, site} else self._listener
+
+    async def _reachable(self, site: str, address: bytes, listener: Listener) -> bytes:
         """The address to dial for the store of a site that could not connect to this one. Raises PeerUnreachable."""
-        direct = await self._listener(site, address)
+        direct = await listener(site, address)
         if not (why := await refusal(direct)):
             return direct
         if self._view is None or await self._view.bridge(site):
             raise PeerUnreachable(f"from {self.site}, {why}")
-        return await self._listener(site, address)
+        return await listener(site, address)
 
-    async def get(self, site: str, ask: Callable[[bytes], Awaitable[TicketFields]]) -> BlockSource:
+    async def get(
+        self, site: str, ask: Callable[[bytes], Awaitable[TicketFields]], *, spare: bool = False
+    ) -> BlockSource:
         """Request a ticket from `site` with `ask(address)`, and return the connection parameters for the local store.
 
         Raises MeshError.
@@ -152,7 +160,7 @@ class Tickets:
         if self._peer is None or self._view is None:
             raise WorkerError("this peer is starting")
         ticket = await ask(b"")
-        address, delay_s = await self._way_to(site, ticket.address)
+        address, delay_s = await self._way_to(site, ticket.address, self._listener_for(site, spare=spare))
         if why := await refusal(address):
             # Try the reverse direction. The other site raises if it cannot connect either.
             logger.info("weights: %s connects to this site, because the other direction failed: %s", site, why)
@@ -160,7 +168,7 @@ class Tickets:
             ticket, address = await ask(own), b""
         return BlockSource(site, address, ticket.key, ticket.hello, delay_s)
 
-    async def _way_to(self, site: str, address: bytes) -> tuple[bytes, float]:
+    async def _way_to(self, site: str, address: bytes, listener: Listener) -> tuple[bytes, float]:
         """The address to dial for another store's `address`, directly or through a relay, and the emulated delay.
 
         A relay forwards data that the two stores have encrypted. Raises MeshError if there is no route.
@@ -181,4 +189,4 @@ class Tickets:
                 return await self._listener(via, reply.address), reply.delay_s
         if self._cut(site):
             raise PeerUnreachable(f"{self.site} does not reach {site} (cut in its configuration)")
-        return await self._listener(site, address), self._delay_s(site)
+        return await listener(site, address), self._delay_s(site)

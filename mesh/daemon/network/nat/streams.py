@@ -58,7 +58,7 @@ class Destination(NamedTuple):
     site: str
     port: int = 0
     cookie: bytes = b""
-    #: The relay to try first; empty for the direct path.
+    #: The relay to try first; empty for the direct path, and `site` for no other than that.
     via: str = ""
 
 
@@ -112,14 +112,16 @@ class StreamRouter:
             # Two open sites have no tunnel, and a process may ask with an address from before their link was lost.
             ways += [_Way(usual)] if (usual := self._chooser.usual(destination.site)) else []
         if (best := self._chooser.best(destination.site)) is not None:
-            ways.insert(1 if destination.via else 0, _Way(best))
+            ways.insert(0 if destination.via in ("", destination.site) else 1, _Way(best))
         return ways
 
     def _beside(self, tunnel: Tunnel) -> _Way:
         return _Way(partial(self._rendezvous.connect, tunnel.site), (tunnel.tag,))
 
     def _paths(self, destination: Destination) -> list[Tunnel]:
-        return sorted(self._tunnels.paths(destination.site), key=lambda tunnel: tunnel.site != destination.via)
+        site, via = destination.site, destination.via
+        paths = (tunnel for tunnel in self._tunnels.paths(site) if via != site or tunnel.site == site)
+        return sorted(paths, key=lambda tunnel: tunnel.site != via)
 
     async def _open_over(self, way: _Way, destination: Destination) -> Socket:
         site, port, cookie, _ = destination

@@ -35,7 +35,7 @@ from topology.weights.rules import SpareFacts, SpareScope, spare_scope
 logger = logging.getLogger(__name__)
 
 LOOK_S: Final = 2.0
-#: A loss without a usable fallback plan is planned again after this time if free memory or disk space has changed,
+#: A fallback plan that is no longer usable is made again after this time if free memory or disk space has changed,
 #: and at once if the sites or their paths have.
 AGAIN_S: Final = 30.0
 #: The first and the longest pause after a site has failed to fetch a copy.
@@ -158,7 +158,7 @@ class SpareCopies:
         cut = {(link.source, link.target, link.via) for link in snapshot.links if not link.reachable}
         sites = set(memory[0]), snapshot.preliminary, cut, takers, self._job.counter
         former_sites, former_memory, planned_at = self._planned.get(lost, (None, None, now))
-        if sites == former_sites and (memory == former_memory or now < planned_at + AGAIN_S):
+        if sites == former_sites and (memory == former_memory or now < planned_at + (AGAIN_S if known else 2 * LOOK_S)):
             return known
         self._planned[lost] = sites, memory, now
         self._plans.pop(lost, None)

@@ -13,7 +13,7 @@ from itertools import islice
 from typing import Any, Final, Protocol
 
 from google.protobuf.message import DecodeError
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 
 from mesh.common.codec import decode, encode
 from mesh.daemon.jobs.model import ModelInfo
@@ -84,7 +84,7 @@ class _SentJob(Struct, kw_only=True):
     foreground: dict[str, int]
     listed: tuple[str, str]
     #: Beside the other constraints, because release 0.4 refuses those that it does not know.
-    spare_weights: bool | None = None
+    spare_weights: bool | UnsetType | None = UNSET
 
 
 def pack_job(job: OwnedJob, info: ModelInfo | None, appointment: bytes, weights: bytes = b"") -> bytes:
@@ -104,7 +104,7 @@ def pack_record(record: JobRecord, appointment: bytes, weights: bytes) -> bytes:
         model=shown(record.model),
         strategy=record.strategy,
         constraints={key: value for key, value in record.constraints.items() if key != "spare_weights"},
-        spare_weights=record.constraints.get("spare_weights"),
+        spare_weights=record.constraints.get("spare_weights", UNSET),
         names=list(record.names),
         alone=record.alone,
         submitter=record.submitter,
@@ -160,7 +160,7 @@ class RecordedJob:
             if sent.id != job:
                 raise ValueError("the record of another job")
             constraints = sent.constraints | (
-                {} if sent.spare_weights is None else {"spare_weights": sent.spare_weights}
+                {} if sent.spare_weights is UNSET else {"spare_weights": sent.spare_weights}
             )
             if constraints.get("priority", 0) > 0:
                 del constraints["priority"]
