@@ -213,7 +213,7 @@ class PeerConfig(BaseSettings):
     #: here. A chat template can inject text into the user's prompt, so if this is unset only an open cluster's sites
     #: are, whose jobs answer each other's requests anyway.
     trust_texts: MaybeSitePatterns = None
-    #: The disk limit for weights fetched from other sites; empty for half of the free space, or more if a ring needs it.
+    #: The disk limit for weights fetched from other sites; empty for half of the free space, or more if rings need it.
     weights_cache: Size = ""
     #: The disk space for the prefix cache, or "off"; empty for a quarter of the free space, and at most 32 GiB.
     prefix_cache: SizeOrOff = ""

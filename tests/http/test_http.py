@@ -213,7 +213,7 @@ async def test_metrics_are_read_anew_at_each_scrape() -> None:
         ("isthmus_request_recoveries_count", ""): 6,
         ("isthmus_request_recoveries_sum", ""): 3,
         ("isthmus_code_error_ratio", "job-1"): 0.0066,
-        ("isthmus_site_loss_pause_seconds", "job-1", "ams"): float("inf"),
+        ("isthmus_site_loss_pause_seconds", "job-1"): float("inf"),
         ("isthmus_spare_copy_ratio", "job-1"): 0.4,
         ("isthmus_gossip_refused_total", "forged"): 3,
         ("isthmus_gossip_refused_total", "replayed"): 0,

@@ -251,7 +251,8 @@ class RingPlanner:
     async def _keeping_size(self, quickest: Plan, present: Plan, info: ModelInfo, snapshot: Snapshot) -> Plan:
         """A plan on no more sites with room for the `present` KV caches, or for their context; else `quickest`.
 
-        To save a transfer, the planner fills the devices that have the weights up to the smallest caches.
+        To save a transfer, the planner fills the devices that have the weights up to the smallest caches, and takes
+        their reserves.
         """
         if present.elastic is None or quickest.displaces or not with_stores(snapshot):
             return quickest
@@ -262,8 +263,9 @@ class RingPlanner:
             return quickest
         guarded, longest = _without_reserves(snapshot), CacheSize(present.context, present.elastic.concurrency)
         for size, mesh in ((CacheSize.of(present), guarded), (longest, guarded), (longest, snapshot)):
-            if fits(
-                resized(replace(quickest, elastic=present.elastic), size), free_beside(quickest, mesh, reserve=False)
+            room_bytes = free_beside(quickest, mesh, reserve=False)
+            if min(room_bytes.values()) >= 0 and fits(
+                resized(replace(quickest, elastic=present.elastic), size), room_bytes
             ):
                 break
             wanted = replace(self._ring.wanted, context=size.context, concurrency=size.concurrency, replicas=1)
