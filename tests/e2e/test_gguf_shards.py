@@ -19,7 +19,7 @@ PROMPT, TOKENS = list(range(30, 42)), 48
 
 @pytest.mark.usefixtures("model")
 def test_tensor_parallelism_runs_a_real_file_as_quantised_shards_and_survives_a_killed_site(tmp_path):
-    """Only `a` has the file."""
+    """Only `a` has the file. A spare copy would give `b` all of it."""
     for name in "ab":
         (tmp_path / name).mkdir()
     path = shutil.copy(DRAFT, tmp_path / "a")
@@ -27,7 +27,9 @@ def test_tensor_parallelism_runs_a_real_file_as_quantised_shards_and_survives_a_
         fleet,
         client,
     ):
-        job = client.submit(path, strategy="tensor_parallelism", constraints={"min_latency": "low"})
+        job = client.submit(
+            path, strategy="tensor_parallelism", constraints={"min_latency": "low", "spare_weights": False}
+        )
         job.wait(READY_TIMEOUT_S)
         [stage] = job.plan.stages
         assert {(each.site, each.held) for each in stage.shards} == {("a", "ggml q4_1"), ("b", "ggml q4_1")}

@@ -24,7 +24,7 @@ async def asked_within(seconds, layers, *, alive=lambda site: True, answers_s=0.
         on_event(FetchReady(1))
         await trio.sleep_forever()
 
-    async def get(site, ask):
+    async def get(site, ask, spare):
         asked.setdefault(site, []).append(trio.current_time())
         await trio.sleep(answers_s)
         raise PeerUnreachable("no answer")

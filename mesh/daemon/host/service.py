@@ -98,11 +98,11 @@ class PeerService:
         fails.
         """
         self._check_open()
-        if request.workload == FILES:
-            await self._fetch(request, progress)
-            return LoadedShard({FILES: b""})  # an event with addresses ends the call
         await self.leases.hand_over(request)
         job = self._admit(request, begins=True)
+        if request.workload == FILES:
+            await self._fetch(request, job, progress)
+            return LoadedShard({FILES: b""})  # an event with addresses ends the call
         if not job.listeners:
             job.orphaned_at = trio.current_time()  # the owner is alive, and is subscribing concurrently
         local = self.load.capacity.of(request.device)
@@ -141,10 +141,9 @@ class PeerService:
         if self.is_paused:
             raise PlanError(f"{self.site} is paused")
 
-    async def _fetch(self, request: peer_pb2.PrepareRequest, progress: ProgressListener) -> None:
-        """Get a shard's files onto the disk, whatever epoch its job's workers are in. A pause ends that."""
-        epoch = request.epoch.counter, request.epoch.owner
-        part = read_assignment(request.assignment, f"{epoch[1]}/{request.job}", epoch)
+    async def _fetch(self, request: peer_pb2.PrepareRequest, job: HostedJob, progress: ProgressListener) -> None:
+        """Get a shard's files onto the disk, without touching any worker. A pause ends that."""
+        part = read_assignment(request.assignment, job.name, job.epoch)
 
         async def watch() -> None:
             while True:

@@ -227,8 +227,18 @@ class RingPlanner:
         if len(lost) != 1 or (plan := self.fallback_plans.pop(lost.pop(), None)) is None:
             return None
         has_draft = (plan.model.drafting is None) == (info.draft is None) and not (plan.model.head and self._no_head)
-        is_usable = has_draft and not plan.displaces and still_fits(plan, snapshot, ring.wanted)
+        is_usable = (
+            has_draft and not (plan.displaces or self.gives_up(plan)) and still_fits(plan, snapshot, ring.wanted)
+        )
         return plan if is_usable and not estimate(snapshot, ring, plan).transfer.lacking_bytes else None
+
+    def gives_up(self, plan: Plan) -> bool:
+        """Whether a plan does without a constraint, which a site that has joined since may let it meet."""
+        return bool(dropped(replace(self._ring.wanted, replicas=None), plan, rings=1))
+
+    def _alive(self, snapshot: Snapshot) -> Snapshot:
+        """The snapshot without the sites that have died since it was made."""
+        return snapshot.without([site.name for site in snapshot.sites if not self._view.alive(site.name)])
 
     def for_fallbacks(self, plan: Plan, snapshot: Snapshot) -> Snapshot:
         """The snapshot as a recovery of `plan` would see it: with the ring's memory free, and no faulty device."""
@@ -241,7 +251,7 @@ class RingPlanner:
         If it `is_copied` in advance, its transfer matters less than its KV caches.
         """
         try:
-            found = await self._partition(info, snapshot, self._ring.wanted, by_device(smallest(plan)))
+            found = await self._partition(info, self._alive(snapshot), self._ring.wanted, by_device(smallest(plan)))
         except TopologyError:
             if not self.has_optional_draft(info):
                 raise
@@ -270,7 +280,7 @@ class RingPlanner:
                 break
             wanted = replace(self._ring.wanted, context=size.context, concurrency=size.concurrency, replicas=1)
             with contextlib.suppress(TopologyError):
-                found = await self._partition(info, mesh, wanted, previous, ())
+                found = await self._partition(info, self._alive(mesh), wanted, previous, ())
                 is_as_fast = found.predicted.token_ms <= (1 + STAY) * max(
                     each.predicted.token_ms for each in (quickest, present)
                 )

@@ -152,7 +152,8 @@ class SpareCopies:
     async def _fallback(self, plan: Plan, lost: str, snapshot: Snapshot, takers: frozenset[str]) -> Plan | None:
         """The fallback plan for a site: the present one while it fits. None if no plan survives that loss."""
         known, now = self._plans.get(lost), trio.current_time()
-        if known and still_fits(known, snapshot, self._job.wanted) and not _obstacle(known, snapshot, takers):
+        is_usable = known and still_fits(known, snapshot, self._job.wanted) and not _obstacle(known, snapshot, takers)
+        if known and is_usable and not self._main.planning.gives_up(known):
             return known
         memory = free_units(snapshot), {site.name: site.disk.spare_room_bytes for site in snapshot.sites if site.disk}
         cut = {(link.source, link.target, link.via) for link in snapshot.links if not link.reachable}
