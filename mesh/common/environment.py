@@ -15,7 +15,7 @@ KNOWN = tuple(
         *("site", "listen", "advertise", "join", "http", "worker_ports", "data_dir", "region", "device", "cut"),
         *("http_certificate", "http_key", "keep_alive", "move_s", "location", "serve", "restart_wait_s"),
         *("emulate", "transport", "probes", "preload", "relay_mbps", "seal", "models", "withhold", "weights_cache"),
-        *("prefix_cache", "prefix_cache_days"),
+        *("prefix_cache", "prefix_cache_days", "spare_weights"),
         *("trust_weights", "trust_texts", "aliases", "tasks", "task_data", "training", "learn_drafts"),
         *("resources", "resource_files"),
         *("engine", "nodes", "engine_options", "mdns", "port_mapping", "trusted_fabric", "ucx_dir"),

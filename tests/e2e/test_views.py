@@ -72,7 +72,7 @@ def test_one_answer_has_one_speed_and_the_ring_has_both_shards(fleet, tabs, run)
     tab.show("Activity")
     expect(tab.view.locator(".requests td[data-title='tokens/s']")).to_have_text(speed)
     shown = run("kim", "explain")
-    assert re.findall(r"^\S+", shown, re.MULTILINE) == ["where:", "why:", "context:", "speed:", "limit:"]
+    assert re.findall(r"^\S+", shown, re.MULTILINE) == ["where:", "why:", "context:", "speed:", "limit:", "loss:"]
     assert f"{speed} tokens/s measured" in shown and "shards=2" in shown
 
 
