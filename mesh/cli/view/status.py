@@ -62,7 +62,7 @@ def _served(mesh: Mesh, job: JobStatus, sites: Mapping[str, Mapping[str, Any]]) 
     from mesh.protocol.advice import happening, next_step, transfers
     from mesh.protocol.figures import described_figures
 
-    found = {"job": job.id, "name": next(iter(job.names), job.model), "condition": job.condition}
+    found: dict[str, Any] = {"job": job.id, "name": next(iter(job.names), job.model), "condition": job.condition}
     notes = [f"{happening(job)}; next: {next_step(job, sites)}" if job.waiting_for else job.workload]
     if job.condition == JobState.READY:
         notes.append(job.survival.get("line", ""))
@@ -70,7 +70,8 @@ def _served(mesh: Mesh, job: JobStatus, sites: Mapping[str, Mapping[str, Any]]) 
         with suppress(MeshError):
             described = mesh.describe(job.id)
             notes.append(transfers(described.get("progress", ())))
-            found |= described_figures(described) if job.condition == JobState.READY else {}
+            if job.condition == JobState.READY:
+                found.update(described_figures(described))
     return {**found, "note": "; ".join(filter(None, notes))}
 
 

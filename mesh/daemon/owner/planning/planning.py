@@ -196,7 +196,7 @@ class RingPlanner:
         snapshot = self._usable(avoid, taken).with_freed(held).with_freed(freed)
         try:
             found = self._take_fallback(info, snapshot) or await self._partition(info, snapshot, constraints, previous)
-            if ring.plan is not None and (ring.is_ready or not ring.on_disk):  # no answer is interrupted
+            if ring.plan is not None and (ring.is_ready or not ring.has_served):  # no answer is interrupted
                 found = await self._keeping_size(found, ring.plan, info, snapshot)
             found, context = await self._holding_requests(found, info, snapshot, previous)
         except PeerBusy:

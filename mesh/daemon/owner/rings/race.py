@@ -22,10 +22,11 @@ from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.jobs.progress import LoadProgress, LoadStep
 from mesh.daemon.jobs.sleepers import Sleeper
+from mesh.daemon.owner.deployment.deploy import release
 from mesh.daemon.owner.deployment.live_epoch import LiveEpoch
 from mesh.daemon.owner.deployment.outcomes import PlanChange
 from mesh.daemon.owner.deployment.prefetch import prefetch
-from mesh.daemon.owner.planning.capacity import AGAIN_S, LOOK_S, RETURN_S, answering, restored
+from mesh.daemon.owner.planning.capacity import AGAIN_S, LOOK_S, RETURN_S, answering, free_units, restored
 from mesh.daemon.owner.planning.dropped import dropped
 from mesh.daemon.owner.planning.estimates import estimate, usable_sites
 from mesh.daemon.owner.planning.losses import RingLosses
@@ -67,6 +68,7 @@ class Race:
     def note_served(self, plan: Plan) -> None:
         """Record the plan that serves, here or at a former owner."""
         self._home, self._ring.on_disk = plan, plan.stages
+        self._ring.has_served = True
 
     def keeps_workers(self, plan: Plan) -> bool:
         """Whether the former plan's workers stay at first: for a plan's transfer, or for a lost site's return."""
@@ -89,6 +91,8 @@ class Race:
             ring.set_progress(progress.snapshot())
 
         async def yield_memory() -> None:
+            await trio.sleep(LOOK_S)
+            await self._end_strays(plan)
             while not self._planning.sizing.is_reclaimed:  # noqa: ASYNC110 - sites remind each second
                 await trio.sleep(LOOK_S / 2)
             await give_up_workers()
@@ -99,6 +103,17 @@ class Race:
         shards = [each for each in plan.shards if each.site in found.transfer.lacking_bytes]
         await first_of(partial(prefetch, self._view, ring, plan, shards, report), yield_memory)
         await trio.sleep_until(patient_until)
+
+    async def _end_strays(self, plan: Plan) -> None:
+        """End the workers that still earlier plans have left at the sites of `plan`.
+
+        The epoch's subscriptions would keep them, and the planner would take their memory for another job's.
+        """
+        ring = self._ring
+        known = {shard.site for stage in ring.on_disk for shard in stage.shards}
+        known.update(ring.parked_plan.sites if ring.parked_plan else ())
+        with trio.move_on_after(LOOK_S):
+            await release(self._view, replace(plan, standbys=()), None, job=ring.id, epoch=ring.epoch, lost=known)
 
     async def run(self, live: LiveEpoch, info: ModelInfo, *, is_first: bool) -> None:
         """End an epoch that loads as soon as a rival would serve sooner. The `is_first` plan of a job has no rival."""
@@ -156,7 +171,7 @@ class Race:
             await trio.sleep(LOOK_S)
 
     async def _look_for_better(self, live: LiveEpoch, info: ModelInfo) -> None:
-        """Plan again during a long transfer: when sites have come or gone, and every `AGAIN_S`."""
+        """Plan again during a long transfer: when sites or their free memory have changed, and every `AGAIN_S`."""
         ring, again_at = self._ring, trio.current_time() + AGAIN_S
         seen = self._usable()
         while live.is_loading:
@@ -175,8 +190,9 @@ class Race:
                     live.end(PlanChange(plan))
                     return
 
-    def _usable(self) -> set[str]:
-        return usable_sites(self._view.recent()) - self._losses.sites(trio.current_time())
+    def _usable(self) -> dict[str, int]:
+        """The free memory of the devices that a plan may use."""
+        return free_units(self._view.recent().without(self._losses.sites(trio.current_time())))
 
     def _loaded(self, live: LiveEpoch, home: Plan, away: Collection[str]) -> list[Stage]:
         """The stages of the former plan that still have their workers."""
