@@ -114,9 +114,9 @@ def test_the_least_recently_used_model_is_evicted_and_a_pinned_one_last(fleet):
 
 def test_a_model_gets_its_turn_beside_busy_models_and_no_request_is_lost(fleet):
     def keep_busy(name):
-        answers = {ask(fleet, name)}
+        answers = {str(ask(fleet, name))}  # so that an error shows
         while not done.is_set():
-            answers.add(ask(fleet, name, prompt="x" * 1000))
+            answers.add(str(ask(fleet, name, prompt="x" * 1000)))
         return answers
 
     done = threading.Event()
