@@ -33,7 +33,6 @@ from mesh.identity.errors import TokenRevoked
 from mesh.identity.invitation import Invitation
 from mesh.identity.site import Joiner, SiteIdentity
 from mesh.identity.users.access import Access, read_key
-from mesh.models.remote.listing import Listing
 from mesh.models.remote.outline import Outline
 from mesh.processes.interpreter import python_module
 from mesh.training import checkpoint
@@ -231,7 +230,7 @@ def test_a_served_job_opens_and_is_written_as_it_was(old):
 @releases_with("listing")
 def test_the_outline_of_a_model_of_the_hub_opens(old):
     outline = Outline.load(old.ams / "models" / "hub" / "toy")
-    assert (outline.name, json.loads(json.dumps(outline.listing))) == ("lab/toy", list(Listing(*old.listing)))
+    assert (outline.name, json.loads(json.dumps(outline.listing))) == ("lab/toy", [*old.listing, False])  # not gated
 
 
 @releases_with("options")

@@ -34,6 +34,8 @@ def test_eviction_makes_room_in_the_order_of_the_rules_and_never_for_a_spare_cop
     assert not victims(disk, pieces, need, spare=True)
     chosen = victims(disk, pieces, need)
     assert (chosen is None) == (need > room(disk, pieces))
+    if chosen is None:
+        assert sum(each.bytes for each in pieces if each.is_kept) + need > ring_limit(disk)
     if chosen is not None and need:
         assert disk.used + need - sum(each.bytes for each in chosen) <= min(ring_limit(disk), stated or 1 << 60)
         left = [each for each in pieces if each.bytes and not each.is_kept and each not in chosen]
