@@ -296,8 +296,8 @@ async def test_no_api_is_silent_while_a_first_token_takes_minutes(job, path, bod
 
 @pytest.fixture
 def eager(monkeypatch):
-    monkeypatch.setattr("mesh.daemon.http.slow_answers.FIRST_S", 0.0)
-    monkeypatch.setattr("mesh.daemon.http.events._SILENT_S", 0.0)
+    monkeypatch.setattr("mesh.daemon.http.writer.WHOLE_BEGINS_S", 0.0)
+    monkeypatch.setattr("mesh.daemon.http.writer.STREAM_BEGINS_S", 0.0)
 
 
 def test_clients_read_past_keep_alives(job, eager):

@@ -1,7 +1,7 @@
 """The event stream for open web pages: documents by topic, built once for all pages, and only while one is open.
 
 A page gets a topic's whole document when it has changed. So a slow reader skips versions but always ends up with the
-latest one, and nothing is queued for it.
+latest one, and little is queued for it.
 """
 
 from __future__ import annotations
@@ -13,17 +13,16 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import trio
-from starlette.types import Receive, Scope, Send
+
+from mesh.daemon.http.errors import described
+from mesh.daemon.http.events import Framing, server_sent
+from mesh.daemon.http.writer import ResponseWriter
 
 #: How often a page gets updates.
 PERIOD_S = 1.0
 #: The share of a core that building one topic's documents may take. In a large mesh they are built less often.
 SHARE = 0.003
-_HEADERS = [
-    (b"content-type", b"text/event-stream; charset=utf-8"),
-    (b"cache-control", b"no-store"),
-    (b"x-accel-buffering", b"no"),  # otherwise nginx buffers the stream
-]
+_FRAMING = Framing(server_sent, described, idle=lambda _: ": as before\n\n")
 
 
 class _Version(NamedTuple):
@@ -73,12 +72,10 @@ class Feed:
         self._versions[topic] = _Version(former.number + (text != former.text), text, until, took_s)
         return self._versions[topic]
 
-    async def stream(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Stream updates for as long as the page is open. An ASGI application."""
-        await send({"type": "http.response.start", "status": 200, "headers": _HEADERS})
+    async def stream(self, writer: ResponseWriter) -> None:
+        """Stream updates for as long as the page is open."""
+        writer.stream(_FRAMING)
         seen: dict[str, int] = {}
         while True:
-            # Without an update, send a comment as a keep-alive.
-            text = self.news(seen) or ": as before\n\n"
-            await send({"type": "http.response.body", "body": text.encode(), "more_body": True})
+            await writer.write(self.news(seen))
             await trio.sleep(PERIOD_S)

@@ -6,7 +6,6 @@ import json
 from typing import TYPE_CHECKING, Any
 
 from starlette.responses import Response
-from starlette.types import ASGIApp
 
 from mesh.daemon.http.middleware import AuthenticatedRequest
 from mesh.errors import MeshError
@@ -30,7 +29,7 @@ class LossForecast:
         self._jobs = jobs
         self._helpers = helpers
 
-    async def predict(self, call: AuthenticatedRequest) -> ASGIApp:
+    async def predict(self, call: AuthenticatedRequest) -> Response:
         """The loss of the sites in the query's `lose`; without any, the worst losses of one site."""
         lost = call.request.query_params.getlist("lose")
         live = [job for job in self._jobs.known(call.caller) if job.state not in ENDED]

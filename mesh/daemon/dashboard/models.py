@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 
 import trio
 from starlette.responses import JSONResponse, Response
-from starlette.types import ASGIApp
 
 from mesh.daemon.dashboard.bodies import check_origin, read_body
 from mesh.daemon.http.middleware import AuthenticatedRequest
@@ -34,7 +33,7 @@ class ModelControls:
         self._directory = directory
         self._view = view
 
-    async def list(self, call: AuthenticatedRequest) -> ASGIApp:
+    async def list(self, call: AuthenticatedRequest) -> Response:
         """The document of `mesh list --json`, and whether the caller's role `may_start` and stop models."""
         held = {} if self._directory is None else await self._directory.describe()
         statuses = self._service.statuses()
@@ -43,21 +42,21 @@ class ModelControls:
         found = listing(map(JobStatus.from_wire, statuses), held, usable_bytes(self._view.recent()))
         return JSONResponse({**found, "may_start": may_call(call.caller, "Mesh/Submit")})
 
-    async def plan(self, call: AuthenticatedRequest) -> ASGIApp:
+    async def plan(self, call: AuthenticatedRequest) -> Response:
         """The plan that the body's model would get. Raises PlanError if it does not fit."""
         spec = _job_spec(call)
         with trio.move_on_after(PLAN_S):
             return Response((await self._service.plan(spec, call.caller)).json, media_type="application/json")
         raise _too_slow(spec)
 
-    async def start(self, call: AuthenticatedRequest) -> ASGIApp:
+    async def start(self, call: AuthenticatedRequest) -> Response:
         """Submit the body's model, and answer once the job has a plan or has begun to download."""
         spec = _job_spec(call)
         with trio.move_on_after(PLAN_S):
             return _job_response(await self._service.submit(spec, call.caller))
         raise _too_slow(spec)
 
-    async def stop(self, call: AuthenticatedRequest) -> ASGIApp:
+    async def stop(self, call: AuthenticatedRequest) -> Response:
         """End the job in the path, whichever peer owns it."""
         check_origin(call)
         job = mesh_pb2.JobRef(job=call.request.path_params["job"])

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from starlette.responses import JSONResponse, Response
 from starlette.routing import BaseRoute, Route
-from starlette.types import ASGIApp
 
 from mesh.daemon.dashboard.documents import Documents
 from mesh.daemon.dashboard.feed import Feed
@@ -50,31 +50,32 @@ class Dashboard:
     def routes(self, auth: AuthMiddleware) -> list[BaseRoute]:
         """The Starlette routes of the dashboard. The data routes are behind `auth`."""
         files = StaticFiles()
+        guard = partial(auth.guard, may_pad=False)  # a browser hides the error in a body that is cut short
         return [
             Route("/", files.serve, methods=["GET"]),
-            Route("/page/live", auth.guard(self.live, "Watch"), methods=["GET"]),
-            Route("/page/jobs/{job}", auth.guard(self.job, "Describe"), methods=["GET"]),
-            Route("/page/losses", auth.guard(self._losses.predict, "Plan"), methods=["GET"]),
-            Route("/page/usage", auth.guard(self.usage, "Status"), methods=["GET"]),
-            Route("/page/models", auth.guard(self._models.list, "Models"), methods=["GET"]),
-            Route("/page/plans", auth.guard(self._models.plan, "Plan"), methods=["POST"]),
-            Route("/page/jobs", auth.guard(self._models.start, "Submit"), methods=["POST"]),
-            Route("/page/jobs/{job}", auth.guard(self._models.stop, "Cancel"), methods=["DELETE"]),
-            Route("/page/site", auth.guard(self._site.rights, "Status"), methods=["GET"]),
-            Route("/page/pause", auth.guard(self._site.pause, PAUSE), methods=["POST"]),
-            Route("/page/invitations", auth.guard(self._site.invite, INVITE), methods=["POST"]),
+            Route("/page/live", guard(self.live, "Watch"), methods=["GET"]),
+            Route("/page/jobs/{job}", guard(self.job, "Describe"), methods=["GET"]),
+            Route("/page/losses", guard(self._losses.predict, "Plan"), methods=["GET"]),
+            Route("/page/usage", guard(self.usage, "Status"), methods=["GET"]),
+            Route("/page/models", guard(self._models.list, "Models"), methods=["GET"]),
+            Route("/page/plans", guard(self._models.plan, "Plan"), methods=["POST"]),
+            Route("/page/jobs", guard(self._models.start, "Submit"), methods=["POST"]),
+            Route("/page/jobs/{job}", guard(self._models.stop, "Cancel"), methods=["DELETE"]),
+            Route("/page/site", guard(self._site.rights, "Status"), methods=["GET"]),
+            Route("/page/pause", guard(self._site.pause, PAUSE), methods=["POST"]),
+            Route("/page/invitations", guard(self._site.invite, INVITE), methods=["POST"]),
             Route("/page/{name:path}", files.serve, methods=["GET"]),
         ]
 
-    async def live(self, call: AuthenticatedRequest) -> ASGIApp:
+    async def live(self, call: AuthenticatedRequest) -> None:
         """Everything that the page shows, as server-sent events, for as long as it is open."""
-        return self._feed.stream
+        await self._feed.stream(call.writer)
 
-    async def usage(self, call: AuthenticatedRequest) -> ASGIApp:
+    async def usage(self, call: AuthenticatedRequest) -> Response:
         """What `mesh usage` shows of the last seven days."""
         return JSONResponse(self._usage(call.caller, 7))
 
-    async def job(self, call: AuthenticatedRequest) -> ASGIApp:
+    async def job(self, call: AuthenticatedRequest) -> Response:
         """Any job of the mesh in full, as its owner describes it: see `mesh.daemon.owner.figures`."""
         request = mesh_pb2.JobRef(job=call.request.path_params["job"])
         found = await self._jobs.describe(request, call.caller, call.credential)

@@ -7,8 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from starlette.responses import JSONResponse
-from starlette.types import ASGIApp
+from starlette.responses import JSONResponse, Response
 
 from mesh.daemon.dashboard.bodies import read_body
 from mesh.daemon.http.middleware import AuthenticatedRequest
@@ -34,7 +33,7 @@ class SiteControls:
         self._cluster = cluster
         self._identities = identities
 
-    async def rights(self, call: AuthenticatedRequest) -> ASGIApp:
+    async def rights(self, call: AuthenticatedRequest) -> Response:
         """Whether the caller `may_pause` and `may_invite` here, and the site of the cluster's authority, if any."""
         cluster = self._cluster
         has_authority = cluster is not None and cluster.authority is not None
@@ -46,14 +45,14 @@ class SiteControls:
             }
         )
 
-    async def pause(self, call: AuthenticatedRequest) -> ASGIApp:
+    async def pause(self, call: AuthenticatedRequest) -> Response:
         """Pause or resume this site, as the body `{"paused": BOOL}` says."""
         body = read_body(call)
         if not isinstance(body, dict) or body.keys() != {"paused"} or not isinstance(body["paused"], bool):
             raise RequestError('the body must be {"paused": true} or {"paused": false}', field="paused")
         return JSONResponse(await self._service.drain(mesh_pb2.DrainRequest(drained=body["paused"], pause=True)))
 
-    async def invite(self, call: AuthenticatedRequest) -> ASGIApp:
+    async def invite(self, call: AuthenticatedRequest) -> Response:
         """Create an invitation. It is in this response alone, which no cache keeps and no recording includes."""
         if read_body(call) != {}:
             raise RequestError("the body must be {}")

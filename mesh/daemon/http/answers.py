@@ -17,6 +17,8 @@ from mesh.wire.v1 import mesh_pb2
 T = TypeVar("T")
 
 OPENAI_STREAM = Framing(server_sent, described, idle=comment, end="data: [DONE]\n\n")
+#: Client libraries hide comments, so a program's timeout between chunks needs chunks, also within a long tool call.
+_EMPTY_CHUNK_S = 20.0
 
 
 @dataclass
@@ -26,14 +28,19 @@ class OpenAIResponse:
     Each prompt has `answers` consecutive choices, and its tokens are counted once.
     """
 
-    framing = OPENAI_STREAM
-
     model: str
     chat: bool
     created_s: int
     choices: list[ChoiceState]
     answers: int = 1
     id: str = field(default_factory=lambda: secrets.token_hex(12))
+    #: The choices whose role was sent. openai's client would join a second one to it.
+    _introduced: set[int] = field(default_factory=set)
+
+    @property
+    def framing(self) -> Framing:
+        """Server-sent events, with comments and now and then a chunk without text as keep-alives."""
+        return OPENAI_STREAM._replace(empty_event=self._empty_chunk, empty_event_s=_EMPTY_CHUNK_S)
 
     def whole(self) -> dict[str, Any]:
         """Build the JSON body of a non-streaming response, once all choices are finished."""
@@ -56,8 +63,21 @@ class OpenAIResponse:
 
     def first(self, index: int) -> list[Event]:
         """Return the stream events that start a choice: its role, or the echoed prompt."""
-        fields = {"delta": {"role": "assistant", "content": ""}} if self.chat else {"text": self.choices[index].text}
+        fields = self._empty_delta(index) if self.chat else {"text": self.choices[index].text}
         return [self._part(index, fields, None)]
+
+    def _empty_delta(self, index: int) -> dict[str, Any]:
+        role = {} if index in self._introduced else {"role": "assistant"}
+        self._introduced.add(index)
+        return {"delta": {**role, "content": ""}}
+
+    def _empty_chunk(self) -> Event:
+        unfinished = [index for index, choice in enumerate(self.choices) if not choice.finish_reason]
+        choices = []
+        for index in unfinished[:1]:
+            fields = self._empty_delta(index) if self.chat else {"text": ""}
+            choices.append({"index": index, **fields, "logprobs": None, "finish_reason": None})
+        return {**self._head("chat.completion.chunk"), "choices": choices}
 
     def part(self, index: int, new: Piece, finish_reason: str | None = None) -> list[Event]:
         """Return the stream events for new text or a tool call of one choice."""

@@ -7,12 +7,11 @@ import secrets
 from dataclasses import dataclass, field
 from typing import Any
 
-from starlette.responses import JSONResponse
+from starlette.responses import JSONResponse, Response
 from starlette.routing import BaseRoute, Route
-from starlette.types import ASGIApp
 
 from mesh.daemon.http.choice import ChoiceState, Piece
-from mesh.daemon.http.endpoints import ApiHandlers
+from mesh.daemon.http.endpoints import ApiHandlers, keep_alive_as
 from mesh.daemon.http.errors import message_of, overflows, status_of
 from mesh.daemon.http.events import Event, Framing, server_sent
 from mesh.daemon.http.middleware import AuthenticatedRequest, AuthMiddleware
@@ -50,14 +49,13 @@ class Anthropic(ApiHandlers):
             Route("/v1/messages/count_tokens", auth.guard(self.count_tokens, "Tokenize", _error), methods=["POST"]),
         ]
 
-    async def messages(self, call: AuthenticatedRequest) -> ASGIApp:
+    async def messages(self, call: AuthenticatedRequest) -> Response | None:
         """Answer a chat."""
-        routed = await self._route("messages", call)
-        return await self._answer(
-            routed, call, lambda choices, id: AnthropicMessage(routed.model, choices, f"msg_{id}")
-        )
+        message = AnthropicMessage("", [ChoiceState()], f"msg_{call.response_id}")
+        keep_alive_as(message, call)
+        return await self._answer(await self._route("messages", call), call, message)
 
-    async def count_tokens(self, call: AuthenticatedRequest) -> ASGIApp:
+    async def count_tokens(self, call: AuthenticatedRequest) -> Response:
         """Count the tokens of a chat's prompt."""
         found = await self._tokenized(await self._route("messages", call), call)
         return JSONResponse({"input_tokens": len(found.token_ids)})

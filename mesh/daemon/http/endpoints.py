@@ -10,20 +10,19 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
 
+import msgspec
 import trio
-from starlette.responses import JSONResponse
+from starlette.responses import JSONResponse, Response
 from starlette.routing import BaseRoute
-from starlette.types import ASGIApp, Receive, Scope, Send
 
 from mesh.common.concurrency import run_all
 from mesh.daemon.http.choice import ChoiceState, Piece
-from mesh.daemon.http.events import LAST_EVENT_ID, OPEN_STREAM, Event, EventIds, EventStream, Framing, response_id_of
+from mesh.daemon.http.events import LAST_EVENT_ID, Event, EventIds, Framing
 from mesh.daemon.http.middleware import AuthenticatedRequest, AuthMiddleware
 from mesh.daemon.http.monitoring.traces import traced
-from mesh.daemon.http.slow_answers import SlowAnswer
 from mesh.daemon.http.tool_calls import ToolCalls
 from mesh.daemon.trust.guard import Caller
-from mesh.errors import UNLOADED, JobCancelled, MeshError, NotAllowed, PlanError, RequestError
+from mesh.errors import UNLOADED, JobCancelled, NotAllowed, PlanError, RequestError
 from mesh.models.text.reasoning import ReasoningParser
 from mesh.names.entries import JobLocation
 from mesh.names.reference import parse
@@ -41,6 +40,8 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 #: How many ignored fields are logged, and how many characters of each.
 _MAX_LOGGED, _SHOWN = 256, 40
+#: How many characters of a model's name keep-alives repeat before the name has been checked.
+_MAX_ECHOED = 1024
 #: Within this time gossip stops listing a job that has ended.
 UNLISTED_S = 5.0
 #: How often a request looks at a job that it waits for.
@@ -92,6 +93,7 @@ class Jobs(Protocol):
 class ApiResponse(Protocol):
     """The response to one request in the format of one API, whole or as events. `index` is the index of a choice."""
 
+    model: str
     choices: list[ChoiceState]
 
     @property
@@ -109,12 +111,39 @@ class RoutedRequest(NamedTuple):
     body: ParsedBody
     job: JobLocation
     requests: list[mesh_pb2.GenerateRequest]
-    response_id: str
 
     @property
     def model(self) -> str:
         """The model's name for the response."""
         return self.body["model"] or self.job.names[-1]
+
+
+class _Envelope(msgspec.Struct):
+    """The fields of a body that its keep-alives depend on."""
+
+    model: str | None = None
+    stream: bool | None = None
+
+
+def keep_alive_as(response: ApiResponse, call: AuthenticatedRequest, *, streams: bool = False) -> None:
+    """Give a request that asks for a stream the keep-alives of `response`. `streams` is its API's default.
+
+    This does not wait for the helper that parses the body, which may be busy. The other fields are skipped without
+    being built, which takes milliseconds for the largest body.
+    """
+    try:
+        envelope = msgspec.json.decode(call.body, type=_Envelope, strict=False)
+    except (ValueError, RecursionError, msgspec.DecodeError):
+        return  # the helper says what is wrong
+    response.model = (envelope.model or "")[:_MAX_ECHOED]
+    if streams if envelope.stream is None else envelope.stream:
+        call.writer.stream(_framing_for(response, call))
+
+
+def _framing_for(response: ApiResponse, call: AuthenticatedRequest) -> Framing:
+    """A resumed stream gets no empty events, since they would describe a state that its client has passed."""
+    is_resumed = bool(call.request.headers.get(LAST_EVENT_ID))
+    return response.framing._replace(empty_event=None) if is_resumed else response.framing
 
 
 class ApiHandlers:
@@ -158,25 +187,23 @@ class ApiHandlers:
 
     async def _route(self, kind: str, call: AuthenticatedRequest) -> RoutedRequest:
         """Parse an HTTP request's body, and find or start the job that serves the model it names."""
-        return await self._with_job(kind, call, *await self._parse(kind, call))
+        return await self._with_job(kind, call, await self._parse(kind, call))
 
-    async def _parse(self, kind: str, call: AuthenticatedRequest) -> tuple[ParsedBody, str]:
-        """Return an HTTP request's body, and the id of its response."""
-        response_id = response_id_of(call.request.headers.get(LAST_EVENT_ID, ""))
+    async def _parse(self, kind: str, call: AuthenticatedRequest, modelfile: Modelfile | None = None) -> ParsedBody:
+        """Parse an HTTP request's body. Raises RequestError."""
         with _naming_prompt(kind):
-            return await self._read(kind, call.body, response_id), response_id
+            if modelfile is None:
+                return await self._read(kind, call.body, call.response_id)
+            return await self._read(kind, call.body, call.response_id, modelfile)
 
-    async def _with_job(
-        self, kind: str, call: AuthenticatedRequest, body: ParsedBody, response_id: str
-    ) -> RoutedRequest:
+    async def _with_job(self, kind: str, call: AuthenticatedRequest, body: ParsedBody) -> RoutedRequest:
         job, adapter = await self._find(body["model"], call)
         if self._startable is not None and (keep_alive_s := body.get("keep_alive_s")) is not None:
             self._startable.keep(job.job, call.caller, keep_alive_s)
         is_generation = body["requests"] and "embed" not in kind and kind != "rerank"
         model = job.job if adapter or not body["model"] else body["model"]
         if is_generation and (modelfile := await self._modelfile(model, call.caller, job.job)):
-            with _naming_prompt(kind):  # only the parsed body has told which model it names
-                body = await self._read(kind, call.body, response_id, modelfile)
+            body = await self._parse(kind, call, modelfile)  # only the parsed body has told which model it names
         requests = [mesh_pb2.GenerateRequest.FromString(request) for request in body["requests"]]
         for request in requests:
             request.job = job.job
@@ -186,7 +213,7 @@ class ApiHandlers:
             if name not in self._logged and len(self._logged) < _MAX_LOGGED:
                 self._logged.add(name)
                 _log.info("HTTP requests have an unknown field %r, which is ignored", name[:_SHOWN])
-        return RoutedRequest(kind, body, job, requests, response_id)
+        return RoutedRequest(kind, body, job, requests)
 
     async def _modelfile(self, model: str, caller: Caller, job: str = "") -> Modelfile | None:
         return None if self._modelfile_of is None else await self._modelfile_of(model, caller, job)
@@ -241,79 +268,59 @@ class ApiHandlers:
             return await self._jobs.tokenize(routed.requests[0], call.caller, call.credential)
 
     async def _answer(
-        self, routed: RoutedRequest, call: AuthenticatedRequest, reply: Callable[[list[ChoiceState], str], ApiResponse]
-    ) -> ASGIApp:
-        """Generate the response to a body, whole or as a stream. `reply(choices, id)` builds it in the API's format."""
+        self, routed: RoutedRequest, call: AuthenticatedRequest, response: ApiResponse
+    ) -> Response | None:
+        """Generate the choices of `response`. Returns it whole, or None after streaming it. Raises MeshError."""
         body, requests = routed.body, routed.requests
         chat, tools = requests[0].HasField("chat"), body["tools"]
         echoes = await self._echoes(call, requests) if body["echo"] else [""] * len(requests)
         single = requests[0].text_options.single_call
-        choices = [
+        response.model = routed.model
+        response.choices = [
             ChoiceState(
                 ToolCalls(tools) if tools else None, ReasoningParser() if chat else None, text=echo, single_call=single
             )
             for echo in echoes
         ]
-        ids = EventIds(routed.response_id, call.request.headers.get(LAST_EVENT_ID, ""), len(requests))
-        response = reply(choices, routed.response_id)
-
-        async def stream(scope: Scope, receive: Receive, send: Send) -> None:
-            await self._stream(routed, call, response, EventStream(send, response.framing), ids)
+        ids = _event_ids(call, body)
+        if body["stream"]:
+            await self._stream(routed, call, response, ids)
+            return None
 
         async def collect(index: int, event: mesh_pb2.GenerateEvent) -> None:
-            choices[index].add(event)
+            response.choices[index].add(event)
 
-        async def whole() -> ASGIApp:
-            await self._generate(routed, call, collect)
-            return JSONResponse(response.whole())
-
-        return stream if body["stream"] else SlowAnswer(whole, response.framing.error)
+        await self._generate(routed, call, collect)
+        return JSONResponse(response.whole())
 
     async def _stream(
-        self,
-        routed: RoutedRequest,
-        call: AuthenticatedRequest,
-        response: ApiResponse,
-        stream: EventStream,
-        ids: EventIds,
+        self, routed: RoutedRequest, call: AuthenticatedRequest, response: ApiResponse, ids: EventIds
     ) -> None:
-        """Run the generation and stream the response to the client as events.
-
-        Raises MeshError only before the first event.
-        """
-
-        async def write(index: int, events: Iterable[Event]) -> None:
-            for event in events:
-                if event_id := ids.next(index):
-                    await stream.event(event, event_id)
+        """Run the generation, and write its events. Raises MeshError."""
+        writer = call.writer
+        framing = _framing_for(response, call)
+        writer.stream(framing)
+        unadmitted = set(range(len(response.choices)))
 
         async def on_event(index: int, event: mesh_pb2.GenerateEvent) -> None:
             choice = response.choices[index]
-            first = not choice.prompt_tokens and event.prompt_tokens > 0
             new = choice.add(event)
-            if first:
-                await write(index, response.first(index))
-            elif not event.token_ids and not event.finish_reason:
-                await stream.waiting(event.waiting_for)
+            documents = []
+            if index in unadmitted and event.prompt_tokens:
+                unadmitted.remove(index)
+                documents += response.first(index)
             if event.finish_reason and not new:
                 new = [""]
             for count, piece in enumerate(new, start=1):
-                await write(index, response.part(index, piece, choice.finish_reason if count == len(new) else None))
+                documents += response.part(index, piece, choice.finish_reason if count == len(new) else None)
+            # In one piece, because a keep-alive in between would be ahead of the remaining events.
+            text = "".join(framing.event(document, event_id) for document in documents if (event_id := ids.next(index)))
+            writer.waiting_for = event.waiting_for
+            await writer.write(text, is_provisional=bool(unadmitted))
 
-        call.request.scope[OPEN_STREAM] = stream
-        failure = None
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(stream.beat)
-            try:
-                await self._generate(routed, call, on_event)
-            except MeshError as error:
-                failure = error
-            nursery.cancel_scope.cancel()
-        if failure is not None and not stream.begun:
-            raise failure
-        usage = routed.body["usage"]
-        await stream.events(response.last(usage=usage) if failure is None else [response.framing.error(failure)])
-        await stream.end()
+        await self._generate(routed, call, on_event)
+        last = response.last(usage=routed.body["usage"])
+        await writer.write("".join(framing.event(document, "") for document in last))
 
     async def _pool(
         self, routed: RoutedRequest, call: AuthenticatedRequest, convert: Callable[[mesh_pb2.PooledOutput], T]
@@ -403,6 +410,11 @@ class ApiHandlers:
             return (await self._jobs.tokenize(request, call.caller, call.credential)).text
 
         return [await echo(request) for request in requests]
+
+
+def _event_ids(call: AuthenticatedRequest, body: ParsedBody) -> EventIds:
+    """The ids for a generation's events. Raises RequestError if the request resumes the response to another body."""
+    return EventIds(call.response_id, call.request.headers.get(LAST_EVENT_ID, ""), len(body["requests"]))
 
 
 def _adjusted(event: mesh_pb2.GenerateEvent, routed: RoutedRequest) -> mesh_pb2.GenerateEvent:

@@ -1,4 +1,4 @@
-"""Streamed responses. A response starts with the first event, so that earlier errors still have an HTTP status.
+"""The events of streamed responses: their formats and their ids. Pure.
 
 An event's id holds the response's id and the number of events sent for each choice: `RESPONSE:4.7`. A client that
 repeats the request with the last id in `Last-Event-ID` gets the remaining events, also from another peer (HTML
@@ -9,30 +9,15 @@ from __future__ import annotations
 
 import re
 import secrets
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
-import trio
 from pydantic_core import to_json
-from starlette.types import Send
 
 from mesh.errors import RequestError
 
 LAST_EVENT_ID = "last-event-id"
-#: The key of a request's ASGI scope that holds its `EventStream`, so that a revocation can end that with an error.
-OPEN_STREAM = "isthmus.stream"
 _EVENT_ID = re.compile(r"([0-9a-f]{24}):([0-9]{1,9}(?:\.[0-9]{1,9})*)")
-UNBUFFERED = [
-    (b"cache-control", b"no-cache"),
-    (b"x-accel-buffering", b"no"),  # otherwise nginx buffers the stream
-]
-#: After this long without an event, the response starts with a keep-alive comment.
-_SILENT_S = 5.0
-#: The keep-alive interval once the response has started, by which a client sees that its peer is alive.
-BEAT_S = 1.0
-#: The deadline for sending the headers. A connection gives up on a client that reads nothing before that.
-_HEADERS_S = 60.0
-
 
 #: One event of a stream, before JSON encoding.
 Event = dict[str, Any]
@@ -50,6 +35,10 @@ class Framing(NamedTuple):
     #: The text that ends the stream.
     end: str = ""
     content_type: str = "text/event-stream; charset=utf-8"
+    #: Where `idle` gives no event: makes one that adds nothing to the answer, for clients whose timeout counts only
+    #: events. It is sent after `empty_event_s` without another.
+    empty_event: Callable[[], Event] | None = None
+    empty_event_s: float = 0.0
 
 
 def server_sent(document: Event, event_id: str) -> str:
@@ -96,65 +85,3 @@ class EventIds:
             return ""
         self._counts[index] = str(self._sent[index])
         return f"{self._response_id}:{'.'.join(self._counts)}"
-
-
-class EventStream:
-    """Writes a streamed response to one client. Several tasks may use it."""
-
-    def __init__(self, send: Send, framing: Framing) -> None:
-        self.begun = False
-        self._headers_sent = trio.Event()
-        self._send = send
-        self._framing = framing
-        #: When the next keep-alive is due.
-        self._due_s = trio.current_time() + _SILENT_S
-
-    async def events(self, documents: Iterable[Event]) -> None:
-        """Send stream events to the client, without event ids."""
-        for document in documents:
-            await self.event(document)
-
-    async def event(self, document: Event, event_id: str = "") -> None:
-        """Send an event, with `event_id` as its id if that is given."""
-        await self._write(self._framing.event(document, event_id))
-
-    async def waiting(self, for_what: str = "") -> None:
-        """Send a keep-alive, so that neither the client nor a proxy closes an idle connection."""
-        if self.begun or trio.current_time() >= self._due_s:
-            await self._write(self._framing.idle(for_what))
-
-    async def beat(self) -> None:
-        """Send a keep-alive whenever nothing else was sent for `BEAT_S`, until cancelled."""
-        while True:
-            await trio.sleep_until(self._due_s)
-            if trio.current_time() >= self._due_s:
-                await self.waiting()
-
-    async def fail(self, error: Exception) -> None:
-        """Finish the response with an error event."""
-        await self.event(self._framing.error(error))
-        await self.end()
-
-    async def end(self) -> None:
-        """Finish the streamed HTTP response."""
-        if self._framing.end:
-            await self._write(self._framing.end)
-        await self._begin()
-        await self._send({"type": "http.response.body", "body": b"", "more_body": False})
-
-    async def _write(self, text: str) -> None:
-        self._due_s = trio.current_time() + BEAT_S
-        await self._begin()
-        await self._send({"type": "http.response.body", "body": text.encode(), "more_body": True})
-
-    async def _begin(self) -> None:
-        """Return once the status line and the headers are sent, by this task or by another."""
-        if not self.begun:
-            self.begun = True
-            headers = [(b"content-type", self._framing.content_type.encode()), *UNBUFFERED]
-            # Shielded, because other tasks go on writing the body when this one is cancelled.
-            with trio.fail_after(_HEADERS_S, shield=True):
-                await self._send({"type": "http.response.start", "status": 200, "headers": headers})
-            self._headers_sent.set()
-        elif not self._headers_sent.is_set():
-            await self._headers_sent.wait()

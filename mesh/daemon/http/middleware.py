@@ -15,15 +15,17 @@ from urllib.parse import urlsplit
 
 import trio
 from starlette.requests import ClientDisconnect, Request
-from starlette.types import ASGIApp, Message, Receive, Scope, Send
+from starlette.responses import Response
+from starlette.types import Receive, Scope, Send
 
-from mesh.daemon.http.errors import BodyLate, BodyTooLarge, Describe, described, failure
-from mesh.daemon.http.events import BEAT_S, OPEN_STREAM
+from mesh.daemon.http.errors import BodyLate, BodyTooLarge, Describe, described
+from mesh.daemon.http.events import LAST_EVENT_ID, response_id_of
 from mesh.daemon.http.server import HTTP_CLIENT, HttpClient
+from mesh.daemon.http.writer import ResponseWriter
 from mesh.daemon.services.open_calls import OpenCalls
 from mesh.daemon.services.slots import Slots
 from mesh.daemon.trust.guard import Caller, Guard, check
-from mesh.errors import IdentityError, MeshError, NotAllowed
+from mesh.errors import MeshError, NotAllowed
 from mesh.identity.users.access import BEARER, KEY_PREFIX
 from mesh.identity.users.tokens import LOCAL
 from mesh.rpc.credentials import AUTHORIZATION
@@ -45,10 +47,13 @@ class AuthenticatedRequest(NamedTuple):
     credential: str
     request: Request
     body: bytes
+    writer: ResponseWriter
+    #: A new id, or that of the response which the request resumes.
+    response_id: str
 
 
-#: Answers a call with an ASGI application: the response.
-Handler = Callable[[AuthenticatedRequest], Awaitable[ASGIApp]]
+#: Answers a call with a response, or with None after it has written a stream to the call's `writer`.
+Handler = Callable[[AuthenticatedRequest], Awaitable[Response | None]]
 
 
 class AuthMiddleware:
@@ -71,24 +76,29 @@ class AuthMiddleware:
         other._admits_account = False
         return other
 
-    def guard(self, handler: Handler, method: str, describe: Describe = described) -> GuardedRoute:
+    def guard(
+        self, handler: Handler, method: str, describe: Describe = described, *, may_pad: bool = True
+    ) -> GuardedRoute:
         """Wrap a handler in an ASGI application that admits the same callers as a gRPC `method`: one of the service
         `Mesh`, or `SERVICE/METHOD`.
 
-        `describe` formats the handler's errors.
+        `describe` formats the handler's errors. For `may_pad` see `ResponseWriter`.
         """
-        return GuardedRoute(self, handler, f"/mesh.wire.v1.{method if '/' in method else f'Mesh/{method}'}", describe)
+        full_name = f"/mesh.wire.v1.{method if '/' in method else f'Mesh/{method}'}"
+        return GuardedRoute(self, handler, full_name, describe, may_pad=may_pad)
 
-    async def serve(self, handler: Handler, method: str, request: Request, send: Send) -> None:
+    async def serve(self, handler: Handler, method: str, request: Request, writer: ResponseWriter) -> None:
         """Answer one request. Raises MeshError if it is refused."""
         caller, credential = self._caller(request, method)
         with self._slots.take(method, caller) as slot, self._open_calls.held(caller):
             slot.hold(_announced_bytes(request.headers))
             body = await _read(request.receive)
+            response_id = response_id_of(request.headers.get(LAST_EVENT_ID, ""))
+            call = AuthenticatedRequest(caller, credential, request, body, writer, response_id)
+            writer.accept()
 
             async def answer() -> None:
-                response = await handler(AuthenticatedRequest(caller, credential, request, body))
-                await response(request.scope, request.receive, send)
+                await writer.finish(await handler(call))
 
             await _unless_gone(request.receive, answer)
 
@@ -116,7 +126,10 @@ class AuthMiddleware:
 class GuardedRoute:
     """An ASGI application that runs one HTTP handler behind `AuthMiddleware`."""
 
-    def __init__(self, auth: AuthMiddleware, handler: Handler, method: str, describe: Describe) -> None:
+    def __init__(
+        self, auth: AuthMiddleware, handler: Handler, method: str, describe: Describe, *, may_pad: bool
+    ) -> None:
+        self._may_pad = may_pad
         self._auth = auth
         self._describe = describe
         self._handler = handler
@@ -124,25 +137,19 @@ class GuardedRoute:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serve one request. Every error is answered in the format of its API."""
-        begun = False
+        writer = ResponseWriter(send, self._describe, may_pad=self._may_pad and scope["http_version"] == "1.1")
 
-        async def sending(message: Message) -> None:
-            nonlocal begun
-            begun = True
-            await send(message)
+        async def answer() -> None:
+            try:
+                await self._auth.serve(self._handler, self._method, Request(scope, receive), writer)
+            except ClientDisconnect:
+                pass
+            except Exception as error:
+                if not isinstance(error, MeshError):
+                    _log.exception("a request over HTTP failed")
+                raise
 
-        try:
-            await self._auth.serve(self._handler, self._method, Request(scope, receive), sending)
-        except ClientDisconnect:
-            pass
-        except Exception as error:
-            if not isinstance(error, MeshError):
-                _log.exception("a request over HTTP failed")
-            if not begun:
-                await failure(error, self._describe)(scope, receive, send)
-            elif isinstance(error, IdentityError) and OPEN_STREAM in scope:
-                with trio.move_on_after(BEAT_S):
-                    await scope[OPEN_STREAM].fail(error)
+        await writer.run(answer)
 
 
 async def _unless_gone(receive: Receive, work: Callable[[], Awaitable[None]]) -> None:

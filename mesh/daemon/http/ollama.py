@@ -16,19 +16,17 @@ import trio
 from pydantic_core import to_json
 from starlette.responses import JSONResponse, Response
 from starlette.routing import BaseRoute, Route
-from starlette.types import ASGIApp, Receive, Scope, Send
 
 from mesh.daemon.http.answers import chat_logprobs
 from mesh.daemon.http.choice import ChoiceState, Piece
-from mesh.daemon.http.endpoints import ApiHandlers, Jobs, ModelfileOf, Read, RouteOf, Startable
+from mesh.daemon.http.endpoints import ApiHandlers, Jobs, ModelfileOf, Read, RouteOf, Startable, keep_alive_as
 from mesh.daemon.http.errors import message_of
-from mesh.daemon.http.events import Event, EventStream, Framing
+from mesh.daemon.http.events import Event, Framing
 from mesh.daemon.http.middleware import AuthenticatedRequest, AuthMiddleware, Handler
 from mesh.daemon.http.pooling import with_list
-from mesh.daemon.http.slow_answers import SlowAnswer, kept_alive
 from mesh.daemon.http.tool_calls import ToolCall
 from mesh.daemon.services.library import Library, StoredModel
-from mesh.errors import MeshError, NotAllowed, RequestError
+from mesh.errors import NotAllowed, RequestError
 from mesh.models.details import ModelDetails
 from mesh.models.gguf_names import quantisation_of
 from mesh.models.text.reasoning import ReasoningText
@@ -85,42 +83,46 @@ class Ollama(ApiHandlers):
             route("GET", "tags", self.tags, "Jobs"),
             route("GET", "ps", self.running, "Jobs"),
             route("GET", "version", _version, "Jobs"),
-            route("POST", "embed", kept_alive(self.embed, _error), "Generate"),
-            route("POST", "embeddings", kept_alive(self.embedding, _error), "Generate"),
+            route("POST", "embed", self.embed, "Generate"),
+            route("POST", "embeddings", self.embedding, "Generate"),
             *(route("POST", path, partial(_refuse, _NO_FILES), "Jobs") for path in ("push", "create", "copy")),
             route("POST", "pull", self.pull, "Submit"),
             route("DELETE", "delete", self.delete, "Remove"),
         ]
 
-    async def generate(self, kind: str, call: AuthenticatedRequest) -> ASGIApp:
+    async def generate(self, kind: str, call: AuthenticatedRequest) -> Response | None:
         """Answer a "chat", or "generate" after a prompt. A body without either starts the model, unless it unloads."""
 
-        def done(model: str, reason: str) -> ASGIApp:
+        def done(model: str, reason: str) -> Response:
             return JSONResponse({**OllamaReply(model, kind == "chat", [ChoiceState()]).whole(), "done_reason": reason})
 
-        body, response_id = await self._parse(f"ollama-{kind}", call)
+        reply = OllamaReply("", kind == "chat", [ChoiceState()])
+        keep_alive_as(reply, call, streams=True)
+        body = await self._parse(f"ollama-{kind}", call)
+        if call.writer.is_stream and not body["requests"]:  # scripts read this answer as one document
+            call.writer.stream(reply.framing._replace(idle=lambda _: " "))
         if body.get("unloads"):
             if not isinstance(job := await self._look_up(_named(body["model"]), call.caller), str):
                 await self._library.stop(job.job, call.caller, call.credential)
             return done(body["model"], "unload")
-        routed = await self._with_job(f"ollama-{kind}", call, body, response_id)
+        routed = await self._with_job(f"ollama-{kind}", call, body)
         if not routed.requests:
             return done(routed.model, "load")
-        return await self._answer(routed, call, lambda choices, _: OllamaReply(routed.model, kind == "chat", choices))
+        return await self._answer(routed, call, reply)
 
-    async def embed(self, call: AuthenticatedRequest) -> ASGIApp:
+    async def embed(self, call: AuthenticatedRequest) -> Response:
         """An embedding of length 1 for each input. A body without any only starts the model."""
         began_s, routed = trio.current_time(), await self._route("ollama-embed", call)
         vectors, tokens = await self._pool(routed, call, lambda output: to_json(vector_of(output)))
         counts = {"total_duration": int((trio.current_time() - began_s) * 1e9), "load_duration": 0}
         return with_list({"model": routed.model, **counts, "prompt_eval_count": tokens}, "embeddings", vectors)
 
-    async def embedding(self, call: AuthenticatedRequest) -> ASGIApp:
+    async def embedding(self, call: AuthenticatedRequest) -> Response:
         """The older route: one embedding, as the model gives it."""
         vectors, _ = await self._pool(await self._route("ollama-embeddings", call), call, vector_of)
         return JSONResponse({"embedding": vectors[0] if vectors else []})
 
-    async def show(self, call: AuthenticatedRequest) -> ASGIApp:
+    async def show(self, call: AuthenticatedRequest) -> Response:
         """What a model is and can do, and its job's context. Starts no model."""
         model = (await self._read("ollama-show", call.body, ""))["model"]
         job = await self._look_up(model, call.caller)
@@ -159,12 +161,12 @@ class Ollama(ApiHandlers):
             }
         )
 
-    async def tags(self, call: AuthenticatedRequest) -> ASGIApp:
+    async def tags(self, call: AuthenticatedRequest) -> Response:
         """The models that are served, or that a request may start."""
         jobs, stored = await self._models(call.caller), await self._library.stored()
         return JSONResponse({"models": [self._entry(name, job, stored) for name, job in jobs.items()]})
 
-    async def running(self, call: AuthenticatedRequest) -> ASGIApp:
+    async def running(self, call: AuthenticatedRequest) -> Response:
         """The jobs that serve models, each once and by its model's name if it can, with their memory at all sites."""
         jobs, stored = await self._models(call.caller), await self._library.stored()
         found: dict[str, dict[str, Any]] = {}
@@ -180,12 +182,12 @@ class Ollama(ApiHandlers):
                 found[job.job] = self._entry(name, job, stored) | figures
         return JSONResponse({"models": list(found.values())})
 
-    async def delete(self, call: AuthenticatedRequest) -> ASGIApp:
+    async def delete(self, call: AuthenticatedRequest) -> Response:
         """Delete this site's copy of a model."""
         await self._library.remove(_named((await self._read("ollama-show", call.body, ""))["model"]), call.caller)
         return Response()
 
-    async def pull(self, call: AuthenticatedRequest) -> ASGIApp:
+    async def pull(self, call: AuthenticatedRequest) -> Response | None:
         """Download a model to this site, and stream the progress. The download ends with the request."""
         body = await self._read("ollama-pull", call.body, "")
         model = _named(body["model"])
@@ -195,27 +197,14 @@ class Ollama(ApiHandlers):
             if total:
                 progress.update(status="pulling", digest=f"sha256:{_digest(model)}", total=total, completed=done)
 
-        async def whole() -> ASGIApp:
-            await self._library.pull(model, call.caller, on_progress)
+        if body["stream"]:
+            call.writer.stream(_framing(lambda: progress))
+        await self._library.pull(model, call.caller, on_progress)
+        if not body["stream"]:
             return JSONResponse({"status": "success"})
-
-        async def stream(scope: Scope, receive: Receive, send: Send) -> None:
-            events = EventStream(send, _framing(lambda: progress))
-            failure = None
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(events.beat)
-                try:
-                    await self._library.pull(model, call.caller, on_progress)
-                except MeshError as error:
-                    failure = error
-                nursery.cancel_scope.cancel()
-            if failure is not None and not events.begun:
-                raise failure
-            on_progress(progress.get("total", 0), progress.get("total", 0))
-            await events.events([progress, {"status": "success"}] if failure is None else [_error(failure)])
-            await events.end()
-
-        return stream if body["stream"] else SlowAnswer(whole, _error)
+        on_progress(progress.get("total", 0), progress.get("total", 0))
+        await call.writer.write(_line(progress) + _line({"status": "success"}))
+        return None
 
     def _entry(self, name: str, job: JobLocation | None, stored: Mapping[str, StoredModel]) -> dict[str, Any]:
         """A model's entry in Ollama's lists."""
@@ -266,11 +255,11 @@ def _framing(idle: Callable[[], Event]) -> Framing:
     return Framing(lambda event, _: _line(event), _error, lambda _: _line(idle()), content_type=_NDJSON)
 
 
-async def _version(call: AuthenticatedRequest) -> ASGIApp:
+async def _version(call: AuthenticatedRequest) -> Response:
     return JSONResponse({"version": _API_VERSION, "isthmus": VERSION})
 
 
-async def _refuse(why: str, call: AuthenticatedRequest) -> ASGIApp:
+async def _refuse(why: str, call: AuthenticatedRequest) -> Response:
     raise RequestError(why)
 
 

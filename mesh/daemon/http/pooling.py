@@ -9,11 +9,9 @@ from collections.abc import Mapping
 from pydantic_core import to_json
 from starlette.responses import Response
 from starlette.routing import BaseRoute, Route
-from starlette.types import ASGIApp
 
 from mesh.daemon.http.endpoints import ApiHandlers
 from mesh.daemon.http.middleware import AuthenticatedRequest, AuthMiddleware
-from mesh.daemon.http.slow_answers import kept_alive
 from mesh.protocol.pooling import vector_of
 from mesh.wire.v1 import mesh_pb2
 
@@ -24,11 +22,11 @@ class PoolingApi(ApiHandlers):
     def routes(self, auth: AuthMiddleware) -> list[BaseRoute]:
         """The Starlette routes of this API, each behind `auth`."""
         return [
-            Route("/v1/embeddings", auth.guard(kept_alive(self.embeddings), "Generate"), methods=["POST"]),
-            Route("/v1/rerank", auth.guard(kept_alive(self.rerank), "Generate"), methods=["POST"]),
+            Route("/v1/embeddings", auth.guard(self.embeddings, "Generate"), methods=["POST"]),
+            Route("/v1/rerank", auth.guard(self.rerank, "Generate"), methods=["POST"]),
         ]
 
-    async def embeddings(self, call: AuthenticatedRequest) -> ASGIApp:
+    async def embeddings(self, call: AuthenticatedRequest) -> Response:
         """An embedding for each input, as numbers or as base64 of float32."""
         routed = await self._route("embeddings", call)
 
@@ -40,7 +38,7 @@ class PoolingApi(ApiHandlers):
         usage = {"prompt_tokens": tokens, "total_tokens": tokens}
         return with_list({"object": "list", "model": routed.model, "usage": usage}, "data", entries)
 
-    async def rerank(self, call: AuthenticatedRequest) -> ASGIApp:
+    async def rerank(self, call: AuthenticatedRequest) -> Response:
         """The documents by their relevance to a query, the most relevant first."""
         routed = await self._route("rerank", call)
         scores, tokens = await self._pool(routed, call, lambda output: vector_of(output)[0])

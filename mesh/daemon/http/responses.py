@@ -8,7 +8,8 @@ from typing import Any
 
 from mesh.daemon.http.answers import OPENAI_STREAM, chat_logprobs
 from mesh.daemon.http.choice import ChoiceState, Piece
-from mesh.daemon.http.events import Event
+from mesh.daemon.http.errors import described
+from mesh.daemon.http.events import Event, Framing
 from mesh.daemon.http.tool_calls import ToolCall
 from mesh.models.text.reasoning import ReasoningText
 
@@ -16,13 +17,14 @@ from mesh.models.text.reasoning import ReasoningText
 _MESSAGE, _REASONING = "message", "reasoning"
 _TEXTS = {_MESSAGE: "output_text", _REASONING: "reasoning_text"}
 _IDS = {_MESSAGE: "msg", _REASONING: "rs"}
+#: Codex drops a stream after 300 s without an event, and comments do not count. The event repeats all output so far,
+#: because openai's JavaScript client replaces its own copy with it, so it is not sent every second.
+_EMPTY_EVENT_S = 5.0
 
 
 @dataclass
-class Response:
+class ItemResponse:
     """A response in the format of `/v1/responses`, with one choice. Implements `endpoints.ApiResponse`."""
-
-    framing = OPENAI_STREAM
 
     model: str
     created_s: int
@@ -32,6 +34,11 @@ class Response:
     namespaced: dict[str, list[str]] = field(default_factory=dict)
     _output: list[dict[str, Any]] = field(default_factory=list)
     _events: int = 0
+
+    @property
+    def framing(self) -> Framing:
+        """Server-sent events, with keep-alives and errors that are states of this response."""
+        return OPENAI_STREAM._replace(error=self._failed, empty_event=self._progress, empty_event_s=_EMPTY_EVENT_S)
 
     def whole(self) -> dict[str, Any]:
         """Build the JSON body of a non-streaming response."""
@@ -57,8 +64,17 @@ class Response:
 
     def first(self, index: int) -> list[Event]:
         """Return the server-sent events that start a streamed response."""
-        begun = self._document("in_progress")
-        return [self._event("created", response=begun), self._event("in_progress", response=begun)]
+        return [self._progress(), self._progress()]  # two also after keep-alives, because event ids count them
+
+    def _progress(self) -> Event:
+        """The response so far. Clients demand `response.created` as the first event."""
+        return self._event("in_progress" if self._events else "created", response=self._document("in_progress"))
+
+    def _failed(self, error: Exception) -> Event:
+        """Codex reads the error of the response, and openai's clients raise only one at the top of an event."""
+        details = described(error)["error"]
+        response = self._document("failed") | {"error": {"code": details["code"], "message": details["message"]}}
+        return self._event("failed", response=response, error=details)
 
     def part(self, index: int, new: Piece, finish_reason: str | None = None) -> list[Event]:
         """Return the server-sent events for new text or a function call."""
