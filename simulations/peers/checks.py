@@ -546,7 +546,7 @@ def names_lead_to_their_content(simulation: CheckedRun) -> Iterator[str]:
 
 
 def workers_are_those_of_plans(simulation: CheckedRun) -> Iterator[str]:
-    """The running workers are exactly those of the serving jobs' plans: one for each shard and each standby."""
+    """The running workers are exactly those of the serving jobs' plans: one for each shard, standby and mirror."""
     owned = [
         each for site in simulation.sites.values() for each in site.registry or () if isinstance(each, Coordinator)
     ]
@@ -554,7 +554,7 @@ def workers_are_those_of_plans(simulation: CheckedRun) -> Iterator[str]:
         (job.id, each.key)
         for job in (ring for first in owned for ring in first.job.rings)
         if job.plan is not None and job.state == "ready"
-        for workers in (job.plan.shards, job.standbys.without_failed(job.plan).standbys)
+        for workers in (job.plan.shards, job.standbys.without_failed(job.standbys.with_mirrors(job.plan)).standbys)
         for each in workers
     )
     there = Counter(

@@ -12,6 +12,8 @@ from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.rings import race
 from mesh.errors import NO_SOURCE, ModelError
 from simulations.peers import peer
+from simulations.peers.run import Simulation
+from simulations.peers.scenario import with_weights
 from tests.support.simulations.heavy import heavy
 from tests.support.simulations.sites import running
 
@@ -151,3 +153,18 @@ def test_a_first_download_from_the_hub_outlasts_an_outage_and_a_restart(monkeypa
         mesh.stop("a")
         mesh.start("a")
         assert mesh.served().id == job.id
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(124, id="no fallback plan uses a dead site"),
+        pytest.param(169, id="no site fetches for an old epoch"),
+        *(pytest.param(seed, id=f"the quickest way back is taken ({seed})") for seed in (133, 336, 339, 391)),
+        pytest.param(235, id="a long prompt gets a mirror"),
+        pytest.param(412, id="a first load outlasts the loss of its replica"),
+    ],
+)
+def test_the_invariants_hold_at_users_sizes(seed):
+    assert not Simulation(with_weights(seed, 6, 90.0)).run().wrongs

@@ -280,7 +280,10 @@ class RingRunner:
                 if not self.planning.sizing.is_outgrown(plan) and not await self._wake_for_weights(plan):
                     if former is not None:
                         last_loss = self.ring.recovery_log.last_loss
-                        plan = self.planning.compromised(plan, last_loss, has_served=self._has_served)
+                        # A first load that outlasts outages recovers as a serving job does. Otherwise it could wait
+                        # for ever for its replicas, which start again only once it serves.
+                        recovers = self._has_served or self._may_wait
+                        plan = self.planning.compromised(plan, last_loss, has_served=recovers)
                     return plan, spec
             except (PlanError, TopologyError) as error:
                 if (waited := await self._wait_for_plan(error)) is not None:
