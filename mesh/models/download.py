@@ -21,7 +21,8 @@ from mesh.models.files import POOLING_DEFAULTS
 from mesh.models.gguf_names import is_projector
 from mesh.models.hub import repository_folders
 from mesh.models.remote.client import HubClient
-from mesh.models.remote.listing import GATED_MARK, PARALLEL, Checksum, HubFile, Listing
+from mesh.models.remote.gating import record_gating
+from mesh.models.remote.listing import PARALLEL, Checksum, HubFile, Listing
 
 #: A progress callback, which receives the bytes present and the total bytes.
 OnProgress = Callable[[int, int], None]
@@ -73,9 +74,7 @@ class _Download:
     def run(self, revision: str, *, verify: bool) -> Path:
         listing = self._listing
         (self._home / "blobs").mkdir(parents=True, exist_ok=True)
-        if listing.is_gated:
-            with suppress(OSError):  # a complete cache may be read-only
-                (self._home / GATED_MARK).touch()
+        record_gating(listing.repository, is_gated=listing.is_gated)
         self._damaged = {file for file in (*listing.small, *listing.weights) if verify and self._is_damaged(file)}
         self._done = {file: self._present(file) for file in (*listing.small, *listing.weights)}
         self._check_capacity()

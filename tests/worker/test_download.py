@@ -13,6 +13,7 @@ from mesh.models.gguf_parts import projector_of
 from mesh.models.hub import HubName, snapshot
 from mesh.models.remote import client
 from mesh.models.remote.client import HubUnavailable
+from mesh.models.remote.gating import may_be_gated
 from mesh.models.resolve import resolve
 from mesh.processes.interpreter import python_module
 from mesh.processes.pipe_calls import PipeCalls
@@ -180,6 +181,22 @@ def test_a_downloaded_model_is_known_to_be_gated_without_the_hub(hub, monkeypatc
     hub.gated = {ID} if is_gated else set()
     monkeypatch.setenv("HF_TOKEN", hub.token)
     assert listing_of(resolve(ID)).is_gated is is_gated
+
+
+@pytest.mark.parametrize("is_gated", [False, True])
+def test_the_hub_is_asked_once_whether_the_download_of_another_program_is_gated(hub, monkeypatch, is_gated):
+    hub.gated = {ID} if is_gated else set()
+    monkeypatch.setenv("HF_TOKEN", hub.token)
+    snapshot = resolve(ID)
+    (snapshot.parent.parent / (".gated" if is_gated else ".public")).unlink()
+    hub.requests.clear()
+    with monkeypatch.context() as offline:
+        offline.setenv("HF_HUB_OFFLINE", "1")
+        assert may_be_gated(ID, snapshot.name)
+        offline.delenv("HF_TOKEN")
+        assert not may_be_gated(ID, snapshot.name)
+    assert [may_be_gated(ID, snapshot.name) for _ in range(2)] == [is_gated] * 2
+    assert len(hub.requests) == 1
 
 
 @pytest.mark.parametrize("headers", [{"RateLimit": '"resolvers";r=0;t=0'}, {"Retry-After": "0"}])

@@ -57,7 +57,7 @@ class ModelInfo:
     is_withheld: bool = False
     #: Whether the weights can be fetched from Hugging Face.
     is_at_hub: bool = False
-    #: Whether their repository there is known to be gated or private.
+    #: Whether their repository there is gated or private, or may be.
     is_gated: bool = False
 
 

@@ -20,6 +20,7 @@ from mesh.models.files import FLAT_POOLING, MAX_SMALL_BYTES, POOLING_FILES, SMAL
 from mesh.models.gguf_names import is_gguf, projector_for
 from mesh.models.hub import HubName, repository_folders
 from mesh.models.remote.client import HubClient, NotAtHub, RangeReader
+from mesh.models.remote.gating import recorded_gating, says_gated
 
 #: The format version of `Listing.to_dict`, which is stored and sent to other sites.
 VERSION: Final = 1
@@ -35,8 +36,6 @@ _USUAL: Final = (
     *sorted({*SMALL_NAMES, *POOLING_FILES} - {FLAT_POOLING}), "tokenizer.model", "spiece.model", "tiktoken.model",
     "chat_template.jinja",
 )  # fmt: skip
-#: A file in a repository's folder of the Hugging Face cache, which does not record by itself that it is gated.
-GATED_MARK: Final = ".gated"
 _IN_CACHE: Final = re.compile(r"/models--(?P<repository>[^/]+)/snapshots/(?P<commit>[0-9a-f]{40})/(?P<path>.+)")
 _WORD: Final = re.compile(r"[A-Za-z0-9][\w.-]{0,127}", re.ASCII)
 
@@ -180,7 +179,7 @@ def listing_of_cached(weights: Sequence[Path]) -> Listing | None:
     if len(places) != 1:
         return None
     repository, commit = places.pop()
-    is_gated = any((home / GATED_MARK).exists() for home in repository_folders(repository))
+    is_gated = bool(recorded_gating(repository))
     try:
         return Listing.from_dict(Listing(repository, commit, (), is_gated=is_gated).to_dict() | {"weights": files})
     except ModelError:
@@ -294,7 +293,7 @@ class _Repository:
 
     def _read(self, document: Mapping[str, Any]) -> None:
         self.commit = document["sha"]
-        self.is_gated = bool(document.get("gated") or document.get("private"))
+        self.is_gated = says_gated(document)
         self.paths = [str(entry["rfilename"]) for entry in document["siblings"]]
         if not self.paths:
             raise KeyError("siblings")

@@ -52,6 +52,7 @@ from mesh.models.gguf_names import GGUF_GLOB, without_gguf
 from mesh.models.gguf_parts import is_bare
 from mesh.models.hub import HubName, revision_of
 from mesh.models.remote.client import HubUnavailable
+from mesh.models.remote.gating import may_be_gated
 from mesh.models.remote.listing import Listing
 from mesh.models.remote.outline import Outline, find_outline, remove_outline
 from mesh.names.drafts import source_of
@@ -73,6 +74,8 @@ OFFER_S = 30.0
 RATE_LIMIT_S = 30.0
 #: Sites refuse an offer of more than 64 KiB.
 MAX_ORIGIN_BYTES = 56 << 10
+#: How long a model waits for the hub to say whether it is gated.
+GATING_S = 5.0
 #: How often the store is told of changes: whether tokens travel, what workers have loaded, where spare bytes may go.
 TOKENS_S = 1.0
 #: A site counts as sending weights for this long after its store's last report of that.
@@ -349,7 +352,10 @@ class SiteWeights:
         self._offers.pop(content.id, None)  # a file overwritten with its time kept has its id, but another root
         info = replace(info, content=content.id, tokenizer=tokenizer)
         listing = await trio.to_thread.run_sync(listing_of, Path(info.path), info.outline)
-        return info if listing is None else replace(info, is_at_hub=True, is_gated=listing.is_gated)
+        if listing is None:
+            return info
+        is_gated = listing.is_gated or (bool(content.path) and await _may_be_gated(listing))
+        return replace(info, is_at_hub=True, is_gated=is_gated)
 
     async def refresh_fingerprint(self, name: str, path: str) -> Fingerprint:
         """Announce and return the present fingerprint of one of the site's own models. Raises ModelError.
@@ -741,3 +747,10 @@ def _hashes_ahead(path: str, a: Assignment) -> bool:
     return bool(a.cache.prefix_folder) and (
         size_of(path) > QUICK_HASH_BYTES or any(Path(a.cache.prefix_folder[0]).glob("*/*"))
     )
+
+
+async def _may_be_gated(listing: Listing) -> bool:
+    """`may_be_gated` with a deadline, so that a silent hub does not hold up a model that lies on disk."""
+    with trio.move_on_after(GATING_S), suppress(OSError):
+        return await trio.to_thread.run_sync(may_be_gated, listing.repository, listing.commit, abandon_on_cancel=True)
+    return True
