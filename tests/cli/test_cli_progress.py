@@ -94,6 +94,12 @@ def test_a_rate_is_of_one_step_alone():
     assert meter.details() == ["fra: loading 1%, 32 MiB/s, 2 min left"]
 
 
+def test_the_time_left_of_a_transfer_is_the_owners():
+    half = status(2048)
+    timed = replace(half, progress=(half.progress[0] | {"left_s": 1024.0},))
+    assert LoadMeter(timed, 0).details() == ["fra: receiving 50%, 2 MiB/s, 17 min left"]
+
+
 def test_a_listing_of_jobs_tells_the_steps_apart():
     assert activity(status(step="verifying")) == "verifying at fra"
     assert activity(status(state="recovering")) == "recovering: receiving at fra"

@@ -46,6 +46,8 @@ function paced(marks = [], at, done) {
 /** A job's loading, with a `rate` in bytes a second in all and for each step. Recordings of 0.1.0 have no steps. */
 export function loading(former, at, { loaded_bytes = 0, total_bytes = 0, progress = [] }) {
   const marks = ({ site, step }) => former?.steps.find((each) => each.site === site && each.step === step)?.marks;
-  const steps = progress.map((step) => ({ ...step, ...paced(marks(step), at, step.done_bytes) }));
+  // The owner times transfers, so that all views agree.
+  const reported = ({ left_s, done_bytes, total_bytes }) => (left_s ? { rate: (total_bytes - done_bytes) / left_s } : {});
+  const steps = progress.map((step) => ({ ...step, ...paced(marks(step), at, step.done_bytes), ...reported(step) }));
   return { loaded_bytes, total_bytes, steps, ...paced(former?.marks, at, loaded_bytes) };
 }
