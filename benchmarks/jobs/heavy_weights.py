@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import pairwise, permutations
 from pathlib import Path
+from statistics import median
 from typing import Final
 
 import mesh
@@ -97,8 +98,9 @@ class Trial:
                         "Once upon a time", max_tokens=24, ignore_eos=True, idle_timeout_s=_WAIT_S
                     ) as stream:
                         times_s.extend(time.monotonic() for _ in stream)
-                longest_s = max(later - at for at, later in pairwise(times_s))
-                print(f"{what}: answers waited {longest_s:.1f} s; {_described(status := job.refresh())}")
+                waits_s = [later - at for at, later in pairwise(times_s)]
+                print(f"{what}: answers waited {max(waits_s):.1f} s, at the median {median(waits_s) * 1e3:.0f} ms")
+                print(f"  {_described(status := job.refresh())}")
                 print(*(f"  the last recovery, in ms: {each['ms']}" for each in status.recoveries[-1:]), flush=True)
 
         (thread := threading.Thread(target=ask, daemon=True)).start()
@@ -151,6 +153,34 @@ def outages(trial: Trial) -> None:
         time.sleep(10)
 
 
+def copies(trial: Trial) -> None:
+    """The pace of tokens beside the spare copies and after them, and a loss after a restart of all sites."""
+    trial.submit()
+    trial.ready()
+    with trial.asking("spare copies travel"):
+        time.sleep(20)
+    trial.until(lambda status: status.survival.get("spare_share") == 1, "copied")
+    with trial.asking("nothing else travels"):
+        time.sleep(20)
+    for site in SITES:
+        trial.fleet.kill(site)
+    for site in SITES:
+        trial.fleet.start(site)
+    wait_converged(trial.fleet, "s2", _WAIT_S)
+    time.sleep(10)
+    trial.ready()
+    trial.until(lambda status: status.survival.get("spare_share") == 1, "copied")
+    trial.lose("s0")
+
+
+def first_load(trial: Trial) -> None:
+    """Only the first load, for a very slow line."""
+    trial.submit()
+    trial.ready()
+    with trial.asking("spare copies travel"):
+        pass
+
+
 def no_spares(trial: Trial) -> None:
     """A loss without spare copies."""
     trial.submit("-c", "spare_weights=false")
@@ -168,7 +198,13 @@ def context(trial: Trial) -> None:
         print(f"that request took {time.monotonic() - began_s:.0f} s", flush=True)
 
 
-CASES: Final = {"outages": outages, "no-spares": no_spares, "context": context}
+CASES: Final = {
+    "outages": outages,
+    "no-spares": no_spares,
+    "context": context,
+    "copies": copies,
+    "first-load": first_load,
+}
 
 
 def main() -> None:
