@@ -1,5 +1,6 @@
 """Which sites a fetch asks, and where spare bytes may travel."""
 
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -62,6 +63,24 @@ async def test_spare_bytes_stop_when_any_site_on_their_way_stops_sharing(barred)
     assert store.calls == [EndSpares("there")]
     with pytest.raises(NotAllowed):
         await tickets.give("there", b"", None, spare=True)
+
+
+async def test_spare_bytes_on_a_direct_path_do_not_fall_back_to_a_relay(monkeypatch):
+    async def dial(way, site, address):
+        return way
+
+    async def ask(address):
+        return SimpleNamespace(address=b"there", key=b"", hello=b"")
+
+    async def no_refusal(address):
+        return ""
+
+    monkeypatch.setattr("mesh.daemon.host.weights.tickets.refusal", no_refusal)
+    tickets = Tickets("here", FakeStore(), lambda site: 0.0)
+    tickets.attach(SimpleNamespace(via=lambda *pair: ""), object, lambda site: False, partial(dial, b"any way"))
+    tickets.direct_listener = partial(dial, b"direct")
+    ways = [(await tickets.get("there", ask, spare=spare)).address for spare in (True, False)]
+    assert ways == [b"direct", b"any way"]
 
 
 async def test_progress_renews_the_deadline_of_a_call_to_the_store(autojump_clock, monkeypatch):

@@ -19,7 +19,7 @@ from topology.network.paths import MAX_LINK_BANDWIDTH, UNMEASURED_BANDWIDTH, rel
 from topology.plan import Plan, Shard, Stage
 from topology.snapshot import Link, ModelCopy, Site, Snapshot
 
-#: A fetch reads from at most this many sites at once.
+#: The most sources of a fetch, unless only others have some layer. Two saturate most links, and more only share them.
 MAX_SOURCES: Final = 4
 #: A link with less than this share of its source's uplink is limited by its target's downlink.
 _AT_UPLINK: Final = 0.8

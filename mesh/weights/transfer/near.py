@@ -6,9 +6,7 @@ import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from topology.snapshot import Link
-
-#: The most sources used at once, unless only others have some layer. Two saturate most links, and more only share them.
-MAX_SOURCES = 4
+from topology.weights.disks import MAX_SOURCES
 
 
 def nearest(here: str, sites: Iterable[str], links: Iterable[Link]) -> list[str]:
