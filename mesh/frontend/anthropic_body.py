@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import re
 from collections.abc import Iterable, Iterator
 from typing import Any, Literal
 
@@ -21,6 +23,9 @@ from mesh.frontend.forms import (
 
 #: Claude Code begins its system prompt with a block that differs in each request, so no prefix of it would be cached.
 _BILLING = "x-anthropic-billing-header:"
+#: Claude Code's `user_id` also names the conversation: in these keys of a JSON text, or in older releases at its end.
+_CONVERSATION_KEYS = ("session_id", "parent_session_id")
+_OLDER_USER_ID = re.compile(r"(user_[0-9a-f]+_account_[0-9a-f-]*)_session_[0-9a-f-]+")
 #: A thinking budget below each token count maps to that reasoning effort, and any larger one to "high".
 _BUDGETS = ((4096, "low"), (16384, "medium"))
 _CHOICES = {"auto": "auto", "any": "required", "none": "none"}
@@ -120,13 +125,32 @@ class MessagesBody(TranslatedBody):
             "response_format": config.format or self.output_format,
             "thinking": None if self.thinking is None else {"type": self.thinking.type},
             "reasoning_effort": config.effort or self._effort(),
-            "user": (self.metadata or {}).get("user_id"),
+            "user": _without_conversation((self.metadata or {}).get("user_id")),
         }
 
     def _effort(self) -> str | None:
         if self.thinking is None or self.thinking.budget_tokens is None:
             return None
         return next((effort for limit, effort in _BUDGETS if self.thinking.budget_tokens < limit), "high")
+
+
+def _without_conversation(user_id: object) -> object:
+    """Remove the conversation from a `user_id` of Claude Code, so that one user's conversations share their prefixes.
+
+    Any other id stays as it is, since all of it may be needed to keep users apart.
+    """
+    if not isinstance(user_id, str):
+        return user_id
+    if older := _OLDER_USER_ID.fullmatch(user_id):
+        return older[1]
+    try:
+        fields = json.loads(user_id)
+    except (ValueError, RecursionError):
+        return user_id
+    if not (isinstance(fields, dict) and fields.get("device_id") and "session_id" in fields):
+        return user_id
+    kept = {key: value for key, value in fields.items() if key not in _CONVERSATION_KEYS}
+    return json.dumps(kept, separators=(",", ":"), ensure_ascii=False)
 
 
 def _blocks(content: str | list[_Block] | _Block | None) -> list[_Block]:

@@ -254,6 +254,20 @@ async def test_showing_a_model_does_not_start_it(tmp_path, monkeypatch):
     assert started == ["own/Idle"]
 
 
+@pytest.mark.parametrize(
+    ("user_id", "user"),
+    [
+        ('{"device_id":"d1","account_uuid":"a","session_id":"s"}', '{"device_id":"d1","account_uuid":"a"}'),
+        ('{"device_id": "d2", "session_id": "s", "parent_session_id": "p", "team": 7}', '{"device_id":"d2","team":7}'),
+        ("user_0f_account__session_12ab-34", "user_0f_account_"),
+        *((same, same) for same in ("ann", "ann_session_1", '{"session_id": "s"}', '{"device_id": "d"}', "[1]", "{")),
+    ],
+)
+async def test_only_claude_codes_conversation_leaves_the_user_that_keys_the_cache(job, user_id, user):
+    await job.post("/v1/messages", messages=[USER], metadata={"user_id": user_id})
+    assert job.message.user == user
+
+
 def slowed(job, wait_s, error=None):
     """Make a job wait after it has accepted a prompt, and then go on or fail."""
     generate = job.generate
