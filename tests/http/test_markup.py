@@ -216,6 +216,27 @@ async def test_a_grammar_allows_just_what_a_nested_schema_does(tmp_path, argumen
     assert (not job.masked) == is_allowed
 
 
+@pytest.mark.parametrize("name", ["Qwen3.5", "GLM-5", "DeepSeek V4", "MiniMax M2", "Kimi K3", "LFM2"])
+@pytest.mark.in_ci(rows=2)
+async def test_json_inside_another_notation_takes_its_keys_in_any_order(tmp_path, name):
+    family = FAMILIES[name]
+    template = f"{{# {family.calls('')} #}}{{{{ tools }}}}{CHATML}"
+    job = ScriptedJob(write_tokenizer(tmp_path, template, special=family.marks.split()))
+    point = {"y": 1, "x": 2}
+    for key, value, is_allowed in (
+        ("maybe", point, True),
+        ("at", point, True),
+        ("line", [point, point], True),
+        ("tree", {"b": 1, "a": {"b": 2, "a": {}}}, True),
+        ("at", {"y": 1}, False),
+    ):
+        schema = {"$defs": NESTED["$defs"], "properties": {**PROPERTIES, "days": NESTED["properties"][key]}}
+        job.script = family.calls("Oslo").replace("2", json.dumps(value))
+        tools = [{"type": "function", "function": {"name": "rain", "parameters": schema}}]
+        _, _, calls, _ = await job.chat(tools=tools, tool_choice="required")
+        assert (calls == [("rain", {"days": value, "town": "Oslo"})]) == is_allowed == (not job.masked)
+
+
 @pytest.mark.parametrize("name", ["Hermes", "Qwen3.5"])
 @pytest.mark.in_ci(rows=1)
 async def test_the_grammar_of_an_agents_many_tools_stays_within_its_size(tmp_path, name):

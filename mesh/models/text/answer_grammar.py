@@ -221,7 +221,7 @@ class AnswerGrammar:
         return f"{json.dumps(syntax.namespace + name)} {counter} {self._literal(syntax.neck)} {arguments}"
 
     def _arguments(self, schema: Schema) -> str:
-        """An expression for a tool's arguments as JSON, with the keys of its objects in any order."""
+        """An expression for a tool's arguments, or one of them, as JSON with the keys of its objects in any order."""
         if (known := (text := json.dumps(schema), "", -1)) not in self._values:
             is_whole = _ROOT_REFERENCE.search(text) or not accepted(schema)
             found = self.json(schema, _CALL_SPACING) if is_whole else self._value(schema, schema, _JSON_DEPTH)
@@ -394,9 +394,9 @@ class AnswerGrammar:
         return f"{rule}::0x0" if needed else f"({rule}::0x0)?"
 
     def _part(self, schema: Schema, root: Schema) -> str:
-        """An expression for JSON conforming to a subschema of `root`."""
+        """An expression for JSON conforming to a subschema of `root`, with the keys of its objects in any order."""
         part = {**{key: root[key] for key in _SHARED if key in root}, **schema}
-        return self.json(part if accepted(part) else {}, _CALL_SPACING)
+        return self._arguments(part if accepted(part) else {})
 
     def _until(self, mark: str) -> str:
         """An expression for any text up to and including `mark`."""
