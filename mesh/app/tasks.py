@@ -81,6 +81,7 @@ async def open_tasks(
     else:
         offers, folder = [], config.data_dir / "tasks"  # a folder that the nodes share
     async with open_host(folder, config.task_data, gossip.publish) as host:
+        host.is_trusted_only = config.tasks != "on"
         host.use(offers)
         yield host
 

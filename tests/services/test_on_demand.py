@@ -30,7 +30,7 @@ def on_demand(nursery, *, keep_alive_s=300, model="gull"):
     service, registry = AsyncMock(), Mock(__contains__=lambda *_: True)
     service.plan.return_value = mesh_pb2.Document(json='{"displaces": ["old"]}')
     service.submit.return_value = mesh_pb2.JobStatus(job="new")
-    registry.get.return_value.job = OwnedJob("new", model, "auto", {}, "a")
+    registry.get.return_value.job = OwnedJob("new", model, "auto", {}, "a", is_requested=True)
     directory = ModelDirectory(registry, None, None, dict, models=None, aliases={}, keep_alive_s=keep_alive_s)
     directory.is_outdated = AsyncMock(return_value=False)
     directory.held = AsyncMock(return_value={"gull": "gull"})
@@ -38,9 +38,10 @@ def on_demand(nursery, *, keep_alive_s=300, model="gull"):
 
 
 async def test_models_load_one_by_one_in_the_order_of_their_first_requests(nursery, autojump_clock):
-    async def submit(spec, caller):
+    async def submit(spec, caller, is_requested):
         assert all(job.is_ready for job in jobs.values()) and spec.model not in jobs
         jobs[spec.model] = job = OwnedJob(spec.model, spec.model, "auto", {}, "a", state=JobState.LOADING)
+        job.is_requested = is_requested
         nursery.start_soon(load, job)
         return mesh_pb2.JobStatus(job=job.id)
 

@@ -9,9 +9,11 @@ from hashlib import sha256
 import pytest
 import trio
 
+from mesh.daemon.jobs.rights import User
 from mesh.daemon.power.budget import LEASE_S
 from mesh.daemon.power.machine import CommandResult
-from mesh.errors import NotAllowed, PlanError, QuotaExceeded
+from mesh.errors import NotAllowed, PlanError, QuotaExceeded, RequestError
+from mesh.identity.users.quota import Quota
 from mesh.protocol.values import JobStatus
 from mesh.tasks.client.runner import Runner
 from mesh.tasks.client.work import Work
@@ -201,6 +203,38 @@ def test_only_the_users_whom_its_owner_allows_wake_a_site():
         with pytest.raises(NotAllowed, match="sam may not wake it"):
             mesh.answers("a", job, "sam")
         assert not mesh.on and mesh.answers("a", job, "kim") and mesh.on == {"pc"}
+
+
+def test_what_is_refused_wakes_nothing_also_after_a_restart(monkeypatch):
+    kim = User("kim", quota=Quota(tokens_per_minute=3))
+    monkeypatch.setattr("mesh.daemon.services.any_job.user_of", lambda caller, site: kim)
+
+    async def ask(client, prompt):
+        return await (await client.job(job.id)).generate(prompt, max_tokens=3)
+
+    with sleeping(machines={"cloud": CLOUD}) as mesh:
+        job = mesh.submit({"context": 512}, users=["kim"])
+        mesh.ask("a", partial(ask, prompt=[20] * 40))
+        mesh.all_asleep()
+        with pytest.raises(QuotaExceeded, match="may take 5:"):
+            mesh.answers("a", job)
+        for _ in range(2):
+            with pytest.raises(RequestError, match="512"):
+                mesh.ask("a", partial(ask, prompt=[20] * 600))
+            mesh.wait(5)
+            mesh.stop(["a"])
+            mesh.start(["a"], gap_s=2)
+        assert mesh.switches.wakes == {"cloud": 1} and mesh.answers("a", job)
+
+
+def test_a_model_that_is_too_large_for_the_sleepers_is_told_the_memory_that_they_lack():
+    with sleeping(HALF, machines={"pc": PC}) as mesh:
+        errors = []
+        for work in (lambda client: client.plan("toy"), submit_and_wait):
+            with pytest.raises(PlanError, match=r"\d GiB available") as refused:
+                mesh.ask("a", work)
+            errors.append(str(refused.value))
+        assert errors[0] == errors[1] and not mesh.on
 
 
 def test_the_budget_ends_a_site_that_its_owner_uses_and_refuses_requests_also_after_a_restart():

@@ -25,6 +25,27 @@ class Spend(Protocol):
     def __call__(self, tokens: int, /, *, used: bool = False) -> None: ...
 
 
+class Reservation:
+    """The tokens that one message holds of its user's quota, from its first check to its end."""
+
+    def __init__(self, spend: Spend) -> None:
+        self._spend = spend
+        self._tokens = 0
+
+    def hold(self, tokens: int) -> None:
+        """Hold so many tokens in place of an earlier estimate. Raises QuotaExceeded."""
+        if tokens != self._tokens:
+            self.settle(0)
+            self._spend(tokens)
+            self._tokens = tokens
+
+    def settle(self, used_tokens: int) -> None:
+        """Charge the tokens that were used, and give the others back."""
+        if self._tokens or used_tokens:
+            self._spend(used_tokens - self._tokens, used=True)
+        self._tokens = 0
+
+
 def check_jobs(user: User, jobs: int) -> None:
     """Raise QuotaExceeded if the user's quota allows no job beyond those that the user already has."""
     if not user.may_load:

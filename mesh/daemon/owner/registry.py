@@ -32,7 +32,7 @@ from mesh.daemon.owner.metrics import JobMetrics
 from mesh.daemon.owner.planning.adapters import open_with_adapters
 from mesh.daemon.owner.planning.drafting import with_draft
 from mesh.daemon.owner.planning.holders import held_up
-from mesh.daemon.owner.planning.waking import ModelSources, fitting
+from mesh.daemon.owner.planning.waking import ModelSources, fitting, shortfall
 from mesh.daemon.owner.quotas import check_jobs, to_unload
 from mesh.daemon.owner.requests.counters import RequestTotals
 from mesh.daemon.owner.requests.streams import RequestStreams
@@ -205,6 +205,7 @@ class Registry:
         self._check_new(user, job, name)
         coordinator = self._coordinate(job, self._inspector, partial(self._admit, user, job, index))
         coordinator.main.waking.submitter = user
+        coordinator.main.waking.check_tokens = self.requests.check_tokens
         return self._begin(user, coordinator)
 
     def begin(
@@ -298,7 +299,8 @@ class Registry:
             except TopologyError as error:
                 sleepers, plan_with = self._view.sleepers.known(), partial(planning.with_woken, info)
                 if not (chosen := await cheapest(sleepers, [user], fitting(plan_with))):
-                    raise PlanError("; ".join([held_up(error, self._view, job.id), *passed_over(sleepers)])) from None
+                    why = held_up(await shortfall(sleepers, plan_with) or error, self._view, job.id)
+                    raise PlanError("; ".join([why, *passed_over(sleepers)])) from None
             plan = await plan_with(frozenset(each.name for each in chosen))
             return replace(plan, why=(f"it would wait for {awaited(chosen)}", *plan.why))
 

@@ -416,8 +416,8 @@ class AnyJob:
 
         async def call(owner: Connection | None) -> mesh_pb2.Tokenized:
             if owner is None:
-                coordinator = self._registry.usable(user_of(caller, self._view.site), request.job)
-                return await coordinator.serving.tokenize(request)
+                user = user_of(caller, self._view.site)
+                return await self._registry.usable(user, request.job).requests.tokenize(request, user)
             found: mesh_pb2.Tokenized = await unary(owner, owner.stub.Tokenize, request, "tokenize", PLAN_S)
             return found
 

@@ -161,8 +161,10 @@ class MeshServicer:
         """Submit a job, which this peer owns, and return when it has a plan; or share a running one."""
         return await self.submit(request, self._caller(context.invocation_metadata()))
 
-    async def submit(self, request: mesh_pb2.JobSpec, caller: Caller) -> mesh_pb2.JobStatus:
-        """`Submit` for a caller who was admitted to it, over gRPC or HTTP."""
+    async def submit(
+        self, request: mesh_pb2.JobSpec, caller: Caller, *, is_requested: bool = False
+    ) -> mesh_pb2.JobStatus:
+        """`Submit` for a caller who was admitted to it, over gRPC or HTTP. See `RingState.is_requested`."""
         if (known := await self._jobs.submitted(request.request)) is not None:
             return known
         if request.failed_over:
@@ -177,6 +179,7 @@ class MeshServicer:
             job, shared = self._registry.submit(*submission, alone=True, **more), False
         else:
             job, shared = await self._registry.share(*submission, **more)
+        job.is_requested |= is_requested and not shared
         if request.foreground:
             job.rights.foreground[user.name] += 1
         self._registry.remember_call(request.request, job)

@@ -229,8 +229,8 @@ class ModelDirectory:
         holders = {site for site, row in rows if row["whole"] and not row.get("hub")}
         if not holders or any(map(self._view.alive, holders)):
             return set()
-        own = self._weights.local.rows
-        is_cached = any(row["name"] == rows[0][1]["name"] and row["bytes"] == row["total_bytes"] for row in own)
+        copy = self._weights.names.cached_copy(model)
+        is_cached = copy is not None and copy["whole"]
         return set() if is_cached or await on_disk(model, partial(self._can_open, model)) else holders
 
     async def is_replaced(self, content: str, sites: Iterable[str]) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections import defaultdict
 from contextlib import suppress
 from typing import Final
@@ -132,10 +133,11 @@ class OnDemand:
         return not json.loads(plan.json).get("displaces")
 
     async def _submit(self, name: str, model: str, caller: Caller) -> OwnedJob:
-        status = await self._service.submit(mesh_pb2.JobSpec(model=model, strategy="auto", foreground=True), caller)
+        spec = mesh_pb2.JobSpec(model=model, strategy="auto", foreground=True)
+        status = await self._service.submit(spec, caller, is_requested=True)
         job = self._registry.get(status.job).job
         if not status.shared:
-            job.is_requested, self.loading[job.id] = True, self.keep_alive_s
+            self.loading[job.id] = self.keep_alive_s
             job.rights.is_on_request = not job.rights.granted
         if job.is_requested:  # perhaps under another name of the same files
             self._started[name] = job
@@ -143,9 +145,15 @@ class OnDemand:
         return job
 
     async def _hold_until_ready(self, job: OwnedJob, user: User) -> None:
-        """A job that nobody holds may be evicted, so the submission is taken back only when it has its memory."""
-        with trio.move_on_after(LOAD_S), suppress(MeshError):
-            await job.wait_ready()
+        """A job that nobody holds may be evicted, so the submission is taken back only when it has its memory.
+
+        A job that stays asleep has lost its request, and must not hold up other models.
+        """
+        with trio.move_on_after(LOAD_S), trio.CancelScope() as unasked:
+            while not (job.is_ready or job.ended):
+                soon = min(unasked.deadline, trio.current_time() + MIN_KEEP_ALIVE_S)
+                unasked.deadline = soon if job.is_asleep else math.inf
+                await job.changed()
         keep_alive_s = self.loading.pop(job.id, job.keep_alive_s or self.keep_alive_s)
         self._loaded.set()
         self._loaded = trio.Event()

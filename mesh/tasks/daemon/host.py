@@ -31,6 +31,8 @@ logger = logging.getLogger(__name__)
 
 #: The gossip key under which a site publishes its resources for tasks.
 OFFER: Final = "tasks"
+#: Its field that is true at a site with `tasks = "trusted"`.
+TRUSTED_ONLY: Final = "trusted_only"
 #: The interval for checking the tasks' timeouts and republishing the offer.
 LOOK_S: Final = 0.25
 SWEEP_S: Final = 60.0
@@ -65,6 +67,8 @@ class TaskHost:
         self._data = data
         self._nursery = nursery
         self._publish = publish
+        #: Whether the site runs only administrators' tasks, so that others' do not wake it.
+        self.is_trusted_only = False
         self._offers: Sequence[TaskResources] = ()
         self._dispatcher = Dispatcher()
         self._processes = Processes(
@@ -264,6 +268,7 @@ class TaskHost:
             "speed": min((each.speed for each in self._offers), default=0.0),
             "load_s": float(1 << int(load_s).bit_length()) if load_s >= 1 else 0.0,
             "python": python_version(),
+            **({TRUSTED_ONLY: True} if self.is_trusted_only else {}),
             **({"resources": resources} if resources else {}),
             "accelerators": [each for capacity in capacities for each in capacity.accelerators.values()][
                 :MAX_SITE_DEVICES

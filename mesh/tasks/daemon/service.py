@@ -17,6 +17,7 @@ import trio
 from mesh.daemon.host.weights.weights import SiteWeights
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.jobs.sleepers import Sleeper, passed_over, refusal
+from mesh.daemon.network.site_entries import as_mapping
 from mesh.daemon.network.view import MeshView
 from mesh.daemon.services.server import CallContext
 from mesh.daemon.trust.guard import Caller, user_of
@@ -24,7 +25,7 @@ from mesh.errors import MeshError, NotAllowed, PeerUnreachable, RequestError
 from mesh.rpc.channel import ASK_S, Connection
 from mesh.rpc.client_bridge import unary
 from mesh.rpc.credentials import AUTHORIZATION, Credentials
-from mesh.tasks.daemon.host import TaskHost
+from mesh.tasks.daemon.host import TRUSTED_ONLY, TaskHost
 from mesh.tasks.daemon.offers import offers
 from mesh.tasks.daemon.sessions import Connect
 from mesh.tasks.messages import DIGEST_BYTES, PIECE_BYTES, read_batch
@@ -76,8 +77,14 @@ class TaskServicer:
                 addresses[site] = view.client_address(site)
         if addresses.keys() - {site.name for site in snapshot.sites}:  # it has just come, and would seem to be free
             snapshot = view.snapshot()
-        user, asleep = user_of(self._caller(context.invocation_metadata()), view.site), self._asleep()
-        sleepers = [(each, _why_not(each, user)) for each in view.sleepers.known() if each.name in asleep]
+        caller = self._caller(context.invocation_metadata())
+        user = user_of(caller, view.site)
+        asleep = self._asleep()
+        sleepers = [
+            (sleeper, self._why_not_woken(sleeper, asleep[sleeper.name], caller))
+            for sleeper in view.sleepers.known()
+            if sleeper.name in asleep
+        ]
         for each, why in sleepers:
             if each.name in request.wake and not why and each.name not in self._waking:
                 self._waking.add(each.name)
@@ -85,6 +92,14 @@ class TaskServicer:
         snapshot = view.sleepers.added(snapshot, asleep) if asleep else snapshot
         document = await trio.to_thread.run_sync(offers, view.site, published | asleep, addresses, snapshot, sleepers)
         return mesh_pb2.Document(json=json.dumps(document))
+
+    def _why_not_woken(self, sleeper: Sleeper, offer: Any, caller: Caller) -> str:
+        """Why the caller's tasks cannot wake a site whose last `offer` was this; else empty."""
+        # Release 0.4 does not say whose tasks it runs.
+        if as_mapping(offer).get(TRUSTED_ONLY) and not _is_trusted(caller):
+            return _trusted_only(sleeper.name)
+        refused = refusal([sleeper], [user_of(caller, self._view.site)])
+        return next(iter(passed_over([sleeper])), "") or str(refused or "")
 
     async def _wake(self, sleeper: Sleeper, user: User) -> None:
         try:
@@ -169,8 +184,8 @@ class TaskServicer:
         caller, site = self._caller(context.invocation_metadata()), self._view.site
         if self._host is None:
             raise NotAllowed(f"{site} runs no tasks: its operator can allow them (`tasks` in its configuration)")
-        if not self._everybody and caller.kind != "local" and caller.role != "administer":
-            raise NotAllowed(f"{site} runs tasks of administrators only (`tasks` in its configuration)")
+        if not self._everybody and not _is_trusted(caller):
+            raise NotAllowed(_trusted_only(site))
         return self._host, user_of(caller, site)
 
     async def _fetch(self, host: TaskHost, user: str, digest: bytes, site: str, credentials: Credentials) -> None:
@@ -200,9 +215,12 @@ class TaskServicer:
             connection.close()
 
 
-def _why_not(sleeper: Sleeper, user: User) -> str:
-    """Why the user cannot wake a site now; else empty."""
-    return next(iter(passed_over([sleeper])), "") or str(refusal([sleeper], [user]) or "")
+def _is_trusted(caller: Caller) -> bool:
+    return caller.kind == "local" or caller.role == "administer"
+
+
+def _trusted_only(site: str) -> str:
+    return f"{site} runs tasks of administrators only (`tasks` in its configuration)"
 
 
 def _write(host: TaskHost, user: str, piece: tasks_pb2.ObjectPiece) -> None:

@@ -126,6 +126,16 @@ class ModelNames:
         models = [described(site, row) for site, rows in self._announced() for row in rows if row["name"] in names]
         return originals(models, self.trusts)
 
+    def cached_copy(self, model: str) -> dict[str, Any] | None:
+        """This site's row of `holdings` for what it has cached of a model that other sites list, also sleeping ones."""
+        listed = [
+            RemoteModel(site, row["name"], bytes.fromhex(row["root"]), row["cached"], "", "")
+            for site, row in self.elsewhere(model)
+        ]
+        root = trusted_root(model, listed, lambda site, is_exact: self.trusts(site, is_exact=is_exact))
+        own = (row for holding in self._holdings() if holding["site"] == self._site for row in holding["models"])
+        return None if root is None else next((row for row in own if row["root"] == root.hex()), None)
+
     def fingerprint_of(self, name: str, root: bytes) -> Fingerprint:
         """The fingerprint that a trusted site announces for its own model of this name and root, if any does."""
         known = (each.fingerprint for each in self.originals(name) if each.root == root and self.trusts(each.site))
@@ -154,6 +164,8 @@ class ModelNames:
             return wanted, next((row["name"] for _, row in announced if has_root(row, wanted)), "model")
         models = self.originals(model)
         root = trusted_root(model, models, lambda site, is_exact: self.trusts(site, is_exact=is_exact))
+        if not models and (copy := self.cached_copy(model)) is not None:  # the sites with the model sleep
+            root = bytes.fromhex(copy["root"])
         if root is not None:
             return root, model if ref.hub else without_gguf(Path(model).name)
         sites = {each.root: each.site for each in models if each.root}

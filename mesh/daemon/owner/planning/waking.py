@@ -59,6 +59,16 @@ def fitting(plan_with: PlanWith) -> Fits:
     return fits
 
 
+async def shortfall(sleepers: Sequence[Sleeper], plan_with: PlanWith) -> TopologyError | None:
+    """Why there is no plan even with all these sites awake; None if there is one, or if no site sleeps."""
+    try:
+        if sleepers:
+            await plan_with(frozenset(sleeper.name for sleeper in sleepers))
+    except TopologyError as error:
+        return error
+    return None
+
+
 class Waking:
     """The sleep and wake of one job. `release()` ends its workers, and `on_change` publishes what it waits for."""
 
@@ -74,8 +84,11 @@ class Waking:
     ) -> None:
         self._job, self._view, self._losses = job, view, losses
         self._requests, self._release, self._on_change = requests, release, on_change
-        #: The user who waits for the job's first ring without a request; None once that has served.
+        #: The user who waits for the job's first ring without a request; None once that has served. If a request has
+        #: started the job, its user is only told of refusals here, and waits by that request, which may end.
         self.submitter: User | None = None
+        #: Raises QuotaExceeded for a user whose requests would all be refused.
+        self.check_tokens: Callable[[User], None] = lambda user: None
         #: Why each site has failed this job since it last served or gave up.
         self._failed: dict[str, str] = {}
 
@@ -131,8 +144,12 @@ class Waking:
             self._losses.pardon([each.name for each in chosen])
         return chosen
 
+    def _waiting(self) -> set[User]:
+        return {*self._requests().users, *filter(None, [self.submitter])}
+
     async def _for(self, fits: Fits, sites: Callable[[frozenset[str]], Awaitable[Collection[str]]]) -> bool:
-        sleepers, users = self._sleepers(), {*self._requests().users, *filter(None, [self.submitter])}
+        sleepers = self._sleepers()
+        users = self._waiting()
         if not sleepers:
             return False
         if not users:
@@ -150,9 +167,16 @@ class Waking:
             self._requests().refuse(users, refused)
             await trio.sleep(REFUSED_S)
             return True
-        if chosen:
-            await self._wake(chosen, users, await sites(frozenset(each.name for each in chosen)))
-        return bool(chosen)
+        if not chosen:
+            return False
+        if self.submitter is not None and self._job.rights.foreground:  # it is submitted only to be asked
+            self.check_tokens(self.submitter)
+        needed = await sites(frozenset(sleeper.name for sleeper in chosen))
+        if self._job.is_requested:
+            self.submitter = None
+        if users <= self._waiting():  # else one has left while the sites were chosen
+            await self._wake(chosen, users, needed)
+        return True
 
     async def _wake(self, chosen: Sequence[Sleeper], users: Collection[User], sites: Collection[str]) -> None:
         names = [each.name for each in chosen]

@@ -40,6 +40,7 @@ from mesh.frontend.calls import TokenisedPrompt
 from mesh.protocol.admission import admission_rank, expected_positions
 from mesh.protocol.disk_tier import MIN_DISK_TOKENS
 from mesh.protocol.job_states import JobState
+from mesh.protocol.options import NO_MAX_TOKENS
 from mesh.protocol.prefixes import MAX_SENT
 from mesh.sampling import WINDOW_PROTOCOL, SamplingParams
 from mesh.wire.v1 import mesh_pb2, peer_pb2
@@ -62,6 +63,7 @@ AT_ONCE, AT_ONCE_TOKENS = 256, 1 << 19
 MAX_UNREACHED: Final = 3
 #: A ring failure that a request caused is detected within this time. Until then no other suspect starts.
 BREAKS_S: Final = 1.0
+_NO_ROOM: Final = "but the mesh has no room for more: shorten the prompt, or stop a job of `mesh ps`"
 
 #: Reports to the coordinator that a site failed a call: the site, and the reason.
 Suspect = Callable[[str, str], None]
@@ -84,6 +86,10 @@ class RequestManager:
         self.last_token_s = -math.inf
         #: For a job's main ring: see `NearbyPrefixes.gather`.
         self.gather_prefixes: Callable[[peer_pb2.StartRequest, Plan], Awaitable[None]] | None = None
+        #: For a job without a plan: the one that it had before a restart, or would get with sleeping sites.
+        self.expected_plan: Plan | None = None
+        #: Says whether the context may grow to so many tokens once the ring serves. True if that is unknown.
+        self.may_hold: Callable[[int], Awaitable[bool]] | None = None
         #: The time of the last progress of a worker, with a step or within one.
         self.worked_s = -math.inf
         #: How many requests have ended, by how often they had to start again.
@@ -147,6 +153,11 @@ class RequestManager:
         resume.
         """
         return self.ready or (self.inherited and self._info is not None)
+
+    @property
+    def can_check(self) -> bool:
+        """Whether the model is open and has a plan or an expected one, which `check` and `tokenize` need."""
+        return self._info is not None and (self._ring.plan or self.expected_plan) is not None
 
     @property
     def totals(self) -> RequestTotals:
@@ -261,8 +272,9 @@ class RequestManager:
 
     @property
     def _plan(self) -> Plan:
-        assert self._ring.plan is not None, "a job that is ready has a plan"
-        return self._ring.plan
+        plan = self._ring.plan or self.expected_plan
+        assert plan is not None, "a job that is ready, or can check requests, has a plan"
+        return plan
 
     async def idle(self) -> None:
         """Wait until no request is admitted or waiting. The caller sets the timeout."""
@@ -314,16 +326,7 @@ class RequestManager:
             context = info.spec.context
         self._serial += 1
         name = request_name(self._ring.id, message.request or str(self._serial))
-        try:
-            if pools:
-                prompts = await self._helpers.prepare_inputs(info.tokenizer, message, context)
-            else:
-                prompts = [await self._helpers.prepare(info.tokenizer, message, context)]
-        except RequestError as error:
-            if error.reason == CONTEXT_EXCEEDED:
-                advice = "shorten it, or set truncate" if pools else _more_context(context, info.spec.context)
-                error.args = (f"{error}; {advice}",)
-            raise
+        prompts = await self._prompts(message, context)
         scales = chosen(message.sampling, info.spec.adapters)
         if self._cache_keys is not None and not pools:
             await self._cache_keys.prepare(message.cache_salt, len(prompts[0]["tokens"]), waits=not self.inherited)
@@ -334,11 +337,6 @@ class RequestManager:
             return await self.prepare(message, caller)
         for prompt in prompts if info.spec.adapters else ():
             prompt["sampling"] = with_scales(prompt["sampling"], scales)
-        if prompts[0].get("images") and not self._plan.model.vision_elements:
-            raise RequestError(
-                f"job {self._ring.id} was planned without a vision encoder: serve the model with `-c images=true`",
-                field="prompt",
-            )
         requests: list[Request]
         if pools:
             requests = [PoolingRequest(name, message, each, caller, index=index) for index, each in enumerate(prompts)]
@@ -352,6 +350,42 @@ class RequestManager:
             breaks, tokens = self._ring.breaks.get(request.name, (0, 0))  # under a former owner
             request.breaks = breaks if len(request.tokens) < tokens + PROOF_TOKENS else 0
         return requests
+
+    async def check(self, message: mesh_pb2.GenerateRequest) -> list[int]:
+        """Refuse, without a ring, what `prepare` is sure to refuse. The manager must be one that `can_check`.
+
+        Returns the length in tokens of each of the message's prompts. Raises RequestError.
+        """
+        assert self._info is not None
+        longest = self._info.spec.context
+        prompts = await self._prompts(message, self._plan.context if self._ring.wanted.context else longest)
+        chosen(message.sampling, self._info.spec.adapters)
+        lengths = [len(prompt["tokens"]) for prompt in prompts]
+        must_grow = not (message.HasField("inputs") or message.chat.drops_turns) and lengths[0] >= self.context
+        if must_grow and self.may_hold is not None and not await self.may_hold(lengths[0] + 1):
+            raise context_exceeded(f"{lengths[0]} tokens", self.context, f"; the model allows {longest}, {_NO_ROOM}")
+        return lengths
+
+    async def _prompts(self, message: mesh_pb2.GenerateRequest, context: int) -> list[TokenisedPrompt]:
+        """Tokenise a message's prompt or inputs, each of which has to fit `context`. Raises RequestError."""
+        assert self._info is not None
+        info = self._info
+        pools = message.HasField("inputs")
+        try:
+            if pools:
+                return await self._helpers.prepare_inputs(info.tokenizer, message, context)
+            prompt = await self._helpers.prepare(info.tokenizer, message, context)
+        except RequestError as error:
+            if error.reason == CONTEXT_EXCEEDED:
+                advice = "shorten it, or set truncate" if pools else _more_context(context, info.spec.context)
+                error.args = (f"{error}; {advice}",)
+            raise
+        if prompt.get("images") and not self._plan.model.vision_elements:
+            raise RequestError(
+                f"job {self._ring.id} was planned without a vision encoder: serve the model with `-c images=true`",
+                field="prompt",
+            )
+        return [prompt]
 
     async def _grown_for(
         self, message: mesh_pb2.GenerateRequest, prompt: TokenisedPrompt, grow: Callable[[int], Awaitable[None]]
@@ -368,17 +402,14 @@ class RequestManager:
                 with suppress(RequestError):  # its last message alone is too long
                     prompt = await self._helpers.prepare(self._info.tokenizer, message, shorter)
                     continue
-            advice = "but the mesh has no room for more: shorten the prompt, or stop a job of `mesh ps`"
+            advice = _NO_ROOM
             if self._ring.has_replaced_files:
                 advice = "but this job's files were replaced: shorten the prompt, or submit the model again"
             longest = self._info.spec.context
             raise context_exceeded(f"{length} tokens", self.context, f"; the model allows {longest}, {advice}")
 
     async def tokenize(self, message: mesh_pb2.GenerateRequest) -> mesh_pb2.Tokenized:
-        """Tokenise a request's prompt, after waiting until the job has a plan. Raises RequestError."""
-        while self._ring.plan is None:
-            self._ring.raise_if_ended()
-            await self._ring.changed()
+        """Tokenise a request's prompt. The manager must be one that `can_check`. Raises RequestError."""
         assert self._info is not None
         found = await self._helpers.tokenize(self._info.tokenizer, message)
         found.context, found.reads_images = self.context, bool(self._plan.model.vision_elements)
@@ -390,10 +421,20 @@ class RequestManager:
         An answer that only the context limits is charged as the minimum context. Otherwise a long default context would
         take a user's whole quota for each request. Any excess is charged when the request ends.
         """
-        plan, answer = self._plan, request.max_tokens
-        if plan.elastic is not None and answer < request.message.max_tokens:
-            answer = min(answer, plan.elastic.context)
-        return min(len(request.prompt) + answer, plan.context)
+        return self._budget(request.message, len(request.prompt), request.max_tokens)
+
+    def expected_budget(self, message: mesh_pb2.GenerateRequest, lengths: list[int], tokens_per_minute: int) -> int:
+        """The `budget` of a message with prompts of these `lengths` in the present context, for a user with a quota."""
+        answer = tokens_per_minute if message.max_tokens == NO_MAX_TOKENS else message.max_tokens
+        if self._plan.elastic is not None:
+            answer = min(answer, max(0, self.context - max(lengths, default=0)))
+        return sum(self._budget(message, length, answer) for length in lengths)
+
+    def _budget(self, message: mesh_pb2.GenerateRequest, prompt_tokens: int, answer_tokens: int) -> int:
+        plan = self._plan
+        if plan.elastic is not None and answer_tokens < message.max_tokens:
+            answer_tokens = min(answer_tokens, plan.elastic.context)
+        return min(prompt_tokens + answer_tokens, plan.context)
 
     async def serve(self, request: Request, emit: EventSink, should_move: Callable[[], bool]) -> None:
         """Serve a new request, or one from another ring, until it has finished or `should_move` to another ring.

@@ -2,13 +2,22 @@
 
 A request goes where its prefix is cached, unless that overloads the ring. While a ring does not serve, its
 requests continue on another one with their prompts and tokens.
+
+Refusals come before any wait, so that they keep their HTTP status and start no machine. Their order is:
+
+1. the user's right to the job, and the number of requests at once (`mesh.daemon.owner.requests.streams`);
+2. the options, and a quota of tokens that is used up;
+3. the prompt, whether it fits, and the tokens that it may take, as soon as the model is open and a plan is in sight;
+4. the right to wake a site, and the budget (`mesh.daemon.owner.planning.waking`).
 """
 
 from __future__ import annotations
 
 import math
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Collection, Hashable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Hashable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -17,7 +26,7 @@ import trio
 from mesh.common.concurrency import run_all
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.owner.job import OwnedJob
-from mesh.daemon.owner.quotas import Spend
+from mesh.daemon.owner.quotas import Reservation, Spend
 from mesh.daemon.owner.requests.affinity import PrefixIndex
 from mesh.daemon.owner.requests.context_need import ContextNeed
 from mesh.daemon.owner.requests.manager import RequestManager
@@ -54,6 +63,18 @@ async def serve_all(
     else:
         await run_all((partial(serve, request, emit) for request in requests), MAX_CONCURRENT_INPUTS)
         emit(mesh_pb2.GenerateEvent(finish_reason="stop"))
+
+
+@dataclass(eq=False)
+class _Call:
+    """A user's message that is being served in `scope`."""
+
+    user: User
+    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+    #: Whether its prompt and its tokens have passed their checks.
+    is_checked: bool = False
+    #: The error with which it is being refused.
+    refusal: MeshError | None = None
 
 
 class NoRequests:
@@ -94,9 +115,7 @@ class RequestRouter:
         #: The requests that are leaving a long queue for another ring, and that ring.
         self._leaving: dict[Request, RequestManager] = {}
         self._entries: deque[str] = deque(maxlen=RECENT_CALLERS)
-        #: The user of each message that is being served, and the error with which some are being refused.
-        self._accepted: dict[trio.CancelScope, User] = {}
-        self._refused: dict[trio.CancelScope, MeshError] = {}
+        self._calls: list[_Call] = []
         #: How many of them have not reached a ring yet.
         self._preparing = 0
         #: The time from the first request that was no guest's to the latest one.
@@ -118,35 +137,73 @@ class RequestRouter:
         difference to the actual use.
         """
         check_options(message)
-        while not message.received and (left_s := self._held_back_until - trio.current_time()) > 0:
-            self.job.raise_if_ended()
-            emit(mesh_pb2.GenerateEvent(working=True, waiting_for="another model's turn"))
-            with trio.move_on_after(left_s):
-                await self.job.changed()
-        scope = trio.CancelScope()
-        self._accepted[scope] = user
+        call = _Call(user, is_checked=bool(message.received))
+        reservation = Reservation(spend)
+        try:
+            while not message.received and trio.current_time() < self._held_back_until:
+                self.job.raise_if_ended()
+                await self._check(call, message, reservation)
+                emit(mesh_pb2.GenerateEvent(working=True, waiting_for="another model's turn"))
+                with trio.move_on_at(self._held_back_until):
+                    await self.job.changed()
+            with self._accepted(call):
+                await self._serve(call, message, emit, reservation)
+        finally:
+            reservation.settle(0)
+
+    async def tokenize(self, message: mesh_pb2.GenerateRequest, user: User) -> mesh_pb2.Tokenized:
+        """Tokenise a prompt. That wakes a site only if no other has the tokenizer. Raises MeshError."""
+        if not self._own.can_check:
+            with self._accepted(_Call(user)):
+                while not self._own.can_check:
+                    self.job.raise_if_ended()
+                    await self.job.changed()
+        return await self._own.tokenize(message)
+
+    @contextmanager
+    def _accepted(self, call: _Call) -> Iterator[None]:
+        """Count a call among the job's while the block runs. Raises the error with which `refuse` ends it."""
+        self._calls.append(call)
         if self.job.is_asleep:
             self.job.notify()
         try:
-            with scope:
-                await self._serve(message, emit, spend, user)
+            with call.scope:
+                yield
         finally:
-            del self._accepted[scope]
-            refused, self.job.used_at_s = self._refused.pop(scope, None), trio.current_time()
-        if refused is not None and scope.cancelled_caught:
-            raise refused.reworded(str(refused))
+            self._calls.remove(call)
+            self.job.used_at_s = trio.current_time()
+        if call.refusal is not None and call.scope.cancelled_caught:
+            raise call.refusal.reworded(str(call.refusal))
+
+    async def _check(self, call: _Call, message: mesh_pb2.GenerateRequest, reservation: Reservation) -> None:
+        """Check what can be checked of a message that has to wait. Raises RequestError and QuotaExceeded."""
+        tokens_per_minute = call.user.quota.tokens_per_minute
+        if call.is_checked:
+            return
+        if not self._own.can_check:
+            reservation.hold(min(1, tokens_per_minute))
+            return
+        lengths = await self._own.check(message)
+        if tokens_per_minute:
+            reservation.hold(self._own.expected_budget(message, lengths, tokens_per_minute))
+        self._note_checked(call)
+
+    def _note_checked(self, call: _Call) -> None:
+        call.is_checked = True
+        if self.job.is_asleep:
+            self.job.notify()
 
     @property
     def users(self) -> Collection[User]:
-        """The users whose requests are being served."""
-        return set(self._accepted.values())
+        """The users for whom sites may be woken: their requests have passed every check that is possible yet."""
+        return {call.user for call in self._calls if call.is_checked or not self._own.can_check}
 
     def refuse(self, users: Collection[User], error: MeshError) -> None:
         """End the requests of these users with an error."""
-        for scope, user in self._accepted.items():
-            if user in users:
-                self._refused[scope] = error
-                scope.cancel()
+        for call in self._calls:
+            if call.user in users:
+                call.refusal = error
+                call.scope.cancel()
 
     def hold_back(self) -> None:
         """Accept no new request for `HOLD_BACK_S`, because another job waits for this job's memory."""
@@ -160,9 +217,19 @@ class RequestRouter:
     @property
     def callers_quotas(self) -> list[Quota]:
         """The quota of the user of each request that is being served."""
-        return [user.quota for user in self._accepted.values()]
+        return [call.user.quota for call in self._calls]
 
-    async def _serve(self, message: mesh_pb2.GenerateRequest, emit: EventSink, spend: Spend, user: User) -> None:
+    async def _serve(
+        self, call: _Call, message: mesh_pb2.GenerateRequest, emit: EventSink, reservation: Reservation
+    ) -> None:
+        user = call.user
+
+        async def grow(prompt_tokens: int) -> None:
+            if tokens_per_minute := user.quota.tokens_per_minute:  # a longer context may evict models and wake sites
+                reservation.hold(self._own.expected_budget(message, [prompt_tokens], tokens_per_minute))
+            self._note_checked(call)
+            await self._grow(message, user, emit, prompt_tokens)
+
         self._entries.append(entry := user.through or self.job.owner)
         if user.may_load:
             self._first_use_at = min(self._first_use_at, trio.current_time())
@@ -171,20 +238,23 @@ class RequestRouter:
         try:
             while not self.choose().admits:
                 self.job.raise_if_unavailable()
+                await self._check(call, message, reservation)
+                if self.choose().admits or self.job.ended:  # since the check began
+                    continue
                 if not self.job.is_asleep:  # a refusal is still to come as the response's status
                     emit(mesh_pb2.GenerateEvent(waiting_for=self.job.waiting))
                 await self._own.changed()
-            requests = await self._own.prepare(message, user.name, partial(self._grow, message, user, emit))
+            requests = await self._own.prepare(message, user.name, grow)
         finally:
             self._preparing -= 1
         for request in requests:
             request.limit_to(user.quota.tokens_per_minute)
-        budget = sum(map(self._own.budget, requests))
-        spend(budget)
+        reservation.hold(sum(map(self._own.budget, requests)))
+        self._note_checked(call)
         try:
             await serve_all(requests, partial(self._route, entry=entry), emit)
         finally:
-            spend(sum(len(request.prompt) + len(request.tokens) for request in requests) - budget, used=True)
+            reservation.settle(sum(len(request.prompt) + len(request.tokens) for request in requests))
 
     async def _route(self, request: Request, emit: EventSink, *, entry: str) -> None:
         following = None

@@ -254,6 +254,12 @@ class RequestStreams:
         finally:
             stream.close()
 
+    def check_tokens(self, user: User) -> None:
+        """Raise QuotaExceeded if the user's quota of tokens would refuse even the shortest request now."""
+        if user.quota.tokens_per_minute:
+            self._meter.spend(user, 1, trio.current_time())
+            self._meter.spend(user, -1, trio.current_time())
+
     def get(self, request_id: str) -> RequestStream | None:
         """The stream of the request with this id; None if there is none."""
         return self._streams.get(request_id)

@@ -111,6 +111,8 @@ class Revival:
         stored, constraints = self._stored, main.job.wanted
         is_same_model = stored.info is not None and stored.info.spec == info.spec
         former = replace(stored.plan, displaces=()) if stored.plan is not None and is_same_model else None
+        if former is not None:
+            main.expect(former)
         while True:
             snapshot = self._view.snapshot()
             fitting = former if former is not None and fits(former, snapshot) else None

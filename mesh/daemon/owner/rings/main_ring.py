@@ -33,7 +33,7 @@ from mesh.daemon.owner.planning.capacity import AGAIN_S, Shortage, missing, rest
 from mesh.daemon.owner.planning.drafting import with_draft
 from mesh.daemon.owner.planning.growth import ContextGrowth
 from mesh.daemon.owner.planning.planning import PlanningAids
-from mesh.daemon.owner.planning.waking import ModelSources, Waking
+from mesh.daemon.owner.planning.waking import ModelSources, Waking, shortfall
 from mesh.daemon.owner.recovery import Detection, Recovery
 from mesh.daemon.owner.requests.replicas import Replicas
 from mesh.daemon.owner.requests.router import RequestRouter
@@ -73,6 +73,7 @@ class MainRing(RingRunner):
         self._inspector, self._drafters = aids.inspector, aids.drafters
         self._fetch, self._download, self._sources = fetch, download, sources
         self.serving.gather_prefixes = NearbyPrefixes(job, view).gather
+        self.serving.may_hold = self._may_hold
         self.waking = Waking(
             job, view, self._losses, lambda: self.requests, release=self._release_rings, on_change=self._changed
         )
@@ -129,7 +130,7 @@ class MainRing(RingRunner):
         A job that `has_served` before a restart, or at a former owner, goes on without a draft that cannot be opened.
         """
         if self.job.plan is None:
-            await self._wake_source()
+            await self._wake_source(has_served=has_served)
             await self._fetch(self.job.model, self._report_fetch)
             if self.job.state == JobState.FETCHING:
                 self.job.set_progress(JobProgress())
@@ -149,10 +150,14 @@ class MainRing(RingRunner):
         await self.serving.open(self.info)
         return self.info
 
-    async def _wake_source(self) -> None:
+    async def _wake_source(self, *, has_served: bool) -> None:
         """Wake a site with the job's model if only sleeping sites have it. Raises MeshError if none comes."""
         if self._sources is None:
             return
+        if has_served and await self._sources.only_asleep(self.job.model):
+            with suppress(MeshError):  # this site may still have the tokenizer and the headers
+                await self._inspector(self.job.model)
+                return
         while await self.waking.for_weights(self._sources):
             await self._sources.find_root(self.job.model)
         if holders := await self._sources.only_asleep(self.job.model):
@@ -271,6 +276,8 @@ class MainRing(RingRunner):
         away = self._away
         if await self.wake_for_plan() or (self.job.plan is None and await self._shortage.wait_for_paths(error)):
             return EpochSpec()
+        if self.job.plan is None and (lack := await shortfall(self._view.sleepers.known(), self._plan_with_woken)):
+            raise lack
         self.waking.explained(error)
         if self.job.plan is None or not self._may_wait:
             return None
@@ -313,15 +320,33 @@ class MainRing(RingRunner):
     async def wake_for_plan(self) -> bool:
         """Wait for sleeping sites with which the job has a plan. See `Waking.for_plan`."""
         admit = self._admit if self.job.plan is None else lambda plan: None
-        is_woken = await self.waking.for_plan(partial(self.planning.with_woken, self.model), admit)
+        is_woken = await self.waking.for_plan(self._plan_with_woken, admit)
         if self.job.is_asleep:
             self._shortage.over()
         return is_woken
+
+    async def _plan_with_woken(self, woken: frozenset[str]) -> Plan:
+        plan = await self.planning.with_woken(self.model, woken)
+        self.expect(plan)
+        return plan
+
+    def expect(self, plan: Plan) -> None:
+        """Let requests be checked and tokenised by this plan until the job has one."""
+        if not self.serving.can_check:
+            self.serving.expected_plan = plan
+            self.job.notify()
+            self.requests.wake()
+
+    async def _may_hold(self, context: int) -> bool:
+        """False if the job waits for sleeping sites, and would lack the room for this context with all of them."""
+        plan_with = partial(self.planning.with_woken, self.model, context=context, replicas=1)
+        return self.job.wakes is None or await shortfall(self._view.sleepers.known(), plan_with) is None
 
     async def _wake_for_weights(self, plan: Plan) -> bool:
         former = self.job.plan
         if self._sources is None or not self._view.sleepers.known() or (former and former.stages == plan.stages):
             return False
+        self.expect(plan)
         awake = frozenset().union(*Disks(self._view.snapshot(), plan.model).layers.values())
         return len(awake) < plan.model.layers and await self.waking.for_weights(self._sources)
 
