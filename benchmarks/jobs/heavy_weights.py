@@ -38,7 +38,7 @@ from simulations.processes import (
 from simulations.wide_area import Line, Sites, enter, host
 
 SITES: Final = ("s0", "s1", "s2")
-_WAIT_S: Final = 1200.0
+_WAIT_S: Final = 3600.0
 
 
 class Trial:

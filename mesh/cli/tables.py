@@ -357,7 +357,7 @@ def _link(link: Link, report: PairReport) -> list[str]:
         _ms(report.rtt_s) if link.via else _rtt(link.source, link.target, link),
         f"{link.jitter_s * 1e3:.1f}",
         f"{link.loss:.1%}",
-        f"{'' if link.bandwidth_measured else '~'}{link.bandwidth / 1e6:.1f} MB/s",
+        f"{'' if link.bandwidth_measured else '~'}{link.bandwidth / 1e6:.{1 if link.bandwidth >= 1e5 else 3}f} MB/s",
         link.transport or "-",
         report.path,
         "-" if link.age_s is None else f"{ago(link.age_s)} ago",

@@ -82,6 +82,13 @@ def test_the_site_with_the_file_takes_a_stage_although_it_seems_a_little_slower(
     assert "c" in partition(mesh(site("a"), site("b"), site("c", (0, 80), speed=0.9e12)), MODEL).sites
 
 
+def test_the_site_with_a_small_file_takes_a_stage_before_any_line_is_measured():
+    small = ModelSpec("big", 30, 288, 9, 3, 32, 768, 8000, True, "bfloat16", 64)
+    sites = site("a", gb=0.06, speed=1e9), site("b", gb=0.06, speed=1e9), site("c", (0, 30), gb=0.06, speed=0.85e9)
+    links = tuple(Link(a, b, 0.03) for a, b in permutations("abc", 2))
+    assert "c" in partition(Snapshot(sites, links), small).sites
+
+
 @pytest.mark.parametrize("others", [1, 20])
 def test_recovery_takes_the_spare_site_that_has_the_lost_layers(running, others):
     empty = [site(f"c{number}", speed=2e12) for number in range(others)]

@@ -14,7 +14,7 @@ from topology.search.site_search import SiteSearch
 from topology.snapshot import Held, Snapshot
 from topology.units import format_duration
 from topology.weights.disks import Disks
-from topology.weights.rules import is_clearly_sooner, tolerance
+from topology.weights.rules import saves_transfer, tolerance
 
 #: Plans within this share of the best count as equally good: the noise of calibration.
 AS_GOOD: Final = 0.02
@@ -38,7 +38,7 @@ def already_there(
     best_s = disks.transfer(best.stages).seconds
     if is_cached := has_cached_parts(search, disks):
         candidates += filter(search.meets, following(search, [best, *candidates[:_SEEDS]], disks))
-    elif is_clearly_sooner(0.0, best_s):  # a site with the whole model takes the place of one without it
+    elif saves_transfer(0.0, best_s):  # a site with the whole model takes the place of one without it
         holders = sorted(cached_layers(search, disks).keys() - best.sites)[:_SEEDS]
         sets = (best.sites - {site} | {holder} for holder in holders for site in sorted(best.sites)[:_SEEDS])
         candidates += filter(search.meets, filter(None, map(search.on, sets)))
@@ -46,12 +46,12 @@ def already_there(
     for candidate in candidates:
         most_sites = len(best.sites) if objective == "fewest_sites" else limit or len(candidate.sites)
         own_s = disks.transfer(candidate.stages).seconds
-        saves = is_clearly_sooner(own_s, best_s) or (is_cached and best_s and not own_s)
+        saves = saves_transfer(own_s, best_s) or (is_cached and best_s and not own_s)
         margin = min(STAY, (TOLERANCE if saves else AS_GOOD) + tolerance(best_s - own_s, is_serving=False))
         if value(candidate, objective) <= value(best, objective) * (1 + margin) and len(candidate.sites) <= most_sites:
             transfers_s.append((candidate, own_s))
     least_s = min(seconds for _, seconds in transfers_s)
-    near = [candidate for candidate, seconds in transfers_s if not is_clearly_sooner(least_s, seconds)]
+    near = [candidate for candidate, seconds in transfers_s if not saves_transfer(least_s, seconds)]
     chosen = min(near, key=lambda candidate: (-_present(search, candidate, held), value(candidate, objective)))
     here, there = _present(search, chosen, held), _present(search, best, held)
     if here <= there and best not in near:

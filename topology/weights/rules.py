@@ -66,6 +66,14 @@ def is_clearly_sooner(own_s: float, other_s: float) -> bool:
     return own_s * CLEAR_FACTOR + CLEAR_S < other_s
 
 
+def saves_transfer(own_s: float, other_s: float) -> bool:
+    """Whether a first plan's transfer is shorter than another's.
+
+    Less than a second counts: in a new mesh no line is measured yet, and the guess may be a thousand times too high.
+    """
+    return own_s * CLEAR_FACTOR + BRIEF_S < other_s
+
+
 def is_much_sooner(own_s: float, other_s: float) -> bool:
     """Whether one transfer is worth giving up another for. Two measurements of one line may differ by a third."""
     return own_s * _MUCH_FACTOR + CLEAR_S < other_s
