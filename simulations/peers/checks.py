@@ -270,7 +270,11 @@ def owners_are_lost_before_they_are_succeeded(simulation: CheckedRun) -> Iterato
                 and (former[1].ownership.yielded or own_claim(job) > own_claim(former[1]))
             ):
                 del simulation.owners[job.id]  # a site that had reached nobody leaves the job to its restarted owner
-            if job.ownership.dormant or (site.name, site.starts, job.id) in simulation.owned:
+            if job.ownership.dormant:
+                continue
+            if (site.name, site.starts, job.id) in simulation.owned:
+                if former is not None and former[1].ownership.yielded and not (job.ownership.yielded or job.ended):
+                    simulation.owners[job.id] = site, job  # a successor that was cut off has given the job back
                 continue
             simulation.owned.add((site.name, site.starts, job.id))
             simulation.owners[job.id] = site, job

@@ -164,6 +164,7 @@ def test_a_first_download_from_the_hub_outlasts_an_outage_and_a_restart(monkeypa
         *(pytest.param(seed, id=f"the quickest way back is taken ({seed})") for seed in (133, 336, 339, 391)),
         pytest.param(235, id="a long prompt gets a mirror"),
         pytest.param(412, id="a first load outlasts the loss of its replica"),
+        pytest.param(442, id="an owner is lost after a successor has yielded to it"),
     ],
 )
 def test_the_invariants_hold_at_users_sizes(seed):

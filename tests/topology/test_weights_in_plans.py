@@ -157,3 +157,8 @@ def test_a_short_queue_starts_no_transfer_of_hours_for_a_replica():
     assert rules.replica_may_fetch(10, queued_s=0)
     assert not rules.replica_may_fetch(7200, queued_s=1.5)
     assert rules.replica_may_fetch(7200, queued_s=300)
+
+
+@pytest.mark.parametrize(("reload_s", "waits_s"), [(1, 0), (100, 10), (3600, 15)])
+def test_survivors_wait_briefly_for_a_lost_site_only_before_a_long_reload(reload_s, waits_s):
+    assert rules.patience_s(reload_s) == waits_s
