@@ -6,6 +6,7 @@ import math
 import random
 import socket
 import sys
+import time
 
 import pytest
 import trio
@@ -19,7 +20,7 @@ from transport.tcp.fabric import _tune
 from transport.tcp.preface import FIRST_SUBFLOW, Preface
 from transport.tcp.records import FIRST_CONNECTION_RECORDS, LOSSES, POSITION
 from transport.tcp.stripes import cut
-from transport.tcp.subflows import MAX_RETRIES, SUBFLOWS, Subflow
+from transport.tcp.subflows import MAX_RETRIES, REFILL_S, SUBFLOWS, Subflow
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="these tests read the congestion control of sockets")
 KEY = bytes(range(32))
@@ -238,10 +239,29 @@ def test_subflows_that_fail_to_connect_are_tried_again_but_not_for_ever(pair, mo
         end.stripe()
     expected = SUBFLOWS + min(failures, MAX_RETRIES)
     until(lambda: len(tried) >= expected and sum(s.ready for s in subflows(near)) == opened, near.fabric, far.fabric)
-    near._pipe.subflows.retry(math.inf)
+    near._pipe.subflows.retry(time.monotonic() + REFILL_S / 2)
     assert len(tried) == expected
     near.send(b"whole", bytes(8192))
     assert receive(far, near).meta == b"whole"
+
+
+def test_a_pipe_that_has_used_up_its_retries_opens_its_subflows_later(pair, monkeypatch):
+    monkeypatch.setattr("transport.tcp.subflows.RETRY_S", 0.0)
+    (near, far), tried = pair, []
+    connect = near._pipe.connect_further
+    near._pipe.connect_further = lambda index: (
+        tried.append(index) or len(tried) <= SUBFLOWS + MAX_RETRIES or connect(index)
+    )
+    for end in pair:
+        end.stripe()
+    until(lambda: len(tried) == SUBFLOWS + MAX_RETRIES, near.fabric, far.fabric)
+    assert not subflows(near)
+
+    def are_all_ready():
+        near._pipe.subflows.retry(time.monotonic() + REFILL_S)
+        return sum(subflow.ready for subflow in subflows(near)) == SUBFLOWS
+
+    until(are_all_ready, near.fabric, far.fabric)
 
 
 def test_a_bad_stripe_breaks_the_channel(striped):

@@ -33,10 +33,12 @@ from transport.tcp.windows import WindowReader
 #: Their initial windows hold 340 kB, and under 1 % loss enough of them are whole for 64 kB and its parity.
 SUBFLOWS: Final = 24
 #: Missing subflows are opened again after this pause, a few at a time: through routers each needs its own hole punch,
-#: and a busy machine misses their deadlines if all come at once. The total is limited, since a relay may refuse them.
+#: and a busy machine misses their deadlines if all come at once. Retries are limited, since a relay may refuse them.
 RETRY_S: Final = 2.0
 RETRY_BATCH: Final = 4
 MAX_RETRIES: Final = 3 * SUBFLOWS
+#: A pipe may live for months, and routers forget idle connections. So it gets its retries back after this long.
+REFILL_S: Final = 600.0
 _QUICKACK: Final[int | None] = getattr(socket, "TCP_QUICKACK", None)
 
 
@@ -160,7 +162,9 @@ class SubflowGroup:
         self._reordered = 0
         self._paused = False
         self._connect: Callable[[int], bool] | None = None
-        self._retry_at, self._retries_left = math.inf, MAX_RETRIES
+        self._retry_at = math.inf
+        self._retries_left = MAX_RETRIES
+        self._refill_at = time.monotonic() + REFILL_S
 
     def open(self, connect: Callable[[int], bool]) -> None:
         """Open all subflows, at the connecting end. `connect` starts the connection of an index, or returns False."""
@@ -169,6 +173,9 @@ class SubflowGroup:
 
     def retry(self, now: float) -> None:
         """Open some missing subflows again, if that is due and no other is still connecting."""
+        if now >= self._refill_at:
+            self._retries_left = MAX_RETRIES
+            self._refill_at = now + REFILL_S
         count = min(SUBFLOWS - len(self.members), RETRY_BATCH, self._retries_left)
         if count and now >= self._retry_at and not any(each.connection.connecting for each in self.members):
             self._retries_left -= count
