@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import signal
+import weakref
 
+import numpy as np
 import pytest
 
-from tests.support.transport.harness import PROCESSES, Neighbour
+from tests.support.transport.harness import PROCESSES, Neighbour, until
 from transport import ChannelBroken, ChannelClosed
 
 KEY = bytes(range(32))
@@ -44,16 +46,19 @@ def test_a_killed_neighbour_ends_a_wait_for_it(process_backend):
             channel.send(b"late")
 
 
-def test_a_neighbour_killed_in_the_middle_of_long_messages_is_noticed(process_backend):
+def test_a_neighbour_killed_in_the_middle_of_long_messages_is_noticed_and_they_are_freed(process_backend):
     with Neighbour(process_backend, "echo") as neighbour:
         channel = neighbour.channel
-        tickets = [channel.send(b"", bytes(8 << 20)) for _ in range(6)]
+        messages = [np.zeros(8 << 20, np.uint8) for _ in range(6)]
+        references = list(map(weakref.ref, messages))
+        while messages:
+            channel.send(b"", messages.pop().data)
         channel.receive(30)
         neighbour.process.send_signal(signal.SIGKILL)
         with pytest.raises(ChannelBroken, match="child"):
             for _ in range(6):
                 channel.receive(10)
-        del tickets
+        until(lambda: all(reference() is None for reference in references), neighbour.fabric)
 
 
 def test_a_neighbour_that_leaves_in_good_order_is_closed_not_broken(process_backend):

@@ -139,9 +139,7 @@ class Transfer:
         return self.completed
 
     def abandon(self) -> None:
-        """Free an unfinished request because the UCX worker is about to be destroyed. The caller must keep `kept` alive
-        until then.
-        """
+        """Free an unfinished request. The caller must keep `kept` alive for as long as UCX could touch it."""
         if self._request:
             request_free(self._request)
             self._request, self.status = 0, CANCELED

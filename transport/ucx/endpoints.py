@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import selectors
 from collections.abc import Callable
 from typing import Any
@@ -70,13 +69,14 @@ class UcxEndpoints:
             return str(error).rsplit("error: ", 1)[-1]
         return "connection lost"
 
-    def release(self, selector: selectors.BaseSelector) -> None:
-        """Close the endpoints and stop watching the neighbour's process."""
-        if self._life is not None:
-            selector.unregister(self._life)
-            os.close(self._life)
+    def release(self, selector: selectors.BaseSelector) -> int | None:
+        """Close the endpoints. Return the pidfd of the neighbour's process, if any, which the caller must close."""
+        pidfd = self._life
+        if pidfd is not None:
+            selector.unregister(pidfd)
             self._life = None
         for endpoint in self._all:
             endpoint.remove_close_callback()
             endpoint.close_blocking()
         self._all.clear()
+        return pidfd

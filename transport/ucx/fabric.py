@@ -27,8 +27,8 @@ endpoint's close callback.
 Two properties of UCX shape `UcxPipe._release`: `UCXEndpoint.close()` on an endpoint that failed crashes the process (so
 only `close_blocking()`, 60 us); and a receive belongs to the worker, not to the endpoint, so it stays posted until it
 is cancelled, and one that has begun to arrive goes on. Every request is kept with its buffer until it has completed.
-Long sends through shared memory to a process that was killed may never complete. So a broken pipe can keep a window's
-worth of buffers until the fabric is closed, and UCX then warns that they were "not returned to mpool".
+Long sends through shared memory to a process that was killed may never complete. `transport.ucx.stranded` frees their
+buffers. When the fabric is closed, UCX still warns that the requests were "not returned to mpool".
 """
 
 from __future__ import annotations
@@ -50,6 +50,7 @@ from transport.ucx.direct import CUDA, Transfer, UcxFailure, drain
 from transport.ucx.life import WORD_BYTES, word
 from transport.ucx.pipe import UcxPipe
 from transport.ucx.receive import ReceiveSlot
+from transport.ucx.stranded import StrandedTransfers
 from transport.waiting import SPIN_S, Gate, wait_any
 
 _PREFIX = b"ucx4"
@@ -158,6 +159,7 @@ class UcxFabric:
         self.look_again: dict[UcxPipe, None] = {}
         self.receive_buffers = ReceiveBuffers()
         self.unfinished: list[Transfer] = []
+        self.stranded: list[StrandedTransfers] = []
         self.dirty = False
         self._vain = 0
         self._expiry = 0.0
@@ -256,6 +258,7 @@ class UcxFabric:
         return moved
 
     def _expire(self, now: float) -> None:
+        self.stranded = [transfers for transfers in self.stranded if not transfers.expire(now)]
         for pipe in tuple(self.pipes):
             pipe.expire(now)
         for key, _ in self._gate.selector.select(0):
@@ -318,6 +321,8 @@ class UcxFabric:
             for transfer in self.unfinished:
                 transfer.abandon()
             self.unfinished.clear()
+            while self.stranded:
+                self.stranded.pop().close()
             self.worker = self._context = self._once = None
             del buffers  # UCX could write into these buffers until now
         self._gate.close()

@@ -7,6 +7,7 @@ work that can wait is done when nothing arrives.
 
 from __future__ import annotations
 
+import os
 import selectors
 import struct
 import time
@@ -25,6 +26,7 @@ from transport.ucx.direct import Transfer
 from transport.ucx.endpoints import UcxEndpoints
 from transport.ucx.receive import Arrivals, ReceiveSlot
 from transport.ucx.send import WINDOW_BYTES, UcxSender
+from transport.ucx.stranded import StrandedTransfers
 from transport.ucx.wire import CONTROL, CREDIT, DATA, FIN, FIN_ACK, LONG, RST, SMALL_BYTES
 
 #: How long the connecting end waits for the listener's answer, and how long an end keeps its endpoint open after
@@ -386,7 +388,11 @@ class UcxPipe:
         fabric.look_again.pop(self, None)
         self._bulk.clear()
         fabric.tags.discard(self._tag)
-        self._endpoints.release(fabric.selector)
+        pidfd = self._endpoints.release(fabric.selector)
         left = [*self._out.release(), *self._slot.release(), *self._arrivals.release()]
         fabric.unfinished.extend(left)
+        if pidfd is not None and left:
+            fabric.stranded.append(StrandedTransfers(pidfd, left))
+        elif pidfd is not None:
+            os.close(pidfd)
         fabric.dirty = True
