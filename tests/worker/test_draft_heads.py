@@ -15,11 +15,14 @@ from mesh.protocol.assignment import assignments
 from mesh.protocol.worker import FailureEvent, ProtocolError
 from mesh.weights.ranges import spans
 from mesh.weights.scan import scan
+from mesh.worker.backends.contract import HeadRows
 from mesh.worker.backends.ggml.draft_head import MtpHead
 from mesh.worker.backends.ggml.head_spec import with_draft_head
 from mesh.worker.backends.ggml.model_spec import spec_of
 from mesh.worker.backends.ggml.sizes import layers_of
+from mesh.worker.backends.ggml.stage import GgmlStage
 from mesh.worker.loading import load_stage
+from mesh.worker.measures.native_progress import NATIVE_PROGRESS, NativeProgress
 from mesh.worker.ring.frames import ResultFrame, SampledTokens, StepFrame
 from mesh.worker.ring.head_drafter import HeadDrafter
 from tests.support.worker.head_rings import COUNT, MESH, answer, ring_of, with_trees
@@ -217,3 +220,13 @@ def test_frames_without_a_head_have_the_fields_of_release_0_1_0():
     assert len(msgpack.unpackb(ResultFrame([SampledTokens(1)], 0.0).encode())[0][0]) == 5
     result = ResultFrame([SampledTokens(1, 0, [3], drafts=[4, 5], confidences=[0.9, 0.5])], 0.0)
     assert ResultFrame.decode(result.encode()) == result
+
+
+def test_a_heads_calls_on_a_cpu_count_as_progress(models, monkeypatch):
+    whole = layers_of(str(models["glm4moe"][0]), 0, 5, stage=0, stages=1)
+    stage = GgmlStage.load(whole.changed(backend="ggml", context=128, head=True))
+    calls = []
+    monkeypatch.setattr(NativeProgress, "__enter__", lambda progress: calls.append(progress))  # noqa: PLW0108
+    stage.head.forward([HeadRows(1, 0, [3], np.zeros((1, stage.head.width), np.float32), wanted=True)])
+    stage.close()
+    assert calls == [NATIVE_PROGRESS]

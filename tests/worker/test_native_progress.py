@@ -2,6 +2,7 @@
 
 from types import SimpleNamespace
 
+from mesh.worker.backends.ggml.weights import WeightPlacement
 from mesh.worker.measures.native_progress import MAX_CALL_S, NativeProgress
 
 
@@ -22,3 +23,9 @@ def test_only_a_call_that_computes_makes_progress_and_not_for_ever():
     with progress:
         assert grows(30, 2)
     assert not grows(30, 30)
+
+
+def test_a_gpus_calls_count_only_if_the_cpu_computes_its_experts():
+    assert WeightPlacement().computes_on_cpu
+    assert WeightPlacement(gpu=1, host_experts=("blk.0.ffn_up_exps.weight",)).computes_on_cpu
+    assert not WeightPlacement(gpu=1).computes_on_cpu

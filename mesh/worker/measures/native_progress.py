@@ -1,7 +1,8 @@
 """Shows progress inside a native call that reports none, by the CPU time that the call uses.
 
 llama.cpp computes all of a stage's layers in one call. For a large model on a CPU, the first prefill chunk can take
-longer than the owner waits for a sign of progress. Calls on a GPU do not belong here: a wait for a hung card spins.
+longer than the owner waits for a sign of progress. The same holds for a draft head, and for a GPU whose experts the CPU
+computes. Calls that only a GPU computes do not belong here: a wait for a hung card spins.
 """
 
 from __future__ import annotations

@@ -81,6 +81,7 @@ class Context:
         self.call = lib.call
         self.cells = a.context * a.requests
         self.backend = "" if placement.gpu is None else lib.backend_of(placement.gpu)
+        self._progress = NATIVE_PROGRESS if placement.computes_on_cpu else nullcontext()
         self.sequences, self.separate_caches = sequence_slots(held, a), held.outline.separate_caches
         #: Whether batches are small, because the scratch memory for `ROWS` rows did not fit here or at another shard.
         self.small_batches = False
@@ -260,6 +261,7 @@ class Context:
         if beside is not None:
             self._load_head(beside, gpu, self._params(a, held, max_rows))
         if self.head is not None:
+            self.head.progress = self._progress
             self.head.forward([HeadRows(0, 0, [0, 0], np.zeros((2, self.head.width), np.float32), wanted=True)])
             self.head.drop_all()
 
@@ -341,7 +343,7 @@ class Context:
     def _decode(self, batch: LlamaBatch) -> None:
         if self._reuse is not None:
             self._reuse.expect(self._rows.sequences)
-        with nullcontext() if self.backend else NATIVE_PROGRESS:
+        with self._progress:
             code = self.call.llama_decode(self._context, batch)
         if self.sums is not None:
             self.sums.check()

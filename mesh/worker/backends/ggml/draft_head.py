@@ -8,6 +8,7 @@ from __future__ import annotations
 import ctypes
 import functools
 from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from ctypes import c_bool, c_void_p
 from typing import Any, Final, NamedTuple
 
@@ -66,6 +67,8 @@ class GgmlHead(SequenceSlots):
         self._own_width: int = lib.call.llama_model_n_embd_out(model)
         #: Elements of the model's states that it reads for each token.
         self.width = self._own_width
+        #: Entered around each call of llama.cpp: see `mesh.worker.measures.native_progress`.
+        self.progress: AbstractContextManager[None] = nullcontext()
         params.n_ctx, params.kv_unified, params.swa_full = positions + HEAD_POSITIONS, True, True
         params.samplers, params.n_samplers = None, 0
         self._batch = BatchArrays(params.n_batch, params.n_seq_max)
@@ -154,7 +157,9 @@ class GgmlHead(SequenceSlots):
         return self._sequences[rows.seq_id]
 
     def _run(self, function: Any, batch: Any) -> None:
-        if code := function(self._context, batch):
+        with self.progress:
+            code = function(self._context, batch)
+        if code:
             raise RuntimeError(f"llama.cpp failed with {code}: {self._lib.last_errors()}")
 
     def _read(self, getter: Any, rows: int, width: int) -> np.ndarray:

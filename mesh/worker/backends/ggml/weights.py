@@ -35,6 +35,11 @@ class WeightPlacement(NamedTuple):
     #: The embedding is the head too, but not on this stage. llama.cpp would keep a second, repacked copy.
     tied_elsewhere: bool = False
 
+    @property
+    def computes_on_cpu(self) -> bool:
+        """Whether the CPU computes the stage's layers, or at least some of their experts."""
+        return self.gpu is None or bool(self.host_experts)
+
 
 def check_device(a: Assignment) -> None:
     """Raise WorkerError if the assigned accelerator is none of llama.cpp's."""
