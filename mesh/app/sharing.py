@@ -44,10 +44,11 @@ class SharingServicer:
         return Document(json=json.dumps(self.usage.report(caller, request.days)))
 
     async def OpenGuestPort(self, request: pb.GuestPortRequest, context: CallContext) -> Document:
-        """Open the guest port, and return its URL and certificate."""
+        """Open the guest port, and return its URL, its certificate, and whether it was open before."""
         if self.guests is None:
             raise ConfigError("guests need a site of a cluster (`mesh cluster create`) whose `http` is not off")
-        return Document(json=json.dumps(await self.guests.open(request.address)))
+        was_open = self.guests.is_open
+        return Document(json=json.dumps({**await self.guests.open(request.address), "was_open": was_open}))
 
     async def CloseGuestPort(self, request: pb.GuestPortRequest, context: CallContext) -> Document:
         """Close the guest port."""

@@ -75,7 +75,7 @@ class Admin:
         return self._share("Usage", sharing_pb2.UsageRequest(days=days), "usage")
 
     def open_guest_port(self, address: str = "") -> dict[str, Any]:
-        """Open the peer's HTTPS port for guests who call `HOST[:PORT]`, and return `{"url", "certificate"}`."""
+        """Open the HTTPS port for guests who call `HOST[:PORT]`, and return `{"url", "certificate", "was_open"}`."""
         return self._share("OpenGuestPort", sharing_pb2.GuestPortRequest(address=address), "guests")
 
     def close_guest_port(self) -> None:

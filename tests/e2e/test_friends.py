@@ -52,8 +52,12 @@ def test_a_guest_is_served_and_counted_and_a_home_keeps_its_hours_through_a_rest
         run("kim", "submit", str(tiny_gguf))
         until(lambda: "ready" in run("hub", "ps"))
         address = f"127.0.0.1:{free_ports(1)[0]}"
-        for wrong in ("../x", "0.0.0.0", "127.0.0.1:0", fleet.address("kim")):
+        for wrong in ("../x", "no such host", "0.0.0.0", "127.0.0.1:0", fleet.address("kim")):
             run("hub", "guest", "add", "sam", "--address", wrong, code=2)
+        for site, guest in (("hub", "no name"), ("kim", "sam")):
+            assert main(["guest", "add", guest, "--address", address, "--peer", fleet.address(site)])
+            assert not (fleet.data_dir(site) / "guests" / "port.json").exists()
+        assert "sam" not in [token["name"] for token in json.loads(run("hub", "token", "list", "--json"))["tokens"]]
         pasted = run("hub", "guest", "add", "sam", "--address", address)
         assert "mesh-guest" in run("hub", "token", "list", "--json")
         answer = ask_as_guest()

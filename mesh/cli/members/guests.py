@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from contextlib import suppress
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated
 
@@ -42,11 +43,22 @@ def add(
 
     ttl_s = seconds(ttl)
     with Admin(peer) as admin, Mesh(peer) as mesh:
-        # The token comes first: no port opens at a site that cannot create one.
-        quota = identity_pb2.Quota(**asdict(Quota.of_guest()))
-        key = api_key(admin.create_token(name, "submit", ttl_s, quota), mesh.address)
+        # The port comes first, because closing it leaves no trace, and revoking a token does.
         port = admin.open_guest_port(address)
-        models = _grant_shared(mesh, name)
+        was_open = port.pop("was_open", True)  # a peer of 0.4 does not say
+        quota = identity_pb2.Quota(**asdict(Quota.of_guest()))
+        try:
+            key = api_key(admin.create_token(name, "submit", ttl_s, quota), mesh.address)
+        except BaseException:
+            if not was_open:
+                with suppress(MeshError):
+                    admin.close_guest_port()
+            raise
+        try:
+            models = _grant_shared(mesh, name)
+        except MeshError as error:  # the key is valid, so it has to be printed
+            note(f"no model was granted: {error}")
+            models = []
     if json:
         print_json({**port, "key": key, "models": models})
         return

@@ -67,6 +67,11 @@ class GuestPort:
         self._server: _Server | None = None
         self._lock = trio.Lock()
 
+    @property
+    def is_open(self) -> bool:
+        """Whether the port is open."""
+        return self._server is not None
+
     async def restore(self) -> None:
         """Open the port if it was open before the restart. A failure is only logged."""
         try:
@@ -77,8 +82,12 @@ class GuestPort:
             logger.warning("the guest port of %s stays closed: %s", self._state, error)
 
     async def open(self, address: str = "") -> dict[str, str]:
-        """Open the port for guests who call `HOST[:PORT]`, and return `url` and `certificate`. Raises ConfigError."""
+        """Open the port for guests who call `HOST[:PORT]`, and return `url` and `certificate`.
+
+        Raises ConfigError, and then leaves the port as it was.
+        """
         async with self._lock:
+            was_open = self.is_open
             default = join_address(split_address(self._public())[0], GUEST_PORT)
             wanted = address or (self._server.address if self._server else default)
             try:
@@ -100,18 +109,23 @@ class GuestPort:
             except ValueError:
                 raise ConfigError(f"address {wanted!r:.80}: write the HOST or HOST:PORT that guests call") from None
             except OSError as error:
+                if not was_open:
+                    self._stop_serving()
                 raise ConfigError(f"{self._folder} cannot be written ({error.strerror})") from None
 
     async def close(self) -> None:
         """Close the port. Its certificate stays for the next time. Raises ConfigError."""
         async with self._lock:
-            if self._server is not None:
-                self._server.shutdown.set()
-                self._server = None
+            self._stop_serving()
             try:
                 self._state.unlink(missing_ok=True)
             except OSError as error:
                 raise ConfigError(f"{self._state} cannot be removed ({error.strerror})") from None
+
+    def _stop_serving(self) -> None:
+        if self._server is not None:
+            self._server.shutdown.set()
+            self._server = None
 
     async def _serve(self, port: int, certificate: Certificate) -> trio.Event:
         bind, shutdown = join_address(self._host, port), trio.Event()
