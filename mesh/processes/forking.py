@@ -61,6 +61,9 @@ IMPORTS = {
 }
 #: The entry points that import PyTorch unless they get `NO_PYTORCH`.
 _WITH_PYTORCH = ("mesh.worker.", "mesh.training.")
+#: The children that run users' programs, and how often their subprocesses are listed where no fork server adopts them.
+_TRAINING = "mesh.training."
+SUBPROCESSES_S = 1.0
 #: A fork server that owes a child is given up after `STUCK_S` without using a CPU, or else after `FORK_S`. Its imports
 #: take over a minute on a busy machine, where a new interpreter would only begin them again.
 STUCK_S, FORK_S = 30.0, 600.0
@@ -145,6 +148,33 @@ async def end_all(leader: int, open_process: OpenProcess) -> None:
             await run_process(python_module("mesh.processes.accounts", str(leader)), open_process)
 
 
+async def _end_subprocesses_with(leader: trio.Process) -> None:
+    """Kill the subprocesses of a session's leader when it ends. For a process that no fork server has started.
+
+    macOS has no subreaper. The process group has most of them, and those that left it are known from a recent list.
+    """
+    import psutil
+
+    seen: set[psutil.Process] = set()
+
+    def running() -> set[psutil.Process]:
+        listed = set(seen)
+        with suppress(psutil.Error):
+            listed.update(psutil.Process(leader.pid).children(recursive=True))
+        return {process for process in listed if process.is_running()}
+
+    try:
+        while leader.returncode is None:
+            seen = await trio.to_thread.run_sync(running)
+            with trio.move_on_after(SUBPROCESSES_S):
+                await leader.wait()
+    finally:
+        end_session(leader.pid)
+        for process in seen:
+            with suppress(psutil.Error):
+                process.kill()
+
+
 class ForkedProcess:
     """A child of the fork server, controlled through its pidfd."""
 
@@ -226,9 +256,18 @@ class ForkServer:
             with suppress(OSError, trio.TooSlowError, trio.BrokenResourceError):
                 return await self._fork(command[len(_INTERPRETER) :], (stdin, stdout, stderr))
             logger.warning("the fork server did not start %s: a new interpreter does", command[len(_INTERPRETER)])
-        return await trio.lowlevel.open_process(
-            list(command), stdin=stdin, stdout=stdout, stderr=stderr, env=self._environment
+        is_training = any(word.startswith(_TRAINING) for word in command)
+        process = await trio.lowlevel.open_process(
+            list(command),
+            stdin=stdin,
+            stdout=stdout,
+            stderr=stderr,
+            env=self._environment,
+            start_new_session=is_training,
         )
+        if is_training:
+            self._nursery.start_soon(_end_subprocesses_with, process)
+        return process
 
     async def preload(self, *modules: str, pytorch: bool = True) -> None:
         """Have the fork server import what these entry points need, so that the first child starts as fast as later

@@ -37,6 +37,10 @@ match sys.argv[1:]:
         import subprocess
         print(subprocess.Popen(["sleep", "600"], start_new_session=True).pid, flush=True)
         sys.stdin.read()
+    case ["start", session]:
+        import subprocess
+        print(subprocess.Popen(["sleep", "600"], start_new_session=session == "own").pid, flush=True)
+        sys.stdin.read()
     case ["sleep", *paths]:
         for path in paths:
             os.write(os.open(path, os.O_WRONLY), b"%d" % os.getpid())
@@ -353,3 +357,23 @@ def test_the_handler_that_ends_orphans_needs_no_import():
     """The end of a second worker would find the module half imported, and crash the server."""
     code = "import sys; from mesh.processes.orphans import end_adopted; sys.meta_path.clear(); end_adopted(())"
     assert subprocess.run([sys.executable, "-c", code], check=False, timeout=60).returncode == 0
+
+
+@pytest.mark.parametrize("session", ["same", "own"])
+async def test_a_trainings_subprocess_ends_with_its_killed_worker_without_a_fork_server(monkeypatch, session):
+    monkeypatch.setattr(forking, "FORKS", False)
+    monkeypatch.setattr(forking, "_TRAINING", "isthmus_child")
+    monkeypatch.setattr(forking, "SUBPROCESSES_S", 0.01 if session == "own" else 600)
+    listed = set()
+    is_running = psutil.Process.is_running
+    monkeypatch.setattr(psutil.Process, "is_running", lambda process: listed.add(process.pid) or is_running(process))
+    with trio.fail_after(30):
+        async with ForkServer.open() as server:
+            worker = await server.open_process(child("start", session), **PIPES)
+            async with worker.stdin, worker.stdout, worker.stderr:
+                started = psutil.Process(int(await worker.stdout.receive_some()))
+                while session == "own" and started.pid not in listed:
+                    await trio.sleep(0.01)
+                worker.kill()
+                await worker.wait()
+                await trio.to_thread.run_sync(wait_until_ended, [started])
