@@ -6,7 +6,7 @@ import secrets
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
-from mesh.client.failover import PeerCandidates
+from mesh.client.failover import PeerCandidates, SubmissionCandidates
 from mesh.client.spec import confines_prompts
 from mesh.common.address import peer_address
 from mesh.protocol.values import Collected, Generation
@@ -73,7 +73,9 @@ class ClientBase:
     def _candidates(self, request: object, *, anywhere: bool = True, follows: bool = True) -> PeerCandidates:
         """The peers that a call with this request may try."""
         address = self._connection_for(request).address
-        return PeerCandidates(address, self._peers if anywhere else (), follows=follows, only=self._allowed(request))
+        is_submission = isinstance(request, pb.JobSpec | pb.TrainSpec) and bool(request.request)
+        kind = SubmissionCandidates if is_submission else PeerCandidates
+        return kind(address, self._peers if anywhere else (), follows=follows, only=self._allowed(request))
 
     def _learn(self, reply: Any, request: object = None) -> None:
         """Remember the other peers that a reply lists, as candidates for failover, and which may see prompts."""

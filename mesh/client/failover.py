@@ -5,7 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from mesh.errors import IdentityError, JobNotFound, MeshError, NotAllowed, PeerBusy, PeerUnreachable
+from mesh.errors import (
+    IdentityError,
+    JobNotFound,
+    MeshError,
+    ModelError,
+    NotAllowed,
+    PeerBusy,
+    PeerUnreachable,
+    PlanError,
+)
 from mesh.rpc.errors import ConnectionLost
 
 #: How long a client tries to find a peer that answers or resumes its stream. A job whose owner is lost has a new owner
@@ -13,6 +22,8 @@ from mesh.rpc.errors import ConnectionLost
 LOOK_S: Final = 15.0
 #: The back-off after all peers were tried. It doubles each round: a site may be lost with thousands of streams.
 ROUND_S, LONGEST_ROUND_S = 0.1, 0.8
+#: The pause between rounds once a peer has refused a submission: each attempt makes it plan.
+REFUSED_ROUND_S: Final = 3.0
 
 #: How many peers a client remembers: twice as many as one peer names (`mesh.daemon.network.view.MAX_OTHERS`).
 MAX_KNOWN: Final = 16
@@ -76,3 +87,36 @@ class PeerCandidates:
     def why(self, error: MeshError) -> MeshError:
         """The error to raise when failover gives up: the original loss rather than the last candidate's refusal."""
         return self._first if self._first is not None and isinstance(error, self._not_there) else error
+
+
+class SubmissionCandidates(PeerCandidates):
+    """The failover state of a call that starts a job.
+
+    The lost peer may have started the job. Another peer may be cut off from it, and refuse for lack of its memory or
+    its files. So such a refusal stands only after `LOOK_S`, in which the lost peer may answer, or the two may meet.
+    """
+
+    _refusal: MeshError | None = None
+
+    def may_go_on(self, error: MeshError, now: float) -> bool:
+        """See `PeerCandidates.may_go_on`."""
+        if self._until is not None and self._is_doubtful(error):
+            self._refusal = error
+            return now < self._until
+        # After a refusal the last round is finished, so that the client stays with a peer that answers.
+        return super().may_go_on(error, now if self._refusal is None else now - LOOK_S)
+
+    def following(self) -> tuple[str, float]:
+        """See `PeerCandidates.following`."""
+        address, pause_s = super().following()
+        return address, REFUSED_ROUND_S if pause_s and self._refusal is not None else pause_s
+
+    def why(self, error: MeshError) -> MeshError:
+        """See `PeerCandidates.why`. Another peer's refusal also says that the job may exist."""
+        if not self._is_doubtful(error):
+            return super().why(error)
+        return error.within(f"{self._known[0]} was lost, and may have started the job (see `mesh ps` once it is back)")
+
+    def _is_doubtful(self, error: MeshError) -> bool:
+        is_from_another_peer = self._next % len(self._known) > 0
+        return is_from_another_peer and isinstance(error, PlanError | ModelError)
