@@ -97,6 +97,7 @@ async def open_peer(
         documents = _documents(base, control, events, pacer)
         control.peer.staying = base.nodes is None
         control.peer.presence.offline_since = data.offline_since()
+        control.peer.presence.last_labels = data.site_labels()
         control.introduce(data.known_peers(base.mesh))
         services = [*control.services(base.log.read, events.read), *_more_services(config, base, control, guard)]
         if (identities := _identity_service(base, control, guard, audit)) is not None:

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from types import TracebackType
-from typing import Annotated
+from typing import Annotated, TypeVar
 
 import msgspec
 
@@ -25,6 +25,7 @@ from mesh.common.stored_formats import check_folder, mark_folder, newer_format
 from mesh.errors import ConfigError, DataDirInUse, MachineNotReady
 from mesh.gossip.membership.absent import KnownSite
 from mesh.gossip.membership.known_file import MAGIC, BadSnapshot, NewerKnownPeers, decode, encode
+from topology.network.eligible import SiteLabels
 
 logger = logging.getLogger(__name__)
 
@@ -32,6 +33,8 @@ INCARNATION_FILE = "incarnation"
 KNOWN_FILE = "known_peers"
 #: By site, the Unix time since which it is offline. It is only shown, so a damaged file is ignored.
 OFFLINE_FILE = "offline_since.json"
+LABELS_FILE = "site_labels.json"
+T = TypeVar("T")
 #: An empty file that exists while the site is paused.
 PAUSED_FILE = "paused"
 #: The subfolders that are restricted to their owner (mode 0700), whoever created them.
@@ -147,21 +150,35 @@ class DataDir:
 
     def offline_since(self) -> dict[str, int]:
         """Since when each site was offline when this peer last saved that, in Unix time."""
-        try:
-            return msgspec.json.decode((self.path / OFFLINE_FILE).read_bytes(), type=dict[str, _UnixTime])
-        except FileNotFoundError:
-            return {}
-        except (OSError, ValueError, msgspec.DecodeError) as error:
-            logger.warning("%s/%s is ignored: %s", self.path, OFFLINE_FILE, error)
-            return {}
+        return self._read_by_site(OFFLINE_FILE, dict[str, _UnixTime])
 
     def keep_offline_since(self, since: Mapping[str, int]) -> None:
         """Save since when each site is offline. If the disk is full, that is only logged."""
+        self._keep_by_site(OFFLINE_FILE, since)
+
+    def site_labels(self) -> dict[str, SiteLabels]:
+        """The region and the vendors of each site when this peer last saved them."""
+        return self._read_by_site(LABELS_FILE, dict[str, SiteLabels])
+
+    def keep_site_labels(self, labels: Mapping[str, SiteLabels]) -> None:
+        """Save the region and the vendors of each site. If the disk is full, that is only logged."""
+        self._keep_by_site(LABELS_FILE, labels)
+
+    def _read_by_site(self, file: str, kind: type[dict[str, T]]) -> dict[str, T]:
         try:
-            if since:
-                write_atomically(self.path / OFFLINE_FILE, msgspec.json.encode(since))
+            return msgspec.json.decode((self.path / file).read_bytes(), type=kind)
+        except FileNotFoundError:
+            return {}
+        except (OSError, ValueError, msgspec.DecodeError) as error:
+            logger.warning("%s/%s is ignored: %s", self.path, file, error)
+            return {}
+
+    def _keep_by_site(self, file: str, values: Mapping[str, object]) -> None:
+        try:
+            if values:
+                write_atomically(self.path / file, msgspec.json.encode(values))
             else:
-                (self.path / OFFLINE_FILE).unlink(missing_ok=True)
+                (self.path / file).unlink(missing_ok=True)
         except OSError as error:
             logger.warning("%s", self._refused(error))
 

@@ -138,6 +138,7 @@ async def remember_members(
         return {each.site: at for each in known if (at := presence.offline_since.get(each.site))}
 
     kept: list[KnownSite] = []
+    kept_labels = presence.last_labels
     try:
         while True:
             await trio.sleep(REMEMBER_S)
@@ -146,6 +147,9 @@ async def remember_members(
                 # A sync takes seconds while weights arrive, and probes must not wait.
                 await in_thread(partial(save, known, offline_since(known)))
                 kept = known
+            if (labels := presence.labels()) != kept_labels:
+                await in_thread(partial(data.keep_site_labels, labels))
+                kept_labels = labels
     finally:
         # Not the members: two sites that stop together would each save that the other has left, and never call it.
         data.keep_offline_since(offline_since(gossip.known()))

@@ -92,6 +92,9 @@ class Disk:
         if not self.full:
             self.known = list(known)
 
+    def keep_site_labels(self, labels: Mapping[str, object]) -> None:
+        """Keep nothing: a simulated site forgets the others' regions and vendors when it restarts."""
+
     def keep_offline_since(self, since: Mapping[str, int]) -> None:
         """Drop the times, on which nothing in a simulation depends."""
 

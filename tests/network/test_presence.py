@@ -12,6 +12,10 @@ from mesh.cli.view.overview import show_overview
 from mesh.daemon.network.device_entries import device_entries
 from mesh.daemon.network.presence import Presence, processor_name
 from mesh.gossip.membership.absent import KnownSite
+from tests.support.network import views
+from topology import Constraints
+from topology.errors import ConstraintError
+from topology.network.eligible import SiteLabels, check_names, with_members
 from topology.snapshot import Device, Link, Site, Snapshot
 
 GIB = 1 << 30
@@ -99,3 +103,24 @@ async def test_the_time_of_a_loss_is_saved_by_a_peer_that_stops_right_after_it(p
 )
 def test_a_processor_is_named_as_people_do(model, name):
     assert processor_name(model) == name
+
+
+def test_the_labels_of_a_site_that_is_down_outlast_a_restart(tmp_path):
+    def presence_with(entry):
+        known = [KnownSite("bob", "127.0.0.1:7700", 1, "left")]
+        return Presence(SimpleNamespace(known=lambda: known, entry=lambda site, key: entry), lambda: 1e9, tuple)
+
+    restarted = presence_with(None)
+    with DataDir(tmp_path / "data") as data:
+        data.keep_site_labels(presence_with(views.capabilities()).labels())
+        restarted.last_labels = data.site_labels()
+    assert restarted.labels() == {"bob": SiteLabels("here", ("amd",))}
+
+
+def test_vendors_may_name_one_whose_only_site_is_down():
+    snapshot = views.view({"capabilities": {"a": views.capabilities()}}).snapshot()
+    members = {"a": SiteLabels("here", ("amd",)), "b": SiteLabels("us", ("nvidia",))}
+    assert with_members(snapshot, Constraints(vendors=("NVIDIA", "amd")), members)[1].vendors == ("amd",)
+    for vendor, reason in (("nvidia", "no site with such a device"), ("nvidea", "unknown")):
+        with pytest.raises(ConstraintError, match=reason):
+            check_names(*with_members(snapshot, Constraints(vendors=(vendor,)), members))

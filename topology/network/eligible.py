@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
 
 from topology.checks import nearest
 from topology.constraints import Constraints
@@ -17,6 +18,19 @@ _WILD = frozenset("*?[")
 _POSSIBLE = re.compile(r"[\w.*?\[\]!,-]+", re.ASCII)
 #: The prefix of those reasons of a plan that must be shown to the user.
 WARNING = "warning: "
+
+
+@dataclass(frozen=True, slots=True)
+class SiteLabels:
+    """What constraints can name of a site, besides the site itself: its region, and the vendors of its devices."""
+
+    region: str = ""
+    vendors: tuple[str, ...] = ()
+
+    @classmethod
+    def of(cls, site: Site) -> SiteLabels:
+        """The labels of a site of a snapshot."""
+        return cls(site.region, tuple(sorted({device.vendor for device in site.devices})))
 
 
 def check_names(snapshot: Snapshot, constraints: Constraints, origin: str | None = None) -> None:
@@ -51,11 +65,30 @@ def check_names(snapshot: Snapshot, constraints: Constraints, origin: str | None
         raise ConstraintError(f"origin is {origin!r}, which is unknown: {nearest(str(origin), sites, 'known')}")
 
 
-def with_members(snapshot: Snapshot, constraints: Constraints, members: Iterable[str]) -> Snapshot:
-    """Add the `members` that the constraints name but that are down or have no device, as sites without any."""
-    named = {*constraints.sites, *constraints.exclude_sites, *constraints.trusted_sites}.intersection(members)
-    absent = [Site(name, "", ()) for name in named.difference(site.name for site in snapshot.sites)]
-    return Snapshot((*snapshot.sites, *absent), snapshot.links) if absent else snapshot
+def with_members(
+    snapshot: Snapshot, constraints: Constraints, members: Mapping[str, SiteLabels]
+) -> tuple[Snapshot, Constraints]:
+    """Let constraints name what is down, which `check_names` would take for a typo.
+
+    `members` are all sites of the mesh. The result's snapshot has those that the constraints name by site or region,
+    as sites without devices. Its constraints lack the vendors that are down. Raises ConstraintError if all are.
+    """
+    named = {*constraints.sites, *constraints.exclude_sites, *constraints.trusted_sites}
+    regions = (*constraints.regions, *constraints.exclude_regions)
+    present = {site.name for site in snapshot.sites}
+    absent = [
+        Site(name, labels.region, ())
+        for name, labels in members.items()
+        if name not in present and (name in named or in_regions(labels.region, regions))
+    ]
+    down = {vendor.casefold() for labels in members.values() for vendor in labels.vendors}
+    down -= {device.vendor.casefold() for site in snapshot.sites for device in site.devices}
+    vendors = tuple(vendor for vendor in constraints.vendors if vendor.casefold() not in down)
+    if vendors != constraints.vendors:
+        if not vendors:
+            raise ConstraintError(f"vendors={','.join(constraints.vendors)}: no site with such a device is available")
+        constraints = replace(constraints, vendors=vendors)
+    return Snapshot((*snapshot.sites, *absent), snapshot.links) if absent else snapshot, constraints
 
 
 def unmatched(snapshot: Snapshot, constraints: Constraints) -> tuple[str, ...]:

@@ -17,6 +17,7 @@ from mesh.protocol.assignment import Assignment
 from mesh.version import THIS_RELEASE, Release, common_protocol
 from mesh.wire.v1 import peer_pb2
 from topology.explain.eviction import RunningJob
+from topology.network.eligible import SiteLabels
 from topology.plan import Plan
 from topology.snapshot import Snapshot
 
@@ -164,6 +165,10 @@ class ClusterView(Protocol):
 
     def members(self) -> list[str]:
         """The names of all sites, also of those that are lost or asleep."""
+        ...
+
+    def labels(self) -> Mapping[str, SiteLabels]:
+        """The labels of every site that this peer has met and not forgotten, however long it has been down."""
         ...
 
     def alive(self, site: str) -> bool:

@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from mesh.daemon.network.device_entries import each_device
-from mesh.daemon.network.site_entries import MALFORMED, as_mapping
+from mesh.daemon.network.site_entries import MALFORMED, as_mapping, read_site
 from mesh.protocol.site_states import BY_OWNER, BY_TERMS, PREEMPTED, STOPPED, SiteState
+from topology.network.eligible import SiteLabels
 from topology.network.pair_report import pair_reports
 
 if TYPE_CHECKING:
@@ -35,6 +37,8 @@ class Presence:
         self._revoked = revoked
         #: When this peer saw each site go offline, in Unix time. It is kept across restarts.
         self.offline_since: dict[str, int] = {}
+        #: The last result of `labels`. It is kept across restarts, because gossip soon drops a stopped site's entries.
+        self.last_labels: dict[str, SiteLabels] = {}
         #: See `mesh.daemon.power.service.Power.described`.
         self.power: Callable[[], Mapping[str, Mapping[str, Any]]] = dict
         #: Returns a site that is not up as it was last seen, with its entry "capabilities"; None if it is unknown.
@@ -61,6 +65,17 @@ class Presence:
                 found[site] = {"state": str(state), "cause": cause, "offline_since": since}
                 found[site] |= {"power": power[site]} if site in power else {}
         return found
+
+    def labels(self) -> dict[str, SiteLabels]:
+        """The region and the vendors of each site, as it last published them."""
+        self.last_labels = {known.site: self._labels_of(known.site) for known in self._gossip.known()}
+        return self.last_labels
+
+    def _labels_of(self, site: str) -> SiteLabels:
+        if (capabilities := self._gossip.entry(site, "capabilities")) is not None:
+            with suppress(*MALFORMED):
+                return SiteLabels.of(read_site(site, capabilities, None, None))
+        return self.last_labels.get(site, SiteLabels())
 
     def sleeping(self) -> dict[str, tuple[Site, Any]]:
         """The sites that are asleep or waking, as they are `remembered`."""

@@ -41,6 +41,7 @@ from mesh.gossip.links import LinkReport, read
 from mesh.gossip.protocol.rtt import Rtt
 from mesh.version import RELEASE_KEY, THIS_RELEASE, Release
 from topology.explain.eviction import RunningJob
+from topology.network.eligible import SiteLabels
 from topology.network.relays import relays
 from topology.snapshot import Link, Site, Snapshot
 
@@ -105,6 +106,8 @@ class MeshView:
         whether jobs with `trusted_only` may use a site.
         """
         self.sleepers: SleepingSites = NoSleepers()
+        #: See `Presence.labels`.
+        self.known_labels: Callable[[], Mapping[str, SiteLabels]] = dict
         self._trusts = trusts
         self._switch = switch
         #: The pairs whose switches had no direct path when the relays were chosen.
@@ -328,6 +331,10 @@ class MeshView:
         """The names of all sites, also of those that are lost or asleep."""
         names = [*(member.site for member in self._gossip.members()), *(each.name for each in self.sleepers.known())]
         return list(dict.fromkeys(names))
+
+    def labels(self) -> Mapping[str, SiteLabels]:
+        """See `ClusterView.labels`."""
+        return {**dict.fromkeys(self.members(), SiteLabels()), **self.known_labels()}
 
     def alive(self, site: str) -> bool:
         """Whether gossip considers the site alive."""

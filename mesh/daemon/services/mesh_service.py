@@ -213,7 +213,7 @@ class MeshServicer:
             return found
 
         asked = _object(request.asked_json, "what is asked")
-        title, work = await self._read_training(request.program, asked, user, self._view.members(), resolve)
+        title, work = await self._read_training(request.program, asked, user, list(self._view.labels()), resolve)
         constraints = _object(request.constraints_json, "constraints")
         job = self._registry.begin(user, TRAINING, model=title, constraints=constraints, work=work, name=request.name)
         self._registry.remember_call(request.request, job)

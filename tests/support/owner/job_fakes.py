@@ -26,6 +26,7 @@ from mesh.frontend.planning import LoadPlanner, MakePlan
 from mesh.version import THIS_RELEASE
 from mesh.wire.v1 import peer_pb2
 from topology.model import ModelSpec
+from topology.network.eligible import SiteLabels
 from topology.snapshot import Device, Link, Site, Snapshot
 
 VOCABULARY = 128
@@ -307,6 +308,9 @@ class World:
     def members(self):
         return list(self.peers)
 
+    def labels(self):
+        return dict.fromkeys(self.peers, SiteLabels())
+
     def claims(self):
         return [Claim(name, owner, job.priority) for name, (owner, job) in self.held.items()]
 
@@ -414,10 +418,10 @@ class World:
             last.report(peer_pb2.WorkerEvent(device="cpu0", epoch=request.epoch, token=token))
             position += 1
 
-    def fail(self, site, reason, epoch=None, neighbour=""):
+    def fail(self, site, reason, epoch=None, neighbour="", *, fatal=False):
         """The worker of a site reports that the ring is broken."""
         epoch = epoch or self.epoch(self.coordinator.job)
-        failure = peer_pb2.FailureEvent(reason=reason, neighbour=neighbour)
+        failure = peer_pb2.FailureEvent(reason=reason, neighbour=neighbour, fatal=fatal)
         self.peers[site].report(peer_pb2.WorkerEvent(device="cpu0", epoch=epoch, failure=failure))
 
 

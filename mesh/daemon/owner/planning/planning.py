@@ -394,8 +394,10 @@ class RingPlanner:
             info = replace(info, spec=replace(info.spec, head=None, no_head=self._no_head))
         most = self.learning.max_chance
         info = replace(info, spec=with_counted_head(info.spec, self._serving.totals.head_counts, most))
+        if previous is None:
+            snapshot, constraints = with_members(snapshot, constraints, self._view.labels())
         return await self._helpers.plan(
-            snapshot if previous else with_members(snapshot, constraints, self._view.members()),
+            snapshot,
             planned(info, constraints, min(most, chance_of(info, self._serving.draft_counts))),
             self._fallbacks.constraints(constraints),
             strategy=self._fallbacks.strategy(ring.strategy),

@@ -42,7 +42,8 @@ async def check(constraints: Constraints, view: ClusterView, *, pipeline: bool =
         await trio.sleep(UNKNOWN_S)
         if why := _unknown(constraints, view):
             raise RequestError(why)
-    return [line.removeprefix(WARNING) for line in unmatched(_with_sleepers(view), constraints)]
+    warnings = unmatched(*with_members(_with_sleepers(view), constraints, view.labels()))
+    return [line.removeprefix(WARNING) for line in warnings]
 
 
 def leaving(view: ClusterView, constraints: Constraints) -> dict[str, str]:
@@ -59,7 +60,7 @@ def _with_sleepers(view: ClusterView) -> Snapshot:
 
 def _unknown(constraints: Constraints, view: ClusterView) -> str:
     try:
-        check_names(with_members(_with_sleepers(view), constraints, view.members()), constraints)
+        check_names(*with_members(_with_sleepers(view), constraints, view.labels()))
     except ConstraintError as error:
         return str(error)
     return ""
