@@ -216,9 +216,9 @@ def _cache_bytes(plan: Plan, stage: Stage, shard: Shard, size: CacheSize) -> int
     states = states_bytes(plan.model, size.concurrency)
     if (form := plan.model.format(shard.held)) is not None:
         head = whole_stage.head_cache_bytes(plan.model, form, tokens) if stage.end == plan.model.layers else 0
-        return (
-            layers * (whole_stage.cached_bytes(plan.model, form, tokens, shard.fractions(plan.model)) + states) + head
-        )
+        cached = whole_stage.cached_bytes(plan.model, form, tokens, shard.fractions(plan.model))
+        margin = whole_stage.margin_bytes(plan.model, form, *size, is_whole=layers == plan.model.layers)
+        return layers * (cached + states) + margin + head
     model = replace(plan.model, dtype=shard.dtype) if shard.dtype else plan.model
     kv_heads = shard.kv_heads[1] - shard.kv_heads[0]
     working = activation_bytes(model, 0, 0, size.context) + copies_bytes(model, shard.kind, kv_heads, tokens)

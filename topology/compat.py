@@ -26,7 +26,15 @@ _LATER: Final = (
     "no_adapters",
     "launch_s",
 )
-_LATER_OF_FORMAT: Final = ("expert_bytes", "dense_bytes", "quantised_cache", "new", "sharding", "no_sharding")
+_LATER_OF_FORMAT: Final = (
+    "expert_bytes",
+    "dense_bytes",
+    "quantised_cache",
+    "new",
+    "sharding",
+    "no_sharding",
+    "host_table_bytes",
+)
 
 
 def split_formats(formats: Iterable[dict[str, Any]]) -> dict[str, Any]:

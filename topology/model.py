@@ -174,6 +174,8 @@ class Format:
     #: None if a stage in this format is on one device. `no_sharding` may then say why.
     sharding: Sharding | None = None
     no_sharding: str = ""
+    #: The part of `embedding_bytes` that is per-layer embeddings, which llama.cpp always keeps in host memory.
+    host_table_bytes: int = 0
 
     @property
     def held(self) -> str:
@@ -327,6 +329,11 @@ class ModelSpec:
     adapters: tuple[AdapterSpec, ...] = ()
     #: Whether the files hold only the one of `adapters`. `hidden` and `layers` are then what that needs of its model.
     only_adapter: bool = False
+    #: In a hybrid GGUF model only some layers attend, and only some have a state. `head_dim` and `state_bytes` are then
+    #: those of the mean layer, and these are the most by which any run of layers exceeds as many mean ones: in elements
+    #: of a position in the KV cache, and in bytes of a sequence's states.
+    cache_margin: int = 0
+    state_margin_bytes: int = 0
 
     @property
     def has_drafter(self) -> bool:
@@ -493,6 +500,8 @@ class ModelSpec:
     def to_dict(self) -> dict[str, Any]:
         """A JSON document, the inverse of `from_dict`."""
         document = {**asdict(self), "adapters": [asdict(each) for each in self.adapters]}
+        if not (self.cache_margin or self.state_margin_bytes):  # other models keep their documents of release 0.4
+            del document["cache_margin"], document["state_margin_bytes"]
         if self.head is not None:
             document["head"]["taps"] = list(self.head.taps)
         return {**document, **split_formats(document["formats"]), "group_starts": list(self.group_starts)}

@@ -1,6 +1,8 @@
 """Any architecture of llama.cpp is cut by its own graph: the same tokens, and memory only for a stage's layers."""
 
 import functools
+import math
+from contextlib import closing
 from dataclasses import replace
 
 import numpy as np
@@ -20,7 +22,8 @@ from tests.support import vulkan
 from tests.support.worker.ggml_mesh import MESH
 from tests.support.worker.gguf_files import with_words
 from tests.support.worker.small_models import greedy_of
-from topology import ModelSpec, partition
+from topology import ModelSpec, Snapshot, partition
+from topology.cache_size import CacheSize, resized
 
 PROMPT = [5, 17, 33, 60, 8, 91, 44, 23, 71, 12, 50, 3, 77]
 #: llama.cpp reports each buffer to 0.01 MiB, and aligns tensors in it.
@@ -86,6 +89,38 @@ def test_sequences_of_unequal_lengths_share_a_batch_of_a_recurrent_model(model_o
         for stage in stages:
             stage.close()
     np.testing.assert_allclose(found[1], found[0], rtol=0, atol=1e-2 * np.abs(found[0]).max())
+
+
+@pytest.mark.parametrize("architecture", ["qwen35", "nemotron_h_moe", "lfm2"])
+@pytest.mark.parametrize("stages", [1, 2])
+def test_a_plan_counts_kv_caches_only_for_the_layers_that_attend(model_of, architecture, stages):
+    path, _ = model_of(architecture)
+    model = replace(spec_of(parts(path), path), context=8192)
+    short, long = (partition(MESH, model, {"stages": stages, "context": context}) for context in (4096, 8192))
+    grown = resized(short, CacheSize.of(long))
+    assert sum(grown.memory_bytes.values()) == pytest.approx(sum(long.memory_bytes.values()), abs=100)
+
+    def cache_bytes(plan):
+        for shard in assignments(plan, job="", epoch=(0, ""), model=str(path)).values():
+            with closing(GgmlStage.load(replace(shard, device="cpu"))) as stage:
+                yield stage.kv_bytes
+
+    for shard, before, after in zip(grown.shards, cache_bytes(short), cache_bytes(grown), strict=True):
+        assert after - before <= shard.spare_bytes
+        assert stages > 1 or shard.spare_bytes < 1.1 * (after - before)
+
+
+def test_per_layer_embeddings_count_against_main_memory_but_not_against_a_gpus_own(model_of):
+    path, _ = model_of("gemma4")
+    model, site = spec_of(parts(path), path), MESH.sites[0]
+
+    def planned_bytes(**traits):
+        alone = Snapshot((replace(site, devices=(replace(site.devices[0], **traits),)),), ())
+        return partition(alone, model, {"context": 64}).shards[0].memory_bytes
+
+    table_bytes = 4 * math.prod(parts(path)[0].tensors["per_layer_token_embd.weight"].shape)
+    assert planned_bytes(kind="cpu") - planned_bytes(kind="cuda") == pytest.approx(table_bytes, abs=8)
+    assert planned_bytes(kind="cuda", shared_memory=True) == planned_bytes(kind="cpu")
 
 
 def test_a_stage_has_the_caches_of_its_own_layers_only(model_of):

@@ -72,7 +72,9 @@ class ShardedStage:
 
     def fixed_bytes(self, part: Fractions, rank: int) -> int:
         """A shard's bytes besides its layers."""
-        return whole_stage.fixed_bytes(
+        is_whole = self.first and self.last
+        margin = whole_stage.margin_bytes(self.model, self.form, self.context, self.requests, is_whole=is_whole)
+        return margin + whole_stage.fixed_bytes(
             self.model, self.form, first=self.first, last=self.last, part=part, rank0=rank == 0
         )
 

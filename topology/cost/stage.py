@@ -228,6 +228,8 @@ def _whole(
     """Compute the cost of an unsharded stage that llama.cpp or JAX runs on one device."""
     each = math.ceil(whole_stage.layer_bytes(model, form, context, requests) / node.scale)
     fixed_bytes = whole_stage.fixed_bytes(model, form, first=first, last=last, tokens=context * requests)
+    fixed_bytes += whole_stage.margin_bytes(model, form, context, requests, is_whole=first and last)
+    fixed_bytes -= node.host_table_bytes if first else 0
     fixed_bytes += whole_stage.offload_bytes(form, first=first) if node.offload else 0
     fixed = math.ceil(fixed_bytes / node.scale)
     capacity = (node.usable_bytes - fixed) // each

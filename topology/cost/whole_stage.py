@@ -6,7 +6,7 @@ import math
 from typing import Final
 
 from topology.cost.weights import states_bytes
-from topology.model import HEAD_POSITIONS, LOGIT_BYTES, PREFILL_CHUNK, WHOLE, Format, Fractions, ModelSpec
+from topology.model import HEAD_POSITIONS, LOGIT_BYTES, PREFILL_CHUNK, WHOLE, Format, Fractions, ModelSpec, state_slots
 
 #: The worker reserves two logits buffers of this many rows (`mesh.worker.backends.contract.MAX_SEQUENCES`).
 LOGIT_ROWS: Final = 128
@@ -30,6 +30,14 @@ def layer_bytes(model: ModelSpec, form: Format, context: int, requests: int = 1,
     """Bytes of one layer with its KV cache and recurrent states."""
     caches = cached_bytes(model, form, context * requests, part) + states_bytes(model, requests)
     return layer_weight_bytes(form, part) + caches
+
+
+def margin_bytes(model: ModelSpec, form: Format, context: int, requests: int, *, is_whole: bool) -> int:
+    """The most bytes by which a stage's caches exceed those of mean layers; 0 if the stage `is_whole` model."""
+    if is_whole:
+        return 0
+    position_bytes = math.ceil(model.cache_margin * model.cached_bytes(form))
+    return position_bytes * context * requests + model.state_margin_bytes * state_slots(requests)
 
 
 def end_weight_bytes(model: ModelSpec, form: Format, part: Fractions, *, first: bool, last: bool) -> int:

@@ -115,6 +115,12 @@ class Node:
         """How llama.cpp splits a stage that this device shares with others; None if it takes no such shard."""
         return self.format.sharding if self.format and self.ggml_shards and self.offload is None else None
 
+    @property
+    def host_table_bytes(self) -> int:
+        """The bytes of a first stage's embeddings that take none of this device's memory, because its host has them."""
+        has_own_memory = self.kind not in ("", "cpu") and not self.shared_memory
+        return self.format.host_table_bytes if self.format is not None and has_own_memory else 0
+
     def real_bytes(self, counted: int) -> int:
         """Convert a size that was `counted` in the model's dtype to real bytes on this device."""
         return counted if self.scale == 1 else math.ceil(counted * self.scale) + self.extra_bytes
@@ -196,7 +202,7 @@ def _in_format(site: Site, device: Device, model: ModelSpec, reserve: bool, form
     # Scale by whatever shrinks most against the model's dtype: layer weights, the embedding, or the KV cache.
     shrunk = (
         form.layer_bytes / model.layer_bytes,
-        form.embedding_bytes / model.embedding_bytes,
+        (form.embedding_bytes - form.host_table_bytes) / model.embedding_bytes,
         model.cached_bytes(form) / model.element_bytes,
     )
     scale = min(shrunk)

@@ -105,7 +105,8 @@ class _MirroredStage:
     def _standby_on(self, node: Node) -> Standby | None:
         """A copy of the stage's only shard, or else the whole stage; None if `node` cannot hold that."""
         plan, stage, index = self._plan, self._stage, self._index
-        if len(stage.shards) == 1:
+        depends_on_device = index == 0 and node.format is not None and node.format.host_table_bytes > 0
+        if len(stage.shards) == 1 and not depends_on_device:
             return Standby(node.site, node.name, index, 0, stage.rank0.memory_bytes, kind=node.kind)
         layers = stage.end - stage.start
         alone = fit_alone(self._assembler, node, layers, first=not index, last=index == len(plan.stages) - 1)

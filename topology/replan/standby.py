@@ -104,6 +104,10 @@ class _Covered:
             return cost_s + SAME_SITE_S, standby
         return cost_s + (SAME_RING_S if node.site in self.ring.sites else 0.0), standby
 
+    def _needs_more_at(self, node: Node) -> bool:
+        """Whether `node` would have to hold embeddings that the serving GPU leaves to its host."""
+        return self.index == 0 and node.host_table_bytes < self.ring.fits[0].nodes[0].host_table_bytes
+
     def _copy(self, node: Node) -> _Option | None:
         group, layers = self.ring.fits[self.index], self.ring.counts[self.index]
         served = group.nodes[self.rank]
@@ -111,7 +115,7 @@ class _Covered:
             return None
         if node.offload or served.offload:  # how many experts lie in host memory depends on the device
             return None
-        if group.sharding and not node.sharding:
+        if self._needs_more_at(node) or (group.sharding and not node.sharding):
             return None
         others = [each.site for each in group.nodes if each is not served]
         cost_s = layers * group.layer_s * max(served.speed / node.speed - 1, 0.0)
@@ -122,7 +126,7 @@ class _Covered:
     def _whole(self, node: Node) -> _Option | None:
         group, layers, requested = self.ring.fits[self.index], self.ring.counts[self.index], self.assembler.constraints
         copies = node.format == group.nodes[0].format and not (node.offload or group.nodes[0].offload)
-        copies = copies and group.sharding is None
+        copies = copies and group.sharding is None and not self._needs_more_at(node)
         if self.rank > 0 or (copies and not (requested.mirror and len(group.nodes) > 1)):
             return None
         first, last = self.index == 0, self.index == len(self.ring.fits) - 1

@@ -136,6 +136,8 @@ def _unsharded(ring: RingState, plan: Plan, index: int) -> Assignment:
     parts = assignments(plan, job=name, epoch=ring.epoch, model=shown(ring.model), content=ring.content)
     shards = [parts[shard.key] for shard in stage.shards]
     total_bytes = sum(each.memory_bytes - each.spare_bytes + each.host_bytes for each in shards)
+    if index == 0 and stage.rank0.kind != "cpu" and (form := plan.model.format(stage.rank0.held)) is not None:
+        total_bytes += form.host_table_bytes  # a CPU may recompute the stage
     spans: dict[str, Any] = {
         span: (0, max(getattr(each.shard, span)[1] for each in shards))
         for span in ("kv_heads", "columns", "vocabulary")

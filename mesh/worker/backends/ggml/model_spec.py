@@ -18,7 +18,7 @@ from mesh.models.gguf_pooling import RANK, pooling_of
 from mesh.worker.backends.ggml.files.slices import EMBEDDING, HEAD, GGUFModel, layer_of, without_weights
 from mesh.worker.backends.ggml.library import library
 from mesh.worker.backends.ggml.outline import GraphOutline, plain_outline
-from mesh.worker.backends.ggml.sizes import by_group, formats
+from mesh.worker.backends.ggml.sizes import by_group, formats, mean_and_margin
 from mesh.worker.backends.ggml.support import is_plain
 from mesh.worker.backends.ggml.survey import check_loadable, survey
 from topology.model import ModelSpec, active_share, state_slots, uncut_extras
@@ -34,12 +34,12 @@ def spec_of(headers: Sequence[Header], path: Path) -> ModelSpec:
     layers = by_group(sizes, starts)
     experts = by_group({name: size for name, size in sizes.items() if "_exps." in name}, starts)
     outside = sum(size for name, size in sizes.items() if layer_of(name) is None and name not in (EMBEDDING, HEAD))
-    widths, states = (
-        max(sum(each[a:b]) for a, b in pairwise(starts)) for each in (outline.cache_widths, outline.state_bytes)
-    )
+    widths, cache_margin = _per_group(outline.cache_widths, starts)
+    states, state_margin = _per_group(outline.state_bytes, starts)
     vocab, hidden = tensors[EMBEDDING]
     # With separate caches, each slot for a state has room for a whole context.
-    head_dim = max(1, math.ceil(widths / 2)) * (state_slots(1) if outline.separate_caches and states else 1)
+    caches = state_slots(1) if outline.separate_caches and states else 1
+    head_dim = max(1, math.ceil(widths / 2)) * caches
     columns = _largest(fields.get(f"{family}.feed_forward_length")) or 4 * hidden
     extras = uncut_extras(max(layers), hidden, head_dim, columns, end=outside)
     count, chosen = (_largest(fields.get(f"{family}.expert_{key}")) for key in ("count", "used_count"))
@@ -63,9 +63,21 @@ def spec_of(headers: Sequence[Header], path: Path) -> ModelSpec:
         no_pytorch=untranslated(headers[0]),
         boundary_elements=outline.width if outline.width > hidden else 0,
         state_bytes=states,
+        cache_margin=cache_margin * caches,
+        state_margin_bytes=state_margin,
         protocol=3 if pooling_of(headers[0]) == RANK else 0,
         group_starts=starts if len(layers) < starts[-1] else (),
     )
+
+
+def _per_group(sizes: Sequence[int], starts: Sequence[int]) -> tuple[int, int]:
+    """What plans count of these layers' sizes: for each group of layers, and once more for each stage.
+
+    That is the mean and its margin, unless two stages would need less with the largest group and no margin.
+    """
+    groups = [sum(sizes[start:end]) for start, end in pairwise(starts)]
+    mean, margin = mean_and_margin(groups)
+    return (mean, margin) if 2 * margin < len(groups) * (max(groups) - mean) else (max(groups), 0)
 
 
 def _outline(headers: Sequence[Header], where: str) -> GraphOutline:

@@ -77,6 +77,7 @@ def _format(model: Model, name: str, where: str, starts: Sequence[int]) -> Forma
         own=not name,
         layer_bytes=max(layers),
         embedding_bytes=tables,
+        host_table_bytes=tables - sizes[EMBEDDING],
         head_bytes=head + (sizes[EMBEDDING] if held.tied else 0),
         stage_bytes=sum(sizes.values()) - sum(layers) - tables - head,
         expert_bytes=max(experts),
@@ -91,13 +92,18 @@ def _format(model: Model, name: str, where: str, starts: Sequence[int]) -> Forma
         return replace(form, no_sharding=str(error))
 
 
+def mean_and_margin(sizes: Sequence[int]) -> tuple[int, int]:
+    """The mean of layers' sizes, rounded up, and the most by which any run of them exceeds as many mean layers."""
+    mean = -(-sum(sizes) // len(sizes))
+    return mean, max(accumulate(sizes, lambda excess, size: max(excess + size - mean, 0), initial=0))
+
+
 def _evened(form: Format, layers: Sequence[int]) -> Format:
     """Describe layers of very unequal sizes, such as experts in every second, by their mean and a margin for a stage.
 
     Experts then stay on the device: the planner would count on some in each layer.
     """
-    mean = -(-sum(layers) // len(layers))
-    margin = max(accumulate(layers, lambda excess, size: max(excess + size - mean, 0), initial=0))
+    mean, margin = mean_and_margin(layers)
     if margin > 2 * form.layer_bytes or sum(layers) + margin > _EVEN_BELOW * len(layers) * form.layer_bytes:
         return form
     return replace(form, layer_bytes=mean, stage_bytes=form.stage_bytes + margin, expert_bytes=0, dense_bytes=0)
