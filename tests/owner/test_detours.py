@@ -1,14 +1,18 @@
 """A running job takes the better way between two sites once it has been better for a while, and loses no token."""
 
+from dataclasses import replace
+
 import pytest
 import trio
 
 from mesh.common.backoff import MAX_SETBACKS
-from mesh.daemon.owner.deployment.detours import BARRED_S, BUSY_S, LOOK_S, REST_S, STEADY_S, Detours
+from mesh.daemon.jobs.peers import LoadedShard
+from mesh.daemon.owner.deployment.detours import BARRED_S, BUSY_S, COMPARE_S, LOOK_S, REST_S, STEADY_S, Detours
 from mesh.daemon.owner.deployment.routes import ChannelPath
 from mesh.daemon.owner.planning.losses import MAX_ATTEMPTS
-from mesh.errors import PeerUnreachable, RequestError
+from mesh.errors import DeadlineExceeded, PeerUnreachable, RequestError
 from tests.support.owner.coordinators import expected, request, running, tokens_of
+from tests.support.owner.job_fakes import FakePeer, World
 from topology.network.relays import RELAY_COST_S
 from topology.snapshot import Link, Snapshot
 
@@ -249,3 +253,37 @@ async def test_paths_that_fail_now_and_then_do_not_add_up_to_a_failed_job(tmp_pa
         await trio.sleep(MAX_SETBACKS * 30)
         job = world.coordinator.job
         assert job.recovery_log.losses >= MAX_SETBACKS > MAX_ATTEMPTS and job.error is None
+
+
+@pytest.mark.parametrize(("faster", "epoch"), [("ucx", 2), ("tcp", 1)])
+async def test_a_job_whose_transports_were_not_compared_in_time_gets_the_faster_one_later(
+    tmp_path, autojump_clock, monkeypatch, two, faster, epoch
+):
+    prepare, snapshot_of, compared = FakePeer.prepare, World.snapshot, []
+
+    async def offer_both(*arguments, **options):
+        await prepare(*arguments, **options)
+        return LoadedShard({"tcp": b"address", "ucx": b"address"})
+
+    async def measure(peer, site, backends):
+        if trio.current_time() < 2 * COMPARE_S:
+            raise DeadlineExceeded("the comparison took too long")
+        compared.append(site)
+        return faster
+
+    def with_choice(world):
+        plain = snapshot_of(world)
+        return replace(plain, links=tuple(replace(link, transport=faster if compared else "") for link in plain.links))
+
+    monkeypatch.setattr(FakePeer, "prepare", offer_both)
+    monkeypatch.setattr(FakePeer, "measure", measure, raising=False)
+    monkeypatch.setattr(World, "snapshot", with_choice)
+    async with running(tmp_path, constraints=two) as world:
+        job = world.coordinator.job
+        await job.wait_ready()
+        await trio.sleep(3 * COMPARE_S + SURE_S)
+        assert compared
+        comparisons = len(compared)
+        await trio.sleep(5 * COMPARE_S)
+        assert (job.counter, job.recovery_log.losses, len(compared)) == (epoch, 0, comparisons)
+        assert (await tokens_of(world, request(5)))[0] == expected(5)

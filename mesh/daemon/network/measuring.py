@@ -7,7 +7,7 @@ or if the configuration forbids them (`probes = false`, for metered lines). Fail
 often.
 
 Transports are compared only if both ends have more than one and are near each other. UCX is for shared memory and RDMA,
-so wide-area links use our own TCP. UCX is chosen unless it fails or is clearly slower. A job keeps its transport, so
+so wide-area links use our own TCP. UCX is chosen unless it fails or is clearly slower. A job waits for the choice, so
 busy sites take part in a comparison too. The latest one holds for both directions: the end that measures publishes its
 choice, and the end that answers then withdraws its own.
 """

@@ -70,7 +70,8 @@ class EpochSpec:
 class OpenChannels:
     """The channels between stages that are still open from earlier epochs, as reported by the workers at both ends.
 
-    Relayed channels are never reused, because the relay may be what was lost. Nor are those over a former link.
+    Relayed channels are never reused, because the relay may be what was lost. Nor are those over a former link or
+    transport.
     """
 
     def __init__(self, reported: Mapping[str, Iterable[bytes]] = MappingProxyType({})) -> None:
@@ -352,7 +353,9 @@ async def neighbours_of(
 
 
 def _link_mark(route: Route) -> bytes:
-    return _LINKED + b"%x" % zlib.crc32(" ".join(sorted(route.interfaces)).encode()) if route.interfaces else b""
+    """The end of a channel's name, which tells its link and its transport. Empty for TCP on the usual link."""
+    traits = sorted({*route.interfaces, route.backend} - {"tcp"})
+    return _LINKED + b"%x" % zlib.crc32(" ".join(traits).encode()) if traits else b""
 
 
 def both_ends(

@@ -3,7 +3,8 @@
 A ring keeps the paths with which it was opened. If the network model (`topology.network.relays`) prefers another path
 for a while, the ring is reopened over it, as a new epoch of the same plan. That costs nothing without live requests,
 and otherwise pauses them. So a busy job waits a limited time for an idle moment, unless the change saves most of the
-round trip. A link that a site has given up is left at once.
+round trip. A link that a site has given up is left at once. UCX counts as a better path for a ring that began on TCP
+because the two transports had not been compared yet.
 
 `Detours` is pure: times and snapshots in, a decision out. `next_move` runs it.
 """
@@ -12,13 +13,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, Protocol
 
 import trio
 
+from mesh.common.backoff import Backoff
 from mesh.daemon.jobs.peers import ClusterView
-from mesh.daemon.owner.deployment.routes import ChannelPath, Pair, Routes, pair_of
+from mesh.daemon.owner.deployment.routes import PREFERENCE, ChannelPath, Pair, Routes, pair_of
 from mesh.errors import MeshError
 from topology.network.relays import RELAY_COST_S
 from topology.snapshot import Link, Snapshot
@@ -37,6 +40,9 @@ LARGE_S: Final = 20e-3
 REST_S: Final = 120.0
 #: A path that failed is not tried again for this long.
 BARRED_S: Final = 600.0
+#: The first and the longest pause before transports that nobody has compared are compared again.
+COMPARE_S: Final = 15.0
+LONGEST_COMPARE_S: Final = 3600.0
 
 
 #: See `ClusterView.interfaces`.
@@ -136,6 +142,8 @@ def _better(snapshot: Snapshot, paths: Iterable[ChannelPath]) -> dict[Pair, Bett
             now_s, then_s = (_rtt_s(links, path.pair, via) for via in (path.via, both[0].via))
             saved_s = now_s - then_s if math.isfinite(now_s) else 0.0
             found[path.pair] = Better(both[0].via, saved_s > max(LARGE_S, LARGE * now_s))
+        elif both is not None and path.may_upgrade and all(link.transport == "ucx" for link in both):
+            found[path.pair] = Better("")
     return found
 
 
@@ -154,6 +162,18 @@ class Requests(Protocol):
     @property
     def live(self) -> tuple[object, ...]: ...
     async def idle(self) -> None: ...
+
+
+async def compare_transports(view: ClusterView, paths: Iterable[ChannelPath]) -> None:
+    """Have these paths' sites compare their transports, until gossip has each result. Far sites measure nothing."""
+    undecided = {(path.connector, path.acceptor) for path in paths if path.may_upgrade}
+    backoff = Backoff(COMPARE_S, LONGEST_COMPARE_S)
+    while undecided:
+        await trio.sleep(backoff.next_s())
+        undecided -= {(link.source, link.target) for link in view.recent().links if link.transport}
+        for connector, acceptor in sorted(undecided):
+            with suppress(MeshError):
+                await view.peer(connector).measure(acceptor, PREFERENCE)
 
 
 async def next_move(view: ClusterView, detours: Detours, requests: Requests) -> Move:
@@ -194,4 +214,5 @@ async def _exists(view: ClusterView, paths: Iterable[ChannelPath], move: Move) -
             except MeshError:
                 return False
             other = other or (route.via, route.interfaces) != (path.via, path.interfaces)
+            other = other or (path.may_upgrade and route.backend == "ucx")
     return other

@@ -66,6 +66,8 @@ class ChannelPath:
     offered: Offers
     via: str
     interfaces: frozenset[str] = frozenset()
+    #: Whether it uses TCP although it could use UCX. The two may not have been compared in time.
+    may_upgrade: bool = False
 
     @property
     def pair(self) -> Pair:
@@ -123,7 +125,10 @@ class Routes:
         route = await self._between(connector, acceptor, wanted, offered, common)
         if connector != acceptor and "tcp" in common:
             route = replace(route, interfaces=self._view.interfaces(connector, acceptor))
-            self.paths.append(ChannelPath(connector, acceptor, wanted, offered, route.via, route.interfaces))
+            may_upgrade = route.backend != common[0] and not (route.via or route.switched)
+            self.paths.append(
+                ChannelPath(connector, acceptor, wanted, offered, route.via, route.interfaces, may_upgrade=may_upgrade)
+            )
         return route
 
     async def look_ahead(self, ends: Iterable[tuple[str, str, Offers, Offers]]) -> None:

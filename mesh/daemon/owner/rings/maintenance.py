@@ -14,7 +14,7 @@ import trio
 
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.owner.deployment.deploy import Deployment, release, release_unused
-from mesh.daemon.owner.deployment.detours import Detours, next_move
+from mesh.daemon.owner.deployment.detours import Detours, compare_transports, next_move
 from mesh.daemon.owner.deployment.live_epoch import PING_DEADLINE_S, LiveEpoch
 from mesh.daemon.owner.deployment.migration import prepare_migration
 from mesh.daemon.owner.deployment.outcomes import (
@@ -75,6 +75,7 @@ class Maintenance:
             try:
                 nursery.start_soon(self._plan_standbys, live, standbys, spares, info)
                 nursery.start_soon(self._change_paths, live)
+                nursery.start_soon(compare_transports, live.view, self._detours.paths)
                 if ring.counter > 1:
                     await _release_unused(live)  # before a migration loads anything that this would end
                 async with trio.open_nursery() as mirroring:
