@@ -15,7 +15,7 @@ from mesh.common.backoff import (
     Setbacks,
 )
 from mesh.daemon.owner.requests.manager import START_AGAIN_S
-from mesh.daemon.owner.requests.quarantine import MAX_BREAKS, PROOF_TOKENS, count_break, startable
+from mesh.daemon.owner.requests.quarantine import MAX_BREAKS, MAX_EXTERNAL_BREAKS, PROOF_TOKENS, count_break, startable
 from mesh.errors import JobFailed, RequestError, WorkerError
 from tests.support.owner.coordinators import ALL_NEEDED, expected, request, running, tokens_of
 from tests.support.owner.job_fakes import token_at
@@ -173,6 +173,34 @@ async def test_connections_that_break_between_the_owner_and_a_site_count_against
                 await cut_connection(world)
 
         assert await recoveries_of_answer(world, 20, beside=cut) == MAX_BREAKS
+
+
+@pytest.mark.parametrize("breaks", [MAX_EXTERNAL_BREAKS - 1, MAX_EXTERNAL_BREAKS])
+@pytest.mark.parametrize("cause", ["SIGKILL", "SIGTERM", "channel"])
+async def test_a_request_outlasts_breaks_from_outside_and_the_job_outlasts_the_request(
+    tmp_path, autojump_clock, cause, breaks
+):
+    async with running(tmp_path, constraints={"stages": 2}) as world:
+        job = world.coordinator.job
+        await job.wait_ready()
+        world.first_token_s = 5.0
+
+        async def disturb():
+            for _ in range(breaks):
+                await trio.sleep(0.5)
+                first, second = job.plan.shards
+                if cause == "channel":
+                    world.fail(first.site, "the connection was reset", neighbour=second.key)
+                else:
+                    world.fail(first.site, f"the worker was killed by {cause}", fatal=True)
+                await recovered(job)
+
+        if breaks < MAX_EXTERNAL_BREAKS:
+            assert await recoveries_of_answer(world, 20, beside=disturb) == breaks
+        else:
+            with pytest.RaisesGroup(pytest.RaisesExc(RequestError, match=f"broke {breaks} times")):
+                await recoveries_of_answer(world, 20, beside=disturb)
+        assert (await tokens_of(world, request(5)))[0] == expected(5)
 
 
 async def test_breaks_do_not_count_against_a_request_that_has_gone_on_since(tmp_path, autojump_clock):

@@ -159,7 +159,7 @@ def a_cached_prefix_is_matched_one_token_too_far(patch):
 @bug("breaks_are_bounded", poisons=True)
 def a_poisoned_request_is_replayed_for_ever(patch):
     @patch(manager, "count_break")
-    def count_break(original, requests):
+    def count_break(original, requests, **kind):
         return []
 
 

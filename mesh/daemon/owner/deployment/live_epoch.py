@@ -22,7 +22,7 @@ from mesh.daemon.owner.crashes import Crash
 from mesh.daemon.owner.deployment.deadlines import TICK_S, AnswerTimeout, TokenDeadline
 from mesh.daemon.owner.deployment.failure_detector import CHECK_S, REPORT_TIMEOUT_S, STALL_S, FailureDetector
 from mesh.daemon.owner.deployment.holdings import Holdings
-from mesh.daemon.owner.deployment.outcomes import PlannedEnd, RingLoss, ShardFailed
+from mesh.daemon.owner.deployment.outcomes import Loss, PlannedEnd, RingLoss, ShardFailed
 from mesh.daemon.owner.recovery import Detection
 from mesh.daemon.owner.requests.manager import RequestManager
 from mesh.daemon.owner.ring_state import RingState, wire_epoch
@@ -101,6 +101,8 @@ class LiveEpoch:
         self._has_requests = False
         self._tokens_before = serving.tokens_total
         self._death: Crash | None = None
+        #: Whether a worker has crashed or reported a failure of its own, as opposed to being killed or cut off.
+        self._has_own_failure = False
         self._died = trio.Event()
         self._lost: set[str] = set()
         #: Sites whose reports have ended, and those of them whose connection broke.
@@ -227,6 +229,15 @@ class LiveEpoch:
             with trio.move_on_after(DEATH_REPORT_S):
                 await self._died.wait()
         return self._death
+
+    async def broke_from_outside(self, loss: Loss) -> bool:
+        """Whether a worker was killed or stopped, or a channel broke, although no worker failed by itself."""
+        death = await self.first_death()
+        if self._has_own_failure:
+            return False
+        if death is not None:
+            return death.is_external
+        return self._last.how == Symptom.CHANNEL or (isinstance(loss, RingLoss) and bool(loss.hung_worker))
 
     def mark_ready(self) -> None:
         """Record that the ring now serves, and start monitoring the individual workers too."""
@@ -362,8 +373,10 @@ class LiveEpoch:
                 self.serving.fail(event.failure.request, f"{worker}: {event.failure.reason}")
             case "failure" if not self._is_standby(worker):
                 reason, accused = f"{worker}: {event.failure.reason}", event.failure.neighbour or worker
+                death = Crash.read(worker, event.failure.reason)
+                self._has_own_failure |= not (event.failure.neighbour or (death and death.is_external))
                 if event.failure.fatal:
-                    self._death = self._death or Crash.read(worker, event.failure.reason)
+                    self._death = self._death or death
                     self._died.set()
                 how = Symptom.CHANNEL if event.failure.neighbour else Symptom.WORKER
                 self._send.send_nowait(

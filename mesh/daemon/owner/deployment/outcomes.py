@@ -65,6 +65,8 @@ class RingLoss:
     replaceable_worker: str = ""
     #: Whether the only symptom was that a site's reports did not reach the owner.
     reports_missing: bool = False
+    #: Whether no worker failed by itself: see `mesh.daemon.owner.requests.quarantine`. Set only if that decides.
+    is_external: bool = False
 
     @property
     def blameless(self) -> bool:
@@ -83,6 +85,8 @@ class DeployFailure:
     sites: frozenset[str] = frozenset()
     #: Whether a request may be the cause: requests start with Connect, before the last shard has replied.
     suspects_requests: bool = False
+    #: See `RingLoss.is_external`.
+    is_external: bool = False
 
     @property
     def reason(self) -> str:

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from mesh.common.backoff import SOUND_S, Quarantine, Setbacks
+from mesh.common.backoff import MAX_SETBACKS, SOUND_S, Quarantine, Setbacks
 from mesh.daemon.owner.deployment.outcomes import (
     DeployFailure,
     Loss,
@@ -115,6 +115,11 @@ class RingLosses:
     def refusing(self) -> frozenset[str]:
         """The sites where workers have failed to start, which the next plan avoids if it can."""
         return frozenset(site for site, times in self._refusals.items() if times >= MAX_REFUSALS)
+
+    @property
+    def is_nearly_exhausted(self) -> bool:
+        """Whether the job gives up at the next failure, unless a request explains that."""
+        return self.last_attempt or self._setbacks.count >= MAX_SETBACKS - 1
 
     @property
     def last_attempt(self) -> bool:

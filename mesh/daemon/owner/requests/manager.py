@@ -24,7 +24,7 @@ from mesh.daemon.owner.requests.adapters import chosen, with_scales
 from mesh.daemon.owner.requests.cache_keys import CacheKeys
 from mesh.daemon.owner.requests.counters import DraftCounts, RequestTotals
 from mesh.daemon.owner.requests.pass_log import PassLog
-from mesh.daemon.owner.requests.quarantine import MAX_BREAKS, PROOF_TOKENS, count_break, startable, unproven
+from mesh.daemon.owner.requests.quarantine import PROOF_TOKENS, count_break, startable, unproven
 from mesh.daemon.owner.requests.request import EventSink, PoolingRequest, Request, TextRequest, request_name
 from mesh.daemon.owner.ring_state import RingState, wire_epoch
 from mesh.errors import (
@@ -642,22 +642,22 @@ class RequestManager:
                 with trio.move_on_at(min((until for until, _ in self._left), default=math.inf)):
                     await self._start_due.wait()
 
-    def lost(self, reason: str, *, blameless: bool) -> int:
+    def lost(self, reason: str, *, blameless: bool, is_external: bool = False) -> int:
         """Record that the ring has failed, fail the requests that repeatedly crash it, and return their number.
 
-        With `blameless`, a lost site or connection explains the failure, and it counts against no request.
+        With `blameless`, a lost site or connection explains the failure, and it counts against no request. For
+        `is_external` see `mesh.daemon.owner.requests.quarantine`.
         """
         self._direct_running = self._direct_queued = 0
-        poisoned = [] if blameless else count_break(self.live)
+        poisoned = [] if blameless else count_break(self.live, is_external=is_external)
         self._ring.set_breaks({each.name: (each.breaks, len(each.tokens)) for each in self.live if each.breaks})
         for request in self.live:
             if request.started_with is not None:
                 request.recoveries += 1
                 request.timeline.lost()
         for request in poisoned:
-            request.fail(
-                RequestError(f"the ring broke {MAX_BREAKS} times in a row under request {request.name}; last: {reason}")
-            )
+            broke = f"the ring broke {request.breaks} times in a row under request {request.name}"
+            request.fail(RequestError(f"{broke}; last: {reason}"))
         return len(poisoned)
 
     def acquit(self) -> None:

@@ -3,7 +3,11 @@
 After a break every live request starts again. A request is a suspect if the ring broke twice in a row before it made
 progress. It then starts alone, when all others have proven sound. If the ring breaks again, that request is the cause
 and ends, and the other suspects start together again. So a request that always breaks the ring costs the others three
-recoveries. Pure.
+recoveries.
+
+A break is *external* if no worker failed by itself: one was killed or stopped, or a connection broke. A request seldom
+causes that, so it goes on. It may still be what exhausts a machine's memory, so it ends after `MAX_EXTERNAL_BREAKS`.
+Pure.
 """
 
 from __future__ import annotations
@@ -14,6 +18,8 @@ from typing import Final, Protocol, TypeVar
 #: After this many breaks in a row without progress a request starts alone, and after this many it ends.
 SUSPECT_BREAKS: Final = 2
 MAX_BREAKS: Final = 3
+#: Fewer than the failures after which the job gives up (`mesh.common.backoff.MAX_SETBACKS`).
+MAX_EXTERNAL_BREAKS: Final = 8
 #: A request that has got this many tokens since its start is no longer suspected of breaking the ring.
 PROOF_TOKENS: Final = 8
 
@@ -58,16 +64,17 @@ def unproven(request: SuspectRequest) -> bool:
     return len(request.tokens) < request.started_with + PROOF_TOKENS
 
 
-def count_break(requests: Sequence[R]) -> list[R]:
+def count_break(requests: Sequence[R], *, is_external: bool = False) -> list[R]:
     """Count an unexplained ring failure against each request that had made little progress since it started.
 
-    Returns the requests that have reached `MAX_BREAKS` and must be failed. They explain the breaks of the other
+    Returns the requests that have reached their limit and must be failed. They explain the breaks of the other
     suspects, which lose one. That happens once to a request, so that many poison requests do not excuse each other.
     """
     for request in requests:
         if request.started_with is not None:
             request.breaks = request.breaks + 1 if unproven(request) else 0
-    poisoned = [request for request in requests if request.breaks >= MAX_BREAKS and not request.finished]
+    limit = MAX_EXTERNAL_BREAKS if is_external else MAX_BREAKS
+    poisoned = [request for request in requests if request.breaks >= limit and unproven(request)]
     for request in requests:
         if poisoned and request.breaks == SUSPECT_BREAKS and not request.acquitted:
             request.breaks, request.acquitted = SUSPECT_BREAKS - 1, True

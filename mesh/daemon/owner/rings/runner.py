@@ -57,6 +57,7 @@ from mesh.daemon.owner.planning.moves import Moves
 from mesh.daemon.owner.planning.planning import PlanningAids, RingPlanner
 from mesh.daemon.owner.recovery import Recovery
 from mesh.daemon.owner.requests.manager import RequestManager
+from mesh.daemon.owner.requests.quarantine import SUSPECT_BREAKS
 from mesh.daemon.owner.requests.replicas import Replicas
 from mesh.daemon.owner.ring_state import RingState
 from mesh.daemon.owner.rings.context import Admit, JobContext
@@ -209,6 +210,7 @@ class RingRunner:
                     self.ring.counter + 1, outcome.reason, tuple(sorted(outcome.sites)), live.detection()
                 )
                 self.ring.recovery_log.begin(plan, recovery, trio.current_time())
+                outcome = replace(outcome, is_external=await self._is_external(live, outcome))
             # The mirrors count as ready only until the cancellation below.
             final_plan = self.ring.standbys.with_mirrors(self.ring.plan or plan, ready=True)
             self._live = None
@@ -453,6 +455,13 @@ class RingRunner:
         death = await live.first_death()
         return death if death and crashes.counts(death, live.plan, is_loading=live.is_loading) else None
 
+    async def _is_external(self, live: LiveEpoch, loss: Loss) -> bool:
+        """Whether a loss spares the suspected requests. Finding that out can take a second, so it needs a suspect."""
+        has_suspect = any(request.breaks >= SUSPECT_BREAKS for request in self.serving.live)
+        if not has_suspect or loss.sites or self._losses.is_nearly_exhausted:
+            return False
+        return await live.broke_from_outside(loss)
+
     async def _count_crash(
         self, crash: Crash, loss: Loss, live: LiveEpoch, spec: EpochSpec
     ) -> tuple[LossVerdict, Plan | None]:
@@ -488,7 +497,8 @@ class RingRunner:
         if isinstance(loss, RingLoss):
             if not loss.blameless and self.ring.plan is not None:
                 self.planning.drafts.note_break(self.model, self.ring.plan)
-            return self._losses.note(loss, now, excused=self.serving.lost(loss.reason, blameless=loss.blameless) > 0)
+            ended = self.serving.lost(loss.reason, blameless=loss.blameless, is_external=loss.is_external)
+            return self._losses.note(loss, now, excused=ended > 0)
         error, has_progressed = loss.shard.error, self.ring.fetched_in == self.ring.counter
         is_dropout = has_progressed and isinstance(error, PeerUnreachable | DeadlineExceeded)
         self._is_interrupted = is_dropout or bool(self.ring.fetched_in and (loss.sites or is_without_source(error)))
@@ -498,7 +508,9 @@ class RingRunner:
         self.ring.dials.clear()  # a site that could connect when this worked may not any more
         if spec.move is not None and not loss.sites:
             self._detours.failed(spec.move, now)
-        excused = loss.suspects_requests and self.serving.lost(loss.reason, blameless=False) > 0
+        excused = (
+            loss.suspects_requests and self.serving.lost(loss.reason, blameless=False, is_external=loss.is_external) > 0
+        )
         excused = excused or is_device_fault(loss.shard.error)  # the next plan is without that device
         return self._losses.note(loss, now, excused=excused, persists=self._persists)
 
