@@ -290,6 +290,7 @@ class ControlPlane:
                 keep_alive_s=config.keep_alive,
                 modelfiles=config.data_dir / "modelfiles",
             )
+        self.view.known_labels = self.peer.presence.labels
         self.owner = JobReplicator(self.registry, self.view, s.appointments, self._publish_jobs)
         self.successor = Successor(
             site,
@@ -297,6 +298,7 @@ class ControlPlane:
             self.view,
             self.helpers,
             jobs=self.peer.claimed,
+            on_orphans=self.peer.publish_orphans,
             on_yield=self.service.leases.note_yield,
             withdrawn=self.peer.withdrawn,
             follow=lambda other, request: self.view.remote(other).follow(request),

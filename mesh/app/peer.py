@@ -27,7 +27,19 @@ from mesh.daemon.owner.idle import is_pinned
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.requests.counters import RequestTotals
-from mesh.daemon.owner.succession.claims import FINISHED, WITHDRAWN, Proves, between_owners, by_id, owned, withdrawn
+from mesh.daemon.owner.succession.claims import (
+    FINISHED,
+    ORPHANS,
+    WITHDRAWN,
+    Orphans,
+    Proves,
+    between_owners,
+    by_id,
+    orphan_rows,
+    orphans_of,
+    owned,
+    withdrawn,
+)
 from mesh.daemon.power.sleep import Departure
 from mesh.daemon.trust.cluster import Cluster
 from mesh.daemon.trust.guard import Guard
@@ -85,6 +97,7 @@ class Peer:
         self._view = view
         self._service = service
         self._state = "serving"
+        self._orphans: list[list[Any]] = []
         self.presence = Presence(gossip, wall, self.revoked_others)
         #: `HOST:PORT` of gossip and control in the site's own network. It stays if the site turns out outbound-only.
         self.local_address = str(gossip.address)
@@ -238,7 +251,7 @@ class Peer:
 
         Jobs that do not fit into `max_bytes`, or beside the site's other entries, are left out.
         """
-        published: dict[str, dict[str, Any]] = {}
+        published: dict[str, Any] = {}
         free_bytes = max_bytes
         own = (coordinator.job for coordinator in reversed(list(self._registry)))
         jobs = [*self._registry.handed_over, *self.tombstones(), *own]
@@ -248,6 +261,9 @@ class Peer:
             if size <= free_bytes:  # a later, smaller entry may still fit
                 free_bytes -= size
                 published[job.id] = entry
+        if self._orphans and (size := len(codec.encode({ORPHANS: self._orphans}))) <= free_bytes:
+            free_bytes -= size
+            published[ORPHANS] = self._orphans
         try:
             self._gossip.publish("jobs", published)
         except ValueError:
@@ -255,17 +271,24 @@ class Peer:
                 raise
             self.publish_jobs((max_bytes - free_bytes) * 3 // 4)
 
+    def publish_orphans(self, orphans: Orphans) -> None:
+        """Publish the jobs that this peer may soon take over, beside its own."""
+        self._orphans = orphan_rows(orphans)
+        self.publish_jobs()
+
     def elsewhere(self) -> dict[str, tuple[str, PublishedJob]]:
         """The jobs of other peers, by id: the owner and its description of the job.
 
         A job whose owner is lost, or that this peer has handed over, is listed under its former owner until a successor
-        publishes it.
+        publishes it. So is a job of this peer that it has lost in a restart, and that a successor still has.
         """
         published = self._gossip.lost_entries("jobs", SUCCEEDED_S)
-        if self._registry.handed_over:
-            published[self.site] = {job.id: _entry(job) for job in self._registry.handed_over}
+        live = self._gossip.entries("jobs")
+        handed_over = {job.id: _entry(job) for job in self._registry.handed_over}
+        if former := orphans_of(self.site, live) | handed_over:
+            published[self.site] = former
         left = between_owners(published, self._proves, self._view.alive) if published else {}
-        known, ended = left | self.claimed(), self.withdrawn() if left else ()
+        known, ended = left | owned(live, self._proves, self._responds), self.withdrawn() if left else ()
         return {job: known[job] for job in known if job not in self._registry and job not in ended}
 
     def owner_of(self, job: str) -> tuple[str, PublishedJob] | None:
@@ -500,6 +523,7 @@ def _published(job: OwnedJob, used_s: float | None = None) -> PublishedJob:
         fingerprint=job.fingerprint.sampled,
         draft=_shortened(job.draft_name),
         adapters=tuple(map(_shortened, job.adapter_names)),
+        hub_files=job.hub_files,
         state=str(job.state),
         condition="" if job.condition == job.state else job.condition,
         epoch=0 if title.is_weak else job.counter,

@@ -128,7 +128,7 @@ async def test_a_file_of_the_hubs_cache_is_not_removed_while_a_job_uses_it_by_it
 
 
 @pytest.mark.parametrize("removed", ["a/m", "a/m:Q4_0"])
-@pytest.mark.parametrize("use", ["draft", "another peer's"])
+@pytest.mark.parametrize("use", ["draft", "another peer's", "another peer's draft", "another peer's adapters"])
 async def test_a_path_in_the_hubs_cache_is_in_use_as_a_draft_and_by_another_peers_job(tmp_path, use, removed):
     home = tmp_path / "hub" / "models--a--m"
     file = home / "snapshots" / "c0ffee" / "m-Q4_0.gguf"
@@ -140,6 +140,10 @@ async def test_a_path_in_the_hubs_cache_is_in_use_as_a_draft_and_by_another_peer
         "draft": {"jobs": [OwnedJob("j", "other/large", "auto", {"draft": str(file)}, "here")]},
         "another peer's": {"elsewhere": lambda: {"j": ("lima", entry)}},
     }
+    for key in ("draft", "adapters"):
+        job = OwnedJob("j", "other/large", "auto", {key: str(file)}, "lima")
+        gossip = {"j": ("lima", convert(_entry(job) | {"held": entry.held}, PublishedJob))}
+        users[f"another peer's {key}"] = {"elsewhere": gossip.copy}
     models = directory(tmp_path, **users[use])
     with pytest.raises(RequestError, match="is in use: end job j first"):
         await models.remove(removed, ADMIN)

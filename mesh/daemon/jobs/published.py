@@ -60,6 +60,8 @@ class PublishedJob(Struct, rename={"granted": "for"}):
     fetching: bool = False
     #: See `mesh.protocol.survival.Survival.line`.
     survival: str = ""
+    #: See `OwnedJob.hub_files`.
+    hub_files: tuple[str, ...] = ()
 
     def to_entry(self, always: tuple[str, ...] = ()) -> dict[str, Any]:
         """The fields that differ from their defaults, and those named in `always`."""

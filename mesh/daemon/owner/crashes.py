@@ -15,6 +15,7 @@ the first of these suspects that it can do without:
 - A forced KV format or forced shards end the search: the error names the option. A forced backend is passed over.
 - SIGKILL and SIGTERM come from outside, mostly for lack of memory. They count only while loading, against the device.
 - When a device is left out, the options return whose absence did not stop the same crash.
+- The fallbacks are part of the job's record, so they outlast a restart and a change of owner.
 """
 
 from __future__ import annotations
@@ -110,8 +111,8 @@ class Fallbacks:
 class CrashRecord:
     """The crashes of all rings of one job, the shards that have answered, and the `fallbacks`."""
 
-    def __init__(self) -> None:
-        self.fallbacks = Fallbacks()
+    def __init__(self, fallbacks: Fallbacks | None = None) -> None:
+        self.fallbacks = fallbacks or Fallbacks()
         self._counts: Counter[tuple[str, str]] = Counter()
         #: The suspects of each shard that has answered.
         self._proven: set[tuple[Suspect, ...]] = set()

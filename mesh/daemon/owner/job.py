@@ -17,6 +17,7 @@ from mesh.daemon.owner.state.scaled import ScaledReplicas
 from mesh.daemon.owner.state.successors import Successors
 from mesh.errors import UNLOADED, RequestError
 from mesh.names.fingerprint import UNKNOWN, Fingerprint
+from mesh.names.reference import ModelRef
 from mesh.protocol.job_states import ASLEEP, ENDED, WAITING, JobState
 from mesh.protocol.survival import Survival
 from mesh.weights.locate import shown
@@ -95,6 +96,16 @@ class OwnedJob(RingState):
         if self.plan is not None and self.plan.model.head is not None and self.plan.model.head.name:
             return self.plan.model.head.name
         return shown(draft) if (draft := self.wanted.draft_model) else ""
+
+    @property
+    def hub_files(self) -> tuple[str, ...]:
+        """The hub names of the draft model and the adapters, also of those given as paths in the hub's cache.
+
+        An adapter may have been submitted as the model. Other sites learn from these names what they must not remove.
+        """
+        given = (self.model if self.adapter_names else "", self.wanted.draft_model, *self.wanted.adapters)
+        references = (ModelRef.resolved(model) for model in given if model)
+        return tuple(str(name) for ref in references if (name := ref.snapshot or ref.hub))
 
     @property
     def confines_prompts(self) -> bool:

@@ -15,6 +15,7 @@ from msgspec import Meta, Struct
 
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.rights import Rights
+from mesh.daemon.owner.crashes import CrashRecord, Fallbacks
 from mesh.daemon.owner.job import MAX_KEEP_ALIVE_S, MAX_NAMES, NAME_CHARACTERS, OwnedJob
 from mesh.daemon.owner.state.ownership import Ownership
 from mesh.daemon.owner.state.successors import Successors
@@ -59,6 +60,7 @@ class JobRecord:
     #: The model's description, without file paths.
     info: ModelInfo | None = None
     quota_bytes: float = 0.0
+    fallbacks: Fallbacks = field(default_factory=Fallbacks)
 
     # Only a successor gets the following: they concern workers and calls, which do not outlast a restart.
 
@@ -96,6 +98,7 @@ class JobRecord:
             plan=job.plan,
             info=info,
             quota_bytes=job.quota_bytes,
+            fallbacks=job.crashes.fallbacks,
         )
 
     @classmethod
@@ -136,6 +139,7 @@ class JobRecord:
             listed=self.listed,
             listed_by=self.listed_by,
             quota_bytes=self.quota_bytes,
+            crashes=CrashRecord(self.fallbacks),
             plan=self.plan if is_deployed else None,
             content=self.info.content if is_deployed and self.info else "",
             fingerprint=self.info.fingerprint if self.info and self.info.spec.default_adapter is None else UNKNOWN,

@@ -356,7 +356,8 @@ class ModelDirectory:
             jobs.append((own.id, own.fingerprint, (*submitted, own.model_name, own.draft_name)))
         for job, (_, entry) in self._elsewhere().items():
             if any(device.startswith(f"{self._weights.site}/") for device in entry.held):
-                jobs.append((job, Fingerprint(sampled=entry.fingerprint), (entry.model, entry.draft, *entry.adapters)))
+                published = (entry.model, entry.draft, *entry.adapters, *entry.hub_files)
+                jobs.append((job, Fingerprint(sampled=entry.fingerprint), published))
 
         def using() -> list[str]:
             files = hub_cache.gguf_names(cache_folder(), removed.hub.repository) if removed.hub else []

@@ -11,6 +11,7 @@ from typing import Final
 
 from mesh.common.codec import Malformed, convert, decode_json, encode_json
 from mesh.daemon.jobs.model import ModelInfo
+from mesh.daemon.owner.crashes import Fallbacks
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.job_record import (
     InfoDocument,
@@ -31,7 +32,7 @@ _REQUIRED: Final = (
     *("keep_alive_s", "expires_at", "counter", "successors", "appointments", "offer", "listed", "listed_by"),
     *("plan", "info", "path"),
 )
-_OPTIONAL: Final = ("failed", "quota_bytes")
+_OPTIONAL: Final = ("failed", "quota_bytes", "fallbacks")
 
 
 @dataclass(frozen=True)
@@ -82,6 +83,7 @@ class StoredJob(JobRecord):
                 info=None if info is None else read_info(info),
                 failed=document.get("failed") is True,
                 quota_bytes=read_quota(convert(document.get("quota_bytes", 0), Quota)),
+                fallbacks=convert(document.get("fallbacks", {}), Fallbacks),
             )
             check_job(stored.job(is_deployed=True))
         except KeyError as error:

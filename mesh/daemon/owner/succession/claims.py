@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from typing import Any
 
 from msgspec.structs import replace
 
-from mesh.common.codec import convert_valid
+from mesh.common.codec import Malformed, convert, convert_valid
 from mesh.daemon.jobs.ids import id_is_of
 from mesh.daemon.jobs.published import PublishedJob
 from mesh.daemon.owner.job import OwnedJob
@@ -18,6 +19,28 @@ WITHDRAWN, FINISHED = "withdrawn", str(JobState.FINISHED)
 
 #: Whether a job of this id is the site's, by the appointments that it publishes: `Appointments.prove`.
 Proves = Callable[[str, str, Any], bool]
+
+
+#: The key in a successor's entry "jobs" under which it repeats the entries of jobs whose owner has fallen silent. A
+#: site has no key of gossip left. The value is a list, which no release takes for a claim.
+ORPHANS = "orphans"
+#: Such entries, by owner and job id.
+Orphans = Mapping[tuple[str, str], PublishedJob]
+
+
+def orphan_rows(orphans: Orphans) -> list[list[Any]]:
+    """The value of `ORPHANS`: the owner, the id and the entry of each job, without its replicas."""
+    return [[owner, job, replace(entry, scaled={}).to_entry()] for (owner, job), entry in orphans.items()]
+
+
+def orphans_of(owner: str, published: Mapping[str, Any]) -> dict[str, Any]:
+    """The entries of an owner's jobs, by id, that its successors repeat. `published` has each site's entry "jobs"."""
+    entries = {}
+    for jobs in published.values():
+        with suppress(Malformed):
+            rows = convert(jobs.get(ORPHANS, ()), list[tuple[str, str, dict[str, Any]]])
+            entries.update({job: entry for site, job, entry in rows if site == owner})
+    return entries
 
 
 def by_id(job: str, site: str, appointments: Any) -> bool:

@@ -17,6 +17,7 @@ from msgspec import UNSET, Struct, UnsetType
 
 from mesh.common.codec import decode, encode
 from mesh.daemon.jobs.model import ModelInfo
+from mesh.daemon.owner.crashes import Fallbacks
 from mesh.daemon.owner.job import MAX_IDEMPOTENCY_KEYS, NAME_CHARACTERS, OwnedJob
 from mesh.daemon.owner.job_record import (
     InfoDocument,
@@ -85,6 +86,7 @@ class _SentJob(Struct, kw_only=True):
     listed: tuple[str, str]
     #: Beside the other constraints, because release 0.4 refuses those that it does not know.
     spare_weights: bool | UnsetType | None = UNSET
+    fallbacks: Fallbacks | UnsetType = UNSET
 
 
 def pack_job(job: OwnedJob, info: ModelInfo | None, appointment: bytes, weights: bytes = b"") -> bytes:
@@ -128,6 +130,7 @@ def pack_record(record: JobRecord, appointment: bytes, weights: bytes) -> bytes:
         weights=weights,
         foreground=dict(record.foreground),
         listed=(record.listed, record.listed_by),
+        fallbacks=record.fallbacks if record.fallbacks.taken else UNSET,
     )
     return encode(sent)
 
@@ -196,6 +199,7 @@ class RecordedJob:
                 offer=sent.weights,
                 listed=listed,
                 listed_by=listed_by,
+                fallbacks=Fallbacks() if sent.fallbacks is UNSET else sent.fallbacks,
             )
             recorded = record.job(is_deployed=True)
             if (info is None) == (not recorded.workload) or not recorded.sites:

@@ -155,7 +155,7 @@ def _fingerprint(coordinator: Workload) -> tuple[object, ...]:
     names, dials = tuple(job.names), frozenset(job.dials.items())
     granted, breaks = frozenset(rights.granted), frozenset(coordinator.breaks.items())
     keys = job.idempotency_keys, job.keep_alive_s
-    plan = id(job.plan), job.standbys.ready if job.standbys.mirrors else None
+    plan = id(job.plan), job.standbys.ready if job.standbys.mirrors else None, job.crashes.fallbacks
     return (job.counter, plan, job.successors.sites, names, dials, granted, submissions, keys, breaks)
 
 

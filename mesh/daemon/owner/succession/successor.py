@@ -25,12 +25,12 @@ import trio
 from mesh.daemon.jobs.appointments import shortened
 from mesh.daemon.jobs.model import ModelInfo
 from mesh.daemon.jobs.peers import ClusterView
-from mesh.daemon.jobs.published import Elsewhere
+from mesh.daemon.jobs.published import Elsewhere, PublishedJob
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.owner.helpers import Helpers
 from mesh.daemon.owner.registry import Registry, Takeover
 from mesh.daemon.owner.ring_state import wire_epoch
-from mesh.daemon.owner.succession.claims import FINISHED, Claim, claim_of, own_claim
+from mesh.daemon.owner.succession.claims import FINISHED, Claim, Orphans, claim_of, own_claim
 from mesh.daemon.owner.succession.record import RecordCopy, RecordedJob
 from mesh.daemon.owner.succession.verdict import SuccessionVerdict, judge
 from mesh.errors import JobFailed, JobNotFound, MeshError, ModelMissing, NotAllowed, PeerUnreachable, RequestError
@@ -80,7 +80,8 @@ class Successor:
     `jobs` returns other sites' jobs (`claims.owned`), and `withdrawn` those that have ended for good
     (`claims.withdrawn`). `refuses(site)` says whether the site's machine answers that no peer runs there.
     `wall` returns seconds since 1970. For `revoked_signer` see `Appointments`. `on_yield(job)` is called when
-    another site's claim has won.
+    another site's claim has won. `on_orphans(entries)` gets the gossip entries, by owner and id, of the followed jobs
+    whose owner has fallen silent, whenever those change.
     """
 
     def __init__(
@@ -98,7 +99,10 @@ class Successor:
         wall: Callable[[], float] = time.time,
         revoked_signer: Callable[[str, Sequence[bytes]], str] = lambda job, chain: "",
         on_yield: Callable[[str], None] = lambda job: None,
+        on_orphans: Callable[[Orphans], None] = lambda orphans: None,
     ) -> None:
+        self._on_orphans = on_orphans
+        self._orphans: dict[tuple[str, str], PublishedJob] = {}
         self._on_yield = on_yield
         self._revoked_signer = revoked_signer
         self._wall = wall
@@ -212,7 +216,7 @@ class Successor:
                     self._on_yield(job)
             elif self._site in entry.successors and (job, owner) not in self._scopes:
                 scope = self._scopes[job, owner] = trio.CancelScope()
-                nursery.start_soon(self._follow_job, _FollowedJob(job, owner), scope)
+                nursery.start_soon(self._follow_job, _FollowedJob(job, owner, entry), scope)
 
     def _is_stale_claim(self, job: str, claim: Claim) -> bool:
         """Whether a claim to own a job is an outdated gossip entry of the lost owner, from before this site
@@ -263,6 +267,18 @@ class Successor:
             logger.exception("job %s of %s is not followed any more", followed.id, followed.owner)
         finally:
             del self._scopes[key]
+            self._unmark_orphan(followed)
+
+    def _mark_orphan(self, followed: _FollowedJob) -> None:
+        """Publish a job for its silent owner, which may come back without the record, and should still list the job."""
+        if (key := (followed.owner, followed.id)) not in self._orphans:
+            owner, entry = self._jobs().get(followed.id, (None, followed.entry))
+            self._orphans[key] = entry if owner == followed.owner else followed.entry
+            self._on_orphans(self._orphans)
+
+    def _unmark_orphan(self, followed: _FollowedJob) -> None:
+        if self._orphans.pop((followed.owner, followed.id), None) is not None:
+            self._on_orphans(self._orphans)
 
     async def _follow_once(self, followed: _FollowedJob) -> bool:
         """Read the owner's stream of job updates until the stream ends.
@@ -294,6 +310,7 @@ class Successor:
                     if delta.handed_over:
                         followed.is_handed_over = True
                         return False
+                    self._unmark_orphan(followed)
                     record.apply(delta)
                     if delta.job:
                         followed.job = RecordedJob.read(record.job, followed.id, self._site)
@@ -371,6 +388,7 @@ class Successor:
         Returns True to resubscribe to the owner, and False to stop following the job.
         """
         assert followed.job is not None
+        self._mark_orphan(followed)
         successors, earlier_until = followed.job.record.successors, trio.current_time() + EARLIER_S
         earlier = tuple(takewhile(self._site.__ne__, successors))
         while self._may_take(followed.id):
@@ -527,8 +545,10 @@ class Successor:
 class _FollowedJob:
     """A successor's state for one job that it may take over. `info` is the job's model, once found at this site."""
 
-    def __init__(self, job: str, owner: str) -> None:
+    def __init__(self, job: str, owner: str, entry: PublishedJob) -> None:
         self.id = job
+        #: The owner's gossip entry that appointed this site.
+        self.entry = entry
         self.owner = owner
         self.record = RecordCopy()
         self.job: RecordedJob | None = None
