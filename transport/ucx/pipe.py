@@ -62,6 +62,7 @@ class UcxDriver(Protocol):
     tags: set[int]
     #: Outstanding UCX requests of pipes that have ended, with their buffers.
     unfinished: list[Transfer]
+    stranded: list[StrandedTransfers]
     #: Whether work was submitted to UCX since its progress was last called.
     dirty: bool
 
