@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from mesh.errors import RequestError
 from mesh.models.blocks.manifest import Manifest
-from mesh.models.files import POOLING_DEFAULTS
+from mesh.models.files import LATER_FILES
 from mesh.models.gguf_names import PROJECTOR, is_projector
 from mesh.models.vision.projector import OUTLINES
 from mesh.version import THIS_RELEASE, UNVERSIONED, Release, by_way_of
@@ -55,11 +55,11 @@ def check_protocol(protocol: int | None) -> None:
 
 
 def former_manifest(manifest: Manifest) -> Manifest | None:
-    """The manifest that release 0.2 makes of the same model, without pooling defaults and projector; None if equal.
+    """The manifest that release 0.2 makes of the same model, without `LATER_FILES` and projector; None if equal.
 
     `root:` names, and jobs that began under that release, still ask for its root hash.
     """
-    later = (POOLING_DEFAULTS, *OUTLINES)
+    later = (*LATER_FILES, *OUTLINES)
     files = tuple(file for file in manifest.files if file.name not in later and not is_projector(file.name))
     tensors = tuple(tensor for tensor in manifest.tensors if tensor.name != PROJECTOR)
     return replace(manifest, files=files, tensors=tensors) if 0 < len(files) < len(manifest.files) else None

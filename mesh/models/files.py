@@ -25,6 +25,11 @@ IMAGE_FILES = ("processor_config.json", "preprocessor_config.json")
 PEFT_CONFIG, PEFT_WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
 #: The name of the pooling's file in a manifest and in the weight cache, which have no subfolders.
 FLAT_POOLING = "1_Pooling.config.json"
+#: Likewise for the chat template for tools, the only one in `TEMPLATES` that a request can choose.
+FLAT_TOOL_TEMPLATE = f"{TEMPLATES}.tool_use.jinja"
+_NESTED = {FLAT_POOLING: POOLING_FILES[-1], FLAT_TOOL_TEMPLATE: f"{TEMPLATES}/tool_use.jinja"}
+#: The files that earlier releases left out of a manifest. They come last in it: see `mesh.compat.former_manifest`.
+LATER_FILES = (POOLING_DEFAULTS, FLAT_TOOL_TEMPLATE)
 #: The small files that are read: configs, vocabularies, templates. Other files, such as a README, are not transferred
 #: and do not affect the model's identity. For one more, see `has_pooling_defaults`.
 SMALL_NAMES = frozenset({
@@ -44,13 +49,12 @@ _MAX_DEFAULTS_BYTES = 256 << 10
 
 def flat_name(folder: Path, path: Path) -> str:
     """The name in the manifest of a file of the model in `folder`."""
-    return FLAT_POOLING if path == folder / POOLING_FILES[-1] else path.name
+    return next((name for name, nested in _NESTED.items() if path == folder / nested), path.name)
 
 
 def file_in(folder: Path, name: str) -> Path:
     """The path of a model's file whose `flat_name` is `name`."""
-    nested = folder / POOLING_FILES[-1]
-    return nested if name == FLAT_POOLING and nested.is_file() else folder / name
+    return folder / _NESTED[name] if name in _NESTED and (folder / _NESTED[name]).is_file() else folder / name
 
 
 def has_pooling_defaults(folder: Path) -> bool:

@@ -34,6 +34,8 @@ from mesh.models.blocks.manifest import (
 )
 from mesh.models.files import (
     FLAT_POOLING,
+    FLAT_TOOL_TEMPLATE,
+    LATER_FILES,
     MAX_SMALL_BYTES,
     POOLING_DEFAULTS,
     SMALL_NAMES,
@@ -78,7 +80,9 @@ def parts(folder: Path) -> tuple[list[Path], list[Path]]:
         and path.is_file()
         and path.stat().st_size <= MAX_SMALL_BYTES
     ]
-    return weights, small + _defaults(folder)
+    template = file_in(folder, FLAT_TOOL_TEMPLATE)
+    has_template = template.is_file() and template.stat().st_size <= MAX_SMALL_BYTES
+    return weights, small + _defaults(folder) + [template] * has_template
 
 
 def _defaults(folder: Path) -> list[Path]:
@@ -93,7 +97,9 @@ def _files(folder: Path) -> list[Path]:
     if len(found) > MAX_FILES:
         raise ModelError(f"{folder} holds more than {MAX_FILES} files: put the model into a folder of its own")
     pooling = file_in(folder, FLAT_POOLING)
-    found = [path for path in found if path.name != FLAT_POOLING] + [pooling] * pooling.is_file()
+    found = [path for path in found if path.name not in (FLAT_POOLING, FLAT_TOOL_TEMPLATE)] + [
+        pooling
+    ] * pooling.is_file()
     return sorted(found, key=partial(flat_name, folder))
 
 
@@ -246,8 +252,9 @@ def remembered(kept: Path, folder: Path) -> Manifest | None:
         if then == now:
             return manifest
         last, size, *_ = now.pop()
-        if then == now and last == POOLING_DEFAULTS:  # see `compat.former_manifest`
-            return replace(manifest, files=(*manifest.files, _entry(folder / last, size, lambda count: None)))
+        if then == now and last in LATER_FILES:  # see `compat.former_manifest`
+            entry = _entry(file_in(folder, last), size, lambda count: None)
+            return replace(manifest, files=(*manifest.files, replace(entry, name=last)))
     except (OSError, ValueError, TypeError, ModelError):
         pass
     return None

@@ -17,6 +17,7 @@ from safetensors.numpy import save_file
 from mesh.errors import ModelError
 from mesh.models.blocks.manifest import BLOCK_BYTES, FileEntry, Manifest, TensorRange, blocks_in, safe_name
 from mesh.models.pooling import pooling_settings
+from mesh.models.text.tokenizer_files import templates_of
 from mesh.weights.scan import content_id, remember, remembered, scan, stats
 from mesh.weights.texts import keep
 from mesh.weights.transfer.serving import LocalModel
@@ -53,6 +54,22 @@ def test_the_pooling_in_its_subfolder_travels_with_a_model(tmp_path):
         (tmp_path / "b" / file.name).write_bytes(served.read(block))
     assert pooling_settings(keep(tmp_path / "b", tmp_path / "kept")).pooling == "cls"
     assert scan(tmp_path / "b", "m").root == manifest.root
+
+
+def test_the_template_for_tools_travels_and_the_model_keeps_its_former_root(tmp_path):
+    path = folder(tmp_path / "a", rows=1)
+    (path / "chat_template.jinja").write_text("plain")
+    former = scan(path, "m")
+    remember(tmp_path / "hashes", path, former, stats(path))
+    (path / "additional_chat_templates").mkdir()
+    (path / "additional_chat_templates" / "tool_use.jinja").write_text("tools")
+    served = LocalModel(path, remembered(tmp_path / "hashes", path))
+    manifest = Manifest.decode(served.manifest.encoded, served.manifest.root, "m")
+    (tmp_path / "b").mkdir()
+    for block, file in enumerate(manifest.files):
+        (tmp_path / "b" / file.name).write_bytes(served.read(block))
+    assert templates_of(keep(tmp_path / "b", tmp_path / "kept"), {}) == {"default": "plain", "tool_use": "tools"}
+    assert scan(tmp_path / "b", "m") == scan(path, "m") == manifest != former == served.former.manifest
 
 
 def test_the_poolings_defaults_are_content_only_if_they_change_results(tmp_path):

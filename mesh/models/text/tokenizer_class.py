@@ -14,6 +14,7 @@ from typing import Any
 
 from mesh.common.temporary import temporary_folder
 from mesh.errors import ModelError, one_line
+from mesh.models.files import FLAT_TOOL_TEMPLATE
 from mesh.models.text.tiktoken_file import is_kimi, kimi_tokenizer
 from mesh.models.text.tokenizer_files import (
     SETTINGS,
@@ -73,7 +74,8 @@ def write_as_loaded(path: Path, folder: Path) -> bool:
     if own is not None and named == special_tokens(settings) and text == own.to_str():
         return False
     kept |= {key: getattr(loaded, key) for key in _KEPT if hasattr(loaded, key)}
-    _write(folder, text, {**kept, **named}, loaded.chat_template)
+    is_fetched = (path / FLAT_TOOL_TEMPLATE).is_file()  # transformers does not know that name
+    _write(folder, text, {**kept, **named}, templates_of(path, settings) if is_fetched else loaded.chat_template)
     return True
 
 

@@ -13,8 +13,8 @@ from typing import Any
 from tokenizers import Tokenizer
 
 from mesh.errors import ModelError, RequestError, one_line
-from mesh.models.files import TEMPLATES, read_json, too_large
-from mesh.models.text.chat_template import DEFAULT
+from mesh.models.files import FLAT_TOOL_TEMPLATE, TEMPLATES, file_in, read_json, too_large
+from mesh.models.text.chat_template import DEFAULT, WITH_TOOLS
 from mesh.models.text.markup import END
 from mesh.sampling import MODEL_DEFAULTS, SamplingParams
 
@@ -74,6 +74,8 @@ def templates_of(folder: Path, settings: Mapping[str, Any]) -> str | dict[str, s
     found = {}
     try:
         files = {path.name.removesuffix(".jinja"): path for path in sorted((folder / TEMPLATES).glob("*.jinja"))}
+        if (for_tools := file_in(folder, FLAT_TOOL_TEMPLATE)).is_file():
+            files[WITH_TOOLS] = for_tools
         beside = folder / "chat_template.jinja"
         if beside.is_file():
             files[DEFAULT] = beside
