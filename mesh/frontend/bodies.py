@@ -19,7 +19,7 @@ from mesh.frontend import body_options, grammars
 from mesh.frontend.anthropic_body import MessagesBody
 from mesh.frontend.body_options import TextFields
 from mesh.frontend.calls import ParsedBody
-from mesh.frontend.forms import Form, TranslatedBody, content_of, unknown_content
+from mesh.frontend.forms import Form, TranslatedBody, content_of, unknown_content, unsupported
 from mesh.frontend.ollama_body import (
     OLLAMA_SAMPLING,
     OllamaChatBody,
@@ -126,6 +126,7 @@ class _Chat(_Body):
 class _Completion(_Body):
     prompt: str | list[int] | list[str] | list[list[int]]
     echo: bool | None = None
+    suffix: str | None = Field(None, description="the text after the answer, if the model's TEMPLATE takes one")
 
     def prompts(self) -> Sequence[Any]:
         """Return the completion request's prompts, each a text or a list of token ids."""
@@ -187,10 +188,7 @@ def read(kind: str, body: bytes, response_id: str = "", modelfile: Modelfile | N
     """
     try:
         if kind in _POOLING_KINDS:
-            parsed = _pooling(inputs := _POOLING_KINDS[kind].model_validate_json(body), response_id)
-            if isinstance(inputs, OllamaEmbedBody | OllamaEmbeddingsBody):
-                parsed["keep_alive_s"] = duration_s(inputs.keep_alive)
-            return parsed
+            return _pooling(_POOLING_KINDS[kind].model_validate_json(body), response_id)
         given = _validated(kind, body)
         if modelfile is not None and isinstance(given, OllamaGenerateBody) and given.system:
             # On this route ollama puts the request's system message before the MESSAGEs.
@@ -202,6 +200,7 @@ def read(kind: str, body: bytes, response_id: str = "", modelfile: Modelfile | N
             parsed["namespaced"] = given.namespaced()
         elif isinstance(given, OllamaChatBody | OllamaGenerateBody):
             parsed["keep_alive_s"] = duration_s(given.keep_alive)
+            parsed["context"] = context_of((given.options or {}).get("num_ctx"))
             parsed["unloads"] = parsed["keep_alive_s"] == 0 and not parsed["requests"]
         elif isinstance(given, OllamaPullBody):
             parsed["stream"] = given.stream is not False
@@ -232,9 +231,13 @@ def _translated(body: TranslatedBody) -> _Body:
 
 def _pooling(body: PoolingBody, response_id: str) -> ParsedBody:
     requests = body.requests()
+    parsed = _generation(_Body(model=body.model, n=1), 0, response_id)
+    if isinstance(body, OllamaEmbedBody | OllamaEmbeddingsBody):
+        parsed["keep_alive_s"] = duration_s(body.keep_alive)
+        parsed["context"] = context_of((body.options or {}).get("num_ctx"))
     for request in requests:
         request.request = response_id
-    parsed = _generation(_Body(model=body.model, n=1), 0, response_id)
+        request.context = parsed.get("context", 0)
     parsed["requests"], parsed["ignored"] = list(map(_serialised, requests)), sorted(body.model_extra or ())
     if isinstance(body, EmbeddingsBody):
         parsed["base64"] = body.encoding_format == "base64"
@@ -264,6 +267,12 @@ def _generation(
         extra["prompt_logprobs"] = extra.get("logprobs")
     fields = TextFields.take(extra)
     text = fields.options(chat=isinstance(body, _Chat))
+    text.as_ollama = ollama is not None
+    if isinstance(body, _Completion) and body.suffix:
+        if not all(isinstance(prompt, str) for prompt in prompts):
+            raise unsupported("suffix", "give the prompt as text")
+        text.suffix = body.suffix
+        text.go_template = "" if modelfile is None else modelfile.template
     constraint = grammars.constraint(extra)
     given = ({} if modelfile is None else modelfile.options()) | body_options.sampling(extra)
     text.model_defaults.extend(name for name in MODEL_DEFAULTS if name not in given)

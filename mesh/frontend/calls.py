@@ -26,6 +26,8 @@ class TokenisedPrompt(TypedDict):
     reasoning_end: str
     #: Whether the reasoning tags are special tokens that the client does not parse. See `ThinkTags`.
     retag: bool
+    #: See `OwnMarks.written`.
+    own_marks: NotRequired[str]
     #: The fields of each `PromptImage`, without its file.
     images: NotRequired[Sequence[Sequence[Any]]]
     #: The lengths and hashes of some prefixes of a generation's prompt, which choose its replica.
@@ -60,6 +62,8 @@ class ParsedBody(TypedDict):
     top_n: NotRequired[int]
     #: The namespace and the own name of each function in a `namespace` tool, by the name that the model sees.
     namespaced: NotRequired[dict[str, list[str]]]
+    #: The `num_ctx` of a body of Ollama's API, or 0.
+    context: NotRequired[int]
     #: The body asks Ollama to unload the model.
     unloads: NotRequired[bool]
     #: How long Ollama's client wants the model to stay loaded while idle.

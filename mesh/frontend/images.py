@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from hashlib import blake2b
 from itertools import pairwise
 from typing import Final
 
@@ -12,7 +11,7 @@ from mesh.models.text.content_parts import IMAGE_MARK
 from mesh.models.text.tokenizer import Text
 from mesh.models.vision.families import SUPPORTED, ImageTokens, VisionFamily
 from mesh.protocol.content import image_files
-from mesh.protocol.images import PromptImage
+from mesh.protocol.images import PromptImage, image_digest
 from mesh.wire.v1 import mesh_pb2
 
 #: The most pixels of all images of a request. A small file can take a second to decode.
@@ -92,7 +91,9 @@ class ChatImages:
         for tokens, file, after in zip(self._tokens, self._files, rest, strict=True):
             starts, ends = (tuple(len(ids) + each for each in side) for side in zip(*tokens.spans, strict=True))
             both_ways = self._family.bidirectional
-            image = PromptImage(starts[0], ends[-1], tokens.columns, both_ways, starts, _digest(file), tile_ends=ends)
+            image = PromptImage(
+                starts[0], ends[-1], tokens.columns, both_ways, starts, image_digest(file), tile_ends=ends
+            )
             self.placed.append(image)
             ids += [
                 *tokens.ids,
@@ -113,7 +114,7 @@ class ChatImages:
         for tokens, file in zip(self._tokens, self._files, strict=True):
             count = tokens.rows * tokens.tiles
             own, rows = rows[:count], rows[count:]
-            tiles, digest = tuple(own[:: tokens.rows]), _digest(file)
+            tiles, digest = tuple(own[:: tokens.rows]), image_digest(file)
             found.append(PromptImage(own[0], own[-1] + 1, tokens.columns, family.bidirectional, tiles, digest))
         return found
 
@@ -122,7 +123,3 @@ class ChatImages:
         if dropped:
             return RequestError("the model's chat template or tokenizer drops an image of this chat", field="prompt")
         return RequestError(f"a chat with images cannot have {token} in its text: it stands for one", field="prompt")
-
-
-def _digest(file: bytes) -> bytes:
-    return blake2b(file, digest_size=16).digest()

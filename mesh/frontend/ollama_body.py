@@ -115,6 +115,7 @@ class OllamaGenerateBody(_Generation):
     """The body of `/api/generate`."""
 
     prompt: str | None = None
+    suffix: str | None = None
     system: str | None = None
     raw: bool | None = None
     images: list[str] | None = None
@@ -122,19 +123,20 @@ class OllamaGenerateBody(_Generation):
     context: list[int] | None = None
 
     def translated(self) -> Document:
-        """The equivalent chat completion body, or with `raw` a text completion body. Raises RequestError."""
-        if self.images and self.raw:
-            raise unsupported("raw", "images need the model's chat template")
+        """The equivalent chat completion body, or with `raw` or `suffix` that of a text. Raises RequestError."""
+        if self.images and (self.raw or self.suffix):
+            raise unsupported("raw" if self.raw else "suffix", "images need the model's chat template")
         if self.template:
             raise unsupported("template", "render the prompt yourself, and send it with `raw`")
         if self.context:
             raise unsupported("context", "send the conversation to /api/chat")
         if not self.prompt and not self.images:
             return self.chat([])
-        if self.raw:
+        if self.raw or self.suffix:
             return {
                 **self.common(),
                 "prompt": self.prompt,
+                "suffix": None if self.raw else self.suffix,
                 "logprobs": self.top_logprobs or 0 if self.logprobs else None,
             }
         system = [{"role": "system", "content": self.system}] if self.system else []

@@ -9,6 +9,7 @@ from typing import Any
 
 from mesh.errors import MeshError, RequestError, one_line
 from mesh.frontend import TOPOLOGY, calls
+from mesh.frontend.prompt_rules import can_insert, can_reason
 from mesh.frontend.prompts import prepare, prepare_inputs
 from mesh.models.details import read_details
 from mesh.models.text.detokenizer import Detokenizer
@@ -109,8 +110,15 @@ class HelperOperations:
 
 def _tokenize(text: Text, request: mesh_pb2.GenerateRequest) -> mesh_pb2.Tokenized:
     ids = prepare(text, request, None)["tokens"]
-    abilities = {"can_reason": text.can_reason, "embeds": text.pooling.embeds, "is_encoder": text.pooling.encoder}
-    return mesh_pb2.Tokenized(token_ids=ids, text=text.decode(ids), knows_text_options=True, **abilities)
+    return mesh_pb2.Tokenized(
+        token_ids=ids,
+        text=text.decode(ids),
+        knows_text_options=True,
+        can_reason=can_reason(text, request.text_options.go_template),
+        can_insert=can_insert(text, request.text_options.go_template),
+        embeds=text.pooling.embeds,
+        is_encoder=text.pooling.encoder,
+    )
 
 
 def _read(request: calls.ReadBody) -> object:

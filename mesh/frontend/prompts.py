@@ -3,26 +3,24 @@
 from __future__ import annotations
 
 import json
-from bisect import bisect_left
 from dataclasses import replace
+from functools import partial
 
-from mesh.errors import CONTEXT_EXCEEDED, RequestError
+from mesh.errors import RequestError
 from mesh.frontend.calls import TokenisedPrompt
-from mesh.frontend.images import ChatImages, marked
+from mesh.frontend.images import ChatImages
+from mesh.frontend.long_chats import fitted
+from mesh.frontend.prompt_rules import WrittenPrompt, messages_of, write_chat, write_text
 from mesh.models.pooling import PoolingSettings
 from mesh.models.text import markup
-from mesh.models.text.chat_prompt import ChatOptions, ChatPrompt, open_reasoning
 from mesh.models.text.tokenizer import Prompt, Text
-from mesh.protocol.content import image_files
 from mesh.protocol.pooling import MAX_INPUTS
 from mesh.protocol.prefixes import prefix_hashes
 from mesh.sampling import SamplingParams
 from mesh.wire.v1 import mesh_pb2
 
-#: A tag that opens a model's reasoning is looked for in this many tokens at the end of a prompt.
-_MARK_TOKENS = 16
-#: A chat that loses turns leaves its answer up to this part of the context. ollama would shift the context instead.
-_ANSWER_SHARE = 1 / 8
+#: ollama's least `num_ctx`. It leaves an input some text beside its special tokens.
+_LEAST_NUM_CTX = 4
 #: The most log probabilities for one prompt, including those of the top tokens: 4 MB on their way to the owner.
 MAX_PROMPT_LOGPROBS = 1 << 18
 
@@ -35,7 +33,7 @@ def prompt_of(message: mesh_pb2.GenerateRequest) -> Prompt:
         case "text":
             return str(message.text)
         case "chat":
-            return _messages(message)
+            return messages_of(message)
         case "tokens":
             return list(message.tokens.ids)
     raise RequestError(
@@ -46,39 +44,12 @@ def prompt_of(message: mesh_pb2.GenerateRequest) -> Prompt:
 def prepare(text: Text, message: mesh_pb2.GenerateRequest, context: int | None) -> TokenisedPrompt:
     """Tokenise a generation request's prompt and parse its sampling options.
 
-    The prompt must have fewer than `context` tokens. A chat that `drops_turns` is cut to that as in ollama: its oldest
-    messages are left out, but no system message, and not the last one. Raises RequestError.
+    The prompt must have fewer than `context` tokens. A chat that `drops_turns` is shortened to fit. Raises
+    RequestError.
     """
-    try:
-        return _prepare(text, message, context)
-    except RequestError as error:
-        if error.reason != CONTEXT_EXCEEDED or not message.chat.drops_turns or context is None:
-            raise
-    room = context - min(message.max_tokens - 1, int(context * _ANSWER_SHARE))
-
-    def fits(first: int) -> bool:
-        try:
-            return bool(_prepare(text, _from_message(message, first), room))
-        except RequestError as error:
-            if error.reason != CONTEXT_EXCEEDED:
-                raise
-            return False
-
-    first = bisect_left(range(len(message.chat.messages) - 1), True, key=fits)
-    return _prepare(text, _from_message(message, first), context)
-
-
-def _from_message(message: mesh_pb2.GenerateRequest, first: int) -> mesh_pb2.GenerateRequest:
-    """A copy of a chat's request with the messages from index `first` on, and the texts of earlier system messages."""
-    shorter = mesh_pb2.GenerateRequest()
-    shorter.CopyFrom(message)
-    del shorter.chat.messages[:]
-    for each in message.chat.messages[:first]:
-        if each.role == "system":
-            shorter.chat.messages.add(role=each.role, content=each.content)
-    shorter.chat.messages.extend(message.chat.messages[first:])
-    shorter.sampling = replace(SamplingParams.unpack(message.sampling), images=int(bool(image_files(shorter)))).pack()
-    return shorter
+    if message.chat.drops_turns and context is not None:
+        return fitted(message, context, partial(_prepare, text))
+    return _prepare(text, message, context)
 
 
 def _prepare(text: Text, message: mesh_pb2.GenerateRequest, context: int | None) -> TokenisedPrompt:
@@ -105,20 +76,25 @@ def _prepare(text: Text, message: mesh_pb2.GenerateRequest, context: int | None)
     reasoning, retag, images = None, False, ChatImages(text, message, context)
     if params.images and not images:
         raise RequestError("the prompt's images were lost on the way: upgrade the peer that it was sent to")
+    own = markup.NO_MARKS
     if message.HasField("chat"):
-        tokens, rendered = _chat(text, message, images, context)
-        continued = message.chat.messages[-1].content if options.continue_final_message else ""
-        if message.HasField("text_options") or not message.chat.begin:
-            reasoning = open_reasoning(rendered, continued)
+        written = write_chat(text, message)
+        tokens = images.encode(written.text, context, add_special_tokens=written.add_special_tokens)
+        reasoning = written.reasoning
+        own = own if written.chat is None else written.chat.own_marks
         if message.HasField("text_options") or (params.constrained and reasoning is not None):
-            params = _with_markup(params, text, message, rendered, reasoning)
+            params = _with_markup(params, text, message, written)
         if message.HasField("text_options"):
-            shown |= set(text.marks(calls=bool(message.chat.tools_json)).values())
-        elif retag := bool(hidden := text.marks(calls=False).keys() & text.special.keys()):
+            shown |= set(text.marks(calls=bool(message.chat.tools_json), own=own).values())
+        else:
+            hidden = text.marks(calls=False, own=own).keys() & text.special.keys()
             shown |= {text.special[mark] for mark in hidden}
+            retag = bool(hidden or own.reasoning)
+    elif message.HasField("text"):
+        written = write_text(text, message)
+        tokens = text.encode(written.text, context=context, add_special_tokens=written.add_special_tokens)
     else:
-        special = options.add_special_tokens or not options.HasField("add_special_tokens")
-        tokens = text.encode(prompt_of(message), context=context, add_special_tokens=special)
+        tokens = text.encode(prompt_of(message), context=context)
     if (scored := len(tokens) * (1 + params.prompt_logprobs)) > MAX_PROMPT_LOGPROBS:
         raise RequestError(
             f"prompt_logprobs would give {scored} numbers: the most is {MAX_PROMPT_LOGPROBS}; ask for fewer, or of "
@@ -131,6 +107,7 @@ def _prepare(text: Text, message: mesh_pb2.GenerateRequest, context: int | None)
         "shown": sorted(shown),
         "reasoning_end": end,
         "retag": retag,
+        "own_marks": own.written(),
         "images": images.placed,
         "prefixes": prefix_hashes(tokens),
     }
@@ -145,6 +122,8 @@ def prepare_inputs(text: Text, message: mesh_pb2.GenerateRequest, context: int) 
     sampling = _pooling_params(SamplingParams.unpack(message.sampling), model, ranks=query is not None).pack()
     limit = min(context, model.max_tokens or context)
     truncate = inputs.truncate if inputs.HasField("truncate") else limit == model.max_tokens
+    if truncate and message.context:  # as in ollama, so that a vector does not depend on the free memory
+        limit = min(limit, max(message.context, _LEAST_NUM_CTX))
     found: list[TokenisedPrompt] = []
     for index, item in enumerate(inputs.items):
         try:
@@ -181,57 +160,15 @@ def _pooling_params(given: SamplingParams, model: PoolingSettings, *, ranks: boo
     return SamplingParams(pooling=pooling, normalize=given.normalize, dimensions=given.dimensions or model.dimensions)
 
 
-def _messages(message: mesh_pb2.GenerateRequest) -> list[dict[str, object]]:
-    return [
-        {"role": item.role, "content": marked(item), **json.loads(item.more_json or "{}")}
-        for item in message.chat.messages
-    ]
-
-
-def _chat(
-    text: Text, message: mesh_pb2.GenerateRequest, images: ChatImages, context: int | None
-) -> tuple[list[int], str]:
-    """The tokens of a chat's prompt, and the end of its text."""
-    messages, tools, options = _messages(message), json.loads(message.chat.tools_json or "[]"), message.text_options
-    if not messages:
-        raise RequestError("the prompt is empty: the chat has no messages", field="prompt")
-    if not message.HasField("text_options") and not message.chat.go_template:
-        tokens = images.encode(text.render(messages, tools) + message.chat.begin, context, add_special_tokens=False)
-        return tokens, text.decode(tokens[-_MARK_TOKENS:])
-    settings = ChatOptions(
-        variables=json.loads(options.template_json or "{}"),
-        reasoning_effort=options.reasoning_effort,
-        continue_final_message=options.continue_final_message,
-        add_generation_prompt=not options.no_generation_prompt,
-    )
-    chat, lacks_bos = _chat_prompt(text, message, with_tools=bool(tools))
-    rendered = chat.render(messages, tools, settings) + ("" if message.HasField("text_options") else message.chat.begin)
-    special = options.add_special_tokens if options.HasField("add_special_tokens") else lacks_bos
-    return images.encode(rendered, context, add_special_tokens=special), rendered
-
-
-def _chat_prompt(text: Text, message: mesh_pb2.GenerateRequest, *, with_tools: bool) -> tuple[ChatPrompt, bool]:
-    """What renders a request's chat, and whether the tokenizer has to add BOS to its text."""
-    options = message.text_options
-    has_settings = options.template_json or options.reasoning_effort or options.no_generation_prompt
-    is_plain = not (with_tools or has_settings or image_files(message))
-    if (chat := text.modelfile_chat(message.chat.go_template, is_plain=is_plain)) is not None:
-        return chat, True
-    return text.chat(with_tools=with_tools), text.has_plain_chats
-
-
 def _with_markup(
-    params: SamplingParams,
-    text: Text,
-    message: mesh_pb2.GenerateRequest,
-    rendered: str,
-    begun: markup.ReasoningMarks | None,
+    params: SamplingParams, text: Text, message: mesh_pb2.GenerateRequest, written: WrittenPrompt
 ) -> SamplingParams:
     """Rebuild the sampling grammar around the model's own markup: its reasoning block, and its tool call syntax."""
     options = message.text_options
     functions = [tool["function"] for tool in json.loads(message.chat.tools_json or "[]")]
-    chat, _ = _chat_prompt(text, message, with_tools=bool(functions))
-    answering = options.continue_final_message or chat.answers(rendered)
+    chat = written.chat or text.chat(with_tools=bool(functions))
+    begun = written.reasoning
+    answering = written.continues or chat.answers(written.text)
     harmony, marks = chat.harmony and not answering, begun
     if marks is None and chat.reasoning and not answering:
         marks = chat.reasoning
@@ -241,7 +178,7 @@ def _with_markup(
     # A helper without such requests does not load llguidance.
     from mesh.models.text.answer_grammar import ANY_TEXT, AnswerGrammar
 
-    grammar = AnswerGrammar(text.marks(calls=True))
+    grammar = AnswerGrammar(text.marks(calls=True, own=chat.own_marks))
     if options.HasField("required_tool"):
         start, functions = "", [each for each in functions if options.required_tool in ("", each["name"])]
     elif options.answer_schema:

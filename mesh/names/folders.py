@@ -202,6 +202,15 @@ def _instructions(layers: Any) -> dict[str, str]:
     return {kind: digests[_LAYER + kind] for kind in _INSTRUCTIONS if _LAYER + kind in digests}
 
 
+def _has_renderer(manifest: Path) -> bool:
+    """Whether a model has a RENDERER: code of ollama that follows the file's template, and overrides a TEMPLATE."""
+    with suppress(OSError, ValueError, LookupError, TypeError), manifest.open("rb") as file:
+        if digest := _DIGEST.fullmatch(json.loads(file.read(_MAX_MANIFEST_BYTES))["config"]["digest"]):
+            with (manifest.parents[4] / "blobs" / f"sha256-{digest[1]}").open("rb") as config:
+                return bool(json.loads(config.read(_MAX_MANIFEST_BYTES))["renderer"])
+    return False
+
+
 def read_modelfile(manifest: Path, name: str) -> Modelfile | None:
     """Read the Modelfile of the model `name` in ollama's store; None if it has no instructions. Raises ModelError."""
     texts: dict[str, str] = {}
@@ -212,7 +221,7 @@ def read_modelfile(manifest: Path, name: str) -> Modelfile | None:
             with (manifest.parents[4] / "blobs" / f"sha256-{digest[1]}").open("rb") as file:
                 texts[kind] = file.read(MAX_MODELFILE_BYTES + 1).decode(errors="replace")
         messages = tuple((each["role"], each.get("content", "")) for each in json.loads(texts.get("messages", "[]")))
-        template = texts.get("template", texts.get("prompt", ""))
+        template = "" if _has_renderer(manifest) else texts.get("template", texts.get("prompt", ""))
         found = Modelfile(texts.get("system", ""), messages, json.loads(texts.get("params", "{}")), template)
         return Modelfile.read(found.written()) if texts else None
     except (OSError, ValueError, LookupError, TypeError, RecursionError) as error:

@@ -6,6 +6,7 @@ Pure. An image's rows have the model's placeholder as their token id, so token i
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from hashlib import blake2b
 from itertools import chain, zip_longest
 from typing import Annotated, Any, NamedTuple
 
@@ -86,3 +87,8 @@ def shared_length(ours: Images, theirs: Images, length: int) -> int:
         if one is None or other is None or (one.layout, one.digest) != (other.layout, other.digest) or one.end > length:
             return min(length, *(each.start for each in (one, other) if each is not None))
     return length
+
+
+def image_digest(file: bytes) -> bytes:
+    """The `digest` of the image in this file."""
+    return blake2b(file, digest_size=16).digest()

@@ -122,6 +122,15 @@ def generate_request(job: str, prompt: Prompt, options: Mapping[str, Any]) -> pb
     return request
 
 
+def answer_room(max_tokens: int, context: int) -> int:
+    """How many tokens of the context a chat that may lose turns leaves for its answer.
+
+    That is `max_tokens`, up to half of the context, which is what ollama frees when it shifts a full one. A limit that
+    the context could never hold says nothing about the answer, which then gets an eighth.
+    """
+    return max(1, min(max_tokens, context // 2) if max_tokens < context else context // 8)
+
+
 def nearest(key: str, known: Iterable[str]) -> str:
     """A suffix for an error message: `"; did you mean 'x'?"` with the closest known key, else the list of all keys."""
     known = list(known)

@@ -10,6 +10,7 @@ from PIL import Image
 from mesh.errors import RequestError
 from mesh.frontend.prompts import prepare
 from mesh.protocol.limits import MAX_IMAGE_BYTES, MAX_IMAGES
+from mesh.protocol.modelfile import Modelfile
 from mesh.protocol.options import generate_request
 from mesh.sampling import SamplingParams
 from tests.support.http.scripted import ScriptedJob, write_tokenizer
@@ -176,3 +177,16 @@ def test_a_request_says_in_its_options_that_it_has_images_so_that_none_is_droppe
     request.chat.messages[0].ClearField("images")
     with pytest.raises(RequestError, match="images were lost"):
         prepare(job.text, request, 100)
+
+
+async def test_a_question_keeps_its_image_in_a_modelfiles_template_while_a_later_image_is_dropped(tmp_path):
+    job = ScriptedJob(seeing(tmp_path), context=200)
+    job.modelfile = Modelfile(template="{{ range .Messages }}({{ .Content }}){{ end }}")
+    messages = [
+        {"role": "user", "content": "What?", "images": [encoded(SQUARE)]},
+        {"role": "assistant", "content": "x" * 300, "images": [encoded(WIDE)]},
+        {"role": "assistant", "content": "A"},
+    ]
+    assert (await job.post("/api/chat", messages=messages)).is_success
+    assert job.prompt == f"({shown(4)}What?)(A)"
+    assert [image.image_file for image in job.started.images] == [SQUARE]

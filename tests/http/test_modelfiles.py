@@ -1,14 +1,18 @@
 """Modelfiles and long chats over a scripted job. The prompts are those of ollama 0.24 (`_debug_render_only`)."""
 
+import json
+
 import pytest
 
 from mesh.errors import RequestError
 from mesh.models.files import FROM_GGUF
-from mesh.models.text.go_template import GoTemplate
+from mesh.models.text.modelfile_template import ModelfileTemplate
+from mesh.names.folders import read_modelfile
 from mesh.protocol.modelfile import Modelfile
 from mesh.protocol.options import generate_request
 from mesh.sampling import SamplingParams
 from tests.support.http.scripted import CHATML, ScriptedJob, write_tokenizer
+from tests.support.weights.ollama_store import create
 
 PARAMETERS = {"temperature": 0, "num_predict": 5, "stop": ["xq", "qx"], "num_ctx": 4096, "num_gpu": 3}
 FLINT = Modelfile("You are Flint.", (("user", "Ahoy?"), ("assistant", "Arr.")), PARAMETERS)
@@ -111,7 +115,7 @@ async def test_show_has_the_instructions_and_a_parameter_that_cannot_apply_is_re
     ],
 )
 def test_a_template_renders_as_in_ollama(source, first, longer):
-    assert [GoTemplate(source).render(each) for each in (HI, LONGER)] == [first, longer]
+    assert [ModelfileTemplate(source).render(each) for each in (HI, LONGER)] == [first, longer]
 
 
 @pytest.mark.parametrize(
@@ -121,7 +125,11 @@ def test_a_template_renders_as_in_ollama(source, first, longer):
         "{{ if .Prompt }}",
         "{{ end }}",
         "{{ $unknown }}",
-        "{{ .Messages }}",
+        "{{ .Messages.Role }}",
+        "{{ (.Prompt }}",
+        '{{ printf "%*s" 99999999999 "" }}',
+        "{{ range 99999999999 }}{{ end }}",
+        '{{ define "a" }}{{ template "a" . }}{{ end }}{{ template "a" . }}',
         "{{ .Prompt.__class__ }}",
         '{{ "\\q" }}',
         "{{ " + "(" * 5000 + " }}",
@@ -134,16 +142,22 @@ def test_a_template_renders_as_in_ollama(source, first, longer):
 def test_a_broken_or_endless_template_is_refused_by_name(source, monkeypatch):
     monkeypatch.setattr("mesh.models.text.go_template._MAX_STEPS", 10_000)
     with pytest.raises(RequestError, match="TEMPLATE"):
-        GoTemplate(source)
+        ModelfileTemplate(source).render(LONGER)
 
 
 @pytest.mark.parametrize(
     ("own", "source", "prompt"),
     [
         (CHATML, ALPACA, "<bos>### Instruction:\nhi\n\n### Response:\n"),
-        (CHATML, WITH_TOOLS, chatml("user:hi")),
+        (CHATML, WITH_TOOLS, "<bos>[hi]"),
+        (CHATML + "{# tools #}", WITH_TOOLS, "<bos>[hi]"),
+        (CHATML + "{# tools #}", ALPACA, chatml("user:hi")),
+        (CHATML + "{# <think></think> #}", "{{ .Prompt }}", chatml("user:hi")),
+        (CHATML, "<bos>{{ .Prompt }}", "<bos>hi"),
+        (CHATML, "{{ (index .Messages 1).Content }}", chatml("user:hi")),
+        (CHATML, "{{ .System }}", chatml("user:hi")),
         (CHATML, UNKNOWN, chatml("user:hi")),
-        (CHATML, "{{ .Prompt }}", chatml("user:hi")),
+        (CHATML, "{{ .Prompt }}", "<bos>hi"),
         (None, ALPACA, "<bos>### Instruction:\nhi\n\n### Response:\n"),
         (None, WITH_TOOLS, "<bos>[hi]"),
         (None, UNKNOWN, None),
@@ -159,6 +173,14 @@ async def test_a_template_applies_or_gives_way_to_the_files_own_or_is_refused(tm
     else:
         request = generate_request("1111", HI, {"modelfile": job.modelfile})
         assert job.prompt == (await job.tokenize(request, None, "")).text == prompt
+
+
+@pytest.mark.parametrize(("config", "template"), [({"renderer": "qwen3.5"}, ""), ({"os": "linux"}, ALPACA)])
+def test_a_renderer_overrides_a_template(tmp_path, config, template):
+    manifest = create(tmp_path, "tiny", b"GGUF", template=ALPACA, config=config)
+    *layers, described = json.loads(manifest.read_text())["layers"]
+    manifest.write_text(json.dumps({"layers": layers, "config": described}))
+    assert read_modelfile(manifest, "tiny").template == template
 
 
 async def test_a_chat_with_tools_gets_the_files_own_template(job):

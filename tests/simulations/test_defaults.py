@@ -268,6 +268,17 @@ def test_a_context_grows_for_a_prompt_beside_a_running_answer_and_stays(other_gi
     play({"a": 8.3, "b": other_gib}, script)
 
 
+def test_a_context_grows_for_the_answers_that_fill_it():
+    async def script(simulation, clients):
+        job = await ready(clients["a"])
+        assert job.plan.context == 2048
+        await during_an_answer(job, 1530, 530, lambda: answers(job, 1520, 540))
+        status = await job.refresh()
+        assert status.plan.context > 2048 and not status.recoveries
+
+    play({"a": 8.3}, script)
+
+
 def test_a_prompt_evicts_a_model_only_while_that_has_no_request():
     async def script(simulation, clients):
         other = await ready(clients["b"], **SHORT)

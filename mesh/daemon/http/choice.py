@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from mesh.daemon.http.tool_calls import ToolCall, ToolCalls
+from mesh.models.text.markup import OwnMarks
 from mesh.models.text.reasoning import Markup, ReasoningParser, ReasoningText, ToolMessage
 from mesh.wire.v1 import mesh_pb2
 
@@ -95,6 +96,10 @@ class ChoiceState:
     def _pieces(self, event: mesh_pb2.GenerateEvent) -> list[Piece]:
         if self.reasoning is None:
             return [event.text] if event.text else []
+        if event.own_marks_json:
+            self.reasoning.own = own = OwnMarks.read(event.own_marks_json)
+            if self.tools is not None and own.calls is not None:
+                self.tools.learn(own.calls)
         if event.reasoning:
             self.reasoning.begin(event.reasoning_end)
         reasoned, texts = self.reasoning.active, self.reasoning.push(event.text)

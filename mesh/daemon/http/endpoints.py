@@ -257,9 +257,10 @@ class ApiHandlers:
                 job_id = await startable.start(name, caller)
         return self._job(job_id, caller) if job_id else job
 
-    async def _probe(self, job: JobLocation, call: AuthenticatedRequest) -> mesh_pb2.Tokenized:
-        """Ask a job what it can do. Raises NotAllowed if the caller may not use it."""
+    async def _probe(self, job: JobLocation, call: AuthenticatedRequest, go_template: str = "") -> mesh_pb2.Tokenized:
+        """Ask a job what it can do with this TEMPLATE. Raises NotAllowed if the caller may not use it."""
         request = mesh_pb2.GenerateRequest(job=job.job, tokens=mesh_pb2.GenerateRequest.Tokens(ids=[0]))
+        request.text_options.go_template = go_template
         return await self._jobs.tokenize(request, call.caller, call.credential)
 
     async def _tokenized(self, routed: RoutedRequest, call: AuthenticatedRequest) -> mesh_pb2.Tokenized:

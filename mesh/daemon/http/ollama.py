@@ -6,6 +6,7 @@ import json
 import secrets
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
@@ -19,20 +20,30 @@ from starlette.routing import BaseRoute, Route
 
 from mesh.daemon.http.answers import chat_logprobs
 from mesh.daemon.http.choice import ChoiceState, Piece
-from mesh.daemon.http.endpoints import ApiHandlers, Jobs, ModelfileOf, Read, RouteOf, Startable, keep_alive_as
+from mesh.daemon.http.endpoints import (
+    ApiHandlers,
+    Jobs,
+    ModelfileOf,
+    Read,
+    RoutedRequest,
+    RouteOf,
+    Startable,
+    keep_alive_as,
+)
 from mesh.daemon.http.errors import message_of
 from mesh.daemon.http.events import Event, Framing
 from mesh.daemon.http.middleware import AuthenticatedRequest, AuthMiddleware, Handler
 from mesh.daemon.http.pooling import with_list
 from mesh.daemon.http.tool_calls import ToolCall
 from mesh.daemon.services.library import Library, StoredModel
-from mesh.errors import NotAllowed, RequestError
+from mesh.errors import MeshError, NotAllowed, RequestError
 from mesh.models.details import ModelDetails
 from mesh.models.gguf_names import quantisation_of
 from mesh.models.text.reasoning import ReasoningText
 from mesh.names.entries import JobLocation
 from mesh.names.forms import listed_name
-from mesh.protocol.modelfile import Modelfile
+from mesh.protocol.modelfile import Modelfile, context_of
+from mesh.protocol.options import generate_request
 from mesh.protocol.pooling import vector_of
 from mesh.version import VERSION
 from mesh.wire.v1 import mesh_pb2
@@ -107,20 +118,38 @@ class Ollama(ApiHandlers):
             return done(body["model"], "unload")
         routed = await self._with_job(f"ollama-{kind}", call, body)
         if not routed.requests:
+            await self._load_context(routed, call)
             return done(routed.model, "load")
         return await self._answer(routed, call, reply)
 
     async def embed(self, call: AuthenticatedRequest) -> Response:
         """An embedding of length 1 for each input. A body without any only starts the model."""
         began_s, routed = trio.current_time(), await self._route("ollama-embed", call)
+        if not routed.requests:
+            await self._load_context(routed, call)
         vectors, tokens = await self._pool(routed, call, lambda output: to_json(vector_of(output)))
         counts = {"total_duration": int((trio.current_time() - began_s) * 1e9), "load_duration": 0}
         return with_list({"model": routed.model, **counts, "prompt_eval_count": tokens}, "embeddings", vectors)
 
     async def embedding(self, call: AuthenticatedRequest) -> Response:
         """The older route: one embedding, as the model gives it."""
-        vectors, _ = await self._pool(await self._route("ollama-embeddings", call), call, vector_of)
+        routed = await self._route("ollama-embeddings", call)
+        if not routed.requests:
+            await self._load_context(routed, call)
+        vectors, _ = await self._pool(routed, call, vector_of)
         return JSONResponse({"embedding": vectors[0] if vectors else []})
+
+    async def _load_context(self, routed: RoutedRequest, call: AuthenticatedRequest) -> None:
+        """Grow a job to the `num_ctx` of a body that only loads its model, or else to that of the Modelfile.
+
+        A request for one token does that, so rights and quotas count as for any other.
+        """
+        with suppress(MeshError):  # `num_ctx` is only a wish, and the model is loaded without it
+            modelfile = await self._modelfile(routed.model, call.caller, routed.job.job) or Modelfile()
+            context = routed.body.get("context") or context_of(modelfile.parameters.get("num_ctx"))
+            if context > routed.job.context and not routed.job.lacking:
+                request = generate_request(routed.job.job, [0], {"max_tokens": 1, "num_ctx": context})
+                await self._generate(routed._replace(requests=[request]), call, _ignore)
 
     async def show(self, call: AuthenticatedRequest) -> Response:
         """What a model is and can do, and its job's context. Starts no model."""
@@ -128,10 +157,11 @@ class Ollama(ApiHandlers):
         job = await self._look_up(model, call.caller)
         name = job if isinstance(job, str) else job.names[-1]
         details = await self._library.details(name, call.caller)
+        modelfile = await self._modelfile(model or name, call.caller) or Modelfile()
         found = mesh_pb2.Tokenized(is_encoder=details.is_encoder, embeds=details.is_encoder)
         if not isinstance(job, str):
             try:
-                found = await self._probe(job, call)
+                found = await self._probe(job, call, modelfile.template)
             except NotAllowed:
                 if self._startable is None or name not in await self._startable.names(call.caller):
                     raise
@@ -145,7 +175,6 @@ class Ollama(ApiHandlers):
             f"{family}.embedding_length": details.hidden,
         }
         stored = (await self._library.stored()).get(listed_name(name), StoredModel())
-        modelfile = await self._modelfile(model or name, call.caller) or Modelfile()
         return JSONResponse(
             {
                 **_instructions(modelfile, found.context),
@@ -155,6 +184,7 @@ class Ollama(ApiHandlers):
                 "capabilities": [
                     *["completion", "tools"] * (not found.is_encoder),
                     *["embedding"] * found.embeds,
+                    *["insert"] * found.can_insert,
                     *["thinking"] * found.can_reason,
                     *["vision"] * found.reads_images,
                 ],
@@ -213,6 +243,10 @@ class Ollama(ApiHandlers):
         digest = root or _digest(name)
         described = {"modified_at": _time(modified_s or self._since_s), "size": size_bytes, "digest": digest}
         return {"name": name, "model": name, **described, "details": _details(model, ModelDetails())}
+
+
+async def _ignore(index: int, event: mesh_pb2.GenerateEvent) -> None:
+    """Drop an event that no client reads."""
 
 
 def _named(model: str) -> str:

@@ -66,19 +66,28 @@ def _pattern(syntax: CallSyntax) -> _Pattern:
         head += rf'\s*+(?P<name>[^\n<>{{}}\["]{{1,128}}?){counter}\s*+{_loose(syntax.neck)}'
     marks = tail.split("\n")
     # Without a tail a call ends where the next one begins.
-    ending = _loose(tail) if tail else f"(?={re.escape(syntax.head or syntax.begin)})"
+    ending = _loose(tail) if tail else f"(?={_loose(syntax.head or syntax.begin)})"
     cut = f"{re.escape(marks[0])}\\s*+\\Z|\\Z" if len(marks) > 1 else r"\Z"
-    closer = marks[-1] or syntax.head or syntax.begin
+    closer = marks[-1] or _opener(syntax.head or syntax.begin)
     return _Pattern(syntax, re.compile(rf"{head}\s*+(?={following})"), re.compile(ending), re.compile(cut), closer)
 
 
-_PATTERNS = tuple(map(_pattern, CALL_SYNTAXES))
-#: The marks that close a section of calls that are parsed one by one.
-_ENDS = {syntax.end.strip() for syntax in CALL_SYNTAXES if syntax.head and syntax.end}
-_MARKS = {_opener(text) for syntax in CALL_SYNTAXES for text in (syntax.begin, syntax.head) if text} | _ENDS
-_MARK = re.compile("|".join(map(re.escape, sorted(_MARKS, key=len))))
-_PREFIXES = frozenset(mark[:size] for mark in _MARKS for size in range(1, len(mark)))
-_LONGEST = max(map(len, _MARKS))
+class _Marks:
+    """What the parser looks for: the known syntaxes, and before them the model's `own` one, if it has one."""
+
+    def __init__(self, own: CallSyntax | None = None) -> None:
+        syntaxes = CALL_SYNTAXES if own is None else (own, *CALL_SYNTAXES)
+        self.own = own
+        self.patterns = tuple(map(_pattern, syntaxes))
+        #: The marks that close a section of calls that are parsed one by one.
+        self.ends = {syntax.end.strip() for syntax in syntaxes if syntax.head} - {""}
+        marks = {_opener(text) for syntax in syntaxes for text in (syntax.begin, syntax.head)} - {""} | self.ends
+        self.any = re.compile("|".join(map(re.escape, sorted(marks, key=len))))
+        self.prefixes = frozenset(mark[:size] for mark in marks for size in range(1, len(mark)))
+        self.longest = max(map(len, marks))
+
+
+_KNOWN_MARKS = _Marks()
 
 
 class ToolCalls:
@@ -86,12 +95,17 @@ class ToolCalls:
 
     def __init__(self, tools: Signatures) -> None:
         self._tools = tools
+        self._marks = _KNOWN_MARKS
         self._held = ""
         self._begun = False
         self._called = False
         #: The marks that may complete the buffered call; empty while no call is buffered.
         self._closers: tuple[str, ...] = ()
         self._budget = _BUDGET_CHARACTERS
+
+    def learn(self, syntax: CallSyntax) -> None:
+        """Also parse the syntax that the model's TEMPLATE writes."""
+        self._marks = _Marks(syntax)
 
     def push(self, text: str) -> list[str | ToolCall]:
         """Feed new text, and return the text and calls that are final. Text that may still become a call is
@@ -126,6 +140,7 @@ class ToolCalls:
         block.
         """
         parser = ToolCalls(self._tools)
+        parser._marks = self._marks
         calls: list[ToolCall] = []
         for piece in (*parser.push(text), *parser.finish()):
             calls = [*calls, piece] if isinstance(piece, ToolCall) else []
@@ -146,21 +161,23 @@ class ToolCalls:
         while self._budget > 0:
             if self._called:
                 self._held = self._held.lstrip()
-            if (mark := _MARK.search(self._held)) is None:
+            if (mark := self._marks.any.search(self._held)) is None:
                 break
-            if mark[0] in _ENDS and self._called and not mark.start():
+            if mark[0] in self._marks.ends and self._called and not mark.start():
                 self._held = self._held[mark.end() :]
                 continue
             # White space before a mark stays held: it is dropped if a call follows.
             before = len(self._held[: mark.start()].rstrip())
             yield from self._text(before)
             start = mark.start() - before
-            heads = [(each, head) for each in _PATTERNS if (head := each.head.match(self._held, start))]
+            heads = [(each, head) for each in self._marks.patterns if (head := each.head.match(self._held, start))]
+            if heads and heads[0][0].syntax is self._marks.own and not ended:
+                del heads[1:]  # a known syntax may end sooner, and leave the closing mark as text
             if calls := self._calls(heads, ended=ended, cut=cut):
                 yield from calls
                 continue
             known = [each.closer for each, head in heads if not each.syntax.names_outside or _name(head) in self._tools]
-            may_begin = not heads and mark[0] not in _ENDS and len(self._held) < _HEAD_CHARACTERS
+            may_begin = not heads and mark[0] not in self._marks.ends and len(self._held) < _HEAD_CHARACTERS
             if not ended and (known or may_begin):
                 self._closers = tuple(known)
                 return
@@ -205,8 +222,8 @@ class ToolCalls:
         That is all but a trailing prefix of a tool call marker, and the white space before that prefix.
         """
         held = self._held
-        places = range(max(0, len(held) - _LONGEST), len(held))
-        end = next((index for index in places if held[index] in "<[]" and held[index:] in _PREFIXES), len(held))
+        places = range(max(0, len(held) - self._marks.longest), len(held))
+        end = next((index for index in places if held[index:] in self._marks.prefixes), len(held))
         return len(held[:end].rstrip())
 
     def _text(self, size: int) -> Iterator[str]:

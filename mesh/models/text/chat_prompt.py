@@ -62,6 +62,7 @@ class ChatPrompt:
         self.reasoning = markup.reasoning_marks(shown)
         self.frame = markup.answer_frame(shown)
         self._syntaxes = markup.call_syntaxes(shown)
+        self.own_marks = markup.NO_MARKS
         self._efforts: dict[str, str] = {}
 
     @cached_property
@@ -86,9 +87,9 @@ class ChatPrompt:
                 raise RequestError("continue_final_message: the chat template drops that message", field="prompt")
         elif options.add_generation_prompt and variables.get(SWITCHES[0]) is False:
             # Not every template has a switch.
-            if (marks := open_reasoning(text)) is not None:
+            if (marks := open_reasoning(text, own=self.own_marks)) is not None:
                 text += f"{marks.end}\n\n"
-            elif self.harmony and not tools:
+            elif self.harmony and not tools and not text.endswith(_FINAL):
                 text += _FINAL
             elif self.reasoning and not self.answers(text) and not self._has_switch:
                 text += "".join(self.reasoning)
@@ -145,7 +146,7 @@ class ChatPrompt:
 
     def _with_calls(self, messages: Sequence[Message], tools: Sequence[Tool]) -> list[Message]:
         """Rewrite a chat's tools, tool calls and results into a form that the template renders."""
-        found = _identified(_in_order_of_calls(messages), counted=markup.KIMI in self._syntaxes)
+        found = identified(_in_order_of_calls(messages), counted=markup.KIMI in self._syntaxes)
         if "reasoning_content" not in self._source and "thinking" in self._source:
             found = list(map(_with_thinking, found))
         if any(message.get("tool_calls") or message["role"] == "tool" for message in found):
@@ -154,15 +155,17 @@ class ChatPrompt:
                 found = list(map(self._as_text, found))
             else:
                 found = self._without_orphans(found)
-                found = found if self._shows_words else [part for each in found for part in _words_first(each)]
+                found = found if self._shows_words else [part for each in found for part in words_first(each)]
                 found = [_with_arguments_as_json(message) if form is str else message for message in found]
-                found = found if self._shows("probe_value2", _calls(2, form)) else _one_by_one(found)
-        if tools and "probe_tool" not in self._plain:
-            listing = self._listing(tools)
-            if found[0]["role"] == "system":
-                return [{**found[0], "content": f"{found[0]['content']}\n\n{listing}"}, *found[1:]]
-            return [{"role": "system", "content": listing}, *found]
-        return found
+                found = found if self._shows("probe_value2", probe_calls(2, form)) else _one_by_one(found)
+        return self._with_listing(found, tools) if tools and "probe_tool" not in self._plain else found
+
+    def _with_listing(self, messages: Sequence[Message], tools: Sequence[Tool]) -> list[Message]:
+        """Describe the tools in the system message, for a template that ignores them."""
+        listing = self._listing(tools)
+        if messages[0]["role"] == "system":
+            return [{**messages[0], "content": f"{messages[0]['content']}\n\n{listing}"}, *messages[1:]]
+        return [{"role": "system", "content": listing}, *messages]
 
     def _without_orphans(self, messages: Sequence[Message]) -> list[Message]:
         """Turn tool results that follow no call, as after a history was shortened, into words of the user."""
@@ -175,7 +178,7 @@ class ChatPrompt:
     @cached_property
     def _shows_words(self) -> bool:
         """Whether the template renders the text of a message that also has tool calls."""
-        user, caller, result = _calls(1, self._arguments or dict)
+        user, caller, result = probe_calls(1, self._arguments or dict)
         return self._shows("probe_answer", [user, {**caller, **_ASSISTANT}, result])
 
     def _with_roles(self, messages: Sequence[Message]) -> list[Message]:
@@ -227,7 +230,7 @@ class ChatPrompt:
     def _arguments(self) -> type | None:
         """The type in which the template expects tool-call arguments, `dict` or `str`; None if it renders no calls."""
         for form in (dict, str):
-            text = self._probe(_calls(1, form))
+            text = self._probe(probe_calls(1, form))
             if "probe_value1" in text and "probe_result1" in text and "{'key'" not in text:
                 return form
         return None
@@ -271,19 +274,21 @@ class ChatPrompt:
             return ""
 
 
-def open_reasoning(prompt: str, continued: str = "") -> markup.ReasoningMarks | None:
+def open_reasoning(
+    prompt: str, continued: str = "", own: markup.OwnMarks = markup.NO_MARKS
+) -> markup.ReasoningMarks | None:
     """If a prompt ends inside an unclosed reasoning block, such as `<think>`, return that block's markers; else None.
 
     `continued` is the prefix of the answer.
     """
-    for marks in markup.REASONING_MARKS:
+    for marks in own.all_reasoning:
         begin = marks.begin.rstrip()
         if prompt.rstrip().endswith(begin) or (continued.lstrip().startswith(begin) and marks.end not in continued):
             return marks
     return None
 
 
-def _calls(count: int, form: type) -> list[Message]:
+def probe_calls(count: int, form: type) -> list[Message]:
     """Build a probe chat with `count` parallel tool calls and their results."""
     calls, results = [], []
     for number in range(1, count + 1):
@@ -308,7 +313,7 @@ def _in_order_of_calls(messages: Sequence[Message]) -> list[Message]:
     return found
 
 
-def _identified(messages: Sequence[Message], *, counted: bool) -> list[Message]:
+def identified(messages: Sequence[Message], *, counted: bool) -> list[Message]:
     """Add the tool's name to each tool result. With `counted`, also rewrite call ids to Kimi's `functions.NAME:N`."""
     known: dict[object, Mapping[str, Any]] = {}
     found: list[Message] = []
@@ -347,7 +352,7 @@ def _with_arguments_as_json(message: Message) -> Message:
     return {**message, "tool_calls": calls} if calls else message
 
 
-def _words_first(message: Message) -> list[Message]:
+def words_first(message: Message) -> list[Message]:
     """Split a message that has both text and tool calls in two."""
     if not (message.get("tool_calls") and message["content"]):
         return [message]

@@ -7,6 +7,7 @@ imports torch, which the daemon must not, it ends a call at a closing marker ins
 
 from __future__ import annotations
 
+import json
 from dataclasses import astuple, dataclass, replace
 from enum import Enum, auto
 from typing import NamedTuple
@@ -128,6 +129,47 @@ class CallSyntax:
     def names_outside(self) -> bool:
         """Whether the tool's name stands before the arguments, instead of being part of their notation."""
         return self.arguments not in (Notation.OBJECT, Notation.PYTHON)
+
+
+class OwnMarks(NamedTuple):
+    """The markup that a Modelfile's TEMPLATE teaches its model, which this module's tables may lack."""
+
+    reasoning: ReasoningMarks | None = None
+    #: Its notation is `Notation.JSON` or `Notation.OBJECT`.
+    calls: CallSyntax | None = None
+
+    @property
+    def all_reasoning(self) -> tuple[ReasoningMarks, ...]:
+        """The marks of reasoning that a parser looks for."""
+        return REASONING_MARKS if self.reasoning is None else (self.reasoning, *REASONING_MARKS)
+
+    def has(self, token: str, *, calls: bool) -> bool:
+        """Whether a token is part of the marks for reasoning or, with `calls`, of those for tool calls."""
+        of_calls = [getattr(self.calls, part) for part in _OWN_PARTS] if calls and self.calls else []
+        return any(token in mark for mark in (*(self.reasoning or ()), *of_calls))
+
+    def written(self) -> str:
+        """The marks as JSON, for the peer that parses the answer. Empty if there are none."""
+        calls = self.calls and {part: getattr(self.calls, part) for part in _OWN_PARTS}
+        return json.dumps({"reasoning": self.reasoning, "calls": calls}) if any(self) else ""
+
+    @classmethod
+    def read(cls, text: str) -> OwnMarks:
+        """Parse the output of `written`, which comes from another peer. Anything else gives no marks."""
+        try:
+            given = json.loads(text[:_OWN_CHARACTERS])
+            reasoning = ReasoningMarks(*map(str, given["reasoning"] or ("", "")))
+            parts = {part: str(given["calls"][part]) for part in _OWN_PARTS if given["calls"]}
+        except (ValueError, LookupError, TypeError, RecursionError):
+            return cls()
+        calls = CallSyntax(arguments=Notation.JSON if parts.get("neck") else Notation.OBJECT, **parts)
+        return cls(reasoning if all(reasoning) else None, calls if calls.opener.strip() else None)
+
+
+NO_MARKS = OwnMarks()
+_OWN_PARTS = ("begin", "head", "neck", "name_key", "tail", "separator", "end")
+#: The longest JSON of `OwnMarks` that is read. A parser's work for each token grows with its marks.
+_OWN_CHARACTERS = 1024
 
 
 def _wide(mark: str) -> str:

@@ -9,12 +9,9 @@ from __future__ import annotations
 import re
 from enum import Enum, auto
 
-from mesh.models.text.markup import CHANNEL, END, FRAME_MARKS, MESSAGE, NAMESPACE, REASONING_MARKS, THINK, overlap
+from mesh.models.text.markup import CHANNEL, END, FRAME_MARKS, MESSAGE, NAMESPACE, NO_MARKS, THINK, OwnMarks, overlap
 
 _HARMONY_BEGINS = (CHANNEL, f"to={NAMESPACE}")
-#: Reasoning without text. Gemma 4 then may leave out the line end of its opening mark.
-_EMPTY = tuple(begin.rstrip() + end for begin, end in REASONING_MARKS)
-_FIRST_MARKS = (*_HARMONY_BEGINS, *_EMPTY, *(mark for marks in REASONING_MARKS for mark in marks))
 _FRAME = re.compile(f"({'|'.join(map(re.escape, FRAME_MARKS))})")
 #: Kimi K3 may open its answer without closing its reasoning.
 _ALSO_ENDS = {"<|close|>think<|sep|>": ("<|open|>response<|sep|>",)}
@@ -55,7 +52,9 @@ class ReasoningParser:
     Except in Harmony (gpt-oss), reasoning can occur only at the start.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, own: OwnMarks = NO_MARKS) -> None:
+        #: The marks of the model's TEMPLATE. They may be set until the first text arrives.
+        self.own = own
         self._at = _At.START
         self._held = ""
         self._end = THINK.end
@@ -114,7 +113,10 @@ class ReasoningParser:
         if begun.startswith(_HARMONY_BEGINS):
             self._at = _At.HEADER
             return []
-        for (begin, end), empty in zip(REASONING_MARKS, _EMPTY, strict=True):
+        first_marks = list(_HARMONY_BEGINS)
+        for begin, end in self.own.all_reasoning:
+            empty = begin.rstrip() + end  # without reasoning, Gemma 4 may leave out the line end of its opening mark
+            first_marks += (begin, end, empty)
             if begun.startswith(begin):
                 self.begin(end)
                 return [Markup(self._take(blank + len(begin)))]
@@ -122,7 +124,7 @@ class ReasoningParser:
                 if begun.startswith(mark):
                     self._at = _At.GAP
                     return [Markup(self._take(blank + len(mark)))]
-        if not any(mark.startswith(begun) for mark in _FIRST_MARKS):
+        if not any(mark.startswith(begun) for mark in first_marks):
             self._at = _At.ANSWER
         return []
 
@@ -172,8 +174,8 @@ class ThinkTags:
     the marker that closes it.
     """
 
-    def __init__(self, end: str = "") -> None:
-        self._reasoning = ReasoningParser()
+    def __init__(self, end: str = "", own: OwnMarks = NO_MARKS) -> None:
+        self._reasoning = ReasoningParser(own)
         self._open = bool(end)
         if end:
             self._reasoning.begin(end)

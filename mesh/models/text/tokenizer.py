@@ -15,12 +15,13 @@ from mesh.errors import ModelError, RequestError, context_exceeded, one_line
 from mesh.models.files import FROM_GGUF
 from mesh.models.pooling import PoolingSettings, pooling_settings
 from mesh.models.text.chat_prompt import ChatPrompt
-from mesh.models.text.chat_template import PLAIN, ChatTemplate
+from mesh.models.text.chat_template import DEFAULT, PLAIN, ChatTemplate
 from mesh.models.text.content_parts import ContentPartsTemplate
 from mesh.models.text.detokenizer import DecodingRules, Detokenizer
-from mesh.models.text.go_template import GoTemplate
 from mesh.models.text.library_tokenizer import VOCABULARY, LibraryTokenizer
-from mesh.models.text.markup import CHANNEL, MESSAGE, is_mark
+from mesh.models.text.markup import CHANNEL, MESSAGE, NO_MARKS, OwnMarks, is_mark
+from mesh.models.text.modelfile_prompt import ModelfilePrompt
+from mesh.models.text.modelfile_template import ModelfileTemplate
 from mesh.models.text.tokenizer_files import (
     eos_ids,
     rows_of,
@@ -72,7 +73,8 @@ class Text:
         #: answer from a GGUF model without a template, and those of vLLM an error from any other.
         self.has_plain_chats = is_gguf and not template
         self._api_template = kind(PLAIN, special, name=name, now=now) if self.has_plain_chats else self._template
-        self._has_template = bool(template)
+        #: The source of the model's default chat template; empty if it has none.
+        self.file_template = template if isinstance(template, str) else (template or {}).get(DEFAULT, "")
         self._now = now
         #: How the model takes images; None if it takes none.
         self.vision = vision
@@ -258,21 +260,17 @@ class Text:
             self._chats[with_tools] = ChatPrompt(self._api_template, with_tools=with_tools)
         return self._chats[with_tools]
 
-    def modelfile_chat(self, source: str, *, is_plain: bool) -> ChatPrompt | None:
-        """The `ChatPrompt` of a Modelfile's TEMPLATE, or None where that gives way to the model's own chat template.
+    def modelfile_chat(self, source: str) -> ModelfilePrompt:
+        """The cached renderer of a Modelfile's TEMPLATE. Raises RequestError if that cannot be parsed."""
+        return _modelfile_chat(source, "" if self.vision is None else self.vision.written, self._now)
 
-        It does if it has parts that are not supported, and for a chat that needs more than texts (not `is_plain`).
-        Raises RequestError if it is not supported, and the model has no template.
-        """
-        if not source or (self._has_template and not is_plain):
-            return None
-        try:
-            template, chat = _modelfile_chat(source, self._now)
-        except RequestError:
-            if self._has_template:
-                return None
-            raise
-        return None if self._has_template and (template.is_partial or template.is_bare) else chat
+    def begins_with_bos(self, prompt: str) -> bool:
+        """Whether a prompt begins with the token that the tokenizer would put before it."""
+        return bool(self._bos) and prompt.startswith(self._bos)
+
+    @cached_property
+    def _bos(self) -> str:
+        return self.decode(self._tokenized("", None)[:1])
 
     @property
     def can_reason(self) -> bool:
@@ -288,18 +286,23 @@ class Text:
         """The ids of the special tokens, by their text."""
         return {each.content: id for id, each in self._tokenizer.get_added_tokens_decoder().items() if each.special}
 
-    def marks(self, *, calls: bool) -> dict[str, int]:
+    def marks(self, *, calls: bool, own: OwnMarks = NO_MARKS) -> dict[str, int]:
         """The ids of the reasoning markers (with `calls`, also tool-call markers) that a grammar must match by id."""
         if calls not in self._marks:
-            added = {each.content: id for id, each in self._tokenizer.get_added_tokens_decoder().items()}
-            harmony = CHANNEL in added and MESSAGE in added
+            harmony = CHANNEL in self._tags and MESSAGE in self._tags
             self._marks[calls] = {
-                name: id
-                for name, id in added.items()
-                if name in self.special or (name.startswith("<") and name.endswith(">"))
-                if is_mark(name, harmony=harmony, calls=calls)
+                name: id for name, id in self._tags.items() if is_mark(name, harmony=harmony, calls=calls)
             }
-        return self._marks[calls]
+        if own == NO_MARKS:
+            return self._marks[calls]
+        taught = {name: id for name, id in self._tags.items() if own.has(name, calls=calls) and id not in self.eos}
+        return self._marks[calls] | taught
+
+    @cached_property
+    def _tags(self) -> dict[str, int]:
+        """The ids of the added tokens that may be markers, by their text."""
+        added = {token.content: id for id, token in self._tokenizer.get_added_tokens_decoder().items()}
+        return {name: id for name, id in added.items() if name in self.special or name[:1] + name[-1:] == "<>"}
 
     def stream(self, prompt: Sequence[int], shown: Sequence[int] = ()) -> Detokenizer:
         """Create a detokenizer for the tokens after `prompt`. It omits all special tokens except those in `shown`."""
@@ -343,9 +346,8 @@ class Text:
 
 
 @lru_cache(maxsize=16)
-def _modelfile_chat(source: str, now: Callable[[], datetime]) -> tuple[GoTemplate, ChatPrompt]:
-    template = GoTemplate(source, now=now)
-    return template, ChatPrompt(template, with_tools=True)
+def _modelfile_chat(source: str, image: str, now: Callable[[], datetime]) -> ModelfilePrompt:
+    return ModelfilePrompt(ModelfileTemplate(source, image=image, now=now))
 
 
 def _cleans(tokenizer: Tokenizer, settings: Mapping[str, Any]) -> bool:

@@ -1006,6 +1006,9 @@ class TextOptions(_message.Message):
     SINGLE_CALL_FIELD_NUMBER: _builtins.int
     MODEL_DEFAULTS_FIELD_NUMBER: _builtins.int
     ANSWER_SCHEMA_FIELD_NUMBER: _builtins.int
+    AS_OLLAMA_FIELD_NUMBER: _builtins.int
+    SUFFIX_FIELD_NUMBER: _builtins.int
+    GO_TEMPLATE_FIELD_NUMBER: _builtins.int
     template_json: _builtins.str
     """an object with variables for the chat template"""
     reasoning_effort: _builtins.str
@@ -1021,6 +1024,14 @@ class TextOptions(_message.Message):
     single_call: _builtins.bool
     answer_schema: _builtins.str
     """the answer is JSON of this schema, or calls of tools"""
+    as_ollama: _builtins.bool
+    """Owners before 0.5.0 ignore the following. See mesh.frontend.prompt_rules.
+    the request came by one of ollama's routes
+    """
+    suffix: _builtins.str
+    """of a text: the answer is what stands between the two"""
+    go_template: _builtins.str
+    """a Modelfile's TEMPLATE, for a prompt that is no chat"""
     @_builtins.property
     def stop_token_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -1041,10 +1052,13 @@ class TextOptions(_message.Message):
         single_call: _builtins.bool = ...,
         model_defaults: _abc.Iterable[_builtins.str] | None = ...,
         answer_schema: _builtins.str = ...,
+        as_ollama: _builtins.bool = ...,
+        suffix: _builtins.str = ...,
+        go_template: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_add_special_tokens", b"_add_special_tokens", "_required_tool", b"_required_tool", "add_special_tokens", b"add_special_tokens", "required_tool", b"required_tool"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_add_special_tokens", b"_add_special_tokens", "_required_tool", b"_required_tool", "add_special_tokens", b"add_special_tokens", "answer_schema", b"answer_schema", "continue_final_message", b"continue_final_message", "keep_special_tokens", b"keep_special_tokens", "model_defaults", b"model_defaults", "no_generation_prompt", b"no_generation_prompt", "reasoning_effort", b"reasoning_effort", "required_tool", b"required_tool", "single_call", b"single_call", "stop_token_ids", b"stop_token_ids", "template_json", b"template_json"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_add_special_tokens", b"_add_special_tokens", "_required_tool", b"_required_tool", "add_special_tokens", b"add_special_tokens", "answer_schema", b"answer_schema", "as_ollama", b"as_ollama", "continue_final_message", b"continue_final_message", "go_template", b"go_template", "keep_special_tokens", b"keep_special_tokens", "model_defaults", b"model_defaults", "no_generation_prompt", b"no_generation_prompt", "reasoning_effort", b"reasoning_effort", "required_tool", b"required_tool", "single_call", b"single_call", "stop_token_ids", b"stop_token_ids", "suffix", b"suffix", "template_json", b"template_json"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__add_special_tokens: _TypeAlias = _typing.Literal["add_special_tokens"]  # noqa: Y015
     _WhichOneofArgType__add_special_tokens: _TypeAlias = _typing.Literal["_add_special_tokens", b"_add_special_tokens"]  # noqa: Y015
@@ -1069,6 +1083,7 @@ class Tokenized(_message.Message):
     READS_IMAGES_FIELD_NUMBER: _builtins.int
     EMBEDS_FIELD_NUMBER: _builtins.int
     IS_ENCODER_FIELD_NUMBER: _builtins.int
+    CAN_INSERT_FIELD_NUMBER: _builtins.int
     text: _builtins.str
     """with special tokens"""
     context: _builtins.int
@@ -1082,6 +1097,8 @@ class Tokenized(_message.Message):
     """the model is made for embeddings"""
     is_encoder: _builtins.bool
     """it generates no text"""
+    can_insert: _builtins.bool
+    """the request's TEMPLATE takes a suffix"""
     @_builtins.property
     def token_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
@@ -1095,10 +1112,11 @@ class Tokenized(_message.Message):
         reads_images: _builtins.bool = ...,
         embeds: _builtins.bool = ...,
         is_encoder: _builtins.bool = ...,
+        can_insert: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_reason", b"can_reason", "context", b"context", "embeds", b"embeds", "is_encoder", b"is_encoder", "knows_text_options", b"knows_text_options", "reads_images", b"reads_images", "text", b"text", "token_ids", b"token_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_insert", b"can_insert", "can_reason", b"can_reason", "context", b"context", "embeds", b"embeds", "is_encoder", b"is_encoder", "knows_text_options", b"knows_text_options", "reads_images", b"reads_images", "text", b"text", "token_ids", b"token_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1171,6 +1189,7 @@ class GenerateEvent(_message.Message):
     KNOWS_TEXT_OPTIONS_FIELD_NUMBER: _builtins.int
     REASONING_END_FIELD_NUMBER: _builtins.int
     STOP_STRING_FIELD_NUMBER: _builtins.int
+    OWN_MARKS_JSON_FIELD_NUMBER: _builtins.int
     OUTPUT_FIELD_NUMBER: _builtins.int
     text: _builtins.str
     """new text since the last event; may be empty while a character is incomplete"""
@@ -1196,6 +1215,8 @@ class GenerateEvent(_message.Message):
     """with `reasoning`: the mark that ends it; empty for "</think>" """
     stop_string: _builtins.str
     """on the last event: the one that ended the answer"""
+    own_marks_json: _builtins.str
+    """on the first event: a mesh.models.text.markup.OwnMarks, if the template has any"""
     @_builtins.property
     def token_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -1233,11 +1254,12 @@ class GenerateEvent(_message.Message):
         knows_text_options: _builtins.bool = ...,
         reasoning_end: _builtins.str = ...,
         stop_string: _builtins.str = ...,
+        own_marks_json: _builtins.str = ...,
         output: Global___PooledOutput | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["output", b"output"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["finish_reason", b"finish_reason", "full_context", b"full_context", "knows_text_options", b"knows_text_options", "logprobs", b"logprobs", "output", b"output", "peers", b"peers", "prompt_logprobs", b"prompt_logprobs", "prompt_tokens", b"prompt_tokens", "reasoning", b"reasoning", "reasoning_end", b"reasoning_end", "stop_string", b"stop_string", "text", b"text", "timings_json", b"timings_json", "token_ids", b"token_ids", "turn_json", b"turn_json", "waiting_for", b"waiting_for", "working", b"working"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["finish_reason", b"finish_reason", "full_context", b"full_context", "knows_text_options", b"knows_text_options", "logprobs", b"logprobs", "output", b"output", "own_marks_json", b"own_marks_json", "peers", b"peers", "prompt_logprobs", b"prompt_logprobs", "prompt_tokens", b"prompt_tokens", "reasoning", b"reasoning", "reasoning_end", b"reasoning_end", "stop_string", b"stop_string", "text", b"text", "timings_json", b"timings_json", "token_ids", b"token_ids", "turn_json", b"turn_json", "waiting_for", b"waiting_for", "working", b"working"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -66,6 +66,8 @@ class _DirectRing:
         if message.context > self.serving.context:
             raise JobMoved("only the job's main ring grows")
         requests = await self.serving.prepare(message, user.name)
+        if any(len(request.prompt) == request.context for request in requests):
+            raise JobMoved("an input may be truncated, and only the job's main ring grows")
         here, elsewhere = (
             sum(self.prefixes.cached(cache, each.user, each.prefixes) for each in requests)
             for cache in (HERE, ELSEWHERE)

@@ -75,19 +75,30 @@ class ContextGrowth:
         assert self._job.plan is not None, "a job that accepts requests has a plan"
         return self._job.plan
 
-    async def for_request(self, message: mesh_pb2.GenerateRequest, user: User, emit: EventSink, tokens: int) -> None:
-        """Grow the context for a prompt of so many `tokens`, as far as the mesh has room."""
-        sizing, contexts = self._planning.sizing, wanted_contexts(message, tokens, self._plan.model.context)
+    async def for_request(
+        self, message: mesh_pb2.GenerateRequest, user: User, emit: EventSink, tokens: int, generated: int
+    ) -> None:
+        """Grow the context for a prompt of so many `tokens`, as far as the mesh has room.
+
+        `generated` is 0, or the length of an answer that has filled its context. Such an answer wakes no machine.
+        """
+        sizing = self._planning.sizing
+        contexts = wanted_contexts(message, tokens, generated, present=sizing.context, longest=self._plan.model.context)
         if contexts[0] > CacheSize.least(self._plan).context:
             sizing.note_long_request()
-        if tokens + len(message.received) < sizing.context:
+        if generated:
+            if contexts[-1] <= sizing.context or sizing.is_reclaimed or not self._job.context_may_grow:
+                return
+        elif contexts[-1] <= sizing.context:
             can_wait = self._job.is_ready and not (message.received or sizing.is_reclaimed or self._is_fetching)
             if contexts[0] <= sizing.context or not can_wait or trio.current_time() < self._again_at:
                 return
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_beat, emit)
             async with self._lock:
-                if not await self._grow_to_any(contexts, user) and (serving := self._serving()) is not None:
+                has_grown = await self._grow_to_any(contexts, user)
+                may_wake = not (generated or message.inputs.truncate)  # both have an answer without it
+                if not has_grown and may_wake and (serving := self._serving()) is not None:
                     plan_with = partial(self._planning.with_woken, serving[1], context=contexts[-1], replicas=1)
                     may_grow = self._job.context_may_grow and not self._job.has_replaced_files
                     try:

@@ -7,9 +7,10 @@ from typing import Final, NamedTuple
 
 from mesh.daemon.owner.requests.request import Request
 from mesh.protocol.limits import HEADROOM
+from mesh.protocol.options import answer_room
 from mesh.wire.v1 import mesh_pb2
 
-#: A context grows for an answer of this many tokens. Agents give a `max_tokens` that they hardly ever use up.
+#: A context grows for this many more tokens of an answer at a time. Agents hardly ever use up their `max_tokens`.
 ANSWER_TOKENS: Final = 512
 
 
@@ -33,11 +34,30 @@ class ContextNeed(NamedTuple):
         return cls(*map(max, zip(*needs, strict=True)))
 
 
-def wanted_contexts(message: mesh_pb2.GenerateRequest, prompt_tokens: int, longest: int) -> list[int]:
-    """The contexts with which a generation is content, from the best down to the least, and at most `longest`."""
-    least = prompt_tokens + len(message.received) + 1
-    usual = max(least, prompt_tokens + min(message.max_tokens, ANSWER_TOKENS))
-    return sorted({min(each, longest) for each in (max(usual, message.context), usual, least)}, reverse=True)
+def lacks_answer_room(message: mesh_pb2.GenerateRequest, prompt_tokens: int, context: int) -> bool:
+    """Whether a chat would lose turns in this context: see `mesh.frontend.long_chats`."""
+    return message.chat.drops_turns and prompt_tokens + answer_room(message.max_tokens, context) > context
+
+
+def wanted_contexts(
+    message: mesh_pb2.GenerateRequest, prompt_tokens: int, generated: int, *, present: int, longest: int
+) -> list[int]:
+    """The contexts with which a request is content, from the best down to the least, and at most `longest`.
+
+    Its answer has `generated` tokens so far, and the job has a context of `present` tokens.
+    """
+    if message.HasField("inputs"):
+        least = usual = prompt_tokens
+    else:
+        least = prompt_tokens + max(generated, len(message.received)) + 1
+        usual = max(least, prompt_tokens + min(message.max_tokens, generated + ANSWER_TOKENS))
+    whole_chat = usual
+    if not generated and lacks_answer_room(message, prompt_tokens, max(present, usual)):
+        # The room grows with the context: a half of it equals the prompt, and an eighth a seventh of the prompt.
+        room = min(message.max_tokens, prompt_tokens) if message.max_tokens < longest else prompt_tokens // 7 + 1
+        whole_chat = prompt_tokens + room
+    contexts = (max(usual, message.context), whole_chat, usual, least)
+    return sorted({min(context, longest) for context in contexts}, reverse=True)
 
 
 def _need(request: Request) -> ContextNeed:

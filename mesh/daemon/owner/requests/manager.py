@@ -12,6 +12,7 @@ from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Hashable, Iterable
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from itertools import takewhile
 from typing import Any, Final
 
@@ -22,6 +23,7 @@ from mesh.daemon.jobs.peers import ClusterView, ring_protocol
 from mesh.daemon.owner.helpers import Helpers
 from mesh.daemon.owner.requests.adapters import chosen, with_scales
 from mesh.daemon.owner.requests.cache_keys import CacheKeys
+from mesh.daemon.owner.requests.context_need import lacks_answer_room
 from mesh.daemon.owner.requests.counters import DraftCounts, RequestTotals
 from mesh.daemon.owner.requests.pass_log import PassLog
 from mesh.daemon.owner.requests.quarantine import PROOF_TOKENS, count_break, startable, unproven
@@ -67,6 +69,8 @@ _NO_ROOM: Final = "but the mesh has no room for more: shorten the prompt, or sto
 
 #: Reports to the coordinator that a site failed a call: the site, and the reason.
 Suspect = Callable[[str, str], None]
+#: Grows the context, as far as there is room, for so many tokens of a prompt and of its answer so far.
+GrowFor = Callable[[int, int], Awaitable[None]]
 
 
 class RequestManager:
@@ -307,20 +311,20 @@ class RequestManager:
     # -- from the client
 
     async def prepare(
-        self, message: mesh_pb2.GenerateRequest, caller: str = "", grow: Callable[[int], Awaitable[None]] | None = None
+        self, message: mesh_pb2.GenerateRequest, caller: str = "", grow: GrowFor | None = None
     ) -> list[Request]:
         """Tokenise and validate a client's message, and return its `Request` objects.
 
         A generation gives one, and a pooling request one for each input. The job must have a plan. If its context may
-        grow, `grow` gets the length of the prompt. Raises RequestError, and PeerUnreachable once `closing`.
+        grow, `grow` is asked for room. Raises RequestError, and PeerUnreachable once `closing`.
 
-        A chat that `drops_turns` loses them only where the context does not grow.
+        A chat that `drops_turns` loses them, and an input is truncated, only where the context does not grow.
         """
         if self.closing:
             raise PeerUnreachable(f"{self._ring.owner}, which owns job {self._ring.id}, is leaving the mesh")
         assert self._info is not None
         info, context, pools = self._info, self.context, message.HasField("inputs")
-        if pools or not self._ring.context_may_grow:
+        if not self._ring.context_may_grow:
             grow = None
         if grow is not None:
             context = info.spec.context
@@ -331,7 +335,7 @@ class RequestManager:
         if self._cache_keys is not None and not pools:
             await self._cache_keys.prepare(message.cache_salt, len(prompts[0]["tokens"]), waits=not self.inherited)
         if grow is not None:
-            prompts = [await self._grown_for(message, prompts[0], grow)]
+            prompts = await self._grown_for(message, prompts, grow)
             context = self.context
         elif context > self.context:  # the ring has shrunk meanwhile
             return await self.prepare(message, caller)
@@ -344,6 +348,8 @@ class RequestManager:
             text = self._helpers.text(info.tokenizer, name, prompts[0]["tokens"], prompts[0]["shown"])
             requests = [generation := TextRequest(name, message, prompts[0], caller, text=text, eos=info.eos)]
             generation.resume(context)
+            if grow is not None:
+                generation.grow = partial(self._context_for, grow, len(generation.prompt))
         for request in requests:
             request.adapters = [(info.spec.adapters[index].root, scale) for index, scale in scales]
             request.context = context if self._plan.elastic else 0
@@ -387,20 +393,29 @@ class RequestManager:
             )
         return [prompt]
 
+    async def _context_for(self, grow: GrowFor, prompt_tokens: int, generated: int) -> int:
+        if not self.closing:
+            await grow(prompt_tokens, generated)
+        return self.context
+
     async def _grown_for(
-        self, message: mesh_pb2.GenerateRequest, prompt: TokenisedPrompt, grow: Callable[[int], Awaitable[None]]
-    ) -> TokenisedPrompt:
-        """Grow the context for a prompt, and return the prompt that fits then. Raises RequestError if none does."""
+        self, message: mesh_pb2.GenerateRequest, prompts: list[TokenisedPrompt], grow: GrowFor
+    ) -> list[TokenisedPrompt]:
+        """Grow the context for a message's prompts, and return those that fit then. Raises RequestError if none do."""
         assert self._info is not None
         while True:
-            await grow(length := len(prompt["tokens"]))
-            if length < self.context:
-                return prompt
-            if message.chat.drops_turns:
-                # The mesh may have room for more than the present context, though not for the whole chat.
-                shorter = max(self.context, message.context if message.context <= length else 0, length * 3 // 4)
-                with suppress(RequestError):  # its last message alone is too long
-                    prompt = await self._helpers.prepare(self._info.tokenizer, message, shorter)
+            length = max(len(prompt["tokens"]) for prompt in prompts)
+            await grow(length, 0)
+            if lacks_answer_room(message, length, self.context) and length < self.context:
+                prompts = await self._prompts(message, self.context)
+                length = len(prompts[0]["tokens"])
+            if length + (not message.HasField("inputs")) <= self.context:
+                return prompts
+            if message.chat.drops_turns or message.inputs.truncate:
+                # The mesh may have room for more than the present context, though not for the whole prompt.
+                shorter = max(self.context, message.context if message.context < length else 0, length * 3 // 4)
+                with suppress(RequestError):  # the question alone is too long
+                    prompts = await self._prompts(message, shorter)
                     continue
             advice = _NO_ROOM
             if self._ring.has_replaced_files:
@@ -520,6 +535,9 @@ class RequestManager:
         waiting_for = ""
         while True:
             if request.pending:
+                if await request.outgrow() and not should_move():
+                    self._unstopped.add(request.name)  # in the same epoch, workers would take it for a duplicate
+                    self._start_due.set()
                 for event in await request.drain():
                     emit(event)
                 continue

@@ -12,7 +12,7 @@ import hashlib
 import json
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
 import trio
@@ -22,10 +22,11 @@ from mesh.daemon.owner.helpers import TextStream
 from mesh.daemon.owner.numeric_class import difference
 from mesh.daemon.owner.requests.timeline import Timeline
 from mesh.errors import RequestError
+from mesh.models.text.markup import OwnMarks
 from mesh.models.text.reasoning import ReasoningParser, ThinkTags
 from mesh.models.text.stop_strings import StopStrings
 from mesh.protocol.content import image_files
-from mesh.protocol.images import PromptImage, read_images
+from mesh.protocol.images import PromptImage, image_digest, read_images
 from mesh.protocol.options import NO_MAX_TOKENS
 from mesh.wire.v1 import mesh_pb2, peer_pb2
 from topology.constraints import PRIORITIES
@@ -123,6 +124,8 @@ class Request(ABC):
         self.inexact = ""
         #: The context that it was admitted with, where the job's may change; else 0.
         self.context = 0
+        #: Grows the job's context for an answer that has so many tokens, and returns the context. None if it is fixed.
+        self.grow: Callable[[int], Awaitable[int]] | None = None
         #: Workers' events that `drain` has not taken yet, each with the timings of its pass through the ring.
         self.pending: list[tuple[peer_pb2.TokenEvent, dict[str, Any]]] = []
         self._longest = message.max_tokens
@@ -154,9 +157,29 @@ class Request(ABC):
         """Whether the request has its last result, or has failed."""
         return bool(self.finish_reason) or self.error is not None
 
+    async def outgrow(self) -> bool:
+        """If the context has ended the answer in a `pending` result, try to grow it and to take that end back.
+
+        Returns whether the answer goes on. It must then be started again.
+        """
+        if self.grow is None or self.finish_reason != "length" or len(self.tokens) >= self._longest:
+            return False
+        context = await self.grow(len(self.tokens))
+        if context <= len(self.prompt) + len(self.tokens):
+            return False
+        self.context = context
+        self.finish_reason = self.pending[-1][0].finish_reason = ""
+        self.ended_by_worker = False
+        self.started_with = None
+        self.progress_at = trio.current_time()
+        return True
+
     def start_message(self, job: str, epoch: peer_pb2.Epoch, device: str) -> peer_pb2.StartRequest:
         """The message that begins or resumes this request at rank 0 of the first stage."""
-        files = image_files(self.message)[-len(self.images) :] if self.images else []  # old turns may be left out
+        files = image_files(self.message) if self.images else []
+        if len(files) > len(self.images):  # the chat has lost turns
+            by_digest = {image_digest(file): file for file in files}
+            files = [by_digest[image.digest] for image in self.images]
         return peer_pb2.StartRequest(
             job=job,
             epoch=epoch,
@@ -245,8 +268,10 @@ class TextRequest(Request):
         self._stop_tokens = frozenset(message.text_options.stop_token_ids).union(() if message.ignore_eos else eos)
         self._text = text
         self._reasoning_end = prompt["reasoning_end"]
-        self._tags = ThinkTags(self._reasoning_end) if prompt["retag"] else None
-        reasoning = ReasoningParser()
+        self._own_marks = prompt.get("own_marks", "")
+        own = OwnMarks.read(self._own_marks)
+        self._tags = ThinkTags(self._reasoning_end, own) if prompt["retag"] else None
+        reasoning = ReasoningParser(own)
         if self._reasoning_end:
             reasoning.begin(self._reasoning_end)
         # Only the HTTP port's chats separate reasoning from the answer, so only their stop strings skip it.
@@ -258,7 +283,11 @@ class TextRequest(Request):
         """The stream's first event, with the prompt's length and whether the answer starts in a reasoning section."""
         end = self._reasoning_end
         return mesh_pb2.GenerateEvent(
-            prompt_tokens=len(self.prompt), reasoning=bool(end), reasoning_end=end, knows_text_options=True
+            prompt_tokens=len(self.prompt),
+            reasoning=bool(end),
+            reasoning_end=end,
+            knows_text_options=True,
+            own_marks_json=self._own_marks,
         )
 
     def accept(self, event: peer_pb2.TokenEvent) -> bool:

@@ -51,7 +51,7 @@ HOLD_BACK_S = 3.0
 _NOBODY = User("")
 
 #: See `mesh.daemon.owner.planning.growth.ContextGrowth.for_request`.
-Grow = Callable[[mesh_pb2.GenerateRequest, User, EventSink, int], Awaitable[None]]
+Grow = Callable[[mesh_pb2.GenerateRequest, User, EventSink, int, int], Awaitable[None]]
 
 
 async def serve_all(
