@@ -55,6 +55,7 @@ nav:
       - reference/jobs.md
       - reference/models.md
       - reference/model-files.md
+      - reference/ollama.md
       - reference/drafts.md
       - reference/failover.md
       - reference/hardware.md

@@ -1,0 +1,172 @@
+"""Models of ollama's store on real peers, asked at a site that lacks their files. A token is about one character."""
+
+import json
+from concurrent.futures import ThreadPoolExecutor
+
+import httpx
+import pytest
+
+import mesh
+from simulations.processes import Fleet, SiteSpec, wait_converged
+from tests.support.e2e import small
+from tests.support.e2e.friends import WAIT_S, until
+from tests.support.http import ollama_table as table
+from tests.support.http.ollama_table import said
+from tests.support.paths import SMOLLM
+from tests.support.weights.ollama_store import create
+from tests.support.worker import tiny_files
+
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
+DEVICE = "cpu,threads=1,memory=20MiB,flops=50e9,bandwidth=10e9"
+HI = [said("user", "hi")]
+CALLER = table.calling("{{ range .ToolCalls }}<use>" + table.CALL + "</use>{{ end }}")
+CHATML = tiny_files.TOKENIZER["tokenizer.chat_template"]
+
+
+def weights(folder, context, **settings):
+    """The bytes of a model that writes only "p"."""
+    path, sizes = folder / "model.gguf", {"context_length": context}
+    tensors = tiny_files.tensors_of(tiny_files.decoder(path, changes=sizes))
+    tensors["token_embd.weight"][:, 0] = 1000
+    tensors["output_norm.weight"][:] = 1
+    tensors["output.weight"][tiny_files.TOKENS.index("p"), 0] = 100
+    return tiny_files.decoder(path, changes=sizes, tensors=tensors, settings=settings).read_bytes()
+
+
+@pytest.fixture(scope="module")
+def fleet(tmp_path_factory):
+    root = tmp_path_factory.mktemp("files")
+    store, long = root / "ollama", weights(root, 32768)
+    for name, template in {**table.TEMPLATES, "caller": CALLER}.items():
+        create(store, name, long, template=template)
+    demand = "{{ raise_exception('no question') if 'Why?' not in messages | map(attribute='content') }}"
+    create(store, "strict", weights(root, 4096, **{"tokenizer.chat_template": demand + CHATML}))
+    create(store, "short", weights(root, 1024, **{"tokenizer.ggml.add_bos_token": True}))
+    create(store, "bos", (root / "model.gguf").read_bytes(), template="<|endoftext|>{{ .Prompt }}!")
+    abler = weights(root, 512, **{"tokenizer.chat_template": CHATML + "{# <think></think> #}"})
+    create(store, "abler", abler, template=table.TEMPLATES["instruction"])
+    sites = [SiteSpec("home", (DEVICE,), settings={"model_stores": [str(store)]}), SiteSpec("laptop", ("none",))]
+    with Fleet(sites, http=True, identities=True, settings={"download_drafts": False, "probes": False}) as fleet:
+        for site in fleet.sites:
+            wait_converged(fleet, site, WAIT_S)
+        until(lambda: "strict" in httpx.get(f"http://{fleet.http_address('laptop')}/api/tags").text)
+        yield fleet
+
+
+def post(fleet, path, model, **body):
+    url = f"http://{fleet.http_address('laptop')}{path}"
+    reply = httpx.post(url, json={"model": model, "stream": False, **body}, timeout=2 * WAIT_S).json()
+    assert "error" not in reply
+    return reply
+
+
+def counts(fleet, model, num_predict=1, **body):
+    """The tokens of the prompt and of the answer."""
+    route = "/api/chat" if "messages" in body else "/api/generate"
+    reply = post(fleet, route, model, **{**body, "options": {"num_predict": num_predict, "top_k": 1}})
+    return reply["prompt_eval_count"], reply["eval_count"]
+
+
+def context_of(fleet):
+    return post(fleet, "/api/show", "bare")["model_info"]["isthmus.context_length"]
+
+
+@pytest.fixture
+def context(fleet):
+    """The context of a new job for the model "bare", which the site with the file has started."""
+
+    def is_empty(site):
+        with mesh.connect(fleet.address(site)) as client:
+            live = [job for job in client.jobs() if job.failure is None]
+            for job in live:
+                if job.owner == site:
+                    client.job(job.id).cancel()
+            devices = [device for member in client.topology().sites for device in member.devices]
+            return not live and all(device.free_bytes == device.memory_bytes for device in devices)
+
+    until(lambda: sum(map(is_empty, fleet.sites)) == 2)
+    httpx.post(f"http://{fleet.http_address('home')}/api/generate", json={"model": "bare"}, timeout=WAIT_S)
+    until(lambda: httpx.get(f"http://{fleet.http_address('laptop')}/api/ps").json()["models"])
+    return context_of(fleet)
+
+
+def test_prompts_are_ollamas_also_after_a_restart(fleet):
+    recorded = json.loads(table.RECORDED.read_text())["prompts"]
+    for restarts in (True, False):
+        for case in (
+            table.Case("tagged-calls", "question", None, False),
+            table.Case("instruction", "question", False, False),
+            table.Case("listed-calls", "tools", None, False),
+            table.Case("guard", "assistant-last", False, False),
+            table.Case("both-styles", "system", None, False),
+        ):
+            tokens = post(fleet, "/tokenize", case.template, **case.body, enable_thinking=case.think)["tokens"]
+            prompt = post(fleet, "/detokenize", case.template, tokens=tokens)["prompt"]
+            assert table.digest(prompt) == recorded[case.template].split()[table.cases(case.template).index(case)]
+            assert counts(fleet, case.template, **case.body) == (len(tokens), 1)
+        assert counts(fleet, "infill", prompt="def f(", suffix="return")[0] == len("<pre>def f(<suf>return<mid>")
+        assert counts(fleet, "infill", prompt="def f(")[0] == 6
+        if restarts:
+            fleet.kill("laptop")
+            fleet.start("laptop")
+            wait_converged(fleet, "laptop", WAIT_S)
+    assert counts(fleet, "bos", messages=HI)[0] == 4
+    assert counts(fleet, "abler", messages=HI)[0] == 21
+
+
+def test_calls_and_reasoning_in_a_templates_own_marks_are_parsed(fleet, context):
+    script = '<use>{"name": "clock", "arguments": {}}</use>'
+    options = {"grammar": f"start: {json.dumps(script)}"}
+    message = post(fleet, "/api/chat", "caller", messages=HI, tools=table.TOOLS, options=options)["message"]
+    assert (message["content"], message["tool_calls"][0]["function"]["name"]) == ("", "clock")
+    message = post(fleet, "/api/chat", "own-reasoning", messages=HI, options={"num_predict": 3})["message"]
+    assert (message["thinking"], message["content"]) == ("ppp", "")
+
+
+def test_a_long_chat_keeps_its_question_and_room_for_its_answer(fleet):
+    def step(size):
+        return [said("assistant", tool_calls=[{"function": {"name": "look"}}]), said("tool", "r" * size)]
+
+    question, old = said("user", "Why?"), [said("system", "Be brief."), said("user", "x" * 3500)]
+    assert 2700 < counts(fleet, "strict", messages=[question, *step(900) * 6])[0] < 4096
+    assert 400 < counts(fleet, "strict", messages=[*old, question, *step(100) * 4])[0] < 1000
+    turns = [said(role, "x" * 101) for role in ["user", "assistant"] * 4] + [said("user", "x" * 105)]
+    assert counts(fleet, "short", messages=turns) == (1017, 1)
+    assert counts(fleet, "short", 100, messages=turns)[1] == 100
+
+
+def test_answers_outgrow_the_context_until_the_memory_ends(fleet, context):
+    with ThreadPoolExecutor() as pool:
+        answers = pool.map(lambda free: counts(fleet, "bare", 700, prompt="x" * (context - free), raw=True), (581, 650))
+        assert [tokens for _, tokens in answers] == [700, 700]
+    assert context < sum(counts(fleet, "bare", -1, prompt="x" * context, raw=True)) == context_of(fleet) < 32768
+
+
+def test_num_ctx_counts_for_embeddings(fleet, context):
+    def embed(length, **options):
+        return post(fleet, "/api/embed", "bare", input="x" * length, options=options)["prompt_eval_count"]
+
+    assert embed(context + 300, num_ctx=context + 600) == context + 300
+    assert embed(20_000, num_ctx=context + 600) == context + 600
+    assert embed(20_000) >= context + 600
+
+
+def test_num_ctx_counts_when_a_model_is_loaded(fleet, context):
+    assert post(fleet, "/api/generate", "bare", options={"num_ctx": context + 600})["done_reason"] == "load"
+    assert context_of(fleet) >= context + 600
+
+
+def test_a_site_without_the_folder_uses_the_template_for_tools(tmp_path):
+    folder = small.write_model(tmp_path / "models" / "tuned", SMOLLM)
+    (folder / "chat_template.jinja").write_text(CHATML)
+    (folder / "additional_chat_templates").mkdir()
+    (folder / "additional_chat_templates" / "tool_use.jinja").write_text("Use {{ tools[0].function.name }}." + CHATML)
+    sites = [SiteSpec("home", ("none",), settings={"models": str(folder.parent)}), SiteSpec("laptop")]
+    with Fleet(sites, http=True, identities=True, settings={"download_drafts": False, "probes": False}) as fleet:
+        wait_converged(fleet, "laptop", WAIT_S)
+        until(lambda: "tuned" in httpx.get(f"http://{fleet.http_address('laptop')}/api/tags").text)
+        with mesh.connect(fleet.address("laptop")) as client:
+            client.submit("tuned", "auto", {"backend": "ggml"}).wait(2 * WAIT_S)
+            tokens = post(fleet, "/tokenize", "tuned", messages=HI, tools=table.TOOLS)["tokens"]
+            assert post(fleet, "/detokenize", "tuned", tokens=tokens)["prompt"].startswith("Use rain.")
+        assert any(fleet.data_dir("laptop").rglob("additional_chat_templates.tool_use.jinja"))
