@@ -50,6 +50,8 @@ def fleet(tmp_path_factory):
         for site in fleet.sites:
             wait_converged(fleet, site, WAIT_S)
         until(lambda: "strict" in httpx.get(f"http://{fleet.http_address('laptop')}/api/tags").text)
+        httpx.post(f"http://{fleet.http_address('home')}/api/generate", json={"model": "bare"}, timeout=WAIT_S)
+        until(lambda: httpx.get(f"http://{fleet.http_address('laptop')}/api/ps").json()["models"])
         yield fleet
 
 
@@ -69,25 +71,6 @@ def counts(fleet, model, num_predict=1, **body):
 
 def context_of(fleet):
     return post(fleet, "/api/show", "bare")["model_info"]["isthmus.context_length"]
-
-
-@pytest.fixture
-def context(fleet):
-    """The context of a new job for the model "bare", which the site with the file has started."""
-
-    def is_empty(site):
-        with mesh.connect(fleet.address(site)) as client:
-            live = [job for job in client.jobs() if job.failure is None]
-            for job in live:
-                if job.owner == site:
-                    client.job(job.id).cancel()
-            devices = [device for member in client.topology().sites for device in member.devices]
-            return not live and all(device.free_bytes == device.memory_bytes for device in devices)
-
-    until(lambda: sum(map(is_empty, fleet.sites)) == 2)
-    httpx.post(f"http://{fleet.http_address('home')}/api/generate", json={"model": "bare"}, timeout=WAIT_S)
-    until(lambda: httpx.get(f"http://{fleet.http_address('laptop')}/api/ps").json()["models"])
-    return context_of(fleet)
 
 
 def test_prompts_are_ollamas_also_after_a_restart(fleet):
@@ -110,17 +93,34 @@ def test_prompts_are_ollamas_also_after_a_restart(fleet):
             fleet.kill("laptop")
             fleet.start("laptop")
             wait_converged(fleet, "laptop", WAIT_S)
-    assert counts(fleet, "bos", messages=HI)[0] == 4
-    assert counts(fleet, "abler", messages=HI)[0] == 21
 
 
-def test_calls_and_reasoning_in_a_templates_own_marks_are_parsed(fleet, context):
+def test_calls_and_reasoning_in_a_templates_own_marks_are_parsed(fleet):
     script = '<use>{"name": "clock", "arguments": {}}</use>'
     options = {"grammar": f"start: {json.dumps(script)}"}
     message = post(fleet, "/api/chat", "caller", messages=HI, tools=table.TOOLS, options=options)["message"]
     assert (message["content"], message["tool_calls"][0]["function"]["name"]) == ("", "clock")
     message = post(fleet, "/api/chat", "own-reasoning", messages=HI, options={"num_predict": 3})["message"]
     assert (message["thinking"], message["content"]) == ("ppp", "")
+
+
+def test_the_context_grows_for_a_load_an_embedding_and_answers_until_the_memory_ends(fleet):
+    def embed(length, **options):
+        return post(fleet, "/api/embed", "bare", input="x" * length, options=options)["prompt_eval_count"]
+
+    def answer(length, num_predict):
+        return counts(fleet, "bare", num_predict, prompt="x" * length, raw=True)[1]
+
+    counts(fleet, "bare", prompt="hi")
+    num_ctx = context_of(fleet) + 100
+    assert post(fleet, "/api/generate", "bare", options={"num_ctx": num_ctx})["done_reason"] == "load"
+    assert context_of(fleet) >= num_ctx
+    num_ctx = context_of(fleet) + 100
+    assert [embed(length, num_ctx=num_ctx) for length in (num_ctx - 50, 20_000)] == [num_ctx - 50, num_ctx]
+    context = context_of(fleet)
+    with ThreadPoolExecutor() as pool:
+        assert list(pool.map(answer, (context - 581, context - 650), (700, 700))) == [700, 700]
+    assert context < context + answer(context, -1) == context_of(fleet) == embed(20_000)
 
 
 def test_a_long_chat_keeps_its_question_and_room_for_its_answer(fleet):
@@ -135,25 +135,9 @@ def test_a_long_chat_keeps_its_question_and_room_for_its_answer(fleet):
     assert counts(fleet, "short", 100, messages=turns)[1] == 100
 
 
-def test_answers_outgrow_the_context_until_the_memory_ends(fleet, context):
-    with ThreadPoolExecutor() as pool:
-        answers = pool.map(lambda free: counts(fleet, "bare", 700, prompt="x" * (context - free), raw=True), (581, 650))
-        assert [tokens for _, tokens in answers] == [700, 700]
-    assert context < sum(counts(fleet, "bare", -1, prompt="x" * context, raw=True)) == context_of(fleet) < 32768
-
-
-def test_num_ctx_counts_for_embeddings(fleet, context):
-    def embed(length, **options):
-        return post(fleet, "/api/embed", "bare", input="x" * length, options=options)["prompt_eval_count"]
-
-    assert embed(context + 300, num_ctx=context + 600) == context + 300
-    assert embed(20_000, num_ctx=context + 600) == context + 600
-    assert embed(20_000) >= context + 600
-
-
-def test_num_ctx_counts_when_a_model_is_loaded(fleet, context):
-    assert post(fleet, "/api/generate", "bare", options={"num_ctx": context + 600})["done_reason"] == "load"
-    assert context_of(fleet) >= context + 600
+def test_bos_comes_once_and_an_abler_template_in_the_file_wins(fleet):
+    assert counts(fleet, "bos", messages=HI)[0] == 4
+    assert counts(fleet, "abler", messages=HI)[0] == 21
 
 
 def test_a_site_without_the_folder_uses_the_template_for_tools(tmp_path):

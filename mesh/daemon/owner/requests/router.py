@@ -224,11 +224,12 @@ class RequestRouter:
     ) -> None:
         user = call.user
 
-        async def grow(prompt_tokens: int) -> None:
-            if tokens_per_minute := user.quota.tokens_per_minute:  # a longer context may evict models and wake sites
+        async def grow(prompt_tokens: int, generated: int) -> None:
+            tokens_per_minute = user.quota.tokens_per_minute
+            if tokens_per_minute and not generated:  # a longer context may evict models and wake sites
                 reservation.hold(self._own.expected_budget(message, [prompt_tokens], tokens_per_minute))
             self._note_checked(call)
-            await self._grow(message, user, emit, prompt_tokens)
+            await self._grow(message, user, emit, prompt_tokens, generated)
 
         self._entries.append(entry := user.through or self.job.owner)
         if user.may_load:
