@@ -10,10 +10,10 @@ from mesh.errors import RequestError
 from mesh.frontend.calls import TokenisedPrompt
 from mesh.frontend.images import ChatImages
 from mesh.frontend.long_chats import fitted
-from mesh.frontend.prompt_rules import WrittenPrompt, messages_of, write_chat, write_text
+from mesh.frontend.prompt_rules import WrittenPrompt, write_chat, write_text
 from mesh.models.pooling import PoolingSettings
 from mesh.models.text import markup
-from mesh.models.text.tokenizer import Prompt, Text
+from mesh.models.text.tokenizer import Text
 from mesh.protocol.pooling import MAX_INPUTS
 from mesh.protocol.prefixes import prefix_hashes
 from mesh.sampling import SamplingParams
@@ -23,22 +23,6 @@ from mesh.wire.v1 import mesh_pb2
 _LEAST_NUM_CTX = 4
 #: The most log probabilities for one prompt, including those of the top tokens: 4 MB on their way to the owner.
 MAX_PROMPT_LOGPROBS = 1 << 18
-
-
-def prompt_of(message: mesh_pb2.GenerateRequest) -> Prompt:
-    """Extract a GenerateRequest's prompt (text, chat or token ids) for `Text.encode`. Raises RequestError if it has
-    none.
-    """
-    match message.WhichOneof("prompt"):
-        case "text":
-            return str(message.text)
-        case "chat":
-            return messages_of(message)
-        case "tokens":
-            return list(message.tokens.ids)
-    raise RequestError(
-        "the prompt is empty: give a text, a list of chat messages or a list of token ids", field="prompt"
-    )
 
 
 def prepare(text: Text, message: mesh_pb2.GenerateRequest, context: int | None) -> TokenisedPrompt:
@@ -94,7 +78,7 @@ def _prepare(text: Text, message: mesh_pb2.GenerateRequest, context: int | None)
         written = write_text(text, message)
         tokens = text.encode(written.text, context=context, add_special_tokens=written.add_special_tokens)
     else:
-        tokens = text.encode(prompt_of(message), context=context)
+        tokens = text.encode(list(message.tokens.ids), context=context)
     if (scored := len(tokens) * (1 + params.prompt_logprobs)) > MAX_PROMPT_LOGPROBS:
         raise RequestError(
             f"prompt_logprobs would give {scored} numbers: the most is {MAX_PROMPT_LOGPROBS}; ask for fewer, or of "

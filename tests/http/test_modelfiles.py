@@ -183,6 +183,16 @@ def test_a_renderer_overrides_a_template(tmp_path, config, template):
     assert read_modelfile(manifest, "tiny").template == template
 
 
+@pytest.mark.parametrize(("own", "start"), [(CHATML, "<|im_start|>system"), (None, "[You can call")])
+async def test_tools_on_which_a_template_fails_are_not_refused(tmp_path, own, start):
+    job = ScriptedJob(write_tokenizer(tmp_path, own))
+    types = "{{ range .Tools }}{{ range .Function.Parameters.Properties }}{{ index .Type 0 }}{{ end }}{{ end }}"
+    job.modelfile = Modelfile(template=types + WITH_TOOLS)
+    tool = {"function": {"name": "rain", "parameters": {"properties": {"town": {}}}}}
+    assert (await job.post("/api/chat", messages=HI, tools=[tool])).is_success
+    assert job.prompt.startswith(start) and "town" in job.prompt
+
+
 async def test_a_chat_with_tools_gets_the_files_own_template(job):
     job.modelfile = Modelfile(template=ALPACA)
     await job.post("/api/chat", messages=HI, tools=[{"function": {"name": "rain"}}])

@@ -8,6 +8,7 @@ from functools import cached_property
 from itertools import takewhile
 from typing import Any, Final
 
+from mesh.errors import RequestError
 from mesh.models.text import markup
 from mesh.models.text.chat_prompt import ChatPrompt, Message, Tool, identified, probe_calls, words_first
 from mesh.models.text.modelfile_template import ModelfileTemplate
@@ -24,13 +25,17 @@ _NAME_AND_ARGUMENTS: Final = re.compile(rf"probe_tool(?P<neck>[^{{}}]*){_ARGUMEN
 
 
 class ModelfilePrompt(ChatPrompt):
-    """A `ChatPrompt` that gives ollama's prompt. It rewrites only what the TEMPLATE has no place for."""
+    """A `ChatPrompt` that gives ollama's prompt. It rewrites only what the TEMPLATE has no place for.
+
+    `stands_alone` says that the model has no other template, which could take a chat on which this one fails.
+    """
 
     _has_switch = True  # as in ollama, nothing is added for a TEMPLATE that ignores `.Think`
 
-    def __init__(self, template: ModelfileTemplate) -> None:
+    def __init__(self, template: ModelfileTemplate, *, stands_alone: bool) -> None:
         super().__init__(template, with_tools=True)
         self.template = template
+        self._stands_alone = stands_alone
         if self.harmony:
             return
         reasoning = None if markup.reasoning_marks("".join(template.reasoning or ())) else template.reasoning
@@ -42,8 +47,16 @@ class ModelfilePrompt(ChatPrompt):
     def _rendered(self, messages: Sequence[Message], tools: Sequence[Tool], variables: Mapping[str, Any]) -> str:
         messages = self._without_old_reasoning(identified(messages, counted=False))
         system = [message for message in messages if message["role"] == "system"][:1]
-        if tools and not self._shows("probe_tool", [*system, _QUESTION]):  # some write them only beside one
-            messages = self._with_listing(messages, tools)
+        shows_tools = not tools or self._shows("probe_tool", [*system, _QUESTION])  # some need a system message
+        try:
+            return self._placing(messages if shows_tools else self._with_listing(messages, tools), tools, variables)
+        except RequestError:
+            if not self._stands_alone:
+                raise
+        texts = list(map(self._as_text, messages))  # a TEMPLATE may fail on an unusual schema or call
+        return self._placing(self._with_listing(texts, tools) if tools else texts, (), variables)
+
+    def _placing(self, messages: Sequence[Message], tools: Sequence[Tool], variables: Mapping[str, Any]) -> str:
         return self.template.render([part for message in messages for part in self._placed(message)], tools, variables)
 
     def _placed(self, message: Message) -> list[Message]:

@@ -262,7 +262,8 @@ class Text:
 
     def modelfile_chat(self, source: str) -> ModelfilePrompt:
         """The cached renderer of a Modelfile's TEMPLATE. Raises RequestError if that cannot be parsed."""
-        return _modelfile_chat(source, "" if self.vision is None else self.vision.written, self._now)
+        image = "" if self.vision is None else self.vision.written
+        return _modelfile_chat(source, image, self._now, stands_alone=not self.file_template)
 
     def begins_with_bos(self, prompt: str) -> bool:
         """Whether a prompt begins with the token that the tokenizer would put before it."""
@@ -346,8 +347,8 @@ class Text:
 
 
 @lru_cache(maxsize=16)
-def _modelfile_chat(source: str, image: str, now: Callable[[], datetime]) -> ModelfilePrompt:
-    return ModelfilePrompt(ModelfileTemplate(source, image=image, now=now))
+def _modelfile_chat(source: str, image: str, now: Callable[[], datetime], *, stands_alone: bool) -> ModelfilePrompt:
+    return ModelfilePrompt(ModelfileTemplate(source, image=image, now=now), stands_alone=stands_alone)
 
 
 def _cleans(tokenizer: Tokenizer, settings: Mapping[str, Any]) -> bool:
