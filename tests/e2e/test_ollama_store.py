@@ -73,6 +73,25 @@ def context_of(fleet):
     return post(fleet, "/api/show", "bare")["model_info"]["isthmus.context_length"]
 
 
+def test_the_context_grows_for_a_load_an_embedding_and_answers_until_the_memory_ends(fleet):
+    def embed(length, **options):
+        return post(fleet, "/api/embed", "bare", input="x" * length, options=options)["prompt_eval_count"]
+
+    def answer(length, num_predict):
+        return counts(fleet, "bare", num_predict, prompt="x" * length, raw=True)[1]
+
+    counts(fleet, "bare", prompt="hi")
+    num_ctx = context_of(fleet) + 100
+    assert post(fleet, "/api/generate", "bare", options={"num_ctx": num_ctx})["done_reason"] == "load"
+    assert context_of(fleet) >= num_ctx
+    num_ctx = context_of(fleet) + 100
+    assert [embed(length, num_ctx=num_ctx) for length in (num_ctx - 50, 20_000)] == [num_ctx - 50, num_ctx]
+    context = context_of(fleet)
+    with ThreadPoolExecutor() as pool:
+        assert list(pool.map(answer, (context - 581, context - 650), (700, 700))) == [700, 700]
+    assert context < context + answer(context, -1) == context_of(fleet) == embed(20_000)
+
+
 def test_prompts_are_ollamas_also_after_a_restart(fleet):
     recorded = json.loads(table.RECORDED.read_text())["prompts"]
     for restarts in (True, False):
@@ -104,30 +123,11 @@ def test_calls_and_reasoning_in_a_templates_own_marks_are_parsed(fleet):
     assert (message["thinking"], message["content"]) == ("ppp", "")
 
 
-def test_the_context_grows_for_a_load_an_embedding_and_answers_until_the_memory_ends(fleet):
-    def embed(length, **options):
-        return post(fleet, "/api/embed", "bare", input="x" * length, options=options)["prompt_eval_count"]
-
-    def answer(length, num_predict):
-        return counts(fleet, "bare", num_predict, prompt="x" * length, raw=True)[1]
-
-    counts(fleet, "bare", prompt="hi")
-    num_ctx = context_of(fleet) + 100
-    assert post(fleet, "/api/generate", "bare", options={"num_ctx": num_ctx})["done_reason"] == "load"
-    assert context_of(fleet) >= num_ctx
-    num_ctx = context_of(fleet) + 100
-    assert [embed(length, num_ctx=num_ctx) for length in (num_ctx - 50, 20_000)] == [num_ctx - 50, num_ctx]
-    context = context_of(fleet)
-    with ThreadPoolExecutor() as pool:
-        assert list(pool.map(answer, (context - 581, context - 650), (700, 700))) == [700, 700]
-    assert context < context + answer(context, -1) == context_of(fleet) == embed(20_000)
-
-
 def test_a_long_chat_keeps_its_question_and_room_for_its_answer(fleet):
     def step(size):
         return [said("assistant", tool_calls=[{"function": {"name": "look"}}]), said("tool", "r" * size)]
 
-    question, old = said("user", "Why?"), [said("system", "Be brief."), said("user", "x" * 3500)]
+    question, old = said("user", "Why?"), [said("system", "Be brief."), said("user", "x" * 3700)]
     assert 2700 < counts(fleet, "strict", messages=[question, *step(900) * 6])[0] < 4096
     assert 400 < counts(fleet, "strict", messages=[*old, question, *step(100) * 4])[0] < 1000
     turns = [said(role, "x" * 101) for role in ["user", "assistant"] * 4] + [said("user", "x" * 105)]
