@@ -70,7 +70,9 @@ def tree_of(items: Iterable[Item], *, is_whole: bool = True) -> list[Node]:
     top: list[Node] = []
     #: For each open block: the block, or the last of its `else if`, and the list that takes its items.
     opened: list[tuple[Block, list[Node]]] = []
-    for item in filter(None, items):
+    for item in items:
+        if not item:
+            continue
         into = opened[-1][1] if opened else top
         match item:
             case ["if" | "with" | "range" | "define" | "block" as kind, *pipeline]:
