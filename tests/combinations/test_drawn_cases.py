@@ -6,10 +6,11 @@ from tests.support.combinations.runner import Runner
 from tests.support.combinations.search import Coverage, command
 
 pytestmark = pytest.mark.e2e
-#: Every run has the same cases. These seeds draw neither a training nor the backend PyTorch, which take minutes.
-SEEDS = range(3, 6)
+#: Every run has the same cases. These seeds draw each value of the rows for copies, trust and price.
+SEEDS = range(6, 9)
 #: lavapipe compiles kernels for minutes at their first use. tests/e2e/test_gpu.py runs a model that needs few.
-WITHOUT = ["device=vulkan"]
+#: A training, PyTorch and JAX take minutes too.
+WITHOUT = ["device=vulkan", "backend=pytorch", "backend=jax", "beside=training"]
 
 
 def test_each_combination_gives_the_whole_models_text(record_property):

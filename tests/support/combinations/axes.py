@@ -155,6 +155,9 @@ AXES = {
         "spare": Value({"spare_weights": True}, lambda trial: trial.has_spare_copies),  # complete before the fault
     },
     "private": {"no": Value(weight=2), "yes": Value({"private": True})},
+    # The site with the best devices has no trust mark, and is the only one with a price.
+    "trust": {"any": _USUAL, "only": Value({"trusted_only": True})},
+    "price": {"any": _USUAL, "limit": Value({"max_price_per_hour": 1}), "least": Value({"objective": "cost"})},
     "asker": {"owner": _PLAIN, "member": _PLAIN, "laptop": _PLAIN, "http": _PLAIN},
     "beside": {"nothing": Value(weight=8), "task": Value(weight=2), "training": _PLAIN},
     "fault": {
@@ -208,6 +211,11 @@ class Case(namedtuple("Case", [*AXES, "seed"], defaults=[*(next(iter(each)) for 
         return AXES["shape"][self.shape].constraints.get("shards", [1])
 
     @property
+    def avoids_rented(self):
+        """Whether its constraints rule out the rented site, which leaves four CPU devices."""
+        return self.trust == "only" or self.price == "limit"
+
+    @property
     def exists(self):
         """Whether there is such a file."""
         if (self.family, self.embedding) == ("gpt-oss", "tied") or (self.family, self.images) == (
@@ -227,6 +235,12 @@ def _is_sharded(case):
     return max(case.shards) > 1
 
 
+def _devices(case):
+    """The most devices that a case's rings and standbys need."""
+    ring = {"tensor": 2, "tight": 2, "tighter": 3}.get(case.shape, sum(case.shards))
+    return ring + {"none": 0, "replicas": ring}.get(case.spares, 1)
+
+
 #: What may be refused, and a pattern that the refusal then has to contain.
 REFUSALS = (
     (lambda case: _without_ggml(case) and case.family not in ("llama", "qwen2", "gemma3"), "llama.cpp"),
@@ -235,6 +249,7 @@ REFUSALS = (
     (lambda case: case.images != "none" and (_without_ggml(case) or _is_sharded(case)), "image"),
     (lambda case: case.kv_cache == "q8_0" and _without_ggml(case), "kv_cache"),
     (lambda case: case.spares == "replicas" and sum(case.shards) > 3, "replicas"),
+    (lambda case: case.avoids_rented and _devices(case) > 4, "trusted_only|max_price_per_hour|replicas|standby"),
     (lambda case: case.private == "yes" and sum(case.shards[:1] + case.shards[1:][-1:]) > 2, "private"),
     (
         lambda case: (

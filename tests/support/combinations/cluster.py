@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 import mesh
+from mesh.client.admin import Admin
 from simulations.processes import MESH, Fleet, SiteSpec, wait_converged
 from tests.support import vulkan
 
@@ -15,6 +16,8 @@ from tests.support import vulkan
 OWNER, LAPTOP = "home", "laptop"
 #: The site that sleeps when its owner goes away, and that the laptop wakes.
 SLEEPER = "far"
+#: The site that has a price, and no trust mark.
+RENTED = "near"
 WAIT_S = 180.0
 #: By site, the MiB and the relative speed of each CPU device. They differ, so that stages and shards do.
 _DEVICES = {OWNER: ((128, 4), (96, 2)), "near": ((256, 4), (192, 3)), "far": ((128, 4), (96, 2))}
@@ -58,7 +61,7 @@ class Cluster(Fleet):
             return f"{kind},memory={memory}MiB,flops={speed}e8,bandwidth={speed}e7"
 
         (empty := models.with_name("no-models")).mkdir(exist_ok=True)
-        own = {OWNER: {"models": str(models)}, "near": {"tasks": "trusted"}}
+        own = {OWNER: {"models": str(models)}, RENTED: {"tasks": "trusted", "price_per_hour": 5, "spare_weights": True}}
         self._away, self._woken = models.with_name("away"), models.with_name("woken")
         own[SLEEPER] = {
             "sleep_command": ["sh", "-c", "kill $PPID"],
@@ -90,6 +93,12 @@ class Cluster(Fleet):
     def client(self, site):
         """A client with the rights of the site's own account."""
         return mesh.Mesh(self.address(site))
+
+    def mark_trusted(self):
+        """Mark all sites but the rented one, and wait until the owner plans by that."""
+        with Admin(self.address(OWNER), token=self.token) as admin, self.client(OWNER) as client:
+            admin.set_trusted([site for site in self.sites if site != RENTED])
+            until(lambda: [site.name for site in client.topology().sites if not site.trusted] == [RENTED], "the marks")
 
     def empty_caches(self):
         """Delete the weights that sites have fetched, and wait until the owner knows that."""

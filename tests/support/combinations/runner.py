@@ -46,6 +46,7 @@ class Runner(contextlib.ExitStack):
         if self._cluster is None:
             self._cluster = self._peers.enter_context(Cluster(self._models, gpu=self._gpu))
             self._cluster.settle()
+            self._cluster.mark_trusted()
         cluster = self._cluster
         starts = {site: len(cluster.log(site)) for site in cluster.sites}
 

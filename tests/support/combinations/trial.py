@@ -12,7 +12,7 @@ import psutil
 
 import mesh
 from mesh.errors import ModelError, PlanError, RequestError
-from tests.support.combinations.cluster import LAPTOP, OWNER, WAIT_S, until
+from tests.support.combinations.cluster import LAPTOP, OWNER, RENTED, WAIT_S, until
 from tests.support.combinations.files import ALPHABET
 from tests.support.combinations.oracle import Answer
 from tests.support.paths import PROGRAMS
@@ -148,6 +148,8 @@ class Trial:
         assert not crashes, f"a worker crashed: {crashes}"
         self.disturbed = bool(status.epoch > 1 or status.owner != OWNER or self.count("recoveries"))
         self.plans.append(status.plan)
+        for plan in self.plans if self.case.avoids_rented else ():
+            assert not any(key.startswith(f"{RENTED}/") for key in plan.memory_bytes), f"the job ran at {RENTED}"
         for plan in self.plans if self.case.private == "yes" else ():
             ends = {shard.site for ring in (plan, *plan.replicas) for at in (0, -1) for shard in ring.stages[at].shards}
             ends |= {each.site for each in plan.standbys if each.stage in (0, len(plan.stages) - 1)}
@@ -229,6 +231,7 @@ class Trial:
     def _wait_moved(self, site):
         """A job that fits nowhere else stays, so only a job that surely has room has to move."""
         must = sum(self.case.shards) < 4 and self.case.spares == "none" and not self.case.shape.startswith("tight")
+        must = must and not (self.case.avoids_rented and sum(self.case.shards) > 2)
         with contextlib.nullcontext() if must else contextlib.suppress(TimeoutError):
             until(
                 lambda: site not in self._status().plan.sites, f"the job to leave {site}", self._wait_s if must else 8
