@@ -1,5 +1,6 @@
 """A measurement of a link ends in time whatever happens."""
 
+import os
 import select
 import socket
 import subprocess
@@ -98,3 +99,11 @@ def test_a_process_whose_parent_is_gone_ends():
         assert answer(orphan)
         orphan.stdin.close()
         assert orphan.wait(10) == 0
+
+
+@pytest.mark.long
+def test_a_line_of_half_a_megabit_is_measured_before_the_deadline():
+    if os.geteuid():
+        pytest.skip("needs root for network namespaces")
+    figures = first_burst(Line(0.5e6, 0.03), seed=1)
+    assert figures.size_bytes / figures.seconds == pytest.approx(0.5e6 / 8, rel=0.5)

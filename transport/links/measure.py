@@ -42,6 +42,8 @@ SAMPLE_S: Final = 1e-3
 _CONGESTION: Final = "reno"
 #: Bytes that may wait in this process: the kernel's buffers hold more than enough to keep a link busy.
 _QUEUED_BYTES = 1 << 20
+#: The kernel may hold unsent what the link delivers in this time.
+_UNSENT_S: Final = 0.5
 #: A round trip of this many times the least shows a queue: the link is full, and that explains its losses.
 _QUEUEING: Final = 1.5
 #: How many round trips bulk streams get to connect, to grow in number and to reach their rate.
@@ -158,12 +160,22 @@ def over(channel: Channel, deadline: float) -> Figures:
         if channel.pending_bytes > min(_QUEUED_BYTES, sent // 8):  # a slow line would take seconds for the rest
             channel.fabric.wait(0.001)
             continue
+        if _is_backed_up(channel):
+            channel.fabric.wait(SAMPLE_S)
+            continue
         channel.send(mark, chunk)
         sent += CHUNK_BYTES
     channel.send(_END)
     while len(meta := channel.receive(_left(deadline)).meta) != _RATE.size:
         pass  # skip an "enough" that crossed with the end of the burst
     return Figures(statistics.median(rtts), *_RATE.unpack(meta))
+
+
+def _is_backed_up(channel: Channel) -> bool:
+    """Whether the kernel holds enough unsent bytes. It accepts more than a slow line carries in time."""
+    pipes = channel.fabric.pipes if isinstance(channel.fabric, TcpFabric) else ()
+    infos = filter(None, (pipe.info() for pipe in pipes))
+    return any(info.unsent_bytes > max(CHUNK_BYTES, info.bytes_per_s * _UNSENT_S) for info in infos)
 
 
 def _held_back_by_loss(channel: Channel) -> TcpPipe | None:
