@@ -125,6 +125,20 @@ def test_only_the_request_that_needs_a_longer_context_waits_for_its_weights():
         assert job.plan.sites == ("a", "b", "c")
 
 
+@pytest.mark.long
+def test_after_a_restart_a_job_serves_at_once_instead_of_fetching_for_a_dropped_constraint():
+    with heavy("abcd") as mesh:
+        with mesh.without("d"), mesh.hours():
+            job = mesh.submit({"stages": 3, "spare_weights": False, "rebalance": False})
+            mesh.begin("power", 1000, "c")
+            mesh.wait(20)
+        assert job.plan.sites == ("a", "b")
+        for site in "abd":
+            mesh.begin("power", 2, site)
+        mesh.wait(20)
+        assert [(each.is_ready, each.plan.sites) for each in mesh.jobs()] == [(True, ("a", "b"))]
+
+
 def test_a_plan_leaves_out_a_site_whose_disk_is_too_small():
     for small, other in ("bc", "cb"):
         with heavy(disk_gib={small: 2.0}) as mesh, mesh.hours():
@@ -165,6 +179,7 @@ def test_a_first_download_from_the_hub_outlasts_an_outage_and_a_restart(monkeypa
         pytest.param(235, id="a long prompt gets a mirror"),
         pytest.param(412, id="a first load outlasts the loss of its replica"),
         pytest.param(442, id="an owner is lost after a successor has yielded to it"),
+        pytest.param(501, id="no answer waits for the weights of a plan with more standbys"),
     ],
 )
 def test_the_invariants_hold_at_users_sizes(seed):

@@ -52,7 +52,7 @@ class RingState:
     plan: Plan | None = None
     #: While `plan` fetches its weights after a loss: the former plan, whose surviving workers stay meanwhile.
     parked_plan: Plan | None = None
-    #: Whether an epoch has served since this peer started, here or at a former owner.
+    #: Whether any epoch has served: here, before a restart, or at a former owner.
     has_served: bool = False
     #: The stages that have served last, and so are on their sites' disks whatever gossip says.
     on_disk: tuple[Stage, ...] = field(default=(), repr=False)

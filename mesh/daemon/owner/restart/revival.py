@@ -19,12 +19,14 @@ from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.planning.capacity import AGAIN_S, LOOK_S, free_units, missing
 from mesh.daemon.owner.planning.drafting import is_draft_back
 from mesh.daemon.owner.planning.dropped import dropped
+from mesh.daemon.owner.planning.estimates import estimate
 from mesh.daemon.owner.planning.former import fits
 from mesh.daemon.owner.restart.stored import StoredJob
 from mesh.daemon.owner.rings.main_ring import MainRing
 from mesh.errors import PeerBusy, PlanError
 from topology import Plan, TopologyError
 from topology.snapshot import Snapshot
+from topology.weights.rules import is_much_sooner
 
 logger = logging.getLogger(__name__)
 
@@ -106,7 +108,8 @@ class Revival:
     async def _wait_for_plan(self, main: MainRing, info: ModelInfo) -> Plan:
         """Return the job's stored plan if it still fits, so that no weights are transferred, or else a new plan.
 
-        A job whose named draft is back is planned again. Waits until a plan is possible.
+        A job that has dropped a constraint, or whose named draft is back, is planned again, unless that costs a long
+        transfer. Waits until a plan is possible.
         """
         stored, constraints = self._stored, main.job.wanted
         is_same_model = stored.info is not None and stored.info.spec == info.spec
@@ -122,7 +125,7 @@ class Revival:
             ):
                 return fitting
             try:
-                return await main.planning.plan(info)
+                plan = await main.planning.plan(info)
             except (TopologyError, PlanError, PeerBusy) as error:
                 if fitting is not None:
                     return fitting  # it served without some of its constraints before, too
@@ -130,6 +133,11 @@ class Revival:
                     continue
                 main.waking.explained(error)
                 self._set_waiting(main, self._lacking(error, snapshot))
+            else:
+                if fitting is None:
+                    return plan
+                fitting_s, new_s = (estimate(snapshot, main.job, each).transfer.seconds for each in (fitting, plan))
+                return fitting if is_much_sooner(fitting_s + AGAIN_S, new_s) else plan
             with trio.move_on_after(AGAIN_S):
                 await trio.sleep(LOOK_S)
                 while free_units(self._view.recent()) == free_units(snapshot):  # noqa: ASYNC110 - as `Shortage` does

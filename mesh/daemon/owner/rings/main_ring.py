@@ -179,7 +179,7 @@ class MainRing(RingRunner):
         """Activate a job restored from disk with its first plan. If it `has_served`, it waits for capacity after a
         loss.
         """
-        self._first, self._has_served = EpochSpec(plan), has_served
+        self._first, self.job.has_served = EpochSpec(plan), has_served
         self.job.activate()
         self._transition(JobState.PLANNING)
 
@@ -189,7 +189,7 @@ class MainRing(RingRunner):
         Workers stay where they are if possible, and standbys replace the workers at the lost owner's site.
         """
         assert self.job.plan is not None, "a job without a plan has nothing to go on with"
-        self._has_served = self.serving.inherited = True
+        self.job.has_served = self.serving.inherited = True
         self.job.crashes.note_answer(self.job.id, self.job.plan)
         self._race.note_served(self.job.plan)
         # A provisional owner has reached no site. An epoch with them would fail, and the workers here would then be too
@@ -251,11 +251,11 @@ class MainRing(RingRunner):
 
     @property
     def _may_wait(self) -> bool:
-        return self._has_served or self._is_interrupted
+        return self.job.has_served or self._is_interrupted
 
     @property
     def _persists(self) -> bool:
-        return self._has_served and self.job.is_desired
+        return self.job.has_served and self.job.is_desired
 
     async def _perform(self, action: NextAction) -> EpochSpec:
         if not isinstance(action, WaitForCapacity | RetryLater):

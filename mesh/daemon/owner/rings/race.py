@@ -68,7 +68,6 @@ class Race:
     def note_served(self, plan: Plan) -> None:
         """Record the plan that serves, here or at a former owner."""
         self._home, self._ring.on_disk = plan, plan.stages
-        self._ring.has_served = True
 
     def keeps_workers(self, plan: Plan) -> bool:
         """Whether the former plan's workers stay at first: for a plan's transfer, or for a lost site's return."""
@@ -183,7 +182,9 @@ class Race:
                 continue
             with suppress(MeshError, TopologyError):
                 plan, snapshot = await self._planning.elsewhere(info, must=False), self._view.snapshot()
-                own, other = (len(dropped(ring.wanted, each, rings=1)) for each in (plan, live.plan))
+                # Standbys exist to shorten pauses, so no answer waits for a plan that has more of them.
+                wanted = replace(ring.wanted, standbys=0, mirror=False) if ring.has_served else ring.wanted
+                own, other = (len(dropped(wanted, each, rings=1)) for each in (plan, live.plan))
                 own_s = self._estimate(live, snapshot, plan, self._survivors()).wait_s
                 if live.is_loading and own <= other and is_much_sooner(own_s, self._left_s(live, snapshot)):
                     logger.info("job %s has its weights sooner at %s", ring.id, ", ".join(plan.sites))

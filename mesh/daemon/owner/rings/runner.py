@@ -112,8 +112,6 @@ class RingRunner:
         self._race = Race(ring, view, self.planning, self._losses, self._wake_for_race)
         #: Whether a first load that has fetched weights was interrupted by an outage, and so waits instead of failing.
         self._is_interrupted = False
-        #: Whether any epoch has served, here or at a former owner.
-        self._has_served = False
         #: When the last epoch began to serve, and the longest time that one took to load.
         self.ready_at_s = self.loaded_in_s = 0.0
         #: The epoch that is deployed or serves; None between two.
@@ -150,7 +148,7 @@ class RingRunner:
         if not isinstance(error, TopologyError):
             return user_error(self.ring.id, error)
         why = held_up(error, self._view, self.ring.id)
-        if self.ring.plan is None or (self.planning.outraced and not self._has_served):
+        if self.ring.plan is None or (self.planning.outraced and not self.ring.has_served):
             return PlanError(why)
         return self._losses.no_way or JobFailed(f"no plan is left after a loss: {why}")
 
@@ -184,7 +182,7 @@ class RingRunner:
         """Wake these sites if requests wait, whose users may wake them. Raises MeshError."""
 
     def _note_served(self, loaded_in_s: float) -> None:
-        self._has_served, self.ring.is_failing_over = True, False
+        self.ring.has_served, self.ring.is_failing_over = True, False
         self.ready_at_s, self.loaded_in_s = trio.current_time(), max(self.loaded_in_s, loaded_in_s)
 
     # -- an epoch
@@ -250,7 +248,7 @@ class RingRunner:
                 if renew_plan and spec.plan is not None:
                     logger.info("job %s continues over other paths: %s", self.ring.id, spec.move)
                     spec = replace(spec, plan=await self.planning.renewed(self.model, spec.plan))
-                self._transition(JobState.RECOVERING if self._has_served else self.ring.state)
+                self._transition(JobState.RECOVERING if self.ring.has_served else self.ring.state)
                 return spec
             case Recover(spec, reason, pause_s):
                 has_mirrors = self.ring.wanted.mirror or bool(self.ring.standbys.mirrors)
@@ -284,7 +282,7 @@ class RingRunner:
                         last_loss = self.ring.recovery_log.last_loss
                         # A first load that outlasts outages recovers as a serving job does. Otherwise it could wait
                         # for ever for its replicas, which start again only once it serves.
-                        recovers = self._has_served or self._may_wait
+                        recovers = self.ring.has_served or self._may_wait
                         plan = self.planning.compromised(plan, last_loss, has_served=recovers)
                     return plan, spec
             except (PlanError, TopologyError) as error:
@@ -332,7 +330,7 @@ class RingRunner:
         For example, some peers may still know a site that has just rejoined by its former key.
         """
         lost = self._losses.sites(trio.current_time())
-        may = not self._has_served and not self._losses.last_attempt
+        may = not self.ring.has_served and not self._losses.last_attempt
         return may and bool(lost) and all(self._view.alive(site) for site in lost)
 
     async def _admit_first(self, plan: Plan) -> tuple[Plan, LoadProgress | None]:
@@ -355,7 +353,7 @@ class RingRunner:
         """Evict the jobs that `plan` displaces, publish the new epoch, and end the workers that it does not use."""
         ring, former = self.ring, self.ring.plan
         ring.recovery_log.planned(plan, trio.current_time())
-        claimant = ring.claimant(Purpose.RECOVERY if self._has_served else Purpose.START)
+        claimant = ring.claimant(Purpose.RECOVERY if self.ring.has_served else Purpose.START)
         answering = await evict_for(self._view, claimant, plan.displaces)
         # Workers that stay would go on sending to a site that the job has to leave.
         may_stay = former is not None and not (
@@ -385,7 +383,7 @@ class RingRunner:
         if live.plan.elastic is not None:
             nursery.start_soon(self._maintenance.resize_caches, live)
         if not spec.holdings:
-            is_first = not (self._has_served or self.ring.recovery_log.losses)
+            is_first = not (self.ring.has_served or self.ring.recovery_log.losses)
             nursery.start_soon(partial(self._race.run, live, self.model, is_first=is_first))
         deployment = await live.unless_ended(partial(self._deploy, live, spec, routes, downloaded))
         if isinstance(deployment, ShardFailed):
@@ -468,10 +466,10 @@ class RingRunner:
         """Count a crash. If it repeats, also returns a plan without its suspect, where there is one."""
         ring, crashes = self.ring, self.ring.crashes
         self._is_interrupted = False
-        self._transition(JobState.RECOVERING if self._has_served else ring.state)
+        self._transition(JobState.RECOVERING if self.ring.has_served else ring.state)
         if not crashes.repeats(ring.id, crash):
             return self._count_loss(loss, spec), None
-        if plan := await self.planning.without_suspect(self.model, live.plan, crash, has_served=self._has_served):
+        if plan := await self.planning.without_suspect(self.model, live.plan, crash, has_served=self.ring.has_served):
             self.serving.acquit()
             self.serving.lost(loss.reason, blameless=True)
             self._losses.note_fallback()
