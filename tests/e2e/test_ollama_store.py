@@ -130,7 +130,7 @@ def test_a_long_chat_keeps_its_question_and_room_for_its_answer(fleet):
     question, old = said("user", "Why?"), [said("system", "Be brief."), said("user", "x" * 3700)]
     assert 2700 < counts(fleet, "strict", messages=[question, *step(900) * 6])[0] < 4096
     assert 400 < counts(fleet, "strict", messages=[*old, question, *step(100) * 4])[0] < 1000
-    turns = [said(role, "x" * 101) for role in ["user", "assistant"] * 4] + [said("user", "x" * 105)]
+    turns = [said(role, "x" * 101) for role in ["user", "assistant"] * 4] + [said("user", "x" * 106)]
     assert counts(fleet, "short", messages=turns) == (1017, 1)
     assert counts(fleet, "short", 100, messages=turns)[1] == 100
 
