@@ -25,6 +25,8 @@ os.environ.setdefault("XLA_FLAGS", "--xla_backend_optimization_level=0")
 #: PyTorch then cost twenty times as much. OpenBLAS's threads spin at the start of every process that imports numpy.
 os.environ.setdefault("OMP_WAIT_POLICY", "passive")
 os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")
+# The peers of tests must not ask this machine's logind for an inhibitor or for its logins.
+os.environ["DBUS_SYSTEM_BUS_ADDRESS"] = "unix:path=/dev/null/no-bus"
 #: The same examples in every run, so that a test fails for what was changed.
 #: `--hypothesis-profile=explore` draws others.
 settings.register_profile("explore", deadline=None, suppress_health_check=[HealthCheck.too_slow])

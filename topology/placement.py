@@ -10,7 +10,7 @@
 4. Text. With `private` only the origin may see it, with `trusted_sites` only those, and otherwise every site that may
    hold the weights. The first and the last stage see it, with their standbys and draft models. So do successors, the
    peers that a client fails over to, and a site that trains the whole model. The owner and the peer that a user
-   chooses to ask see it in any case.
+   chooses to ask see it in any case, but an owner that becomes excluded hands the job to a successor.
 5. The prefix cache counts as text: only those sites write it to disk, or are asked for entries.
 6. A draft head sends token ids around the ring, so it needs a ring without stages that rule 4 may bar. A job that
    trusts only some sites takes a draft model only from its owner.

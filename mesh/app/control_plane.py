@@ -10,6 +10,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import chain
 
 import trio
 
@@ -423,6 +424,11 @@ class ControlPlane:
         nursery.start_soon(watch_members, gossip, self.registry, self.view, self.peer.presence)
         remember = partial(remember_members, presence=self.peer.presence)
         nursery.start_soon(remember, gossip, data, self._around.config.site, cluster, self._around.in_thread)
+
+    def needs_machine(self) -> bool:
+        """Whether the system's idle timer has to wait: the site has work, or wakes and stops others."""
+        work = chain(self._work(), work_of_peer(self.registry, self.any_job.requests))
+        return bool(self._around.config.wake) or any(reason not in ("", IN_USE) for reason in work)
 
     def _work(self) -> Iterator[str]:
         """Yield what keeps this site awake. The peer of a site that gives its nodes back stays, and so is no reason."""

@@ -38,6 +38,7 @@ from mesh.daemon.http.middleware import AuthMiddleware
 from mesh.daemon.jobs.appointments import Appointments
 from mesh.daemon.network.relaying import keep_detours
 from mesh.daemon.owner.restart.store import JobFolder
+from mesh.daemon.power.inhibitor import inhibit_while
 from mesh.daemon.power.machine import LocalMachine
 from mesh.daemon.power.sleep import IN_USE
 from mesh.daemon.services.audit import Audit
@@ -113,6 +114,8 @@ async def open_peer(
             control.run_in(base.nursery, data, base.mesh)
             for task in (pacer.run, sharing.lender.run, sharing.usage.run):
                 base.nursery.start_soon(task)
+            base.nursery.start_soon(control.power.try_commands)
+            base.nursery.start_soon(inhibit_while, control.needs_machine)
             base.nursery.start_soon(watch_battery, control.peer.note_battery)
             _run_beside(config, base, control, documents)
             if base.cluster is not None:

@@ -45,6 +45,8 @@ from mesh.daemon.trust.cluster import Cluster
 from mesh.daemon.trust.guard import Guard
 from mesh.gossip import Gossip
 from mesh.gossip.protocol.sealing import REFUSALS
+from mesh.protocol.job_states import ASLEEP
+from mesh.protocol.site_states import SiteState
 from mesh.protocol.survival import Survival
 from mesh.version import RELEASE_KEY, THIS_RELEASE
 from topology.weights.rules import shares_spares
@@ -437,12 +439,15 @@ class Peer:
         return self._state
 
     def members(self) -> Mapping[str, str]:
-        """The membership state of each site."""
-        return {member.site: str(member.state) for member in self._gossip.members()}
+        """The membership state of each site. One that is away because it sleeps or wakes is `asleep`."""
+        states = {member.site: str(member.state) for member in self._gossip.members()}
+        away = (site for site, power in self.presence.power().items() if power["is_asleep"] or power["is_waking"])
+        return states | {site: str(SiteState.ASLEEP) for site in away if states.get(site) != "alive"}
 
     def jobs(self) -> Mapping[str, str]:
-        """The state of each job that this peer owns, by job id."""
-        return {coordinator.job.id: str(coordinator.job.state) for coordinator in self._registry}
+        """The state of each job that this peer owns, by job id. One that sleeps or wakes its sites is `asleep`."""
+        jobs = (coordinator.job for coordinator in self._registry)
+        return {job.id: ASLEEP if job.wakes is not None and not job.ended else str(job.state) for job in jobs}
 
     def survivals(self) -> Mapping[str, Survival]:
         """What the loss of a site would cost, for each of this peer's jobs that knows."""

@@ -2,12 +2,15 @@
 
 They come after every other source of the configuration. `tasks` and `task_data` are not among them: leaving out a flag
 that lets others run code here has to turn that off.
+
+A file with settings of sleep and wake is remembered too, because machines cost money while their waker lacks it.
 """
 
 from __future__ import annotations
 
 import json
 import logging
+import os
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -32,6 +35,7 @@ KEYS: Final = (
 )
 #: A file with one of these keys describes a whole site. Any other file adds settings to the remembered one.
 _WHOLE_SITE: Final = frozenset({"site", "data_dir", "listen"})
+_POWER: Final = frozenset({"wake", "budget_per_day", "sleep_command", "sleep_after_s", "notice_command"})
 
 
 class _Versioned(Struct):
@@ -40,7 +44,13 @@ class _Versioned(Struct):
     version: int
 
 
-def remember(data_dir: Path, options: Mapping[str, Any], env: Mapping[str, str], in_file: Collection[str] = ()) -> None:
+def remember(
+    data_dir: Path,
+    options: Mapping[str, Any],
+    env: Mapping[str, str],
+    in_file: Collection[str] = (),
+    file: Path | None = None,
+) -> None:
     """Save an enrolled site's options. If the keys `in_file` describe a whole site, only where it joins.
 
     Saved options that the file or `env` only overrides for this start stay.
@@ -58,6 +68,10 @@ def remember(data_dir: Path, options: Mapping[str, Any], env: Mapping[str, str],
             overridden.discard("advertise")
         kept = {key: value for key, value in former.items() if key in overridden}
         kept |= {key: options[key] for key in (("join",) if is_whole else KEYS) if options.get(key)}
+        if path := file or env.get("MESH_CONFIG"):
+            kept |= {"config": str(Path(path).expanduser().absolute())} if _POWER.intersection(in_file) else {}
+        elif "config" in former:
+            kept["config"] = former["config"]
         try:
             write_atomically(data_dir / FILE, json.dumps({"version": VERSION, **kept}, indent=2).encode())
         except OSError as error:
@@ -80,6 +94,21 @@ def recalled(cli: Mapping[str, Any], env: Mapping[str, str], file: Path | None) 
     if "listen" in given:
         given.add("advertise")  # it belongs to the former address
     return {key: options[key] for key in KEYS if key in options and key not in given}
+
+
+def recalled_file(cli: Mapping[str, Any], env: Mapping[str, str]) -> tuple[Path | None, str]:
+    """For a start without `--config`: the remembered file, or else a line on why it is left out. Raises ConfigError."""
+    if env.get("MESH_CONFIG"):
+        return None, ""
+    data_dir = load({**recalled(cli, env, None), **cli}, env, None, has_identity=lambda data_dir: True).data_dir
+    if not isinstance(path := _read(data_dir).get("config"), str):
+        return None, ""
+    lacks = f"this start lacks the settings of sleep and wake in {path}"
+    if not os.access(path, os.R_OK):
+        return None, f"{lacks}, which cannot be read: give another file with --config"
+    if keys_in_file(env, Path(path)) & {*_WHOLE_SITE, "tasks", "task_data"}:
+        return None, f"{lacks}: give that file with --config"
+    return Path(path), ""
 
 
 def _read(data_dir: Path) -> dict[str, Any]:

@@ -50,7 +50,7 @@ def size_bytes(row: Mapping[str, Any]) -> int:
 def listing(jobs: Iterable[JobStatus], known: Mapping[str, Any], free_bytes: int) -> dict[str, Any]:
     """Build the JSON document of `mesh list`. `known` is the result of `Mesh.models`."""
     models: dict[str, dict[str, Any]] = {}
-    room_bytes = free_bytes + known.get("idle_bytes", 0)
+    room_bytes = free_bytes + known.get("idle_bytes", 0) + known.get("asleep_bytes", 0)
 
     def row(name: str) -> dict[str, Any]:
         return models.setdefault(name, {"name": name, "bytes": 0, "jobs": [], "sites": [], "partly": []})

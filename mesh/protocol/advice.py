@@ -25,10 +25,15 @@ _REMEDIES: Final = {
 }
 
 
-def happening(status: JobStatus, progress: Callable[[dict[str, Any]], str] = lambda report: "it trains") -> str:
+def happening(
+    status: JobStatus,
+    progress: Callable[[dict[str, Any]], str] = lambda report: "it trains",
+    sites: Mapping[str, Mapping[str, Any]] | None = None,
+) -> str:
     """Describe what the job is doing or waiting for. `progress` formats the report of a training job."""
     if status.condition == ASLEEP:
-        return "its sites sleep, and a request wakes them"
+        refusal = _refusal(status, sites or {})
+        return f"its requests are refused: {refusal[0]}" if refusal else "its sites sleep, and a request wakes them"
     if status.state == JobState.PLANNING and status.waiting_for:
         return f"it waits for {status.waiting_for}"
     if status.state == JobState.FETCHING:
@@ -66,7 +71,8 @@ def happening(status: JobStatus, progress: Callable[[dict[str, Any]], str] = lam
 def next_step(status: JobStatus, sites: Mapping[str, Mapping[str, Any]] | None = None) -> str:
     """Suggest what the user can do next, given the job's state, and each site's `state` and `cause`."""
     if status.condition == ASLEEP:
-        return f"`mesh run {status.id}`"
+        refusal = _refusal(status, sites or {})
+        return f"see `budget_per_day` at {refusal[1]}" if refusal else f"`mesh run {status.id}`"
     is_waking = any(site["state"] == SiteState.WAKING for site in (sites or {}).values())
     if (
         status.state == JobState.RECOVERING
@@ -86,6 +92,17 @@ def next_step(status: JobStatus, sites: Mapping[str, Mapping[str, Any]] | None =
     if status.state == JobState.CANCELLED:
         return f"`mesh submit {status.model}` begins anew"
     return f"wait; `mesh explain {status.id} --watch` shows every change"
+
+
+def _refusal(status: JobStatus, sites: Mapping[str, Mapping[str, Any]]) -> tuple[str, str] | None:
+    """Why no budget wakes a sleeping job's sites, and their waker. None if it does, or others may take their place."""
+    sleeping = {name: site["power"] for name, site in sites.items() if site.get("power", {}).get("waker")}
+    refused = {name: power for name, power in sleeping.items() if power.get("refusal")}
+    own = set(status.plan.sites if status.plan else ())
+    needed = [power for name, power in refused.items() if name in own or not own]
+    if not needed or sleeping.keys() - refused.keys() - own:
+        return None
+    return needed[0]["refusal"].partition(";")[0], needed[0]["waker"]
 
 
 def _cures(sites: Mapping[str, Mapping[str, Any]]) -> Iterator[str]:

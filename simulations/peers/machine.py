@@ -32,10 +32,10 @@ class SimulatedMachine:
         await trio.lowlevel.checkpoint()
         self.on_magic_packet(mac)
 
-    async def is_in_use(self) -> bool:
-        """See `Machine.is_in_use`."""
+    async def use(self) -> str | None:
+        """See `Machine.use`."""
         await trio.lowlevel.checkpoint()
-        return self.has_user
+        return "" if self.has_user else None
 
     def read(self, name: str) -> bytes | None:
         """See `Machine.read`."""

@@ -132,3 +132,18 @@ def test_a_network_that_is_not_up_yet_is_no_wrong_configuration(monkeypatch):
     with pytest.raises(MachineNotReady) as raised:
         places.reachable("0.0.0.0")
     assert raised.value.exit_code == os.EX_TEMPFAIL
+
+
+def test_a_waker_recalls_its_file_or_says_that_it_lacks_it(enrol, monkeypatch, tmp_path, capsys):
+    enrol("home")
+    started = []
+    monkeypatch.setattr("mesh.app.main.run", lambda config, on_ready, tell: (started.append(config), on_ready()))
+    monkeypatch.setattr("mesh.cli.interrupt.INTERRUPT.hand_over", lambda: None)
+    (file := tmp_path / "peer.toml").write_text("budget_per_day = 5")
+    up(config=file)
+    up()
+    assert "--config=" in capsys.readouterr().err
+    file.write_text('budget_per_day = 5\ntasks = "on"')
+    up()
+    assert "lacks the settings of sleep and wake" in capsys.readouterr().err
+    assert [config.budget_per_day for config in started] == [5, 5, None]

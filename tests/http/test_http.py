@@ -153,7 +153,8 @@ async def test_served_models_have_the_metrics_of_vllm_on_request() -> None:
     assert {name: samples[f"vllm:{name}", "tiny"] / 3 for name in each} == each
 
 
-def test_the_board_and_the_alerts_ask_for_metrics_that_peers_have(capsys) -> None:
+def test_the_board_and_the_alerts_ask_for_metrics_that_peers_have(capsys, monkeypatch) -> None:
+    monkeypatch.setattr(Daemon, "members", lambda daemon: {"berlin": "alive", "oslo": "asleep"})
     known = {sample.name for family in build_registry(Daemon()).collect() for sample in family.samples}
     assert main(["deploy", "grafana"]) == main(["deploy", "prometheus"]) == 0
     queries = re.findall(r'expr"?: "?(.*)', capsys.readouterr().out)

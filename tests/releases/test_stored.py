@@ -257,7 +257,7 @@ def test_a_site_keeps_its_trust_marks(old):
 @releases_with("spent")
 async def test_a_site_keeps_its_budget_its_leases_its_sleeping_sites_and_its_wakers(old):
     waker, records, timer = await stored.power_of(old.root, NOW + 100)
-    assert waker.budget.spent == pytest.approx(old.spent + 0.1) and waker.budget.leases["fra"].until == NOW + 900
+    assert waker.budget.spent == pytest.approx(old.spent + 0.1) and waker.budget.lives["fra"].lease_until == NOW + 900
     fra = records.get("fra")
     assert (fra.seen_at, fra.entries, fra.links[0].rtt_s, fra.power.is_asleep) == (NOW, {"tasks": 1}, 0.008, True)
     assert timer._wakers == {"hub"}

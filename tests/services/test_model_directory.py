@@ -12,6 +12,7 @@ from mesh.daemon.host.weights.names import ModelNames
 from mesh.daemon.host.weights.published import PublishedModels
 from mesh.daemon.jobs.published import PublishedJob
 from mesh.daemon.jobs.rights import Rights, User
+from mesh.daemon.jobs.sleepers import NoSleepers
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.services.model_directory import ModelDirectory
 from mesh.errors import ModelError, RequestError
@@ -43,7 +44,9 @@ def directory(tmp_path, *, jobs=(), opened=(), remote=(), models=None, publish=l
     weights.names = SimpleNamespace(trusts=lambda site: False)
     weights.forget_outline = lambda model: None
     registry = [SimpleNamespace(job=job) for job in jobs]
-    return ModelDirectory(registry, weights, SimpleNamespace(running=dict), elsewhere, models=models, aliases={})
+    return ModelDirectory(
+        registry, weights, SimpleNamespace(running=dict, sleepers=NoSleepers()), elsewhere, models=models, aliases={}
+    )
 
 
 async def test_a_folder_that_a_job_opened_is_found_by_its_name_for_administrators_alone(tmp_path):

@@ -1,4 +1,4 @@
-"""Which sites wake and for whom, the budget's leases, and the settings and commands of sleep and wake."""
+"""Which sites wake and for whom, and the settings and commands of sleep and wake."""
 
 import http.server
 import re
@@ -17,7 +17,6 @@ from mesh.config import load
 from mesh.daemon.jobs.rights import User, may_wake
 from mesh.daemon.jobs.sleepers import Sleeper, cheapest
 from mesh.daemon.owner.succession.order import successors
-from mesh.daemon.power.budget import DAY_S, LEASE_S, Budget
 from mesh.daemon.power.entry import PowerEntry, read_power
 from mesh.daemon.power.machine import LocalMachine, hid_idle_s, magic_packet
 from mesh.errors import ConfigError, QuotaExceeded
@@ -79,44 +78,6 @@ def test_sites_that_the_budget_pays_one_by_one_are_refused_together():
 )
 def test_no_pattern_lets_a_guest_wake_a_site(allowed, who):
     assert [user.name for user in (KIM, GUEST, User("local@ada")) if may_wake(allowed, user)] == who.split()
-
-
-def test_a_spent_budget_does_not_move_the_end_of_a_lease():
-    budget = Budget()
-    budget.settle(DAY_S)
-    budget.open("cloud", 3600.0)
-    for now in (DAY_S, DAY_S + 50, DAY_S + 200):
-        budget.settle(now)
-        budget.extend(["cloud"], 45.0)
-        assert budget.leases["cloud"].until == DAY_S + 45
-
-
-STEPS = st.tuples(st.floats(0, 700), st.sampled_from(["open", "extend", "close"]), st.sampled_from("abc"))
-
-
-@settings(derandomize=True, max_examples=200, deadline=None)
-@given(st.floats(0, 3), st.lists(STEPS, min_size=1, max_size=30))
-def test_sites_that_use_every_lease_to_its_end_never_cost_more_than_the_budget(limit, steps):
-    prices, budget, now, cost = {"a": 1.0, "b": 2.5, "c": 9.0}, Budget(), DAY_S, 0.0
-    budget.settle(now)
-    for passed_s, action, site in [*steps, (LEASE_S, "close", "a")]:
-        cost += sum(prices[at] * max(0, min(each.until - now, passed_s)) / 3600 for at, each in budget.leases.items())
-        budget.settle(now := now + passed_s)
-        if action == "open":
-            budget.open(site, prices[site])
-        if action == "close":
-            budget.close(site)
-        else:
-            budget.extend([at for at, each in budget.leases.items() if not each.is_closed], limit)
-    assert budget.spent == pytest.approx(cost, abs=1e-6) and cost <= limit + 1e-6
-
-
-def test_a_new_day_has_a_new_budget_and_pays_for_its_part_of_a_lease():
-    budget = Budget(spent=4.0, settled_at=DAY_S - 300)
-    budget.open("a", 3.6)
-    budget.extend(["a"], 5.0)
-    budget.settle(DAY_S + 100)
-    assert (budget.spent, budget.left(5.0)) == pytest.approx((0.1, 4.4))
 
 
 def test_a_successor_is_outside_the_owners_region_and_sites_that_sleep_come_last():

@@ -140,6 +140,8 @@ def test_after_a_restart_of_the_waker_a_site_that_never_met_the_sleepers_wakes_t
         mesh.start(["a", "new"])
         mesh.until(lambda: [each.condition for each in mesh.jobs()] == ["asleep"], 30)
         assert mesh.row("cloud", at="new")["state"] == "asleep" and not mesh.on
+        peer = mesh.sites[mesh.jobs()[0].owner].peer
+        assert list(peer.jobs().values()) == ["asleep"]
         assert mesh.answers("new", job)
         mesh.cancel("a", job)
         mesh.all_asleep()
@@ -247,6 +249,7 @@ def test_the_budget_ends_a_site_that_its_owner_uses_and_refuses_requests_also_af
         assert 0.17 < mesh.switches.cost(woken=True) <= 0.2
         for _ in range(2):
             mesh.wait(10)
+            assert "the budget of a is spent" in mesh.row("cloud")["power"]["refusal"]
             with pytest.raises(QuotaExceeded, match="the budget of a is spent"):
                 mesh.answers("a", job)
             mesh.stop(["a"])
@@ -266,12 +269,17 @@ def test_a_site_that_loses_its_waker_stops_when_its_lease_ends_whatever_keeps_it
         mesh.until(lambda: not mesh.on, 100)
 
 
-def test_a_site_that_has_taken_over_from_a_lost_owner_still_sleeps():
+def test_a_site_that_has_taken_over_from_a_lost_owner_still_sleeps_and_its_job_stays_known():
     with sleeping(machines={"cloud": CLOUD}) as mesh:
-        mesh.submit()
+        submitted = mesh.submit()
         mesh.stop(["a"])
         mesh.until(lambda: [job.owner for job in mesh.jobs()] == ["cloud"])
+        mesh.start(["a"], gap_s=15)
+        assert [job.owner for job in mesh.jobs()] == ["cloud"]
+        mesh.stop(["a"])
         mesh.all_asleep()
+        mesh.start(["a"], gap_s=70)
+        assert mesh.answers("a", submitted)
 
 
 def test_a_site_that_its_owner_has_started_is_not_charged_or_stopped():
@@ -314,6 +322,7 @@ def test_a_machine_that_nothing_stops_is_charged_past_the_budget_until_a_stop_co
             site.machine.on_command = lambda command: FAILED
         mesh.until(lambda: mesh.switches.cost(woken=True) > 0.2)
         assert mesh.row("a")["power"]["spent"] == pytest.approx(0.2, abs=0.02)
+        assert ("cloud", "stop") in [(problem["where"], problem["cause"]) for problem in mesh.problems()]
         mesh.sites["a"].machine.on_command = works
         mesh.until(lambda: not mesh.on)
 

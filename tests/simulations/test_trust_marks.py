@@ -68,6 +68,24 @@ def test_a_job_leaves_a_site_that_loses_its_mark(standbys):
         mesh.until(lambda: not any(key.startswith(f"{leaving}/") for key in job.held_bytes))
 
 
+def test_an_owner_that_loses_its_mark_hands_the_job_over_for_good():
+    with running("ab", 12.0) as mesh:
+        mark(mesh, "ab")
+        mesh.submit(ONLY)
+        mesh.stop("a")
+        mesh.until(lambda: [job.owner for job in mesh.jobs()] == ["b"])
+        mesh.start("a")
+        assert mesh.served().owner == "b"
+        mark(mesh, "b", trusted=False)
+        job = mesh.served()
+        assert {job.owner, *used(job)} == {"a"} and mesh.answers("a", job)
+        mesh.stop("ab")
+        mesh.start("b", 10)
+        assert not mesh.jobs()
+        mesh.start("a")
+        assert mesh.served().owner == "a"
+
+
 def test_a_stored_plan_is_not_restored_at_a_site_that_has_lost_its_mark_meanwhile():
     with running() as mesh:
         mark(mesh, "abc")

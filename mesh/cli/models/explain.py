@@ -65,7 +65,7 @@ def explain(
     def document(found: _Explained) -> dict[str, Any]:
         status = found.status
         figures = model_figures(status.plan, found.described.get("requests") or ())
-        advice = {"happening": happening(status, _progress), "next": next_step(status, found.sites)}
+        advice = {"happening": happening(status, _progress, found.sites), "next": next_step(status, found.sites)}
         return {**status.to_dict(), **advice, **figures}
 
     answer(peer, ask, partial(_show, verbose=verbose), document, json=json, watch=watch)
@@ -86,7 +86,7 @@ def _show(found: _Explained, *, verbose: bool) -> None:
     if verbose or not is_served:
         after = f" (if that is lost: {', then '.join(status.successors)})" if status.successors and verbose else ""
         say(f"job {status.id}, {status.model}, owned by {status.owner}{after}: {status.condition}")
-        say(happening(status, _progress))
+        say(happening(status, _progress, found.sites))
         if status.report.get("stages"):
             say(status.report["why"])
         say(f"next: {next_step(status, found.sites)}")

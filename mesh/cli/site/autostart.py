@@ -31,7 +31,14 @@ _INHERITED: Final = re.compile(
     re.IGNORECASE,
 )
 _SECRET: Final = re.compile(
-    r"\w+_(TOKEN|INVITE|PASSPHRASE|PASSWORD|SECRET|API_KEY)=|\w+_(PROXY|ENDPOINT)=.*@", re.IGNORECASE
+    r"\w+_(TOKEN|INVITE|PASSPHRASE|PASSWORD|SECRET|API_KEY)=|\w+_(PROXY|ENDPOINT\w*)=.*@", re.IGNORECASE
+)
+#: The variables of the clouds' commands, and those among them that are known to hold no secret.
+_OF_CLOUD: Final = re.compile(r"(AWS|CLOUDSDK|GOOGLE|GCLOUD|AZURE|SKYPILOT|SKY|HCLOUD|OCI)_\w+|KUBECONFIG")
+_CLOUD_SETTING: Final = re.compile(
+    r"\w+_(PROFILE|REGION|ZONE|LOCATION|PROJECT|GROUP|ACCOUNT|CONTEXT|NAME|ARN|OUTPUT|PAGER|PYTHON|PROMPTS)"
+    r"|\w+_(CONFIG|DIR|FILE|FILE_OVERRIDE|PATH|CA_BUNDLE|APPLICATION_CREDENTIALS)|KUBECONFIG"
+    r"|\w+_(SUBSCRIPTION|TENANT|CLIENT)_ID|AWS_ENDPOINT_URL\w*"
 )
 STOP_S: Final = 120.0
 
@@ -168,7 +175,13 @@ def _inherited(variables: Mapping[str, str]) -> dict[str, str]:
     from transport.ucx.rdma import PREFIX_VARIABLES
 
     names = sorted(name for name in variables if _INHERITED.fullmatch(name) or name in PREFIX_VARIABLES)
-    wanted = {name: variables[name] for name in names}
+    of_clouds = sorted(filter(_OF_CLOUD.fullmatch, variables))
+    if keys := [name for name in of_clouds if not _CLOUD_SETTING.fullmatch(name)]:
+        note(
+            f"the service does not get {', '.join(keys)}, which other accounts could read there: if a command in "
+            "`wake` needs that, put it into the cloud's own files, as `aws configure` does"
+        )
+    wanted = {name: variables[name] for name in (*names, *of_clouds) if name not in keys}
     if secrets := [name for name, value in wanted.items() if _SECRET.match(f"{name}={value}")]:
         if "MESH_PROXY" in secrets:  # the service would reach nobody
             raise ConfigError(

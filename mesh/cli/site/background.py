@@ -39,11 +39,14 @@ def ensure_peer(peer: str | None) -> str | None:
     if peer is not None or os.environ.get("MESH_PEER") or look(resolve(None)).answer is not Responder.REFUSED:
         return peer
     from mesh.cli.site.config import loaded
-    from mesh.config.remembered import recalled
+    from mesh.config.remembered import recalled, recalled_file
 
     data_dir = loaded({}, None).data_dir
     note("no peer runs on this machine: starting one in the background")
-    note_recalled(recalled({}, os.environ, None))
+    file, omission = recalled_file({}, os.environ)
+    note_recalled(recalled({}, os.environ, file) | ({"config": file} if file else {}))
+    if omission:
+        note(omission)
     try:
         greeting = start((), data_dir, meanwhile=partial(importlib.import_module, "mesh.client.blocking"))
     except DataDirInUse:

@@ -136,6 +136,8 @@ def local_network(config: PeerConfig) -> Iterator[Finding]:
 
 def examine(config: PeerConfig) -> Iterator[Finding]:
     """Run all checks and yield their findings. Queries the peer of this data directory if it is running."""
+    from mesh.cli.site.doctor_power import recipes
+
     status = _running(config)
     yield from ports(config, status)
     if status is not None:
@@ -148,6 +150,7 @@ def examine(config: PeerConfig) -> Iterator[Finding]:
     yield clock(status)
     yield from stores(config)
     yield from local_network(config)
+    yield from recipes(config, status)
     yield files(resource.getrlimit(resource.RLIMIT_NOFILE)[1])
     yield shared_memory()
     yield disk(config.data_dir)

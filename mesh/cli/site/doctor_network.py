@@ -13,6 +13,7 @@ if TYPE_CHECKING:
 def path_findings(data_dir: Path) -> Iterator[tuple[str, str, str, str]]:
     """Yield the `mesh doctor` results for the network paths from this site; nothing if no peer runs on `data_dir`."""
     from mesh.cli.gaps import lost
+    from mesh.cli.site.doctor_power import CAUSES
     from mesh.client.blocking import Mesh
     from mesh.rpc.running import running
 
@@ -20,7 +21,10 @@ def path_findings(data_dir: Path) -> Iterator[tuple[str, str, str, str]]:
     if peer is not None:
         with Mesh(peer.called) as mesh:
             yield from findings_of(peer.site, mesh.topology())
-            for where, found, advice in lost(mesh.status()):
+            status = mesh.status()
+            if "problems" in status:
+                status["problems"] = [problem for problem in status["problems"] if problem["cause"] not in CAUSES]
+            for where, found, advice in lost(status):
                 yield f"contact with {where}", "notice", found, advice
 
 

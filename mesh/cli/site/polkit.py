@@ -6,9 +6,10 @@ The actions are those of org.freedesktop.login1(5). The rule does not let the ac
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Sequence
 from typing import Final
+
+from mesh.daemon.power.logind import words_of
 
 #: logind's action for each verb of systemctl that stops a machine.
 _ACTIONS: Final = {
@@ -23,14 +24,9 @@ _HEAD: Final = "`mesh autostart` wrote this file, and `mesh autostart --off` rem
 
 def actions_of(command: Sequence[str]) -> list[str]:
     """The polkit actions that a command needs; none unless it calls systemctl to stop the machine."""
-    words = _words(command)
+    words = words_of(command)
     names = {_ACTIONS[word] for word in words if word in _ACTIONS and "systemctl" in words}
     return [f"org.freedesktop.login1.{name}{suffix}" for name in sorted(names) for suffix in ("", "-multiple-sessions")]
-
-
-def needs_setuid(command: Sequence[str]) -> bool:
-    """Whether a command gains rights in a way that the system unit's `NoNewPrivileges` forbids."""
-    return bool(_words(command) & {"sudo", "doas", "pkexec"})
 
 
 def rule(account: str, actions: Sequence[str]) -> str:
@@ -50,8 +46,3 @@ def local_authority(account: str, actions: Sequence[str]) -> str:
     identity = account.replace("\\", "\\\\").replace(";", "\\;")
     results = "".join(f"Result{login}=yes\n" for login in ("Any", "Inactive", "Active"))
     return f"# {_HEAD}\n[Isthmus]\nIdentity=unix-user:{identity}\nAction={';'.join(actions)}\n{results}"
-
-
-def _words(command: Sequence[str]) -> set[str]:
-    """The words of a command, also those in a path or in a script for `sh -c`."""
-    return set(re.findall(r"[\w.-]+", " ".join(command)))

@@ -16,6 +16,7 @@ from typing import Final
 from mesh.cli.frame import note
 from mesh.cli.site import polkit
 from mesh.cli.site.units import ServiceSpec, launchd_job, systemd_unit
+from mesh.daemon.power.logind import needs_setuid
 from mesh.errors import ConfigError
 
 SYSTEM_UNITS, SYSTEM_JOBS = Path("/etc/systemd/system"), Path("/Library/LaunchDaemons")
@@ -108,7 +109,7 @@ class _Systemd(ServiceManager):
         actions = polkit.actions_of(service.sleep_command)
         if os.getuid() == 0:
             return
-        if polkit.needs_setuid(service.sleep_command):
+        if needs_setuid(service.sleep_command):
             if self._is_system:
                 note(
                     "this machine cannot stop itself, because sudo does not work in its service: "

@@ -144,7 +144,7 @@ def _start(
     """Enrol the site if it has an `invitation`, and run its peer. Raises MeshError."""
     from mesh.cli.site.background import as_flags, how_to_stop, note_recalled, start
     from mesh.config import keys_in_file, load
-    from mesh.config.remembered import recalled, remember
+    from mesh.config.remembered import recalled, recalled_file, remember
     from mesh.daemon.trust.announce import announced
     from mesh.identity.folders import has_identity
     from mesh.rpc.running import STARTING
@@ -154,11 +154,15 @@ def _start(
         is_enrolled = has_identity(load(options, None, config, has_identity=lambda folder: True).data_dir)
         invitation = None if is_enrolled else invitation
     will_have = invitation is not None
+    former_file, omission = (None, "") if will_have or config else recalled_file(options, os.environ)
+    config = config or former_file
     former = {} if will_have else recalled(options, os.environ, config)
     options = former | options
     loaded = load(options, dict(os.environ), config, has_identity=lambda folder: will_have or has_identity(folder))
-    note_recalled(former)
-    keep = partial(remember, loaded.data_dir, env=os.environ, in_file=keys_in_file(os.environ, config))
+    note_recalled(former | ({"config": former_file} if former_file else {}))
+    if omission:
+        note(omission)
+    keep = partial(remember, loaded.data_dir, env=os.environ, in_file=keys_in_file(os.environ, config), file=config)
     options["site"] = loaded.site
     if invitation is not None or detach:
         import trio

@@ -66,6 +66,8 @@ def _power_note(row: Mapping[str, Any]) -> str:
         notes.append(f"idle: sleeps at {_moment(power['sleeps_at'])}")
     elif power["obstacle"]:
         notes.append(f"passed over: {power['obstacle']}")
+    elif power.get("refusal"):
+        notes.append(power["refusal"])
     elif power["waker"]:
         who = "it asks for nodes when needed" if power["waker"] == row["site"] else f"{power['waker']} wakes it"
         notes.append(who + (f", in {power['wake_s']:.0f} s" if power["wake_s"] else ""))

@@ -63,7 +63,7 @@ def _served(mesh: Mesh, job: JobStatus, sites: Mapping[str, Mapping[str, Any]]) 
     from mesh.protocol.figures import described_figures
 
     found: dict[str, Any] = {"job": job.id, "name": next(iter(job.names), job.model), "condition": job.condition}
-    notes = [f"{happening(job)}; next: {next_step(job, sites)}" if job.waiting_for else job.workload]
+    notes = [f"{happening(job, sites=sites)}; next: {next_step(job, sites)}" if job.waiting_for else job.workload]
     if job.condition == JobState.READY:
         notes.append(job.survival.get("line", ""))
     if not job.waiting_for and sites.get(job.owner, {}).get("state") in ANSWERING:

@@ -11,6 +11,7 @@
 from __future__ import annotations
 
 import heapq
+import math
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
@@ -22,6 +23,8 @@ from topology.snapshot import Site, Snapshot
 
 #: So many sets are tried in the order of their cost, which is all sets of four sites. Each takes a plan.
 MAX_SETS: Final = 15
+#: Gossip rounds what is spent to this.
+_CENT: Final = 0.01
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,6 +44,8 @@ class Sleeper:
     #: What its waker may spend in a day, and how much of that is left. The first is None if there is no budget.
     budget: float | None = None
     budget_left: float = 0.0
+    #: What its waker has spent today. The rest of the difference is reserved for other sites.
+    spent: float = math.inf
 
     @property
     def name(self) -> str:
@@ -110,17 +115,33 @@ def full_price(site: Site) -> float:
     return site.price_per_hour + sum(device.price_per_hour for device in site.devices)
 
 
+def asleep_bytes(sleepers: Sequence[Sleeper]) -> int:
+    """The memory that jobs would gain if these sites were woken."""
+    return sum(device.free_bytes for sleeper in sleepers for device in sleeper.site.devices)
+
+
 def refusal(sleepers: Sequence[Sleeper], users: Collection[User]) -> MeshError | None:
     """Why these users may not wake these sites together; None if they may."""
     for each in sleepers:
         if not any(may_wake(each.users, user) for user in users):
             who = " or ".join(sorted({user.name for user in users})) or "nobody"
             return NotAllowed(f"{each.name} is asleep, and {who} may not wake it: see `wake_users` at {each.name}")
+    return over_budget(sleepers)
+
+
+def over_budget(sleepers: Sequence[Sleeper]) -> MeshError | None:
+    """Why their wakers' budgets do not pay for these sites together; None if they do."""
     for each in (each for each in sleepers if each.price_per_hour):
         if each.budget is None:
             return PlanError(f"{each.name} is asleep and has a price: give {each.waker} a `budget_per_day` to wake it")
         together = (other for other in sleepers if other.waker == each.waker)
         needed = sum(other.price_per_hour * (other.wake_s + other.idle_s) / 3600 for other in together)
+        reserved = each.budget - each.spent - each.budget_left
+        if each.budget_left < needed <= each.budget_left + reserved and reserved > _CENT:
+            return QuotaExceeded(
+                f"{each.name} is asleep, and {reserved:.2f} of the budget of {each.waker} is reserved until other "
+                f"sites sleep; wait, or raise `budget_per_day` there"
+            )
         if needed > each.budget_left or each.budget_left <= 0:
             return QuotaExceeded(
                 f"{each.name} is asleep, and the budget of {each.waker} is spent: {max(each.budget_left, 0):.2f} of "

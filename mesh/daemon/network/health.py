@@ -6,7 +6,8 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from difflib import get_close_matches
 from typing import Any, Final, NamedTuple
 
 from mesh.common.address import outbound_site
@@ -58,6 +59,10 @@ def problems(seen: Observations) -> list[Problem]:
     others = [each for each in seen.known if each.site != seen.site and each.site not in seen.revoked]
     away = {site for site, each in seen.power.items() if each["is_asleep"] or each["is_waking"]}
     others = [each for each in others if each.site not in away]
+    sleeping = {known.address for known in seen.known if known.site in away}
+    seen = replace(
+        seen, unanswered={address: why for address, why in seen.unanswered.items() if address not in sleeping}
+    )
     if seen.site in seen.namesakes and all(each.state != "alive" for each in others):
         return list(clones(seen.namesakes))
     return [
@@ -76,6 +81,20 @@ def _power(seen: Observations) -> Iterator[Problem]:
             yield Problem(site, "sleep", f"did not sleep: {each['failure']}", "see its `mesh logs`")
         if each["obstacle"] and each["is_asleep"]:
             yield Problem(site, "wake", f"is passed over: {each['obstacle']}", f"see `mesh logs` at {each['waker']}")
+        for key, (found, advice) in each["flaws"].items():
+            yield Problem(site, "recipe", f"has a {key} that would fail: {found}", advice)
+        for name, stop in each["failed_stops"].items():
+            advice = f"stop its machine yourself, and see `wake.{name}.stop_command` and `mesh logs` at {site}"
+            if stop["is_charged"]:
+                yield Problem(name, "stop", f"was not stopped, and costs money: {stop['failure']}", advice)
+            else:
+                yield Problem(name, "wake", f"may still run, and is not charged any more: {stop['failure']}", advice)
+        for name in each.get("unmet", ()):
+            spellings = {known.site.casefold(): known.site for known in seen.known if known.site not in (site, name)}
+            meant = get_close_matches(name.casefold(), spellings, n=1)
+            advice = f"write [wake.{spellings[meant[0]]}], or " if meant else ""
+            found = f"has [wake.{name}], and has never seen a site of that name up"
+            yield Problem(site, "recipe", found, f"{advice}start {name} once while {site} runs")
 
 
 def clones(namesakes: Mapping[str, tuple[str, str]]) -> Iterator[Problem]:

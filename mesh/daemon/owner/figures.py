@@ -66,7 +66,7 @@ def advice(job: OwnedJob, sites: Mapping[str, Mapping[str, Any]] | None = None) 
 
 def advice_for(status: JobStatus, sites: Mapping[str, Mapping[str, Any]] | None) -> dict[str, str]:
     """Why a job is not ready and what to do next, as `mesh explain` says it. `sites` are `Presence.states`."""
-    return {"state": status.state, "reason": happening(status), "next": next_step(status, sites)}
+    return {"state": status.state, "reason": happening(status, sites=sites), "next": next_step(status, sites)}
 
 
 def progress(job: OwnedJob) -> dict[str, Any]:

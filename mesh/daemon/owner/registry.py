@@ -57,6 +57,9 @@ MAX_PREVIEW_PLANS = 2
 _ANYBODY = User("")
 
 
+#: Within this time a successor publishes a job that was handed to it.
+PASSED_ON_S = 10.0
+
 #: Whether a job serves the files that `model` names now: see `mesh.daemon.host.weights.weights.SiteWeights.serves`.
 Serves = Callable[[str, OwnedJob], Awaitable[bool]]
 
@@ -460,6 +463,17 @@ class Registry:
             is_alone=lambda: len(self._view.snapshot().sites) < 2,
             hand_over=self._hand_over,
         )
+
+    def pass_on(self, coordinator: Workload) -> None:
+        """Hand a job to its first successor while this peer stays, and publish it until that one has had its time."""
+
+        async def unpublish() -> None:
+            await trio.sleep(PASSED_ON_S)
+            self.handed_over = [job for job in self.handed_over if job.id != coordinator.job.id]
+            self._on_change()
+
+        self._hand_over(coordinator)
+        self._nursery.start_soon(unpublish)
 
     def _hand_over(self, coordinator: Workload) -> None:
         job = coordinator.job

@@ -1,101 +1,124 @@
-"""What a waker may spend on the sites that it wakes, by day (UTC). Pure. Times are Unix times.
+"""A waker's account: what it has spent today (UTC), and how its machines share the rest. Pure, and stored.
 
-1. A woken site with a price runs on a lease, and stops itself when the lease ends, whatever it does then.
-2. A lease is reserved in full, and saved, before the site hears of it. So a site that loses its waker, by a crash or a
-   partition, can spend no more than is reserved.
-3. A lease is charged from the wake until the site says that it sleeps, or else until the lease ends.
-4. Leases are extended towards one common time, as far as the budget goes. None is ever shortened.
-5. A site that comes back because it failed to sleep has run all the time. That is charged, also past the budget.
+`mesh.daemon.power.life` defines the terms, and says when a machine is charged and stopped.
+
+1. The machines that start or answer share the money that is left: their leases end at one common time, `LEASE_S` ahead
+   at most. So a further machine, or a higher price, shortens the others' leases when money is short.
+2. A silent machine would not hear of a change, so its lease stays as it is, and the money for it stays reserved.
+
+For example, 400 are left and a machine's second costs 1, so its lease is 400 s. After 100 s a second such machine is
+woken. Both leases then end 150 s later.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Final
 
 from msgspec import Struct
 
 from mesh.daemon.power.entry import Money, Seconds
+from mesh.daemon.power.life import DAY_S, LEAVING_S, SHUTDOWN_S, Life, Phase, Sighting
 
 #: The longest lease, and so for how long a priced site works on without its waker.
 LEASE_S: Final = 900.0
-#: The shortest lease, so that the rounding error of a spent budget renews none.
+#: How often a lease is extended. Each change is saved and gossiped.
+EXTEND_S: Final = 60.0
+#: The least change of a lease, so that the rounding error of a spent budget renews none.
 SHORTEST_S: Final = 1.0
-DAY_S: Final = 86400.0
 
 
-class Lease(Struct):
-    """The time that is paid for at one site."""
+class FormerLease(Struct):
+    """What release 0.4 stored of a machine."""
 
     price_per_hour: Money
     until: Seconds
-    #: Whether the site's machine is known to have stopped.
     is_closed: bool = False
-    #: Up to when the machine has been charged for running past `until`.
-    overrun_until: Seconds = 0.0
 
 
-class Budget(Struct):
-    """A waker's account, as it is saved. Call `settle` before any other method."""
+class Budget(Struct, omit_defaults=True):
+    """The account as it is saved. Call `settle` before any other method."""
 
     #: The cost of the day of `settled_at`, up to that time.
     spent: Money = 0.0
     settled_at: Seconds = 0.0
-    leases: dict[str, Lease] = {}
+    lives: dict[str, Life] = {}
+    #: Only in the file of release 0.4. They become `lives` when it is read.
+    leases: dict[str, FormerLease] = {}
+
+    def __post_init__(self) -> None:
+        for site, lease in self.leases.items():
+            # That release never closed the lease of a silent machine without a stop command.
+            is_over = lease.is_closed or lease.until + SHUTDOWN_S < self.settled_at
+            self.lives[site] = Life(
+                phase=Phase.OFF if is_over else Phase.RUNNING,
+                since=min(lease.until, self.settled_at),
+                price_per_hour=lease.price_per_hour,
+                lease_until=lease.until,
+                promised_until=lease.until,
+                awake_at=self.settled_at,
+                heard_at=self.settled_at,
+            )
+        self.leases = {}
 
     def settle(self, now: float) -> None:
-        """Charge the leases up to `now`, and begin a new day where one has begun."""
-        if now < self.settled_at - DAY_S:  # the clock was far ahead, and the account would stand still until then
-            for lease in self.leases.values():
-                lease.until = max(0.0, lease.until - self.settled_at + now)
-            self.settled_at = now
-        if now <= self.settled_at:
-            return
-        if (midnight := now - now % DAY_S) > self.settled_at:
-            self.spent, self.settled_at = 0.0, midnight
-        self.spent += self._cost(now)
+        """Charge the machines up to the Unix time `now`, and begin a new day where one has begun."""
+        if now < self.settled_at:
+            for life in self.lives.values():
+                life.set_back(self.settled_at - now)
+        else:
+            if now - now % DAY_S > self.settled_at:
+                self.spent = 0.0
+            self.spent += sum(life.charge(self.settled_at, now) for life in self.lives.values())
         self.settled_at = now
 
-    def left(self, limit: float) -> float:
-        """What is neither spent nor reserved of a day's `limit`."""
-        return max(0.0, limit - self.spent - self._cost(float("inf")))
+    def follow(
+        self, sightings: Mapping[str, Sighting], limit: float, *, stoppable: Collection[str], has_listened: bool
+    ) -> None:
+        """Take every machine one step further, within a day's `limit`. The `stoppable` ones have a stop command.
 
-    def open(self, site: str, price_per_hour: float) -> None:
-        """Give a site a lease without any time, unless its lease is open."""
-        lease = self.leases.setdefault(site, Lease(price_per_hour, self.settled_at))
-        lease.price_per_hour, lease.is_closed = price_per_hour, False
-
-    def extend(self, sites: Collection[str], limit: float) -> None:
-        """Extend the leases of these sites to the latest common time that the day's `limit` pays for."""
-        leases = sorted((self.leases[site] for site in sites), key=lambda lease: lease.until)
-        left, until, price = self.left(limit), self.settled_at, 0.0
-        for lease in (*leases, Lease(0.0, self.settled_at + LEASE_S)):
-            step_s = max(0.0, min(lease.until, self.settled_at + LEASE_S) - until)
-            if price * step_s / 3600 > left:
-                until += left * 3600 / price
-                break
-            left, until, price = left - price * step_s / 3600, until + step_s, price + lease.price_per_hour
-        if until >= self.settled_at + SHORTEST_S:
-            for lease in leases:
-                lease.until = max(lease.until, until)
-
-    def charge_overrun(self, site: str) -> None:
-        """Charge a site for the time since its lease ended, in which its machine has failed to stop.
-
-        One call charges at most `LEASE_S`: a waker that was away for longer cannot know that the machine ran.
+        Silence means nothing until the waker `has_listened` to gossip for a while since it was away.
         """
-        lease, now = self.leases[site], self.settled_at
-        since = max(lease.until, lease.overrun_until, now - LEASE_S, now - now % DAY_S)
-        if since < now:
-            self.spent += lease.price_per_hour * (now - since) / 3600
-            lease.overrun_until = now
+        now = self.settled_at
+        for site, life in self.lives.items():
+            self.spent = max(0.0, self.spent + life.observe(now, sightings[site], can_stop=site in stoppable))
+        self.lives = {site: life for site, life in self.lives.items() if life.phase is not Phase.RELEASED}
+        up = {site for site in self.lives if sightings[site].is_up}
+        self._share(limit, up)
+        for site, life in self.lives.items():
+            if has_listened or site in up:
+                life.expire(now, is_up=site in up, can_stop=site in stoppable)
 
-    def close(self, site: str) -> None:
-        """End the lease of a site whose machine has stopped, and free what it had reserved."""
-        if (lease := self.leases.get(site)) is not None:
-            lease.until, lease.is_closed = min(lease.until, self.settled_at), True
+    def left(self, limit: float, up: Collection[str]) -> float:
+        """What a further machine may have of a day's `limit`. Those that are `up` keep what they need to leave."""
+        sharing = self._sharing(up)
+        leaving = sum(life.price_per_hour for life in sharing.values()) * LEAVING_S / 3600
+        return max(0.0, self._unreserved(limit, sharing) - leaving)
 
-    def _cost(self, until: float) -> float:
-        """What the leases cost from `settled_at` to `until`."""
-        times_s = ((each, min(until, each.until) - self.settled_at) for each in self.leases.values())
-        return sum(each.price_per_hour * seconds / 3600 for each, seconds in times_s if seconds > 0)
+    def _sharing(self, up: Collection[str]) -> dict[str, Life]:
+        return {
+            site: life
+            for site, life in self.lives.items()
+            if life.price_per_hour and (life.phase is Phase.STARTING or (life.phase is Phase.RUNNING and site in up))
+        }
+
+    def _unreserved(self, limit: float, sharing: Collection[str]) -> float:
+        others = (life for site, life in self.lives.items() if site not in sharing)
+        reserved = sum(life.price_per_hour * max(0.0, life.lease_until - self.settled_at) / 3600 for life in others)
+        return max(0.0, limit - self.spent - reserved)
+
+    def _share(self, limit: float, up: Collection[str]) -> None:
+        if not (sharing := self._sharing(up)):
+            return
+        now = self.settled_at
+        price_per_hour = sum(life.price_per_hour for life in sharing.values())
+        until = now + min(LEASE_S, self._unreserved(limit, sharing) * 3600 / price_per_hour)
+        for life in sharing.values():
+            if now >= life.leased_at + EXTEND_S:  # its peer has heard of the last change
+                life.promised_until = life.lease_until
+            change_s = until - max(life.lease_until, now)
+            ends_soon = life.lease_until < now + 2 * EXTEND_S
+            if change_s <= -SHORTEST_S or change_s >= (SHORTEST_S if ends_soon else EXTEND_S):
+                life.lease_until = until
+                life.leased_at = now
+                life.promised_until = max(life.promised_until, until)

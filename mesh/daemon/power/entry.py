@@ -9,6 +9,9 @@ from msgspec import Meta, Struct, to_builtins
 from mesh.common.codec import convert_valid
 
 POWER: Final = "power"
+#: See `PowerEntry.beat` and `PowerEntry.flaws`.
+BEAT_S: Final = 30.0
+MAX_FLAWS: Final = 16
 
 Seconds = Annotated[float, Meta(ge=0, le=1 << 40)]
 Money = Annotated[float, Meta(ge=0, le=1e15)]
@@ -28,6 +31,10 @@ class WakeState(Struct, omit_defaults=True):
     obstacle: Line = ""
     #: Until when the budget pays for the site. None if the site has no price, or was not started by this waker.
     lease_until: Seconds | None = None
+    #: Why its machine, which had to stop, may still run.
+    stop_failure: Line = ""
+    #: Whether the waker has ceased to charge and to stop that machine.
+    is_given_up: bool = False
 
 
 class PowerEntry(Struct, omit_defaults=True):
@@ -44,11 +51,18 @@ class PowerEntry(Struct, omit_defaults=True):
     taken_at: Seconds = 0.0
     #: Why its last attempt to sleep has failed.
     failure: Line = ""
+    #: For each of its commands that would fail, by its key: why, and what to do.
+    flaws: Annotated[dict[Line, tuple[Line, Line]], Meta(max_length=MAX_FLAWS)] = {}
+    #: When its peer began or its machine resumed, and when it last went to sleep. A sleep that fails changes neither.
+    awake_since: Seconds | None = None
+    slept_at: Seconds | None = None
+    #: At a site with a price, a number that changes every `BEAT_S`, by which a waker that was suspended tells old news.
+    beat: Seconds = 0.0
 
     wakes: Annotated[dict[str, WakeState], Meta(max_length=256)] = {}
     budget: Money | None = None
     spent: Money = 0.0
-    #: The budget less what is spent and what leases have reserved.
+    #: What a further site may have of the budget.
     budget_left: Money = 0.0
 
     @property

@@ -22,6 +22,7 @@ import trio
 from mesh.common.atomic_file import write_atomically
 from mesh.common.environment import PREFIX
 from mesh.daemon.lan.interfaces import is_excluded
+from mesh.daemon.power import logind
 from mesh.errors import one_line
 
 logger = logging.getLogger(__name__)
@@ -58,8 +59,8 @@ class Machine(Protocol):
         """Broadcast a Wake-on-LAN packet in the local networks. Raises OSError if there is none to send it in."""
         ...
 
-    async def is_in_use(self) -> bool:
-        """Whether somebody works at the machine."""
+    async def use(self) -> str | None:
+        """Where somebody works at the machine, which is empty if that is unknown. None if nobody does."""
         ...
 
     def read(self, name: str) -> bytes | None:
@@ -76,6 +77,12 @@ def magic_packet(mac: str) -> bytes:
     return b"\xff" * 6 + bytes.fromhex(mac.replace(":", "")) * 16
 
 
+def command_environment() -> dict[str, str]:
+    """This process's environment without the peer's settings and tokens, and without its line to systemd."""
+    hidden = (PREFIX, "NOTIFY_SOCKET", "WATCHDOG_")
+    return {key: value for key, value in os.environ.items() if not key.startswith(hidden)}
+
+
 class LocalMachine:
     """This machine as a `Machine`. No packet is sent on interfaces that match `excluded`."""
 
@@ -85,8 +92,6 @@ class LocalMachine:
 
     async def run(self, command: Sequence[str], timeout_s: float) -> CommandResult:
         """See `Machine.run`. The command gets neither this peer's settings nor its tokens."""
-        hidden = (PREFIX, "NOTIFY_SOCKET", "WATCHDOG_")
-        environment = {key: value for key, value in os.environ.items() if not key.startswith(hidden)}
         try:
             # A pipe would stay open for as long as a program that the command leaves running.
             with tempfile.TemporaryFile() as output, trio.move_on_after(timeout_s):
@@ -95,7 +100,7 @@ class LocalMachine:
                     stdin=subprocess.DEVNULL,
                     stdout=output,
                     stderr=subprocess.STDOUT,
-                    env=environment,
+                    env=command_environment(),
                     start_new_session=True,
                     check=False,
                 )
@@ -117,13 +122,14 @@ class LocalMachine:
         if not is_sent:
             raise OSError("it is in no local network")
 
-    async def is_in_use(self) -> bool:
-        """Ask macOS for the time since the last input, or systemd-logind whether all sessions are idle."""
+    async def use(self) -> str | None:
+        """Look at the terminals, and ask macOS for the time since the last input, or systemd-logind for its logins."""
         if await trio.to_thread.run_sync(_terminal_input_s) < INPUT_S:
-            return True
+            return "a terminal"
         if sys.platform == "darwin":
-            return await trio.to_thread.run_sync(_input_on_mac_s) < INPUT_S
-        return "IdleHint=no" in (await self.run(("loginctl", "show-session", "--property=IdleHint"), ASK_S)).output
+            return "" if await trio.to_thread.run_sync(_input_on_mac_s) < INPUT_S else None
+        command = logind.show_sessions(await _output_of(logind.LIST_SESSIONS))
+        return (logind.busy_login(await _output_of(command)) or None) if command else None
 
     def read(self, name: str) -> bytes | None:
         """See `Machine.read`."""
@@ -140,6 +146,16 @@ class LocalMachine:
             write_atomically(self._folder / name, content)
 
         await trio.to_thread.run_sync(write)
+
+
+async def _output_of(command: Sequence[str]) -> str:
+    """All that a command prints; empty if it cannot be run or does not end."""
+    with suppress(OSError), trio.move_on_after(ASK_S):
+        done = await trio.run_process(
+            list(command), capture_stdout=True, stderr=subprocess.DEVNULL, env=command_environment(), check=False
+        )
+        return done.stdout.decode(errors="replace")
+    return ""
 
 
 async def _broadcast(host: str, netmask: str, packet: bytes) -> bool:

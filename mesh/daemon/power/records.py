@@ -11,9 +11,11 @@ from msgspec.structs import replace
 
 from mesh.common import codec
 from mesh.daemon.host.weights.holdings import HELD
+from mesh.daemon.jobs.sleepers import full_price
 from mesh.daemon.network.site_entries import MALFORMED, as_mapping, read_site
 from mesh.daemon.network.view import MeshView
-from mesh.daemon.power.entry import NO_ENTRY, POWER, PowerEntry, Seconds, read_power
+from mesh.daemon.power.entry import BEAT_S, NO_ENTRY, POWER, PowerEntry, Seconds, read_power
+from mesh.daemon.power.life import Sighting
 from mesh.daemon.power.machine import Machine
 from mesh.gossip import Gossip
 from topology.snapshot import Link, Site
@@ -56,6 +58,8 @@ class SiteRecords:
     ) -> None:
         self._gossip, self._view, self._machine, self._wall, self._revoked = gossip, view, machine, wall, revoked
         self._records: dict[str, SiteRecord] = {}
+        #: Each site's last `PowerEntry.beat`, which is None without an entry, and when it arrived.
+        self._beats: dict[str, tuple[float | None, float]] = {}
         self._is_unsaved, self._saved_at = False, wall()
         try:
             self._records = codec.decode(machine.read(FILE) or codec.encode({}), dict[str, SiteRecord])
@@ -90,6 +94,31 @@ class SiteRecords:
         load = as_mapping(self._gossip.entry(site, "load")) if self._view.alive(site) else {}
         is_lent = load and not load.get("drained") and self._gossip.entry(site, "capabilities") is not None
         return bool(is_lent or load.get("paused")) and not self.power(site).is_asleep
+
+    def sighting(self, name: str) -> Sighting:
+        """What a waker sees of a site now."""
+        power = self.power(name)
+        now = self._wall()
+        beat = None if power is NO_ENTRY else power.beat
+        if name not in self._beats or self._beats[name][0] != beat:
+            self._beats[name] = (beat, now)
+        is_outdated = power.beat > 0 and now > self._beats[name][1] + 3 * BEAT_S
+        # The entries of a peer that has just begun arrive one by one.
+        is_arriving = power is NO_ENTRY and now < self._beats[name][1] + RENEW_S
+        is_up = self.is_up(name) and not (is_outdated or is_arriving)
+        record = self._records.get(name)
+        if is_up and (capabilities := self._gossip.entry(name, "capabilities")) is not None:
+            record = SiteRecord(now, {"capabilities": capabilities}, [], power)
+        site = None if record is None else record.site(name)
+        has_left = name == self._view.site or not self._view.alive(name)
+        return Sighting(
+            is_up=is_up,
+            is_asleep=power.is_asleep and has_left and now >= power.taken_at,
+            has_failed_to_sleep=bool(power.failure),
+            price_per_hour=None if site is None else full_price(site),
+            awake_since=power.awake_since,
+            slept_at=power.slept_at,
+        )
 
     def is_paused(self, site: str) -> bool:
         """Whether a site says that it lends no device."""

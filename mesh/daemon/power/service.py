@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from itertools import islice
 from typing import Any, Final
 
 import trio
@@ -16,12 +17,13 @@ from mesh.common.codec import Malformed
 from mesh.common.concurrency import run_all
 from mesh.config import PeerConfig
 from mesh.daemon.jobs.rights import User
-from mesh.daemon.jobs.sleepers import Sleeper, full_price
+from mesh.daemon.jobs.sleepers import Sleeper, full_price, over_budget
 from mesh.daemon.network.view import MeshView
-from mesh.daemon.power.entry import POWER, PowerEntry, WakeState
+from mesh.daemon.power.entry import BEAT_S, MAX_FLAWS, POWER, PowerEntry
 from mesh.daemon.power.machine import Machine
+from mesh.daemon.power.recipes import Flaw, commands_of, flaw_of
 from mesh.daemon.power.records import SiteRecords
-from mesh.daemon.power.sleep import IN_USE, Departure, SleepTimer
+from mesh.daemon.power.sleep import Departure, SleepTimer
 from mesh.daemon.power.waker import Waker
 from mesh.errors import MeshError, PlanError, RequestError
 from mesh.gossip import Gossip
@@ -38,6 +40,9 @@ PUBLISH_S: Final = 5.0
 ARRIVAL_S: Final = 10.0
 #: A waker's record replaces this peer's own if it is so much later. After a failure it is asked again after so long.
 LATER_S: Final = 30.0
+#: How often this site's commands are tried, since rights change with logins, and how often while one would fail.
+TRY_S: Final = 300.0
+RETRY_FLAWS_S: Final = 30.0
 #: The most users that a waker is told of.
 MAX_USERS: Final = 256
 
@@ -68,7 +73,10 @@ class Power:
         self.keep_nodes: Callable[[bool, float], Awaitable[None]] | None = None
         self._nodes_lock = trio.Lock()
         self.records = SiteRecords(gossip, view, machine, wall, revoked)
-        self._timer = SleepTimer(config, machine, wall)
+        self._timer = SleepTimer(config, machine, wall, has_failed=bool(failure))
+        self._machine = machine
+        #: For each of this site's commands, by its key, why it would fail; None if nothing says so.
+        self._flaws: dict[str, Flaw | None] = {}
         self._waker = Waker(
             config.site,
             config.wake_methods,
@@ -82,6 +90,7 @@ class Power:
         )
         self._departure: Departure | None = None
         self._departs = trio.Event()
+        self._has_price = config.price_per_hour > 0
         self._shown: tuple[str, float] = "", 0.0
         self._shown_at = -math.inf
         self._asks_at: dict[str, float] = {}
@@ -96,18 +105,41 @@ class Power:
                 nursery.start_soon(self._timer.ask_owner)
             if config.notice_command:
                 nursery.start_soon(self._timer.watch_notices)
+            if config.wake:
+                nursery.start_soon(self._warn_of_unmet)
             with self._gossip.events(POWER) as events:
                 while not (self._has_entry or self.records or self._gossip.entries(POWER)):
                     await events.receive()  # most meshes have no such site, and then this costs nothing
             while True:
+                self._timer.note_time()
                 live = self.records.live()
                 self.records.renew(live, self._waker.sites)
                 self._ask_for_records(live, nursery)
-                await self._waker.keep_leases()
+                await self._waker.follow()
                 await self._look(live)
                 self.publish()
                 await self.records.save()
+                await self._timer.save_times()
                 await trio.sleep(LOOK_S)
+
+    async def try_commands(self) -> None:
+        """Keep trying what can be tried of this site's commands, here where they will run, until cancelled."""
+        while commands := dict(commands_of(self._config)):
+            for key, command in commands.items():
+                flaw = await flaw_of(command, self._machine, stops_this_machine=key == "sleep_command")
+                if flaw is not None and flaw != self._flaws.get(key):
+                    logger.warning("the %s would fail: %s; %s", key, *flaw)
+                self._flaws[key] = flaw
+            await trio.sleep(RETRY_FLAWS_S if any(self._flaws.values()) else TRY_S)
+
+    async def _warn_of_unmet(self) -> None:
+        await trio.sleep(ARRIVAL_S)
+        for site in self._unmet():
+            logger.warning("[wake.%s] names no site that this one has seen up: see `mesh status`", site)
+
+    def _unmet(self) -> list[str]:
+        """The names in this site's `wake` that it cannot wake, because it knows no such site's devices."""
+        return sorted(site for site in self._config.wake if not (self.records.get(site) or self._view.alive(site)))
 
     async def departure(self) -> Departure:
         """Wait until this site's peer has to leave, and has said why."""
@@ -134,7 +166,11 @@ class Power:
             await self._timer.hear(live, [site for site in self._view.members() if self.records.is_up(site)])
             awake_for = self._work() or (self._duty(live) if config.sleep_command else "")
         own = next((site for site in self._view.recent().sites if site.name == config.site), None)
-        departure = self._timer.look(awake_for, has_price=own is not None and full_price(own) > 0)
+        self._has_price = own is not None and full_price(own) > 0
+        if not (awake_for or self._has_price) and self._flaws.get("sleep_command"):
+            # Leaving would only drop its models. A priced site tries, because its waker stops it if it fails.
+            awake_for = "its sleep_command would fail"
+        departure = self._timer.look(awake_for, has_price=self._has_price)
         if config.sleeps_after_s and trio.current_time() >= self._shown_at + PUBLISH_S:
             sleeps_at = 0.0 if awake_for else round(self._timer.sleeps_at)
             if awake_for != self._shown[0] or abs(sleeps_at - self._shown[1]) > PUBLISH_S:
@@ -143,7 +179,9 @@ class Power:
             return
         logger.info("this site %s: %s", "leaves" if departure.is_preempted else "goes to sleep", departure.why)
         self._departure = departure
+        self._timer.note_departure()
         self.publish()
+        await self._timer.save_times()
         if departure.command or departure.is_preempted:
             self._departs.set()
         elif self.keep_nodes is not None:
@@ -163,8 +201,8 @@ class Power:
     def _duty(self, live: Mapping[str, PowerEntry]) -> str:
         """Who needs this machine, apart from work; empty if nobody does."""
         here, view = self._config.site, self._view
-        if self._timer.is_in_use:
-            return IN_USE
+        if self._timer.use:
+            return self._timer.use
         if self._is_authority() and len(self._gossip.known()) > 1:
             return "it is the cluster's authority"
         steady = [site for site in view.recent().sites if site.name not in (here, *self.when_idle())]
@@ -193,10 +231,14 @@ class Power:
             is_asleep=departure is not None,
             taken_at=0.0 if departure is None else departure.taken_at,
             failure=self._failure,
+            flaws=dict(islice(((key, flaw) for key, flaw in self._flaws.items() if flaw), MAX_FLAWS)),
+            awake_since=self._timer.times.awake_since,
+            slept_at=self._timer.times.last_sleep_at,
+            beat=self._wall() // BEAT_S if self._has_price and departure is None else 0.0,
             wakes=self._waker.states(),
             budget=config.budget_per_day,
             spent=math.floor(budget.spent * 100) / 100,
-            budget_left=math.floor(budget.left(config.budget_per_day or 0.0) * 1e4) / 1e4,
+            budget_left=math.floor(self._waker.budget_left * 1e4) / 1e4,
         )
         try:
             self._gossip.publish(POWER, entry.to_entry())
@@ -217,12 +259,13 @@ class Power:
         """See `SleepingSites.known`. Of several wakers of a site, one that can wake it now is chosen."""
         found: dict[str, Sleeper] = {}
         for waker, entry in self.records.live().items() if self.records else ():
-            for site, state in entry.wakes.items():
-                if (sleeper := self._sleeper(site, waker, state, entry.budget, entry.budget_left)) is not None:
+            for site in entry.wakes:
+                if (sleeper := self._sleeper(site, waker, entry)) is not None:
                     found[site] = max(found.get(site, sleeper), sleeper, key=_readiness)
         return [found[site] for site in sorted(found)]
 
-    def _sleeper(self, name: str, waker: str, state: WakeState, budget: float | None, left: float) -> Sleeper | None:
+    def _sleeper(self, name: str, waker: str, entry: PowerEntry) -> Sleeper | None:
+        state = entry.wakes[name]
         record, power = self.records.get(name), self.records.power(name)
         is_there = self._view.alive(name) and not (power.is_asleep or state.is_waking)
         if record is None or is_there or self.records.is_up(name):
@@ -240,8 +283,9 @@ class Power:
             users=record.power.users,
             is_waking=state.is_waking,
             obstacle=obstacle,
-            budget=budget,
-            budget_left=left,
+            budget=entry.budget,
+            budget_left=entry.budget_left,
+            spent=entry.spent,
         )
         if sleeper.price_per_hour and not sleeper.idle_s:
             return replace(sleeper, obstacle="it has a price, and no `sleep_command` with which it would stop again")
@@ -306,9 +350,11 @@ class Power:
         users += [User(name, quota=Quota.of_guest()) for name in request.guests]
 
         def sleepers() -> list[Sleeper]:
-            limit, states = self._waker.limit, self._waker.states()
-            left = self._waker.budget.left(limit or 0.0)
-            found = (self._sleeper(site, self._config.site, states[site], limit, left) for site in set(request.sites))
+            waker = self._waker
+            entry = PowerEntry(
+                wakes=waker.states(), budget=waker.limit, spent=waker.budget.spent, budget_left=waker.budget_left
+            )
+            found = (self._sleeper(site, self._config.site, entry) for site in set(request.sites))
             return sorted(filter(None, found), key=lambda each: each.name)
 
         await self._waker.wake(sleepers, users)
@@ -346,9 +392,28 @@ class Power:
                 "wake_s": None if sleeper is None else sleeper.wake_s or None,
                 "obstacle": "" if sleeper is None else sleeper.obstacle,
                 "failure": "" if is_away else power.failure,
+                "refusal": "" if sleeper is None else str(over_budget([sleeper]) or ""),
+                "flaws": {} if is_away else {key: list(flaw) for key, flaw in power.flaws.items()},
+                "failed_stops": {
+                    name: {"failure": state.stop_failure, "is_charged": not state.is_given_up}
+                    for name, state in power.wakes.items()
+                    if state.stop_failure
+                },
+                **(self._own_recipe() if site == self._config.site else {}),
                 **({} if power.budget is None or is_away else {"budget_per_day": power.budget, "spent": power.spent}),
             }
         return found
+
+    def _own_recipe(self) -> dict[str, list[str]]:
+        """For `mesh doctor`: the keys of the commands without a flaw, and the sites in `wake` that lack something."""
+        wake = self._config.wake
+        priced = [site for site in sorted(wake) if (seen := self.records.last_seen(site)) and full_price(seen[0])]
+        return {
+            "sound": [key for key, flaw in self._flaws.items() if flaw is None],
+            "unmet": self._unmet(),
+            "unstoppable": [site for site in priced if site != self._config.site and not wake[site].stop_command],
+            "unpaid": priced if self._config.budget_per_day is None else [],
+        }
 
 
 def _readiness(sleeper: Sleeper) -> tuple[bool, bool, float]:

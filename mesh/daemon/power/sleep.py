@@ -3,7 +3,7 @@
 1. It sleeps once nothing has kept it awake for `sleep_after_s`. A model without requests keeps nothing awake.
 2. Work keeps it awake: requests, loading, tasks, a training, and a job that waits for further sites to wake.
 3. So do its owner and the sites that need it, unless only the nodes of an engine go: see `mesh.daemon.power.service`.
-4. A site with a price sleeps when its lease ends, whatever keeps it awake (`mesh.daemon.power.budget`). If it has
+4. A site with a price sleeps when its lease ends, whatever keeps it awake (`mesh.daemon.power.life`). If it has
    a waker, and hears nothing from it after a start, it takes its idle time for its lease, unless its owner uses it.
 5. After a notice of preemption it leaves in the time that is left.
 """
@@ -18,16 +18,21 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 import trio
+from msgspec import Struct
 
 from mesh.common import codec
 from mesh.config import PeerConfig
-from mesh.daemon.power.entry import PowerEntry
+from mesh.daemon.power.entry import PowerEntry, Seconds
 from mesh.daemon.power.machine import ASK_S, Machine
 
 logger = logging.getLogger(__name__)
 
 #: The wakers that this site has heard of.
 FILE: Final = "wakers"
+#: This site's `SleepTimes`.
+TIMES_FILE: Final = "sleep"
+#: A timer that has missed this much of the wall clock was suspended.
+MISSED_S: Final = 30.0
 #: How often to ask whether the machine is in use, and whether it has a notice. AWS recommends the second.
 USE_S, NOTICE_S = 10.0, 5.0
 #: The time left after a notice that names none: that of GCP and Azure.
@@ -54,12 +59,42 @@ class Departure(NamedTuple):
         return self.taken_at > 0
 
 
-class SleepTimer:
-    """Decides when this site sleeps. Run `ask_owner` and `watch_notices` as tasks, and call `look` each second."""
+class SleepTimes(Struct):
+    """By these Unix times a waker tells its own start of a machine from a person's: see `PowerEntry.awake_since`."""
 
-    def __init__(self, config: PeerConfig, machine: Machine, wall: Callable[[], float]) -> None:
+    awake_since: Seconds
+    slept_at: Seconds = 0.0
+    #: When the site began a sleep that may still fail; else 0.
+    left_at: Seconds = 0.0
+
+    @property
+    def last_sleep_at(self) -> float:
+        """When the site last went to sleep, or is going to."""
+        return self.left_at or self.slept_at
+
+
+class SleepTimer:
+    """Decides when this site sleeps. Run `ask_owner` and `watch_notices` as tasks, and call `look` each second.
+
+    `has_failed` says that the peer is back because its machine did not stop.
+    """
+
+    def __init__(
+        self, config: PeerConfig, machine: Machine, wall: Callable[[], float], *, has_failed: bool = False
+    ) -> None:
         self._config, self._machine, self._wall = config, machine, wall
-        self.is_in_use = False
+        #: That its owner uses the machine, and where; empty if nobody does.
+        self.use = ""
+        self._saved_times = SleepTimes(wall())
+        with suppress(OSError, codec.Malformed):
+            self._saved_times = codec.decode(machine.read(TIMES_FILE) or b"", SleepTimes)
+        if has_failed:
+            # If the departure was not saved, this peer's start is unknown, and counts as long ago.
+            awake_since = self._saved_times.awake_since if self._saved_times.left_at else 0.0
+            self.times = SleepTimes(awake_since, self._saved_times.slept_at)
+        else:
+            self.times = SleepTimes(wall(), self._saved_times.last_sleep_at)
+        self._looked_at = wall()
         self._notice: Departure | None = None
         #: Until when each waker pays, on trio's clock.
         self._leases: dict[str, float] = {}
@@ -75,6 +110,25 @@ class SleepTimer:
         """Begin anew, because the site has woken without a restart of its peer."""
         self._began_at = self._needed_at = trio.current_time()
         self._leases.clear()
+        self.times = SleepTimes(self._wall(), self.times.last_sleep_at)
+
+    def note_departure(self) -> None:
+        """Record that the site goes to sleep, or is taken away."""
+        self.times = SleepTimes(self.times.awake_since, self.times.slept_at, left_at=self._wall())
+
+    def note_time(self) -> None:
+        """Notice that the machine has resumed after something else had suspended it. Call it before publishing."""
+        if self._wall() > self._looked_at + MISSED_S and not self.times.left_at:
+            self.times = SleepTimes(self._wall(), self.times.slept_at)
+            self._began_at = trio.current_time()
+        self._looked_at = self._wall()
+
+    async def save_times(self) -> None:
+        """Save the `times` if a sleep has begun or ended."""
+        if (times := self.times).left_at != self._saved_times.left_at:
+            with suppress(OSError):
+                await self._machine.write(TIMES_FILE, codec.encode(times))
+                self._saved_times = times
 
     @property
     def sleeps_at(self) -> float:
@@ -110,20 +164,22 @@ class SleepTimer:
             if now >= until - config.move_s - LEAVING_S:
                 return Departure(f"{waker} pays for it no longer", config.move_s, config.sleep_command)
         is_unheard = self._unheard and self._unheard == self._wakers
-        if is_unheard and now >= self._began_at + config.sleeps_after_s and not self.is_in_use:
+        if is_unheard and now >= self._began_at + config.sleeps_after_s and not self.use:
             return Departure(f"its waker {min(self._unheard)} does not answer", config.move_s, config.sleep_command)
         return None
 
     async def ask_owner(self) -> None:
-        """Keep `is_in_use` current, until cancelled."""
+        """Keep `use` current, until cancelled."""
         while True:
             if command := self._config.in_use_command:
                 result = await self._machine.run(command, ASK_S)
-                if not result.has_answered and not self.is_in_use:
+                if not result.has_answered and not self.use:
                     logger.warning("this site stays awake, because its in_use_command %s", result.failure)
-                self.is_in_use = not (result.failure and result.has_answered)
+                self.use = "" if result.failure and result.has_answered else IN_USE
+            elif (place := await self._machine.use()) is None:
+                self.use = ""
             else:
-                self.is_in_use = await self._machine.is_in_use()
+                self.use = f"{IN_USE} ({place:.80})" if place else IN_USE
             await trio.sleep(min(USE_S, self._config.sleeps_after_s / 2))
 
     async def watch_notices(self) -> None:

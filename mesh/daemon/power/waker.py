@@ -1,24 +1,29 @@
-"""Starts the sites in this site's `wake`, stops those that do not stop themselves, and keeps the budget for them."""
+"""Runs the commands that start and stop the sites in this site's `wake`, and saves their account.
+
+`mesh.daemon.power.life` decides what is due.
+"""
 
 from __future__ import annotations
 
 import logging
 import math
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping, Sequence
-from contextlib import aclosing
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from copy import copy
 from dataclasses import dataclass, field
 from typing import Final
 
 import trio
 from msgspec import Struct
+from msgspec.structs import replace
 
 from mesh.common import codec
 from mesh.common.backoff import Backoff
 from mesh.config.power import WakeMethod
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.jobs.sleepers import Sleeper, refusal
-from mesh.daemon.power.budget import LEASE_S, Budget, Lease
+from mesh.daemon.power.budget import Budget
 from mesh.daemon.power.entry import Seconds, WakeState
+from mesh.daemon.power.life import AWAY_S, SHUTDOWN_S, Life, Phase
 from mesh.daemon.power.machine import Machine
 from mesh.daemon.power.records import SiteRecords
 from mesh.errors import PlanError
@@ -30,16 +35,14 @@ FILE: Final = "budget.json"
 LOOK_S, PACKET_S = 0.25, 3.0
 #: A start command that fails is run so many times, with this pause.
 STARTS, AGAIN_S = 3, 10.0
-#: A machine may take this long to stop. A start that comes earlier may fail or do nothing, and is repeated.
-STOPPING_S: Final = 120.0
 #: The first and the longest time for which a site that did not come is passed over.
 FIRST_REST_S, LONGEST_REST_S = 60.0, 3600.0
 #: A site that vanishes is not woken for this long, because it may be back soon by itself.
 LOST_S: Final = 60.0
-#: How often leases are extended.
-EXTEND_S: Final = 60.0
-#: A site gets this long after its lease to stop itself, and a stop command this long to end.
+#: A stop command gets this long to end.
 STOP_S: Final = 60.0
+#: Within this time after a waker's return, gossip has found the peers that run.
+LISTEN_S: Final = 20.0
 
 
 class _Account(Struct):
@@ -56,14 +59,14 @@ class _Target:
     method: WakeMethod
     #: Set when the attempt that is under way has ended; None if there is none.
     attempt: trio.Event | None = None
+    #: Why the last attempt has failed, and until when the site is passed over for that.
     failure: str = ""
     rests_until: float = -math.inf
     rests: Backoff = field(default_factory=lambda: Backoff(FIRST_REST_S, LONGEST_REST_S))
-    #: The earliest time for the next stop command, and whether one runs now.
-    stops_at: float = -math.inf
+    #: Whether its stop command runs now.
     is_stopping: bool = False
-    #: Until when its peer may still answer, although its stop command has succeeded.
-    shuts_down_until: float = -math.inf
+    #: The stop failure that was last logged.
+    logged: str = ""
 
 
 class Waker:
@@ -89,15 +92,28 @@ class Waker:
         self._site, self._records, self._machine = site, records, machine
         self._wall, self._spawn, self._on_change, self._own_nodes = wall, spawn, on_change, own_nodes
         self._targets = {name: _Target(method) for name, method in methods.items()}
+        self._stoppable = {name for name, method in methods.items() if method.stop_command or name == site}
         self._lock = trio.Lock()
-        self._extended_at = -math.inf
-        self._account = _Account(Budget(), {})
+        self._account = self._read()
+        #: The lives as they are on disk, and when they are saved next if they do not change.
+        self._saved = self._outline()
+        self._saves_at = -math.inf
+        self._is_disk_failing = False
+        #: The Unix time of the last step, and since when on trio's clock there was no gap between steps.
+        self._followed_at = -math.inf
+        self._listens_since = math.inf
+
+    def _read(self) -> _Account:
         try:
-            if methods and (saved := machine.read(FILE)) is not None:
-                self._account = codec.decode_json(saved, _Account)
+            saved = self._machine.read(FILE)
+            account = _Account(Budget(), {}) if saved is None else codec.decode_json(saved, _Account)
         except (OSError, codec.Malformed) as error:
             logger.warning("today's budget counts as spent, because %s cannot be read: %s", FILE, error)
-            self._account.budget = Budget(limit or 0.0, wall())
+            return _Account(Budget(self.limit or 0.0, self._wall()), {})
+        for site in sorted(account.budget.lives.keys() - self._targets.keys()):
+            if (life := account.budget.lives.pop(site)).may_run and life.price_per_hour:
+                logger.warning("%s may still run, and is not in `wake` any more: stop it yourself", site)
+        return account
 
     @property
     def sites(self) -> Collection[str]:
@@ -111,37 +127,56 @@ class Waker:
         return self._account.budget
 
     @property
+    def budget_left(self) -> float:
+        """See `Budget.left`."""
+        return self.budget.left(self.limit or 0.0, [site for site in self._lives if self._records.is_up(site)])
+
+    @property
+    def _lives(self) -> dict[str, Life]:
+        return self._account.budget.lives
+
+    @property
     def starting_price_per_hour(self) -> float:
         """The price of the other machines that are starting, whose peers cannot count it yet."""
-        starting = {site for site, target in self._targets.items() if target.attempt is not None} - {self._site}
-        return sum(lease.price_per_hour for site, lease in self._account.budget.leases.items() if site in starting)
+        others = (life for site, life in self._lives.items() if site != self._site)
+        return sum(life.price_per_hour for life in others if life.phase is Phase.STARTING)
 
     def states(self) -> dict[str, WakeState]:
         """What other sites are told of each of this waker's sites."""
         return {site: self._state(site, target) for site, target in self._targets.items()}
 
     def _state(self, site: str, target: _Target) -> WakeState:
-        record, lease = self._records.get(site), self._account.budget.leases.get(site)
+        record = self._records.get(site)
+        life = self._lives.get(site, Life())
         is_up = self._records.is_up(site)
+        is_waking = life.phase is Phase.STARTING or target.attempt is not None
+        # A site must not rely on more than a restarted waker would know of.
+        lease_until = min(life.lease_until, self._saved.get(site, life).lease_until)
         return WakeState(
             seen_at=0.0 if record is None or is_up else math.floor(record.seen_at),
             timeout_s=target.method.timeout_s,
             wake_s=self._account.wake_s.get(site, 0.0),
-            is_waking=target.attempt is not None,
-            obstacle="" if is_up or target.attempt is not None else self._obstacle(site, target),
-            lease_until=None if lease is None or lease.is_closed else math.floor(lease.until),
+            is_waking=is_waking,
+            obstacle="" if is_up or is_waking else self._obstacle(site, target),
+            lease_until=math.floor(lease_until) if life.may_run and life.price_per_hour else None,
+            stop_failure=life.stop_failure if life.may_run or record is not None else "",
+            is_given_up=life.is_given_up,
         )
 
     def _obstacle(self, site: str, target: _Target) -> str:
         if (record := self._records.get(site)) is None:
             return f"{self._site} has never seen it up"
-        if target.is_stopping or trio.current_time() < target.rests_until:
+        if trio.current_time() < target.rests_until:
             return target.failure
+        if target.is_stopping:
+            return "its stop command runs"
         power = self._records.power(site)
         if self._wall() < power.taken_at:
             return "its machine is being taken away"
         is_lost = not power.is_asleep and abs(self._wall() - record.seen_at) < LOST_S
         return "it was lost a moment ago" if is_lost else ""
+
+    # -- starting
 
     async def wake(self, sleepers: Callable[[], Sequence[Sleeper]], users: Collection[User]) -> None:
         """Start the sites that `sleepers()` returns, and wait until they are up. Raises MeshError.
@@ -150,184 +185,190 @@ class Waker:
         """
         async with self._lock:
             wanted = sleepers()
-            for each in wanted:
-                if each.obstacle:
-                    raise PlanError(f"{each.name} is passed over: {each.obstacle}")
+            for sleeper in wanted:
+                if sleeper.obstacle:
+                    raise PlanError(f"{sleeper.name} is passed over: {sleeper.obstacle}")
             if (refused := refusal(wanted, users)) is not None:
                 raise refused
-            new = [each for each in wanted if not each.is_waking]
+            # After a restart a site may be waking without an attempt, and its command may never have run.
+            new = [sleeper.name for sleeper in wanted if self._targets[sleeper.name].attempt is None]
             with trio.CancelScope(shield=True):
-                await self._lease({each.name: each.price_per_hour for each in new if each.price_per_hour})
-            for each in new:
-                logger.info("%s is woken for %s", each.name, ", ".join(sorted({user.name for user in users})))
-                target = self._targets[each.name]
-                target.attempt = trio.Event()
-                target.stops_at = target.shuts_down_until = -math.inf
-                self._spawn(self._attempt, each.name)
+                await self._begin_lives(new)
+            for site in new:
+                logger.info("%s is woken for %s", site, ", ".join(sorted({user.name for user in users})))
+                self._targets[site].attempt = trio.Event()
+                self._spawn(self._attempt, site, self._lives[site])
             self._on_change()
-        for each in wanted:
-            target = self._targets[each.name]
+        for sleeper in wanted:
+            target = self._targets[sleeper.name]
             if target.attempt is not None:
                 await target.attempt.wait()
             if target.failure:
-                raise PlanError(f"{each.name} is passed over: {target.failure}")
+                raise PlanError(f"{sleeper.name} is passed over: {target.failure}")
 
-    async def _lease(self, prices: Mapping[str, float]) -> None:
-        """Open and save the leases of sites that are about to be woken. Raises PlanError if they are not saved."""
-        if prices and not await self._extend(prices):
+    async def _begin_lives(self, sites: Collection[str]) -> None:
+        """Save that these sites are starting. Raises PlanError if one has a price, and that is not saved."""
+        self._step()
+        former = {site: copy(self._lives[site]) for site in sites if site in self._lives}
+        now = self.budget.settled_at
+        for site in sites:
+            life = self._lives.setdefault(site, Life(heard_at=now))
+            life.start(now, self._records.sighting(site), self._targets[site].method.timeout_s)
+        self._step()
+        if sites and not await self._save() and any(self._lives[site].price_per_hour for site in sites):
+            for site in sites:
+                del self._lives[site]
+            self._lives.update(former)
             raise PlanError(f"{self._site} wakes no priced site while it cannot save its budget: see its `mesh logs`")
 
-    async def _extend(self, prices: Mapping[str, float]) -> bool:
-        """Open or extend these sites' leases, which counts only once it is saved. Returns whether it is."""
-        budget = codec.decode(codec.encode(self.budget), Budget)
-        for site, price in prices.items():
-            budget.open(site, price)
-        budget.extend(prices, self.limit or 0.0)
-        if is_saved := await self._save(budget):
-            self._account.budget = budget
-        return is_saved
-
-    async def _save(self, budget: Budget) -> bool:
-        try:
-            await self._machine.write(FILE, codec.encode_json(_Account(budget, self._account.wake_s)))
-        except OSError as error:
-            logger.warning("the budget cannot be saved: %s", error)
-            return False
-        return True
-
-    async def _attempt(self, site: str) -> None:
-        target, began = self._targets[site], trio.current_time()
-        failure = late = f"its peer did not come within {target.method.timeout_s:g} s"
-
-        async def start() -> None:
-            nonlocal failure
-            async with aclosing(self._start(site, target.method)) as starts:
-                async for why, is_final in starts:
-                    failure = why or late
-                    if is_final:
-                        nursery.cancel_scope.cancel()
-
-        with trio.move_on_after(target.method.timeout_s):
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(start)
-                while not self._records.is_up(site):  # noqa: ASYNC110 - several gossip entries decide it
-                    await trio.sleep(LOOK_S)
-                failure = "it woke, and is paused" if self._records.is_paused(site) else ""
-                nursery.cancel_scope.cancel()
-        if failure:
+    async def _attempt(self, site: str, life: Life) -> None:
+        """Run a site's start commands for as long as it is starting, and tell the waiting work how that has ended."""
+        target = self._targets[site]
+        began = trio.current_time()
+        target.failure = ""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._start, site, life)
+            while life.phase is Phase.STARTING:
+                await trio.sleep(LOOK_S)
+                await self.follow()
+            nursery.cancel_scope.cancel()
+        took_s = trio.current_time() - began
+        if life.phase in (Phase.RUNNING, Phase.RELEASED):
+            target.failure = "it woke, and is paused" if self._records.is_paused(site) else ""
+        elif life.price_per_hour and not target.failure and self.budget_left < life.price_per_hour / 3600:
+            target.failure = f"the budget of {self._site} was spent while it woke"
+        else:
+            target.failure = target.failure or f"its peer did not come within {target.method.timeout_s:g} s"
+        if target.failure:
             rest_s = target.rests.next_s()
-            logger.warning("%s is passed over for %.0f s: %s", site, rest_s, failure)
+            logger.warning("%s is passed over for %.0f s: %s", site, rest_s, target.failure)
             target.rests_until = trio.current_time() + rest_s
         else:
-            logger.info("%s is awake after %.1f s", site, trio.current_time() - began)
+            logger.info("%s is awake after %.1f s", site, took_s)
             target.rests.reset()
-            self._account.wake_s[site] = round(trio.current_time() - began, 1)
+            self._account.wake_s[site] = round(took_s, 1)
+            self._saves_at = -math.inf
         assert target.attempt is not None
         target.attempt.set()
-        target.attempt, target.failure = None, failure
+        target.attempt = None
+        await self.follow()
         self._on_change()
-        if failure and not self._records.is_up(site):
-            await self._stop(site)
-        async with self._lock:
-            await self._save(self.budget)
 
-    async def _start(self, site: str, method: WakeMethod) -> AsyncGenerator[tuple[str, bool], None]:
-        """Start a site's machine, and again where that may help. Yields why each try failed, and if that is final."""
+    async def _start(self, site: str, life: Life) -> None:
+        """Start a site's machine, and again where that may help."""
+        target = self._targets[site]
         if site == self._site:
             await self._own_nodes(True)
-            return
-        while method.mac:
+        elif target.method.mac:
             try:
-                await self._machine.send_magic_packet(method.mac)
+                while life.phase is Phase.STARTING:
+                    await self._machine.send_magic_packet(target.method.mac)
+                    await trio.sleep(PACKET_S)
             except OSError as error:
-                yield f"{self._site} cannot send its magic packet: {error}", True
-            await trio.sleep(PACKET_S)
-        record, failures = self._records.get(site), 0
-        while True:
-            may_be_stopping = (
-                record is not None and self._wall() < max(record.seen_at, record.power.taken_at) + STOPPING_S
-            )
-            result = await self._machine.run(method.start_for(site), method.timeout_s)
+                target.failure = f"{self._site} cannot send its magic packet: {error}"
+        else:
+            await self._run_start_command(site, life)
+        if target.failure:
+            life.note_failed_start(self._wall())
+
+    async def _run_start_command(self, site: str, life: Life) -> None:
+        target = self._targets[site]
+        record = self._records.get(site)
+        off_at = 0.0 if record is None else max(record.seen_at, record.power.taken_at) + SHUTDOWN_S
+        failures = 0
+        while life.phase is Phase.STARTING:
+            may_be_stopping = self._wall() < off_at  # then the command may fail or do nothing
+            was_confirmed = life.is_confirmed
+            life.is_confirmed = True  # this peer may end before the command does
+            await self.follow()
+            result = await self._machine.run(target.method.start_for(site), target.method.timeout_s)
+            target.failure = result.failure and f"its start command {result.failure}"
             if result.failure:
                 logger.warning("the start command of %s %s: %s", site, result.failure, result.output)
+                life.is_confirmed = was_confirmed
                 failures += not may_be_stopping
-            yield (
-                result.failure and f"its start command {result.failure}",
-                failures >= STARTS or not result.has_answered,
-            )
-            if not (result.failure or may_be_stopping):
+            if failures >= STARTS or not result.has_answered or not (result.failure or may_be_stopping):
                 return
             await trio.sleep(AGAIN_S)
 
-    async def _stop(self, site: str) -> None:
-        """Stop a machine that does not stop itself. If that works, or cannot be done, its lease is over."""
-        target, is_stopped = self._targets[site], False
-        target.is_stopping, target.stops_at = True, trio.current_time() + LEASE_S / 3
-        try:
-            if site == self._site:
-                await self._own_nodes(False)
-                is_stopped = True
-            elif target.method.stop_command:
-                result = await self._machine.run(target.method.stop_for(site), STOP_S)
-                if result.failure:
-                    logger.warning("%s may still run: its stop command %s: %s", site, result.failure, result.output)
-                is_stopped = not result.failure
-        finally:
-            target.is_stopping = False
-        if is_stopped:
-            async with self._lock:
-                self.budget.close(site)
-                target.shuts_down_until = trio.current_time() + STOPPING_S
-                self._records.note_stopped(site)
-                await self._save(self.budget)
-        self._on_change()
+    # -- charging and stopping
 
-    async def keep_leases(self) -> None:
-        """Close the leases of sites that sleep, extend the others', and stop the overdue sites. Call it each second."""
-        if not self._account.budget.leases:
+    async def follow(self) -> None:
+        """Take each machine's life a step further, save it, and begin the stops that are due. Call it each second."""
+        if not (self._lives or self._saved):
+            self._note_presence()
             return
         async with self._lock:
-            budget, before = self.budget, codec.encode(self._account.budget.leases)
-            paid: dict[str, float] = {}
-            for site, lease in list(budget.leases.items()):
-                target, power, is_up = self._targets.get(site), self._records.power(site), self._records.is_up(site)
-                if target is not None and trio.current_time() < target.shuts_down_until:
-                    if not is_up:
-                        self._records.note_stopped(site)
-                    continue
-                if target is None or (lease.is_closed and is_up and not power.failure):
-                    del budget.leases[site]  # somebody else has started it
-                    continue
-                if is_up and power.failure:
-                    budget.charge_overrun(site)
-                    if lease.is_closed:  # it said that it sleeps, and has come back
-                        self._begin_stop(site, target)
-                if is_up or target.attempt is not None:
-                    paid[site] = lease.price_per_hour
-                elif power.is_asleep and self._wall() >= power.taken_at and not target.failure:
-                    budget.close(site)
-                if self._is_overdue(site, lease) and self._begin_stop(site, target):
-                    target.failure = target.failure or "it was stopped, because its lease had ended"
-            is_new = any(budget.leases[site].is_closed or budget.leases[site].until <= self._wall() for site in paid)
-            is_due = trio.current_time() >= self._extended_at + (LOOK_S * 20 if is_new else EXTEND_S)
-            if paid and is_due:
-                self._extended_at = trio.current_time()
-                await self._extend(paid)
-            elif codec.encode(budget.leases) != before:
-                await self._save(budget)
+            self._step()
+            is_charging = any(life.may_run and life.price_per_hour for life in self._lives.values())
+            is_due = trio.current_time() >= self._saves_at and (is_charging or self._saves_at == -math.inf)
+            if is_due or self._outline() != self._saved:
+                await self._save()
+            for site, life in self._lives.items():
+                target = self._targets[site]
+                if life.stop_failure not in ("", target.logged):
+                    logger.error("%s may still run and cost money: %s", site, life.stop_failure)
+                target.logged = life.stop_failure
+                is_free = target.attempt is None and not target.is_stopping
+                if is_free and site in self._stoppable and life.is_stop_due(self._wall()) and self._is_current(site):
+                    target.is_stopping = True
+                    self._spawn(self._stop, site, life)
 
-    def _is_overdue(self, site: str, lease: Lease) -> bool:
-        """Whether a site should have stopped itself by now, because its lease has ended."""
-        if lease.is_closed or self._wall() < lease.until + STOP_S:
-            return False
-        # If there is money for a site that is up, this peer was away, and the lease is about to be extended.
-        has_money = self.budget.left(self.limit or 0.0) >= lease.price_per_hour * STOP_S / 3600
-        return not (has_money and self._records.is_up(site))
+    def _note_presence(self) -> None:
+        if self._wall() > self._followed_at + LISTEN_S:
+            self._listens_since = trio.current_time()
+        self._followed_at = self._wall()
 
-    def _begin_stop(self, site: str, target: _Target) -> bool:
-        """Start a task that stops a site, unless one runs or has run lately. Returns whether it was started."""
-        if target.is_stopping or trio.current_time() < target.stops_at:
+    @property
+    def _has_listened(self) -> bool:
+        return trio.current_time() >= self._listens_since + LISTEN_S
+
+    def _is_current(self, site: str) -> bool:
+        """Whether this waker would know by now if a person had started the site while the waker was away."""
+        return self._has_listened or self._records.sighting(site).is_up
+
+    def _step(self) -> None:
+        self._note_presence()
+        stopped = {site: life for site, life in self._lives.items() if life.phase is Phase.STOPPED}
+        self.budget.follow(
+            {site: self._records.sighting(site) for site in self._lives},
+            self.limit or 0.0,
+            stoppable=self._stoppable,
+            has_listened=self._has_listened,
+        )
+        for site, life in stopped.items():
+            if life.phase is Phase.OFF:
+                self._records.note_stopped(site)
+
+    async def _stop(self, site: str, life: Life) -> None:
+        target = self._targets[site]
+        failure = ""
+        logger.info("%s is stopped", site)
+        if site == self._site:
+            await self._own_nodes(False)
+        elif (result := await self._machine.run(target.method.stop_for(site), STOP_S)).failure:
+            logger.warning("the stop command of %s %s: %s", site, result.failure, result.output)
+            failure = f"its stop command {result.failure}"
+        life.note_stop(self.budget.settled_at, failure)
+        target.is_stopping = False
+        await self.follow()
+        self._on_change()
+
+    def _outline(self) -> dict[str, Life]:
+        """Copies of the lives without what changes at every step."""
+        return {site: replace(life, heard_at=0.0, unheard_s=0.0) for site, life in self._lives.items()}
+
+    async def _save(self) -> bool:
+        """Save the account, and return whether that has worked. The caller holds the lock."""
+        outline = self._outline()
+        self._saves_at = trio.current_time() + AWAY_S / 2
+        try:
+            await self._machine.write(FILE, codec.encode_json(self._account))
+        except OSError as error:
+            if not self._is_disk_failing:
+                logger.warning("the budget cannot be saved: %s", error)
+            self._is_disk_failing = True
             return False
-        target.is_stopping = True
-        self._spawn(self._stop, site)
+        self._is_disk_failing = False
+        self._saved = outline
         return True

@@ -16,6 +16,7 @@ from mesh.common.logs import set_level
 from mesh.daemon.host.weights.published import PublishedModels
 from mesh.daemon.jobs.published import Elsewhere
 from mesh.daemon.jobs.rights import User
+from mesh.daemon.jobs.sleepers import asleep_bytes
 from mesh.daemon.network.view import MeshView
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.owner.workload import ReadWork
@@ -371,6 +372,7 @@ class MeshServicer:
                 self._refused.add(repository)
             snapshot = self._view.snapshot()
             room_bytes = usable_bytes(snapshot) + idle_bytes(self._view.running())
+            room_bytes += asleep_bytes(self._view.sleepers.known())
             raise with_suggestion(with_site(error, snapshot), model, room_bytes, self._refused) from None
         self._refused.discard(repository_of(model))
 

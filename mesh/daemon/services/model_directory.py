@@ -21,6 +21,7 @@ from mesh.daemon.host.weights.holdings import MAX_HELD, models_below
 from mesh.daemon.host.weights.weights import SiteWeights
 from mesh.daemon.jobs.published import Elsewhere, PublishedJob
 from mesh.daemon.jobs.rights import User
+from mesh.daemon.jobs.sleepers import asleep_bytes
 from mesh.daemon.network.view import MeshView
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.services.modelfiles import Modelfiles
@@ -282,6 +283,7 @@ class ModelDirectory:
             "needs_pytorch": sorted(self.lacking_pytorch() - local.files() - local.files_elsewhere()),
             "keep_alive_s": self.keep_alive_s,
             "idle_bytes": idle_bytes(self._view.running()),
+            "asleep_bytes": asleep_bytes(self._view.sleepers.known()),
         }
 
     async def remove(self, typed: str, user: User) -> dict[str, Any]:

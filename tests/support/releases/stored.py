@@ -227,7 +227,7 @@ async def power_of(root, now):
     records = first_module("mesh.daemon.power.records").SiteRecords(MagicMock(), MagicMock(), machine, lambda: now, set)
     unused = dict.fromkeys(("spawn", "on_change", "own_nodes"))
     kind = first_module("mesh.daemon.power.waker").Waker
-    waker = kind("ams", {"fra": MagicMock()}, 5.0, records, machine, wall=lambda: now, **unused)
+    waker = kind("ams", {"fra": MagicMock(timeout_s=300.0)}, 5.0, records, machine, wall=lambda: now, **unused)
     timer = first_module("mesh.daemon.power.sleep").SleepTimer(MagicMock(site="ams"), machine, lambda: now)
     return waker, records, timer
 
@@ -240,7 +240,11 @@ def power(root):
     async def write():
         waker, records, timer = await power_of(root, NOW)
         waker.budget.spent = 1.25
-        await waker._lease({"fra": 3.6})
+        if (life := first_module("mesh.daemon.power.life")) is None:
+            await waker._lease({"fra": 3.6})
+        else:
+            records.sighting = lambda site: life.Sighting(price_per_hour=3.6)
+            await waker._begin_lives(["fra"])
         link = first_module("topology").Link("ams", "fra", 0.008, 0.002, 0.001, 5e7)
         asleep = entries.PowerEntry(idle_s=600.0, is_asleep=True)
         records._keep("fra", first_module("mesh.daemon.power.records").SiteRecord(NOW, {"tasks": 1}, [link], asleep))

@@ -13,7 +13,7 @@ groups:
 - name: isthmus
   rules:
   - alert: IsthmusPeerDown
-    expr: up{job='isthmus'} == 0
+    expr: up{job='isthmus'} == 0 unless on (site) label_replace(isthmus_site_asleep, 'site', '$1', 'target', '(.*)')
     for: 1m
     labels:
       severity: critical
@@ -33,6 +33,13 @@ groups:
       severity: critical
     annotations:
       summary: '{{ $labels.site }} reports {{ $labels.cause }}. Where, and what to do: mesh reach'
+  - alert: IsthmusMachineNotStopped
+    expr: isthmus_problems{cause='stop'} > 0
+    for: 1m
+    labels:
+      severity: critical
+    annotations:
+      summary: '{{ $labels.site }} reports a machine that could not be stopped, and costs money. Which: mesh status'
   - alert: IsthmusJobNotServing
     expr: sum by (site) (isthmus_jobs{state=~'planning|recovering'}) > 0
     for: 10m

@@ -15,6 +15,7 @@ from prometheus_client.registry import Collector
 from mesh.daemon.http.monitoring.request_metrics import RequestCollector
 from mesh.daemon.network.health import Problem
 from mesh.daemon.owner.requests.counters import RequestTotals
+from mesh.protocol.site_states import SiteState
 from mesh.protocol.survival import Survival
 
 #: Every state is always present, so that a query sees a zero and not an absence.
@@ -121,6 +122,10 @@ class _PeerCollector(Collector):
         for state in dict.fromkeys((*MEMBER_STATES, *sorted(by_state))):
             members.add_metric([state], by_state[state])
         yield members
+        asleep = GaugeMetricFamily("isthmus_site_asleep", "1 for each site that sleeps or wakes.", labels=["target"])
+        for site in sorted(site for site, state in observer.members().items() if state == SiteState.ASLEEP):
+            asleep.add_metric([site], 1)
+        yield asleep
         problems = GaugeMetricFamily("isthmus_problems", "What `mesh status` finds wrong, by cause.", labels=["cause"])
         for cause, count in sorted(Counter(problem.cause for problem in observer.problems()).items()):
             problems.add_metric([cause], count)

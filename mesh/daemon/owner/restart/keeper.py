@@ -23,7 +23,7 @@ import trio
 from mesh.common.backoff import Backoff
 from mesh.daemon.jobs.model import Inspector, ModelInfo
 from mesh.daemon.jobs.peers import ClusterView
-from mesh.daemon.jobs.published import Elsewhere
+from mesh.daemon.jobs.published import Elsewhere, PublishedJob
 from mesh.daemon.owner.coordinator import Coordinator
 from mesh.daemon.owner.job import OwnedJob
 from mesh.daemon.owner.registry import Registry
@@ -272,10 +272,17 @@ class JobKeeper:
     def _let_go(self, entry: _Entry) -> None:
         """Forget a job that has left this peer, unless it was yielded and now has no owner.
 
-        Two owners yield to each other if each goes by a claim that the other has just lost.
+        Two owners yield to each other if each goes by a claim that the other has just lost. The record also
+        stays while the new owner is a site that sleeps: if no successor is up then, it takes its own record with it.
         """
         job, now = entry.job, trio.current_time()
         if job is not None and job.ownership.yielded and job.is_desired and job.id not in self._withdrawn():
+            owner, published = self._claimed().get(job.id, ("", PublishedJob()))
+            is_held = published.used is None
+            sleeping = self._view.sleepers.when_idle()
+            if is_held and owner in sleeping and self._site not in sleeping:
+                entry.yielded_at = math.inf
+                return
             entry.yielded_at = min(entry.yielded_at, now)
             if now < entry.yielded_at + YIELDED_S:
                 return

@@ -20,7 +20,7 @@ from mesh.daemon.owner.succession.record import SuccessorCursor, pack_job
 from mesh.daemon.owner.workload import Workload
 from mesh.errors import JobNotFound, MeshError, NotAllowed
 from mesh.wire.v1 import peer_pb2
-from topology.placement import needs_marks
+from topology.placement import is_confined, needs_marks, to_leave
 
 logger = logging.getLogger(__name__)
 
@@ -51,12 +51,32 @@ class JobReplicator:
         self._seen: tuple[frozenset[tuple[str, str, bool]], bool] = frozenset(), False
         #: The jobs that have their successors.
         self._appointed: set[str] = set()
+        #: The jobs that this site has owned while their constraints allowed it.
+        self._allowed: set[str] = set()
 
     async def run(self) -> None:
         """Appoint successors periodically, which also replaces lost ones. Runs until cancelled."""
         while True:
             self.appoint()
+            self._leave_excluded()
             await trio.sleep(APPOINT_S)
+
+    def _leave_excluded(self) -> None:
+        """Hand over the jobs whose constraints have come to exclude this site, because an owner sees every prompt.
+
+        A job stays where a user has submitted it although the site was excluded then.
+        """
+        self._allowed = {job for job in self._allowed if job in self._registry}
+        for coordinator in self._registry:
+            job = coordinator.job
+            if job.ended or self._registry.closing or not is_confined(job.wanted):
+                continue
+            why = to_leave([job.owner], self._view.recent(), job.wanted, self._view.trusts).get(job.owner)
+            if why is None:
+                self._allowed.add(job.id)
+            elif (job.ownership.appointments or job.id in self._allowed) and job.successors.in_sync(job.counter):
+                logger.warning("job %s goes to %s, because this site is %s", job.id, job.successors.sites[0], why)
+                self._registry.pass_on(coordinator)
 
     def appoint_for_new_jobs(self) -> None:
         """Appoint at once if a job has just got its first sites, so that its successors prepare while it loads."""

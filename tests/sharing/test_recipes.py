@@ -1,0 +1,84 @@
+"""What sleep and wake ask of the system, with scripts in place of its programs, and what users are told of it."""
+
+import pytest
+import trio
+
+from mesh.cli.site.autostart import _inherited
+from mesh.cli.site.doctor_power import recipes
+from mesh.config import load
+from mesh.daemon.power import logind
+from mesh.daemon.power.inhibitor import AGAIN_S, LINGER_S, inhibit_while, inhibitor_command
+
+
+@pytest.mark.parametrize(
+    ("command", "programs", "state", "said"),
+    [
+        ("systemctl suspend", {"busctl": "echo 's \"challenge\"'"}, "fault", "would ask for a password"),
+        ("systemctl hibernate", {"busctl": "echo 's \"na\"'"}, "fault", "does not support"),
+        ("systemctl poweroff", {"busctl": "echo 's \"yes\"'"}, "ok", "was not run"),
+        ("sudo systemctl poweroff", {"sudo": "exit 1"}, "fault", "sudo"),
+        ("powerof --key secret", {}, "fault", "powerof is not found"),
+        ("/bin/sh -c 'if systemctl'", {}, "fault", "syntax error"),
+        ("/bin/sh -c systemctl", {}, "ok", "was not run"),
+    ],
+)
+def test_doctor_tries_a_command_without_running_it(tmp_path, monkeypatch, command, programs, state, said):
+    for name, script in {"systemctl": f": > {tmp_path}/ran", **programs}.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / name).chmod(0o700)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    (finding,) = recipes(load({}, {"MESH_SLEEP_COMMAND": command}), None)
+    assert (finding.what, finding.state) == ("sleep_command", state) and said in finding.found
+    assert "secret" not in str(finding) and not (tmp_path / "ran").exists()
+
+
+@pytest.mark.parametrize(
+    ("session", "login"),
+    [
+        ("Class=greeter Type=x11 TTY=tty1 IdleHint=no", ""),
+        ("Class=user Type=tty TTY= IdleHint=no", ""),
+        ("Class=manager Type=unspecified IdleHint=no", ""),
+        ("Class=user Type=tty TTY=pts/0 State=closing IdleHint=no", ""),
+        ("Class=user Type=wayland IdleHint=yes", ""),
+        ("Class=user Type=wayland IdleHint=no", "login 7 on wayland"),
+        ("Class=user-early Type=tty TTY=pts/0 IdleHint=no", "login 7 on pts/0"),
+    ],
+)
+def test_only_a_person_at_a_screen_or_a_terminal_keeps_a_machine_awake(session, login):
+    described = "Id=c1\nClass=greeter\nType=x11\nIdleHint=no\n\nId=7\n" + session.replace(" ", "\n")
+    assert logind.busy_login(described) == login
+
+
+async def test_the_idle_timer_is_held_off_during_work_and_a_little_longer(nursery, autojump_clock):
+    held = []
+
+    async def hold():
+        held.append(trio.current_time())
+        try:
+            await trio.sleep_forever()
+        finally:
+            held.append(trio.current_time())
+
+    nursery.start_soon(inhibit_while, lambda: 100 <= trio.current_time() <= 300, hold)
+    await trio.sleep(1000)
+    assert held == pytest.approx([100, 300 + LINGER_S], abs=2)
+    assert inhibitor_command("darwin", 7) == ("caffeinate", "-is", "-w", "7")
+
+
+async def test_a_system_that_refuses_an_inhibitor_is_seldom_asked(nursery, autojump_clock):
+    asked = []
+
+    async def refuse():
+        asked.append(trio.current_time())
+
+    nursery.start_soon(inhibit_while, lambda: True, refuse)
+    await trio.sleep(1.5 * AGAIN_S)
+    assert len(asked) == 2
+
+
+def test_a_service_gets_the_settings_of_clouds_and_its_user_hears_of_the_keys(capsys):
+    settings = dict.fromkeys(("AWS_PROFILE", "AWS_REGION", "CLOUDSDK_CORE_PROJECT", "AZURE_CONFIG_DIR"), "x")
+    keys = dict.fromkeys(("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "GOOGLE_CREDENTIALS"), "hidden")
+    assert _inherited(settings | keys) == settings
+    said = capsys.readouterr().err
+    assert all(name in said for name in keys) and "hidden" not in said
