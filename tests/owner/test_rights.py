@@ -161,7 +161,7 @@ def test_a_local_account_withdraws_its_submission_at_a_successor_under_another_n
 def test_members_may_use_what_an_account_serves_unless_it_names_its_users(submitter, granted, when_open, when_closed):
     rights, account = Rights(submitter), User("local@b", through="b")
     rights.grant(granted)
-    assert (rights.may_use(account, is_open=True), rights.may_use(account)) == (when_open, when_closed)
+    assert (rights.may_use(account, is_open=True), rights.may_use(account, is_open=False)) == (when_open, when_closed)
     assert rights.owned_by(account) == (submitter == account.name)
     assert not rights.may_use(BOB, is_open=True)
 
@@ -169,10 +169,10 @@ def test_members_may_use_what_an_account_serves_unless_it_names_its_users(submit
 def test_a_closed_cluster_names_the_command_that_opens_it_and_a_grant_locks_no_member_out():
     rights, account = Rights("local@a"), User("local@b", through="b")
     with pytest.raises(NotAllowed, match="`mesh cluster open`"):
-        rights.check_use("job", account)
+        rights.check_use("job", account, is_open=False)
     rights.grant(["bob"], is_later=True)
     rights.check_use("job", account, is_open=True)
-    assert rights.may_use(BOB) and not rights.may_use(account)  # once it is closed again
+    assert rights.may_use(BOB, is_open=False) and not rights.may_use(account, is_open=False)  # once it is closed again
     assert Rights("local@a", set(rights.published)).may_use(account, is_open=True)
 
 

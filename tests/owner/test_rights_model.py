@@ -93,7 +93,7 @@ def test_rights_follow_from_submissions_grants_and_policy_in_any_order():
 
 
 def test_the_model_finds_a_submission_that_joins_any_job_of_its_user(monkeypatch):
-    monkeypatch.setattr(Rights, "may_join", lambda self, user, others, adds_name: self.may_use(user))
+    monkeypatch.setattr(Rights, "may_join", lambda self, user, others, adds_name: self.may_use(user, is_open=False))
     finds_a_bug(Jobs)
 
 

@@ -16,9 +16,13 @@ policy (`mesh.identity.policy`), and never the policy at the time of a command, 
    those who have only joined cannot change.
 5. Load. Everybody but a guest may load a model. Only administrators may pull one, name a path that the site does not
    offer, set a positive priority, give a task the network, or run code at a site that takes only trusted code. A site's
-   `wake_users` say who may wake it.
+   `wake_users` say who may wake it. Only administrators, and sites that act for a user, may have a task's object sent
+   to an address.
 6. Pay. Requests and tokens count against the caller's quota, and a job against its first submitter's. Memory that
    requests add to a job evicts others only within their callers' quotas (`mesh.daemon.jobs.memory`).
+
+For example, the account `local@ams` submits a model and grants it to the guest sam. Both may use it, and while the
+cluster is open so may `local@lima`. Neither sam nor `local@lima` may stop it. Sam's tokens count against sam's quota.
 """
 
 from __future__ import annotations
@@ -83,6 +87,11 @@ class User:
     def has_trusted_code(self) -> bool:
         """Whether the user's tasks and trainings run at sites that take only trusted code, and may use the network."""
         return self.administrator
+
+    @property
+    def may_order_transfers(self) -> bool:
+        """Whether the call may have a task's object sent to an address that it names."""
+        return self.administrator or bool(self.through)
 
     def acts_for(self, name: str) -> bool:
         """Whether the user may see and end the work of the user with this name."""
@@ -151,7 +160,7 @@ class Rights:
         """The first grants to accounts, `MEMBERS` before all. Other peers choose among a model's jobs by them."""
         return sorted(name for name in self.granted if name.startswith((MEMBERS, LOCAL)))[:MAX_PUBLISHED]
 
-    def may_use(self, user: User, *, is_open: bool = False) -> bool:
+    def may_use(self, user: User, *, is_open: bool) -> bool:
         """Whether the user may send requests to the job. `is_open` is the cluster's policy."""
         for_members = self.is_for_members(is_open=is_open)
         return self.owned_by(user) or user.name in self.granted or (for_members and user.name.startswith(LOCAL))
@@ -164,7 +173,7 @@ class Rights:
         """Whether the user's submission may grow the job. Only a new job's memory is checked against a quota."""
         return self.owned_by(user) and not user.quota.memory_bytes
 
-    def check_use(self, job: str, user: User, *, is_open: bool = False) -> None:
+    def check_use(self, job: str, user: User, *, is_open: bool) -> None:
         """Raise NotAllowed if the user may not send requests to the job."""
         if not self.may_use(user, is_open=is_open):
             advice = f"ask {self.submitter} for `mesh grant {job} {user.name}`"
@@ -184,7 +193,7 @@ class Rights:
 
         The cluster's policy has no say, since it may change while the job runs.
         """
-        if not (self.owned_by(user) if others or adds_name else self.may_use(user)):
+        if not (self.owned_by(user) if others or adds_name else self.may_use(user, is_open=False)):
             return False
         is_for_members = self.is_for_members(is_open=True)
         if not others:

@@ -428,7 +428,8 @@ class ModelDirectory:
         served = [
             KnownModel(job.model_name, job.model, tuple(job.names))
             for job in jobs
-            if job.rights.may_use(user) and (self._may_name_paths(user) or not is_path(job.model))
+            if job.rights.may_use(user, is_open=self._registry.is_open())
+            and (self._may_name_paths(user) or not is_path(job.model))
         ]
         served = [each._replace(target=self._spelt_once(each.target)) for each in served]
         held = [KnownModel(name, name) for name in (*local.hub, *self._weights.published)]

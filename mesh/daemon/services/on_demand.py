@@ -73,7 +73,7 @@ class OnDemand:
         job, user = self._started.get(name), user_of(caller, self._site)
         if job is None or job.ended or job.id not in self._registry or (job.held and job.id not in self.loading):
             return ""
-        if not job.rights.may_use(user):
+        if not job.rights.may_use(user, is_open=self._registry.is_open()):
             # An administrator's own file may have the name of a model that the caller may load.
             if is_path(job.model) or not job.rights.grants_on_request(user):
                 return ""

@@ -156,7 +156,7 @@ class TaskServicer:
         The reply has the data of a small object, or a ticket for fetching a large one.
         """
         host, user = self._admitted(context)
-        if not (user.through or user.administrator):
+        if not user.may_order_transfers:
             raise NotAllowed("only a site that runs a task of yours fetches objects like this: call Read")
         path, size = host.objects.may_leave(user.name, request.digest)
         if size <= PIECE_BYTES:
