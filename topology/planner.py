@@ -55,6 +55,7 @@ def partition(
     previous: Plan | None = None,
     origin: str | None = None,
     running: Sequence[RunningJob] = (),
+    evictable: Sequence[RunningJob] | None = None,
 ) -> Plan:
     """Plan a model on a mesh. Equal arguments give equal plans, whatever the order of the sites.
 
@@ -67,13 +68,19 @@ def partition(
     priority is lower; `Plan.displaces` names those that must be. Without `context` and `concurrency` the KV caches have
     their minimum size, and `topology.cache_size` enlarges them.
 
+    A caller with its own rules of eviction passes `evictable` in place of `running`: the jobs that may go, in order.
+
     Raises ConstraintError for an invalid constraint or strategy, NoFeasiblePlan with what is missing, and TopologyError
     for an invalid model or an inconsistent snapshot.
     """
     requested = _computed(model, Constraints.parse(constraints))
+    if evictable is None:
+        evictable = sorted((job for job in running if job.priority < requested.priority), key=lambda job: job.priority)
 
     def plan_of(each: ModelSpec) -> Plan:
-        search = partial(_partition, model=each, strategy=strategy, previous=previous, origin=origin, running=running)
+        search = partial(
+            _partition, model=each, strategy=strategy, previous=previous, origin=origin, evictable=evictable
+        )
         *preferred, last = backend_choices(snapshot, each, for_taps(each, _computed(each, requested)), previous)
         for choice in preferred:
             with suppress(NoFeasiblePlan):
@@ -121,7 +128,7 @@ def _partition(
     strategy: str,
     previous: Plan | None,
     origin: str | None,
-    running: Sequence[RunningJob],
+    evictable: Sequence[RunningJob],
 ) -> Plan:
     """Run `partition` for one variant of the model's weights, packed or dequantised."""
     if strategy not in STRATEGIES:
@@ -146,11 +153,11 @@ def _partition(
     )
     solution, outcome = solve(request)
     displaces: tuple[str, ...] = ()
-    if solution is None and (given_way := displace(request, running)) is not None:
+    if solution is None and (given_way := displace(request, evictable)) is not None:
         solution, displaces = given_way
     if solution is not None:
         return _plan(replace(request, model=solution.search.model), with_quickest_ring(request, solution), displaces)
-    request = with_all_evicted(request, running)  # their memory is not missing
+    request = with_all_evicted(request, evictable)  # their memory is not missing
     snapshot = request.snapshot
     held = roomiest(snapshot, model, several, requested)
     missing = shortfalls(

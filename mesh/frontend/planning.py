@@ -59,7 +59,7 @@ class MakePlan(_PlannerRequest[Plan]):
             strategy=self.strategy,
             previous=self.previous,
             origin=self.origin,
-            running=self.running,
+            evictable=self.running,
         )
 
 

@@ -5,7 +5,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from mesh.daemon.jobs.memory import LOWEST, Claim, Claimant, Purpose, Rank, is_idle, replica_purpose, victims
+from mesh.daemon.jobs.memory import (
+    LOWEST,
+    Claim,
+    Claimant,
+    Purpose,
+    Rank,
+    is_idle,
+    may_add_replica,
+    replica_purpose,
+    victims,
+)
 from mesh.identity.users.quota import Quota
 from tests.support.stateful import finds_a_bug, holds
 
@@ -114,3 +124,8 @@ def test_the_model_finds_an_eviction_by_id(monkeypatch):
 @pytest.mark.parametrize(("limits", "evicts"), [([0, 0, 1], True), ([100, 100], True), ([0, 99], False), ([1], False)])
 def test_a_replica_evicts_only_for_a_queue_of_callers_whose_quotas_cover_it(limits, evicts):
     assert (replica_purpose([Quota(memory_bytes=each) for each in limits], 100) is Purpose.OPTIONAL) == evicts
+
+
+@pytest.mark.parametrize(("members", "guests", "adds"), [(0, 12, False), (1, 12, False), (2, 12, True), (1, 0, True)])
+def test_a_queue_that_guests_make_starts_no_replica(members, guests, adds):
+    assert may_add_replica([Quota()] * members + [Quota.of_guest()] * guests) == adds

@@ -1,4 +1,7 @@
-"""Chooses the running jobs to evict for a new one: as few as possible, of lower priority, and only as a last resort."""
+"""Finds how few of the evictable jobs a new one has to evict, as a last resort.
+
+Which jobs are evictable, and in which order, is the caller's policy. A peer's is `mesh.daemon.jobs.memory`.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from topology.constraints import PRIORITIES
 from topology.solve import PlanRequest, Solution, solve
 
 #: The most sets of jobs to try. After that, `_let_back` starts with all jobs evicted and spares them one by one,
-#: highest priority first.
+#: from the last to the first.
 MAX_TRIES: Final = 48
 #: The search budget of one try.
 TRY_WORK: Final = 3_000
@@ -27,48 +30,43 @@ class RunningJob:
     held_bytes: Mapping[str, int] = field(default_factory=dict, hash=False)
 
 
-def displace(request: PlanRequest, running: Sequence[RunningJob]) -> tuple[Solution, tuple[str, ...]] | None:
-    """Find a plan that fits if jobs of lower priority are evicted. Returns it and those jobs' ids, or None.
-
-    Among jobs of one priority, those that come first in `running` go first.
-    """
-    priority = request.constraints.priority
-    lower = sorted((job for job in running if job.priority < priority), key=lambda job: job.priority)
-    if not lower or _without(request, lower) is None:
+def displace(request: PlanRequest, evictable: Sequence[RunningJob]) -> tuple[Solution, tuple[str, ...]] | None:
+    """Find a plan that fits without some `evictable` jobs, preferably the first. Returns it and their ids, or None."""
+    if not evictable or _without(request, evictable) is None:
         return None
-    lowest = [job for job in lower if job.priority <= PRIORITIES[0]]  # they load again, so their number does not count
-    are_enough = lowest == lower or (lowest and _without(request, lowest) is not None)
-    victims = _let_back(request, lowest) if are_enough else _fewest(request, lower)
+    # These load again on request, so their number does not count.
+    lowest = [job for job in evictable if job.priority <= PRIORITIES[0]]
+    are_enough = len(lowest) == len(evictable) or (lowest and _without(request, lowest) is not None)
+    victims = _let_back(request, lowest) if are_enough else _fewest(request, evictable)
     solution, _ = solve(_freed(request, victims))
     return None if solution is None else (solution, tuple(sorted(job.id for job in victims)))
 
 
-def with_all_evicted(request: PlanRequest, running: Sequence[RunningJob]) -> PlanRequest:
+def with_all_evicted(request: PlanRequest, evictable: Sequence[RunningJob]) -> PlanRequest:
     """The request with the memory of all jobs that it may evict."""
-    lower = [job for job in running if job.priority < request.constraints.priority]
-    return _freed(request, lower) if lower else request
+    return _freed(request, evictable) if evictable else request
 
 
-def _fewest(request: PlanRequest, lower: Sequence[RunningJob]) -> tuple[RunningJob, ...]:
+def _fewest(request: PlanRequest, evictable: Sequence[RunningJob]) -> tuple[RunningJob, ...]:
     """The smallest set of jobs whose eviction frees enough memory. Ties go to the set with the lowest top priority."""
     tries = 0
-    for size in range(1, len(lower)):
+    for size in range(1, len(evictable)):
         sets = sorted(
-            itertools.islice(itertools.combinations(lower, size), 4096),
+            itertools.islice(itertools.combinations(evictable, size), 4096),
             key=lambda jobs: sorted((job.priority for job in jobs), reverse=True),
         )
         for jobs in sets:
             if tries >= MAX_TRIES:
-                return _let_back(request, lower)
+                return _let_back(request, evictable)
             tries += 1
             if _without(request, jobs) is not None:
                 return jobs
-    return tuple(lower)
+    return tuple(evictable)
 
 
-def _let_back(request: PlanRequest, lower: Sequence[RunningJob]) -> tuple[RunningJob, ...]:
-    gone = list(lower)
-    for job in reversed(lower):
+def _let_back(request: PlanRequest, evictable: Sequence[RunningJob]) -> tuple[RunningJob, ...]:
+    gone = list(evictable)
+    for job in reversed(evictable):
         fewer = [each for each in gone if each is not job]
         if fewer and _without(request, fewer) is not None:
             gone = fewer

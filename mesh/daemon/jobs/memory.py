@@ -1,32 +1,41 @@
 """Who yields a device's memory to whom. Pure.
 
-Every use of memory is a `Claim` with a `Rank`, and `victims` lists those that yield, in order. No more of them go than
-are needed (`topology.explain.eviction`).
+Every use of memory is a `Claim`. A `Claimant` wants memory, and `victims` lists the claims that yield to it, in order.
+The planner evicts no more of them than it needs (`topology.explain.eviction`).
 
-1. Free memory goes first. Then go the spare parts of KV caches, with automatic mirrors, and then parked workers, the
-   longest parked first. They yield to every job, training and task, so sites publish their memory as free.
-   A job whose files were replaced finishes its requests first.
-2. Task processes yield to every job and training: the longest unused first, then the lowest priority, then the latest
-   started. To a task yield only unused processes, and its own user's tasks of a lower priority.
+A job is *held* while a user's submission keeps it running. A model that a request has loaded is not held: it stays only
+until its keep-alive ends. A ring is *idle* once it has had no request for twice as long as it took to load, and at
+least for 5 s. A *parked* worker keeps its weights while its job waits out an outage.
+
+1. What costs nobody an answer goes first: free memory, then the spare parts of KV caches with automatic mirrors, and
+   then parked workers, the longest parked first. These yield to every job, training and task, so sites publish their
+   memory as free. A job whose files were replaced finishes its requests first, since it cannot load again.
+2. Task processes yield to every job and training, because a task is tried again. The longest unused goes first, then
+   the lowest priority, then the latest started. A task may evict only unused processes, and its own user's tasks of a
+   lower priority.
 3. A job evicts only jobs and trainings of a lower priority. A site sets the priorities of its own jobs, so against
    another site's a priority counts as 0 at most. A training evicts no job.
-4. Models that nobody holds, and replicas that follow load, have the `LOWEST` priority. Idle replicas go first, and then
-   the least recently used model. A busy replica goes after the idle models, because its answers continue on another
-   ring. A model with `keep_alive: -1` goes last. A user's models make room in a quota in the same order.
-5. A ring is idle once it has had no request for twice as long as it took to load, and at least for 5 s.
-6. A request holds its model from the moment that the owner accepts it. A new job waits for those answers, and the model
-   accepts no further request meanwhile, so that the job gets its turn. A held job that recovers, or has a positive
-   priority, does not wait.
+4. Models that are not held, and replicas that follow load, have the `LOWEST` priority, since requests bring them back.
+   Idle replicas go first, and then the least recently used model. A busy replica goes after the idle models, because
+   its answers continue on another ring. A model with `keep_alive: -1` goes last.
+5. A user's models make room in the user's quota in the same order, after those that the new plan evicts anyway.
+6. A new job waits for the answers that a model of the `LOWEST` priority has accepted. That model accepts no further
+   request meanwhile, so that the job gets its turn. A held job that recovers or has a positive priority does not wait.
 7. Memory that nobody submitted a job for evicts only the `LOWEST`, and waits for no turn. A longer context evicts
-   what has no request. A replica, or the recovery of a model that nobody holds, evicts only what is idle.
-8. A longer context or a replica is its callers' claim. It evicts no job if it exceeds their memory quota, and so never
-   for guests.
+   what has no request. A replica, or the recovery of a model that is not held, evicts only what is idle.
+8. A longer context or a replica is its callers' claim, so it evicts no job if it exceeds their memory quota.
+9. A guest loads nothing, so guests' requests start no replica. They may lengthen a context in free memory, because
+   they would be refused otherwise, and evict nothing for that.
+
+For example, a full device has the submitted job S, and the models A and B that requests have loaded. A is idle, and B
+is answering. A request for the model C evicts A. If that is not enough, C waits for B's answer and evicts B too. If C
+needed the memory of S as well, it would be refused, and A and B would stay.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from enum import Enum, IntEnum, auto
 from typing import Final, NamedTuple
 
@@ -101,6 +110,17 @@ class Claimant(NamedTuple):
         return priority == LOWEST and not is_urgent
 
 
+class Verdict(Enum):
+    """What a job does when another job asks for its memory."""
+
+    YIELD = auto()
+    REFUSE = auto()
+    #: It finishes its answers, and goes on accepting requests.
+    STAY_BUSY = auto()
+    #: It finishes its answers, and holds new requests back for the other job's turn.
+    HOLD_BACK = auto()
+
+
 def is_idle(quiet_s: float, loaded_in_s: float = 0.0) -> bool:
     """Whether a ring that has had no request for `quiet_s` is idle."""
     return quiet_s >= max(MIN_IDLE_S, IDLE_LOADS * loaded_in_s)
@@ -111,9 +131,16 @@ def outranks(priority: int, owner: str, claim: Claim) -> bool:
     return claim.priority < (priority if owner == claim.owner else min(priority, _MAX_REMOTE_PRIORITY))
 
 
-def takes_turns(priority: int) -> bool:
-    """Whether a busy model holds new requests back for a job of this evicting priority."""
-    return priority > LOWEST + 1
+def verdict_on(claim: Claim, *, is_busy: bool, priority: int, owner: str, spares_answers: bool) -> Verdict:
+    """How the job with `claim` answers a job of the site `owner` with this evicting `priority` (rules 3, 6 and 7).
+
+    Its own site asks this anew, because the other job has chosen its victims by gossip, which may be out of date.
+    """
+    if not outranks(priority, owner, claim):
+        return Verdict.REFUSE
+    if not (is_busy and spares_answers):
+        return Verdict.YIELD
+    return Verdict.HOLD_BACK if priority > LOWEST + 1 else Verdict.STAY_BUSY
 
 
 def context_purpose(quota: Quota, more_bytes: int) -> Purpose:
@@ -121,10 +148,24 @@ def context_purpose(quota: Quota, more_bytes: int) -> Purpose:
     return Purpose.CONTEXT if quota.covers(more_bytes) else Purpose.GUEST
 
 
+def may_add_replica(quotas: Sequence[Quota]) -> bool:
+    """Whether the queue of requests whose callers have these quotas may start a replica (rule 9)."""
+    return _make_the_queue([quota.allows_jobs for quota in quotas])
+
+
 def replica_purpose(quotas: Sequence[Quota], ring_bytes: int) -> Purpose:
-    """The purpose of a replica, given the quota of each request's caller. One request alone would not queue."""
-    covered = sum(quota.covers(ring_bytes) for quota in quotas)
-    return Purpose.OPTIONAL if covered > 1 or covered == len(quotas) else Purpose.GUEST
+    """The purpose of a replica, given the quota of each request's caller (rule 8)."""
+    return Purpose.OPTIONAL if _make_the_queue([quota.covers(ring_bytes) for quota in quotas]) else Purpose.GUEST
+
+
+def _make_the_queue(counted: Sequence[bool]) -> bool:
+    """Whether the counted requests would queue without the others. One request alone would not."""
+    return sum(counted) > 1 or all(counted)
+
+
+def quota_victims(site: str, claims: Iterable[Claim], displaced: Collection[str]) -> list[Claim]:
+    """The order in which a user's unused models at `site` make room in the quota. A plan evicts the ids `displaced`."""
+    return sorted(victims(Claimant("", site, Purpose.START), claims), key=lambda claim: claim.id not in displaced)
 
 
 def victims(claimant: Claimant, claims: Iterable[Claim]) -> list[Claim]:

@@ -18,7 +18,7 @@ from mesh.common.fair_limiter import FairLimiter
 from mesh.daemon.jobs.drafts import Drafters
 from mesh.daemon.jobs.fetch import Download, Fetch, nothing_to_fetch
 from mesh.daemon.jobs.ids import job_of_ring, new_id
-from mesh.daemon.jobs.memory import Claim, Claimant, Purpose, outranks, takes_turns, victims
+from mesh.daemon.jobs.memory import Claim, Verdict, quota_victims, verdict_on
 from mesh.daemon.jobs.model import Inspector, ModelInfo
 from mesh.daemon.jobs.peers import ClusterView
 from mesh.daemon.jobs.rights import LOCAL, Rights, User
@@ -393,14 +393,14 @@ class Registry:
         jobs = (coordinator.job for coordinator in self)
         return [job for job in jobs if job.rights.submitter == user.name and not job.ended]
 
-    def _unused_jobs_of(self, user: User) -> list[str]:
+    def _unused_jobs_of(self, user: User, displaced: Collection[str] = ()) -> list[str]:
         """The ids of the user's jobs that make room in the quota, in the order in which they do."""
         claims = [
             Claim(job.id, self._site, job.priority, is_pinned=is_pinned(job), used_s=job.used_at_s)
             for job in self._jobs_of(user)
             if not job.held and not self.get(job.id).requests.is_busy
         ]
-        return [each.id for each in victims(Claimant("", self._site, Purpose.START), claims)]
+        return [claim.id for claim in quota_victims(self._site, claims, displaced)]
 
     def _admit(self, user: User, job: OwnedJob, index: str, plan: Plan) -> None:
         """Check that a job's first plan is the one that the user requested, if any, and fits the user's memory quota.
@@ -412,7 +412,7 @@ class Registry:
         needed_bytes = sum(plan.needed_bytes.values())
         others = [other for other in self._jobs_of(user) if other is not job]
         taken = {other.id: other.charged_bytes for other in others}
-        unused = sorted(self._unused_jobs_of(user), key=lambda each: each not in plan.displaces)  # those go anyway
+        unused = self._unused_jobs_of(user, plan.displaces)
         for other in to_unload(user, taken, [each for each in unused if each != job.id], needed_bytes):
             self.withdraw(other)
         job.claimed_bytes, job.quota_bytes = needed_bytes, user.quota.memory_bytes or math.inf
@@ -439,14 +439,21 @@ class Registry:
         coordinator = self.get(job_of_ring(request.job))
         if request.job != coordinator.job.id and isinstance(coordinator, Coordinator):
             return await coordinator.replicas.evict(request.job)
-        if not outranks(request.priority, request.owner, Claim(request.job, self._site, coordinator.job.priority)):
+        verdict = verdict_on(
+            Claim(request.job, self._site, coordinator.job.priority),
+            is_busy=coordinator.requests.is_busy,
+            priority=request.priority,
+            owner=request.owner,
+            spares_answers=request.only_idle,
+        )
+        if verdict is Verdict.REFUSE:
             raise RequestError(
                 f"job {request.job} of {self._site} has priority {coordinator.job.priority}: "
                 f"job {request.by} of {request.owner}, of priority {request.priority}, cannot evict it"
             )
-        if request.only_idle and isinstance(coordinator, Coordinator) and coordinator.requests.is_busy:
-            if takes_turns(request.priority):
-                coordinator.requests.hold_back()
+        if verdict is Verdict.HOLD_BACK and isinstance(coordinator, Coordinator):
+            coordinator.requests.hold_back()
+        if verdict is not Verdict.YIELD:
             raise RequestError(f"job {request.job} of {self._site} has requests", field="only_idle")
         return await coordinator.evict(f"displaced by job {request.by} of priority {request.priority}")
 

@@ -331,9 +331,9 @@ def a_submitted_job_yields_like_a_model_that_nobody_holds(patch):
     def entry(original, *arguments):
         return original(*arguments) | {"priority": -1}
 
-    @patch(registry, "outranks")
-    def outranks(original, *arguments):
-        return True
+    @patch(registry, "verdict_on")
+    def verdict_on(original, claim, **asking):
+        return original(claim._replace(priority=asking["priority"] - 1, owner=asking["owner"]), **asking)
 
 
 @bug("jobs_stay_where_they_may", **pinned(6, Fault("worker", 9, 0, ("s1",))) | {"constraints": {"exclude_sites": "s2"}})

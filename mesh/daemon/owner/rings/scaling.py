@@ -18,7 +18,7 @@ from typing import Final
 import trio
 
 from mesh.common.backoff import Backoff
-from mesh.daemon.jobs.memory import replica_purpose
+from mesh.daemon.jobs.memory import may_add_replica, replica_purpose
 from mesh.daemon.owner.planning.demand import Demand
 from mesh.daemon.owner.planning.estimates import estimate
 from mesh.daemon.owner.ring_state import ReplicaState
@@ -61,6 +61,9 @@ class ReplicaPlacer:
 
     def add(self, demand: Demand, nursery: trio.Nursery) -> None:
         """Begin an attempt to add a replica, whose tasks run in `nursery`."""
+        if not may_add_replica(self._requests.callers_quotas):
+            self.again_at = trio.current_time() + AGAIN_FIRST_S
+            return
         self.again_at, self._queued_s = math.inf, demand.lasting_s
         nursery.start_soon(self._attempt, demand, nursery)
 
