@@ -495,6 +495,13 @@ def is_model_name(name: str, model: str) -> bool:
     return is_among(name, (model, last_part(model)))
 
 
+def is_same_model(one: str, other: str) -> bool:
+    """Whether two resolved names are equal, or spell the same model at the hub."""
+    first = HubName.parse(one)
+    second = HubName.parse(other)
+    return one == other or (first is not None and second is not None and first.key == second.key)
+
+
 def _is_own_name(job: JobLocation, name: str) -> bool:
     if is_path(name):
         return name in (job.path, *job.names)
@@ -514,6 +521,21 @@ def _has_same_suffix(job: JobLocation, name: str) -> bool:
 def remote_names(model: str) -> tuple[str, ...]:
     """The names under which other sites may announce a resolved model. All but the last are exact."""
     return model, model.removesuffix(f"@{MAIN}"), without_gguf(model), model.rstrip("/").rpartition("/")[2]
+
+
+def held_name(model: str) -> str:
+    """The name under which a site holds its own file or folder of a model that another site has resolved."""
+    return without_gguf(Path(model).name)
+
+
+def may_be_copy(listed: str, model: str) -> bool:
+    """Whether a model that is `listed` so here may be another site's resolved `model`. Its content decides."""
+    return listed in (model, held_name(model))
+
+
+def is_listed_as(listed: str, name: str) -> bool:
+    """Whether a site's `listed` model has exactly this name, with or without `.gguf` (rule 3)."""
+    return without_gguf(listed) == without_gguf(name)
 
 
 def originals(models: Sequence[RemoteModel], trusts: Callable[[str], bool]) -> list[RemoteModel]:
@@ -540,7 +562,7 @@ def trusted_root(model: str, models: Sequence[RemoteModel], trusts: Callable[[st
 
 def covers(removed: ModelRef, model: str, root: bytes = b"") -> bool:
     """Whether a resolved name is that of the listed `model`, its `root`, or the repository that holds it (rule 10)."""
-    if removed.root == root or without_gguf(removed.name) == without_gguf(model):
+    if removed.root == root or is_listed_as(model, removed.name):
         return True
     return bool(repository_of(removed.name)) and removed.name.casefold() in (
         model.casefold(),

@@ -35,7 +35,7 @@ from mesh.names.folders import FoundModel, is_recreated
 from mesh.names.forms import is_path, listed_name, repository_of
 from mesh.names.listing import idle_bytes
 from mesh.names.reference import Form, ModelRef, parse
-from mesh.names.rules import ModelIndex, Route, covers, needs
+from mesh.names.rules import ModelIndex, Route, covers, held_name, needs
 from mesh.processes.libraries import has_pytorch
 from mesh.protocol.job_states import JobState
 from mesh.weights.calls import RemoveModels
@@ -324,8 +324,8 @@ class ModelDirectory:
 
     async def _remove_prefixes(self, removed: ModelRef) -> int:
         """Delete all cached prefixes but those that are known to be of other models. Returns the bytes freed."""
-        own = Path(removed.name).name.removesuffix(".gguf")
-        others = (row for row in self._weights.local.rows if Path(row["name"]).name.removesuffix(".gguf") != own)
+        own = held_name(removed.name)
+        others = (row for row in self._weights.local.rows if held_name(row["name"]) != own)
         roots = [row["root"] for row in others if not covers(removed, row["name"], row["root"])]
         return await trio.to_thread.run_sync(self._prefixes.keep_only, roots) if self._prefixes else 0
 

@@ -156,7 +156,7 @@ class Modelfiles:
             each["site"]
             for each in self._weights.local.holdings()
             if each["site"] not in borrowers
-            and any(name_key(row["name"]) == name_key(name) and not row["cached"] for row in each["models"])
+            and is_among(name, (row["name"] for row in each["models"] if not row["cached"]))
         ]
 
     async def _read(self, own: str) -> Modelfile | None:

@@ -29,6 +29,7 @@ from mesh.names.drafts import (
     source_of,
     weight_bytes,
 )
+from mesh.names.rules import is_listed_as
 from mesh.weights.locate import shown
 from topology.model import CALIBRATED
 
@@ -153,7 +154,7 @@ class DraftSearch:
                 found.setdefault(name, DraftCandidate(name, size_bytes, billions, alike, frozenset(sites)))
 
         def holders(name: str) -> set[str]:
-            return {site for site, row in others if without_gguf(row["name"]) == without_gguf(name)}
+            return {site for site, row in others if is_listed_as(row["name"], name)}
 
         here = {self._local.site}
         paths = {path: path.name for path in ([] if info.outline else beside(source))}

@@ -33,7 +33,8 @@ from mesh.models.hub import HubName
 from mesh.names.drafts import source_of, weight_bytes
 from mesh.names.fingerprint import UNKNOWN, Fingerprint
 from mesh.names.folders import FoundModel
-from mesh.names.forms import name_key, ollama_listed_name
+from mesh.names.forms import ollama_listed_name
+from mesh.names.rules import is_among
 from mesh.weights.calls import StoredModel
 
 logger = logging.getLogger(__name__)
@@ -183,7 +184,7 @@ class LocalModels:
     def announced_fingerprints(self, name: str) -> dict[str, set[str]]:
         """The `Fingerprint.sampled` of the models that each site has under a name, this site included."""
         others = {site: read_fingerprints(entry, name) for site, entry in self._held().items()}
-        own = {each.sampled for (known, _), each in self.fingerprints.items() if name_key(known) == name_key(name)}
+        own = {each.sampled for (known, _), each in self.fingerprints.items() if is_among(name, [known])}
         return others | {self.site: own - {""}}
 
     def forget(self, paths: Collection[str]) -> None:
@@ -207,9 +208,7 @@ class LocalModels:
     def borrowers(self, name: str) -> set[str]:
         """The sites that have a model's files, but know them by this name only through another site's job."""
         names = {site: read_files(entry, "borrowed") for site, entry in self._held().items()}
-        return {
-            site for site, own in (names | {self.site: self._borrowed}).items() if name_key(name) in map(name_key, own)
-        }
+        return {site for site, own in (names | {self.site: self._borrowed}).items() if is_among(name, own)}
 
     def withheld(self, name: str, path: str) -> bool:
         """Whether the setting `withhold` forbids sending a model to other sites."""

@@ -16,7 +16,7 @@ from mesh.names.entries import RemoteModel
 from mesh.names.fingerprint import Fingerprint
 from mesh.names.folders import FoundModel
 from mesh.names.reference import Form, ModelRef
-from mesh.names.rules import originals, remote_names, trusted_root
+from mesh.names.rules import held_name, originals, remote_names, trusted_root
 from mesh.weights.locate import exists, locate, shown
 
 #: How many of other sites' models an error lists when the requested model is not here.
@@ -167,7 +167,7 @@ class ModelNames:
         if not models and (copy := self.cached_copy(model)) is not None:  # the sites with the model sleep
             root = bytes.fromhex(copy["root"])
         if root is not None:
-            return root, model if ref.hub else without_gguf(Path(model).name)
+            return root, model if ref.hub else held_name(model)
         sites = {each.root: each.site for each in models if each.root}
         if not sites:
             raise ModelError(self._without_root(model) or missing)

@@ -50,13 +50,14 @@ from mesh.errors import REPLACED, MeshError, ModelError, ModelMissing, NotAllowe
 from mesh.models.files import PEFT_WEIGHTS
 from mesh.models.gguf_names import GGUF_GLOB, without_gguf
 from mesh.models.gguf_parts import is_bare
-from mesh.models.hub import HubName, revision_of
+from mesh.models.hub import revision_of
 from mesh.models.remote.client import HubUnavailable
 from mesh.models.remote.gating import may_be_gated
 from mesh.models.remote.listing import Listing
 from mesh.models.remote.outline import Outline, find_outline, remove_outline
 from mesh.names.drafts import source_of
 from mesh.names.fingerprint import Fingerprint, fingerprint
+from mesh.names.rules import held_name, is_same_model, may_be_copy
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.disk_tier import QUICK_HASH_BYTES
 from mesh.weights.calls import AdmitToModel, BytesDone, DropRevoked, NoteTokens, RemoveModels, ScanFolder, StoreEvent
@@ -479,7 +480,7 @@ class SiteWeights:
         """
         known = self._contents.get(job.content)
         if known is None:
-            return not job.content and _same_name(job.model, model)  # still being inspected
+            return not job.content and is_same_model(job.model, model)  # still being inspected
         try:
             path = await on_disk(model, partial(self.names.located, model))
         except ModelMissing as missing:
@@ -491,7 +492,7 @@ class SiteWeights:
             outline = await on_disk(model, partial(self._outline, model))
             if outline is not None:
                 return outline.content == known.id
-            return _same_name(known.name, model)
+            return is_same_model(known.name, model)
         for found in await trio.to_thread.run_sync(places, path):
             if await trio.to_thread.run_sync(_made_of, known.path, found):
                 return await self._files_match(known.path, job.content)
@@ -535,7 +536,7 @@ class SiteWeights:
                 yield ModelLocation(path, cached=False, content=a.content)
                 if not spare:
                     self._note_loaded(a, path, a.content)
-                name = without_gguf(Path(a.model).name) if known is None else known.name
+                name = held_name(a.model) if known is None else known.name
                 self.local.note_opened(path, name, for_shard=True)
                 if known is not None and a.cache.disk_tier and await on_disk(path, partial(_hashes_ahead, path, a)):
                     self._hashing.begin([path], known.name)
@@ -543,7 +544,7 @@ class SiteWeights:
         if offer:
             wanted = WeightsOffer.read(offer)
         elif known is None:
-            self._hashing.begin(paths, without_gguf(Path(a.model).name))
+            self._hashing.begin(paths, held_name(a.model))
             raise ModelMissing(f"{self.site} has to know by its content which model {a.model} is")
         else:
             wanted = WeightsOffer.read(await self.offer(a.model, a.content, progress))
@@ -660,8 +661,7 @@ class SiteWeights:
                 )
             except MeshError as error:
                 logger.info("%s is not used: %s", path, error)
-        names = (model, without_gguf(Path(model).name))
-        found += [path for path, name in self.local.opened.items() if name in names]
+        found += [path for path, name in self.local.opened.items() if may_be_copy(name, model)]
         return list(dict.fromkeys(found))
 
     async def _open_found(self, name: str) -> list[str]:
@@ -725,12 +725,6 @@ def _origin_of(folder: str) -> bytes:
     """
     listing = listing_of(Path(folder))
     return b"" if listing is None else _origin(listing)
-
-
-def _same_name(one: str, other: str) -> bool:
-    """Whether two model names are equal, or refer to the same model at the hub."""
-    first, second = HubName.parse(one), HubName.parse(other)
-    return one == other or (first is not None and second is not None and first.key == second.key)
 
 
 def _made_of(folder: str, path: str) -> bool:
