@@ -51,6 +51,18 @@ class JobLocation(NamedTuple):
     expected_by: float = -math.inf
     #: See `OwnedJob.fingerprint`.
     fingerprint: Fingerprint = UNKNOWN
+    #: Whether one of its companions was replaced: see rule 7 of `mesh.names.rules`.
+    is_outdated: bool = False
+
+
+class ModelFile(NamedTuple):
+    """A file or folder as it was when a job opened it."""
+
+    #: The name under which sites announce its fingerprint.
+    name: str
+    fingerprint: Fingerprint
+    #: Empty if it came from another site.
+    path: str = ""
 
 
 class RemoteModel(NamedTuple):

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from mesh.errors import ModelError
+from mesh.models.files import PEFT_CONFIG
 from mesh.models.gguf_names import is_gguf
 from mesh.models.gguf_parts import part_files
 
@@ -52,6 +53,8 @@ def _parts(path: Path) -> list[Path]:
     if is_gguf(path.name):
         return part_files(path)
     tensors, config = sorted(path.glob("*.safetensors")), path / "config.json"
+    if not config.is_file():
+        config = path / PEFT_CONFIG
     return [config, *tensors] if tensors and config.is_file() else []
 
 

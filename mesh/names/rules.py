@@ -18,12 +18,16 @@ From a name to its jobs (`ModelIndex.route`):
 6. The name of a file or folder at this site leads to the jobs that serve its present content, whichever of its names
    loaded them. Without such a file, it leads to the content that the sites now have under that name.
 7. So new content gets the new requests, and a job of the former content finishes its own. That job still answers where
-   the new content has no job, if somebody has submitted it, or if the caller may load nothing.
+   the new content has no job, if somebody has submitted it, or if the caller may load nothing. The same holds when one
+   of the job's *companions* is replaced: an adapter, its base, a projector, a draft model or a draft head.
 8. Of several jobs a request takes one that its user may use, then the user's own, then this peer's (`choose`).
 9. A name without a job loads a model only if the peer lists that model as startable.
 10. Removing a name removes its model, or all of its repository, unless a job needs those files under any name.
 
 Everywhere, a tie between different models is refused with the candidates.
+
+For example, a request for `Coder:latest` loads this site's `coder.gguf`. You rename a new file over that one. The next
+request for `coder` starts a job of the new file, and the first job's id still leads to the former content.
 """
 
 from __future__ import annotations
@@ -42,7 +46,7 @@ from mesh.models.gguf_names import QUANTISATION, is_gguf, quantisation_of, witho
 from mesh.models.hub import MAIN, HubName
 from mesh.names import refusals
 from mesh.names.catalog import catalog, entry_called
-from mesh.names.entries import JobLocation, KnownModel, RemoteModel
+from mesh.names.entries import JobLocation, KnownModel, ModelFile, RemoteModel
 from mesh.names.fingerprint import UNKNOWN, Fingerprint
 from mesh.names.forms import (
     LATEST,
@@ -317,6 +321,13 @@ class ModelIndex:
         present = self.announced(ref.name) if ref.form is Form.SHORT else ()
         return bool(present) and fingerprint.sampled not in present
 
+    def is_replaced(self, companion: ModelFile) -> bool:
+        """Whether other content is known to be in place of a job's companion. A missing file may come back."""
+        if companion.path:
+            return self.fingerprints.get(companion.path, UNKNOWN) not in (UNKNOWN, companion.fingerprint)
+        present = self.announced(companion.name)
+        return bool(present) and companion.fingerprint.sampled not in present
+
     def _is_alias(self, ref: ModelRef) -> bool:
         return ref.name in self.aliases and not any(ref.name in (job.job, *job.names) for job in live(self.jobs))
 
@@ -336,7 +347,9 @@ class ModelIndex:
         startable = local.listed if local else self._startable_as(ref.name) if former else ""
         if startable in self.startable:
             return Route(startable)
-        return Route(ref.name, former) if former and ref.form is Form.SHORT else None
+        if ref.form is not Form.SHORT:
+            former = [job for job in former if job.is_outdated]
+        return Route(ref.name, former) if former else None
 
     def _called(self, name: str) -> list[JobLocation]:
         return [job for job in live(self.jobs) if is_called(job, name)]
@@ -345,6 +358,7 @@ class ModelIndex:
         jobs = live(self.jobs)
         if by_id := [job for job in jobs if job.job == ref.typed]:
             return by_id
+        jobs = [job for job in jobs if not (job.is_outdated and job.gives_way)]
         if local := self._local(ref):
             fits = [self._fit(job, ref, local) for job in jobs]
             return [job for job, fit in zip(jobs, fits, strict=True) if _Fit.NONE < fit == max(fits)]
@@ -356,7 +370,7 @@ class ModelIndex:
 
         called = self._called(ref.typed) or self._called(ref.name)
         closeness = {job.job: (ref.name in job.names, is_present(job)) for job in called}
-        called = [job for job in called if not job.gives_way or closeness[job.job][1]]
+        called = [job for job in called if not job.gives_way or (closeness[job.job][1] and not job.is_outdated)]
 
         def precedes(one: JobLocation, other: JobLocation) -> bool:
             return closeness[one.job] > closeness[other.job] and (one.usable, one.mine) >= (other.usable, other.mine)
@@ -444,7 +458,7 @@ def preferred(route: Route) -> list[JobLocation]:
 
 
 def _preference(job: JobLocation, name: str) -> tuple[bool, ...]:
-    return job.usable, _has_same_suffix(job, name), job.mine, job.own
+    return job.usable, _has_same_suffix(job, name), job.mine, not job.is_outdated, job.own
 
 
 def _differ(one: JobLocation, other: JobLocation) -> bool:

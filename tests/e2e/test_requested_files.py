@@ -11,8 +11,10 @@ import httpx
 import pytest
 
 import mesh
+from benchmarks.families.tiny_gguf import save
 from mesh.cli import main
 from mesh.client.admin import Admin
+from mesh.models.gguf_header import read_header
 from mesh.wire.v1.identity_pb2 import Quota
 from simulations.processes import Fleet, SiteSpec, wait_converged
 from tests.support.e2e import small
@@ -198,6 +200,39 @@ def test_a_replaced_file_answers_the_next_request(fleet, root):
     assert ask(fleet, "swap") == "g"
     write(root / "next.gguf", "k").rename(root / "home" / "swap.gguf")
     assert ask(fleet, "swap") == ask(fleet, "swap.gguf") == "k"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("site", ["home", "laptop"])
+@pytest.mark.parametrize("replaced", ["adapter", "base", "projector"])
+def test_a_replaced_companion_answers_the_next_request(fleet, root, replaced, site):
+    folder = root / "home" / f"{replaced}-{site}"
+    folder.mkdir()
+    base = tiny_files.decoder(folder / f"{folder.name}.gguf", "gemma3" if replaced == "projector" else "llama")
+    if replaced == "projector":
+        model, path = base, tiny_files.projector(folder / "mmproj-F32.gguf", "gemma3")
+        messages = tiny_files.chat(tiny_files.picture(1))
+    else:
+        model = tiny_files.adapter(folder / f"lora-{folder.name}.gguf", base, 1)
+        path = base if replaced == "base" else model
+        messages = tiny_files.chat("hi")
+
+    def logprob():
+        with mesh.connect(fleet.address("home")) as client:
+            client.models()  # or the scan would come within 30 s
+        body = {"model": model.stem, "messages": messages, "max_tokens": 1, "temperature": 0, "logprobs": True}
+        reply = httpx.post(f"http://{fleet.http_address(site)}/v1/chat/completions", json=body, timeout=WAIT_S)
+        assert reply.status_code in (200, 404), reply.text
+        return reply.is_success and reply.json()["choices"][0]["logprobs"]["content"][0]["logprob"]
+
+    until(logprob)
+    former = logprob()
+    tensors = {name: tensor * -2 for name, tensor in tiny_files.tensors_of(path).items()}
+    save(root / "next.gguf", read_header(path).fields, tensors)
+    (root / "next.gguf").rename(path)
+    if site == "laptop":
+        until(lambda: logprob() != pytest.approx(former, abs=1e-3))
+    assert logprob() not in (False, pytest.approx(former, abs=1e-3))
 
 
 def test_ollamas_names_for_one_blob_share_a_job_and_each_stops_it(fleet):

@@ -13,6 +13,7 @@ from msgspec import Struct
 
 from mesh.common.fair_limiter import FairLimiter
 from mesh.errors import DeadlineExceeded, MeshError, ModelError, PeerBusy
+from mesh.names.entries import ModelFile
 from mesh.names.fingerprint import UNKNOWN, Fingerprint
 from mesh.names.forms import without_snapshots
 from mesh.processes.forking import RunProcess, run_process
@@ -59,6 +60,20 @@ class ModelInfo:
     is_at_hub: bool = False
     #: Whether their repository there is gated or private, or may be.
     is_gated: bool = False
+    #: The model's own file or folder, if its fingerprint is known.
+    file: ModelFile | None = None
+    #: The further files that it runs with, except its draft model's: see rule 7 of `mesh.names.rules`.
+    companions: tuple[ModelFile, ...] = ()
+
+    def accompanied_by(self, *others: ModelInfo | None) -> ModelInfo:
+        """The model with the files of `others` among its companions."""
+        files = (other.file for other in others if other is not None and other.file is not None)
+        return replace(self, companions=(*self.companions, *files))
+
+    @property
+    def all_companions(self) -> tuple[ModelFile, ...]:
+        """Its `companions`, and the file of its draft model."""
+        return self.accompanied_by(self.draft).companions
 
 
 class JobModel(Protocol):

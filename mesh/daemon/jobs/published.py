@@ -62,6 +62,8 @@ class PublishedJob(Struct, rename={"granted": "for"}):
     survival: str = ""
     #: See `OwnedJob.hub_files`.
     hub_files: tuple[str, ...] = ()
+    #: See `JobLocation.is_outdated`.
+    outdated: bool = False
 
     def to_entry(self, always: tuple[str, ...] = ()) -> dict[str, Any]:
         """The fields that differ from their defaults, and those named in `always`."""

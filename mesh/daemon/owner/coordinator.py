@@ -136,7 +136,7 @@ class Coordinator(Workload):
     @property
     def may_be_shared(self) -> bool:
         """Whether a later submission of the same model may reuse this job instead of starting its own."""
-        return not (self.job.alone or self.job.ended or self.cancelled)
+        return not (self.job.alone or self.job.is_outdated or self.job.ended or self.cancelled)
 
     def hand_over(self) -> None:
         """Stop coordinating the job, and leave its workers and requests to the next owner."""

@@ -43,6 +43,8 @@ class OwnedJob(RingState):
 
     #: See `ModelInfo.fingerprint`. Also unknown for a job that is named after an adapter.
     fingerprint: Fingerprint = UNKNOWN
+    #: See `JobLocation.is_outdated`.
+    is_outdated: bool = False
     #: Identifies the model of a job that began at another site: see `SiteWeights.offer`.
     offer: bytes = field(default=b"", repr=False)
     #: Whether the job answers one submission only, and is not shared with equal ones.

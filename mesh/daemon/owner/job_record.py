@@ -21,6 +21,7 @@ from mesh.daemon.owner.state.ownership import Ownership
 from mesh.daemon.owner.state.successors import Successors
 from mesh.daemon.owner.workload_job import WorkloadJob
 from mesh.gossip.config import MAX_COUNTER
+from mesh.names.entries import ModelFile
 from mesh.names.fingerprint import UNKNOWN, Fingerprint
 from mesh.protocol.job_states import JobState
 from mesh.weights.locate import shown
@@ -166,6 +167,8 @@ class InfoDocument(Struct, omit_defaults=True):
     fingerprint: Annotated[str, Meta(max_length=32)] = ""
     is_withheld: bool = False
     is_gated: bool = False
+    #: The `Fingerprint.sampled` of each of `ModelInfo.all_companions`, by its name.
+    companions: dict[str, str] = {}
 
 
 def info_document(info: ModelInfo) -> InfoDocument:
@@ -181,6 +184,7 @@ def info_document(info: ModelInfo) -> InfoDocument:
         info.fingerprint.sampled,
         info.is_withheld,
         info.is_gated,
+        companions={file.name: file.fingerprint.sampled for file in info.all_companions},
     )
 
 
@@ -199,6 +203,7 @@ def read_info(document: InfoDocument) -> ModelInfo:
         fingerprint=fingerprint,
         is_withheld=document.is_withheld,
         is_gated=document.is_gated,
+        companions=tuple(ModelFile(name, Fingerprint(sampled=text)) for name, text in document.companions.items()),
     )
 
 

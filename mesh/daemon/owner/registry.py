@@ -597,6 +597,12 @@ class Registry:
         job.ownership.provisional = provisional
         self._on_change()
 
+    def set_outdated(self, job: OwnedJob, is_outdated: bool) -> None:
+        """Record and publish whether one of a job's companions is replaced."""
+        if job.is_outdated != is_outdated:
+            job.is_outdated = is_outdated
+            self._on_change()
+
     def give_up(self, job: str, owner: str) -> None:
         """Drop a job that another site, `owner`, has taken over, and redirect its request streams to that site."""
         coordinator = self._coordinators[job]

@@ -146,6 +146,7 @@ class AnyJob:
                 adapters=job.adapter_names,
                 expected_by=self._expected_by(is_dormant=job.ownership.dormant),
                 fingerprint=job.fingerprint,
+                is_outdated=job.is_outdated,
             )
         for job_id, (_, entry) in self._elsewhere().items():
             if entry.workload:
@@ -166,6 +167,7 @@ class AnyJob:
                 adapters=entry.adapters[:MAX_ADAPTERS],
                 expected_by=self._expected_by(is_dormant=entry.dormant is not None),
                 fingerprint=Fingerprint(sampled=entry.fingerprint),
+                is_outdated=entry.outdated,
             )
 
     def _expected_by(self, *, is_dormant: bool) -> float:

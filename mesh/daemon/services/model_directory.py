@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -23,6 +23,7 @@ from mesh.daemon.jobs.published import Elsewhere, PublishedJob
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.jobs.sleepers import asleep_bytes
 from mesh.daemon.network.view import MeshView
+from mesh.daemon.owner.coordinator import Coordinator
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.services.modelfiles import Modelfiles
 from mesh.errors import MeshError, ModelError, RequestError
@@ -121,7 +122,20 @@ class ModelDirectory:
         used = {row["name"] for row in local.rows} | {listed_name(job.model) for _, job in self._elsewhere().values()}
         paths = self._folders | {name: each.path for name, each in local.found.items()}
         for name in sorted(used & paths.keys())[:MAX_HELD]:
-            await self._weights.refresh_fingerprint(name, paths[name])
+            if (name, paths[name]) not in local.fingerprints:  # each scan refreshes the others
+                await self._weights.refresh_with_projector(name, paths[name])
+
+    async def _note_outdated(self, only: Collection[str] | None = None) -> None:
+        """Find out which of this peer's jobs, or of those with the ids `only`, have a replaced companion."""
+        for run in self._registry:
+            if not isinstance(run, Coordinator) or run.info is None or run.job.ended:
+                continue
+            if (only is None or run.job.id in only) and (companions := run.info.all_companions):
+                with trio.move_on_after(CHECK_S), suppress(ModelError):  # the job runs on without its disk
+                    own = [file for file in companions if file.path]
+                    present = {file.path: await self._weights.refresh_fingerprint(file.name, file.path) for file in own}
+                    index = replace(self._last_index(), fingerprints=present)
+                    self._registry.set_outdated(run.job, any(map(index.is_replaced, companions)))
 
     async def held(self, user: User) -> dict[str, str]:
         """The models that some site holds and that the user may submit here: what to submit, by its job's name."""
@@ -152,6 +166,7 @@ class ModelDirectory:
     async def resolve(self, typed: str, user: User) -> str:
         """Return what to submit for a name: see `ModelIndex.model`. `ModelNames.check` checks the user's rights."""
         ref = parse(typed, self._endpoint)
+        await self._note_outdated()  # a submission does not share such a job
         is_literal = ref.form in (Form.INVALID, Form.PATH, Form.ROOT)
         return (self._last_index() if is_literal else await self._index(user, ref)).model(ref)
 
@@ -166,7 +181,9 @@ class ModelDirectory:
             await self.scan()
         index = await self._with_fingerprints(self._last_index(), ref, user, resolving=False)
         if (index := replace(index, jobs=list(jobs()))).is_served(ref):
-            return index.route(ref)
+            await self._note_outdated({job.job for job in index.route(ref).jobs})
+            if (index := replace(index, jobs=list(jobs()))).is_served(ref):
+                return index.route(ref)
         index = await self._scanned(user)
         startable = self._held(index, user) if self.keep_alive_s and user.may_load else {}
         index = await on_disk(typed, partial(self._checked_on_disk, index, ref, user))
@@ -390,6 +407,7 @@ class ModelDirectory:
                 await self._weights.refresh_fingerprint(name, path)
         except MeshError as error:
             logger.warning("this site's GGUF files are not listed: %s", error)
+        await self._note_outdated()
         if self._models is not None:  # such a site opens nothing outside that folder
             return
         cache = cache_folder()

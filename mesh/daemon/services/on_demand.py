@@ -102,7 +102,7 @@ class OnDemand:
         model = (await self._directory.held(user_of(caller, self._site))).get(name, name)
         if (former := self._started.get(name)) is not None:
             is_outdated = await self._directory.is_outdated(name, user_of(caller, self._site), former.fingerprint)
-            if is_outdated and self._started.get(name) is former:
+            if (is_outdated or former.is_outdated) and self._started.get(name) is former:
                 del self._started[name]
         with trio.move_on_after(PLAN_S):
             async with self._starting[name]:

@@ -48,14 +48,15 @@ from mesh.daemon.jobs.peers import ProgressListener, unheard
 from mesh.daemon.jobs.progress import LoadStep
 from mesh.errors import REPLACED, MeshError, ModelError, ModelMissing, NotAllowed, RequestError, WorkerError
 from mesh.models.files import PEFT_WEIGHTS
-from mesh.models.gguf_names import GGUF_GLOB, without_gguf
-from mesh.models.gguf_parts import is_bare
+from mesh.models.gguf_names import GGUF_GLOB, is_gguf, without_gguf
+from mesh.models.gguf_parts import is_bare, projector_of
 from mesh.models.hub import revision_of
 from mesh.models.remote.client import HubUnavailable
 from mesh.models.remote.gating import may_be_gated
 from mesh.models.remote.listing import Listing
 from mesh.models.remote.outline import Outline, find_outline, remove_outline
 from mesh.names.drafts import source_of
+from mesh.names.entries import ModelFile
 from mesh.names.fingerprint import Fingerprint, fingerprint
 from mesh.names.rules import held_name, is_same_model, may_be_copy
 from mesh.protocol.assignment import Assignment
@@ -68,6 +69,9 @@ from mesh.weights.texts import keep
 from mesh.wire.v1 import peer_pb2
 
 logger = logging.getLogger(__name__)
+
+#: Sites announce the fingerprint of a projector under the name of its model with this suffix.
+_PROJECTOR = "#projector"
 
 #: How long an offer is cached, so that all shards of a deployment get the same one.
 OFFER_S = 30.0
@@ -331,7 +335,7 @@ class SiteWeights:
             async with self.fetches.fetched(root, name, None, (), unheard) as found:
                 info = await self._inspector(found.path)
             content = ModelContent(root.hex(), "", name, root)
-            info = replace(info, fingerprint=self.names.fingerprint_of(name, root))
+            info = self._with_files(info, ModelFile(name, self.names.fingerprint_of(name, root)))
         else:
             info = await self._inspector(path)
             if info.outline:
@@ -339,9 +343,11 @@ class SiteWeights:
             else:
                 name = without_gguf(model) if without_gguf(model) in self.local.found else info.spec.name
                 content = ModelContent(await read_content_id(info.path), info.path, name)
-                present = await self.refresh_fingerprint(name, await on_disk(model, partial(_source, path, info.path)))
+                source = await on_disk(model, partial(_source, path, info.path))
+                present = await self.refresh_with_projector(name, source)
+                info = self._with_files(info, ModelFile(name, present, source))
                 self.local.note_opened(info.path, name)
-                info = replace(info, fingerprint=present, is_withheld=self.local.withheld(name, info.path))
+                info = replace(info, is_withheld=self.local.withheld(name, info.path))
         tokenizer = await trio.to_thread.run_sync(keep, info.tokenizer, self._texts, info.spec.name)
         if content.path and not await self._files_match(content.path, content.id):
             raise ModelError(
@@ -358,6 +364,26 @@ class SiteWeights:
         is_gated = listing.is_gated or (bool(content.path) and await _may_be_gated(listing))
         return replace(info, is_at_hub=True, is_gated=is_gated)
 
+    def _with_files(self, info: ModelInfo, file: ModelFile) -> ModelInfo:
+        """A model with the fingerprints of its `file` and of its projector, as far as they are known."""
+        if not file.fingerprint.sampled:
+            return info
+        name = without_gguf(file.name) + _PROJECTOR
+        if file.path:
+            own = (ModelFile(key, present, path) for (key, path), present in self.local.fingerprints.items())
+            projectors = [known for known in own if known.name == name and known.fingerprint.sampled]
+        else:
+            announced = set().union(*self.local.announced_fingerprints(name).values())
+            projectors = [ModelFile(name, Fingerprint(sampled=sampled)) for sampled in announced]
+        companions = tuple(projectors) if len(projectors) == 1 else ()
+        return replace(info, fingerprint=file.fingerprint, file=file, companions=companions)
+
+    async def refresh_with_projector(self, name: str, path: str) -> Fingerprint:
+        """`refresh_fingerprint` for a model and for its projector. The search for that reads its neighbours."""
+        if is_gguf(path) and (projector := await on_disk(path, partial(projector_of, Path(path)))):
+            await self.refresh_fingerprint(without_gguf(name) + _PROJECTOR, str(projector))
+        return await self.refresh_fingerprint(name, path)
+
     async def refresh_fingerprint(self, name: str, path: str) -> Fingerprint:
         """Announce and return the present fingerprint of one of the site's own models. Raises ModelError.
 
@@ -369,7 +395,7 @@ class SiteWeights:
             folders = {*self.local.opened, *(row["path"] for row in rows)}
             former = await on_disk(path, lambda: {each for each in folders if _is_view_of(each, path)})
             self.local.forget(former - {path})
-            self._hashing.forget(name)
+            self._hashing.forget(name.removesuffix(_PROJECTOR))
             if roots := [row["root"] for row in rows if row["path"] in former]:
                 with suppress(MeshError):  # the store also drops a changed model when a site asks for it
                     await self._store.call(RemoveModels(roots), TICKET_S)
@@ -670,7 +696,7 @@ class SiteWeights:
             if without_gguf(name) in self.local.found and (
                 path := await on_disk(name, partial(self.names.found, name))
             ):
-                await self.refresh_fingerprint(without_gguf(name), path)
+                await self.refresh_with_projector(without_gguf(name), path)
                 return [(await self._inspector(path)).path]
         except MeshError as error:
             logger.info("%s is not used: %s", name, error)
@@ -705,7 +731,7 @@ def _source(located: str, inspected: str) -> str:
 
 def _is_view_of(folder: str, path: str) -> bool:
     """Whether a folder that workers open is the model at `path`, or links to it."""
-    return source_of(Path(folder)).resolve() == Path(path).resolve()
+    return source_of(Path(folder)).resolve() == Path(path).resolve() or _made_of(folder, path)
 
 
 def _origin(listing: Listing) -> bytes:

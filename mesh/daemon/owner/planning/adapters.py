@@ -36,7 +36,11 @@ async def open_with_adapters(
     if info.spec.only_adapter:
         adapter, (base, info) = info, await _base_of(info, _name(model, info), inspector, drafters)
         found.append(replace(_fitting(info, adapter, model), base=base, is_default=True))
-    found += [_fitting(info, await inspector(name), name) for name in adapters]
+        info = info.accompanied_by(info, adapter)  # a job that is named after its adapter has no fingerprint
+    for name in adapters:
+        adapter = await inspector(name)
+        found.append(_fitting(info, adapter, name))
+        info = info.accompanied_by(adapter)
     if len({name_key(each.name) for each in found}) < len(found) or len(found) > MAX_ADAPTERS:
         raise ModelError(f"a job has at most {MAX_ADAPTERS} adapters, whose names differ")
     return replace(info, spec=info.spec.with_adapters(found)) if found else info

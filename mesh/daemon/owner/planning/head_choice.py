@@ -51,7 +51,7 @@ async def with_head(info: ModelInfo, head: ModelInfo, name: str, helpers: Helper
         raise ModelError(f"the draft head {shown(name)} does not fit {info.spec.name}: {wrong}")
     await helpers.same_tokens(info.tokenizer, head.tokenizer, f"{info.spec.name} and the draft head {shown(name)}")
     found = replace(head.spec.head, name=shown(name), content=head.content)
-    return replace(info, spec=replace(info.spec, head=found, no_head=""))
+    return replace(info, spec=replace(info.spec, head=found, no_head="")).accompanied_by(head)
 
 
 async def with_head_beside(info: ModelInfo, drafters: Drafters, inspector: Inspector, helpers: Helpers) -> ModelInfo:
