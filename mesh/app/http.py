@@ -30,6 +30,7 @@ from mesh.daemon.services.identity_service import IdentityServicer
 from mesh.daemon.services.library import Library
 from mesh.daemon.services.mesh_service import MeshServicer
 from mesh.daemon.services.on_demand import OnDemand
+from mesh.daemon.services.prospects import Prospects
 from mesh.daemon.sharing.guest_port import GuestPort
 from mesh.daemon.trust.cluster import Cluster
 from mesh.daemon.trust.guard import Caller, user_of
@@ -62,7 +63,8 @@ async def open_http(
     )
     jobs, directory = control.any_job, control.directory
     assert directory is not None, "only a simulated peer has no files, and it has no HTTP port"
-    on_demand = OnDemand(config.site, service, control.registry, directory, nursery=base.nursery)
+    prospects = Prospects(service, control.registry, control.view, control.peer.elsewhere, control.helpers)
+    on_demand = OnDemand(config.site, service, control.registry, directory, prospects, nursery=base.nursery)
     library = Library(
         service,
         jobs,

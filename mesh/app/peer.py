@@ -527,6 +527,7 @@ def _published(job: OwnedJob, used_s: float | None = None) -> PublishedJob:
         model=_shortened(job.model_name),
         fingerprint=job.fingerprint.sampled,
         outdated=job.is_outdated,
+        requested=job.loads_on_request,
         draft=_shortened(job.draft_name),
         adapters=tuple(map(_shortened, job.adapter_names)),
         hub_files=job.hub_files,

@@ -53,6 +53,8 @@ class JobLocation(NamedTuple):
     fingerprint: Fingerprint = UNKNOWN
     #: Whether one of its companions was replaced: see rule 7 of `mesh.names.rules`.
     is_outdated: bool = False
+    #: Whether a request has just started it. It may yet be refused, or end because that request leaves.
+    is_tentative: bool = False
 
 
 class ModelFile(NamedTuple):

@@ -515,7 +515,7 @@ async def test_an_unknown_model_may_be_started():
 
         listed = names
 
-        async def start(self, name, caller):
+        async def start(self, name, caller, requests=()):
             jobs.jobs.append(JobLocation("4444", (name,), "/models/new", "planning", True, True, True))
             return "4444"
 
@@ -541,7 +541,7 @@ async def test_a_request_that_meets_the_unloading_of_its_model_loads_it_again():
         async def names(self, caller):
             return ["new"]
 
-        async def start(self, name, caller):
+        async def start(self, name, caller, requests=()):
             jobs.jobs = [JobLocation("4444", (name,), "", "planning", True, True, True)]
             return "4444"
 

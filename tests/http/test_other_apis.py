@@ -239,7 +239,7 @@ async def test_showing_a_model_does_not_start_it(tmp_path, monkeypatch):
         async def names(self, caller):
             return ["own/Idle"]
 
-        async def start(self, name, caller):
+        async def start(self, name, caller, requests=()):
             started.append(name)
             return "1111"
 

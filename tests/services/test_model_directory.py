@@ -1,6 +1,7 @@
 """What a name may resolve to at a peer, by who asks and by who published it."""
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -43,7 +44,7 @@ def directory(tmp_path, *, jobs=(), opened=(), remote=(), models=None, publish=l
     weights = SimpleNamespace(site="here", local=local, published=PublishedModels(tmp_path / "published"))
     weights.names = SimpleNamespace(trusts=lambda site: False)
     weights.forget_outline = lambda model: None
-    registry = [SimpleNamespace(job=job) for job in jobs]
+    registry = Mock(__iter__=lambda _: (SimpleNamespace(job=job) for job in jobs), is_open=lambda: False)
     return ModelDirectory(
         registry, weights, SimpleNamespace(running=dict, sleepers=NoSleepers()), elsewhere, models=models, aliases={}
     )

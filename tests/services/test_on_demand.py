@@ -16,7 +16,7 @@ from mesh.daemon.owner.quotas import check_jobs
 from mesh.daemon.services.model_directory import ModelDirectory
 from mesh.daemon.services.on_demand import OnDemand
 from mesh.daemon.trust.guard import user_of
-from mesh.errors import DeadlineExceeded, QuotaExceeded, RequestError
+from mesh.errors import DeadlineExceeded, PlanError, QuotaExceeded, RequestError
 from mesh.frontend.bodies import read
 from mesh.identity.users.quota import Quota
 from mesh.identity.users.tokens import LOCAL
@@ -28,13 +28,13 @@ SAM = replace(LOCAL, kind="user", name="sam", role="submit")
 
 def on_demand(nursery, *, keep_alive_s=300, model="gull"):
     service, registry = AsyncMock(), Mock(__contains__=lambda *_: True)
-    service.plan.return_value = mesh_pb2.Document(json='{"displaces": ["old"]}')
     service.submit.return_value = mesh_pb2.JobStatus(job="new")
     registry.get.return_value.job = OwnedJob("new", model, "auto", {}, "a", is_requested=True)
     directory = ModelDirectory(registry, None, None, dict, models=None, aliases={}, keep_alive_s=keep_alive_s)
     directory.is_outdated = AsyncMock(return_value=False)
     directory.held = AsyncMock(return_value={"gull": "gull"})
-    return OnDemand("a", service, registry, directory, nursery=nursery), service
+    prospects = AsyncMock(loading_elsewhere=set, priorities=dict)
+    return OnDemand("a", service, registry, directory, prospects, nursery=nursery), service
 
 
 async def test_models_load_one_by_one_in_the_order_of_their_first_requests(nursery, autojump_clock):
@@ -69,6 +69,32 @@ async def test_a_request_gives_up_on_a_model_that_stays_busy(nursery, autojump_c
     with pytest.raises(DeadlineExceeded, match="job old"):
         await evict_when_idle(view, job, ["old"], lambda: None)
     assert {call.args[0].only_idle for call in displace.mock_calls} == {True}
+
+
+@pytest.mark.parametrize("refusal", [QuotaExceeded, RequestError, PlanError])
+async def test_a_request_that_its_turn_cannot_help_is_refused_without_waiting(nursery, autojump_clock, refusal):
+    starter, _ = on_demand(nursery)
+    starter.loading["other"] = 300
+    if refusal is QuotaExceeded:
+        starter._registry.requests.check_quota.side_effect = refusal
+    elif refusal is RequestError:
+        starter._prospects.check.side_effect = refusal
+    else:
+        starter._prospects.of.side_effect = refusal
+    with trio.fail_after(1), pytest.raises(refusal):
+        await starter.start("gull", LOCAL, [mesh_pb2.GenerateRequest()])
+
+
+async def test_a_model_waits_for_one_that_a_request_is_loading_at_another_peer(nursery, autojump_clock):
+    async def submit(spec, caller, **how):
+        if trio.current_time() < 40:
+            raise PlanError("no memory")
+        return mesh_pb2.JobStatus(job="new")
+
+    starter, service = on_demand(nursery)
+    service.submit = submit
+    starter._prospects.loading_elsewhere = lambda: {"other"} if trio.current_time() < 40 else set()
+    assert await starter.start("gull", LOCAL) == "new"
 
 
 async def test_a_keep_alive_of_zero_offers_no_model(nursery):

@@ -57,7 +57,7 @@ class Anthropic(ApiHandlers):
 
     async def count_tokens(self, call: AuthenticatedRequest) -> Response:
         """Count the tokens of a chat's prompt."""
-        found = await self._tokenized(await self._route("messages", call), call)
+        found = await self._tokenized(await self._route("messages", call, computes=False), call)
         return JSONResponse({"input_tokens": len(found.token_ids)})
 
 

@@ -22,7 +22,7 @@ from mesh.daemon.http.middleware import AuthenticatedRequest, AuthMiddleware
 from mesh.daemon.http.monitoring.traces import traced
 from mesh.daemon.http.tool_calls import ToolCalls
 from mesh.daemon.trust.guard import Caller
-from mesh.errors import UNLOADED, JobCancelled, NotAllowed, PlanError, RequestError
+from mesh.errors import UNLOADED, JobCancelled, MeshError, NotAllowed, PlanError, RequestError
 from mesh.models.text.reasoning import ReasoningParser
 from mesh.names.entries import JobLocation
 from mesh.names.reference import parse
@@ -44,6 +44,10 @@ _MAX_LOGGED, _SHOWN = 256, 40
 _MAX_ECHOED = 1024
 #: Within this time gossip stops listing a job that has ended.
 UNLISTED_S = 5.0
+#: How long a job's owner gets to refuse a caller. To any other it may answer only once the model is back.
+_RIGHTS_S = 2.0
+#: After this long a request joins a job that has no plan yet.
+_TENTATIVE_S = 60.0
 #: How often a request looks at a job that it waits for.
 POLL_S = 0.1
 #: The name of the prompt field for each kind of body in which it is not "prompt".
@@ -77,7 +81,7 @@ class Startable(Protocol):
     async def listed(self, caller: Caller) -> list[str]: ...
     def keep(self, job_id: str, caller: Caller, seconds: float) -> None: ...
     def share(self, name: str, caller: Caller) -> str: ...
-    async def start(self, name: str, caller: Caller) -> str: ...
+    async def start(self, name: str, caller: Caller, requests: Sequence[mesh_pb2.GenerateRequest] = ...) -> str: ...
 
 
 class Jobs(Protocol):
@@ -185,9 +189,12 @@ class ApiHandlers:
         idle = [name for name in startable if not any(is_called(job, name) for job in found.values())]
         return {**found, **dict.fromkeys(idle)}
 
-    async def _route(self, kind: str, call: AuthenticatedRequest) -> RoutedRequest:
-        """Parse an HTTP request's body, and find or start the job that serves the model it names."""
-        return await self._with_job(kind, call, await self._parse(kind, call))
+    async def _route(self, kind: str, call: AuthenticatedRequest, *, computes: bool = True) -> RoutedRequest:
+        """Parse an HTTP request's body, and find or start the job that serves the model it names.
+
+        Unless the request `computes`, it needs only the tokenizer, and no quota or context limits it.
+        """
+        return await self._with_job(kind, call, await self._parse(kind, call), computes=computes)
 
     async def _parse(self, kind: str, call: AuthenticatedRequest, modelfile: Modelfile | None = None) -> ParsedBody:
         """Parse an HTTP request's body. Raises RequestError."""
@@ -196,8 +203,15 @@ class ApiHandlers:
                 return await self._read(kind, call.body, call.response_id)
             return await self._read(kind, call.body, call.response_id, modelfile)
 
-    async def _with_job(self, kind: str, call: AuthenticatedRequest, body: ParsedBody) -> RoutedRequest:
-        job, adapter = await self._find(body["model"], call)
+    async def _with_job(
+        self, kind: str, call: AuthenticatedRequest, body: ParsedBody, *, computes: bool = True
+    ) -> RoutedRequest:
+        if body["stream"] and body["requests"]:
+            _event_ids(call, body)  # a wrong id is refused before a model is loaded for it
+        route = await self._settled(body["model"], call.caller)
+        expected = await self._expected(kind, call, body) if computes and not route.jobs else []
+        with _naming_prompt(kind):
+            job, adapter = await self._find(body["model"], route, call, expected)
         if self._startable is not None and (keep_alive_s := body.get("keep_alive_s")) is not None:
             self._startable.keep(job.job, call.caller, keep_alive_s)
         is_generation = body["requests"] and "embed" not in kind and kind != "rerank"
@@ -215,6 +229,14 @@ class ApiHandlers:
                 _log.info("HTTP requests have an unknown field %r, which is ignored", name[:_SHOWN])
         return RoutedRequest(kind, body, job, requests)
 
+    async def _expected(
+        self, kind: str, call: AuthenticatedRequest, body: ParsedBody
+    ) -> list[mesh_pb2.GenerateRequest]:
+        """The requests that a body will make of a model that has no job yet."""
+        if body["requests"] and (modelfile := await self._modelfile(body["model"], call.caller)):
+            body = await self._parse(kind, call, modelfile)
+        return [mesh_pb2.GenerateRequest.FromString(request) for request in body["requests"]]
+
     async def _modelfile(self, model: str, caller: Caller, job: str = "") -> Modelfile | None:
         return None if self._modelfile_of is None else await self._modelfile_of(model, caller, job)
 
@@ -225,6 +247,17 @@ class ApiHandlers:
         startable = () if self._startable is None else await self._startable.names(caller)
         return ModelIndex(jobs=list(self._jobs.known(caller)), startable=startable).route(parse(model))
 
+    async def _settled(self, model: str, caller: Caller) -> Route:
+        """`_lead`, once another request's job has a plan or is gone, so that this request does not share its fate."""
+        deadline = trio.current_time() + _TENTATIVE_S
+        while True:
+            route = await self._lead(model, caller)
+            if not route.jobs or not (chosen := choose(route)).is_tentative or trio.current_time() >= deadline:
+                return route
+            with trio.move_on_at(deadline):
+                while any(job.job == chosen.job and job.is_tentative for job in self._jobs.known(caller)):  # noqa: ASYNC110
+                    await trio.sleep(POLL_S)
+
     async def _look_up(self, model: str, caller: Caller) -> JobLocation | str:
         """The job that serves `model`, or else the name under which a request may start it."""
         route = await self._lead(model, caller)
@@ -234,12 +267,17 @@ class ApiHandlers:
         """The live job with this id. Raises JobNotFound, or the job's error."""
         return choose(ModelIndex(jobs=list(self._jobs.known(caller))).route(parse(job_id)))
 
-    async def _find(self, model: str, call: AuthenticatedRequest) -> tuple[JobLocation, str]:
-        """Return the job that serves `model`, and the adapter that the name chooses. Starts a job if it has to."""
-        route = await self._lead(model, call.caller)
+    async def _find(
+        self, model: str, route: Route, call: AuthenticatedRequest, requests: Sequence[mesh_pb2.GenerateRequest]
+    ) -> tuple[JobLocation, str]:
+        """Return the job that serves `model`, and the adapter that the name chooses.
+
+        If the name's `route` has no job, this starts one for `requests`.
+        """
         if not route.jobs:
             assert self._startable is not None
-            job = self._job(await self._startable.start(route.name, call.caller), call.caller)
+            call.writer.waiting_for = "the model's turn"
+            job = self._job(await self._startable.start(route.name, call.caller, requests), call.caller)
         elif not (job := choose(route)).usable and model != job.job:
             job = await self._usable(job, adapter_called(job, route.name) or job.names[-1], call)
         return job, adapter_called(job, route.name)
@@ -353,7 +391,7 @@ class ApiHandlers:
         raised.
         """
         if routed.job.lacking and LAST_EVENT_ID not in call.request.headers:
-            await self._wait_for_return(routed, call.caller)
+            await self._wait_for_return(routed, call)
 
         async def serve(index: int, request: mesh_pb2.GenerateRequest) -> None:
             events = self._loading_again(routed, request, call)
@@ -367,23 +405,34 @@ class ApiHandlers:
         with _naming_prompt(routed.kind):
             await run_all((partial(serve, *each) for each in enumerate(routed.requests)), len(routed.requests))
 
-    async def _wait_for_return(self, routed: RoutedRequest, caller: Caller) -> None:
+    async def _wait_for_return(self, routed: RoutedRequest, call: AuthenticatedRequest) -> None:
         """Wait for a model that is coming back after a restart.
 
         Raises PlanError if it lacks capacity for longer than that explains, because such a wait may take all night.
+        Raises NotAllowed first, if the caller may not use it.
         """
+        if not routed.job.usable:
+            try:
+                with trio.move_on_after(_RIGHTS_S):
+                    await self._probe(routed.job, call)
+            except NotAllowed:
+                raise
+            except MeshError as error:
+                _log.debug("the owner of job %s does not say who may use it: %s", routed.job.job, error)
         lacking = routed.job.lacking
         while lacking:
+            call.writer.waiting_for = lacking
             if trio.current_time() >= routed.job.expected_by:
                 raise PlanError(f"{routed.model} waits for {lacking}")
             await trio.sleep(POLL_S)
-            lacking = next((job.lacking for job in self._jobs.known(caller) if job.job == routed.job.job), "")
+            lacking = next((job.lacking for job in self._jobs.known(call.caller) if job.job == routed.job.job), "")
 
     async def _loading_again(
         self, routed: RoutedRequest, request: mesh_pb2.GenerateRequest, call: AuthenticatedRequest
     ) -> Events:
         """Yield a request's events. Whenever its model is unloaded before the answer begins, load the model again."""
-        has_begun, may_be_unloaded = False, routed.job.gives_way  # an owner of 0.3 gives no reason
+        has_begun = False
+        may_be_unloaded = routed.job.gives_way  # an owner of 0.3 gives no reason
         while True:
             try:
                 async with aclosing(self._jobs.generate(request, call.caller, call.credential)) as events:
@@ -398,7 +447,8 @@ class ApiHandlers:
             with trio.move_on_after(UNLISTED_S):
                 while request.job in (job.job for job in live(self._jobs.known(call.caller))):  # noqa: ASYNC110
                     await trio.sleep(POLL_S)
-            request.job = (await self._find(routed.model, call))[0].job
+            route = await self._settled(routed.model, call.caller)
+            request.job = (await self._find(routed.model, route, call, [request]))[0].job
             if (keep_alive_s := routed.body.get("keep_alive_s")) is not None:
                 self._startable.keep(request.job, call.caller, keep_alive_s)
 

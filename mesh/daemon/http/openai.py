@@ -77,13 +77,13 @@ class OpenAI(ApiHandlers):
 
     async def tokenize(self, call: AuthenticatedRequest) -> Response:
         """The tokens of a prompt, in vLLM's format."""
-        found = await self._tokenized(await self._route("tokenize", call), call)
+        found = await self._tokenized(await self._route("tokenize", call, computes=False), call)
         tokens = list(found.token_ids)
         return JSONResponse({"count": len(tokens), "max_model_len": found.context, "tokens": tokens})
 
     async def detokenize(self, call: AuthenticatedRequest) -> Response:
         """The text of tokens, in vLLM's format."""
-        found = await self._tokenized(await self._route("tokens", call), call)
+        found = await self._tokenized(await self._route("tokens", call, computes=False), call)
         return JSONResponse({"prompt": found.text})
 
 

@@ -64,6 +64,8 @@ class PublishedJob(Struct, rename={"granted": "for"}):
     hub_files: tuple[str, ...] = ()
     #: See `JobLocation.is_outdated`.
     outdated: bool = False
+    #: See `OwnedJob.loads_on_request`.
+    requested: bool = False
 
     def to_entry(self, always: tuple[str, ...] = ()) -> dict[str, Any]:
         """The fields that differ from their defaults, and those named in `always`."""

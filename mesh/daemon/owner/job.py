@@ -122,6 +122,11 @@ class OwnedJob(RingState):
         return not self.keep_alive_s or self.rights.submissions.total() > 0
 
     @property
+    def loads_on_request(self) -> bool:
+        """Whether a request has started the job, which is `held` only until it is ready."""
+        return self.is_requested and self.held and not (self.has_served or self.ended)
+
+    @property
     def is_desired(self) -> bool:
         """Whether the job outlasts any lack of capacity: a submission holds it, and it has no `recovery_timeout`."""
         return self.held and not self.wanted.recovery_timeout

@@ -307,6 +307,20 @@ class Registry:
             plan = await plan_with(frozenset(each.name for each in chosen))
             return replace(plan, why=(f"it would wait for {awaited(chosen)}", *plan.why))
 
+    async def inspect(self, model: str) -> ModelInfo:
+        """Inspect a model as its job would. Raises ModelError."""
+        return await open_with_adapters(model, (), self._inspector, self._drafters)
+
+    async def plan_awake(self, model: str, info: ModelInfo, freed: Callable[[], Mapping[str, int]] = dict) -> Plan:
+        """Plan an inspected model on the awake sites, with `freed()` more bytes by `site/device`. Raises PlanError."""
+        job = self._job(_ANYBODY, model, "auto", {})
+        planning = self._coordinate(job, self._inspector, served=self.metrics.look(shown(model))).planning
+        async with self.plan_limiter.place():
+            try:
+                return await planning.plan(info, freed=freed())
+            except TopologyError as error:
+                raise PlanError(held_up(error, self._view, job.id)) from None
+
     def get(self, job: str) -> Workload:
         """The coordinator of a job of this peer. Raises JobNotFound."""
         try:
@@ -595,6 +609,11 @@ class Registry:
     def set_provisional(self, job: OwnedJob, provisional: bool) -> None:
         """Weaken this site's claim to a job, or let it count in full again."""
         job.ownership.provisional = provisional
+        self._on_change()
+
+    def set_requested(self, job: OwnedJob) -> None:
+        """Record and publish that a request has started a job."""
+        job.is_requested = True
         self._on_change()
 
     def set_outdated(self, job: OwnedJob, is_outdated: bool) -> None:

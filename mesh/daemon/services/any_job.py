@@ -141,12 +141,13 @@ class AnyJob:
                 usable=rights.may_use(user, is_open=self._registry.is_open()),
                 context=context,
                 error=job.error,
-                lacking=job.lacking,
+                lacking="" if job.loads_on_request else job.lacking,  # it has only lost a race for memory
                 gives_way=not job.held,
                 adapters=job.adapter_names,
                 expected_by=self._expected_by(is_dormant=job.ownership.dormant),
                 fingerprint=job.fingerprint,
                 is_outdated=job.is_outdated,
+                is_tentative=job.loads_on_request and job.state == JobState.PLANNING and not job.waiting,
             )
         for job_id, (_, entry) in self._elsewhere().items():
             if entry.workload:
@@ -162,12 +163,13 @@ class AnyJob:
                 False,
                 mine,
                 usable,
-                lacking=entry.waiting if entry.state == JobState.RECOVERING else "",
+                lacking=entry.waiting if entry.state == JobState.RECOVERING and not entry.requested else "",
                 gives_way=entry.priority == LOWEST,
                 adapters=entry.adapters[:MAX_ADAPTERS],
                 expected_by=self._expected_by(is_dormant=entry.dormant is not None),
                 fingerprint=Fingerprint(sampled=entry.fingerprint),
                 is_outdated=entry.outdated,
+                is_tentative=entry.requested and entry.state == JobState.PLANNING and not entry.waking,
             )
 
     def _expected_by(self, *, is_dormant: bool) -> float:

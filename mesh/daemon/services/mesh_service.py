@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
 from contextlib import aclosing, contextmanager, suppress
+from functools import partial
 from typing import Any, Protocol, TypeVar, cast
 
 import trio
@@ -180,7 +181,8 @@ class MeshServicer:
             job, shared = self._registry.submit(*submission, alone=True, **more), False
         else:
             job, shared = await self._registry.share(*submission, **more)
-        job.is_requested |= is_requested and not shared
+        if is_requested and not shared:
+            self._registry.set_requested(job)
         if request.foreground:
             job.rights.foreground[user.name] += 1
         self._registry.remember_call(request.request, job)
@@ -208,11 +210,7 @@ class MeshServicer:
         if self._read_training is None:
             raise RequestError("this peer runs no training")
 
-        async def resolve(model: str) -> str:
-            found = await self._resolved(model, user)
-            await self._check_names([found], user)
-            return found
-
+        resolve = partial(self.located, user=user)
         asked = _object(request.asked_json, "what is asked")
         title, work = await self._read_training(request.program, asked, user, list(self._view.labels()), resolve)
         constraints = _object(request.constraints_json, "constraints")
@@ -386,6 +384,12 @@ class MeshServicer:
             named["adapters"] = [await self._resolved(each, user) for each in adapters]
         if named:
             request.constraints_json = json.dumps({**_constraints(request), **named})
+
+    async def located(self, model: str, user: User) -> str:
+        """Resolve a name, and make sure that the user may load the model. Raises ModelError and NotAllowed."""
+        resolved = await self._resolved(model, user)
+        await self._check_names([resolved], user)
+        return resolved
 
     async def _resolved(self, model: str, user: User) -> str:
         return model if self._directory is None else await self._directory.resolve(model, user)

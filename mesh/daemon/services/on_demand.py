@@ -1,11 +1,17 @@
-"""Starts models on demand for a request, and keeps them while they are used, like Ollama's `keep_alive`."""
+"""Starts models on demand for a request, and keeps them while they are used, like Ollama's `keep_alive`.
+
+Models that need others' memory take turns. No request waits for a turn that cannot help it: its role, its quota, its
+prompt and the model's size are checked first. Once the model has a job, `mesh.daemon.owner.requests.router` does that.
+"""
 
 from __future__ import annotations
 
-import json
 import math
 from collections import defaultdict
+from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 import trio
@@ -15,6 +21,7 @@ from mesh.daemon.owner.job import MAX_KEEP_ALIVE_S, OwnedJob
 from mesh.daemon.owner.registry import Registry
 from mesh.daemon.services.mesh_service import MeshServicer
 from mesh.daemon.services.model_directory import ModelDirectory
+from mesh.daemon.services.prospects import Prospect, Prospects
 from mesh.daemon.trust.guard import Caller, check, user_of
 from mesh.errors import DeadlineExceeded, MeshError, PlanError
 from mesh.names.forms import is_path
@@ -26,6 +33,18 @@ from mesh.wire.v1 import mesh_pb2
 LOAD_S: Final = 3600.0
 #: The least idle time that a request may ask for. The job has to last until that request has reached it.
 MIN_KEEP_ALIVE_S: Final = 5.0
+#: How often a model looks at those that other peers are loading.
+_POLL_S: Final = 0.25
+
+
+@dataclass
+class _Start:
+    """What the requests share that are starting the same model."""
+
+    placing: trio.Lock = field(default_factory=trio.Lock)
+    inspecting: trio.Lock = field(default_factory=trio.Lock)
+    prospect: Prospect | None = None
+    requests: int = 0
 
 
 class OnDemand:
@@ -40,6 +59,7 @@ class OnDemand:
         service: MeshServicer,
         registry: Registry,
         directory: ModelDirectory,
+        prospects: Prospects,
         *,
         nursery: trio.Nursery,
     ) -> None:
@@ -48,12 +68,13 @@ class OnDemand:
         self._service = service
         self._registry = registry
         self._directory = directory
+        self._prospects = prospects
         self._nursery = nursery
         #: One model is placed at a time, or two would count on the same memory.
         self._placing = trio.Lock()
         #: Models that need others' memory take turns in the order of their first requests, which the others wait for.
         self._turns = trio.StrictFIFOLock()
-        self._starting: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
+        self._starting: defaultdict[str, _Start] = defaultdict(_Start)
         self._loaded = trio.Event()
         #: The last job that a request has started, by the model's name.
         self._started: dict[str, OwnedJob] = {}
@@ -93,29 +114,67 @@ class OnDemand:
         elif not job.held and seconds != job.keep_alive_s:
             self._registry.keep_for(job_id, seconds)
 
-    async def start(self, name: str, caller: Caller) -> str:
-        """Start a job for one of `names`, and return its id. Waits for busy models whose memory it needs.
+    async def start(self, name: str, caller: Caller, requests: Sequence[mesh_pb2.GenerateRequest] = ()) -> str:
+        """Start a job for one of `names`, which is to answer `requests`, and return its id once it has its turn.
 
-        Raises NotAllowed for a caller who may not submit, DeadlineExceeded, and any error of the submission.
+        Raises NotAllowed for a caller who may not submit, QuotaExceeded, RequestError for a request that the job would
+        refuse, DeadlineExceeded, and any error of the submission.
         """
         check("/mesh.wire.v1.Mesh/Submit", caller)
-        model = (await self._directory.held(user_of(caller, self._site))).get(name, name)
+        user = user_of(caller, self._site)
+        if requests:
+            self._registry.requests.check_quota(user)
+        model = (await self._directory.held(user)).get(name, name)
         if (former := self._started.get(name)) is not None:
-            is_outdated = await self._directory.is_outdated(name, user_of(caller, self._site), former.fingerprint)
+            is_outdated = await self._directory.is_outdated(name, user, former.fingerprint)
             if (is_outdated or former.is_outdated) and self._started.get(name) is former:
                 del self._started[name]
-        with trio.move_on_after(PLAN_S):
-            async with self._starting[name]:
-                job = await self._place(name, model, caller, has_turn=False)
-                if job is None:
-                    async with self._turns:
-                        while (job := await self._place(name, model, caller, has_turn=True)) is None:
-                            if self.loading:
-                                await self._loaded.wait()
-            while job.waiting and job.state == JobState.LOADING:  # here, so that a timeout gets its HTTP status
-                await job.changed()
-            return job.id
+        start = self._starting[name]
+        start.requests += 1
+        try:
+            with trio.move_on_after(PLAN_S):
+                job = await self._in_turn(name, model, caller, requests)
+                # A request waits at the job, which checks it first.
+                while not requests and job.waiting and job.state == JobState.LOADING:
+                    await job.changed()
+                return job.id
+        finally:
+            start.requests -= 1
+            if not start.requests:
+                del self._starting[name]
         raise DeadlineExceeded(f"{name} has no plan after {PLAN_S:.0f} s: see in `mesh ps` what is busy, and try again")
+
+    async def _check(self, start: _Start, model: str, user: User, requests: Sequence[mesh_pb2.GenerateRequest]) -> None:
+        """Raise what a request would get after its wait: see `Prospects.of` and `Prospects.check`."""
+        async with start.inspecting:
+            start.prospect = start.prospect or await self._prospects.of(model, user)
+        if start.prospect is not None:
+            await self._prospects.check(start.prospect, user, requests)
+
+    async def _in_turn(
+        self, name: str, model: str, caller: Caller, requests: Sequence[mesh_pb2.GenerateRequest]
+    ) -> OwnedJob:
+        """Submit a model, after those that came first if it needs their memory."""
+        start = self._starting[name]
+        check_request = partial(self._check, start, model, user_of(caller, self._site), requests)
+        if start.placing.locked() and (start.prospect or start.inspecting.locked()):  # the first request is waiting
+            await check_request()
+        async with start.placing:
+            if job := await self._place(name, model, caller, has_turn=False):
+                return job
+            await check_request()
+            if job := await self._place(name, model, caller, has_turn=False):  # its prospect may show that it fits
+                return job
+            async with self._turns:
+                while True:
+                    awaited = self._prospects.loading_elsewhere()
+                    if job := await self._place(name, model, caller, has_turn=True):
+                        return job
+                    if self.loading:
+                        await self._loaded.wait()
+                        continue
+                    while awaited and awaited <= self._prospects.loading_elsewhere():  # noqa: ASYNC110
+                        await trio.sleep(_POLL_S)
 
     async def _place(self, name: str, model: str, caller: Caller, *, has_turn: bool) -> OwnedJob | None:
         """Submit a model. Returns None if it needs others' memory, and models that came first have yet to load."""
@@ -123,14 +182,19 @@ class OnDemand:
             if job := self.share(name, caller):
                 return self._registry.get(job).job
             is_first = not self.loading and (has_turn or not self._turns.locked())
-            return await self._submit(name, model, caller) if is_first or await self._fits(model, caller) else None
-
-    async def _fits(self, model: str, caller: Caller) -> bool:
-        try:
-            plan = await self._service.plan(mesh_pb2.JobSpec(model=model, strategy="auto"), caller)
-        except PlanError:
-            return False
-        return not json.loads(plan.json).get("displaces")
+            prospect = self._starting[name].prospect
+            if not is_first and (prospect is None or await self._prospects.needs_turn(prospect)):
+                return None
+            before = self._prospects.priorities()
+            try:
+                return await self._submit(name, model, caller)
+            except PlanError:
+                if prospect is not None and prospect.plan is None:
+                    raise
+                # Peers do not share their turns, and a plan is made on a view that is a moment old.
+                if self.loading or self._prospects.loading_elsewhere() or self._prospects.priorities() != before:
+                    return None
+                raise
 
     async def _submit(self, name: str, model: str, caller: Caller) -> OwnedJob:
         spec = mesh_pb2.JobSpec(model=model, strategy="auto", foreground=True)

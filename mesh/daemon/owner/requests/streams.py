@@ -254,6 +254,13 @@ class RequestStreams:
         finally:
             stream.close()
 
+    def check_quota(self, user: User) -> None:
+        """Raise QuotaExceeded if the user's quota of requests or of tokens would refuse any further request now."""
+        running = (stream for stream in self._streams.values() if stream.user == user.name and not stream.over)
+        if not any(stream.abandoned for stream in running):  # `begin` would end those
+            with self._meter.request(user, trio.current_time):
+                self.check_tokens(user)
+
     def check_tokens(self, user: User) -> None:
         """Raise QuotaExceeded if the user's quota of tokens would refuse even the shortest request now."""
         if user.quota.tokens_per_minute:
