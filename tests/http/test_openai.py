@@ -552,6 +552,28 @@ async def test_a_request_that_meets_the_unloading_of_its_model_loads_it_again():
     assert [each.job for each in jobs.asked] == ["4444"]
 
 
+async def test_a_request_does_not_join_a_job_that_may_yet_be_refused(nursery, autojump_clock):
+    async def replace_job():
+        await trio.sleep(2)
+        jobs.jobs = [JOBS[1]]
+
+    jobs = Jobs()
+    jobs.jobs = [JOBS[0]._replace(state="planning", is_tentative=True)]
+    nursery.start_soon(replace_job)
+    assert (await post(jobs, "/v1/chat/completions", CHAT)).status_code == 200
+    assert [request.job for request in jobs.asked] == ["2222"]
+
+
+async def test_a_stranger_does_not_wait_for_a_model_that_is_coming_back(autojump_clock):
+    class Private(Jobs):
+        async def tokenize(self, request, caller, proof):
+            raise NotAllowed("it is ann's")
+
+    jobs = Private()
+    jobs.jobs = [JOBS[1]._replace(usable=False, lacking="the site ams", expected_by=60)]
+    assert (await post(jobs, "/v1/chat/completions", {**CHAT, "stream": True})).status_code == 403
+
+
 async def test_a_model_need_not_be_named_where_there_is_one():
     jobs = Jobs()
     answer = await post(jobs, "/v1/completions", {"prompt": "Say"})

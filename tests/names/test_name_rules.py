@@ -183,3 +183,13 @@ def test_a_checkpoint_has_the_fingerprint_of_its_settings_and_weights(tmp_path):
         (tmp_path / folder / "model.safetensors").write_text(weights)
     one, copy, tuned = (fingerprint(tmp_path / folder) for folder in ("one", "copy", "tuned"))
     assert one.sampled == copy.sampled != tuned.sampled and one != copy and fingerprint(tmp_path) == UNKNOWN
+
+
+@pytest.mark.parametrize(
+    ("is_held", "may_load", "answers"), [(False, True, False), (True, True, True), (False, False, True)]
+)
+def test_a_job_with_a_replaced_companion_answers_only_where_no_request_replaces_it(is_held, may_load, answers):
+    job = JobLocation("1111", ("lora.gguf",), "", "ready", False, True, True, gives_way=not is_held, is_outdated=True)
+    index = ModelIndex(jobs=[job], startable=["lora.gguf"] * may_load)
+    assert bool(index.route(parse("lora")).jobs) == answers
+    assert index.route(parse("1111")).jobs == [job]

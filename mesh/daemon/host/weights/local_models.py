@@ -39,6 +39,9 @@ from mesh.weights.calls import StoredModel
 
 logger = logging.getLogger(__name__)
 
+#: Sites announce the fingerprint of a projector under the name of its model with this suffix.
+PROJECTOR_SUFFIX = "#projector"
+
 
 class LocalModels:
     """The inventory of local models: the store's contents, and the folders that jobs have opened.
@@ -270,7 +273,7 @@ class LocalModels:
         more["fingerprints"] = [
             [modelfile_key(name), each.sampled]
             for (name, path), each in self.fingerprints.items()
-            if each.sampled and not self.withheld(name, path)
+            if each.sampled and not self.withheld(name.removesuffix(PROJECTOR_SUFFIX), path)
         ]
         more["modelfiles"] = [[modelfile_key(name), version] for name, version in versions.items() if version]
         return {"models": announced, "cache": self._cache, **{key: value for key, value in more.items() if value}}

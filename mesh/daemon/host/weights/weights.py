@@ -37,7 +37,7 @@ from mesh.daemon.host.weights.hashing import FolderHasher, hashing_request
 from mesh.daemon.host.weights.holdings import MAX_HELD, has_root, size_of
 from mesh.daemon.host.weights.hub_models import HubModels, load_outline
 from mesh.daemon.host.weights.loaded import LoadedLayers
-from mesh.daemon.host.weights.local_models import LocalModels, matches
+from mesh.daemon.host.weights.local_models import PROJECTOR_SUFFIX, LocalModels, matches
 from mesh.daemon.host.weights.names import ModelNames
 from mesh.daemon.host.weights.published import PublishedModels
 from mesh.daemon.host.weights.store_process import StoreProcess
@@ -70,8 +70,6 @@ from mesh.wire.v1 import peer_pb2
 
 logger = logging.getLogger(__name__)
 
-#: Sites announce the fingerprint of a projector under the name of its model with this suffix.
-_PROJECTOR = "#projector"
 
 #: How long an offer is cached, so that all shards of a deployment get the same one.
 OFFER_S = 30.0
@@ -368,7 +366,7 @@ class SiteWeights:
         """A model with the fingerprints of its `file` and of its projector, as far as they are known."""
         if not file.fingerprint.sampled:
             return info
-        name = without_gguf(file.name) + _PROJECTOR
+        name = without_gguf(file.name) + PROJECTOR_SUFFIX
         if file.path:
             own = (ModelFile(key, present, path) for (key, path), present in self.local.fingerprints.items())
             projectors = [known for known in own if known.name == name and known.fingerprint.sampled]
@@ -381,7 +379,7 @@ class SiteWeights:
     async def refresh_with_projector(self, name: str, path: str) -> Fingerprint:
         """`refresh_fingerprint` for a model and for its projector. The search for that reads its neighbours."""
         if is_gguf(path) and (projector := await on_disk(path, partial(projector_of, Path(path)))):
-            await self.refresh_fingerprint(without_gguf(name) + _PROJECTOR, str(projector))
+            await self.refresh_fingerprint(without_gguf(name) + PROJECTOR_SUFFIX, str(projector))
         return await self.refresh_fingerprint(name, path)
 
     async def refresh_fingerprint(self, name: str, path: str) -> Fingerprint:
@@ -395,7 +393,7 @@ class SiteWeights:
             folders = {*self.local.opened, *(row["path"] for row in rows)}
             former = await on_disk(path, lambda: {each for each in folders if _is_view_of(each, path)})
             self.local.forget(former - {path})
-            self._hashing.forget(name.removesuffix(_PROJECTOR))
+            self._hashing.forget(name.removesuffix(PROJECTOR_SUFFIX))
             if roots := [row["root"] for row in rows if row["path"] in former]:
                 with suppress(MeshError):  # the store also drops a changed model when a site asks for it
                     await self._store.call(RemoveModels(roots), TICKET_S)
