@@ -214,9 +214,8 @@ class ApiHandlers:
             job, adapter = await self._find(body["model"], route, call, expected)
         if self._startable is not None and (keep_alive_s := body.get("keep_alive_s")) is not None:
             self._startable.keep(job.job, call.caller, keep_alive_s)
-        is_generation = body["requests"] and "embed" not in kind and kind != "rerank"
         model = job.job if adapter or not body["model"] else body["model"]
-        if is_generation and (modelfile := await self._modelfile(model, call.caller, job.job)):
+        if _takes_modelfile(kind, body) and (modelfile := await self._modelfile(model, call.caller, job.job)):
             body = await self._parse(kind, call, modelfile)  # only the parsed body has told which model it names
         requests = [mesh_pb2.GenerateRequest.FromString(request) for request in body["requests"]]
         for request in requests:
@@ -233,7 +232,7 @@ class ApiHandlers:
         self, kind: str, call: AuthenticatedRequest, body: ParsedBody
     ) -> list[mesh_pb2.GenerateRequest]:
         """The requests that a body will make of a model that has no job yet."""
-        if body["requests"] and (modelfile := await self._modelfile(body["model"], call.caller)):
+        if _takes_modelfile(kind, body) and (modelfile := await self._modelfile(body["model"], call.caller)):
             body = await self._parse(kind, call, modelfile)
         return [mesh_pb2.GenerateRequest.FromString(request) for request in body["requests"]]
 
@@ -461,6 +460,10 @@ class ApiHandlers:
             return (await self._jobs.tokenize(request, call.caller, call.credential)).text
 
         return [await echo(request) for request in requests]
+
+
+def _takes_modelfile(kind: str, body: ParsedBody) -> bool:
+    return bool(body["requests"]) and "embed" not in kind and kind != "rerank"
 
 
 def _event_ids(call: AuthenticatedRequest, body: ParsedBody) -> EventIds:
