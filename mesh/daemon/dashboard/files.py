@@ -9,6 +9,7 @@ from starlette.exceptions import HTTPException
 from starlette.middleware.gzip import GZipMiddleware
 from starlette.requests import Request
 from starlette.responses import Response
+from starlette.types import ASGIApp
 
 _TYPES = {
     ".html": "text/html; charset=utf-8",
@@ -47,7 +48,7 @@ class StaticFiles:
                     tag = f'W/"{sha256(content).hexdigest()[:16]}"'  # weak: it holds for the compressed file too
                     self._files[prefix + each.name] = content, {"content-type": kind, "etag": tag, **_HEADERS}
 
-    async def serve(self, request: Request) -> Response:
+    async def serve(self, request: Request) -> ASGIApp:
         """One file: the path's parameter `name`, or the page itself. Compressed if the browser accepts that."""
         name = request.path_params.get("name", "index.html")
         if name not in self._files:
