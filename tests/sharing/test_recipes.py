@@ -19,6 +19,8 @@ from mesh.daemon.power.inhibitor import AGAIN_S, LINGER_S, inhibit_while, inhibi
         ("sudo systemctl poweroff", {"sudo": "exit 1"}, "fault", "sudo"),
         ("powerof --key secret", {}, "fault", "powerof is not found"),
         ("/bin/sh -c 'if systemctl'", {}, "fault", "syntax error"),
+        ("/bin/sh /absent/secret.sh", {}, "fault", "script is not found"),
+        ("/bin/sh /dev/null", {}, "ok", "was not run"),
         ("/bin/sh -c systemctl", {}, "ok", "was not run"),
     ],
 )

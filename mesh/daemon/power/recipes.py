@@ -39,7 +39,10 @@ async def flaw_of(command: Sequence[str], machine: Machine, *, stops_this_machin
     program = Path(command[0]).name
     if shutil.which(command[0]) is None:
         return Flaw(f"{program:.80} is not found, or is not executable", "install it, or give its full path")
-    is_script = program in ("sh", "bash", "dash") and len(command) > 2 and command[1] == "-c"
+    is_shell = program in ("sh", "bash", "dash")
+    if is_shell and len(command) > 1 and command[1].startswith("/") and not os.access(command[1], os.R_OK):
+        return Flaw("its script is not found, or is not readable", "check the script's path")
+    is_script = is_shell and len(command) > 2 and command[1] == "-c"
     if is_script and await _is_refused(machine, (command[0], "-n", "-c", command[2])):
         return Flaw("its script has a syntax error", "check its quotes, or put it into a file")
     # In other commands, sudo may be meant for another machine, as after `ssh`.
