@@ -48,6 +48,7 @@ from mesh.daemon.owner.restart.listed import ListedModels
 from mesh.daemon.owner.restart.store import JobStore
 from mesh.daemon.owner.succession.replication import JobReplicator
 from mesh.daemon.owner.succession.successor import Adopt, Successor
+from mesh.daemon.power.entry import POWER
 from mesh.daemon.power.machine import Machine
 from mesh.daemon.power.service import Power
 from mesh.daemon.power.sleep import IN_USE
@@ -277,6 +278,7 @@ class ControlPlane:
             weights.shares_spares = self.view.shares_spares
             weights.names.is_open = self.registry.is_open
             weights.local.asleep = partial(self.power.entries, HELD)
+            weights.local.may_sleep = lambda site: bool(self.power.records.power(site).idle_s)
             self.directory = self.registry.sources = ModelDirectory(
                 self.registry,
                 weights,
@@ -414,7 +416,7 @@ class ControlPlane:
         nursery.start_soon(self.delegator.run)
         if self.directory is not None:
             nursery.start_soon(self.directory.run)
-            nursery.start_soon(self.directory.modelfiles.run, partial(gossip.events, "jobs", HELD))
+            nursery.start_soon(self.directory.modelfiles.run, partial(gossip.events, "jobs", HELD, POWER))
         if self._around.prefixes is not None:
             nursery.start_soon(self._around.prefixes.run)
         nursery.start_soon(self.successor.run, partial(gossip.events, "jobs"))

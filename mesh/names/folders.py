@@ -46,6 +46,8 @@ class FoundModel(NamedTuple):
     #: Its manifest in ollama's store, and a hash of its Modelfile, which is empty if that has no instructions.
     manifest: str = ""
     modelfile_version: bytes = b""
+    #: The name of ollama's blob, which is a hash of its content. Empty unless that is all of the model's weights.
+    sole_blob: str = ""
 
 
 class _Blob(NamedTuple):
@@ -85,6 +87,8 @@ def find_models(models: Path | None, stores: Iterable[str], links: Path) -> dict
                 if file.parent == links:
                     blob = blobs[spelling]
                     model = model._replace(manifest=blob.manifest, modelfile_version=blob.modelfile_version)
+                    if spelling + _PROJECTOR not in blobs:
+                        model = model._replace(sole_blob=blob.path.name)
                 found.setdefault(name, model)
     return found
 

@@ -64,6 +64,8 @@ def not_served(typed: str, name: str, served: Sequence[str], *, loads: bool | No
         text = f"{name:.200} is not served: start it with `mesh submit {shlex.quote(typed[:200])}`"
     elif served:
         text = f"no job of this mesh serves {name!r:.200}{nearest(name, served)}"
+    elif loads and name:
+        text = f"no job of this mesh serves {name!r:.200}: see in `mesh status` if sites are missing"
     else:
         text = (
             "no model is served in this mesh yet: start one with `mesh submit MODEL`, "

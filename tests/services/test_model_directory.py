@@ -4,6 +4,7 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
+import trio
 
 from mesh.app.peer import _entry
 from mesh.common.codec import convert
@@ -15,8 +16,8 @@ from mesh.daemon.jobs.published import PublishedJob
 from mesh.daemon.jobs.rights import Rights, User
 from mesh.daemon.jobs.sleepers import NoSleepers
 from mesh.daemon.owner.job import OwnedJob
-from mesh.daemon.services.model_directory import ModelDirectory
-from mesh.errors import ModelError, RequestError
+from mesh.daemon.services.model_directory import LISTING_S, ModelDirectory
+from mesh.errors import JobNotFound, ModelError, RequestError
 from mesh.names import hub_cache
 from mesh.names.entries import JobLocation
 from mesh.names.fingerprint import fingerprint
@@ -295,3 +296,17 @@ async def test_a_site_without_pytorch_knows_which_models_of_another_site_need_it
     monkeypatch.setattr("mesh.daemon.services.model_directory.has_pytorch", lambda: False)
     rows = listing((), await found.describe(), 0)["models"]
     assert {row["name"] for row in rows if row["needs_pytorch"]} == found.lacking_pytorch() == {"parrot", "own/tern"}
+
+
+@pytest.mark.parametrize(("is_awake", "listed_at_s", "waited_s"), [(True, 3, 3), (True, 99, LISTING_S), (False, 3, 0)])
+async def test_a_site_that_has_just_woken_gets_time_to_list_its_model(autojump_clock, is_awake, listed_at_s, waited_s):
+    names = SimpleNamespace(elsewhere=lambda model: [("lima", {})] if trio.current_time() >= listed_at_s else [])
+    view = SimpleNamespace(alive=lambda site: is_awake)
+    models = ModelDirectory([], SimpleNamespace(names=names), view, dict, models=None, aliases={})
+    await models.wait_listed("parrot", {"lima"})
+    assert trio.current_time() == waited_s
+
+
+def test_a_misspelt_model_is_named_in_its_refusal_while_no_job_runs():
+    with pytest.raises(JobNotFound, match=r"serves 'parot'.*/v1/models"):
+        ModelIndex(startable=["parrot"], loads=True).route(parse("parot"))

@@ -4,12 +4,14 @@ from types import SimpleNamespace
 
 import pytest
 
+from mesh.daemon.host.weights.holdings import read_fingerprints
 from mesh.daemon.host.weights.local_models import LocalModels
 from mesh.daemon.host.weights.published import PublishedModels
 from mesh.daemon.jobs.published import PublishedJob
 from mesh.daemon.jobs.rights import User
 from mesh.daemon.services.model_directory import ModelDirectory
 from mesh.errors import ModelError, PeerUnreachable
+from mesh.names.fingerprint import Fingerprint
 from mesh.names.folders import find_models
 from tests.support.weights.ollama_store import create
 
@@ -159,3 +161,38 @@ async def test_a_withheld_models_modelfile_is_sent_only_while_it_runs(sites):
     lima.note_opened(str(sites.root / "opened"), "flint")
     sites.jobs["1234"] = ("lima", PublishedJob(model="flint"))
     assert await sites.system("flint") == "Arr."
+
+
+async def test_the_modelfiles_of_a_trusted_site_are_here_before_it_sleeps(sites):
+    await sites.add("lima", flint="Arr.", private="Hush.")
+    await sites.add("oslo", silver="Ahoy.")
+    await sites.add("stranger", hook="Avast.")
+    local = await sites.add("here")
+    local.may_sleep = lambda site: site != "oslo"
+    sites.trusted.update(("lima", "oslo"))
+    sites.jobs["1234"] = ("lima", PublishedJob(model="private", confined=True))
+    for _ in range(2):
+        assert await sites.directories["here"].modelfiles.prefetch()
+    sites.gone.add("lima")
+    assert await sites.system("flint") == "Arr." and sites.asked == ["lima"]
+
+
+async def test_all_names_of_a_hashed_blob_are_announced_with_its_root(sites, tmp_path):
+    def roots():
+        return {row["name"]: row["root"] for row in sites.held["lima"]["models"]}
+
+    store = tmp_path / "lima"
+    create(store, "other", b"GGUF2")
+    create(store, "seeing", b"GGUF", projector=b"GGUF3")
+    local = await sites.add("lima", withhold=["private"], flint="Arr.", base="", private="")
+    link = local.found["flint"].path
+    local.note_fingerprint("flint", link, Fingerprint(sampled="abc"))
+    root = b"r" * 32
+    row = {"root": root, "name": "flint", "path": link, "layers": [], "bytes": 4, "total_bytes": 4, "cached": False}
+    local.store_changed([row], {})
+    assert roots() == {"flint": root, "base": root, "other": b"", "seeing": b""}
+    assert read_fingerprints(sites.held["lima"], "base") == {"abc"}
+
+    create(store, "flint", b"GGUF2")
+    local.found_changed(find_models(None, [str(store)], tmp_path / "lima-links"))
+    assert not roots()["other"]

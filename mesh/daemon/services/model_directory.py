@@ -53,6 +53,8 @@ REMOVE_S: Final = 300.0
 HASH_S, GOSSIP_S = 90.0, 0.5
 #: A large model gets the time that a slow disk takes on top, up to a limit.
 HASH_BYTES_PER_S, MAX_HASH_S = 100e6, 150.0
+#: How long a site that has just woken may take to list its models.
+LISTING_S: Final = 20.0
 #: How long a ring that is to load its files again waits to learn whether they were replaced.
 CHECK_S: Final = 5.0
 #: The most entries of the site's folder of models that are matched against a name.
@@ -214,6 +216,14 @@ class ModelDirectory:
             if self._weights.names.trusts(site["site"], is_exact=False):
                 vouched |= names
         return {name + suffix for name in announced - vouched for suffix in ("", ".gguf")}
+
+    async def wait_listed(self, model: str, holders: Collection[str]) -> None:
+        """Wait up to `LISTING_S` for a model's woken `holders` to list it: a peer is up before it has read its disk."""
+        with trio.move_on_after(LISTING_S):
+            while awake := set(filter(self._view.alive, holders)):
+                if any(site in awake for site, _ in self._weights.names.elsewhere(model)):
+                    return
+                await trio.sleep(GOSSIP_S)
 
     async def find_root(self, model: str) -> None:
         """If a resolved model exists only at another site, which has not hashed it yet, ask that site to hash it.

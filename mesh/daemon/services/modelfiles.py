@@ -76,7 +76,7 @@ class Modelfiles:
     async def run(self, changes: Callable[[], AbstractContextManager[AsyncIterator[Any]]]) -> None:
         """Prefetch the Modelfiles of running models, since a model may outlast its site. Runs until cancelled.
 
-        `changes()` yields gossip's events about other sites' jobs and models.
+        `changes()` yields gossip's events about other sites' jobs, models and sleep.
         """
 
         async def listen() -> None:
@@ -94,15 +94,21 @@ class Modelfiles:
                     await self._changed.wait()
 
     async def prefetch(self) -> bool:
-        """Fetch the Modelfiles that requests to the running models would need. Returns whether all of them came.
+        """Fetch the Modelfiles of the running models, and of sites that may sleep. Returns whether all of them came.
 
         That of a job which keeps its prompts from this site is left where it is.
         """
         if not self._weights.local.knows_modelfiles():
             return True
-        others = (entry for _, entry in self._elsewhere().values())
+        others = [entry for _, entry in self._elsewhere().values()]
         names = {entry.model for entry in others if not entry.confined or self._weights.site in entry.successors}
         names |= {each.job.model_name for each in self._registry if not each.job.ended}
+        running = names | {entry.model for entry in others}
+        # A request's prompt is written before it wakes a site.
+        versions = self._weights.local.modelfiles_of_sleepers(self._weights.names.trusts)
+        idle = sorted(versions.keys() - running)[: max(0, MAX_FETCHED - len(names))]
+        known = {key: fetched.version for key, fetched in self._fetched.items()}
+        names |= {name for name in idle if known.get(name_key(name)) != versions[name]}
         is_complete = True
         for name in sorted(names)[:MAX_FETCHED]:
             try:

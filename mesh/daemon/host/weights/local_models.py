@@ -21,6 +21,7 @@ from mesh.daemon.host.weights.holdings import (
     read_converted,
     read_files,
     read_fingerprints,
+    read_held,
     read_hub,
     read_modelfiles,
     read_ollama_names,
@@ -80,6 +81,8 @@ class LocalModels:
         self.alive: Callable[[str], bool] = lambda site: False
         #: Returns the last entries of the sites that sleep. Their models are listed, and nothing is fetched by them.
         self.asleep: Callable[[], Mapping[str, Any]] = dict
+        #: Whether a site sleeps when it is idle.
+        self.may_sleep: Callable[[str], bool] = lambda site: False
 
     def publish_folder(self, folder: Path) -> None:
         """Announce in gossip the models that are in the site's `models` folder."""
@@ -137,6 +140,16 @@ class LocalModels:
         key = modelfile_key(name)
         versions = {site: read_modelfiles(entry).get(key) for site, entry in self._held().items() if site != self.site}
         return {site: version for site, version in versions.items() if version and self.alive(site)}
+
+    def modelfiles_of_sleepers(self, trusts: Callable[[str], bool]) -> dict[str, bytes]:
+        """The versions of the Modelfiles at the other sites that may sleep and that this site `trusts`, by name."""
+        by_name: dict[str, bytes] = {}
+        for site, entry in self._held().items():
+            if site != self.site and self.may_sleep(site) and trusts(site):
+                versions = read_modelfiles(entry)
+                keys = {row["name"]: modelfile_key(row["name"]) for row in read_held(entry)}
+                by_name |= {name: versions[key] for name, key in keys.items() if key in versions}
+        return by_name
 
     def needing_pytorch(self) -> set[str]:
         """The names of all sites' safetensors, but for those that their holder says llama.cpp converts."""
@@ -239,19 +252,42 @@ class LocalModels:
         except ValueError as error:  # with many devices and jobs the site's entries may be too large together
             logger.warning("the models of this site were not published: %s", error)
 
+    def _twins(self, rows: Sequence[StoredModel]) -> dict[str, tuple[StoredModel, str]]:
+        """For each of ollama's names whose blob one of the `rows` has hashed, that row and its `Fingerprint.sampled`.
+
+        The store lists a blob under one name only. Other sites need the root of each, also while this site sleeps.
+        """
+        blobs = {file.path: file.sole_blob for file in self.found.values() if file.sole_blob}
+        sampled = {path: present.sampled for (_, path), present in self.fingerprints.items()}
+        hashed: dict[str, tuple[StoredModel, str]] = {}
+        for row in rows if blobs else ():
+            paths = _paths_of(row["path"])
+            for link in blobs.keys() & paths:
+                # `_paths_of` remembers the blob that was hashed, and `ollama create` may have moved the link since.
+                if sampled.get(link) and blobs[link] in map(os.path.basename, paths):
+                    hashed[blobs[link]] = (row, sampled[link])
+        offered = ((name, file) for name, file in self.found.items() if file.sole_blob in hashed)
+        return {name: hashed[file.sole_blob] for name, file in offered if not self.withheld(name, file.path)}
+
     def _announcement(self) -> dict[str, Any]:
         rows = [row for row in self.rows if not row.get("staged") and not self.withheld(row["name"], row["path"])]
         announced = [of_store(row) for row in rows[:MAX_HELD]]
         known = {row["path"] for row in self.rows}
+        twins = self._twins(rows)
+
+        def row_of(name: str, size_bytes: int) -> dict[str, Any]:
+            return of_store(twins[name][0]) | {"name": name} if name in twins else of_folder(name, size_bytes)
+
         for path, name in list(self.opened.items())[: MAX_HELD - len(announced)]:
             if path not in known and not self.withheld(name, path):
                 if path not in self._sizes:
                     self._sizes[path] = size_of(path)
-                announced.append(of_folder(name, self._sizes[path]))
+                if name not in twins or all(row["name"] != name or row["cached"] for row in announced):
+                    announced.append(row_of(name, self._sizes[path]))
         named = {row["name"] for row in announced if row["whole"]}
         for name, found in self.found.items():
             if len(announced) < MAX_HELD and name not in named and not self.withheld(name, found.path):
-                announced.append(of_folder(name, found.size_bytes))
+                announced.append(row_of(name, found.size_bytes))
         paths = {name: path for path, name in self.opened.items()} | {row["name"]: row["path"] for row in rows}
         for row in (row for row in announced if row["whole"]):
             if not row["cached"] and (file := self.found.get(row["name"])):
@@ -275,6 +311,8 @@ class LocalModels:
             for (name, path), each in self.fingerprints.items()
             if each.sampled and not self.withheld(name.removesuffix(PROJECTOR_SUFFIX), path)
         ]
+        unread = sorted((named & twins.keys()) - {name for name, _ in self.fingerprints})
+        more["fingerprints"] += [[modelfile_key(name), twins[name][1]] for name in unread]
         more["modelfiles"] = [[modelfile_key(name), version] for name, version in versions.items() if version]
         return {"models": announced, "cache": self._cache, **{key: value for key, value in more.items() if value}}
 

@@ -154,11 +154,13 @@ class MainRing(RingRunner):
         """Wake a site with the job's model if only sleeping sites have it. Raises MeshError if none comes."""
         if self._sources is None:
             return
-        if has_served and await self._sources.only_asleep(self.job.model):
+        holders = await self._sources.only_asleep(self.job.model)
+        if has_served and holders:
             with suppress(MeshError):  # this site may still have the tokenizer and the headers
                 await self._inspector(self.job.model)
                 return
         while await self.waking.for_weights(self._sources):
+            await self._sources.wait_listed(self.job.model, holders)
             await self._sources.find_root(self.job.model)
         if holders := await self._sources.only_asleep(self.job.model):
             error = PlanError(f"only {', '.join(sorted(holders))} has {self.job.model_name}")
