@@ -140,6 +140,23 @@ def test_bos_comes_once_and_an_abler_template_in_the_file_wins(fleet):
     assert counts(fleet, "abler", messages=HI)[0] == 21
 
 
+def test_show_knows_the_abilities_of_another_name_of_a_running_blob(fleet):
+    counts(fleet, "bare", prompt="hi")
+    until(lambda: "insert" in post(fleet, "/api/show", "infill")["capabilities"])
+    assert "insert" not in post(fleet, "/api/show", "bare")["capabilities"]
+
+
+def test_a_jobs_name_has_the_modelfile_that_it_was_given_for(fleet):
+    with mesh.connect(fleet.address("home")) as client:
+        plain = client.submit("short").wait(WAIT_S)
+        assert client.submit("short", name="alike").id == plain.id
+        named = client.submit("bos", name="loud").wait(WAIT_S)
+        until(lambda: "loud" in httpx.get(f"http://{fleet.http_address('laptop')}/api/tags").text)
+        assert [counts(fleet, name, messages=HI)[0] for name in ("loud", "bos", "alike")] == [4, 4, 21]
+        for job in (plain, named):
+            job.cancel(unless_shared=False)
+
+
 def test_a_site_without_the_folder_uses_the_template_for_tools(tmp_path):
     folder = small.write_model(tmp_path / "models" / "tuned", SMOLLM)
     (folder / "chat_template.jinja").write_text(CHATML)

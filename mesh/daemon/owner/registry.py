@@ -141,13 +141,15 @@ class Registry:
         others: Collection[str] = (),
         name: str = "",
         index: str = "",
+        takes_name: Callable[[str], Awaitable[bool]] | None = None,
     ) -> tuple[OwnedJob, bool]:
         """Join a running job with the same model, strategy and constraints, or else submit a new one.
 
         Returns the job and whether it already existed. Raises as `submit`. A job is shared only if
         `Rights.may_join` allows it, and it was not submitted with `alone`. With an `index`, the job must run on the
         plan of that index. A submission with `mirror` = false turns off the automatic mirrors of the job that it joins,
-        and returns once they have ended. A longer `context` grows a job that was given none.
+        and returns once they have ended. A longer `context` grows a job that was given none. `takes_name(job_id)`
+        says whether a new `name` would mean the same at that job.
         """
         async with self._submitting:  # if two are submitted at once, the second shares the first one's job
             self._job(user, model, strategy, constraints, others)  # refuse malformed constraints in any case
@@ -165,6 +167,8 @@ class Registry:
                     and (replace(present, context=longer) if longer else present) in wanted
                 ):
                     serves = await self._has_files(coordinator, model, requested.adapters)
+                    if serves and takes_name and name and name not in job.names:
+                        serves = await takes_name(job.id)
                     if serves and longer and isinstance(coordinator, Coordinator):
                         serves = await coordinator.main.growth.for_submission(longer, user)
                     if serves and may_join(job.rights) and coordinator.may_be_shared and not self._closing:

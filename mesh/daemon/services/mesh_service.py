@@ -177,10 +177,15 @@ class MeshServicer:
         modelfile = await self._modelfile(request.model, user)
         submission = user, request.model, request.strategy, _constraints(request)
         more: Any = {"others": request.users, "name": request.name, "index": request.index}
+
+        async def has_same_modelfile(job_id: str) -> bool:
+            """Whether a job may get the submission's name. All names of a job have the Modelfile of its model."""
+            return await self._modelfile(job_id, user) == modelfile
+
         if request.alone:
             job, shared = self._registry.submit(*submission, alone=True, **more), False
         else:
-            job, shared = await self._registry.share(*submission, **more)
+            job, shared = await self._registry.share(*submission, takes_name=has_same_modelfile, **more)
         if is_requested and not shared:
             self._registry.set_requested(job)
         if request.foreground:
