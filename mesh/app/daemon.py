@@ -55,6 +55,7 @@ from mesh.daemon.trust.guard import Guard
 from mesh.daemon.trust.rejoin import rejoin
 from mesh.daemon.trust.revocation import end_revoked
 from mesh.devices.local import LocalDevice, calibrate
+from mesh.devices.speed_test import tested_slowdown
 from mesh.launchers.nodes import Nodes
 from mesh.processes.forking import ForkServer
 from mesh.rpc.channel import Connection
@@ -293,10 +294,17 @@ def _run_beside(config: PeerConfig, base: Bootstrap, control: ControlPlane, docu
         if any(local.is_assumed and not local.device.preliminary for local in control.load.devices):
             await calibrate_when_idle(measure, is_taken, control.calibrated)
 
+    async def test_speed(local: LocalDevice, free_bytes: int) -> float | None:
+        if base.nodes is not None:  # the device may be on another machine
+            return None
+        async with calibrating:
+            return await tested_slowdown(local, free_bytes)
+
     def release() -> None:
         base.helper_calls.release()  # first, because helpers are children of the fork server
         base.forks.release()
 
+    nursery.start_soon(control.load.test_slow_devices, test_speed, lambda: not control.service.is_paused)
     if base.nodes is None:
         nursery.start_soon(follow_free_memory, control.load, calibrating)
         nursery.start_soon(calibrate_backends)

@@ -1,4 +1,4 @@
-"""The work and duration of a worker's decode steps, from which the daemon estimates the device's slowdown."""
+"""The work and duration of a worker's steps, from which the daemon estimates the device's slowdown."""
 
 from __future__ import annotations
 
@@ -11,48 +11,49 @@ from topology.snapshot import Decoding
 
 
 class DecodingWork(NamedTuple):
-    """The work of a decode step in the units of `topology.snapshot.Decoding`: layers, matrix output rows, bytes read.
-
-    If those are unknown, `usual_s` is how long such a step took before (`mesh.worker.measures.pace`).
-    """
+    """A decode step's work in the units of `topology.snapshot.Decoding`: layers, matrix output rows, bytes read."""
 
     layers: float = 0.0
     rows: float = 0.0
     size_bytes: float = 0.0
-    usual_s: float = 0.0
 
     def seconds(self, figures: Decoding) -> float:
         """The predicted duration of this work on a device with the calibrated `figures`."""
         return self.layers * figures.layer_s + self.rows * figures.row_s + self.size_bytes / figures.bandwidth
 
 
-class DecodeTotals(NamedTuple):
-    """Running totals of a worker's decode steps: their count, compute seconds (without collectives), and work."""
+class StepShape(NamedTuple):
+    """The rounded sizes of a batch. `positions` is the mean context of its rows."""
 
-    steps: float = 0
-    seconds: float = 0.0
-    layers: float = 0.0
-    rows: float = 0.0
-    size_bytes: float = 0.0
-    usual_s: float = 0.0
+    sequences: int
+    rows: int
+    logit_rows: int
+    positions: int
 
-    def after(self, seconds: float, work: DecodingWork) -> DecodeTotals:
-        """Return these totals with one more decode step added, which took `seconds` for `work`."""
-        return DecodeTotals(
-            self.steps + 1,
-            self.seconds + seconds,
-            self.layers + work.layers,
-            self.rows + work.rows,
-            self.size_bytes + work.size_bytes,
-            self.usual_s + work.usual_s,
-        )
-
-    def since(self, before: DecodeTotals) -> DecodeTotals:
-        """The difference between these totals and an earlier report."""
-        return DecodeTotals(*(new - old for new, old in zip(self, before, strict=True)))
+    @property
+    def is_decode(self) -> bool:
+        """Whether each sequence has one row."""
+        return self.rows == self.sequences
 
 
-NOTHING_DECODED = DecodeTotals()
+class TimedSteps(NamedTuple):
+    """Some steps of one shape: their compute seconds without collectives, and the work of each if that is known."""
+
+    shape: StepShape
+    steps: int
+    seconds: float
+    work: DecodingWork | None = None
+
+    @property
+    def mean_s(self) -> float:
+        """The seconds of one step."""
+        return self.seconds / self.steps
+
+    @property
+    def is_plausible(self) -> bool:
+        """Whether real steps can have these figures."""
+        shape = self.shape
+        return min(self.steps, shape.sequences, shape.rows, shape.positions) > 0 and 1e-9 < self.mean_s < 1e6
 
 
 def step_work(a: Assignment, config: dict[str, Any], hidden: int, head_dim: int) -> tuple[DecodingWork, float] | None:

@@ -12,7 +12,7 @@ from typing import Any, ClassVar, NamedTuple
 
 from mesh.errors import BY_CODE, MeshError, RequestError, WorkerError
 from mesh.protocol.images import PromptImage
-from mesh.protocol.work import NOTHING_DECODED, DecodeTotals
+from mesh.protocol.work import TimedSteps
 from transport.place import BindAddress
 
 #: A job's totally ordered (counter, owner) pair.
@@ -392,8 +392,8 @@ class AliveEvent:
     epoch: Epoch
     #: The forward passes so far.
     steps: int
-    #: The totals of decode steps, from which the daemon tracks the device's speed.
-    decoded: DecodeTotals = NOTHING_DECODED
+    #: The steps since the last heartbeat, from which the daemon tracks the device's speed.
+    timed: tuple[TimedSteps, ...] = ()
     #: The layers computed so far. This also grows during a step, and while its rows arrive: each may take a minute.
     layers: int = 0
     #: Whether the worker mirrors a stage and has nearly all of that stage's cached state.

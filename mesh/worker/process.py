@@ -38,8 +38,8 @@ from mesh.worker.measures.cores import CoreWatch
 from mesh.worker.outbox import EventQueue
 
 if TYPE_CHECKING:
-    from mesh.protocol.work import DecodeTotals
     from mesh.protocol.worker import Epoch
+    from mesh.worker.measures.pace import StepLog
 
 #: Heartbeat interval. The owner expects a heartbeat once a second.
 ALIVE_S = 0.5
@@ -56,7 +56,7 @@ class Loop(Protocol):
     @property
     def layers(self) -> int: ...
     @property
-    def decoded(self) -> DecodeTotals: ...
+    def step_log(self) -> StepLog: ...
     @property
     def caught_up(self) -> bool: ...
     @property
@@ -118,7 +118,7 @@ class Control:
     def _say_alive(self) -> None:
         loop = self.loop
         if loop is not None:
-            self._outbox.offer(AliveEvent(loop.epoch, loop.steps, loop.decoded, loop.layers, loop.caught_up))
+            self._outbox.offer(AliveEvent(loop.epoch, loop.steps, loop.step_log.take(), loop.layers, loop.caught_up))
         else:
             self._outbox.offer(AliveEvent((0, ""), 0))
 

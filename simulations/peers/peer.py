@@ -265,6 +265,7 @@ class SimulatedSite:
                 )
             )
             control.relaying = cast("RelayManager", SimulatedRelay(network, self.name))
+            nursery.start_soon(control.load.test_slow_devices, self._test_speed, lambda: not control.service.is_paused)
             for observe in self._world.observers:
                 nursery.start_soon(observe, self.name, control, gossip)
             if files is not None:
@@ -314,6 +315,11 @@ class SimulatedSite:
     async def _reaches(self, site: str) -> bool:
         """Whether the peer of a site answers."""
         return await self._knock(site) == "accepted"
+
+    async def _test_speed(self, local: LocalDevice, free_bytes: int) -> float:
+        """Stand in for `mesh.devices.speed_test.tested_slowdown`, which takes about a second."""
+        await trio.sleep(1.0)
+        return self._world.floor.slowdowns.get(f"{self.name}/{local.device.name}", 1.0)
 
     async def _refuses(self, site: str) -> bool:
         """Whether a site's machine refuses connections, because no peer runs there: as `PeerDialer.refuses`."""

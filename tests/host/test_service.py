@@ -4,6 +4,7 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -25,7 +26,7 @@ from mesh.errors import (
     RequestError,
     WorkerError,
 )
-from mesh.protocol.work import DecodeTotals
+from mesh.protocol.work import DecodingWork, StepShape, TimedSteps
 from mesh.training.daemon.host import TrainingHost
 from mesh.training.daemon.policy import Trainings
 from mesh.wire.v1 import peer_pb2
@@ -368,25 +369,33 @@ async def test_two_shards_of_one_job_share_a_device_under_two_names(autojump_clo
             await service.prepare(prepare(device="cpu0#2", memory=400), lambda done, total: None)
 
 
+async def report_steps(pool, alive, seconds):
+    timed = TimedSteps(StepShape(1, 1, 1, 256), 400, seconds, DecodingWork(layers=1))
+    for _ in range(12):
+        await pool.send.send(PoolEvent("owner/j", alive, (timed,)))
+
+
 async def test_a_device_whose_steps_take_longer_than_calibrated_is_told_as_slower_until_it_is_not(autojump_clock):
     async with serving() as (service, pool):
         await service.prepare(prepare(), nothing)
         alive = peer_pb2.WorkerEvent(device="cpu0", alive=peer_pb2.AliveEvent(steps=1))
-        pool.send.send_nowait(PoolEvent("owner/j", alive, DecodeTotals(400, 4.0, 400)))
+        await report_steps(pool, alive, 4.0)
         await trio.sleep(2)
         assert service.load.activity.slowdowns == {}
-        pool.send.send_nowait(PoolEvent("owner/j", alive, DecodeTotals(800, 4.0 + 100.0, 800)))
+        await report_steps(pool, alive, 100.0)
         await trio.sleep(2)
         assert service.load.activity.slowdowns == {"cpu0": 20.0}
-        await trio.sleep(700)
-        assert service.load.activity.slowdowns == {}
+        for tested, slowdowns in (3.0, {"cpu0": 20.0}), (1.1, {}):
+            with trio.move_on_after(700):
+                await service.load.test_slow_devices(AsyncMock(return_value=tested), lambda: True)
+            assert service.load.activity.slowdowns == slowdowns
 
 
 async def test_calibrated_speeds_replace_the_estimates_and_what_was_held_against_those(autojump_clock):
     async with serving() as (service, pool):
         await service.prepare(prepare(), nothing)
         alive = peer_pb2.WorkerEvent(device="cpu0", alive=peer_pb2.AliveEvent(steps=1))
-        pool.send.send_nowait(PoolEvent("owner/j", alive, DecodeTotals(400, 100.0, 400)))
+        await report_steps(pool, alive, 100.0)
         await trio.sleep(2)
         assert service.load.activity.slowdowns == {"cpu0": 20.0}
         first, second = service.load.devices
@@ -395,7 +404,7 @@ async def test_calibrated_speeds_replace_the_estimates_and_what_was_held_against
         disturbed = replace(second, device=replace(second.device, flops={}, preliminary=True))
         service.load.calibrated([measured, disturbed])
         assert service.load.devices == [replace(first, device=replace(first.device, decoding=slower)), second]
-        pool.send.send_nowait(PoolEvent("owner/j", alive, DecodeTotals(800, 200.0, 800)))
+        await report_steps(pool, alive, 100.0)
         await trio.sleep(2)
         assert service.load.activity.slowdowns == {}
 

@@ -49,3 +49,10 @@ def test_a_lost_site_does_not_keep_the_others_from_being_corrected():
     found = speeds(corrected(SNAPSHOT.without(frozenset("x")), ring(x=0.0, y=0.2)))
     assert found["y"] == found["z"] < 5e9
     assert speeds(corrected(SNAPSHOT.without(frozenset("xy")), ring(x=0.0, y=0.0))) == {"z": 10e9}
+
+
+def test_earlier_steps_do_not_cancel_a_slowdown():
+    sites = [replace(s, devices=(replace(s.devices[0], slowdown=5 if s.name == "y" else 1),)) for s in SNAPSHOT.sites]
+    slowed = corrected(replace(SNAPSHOT, sites=tuple(sites)), ring(x=0.03, y=0.03))
+    assert speeds(slowed) == speeds(corrected(SNAPSHOT, ring(x=0.03, y=0.03)))
+    assert "y" not in partition(slowed, SMOL, previous=PLAN).sites

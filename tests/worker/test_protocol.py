@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from mesh.errors import RequestError, WorkerError
 from mesh.protocol.images import PromptImage
 from mesh.protocol.serialization import Decoder, encode
-from mesh.protocol.work import DecodeTotals
+from mesh.protocol.work import DecodingWork, StepShape, TimedSteps
 from mesh.protocol.worker import (
     Abort,
     AliveEvent,
@@ -37,6 +37,8 @@ from tests.support.fuzzing import nearly
 from transport.place import BindAddress
 
 ids = st.integers(0, 2**32)
+works = st.none() | st.just(DecodingWork(3, 0.0, 1000))
+timed_steps = st.builds(TimedSteps, st.builds(StepShape, ids, ids, ids, ids), ids, st.floats(0, 9), works)
 epochs = st.tuples(st.integers(0, 2**63), st.text(max_size=8))
 tokens = st.lists(st.integers(0, 2**31), max_size=20).map(tuple)
 requests = st.builds(
@@ -70,7 +72,7 @@ events = st.one_of(
     st.builds(LoadProgressEvent, ids, ids, ids),
     st.builds(TokenEvent, epochs, st.text(max_size=9), ids, ids, st.just("stop"), st.just({"compute_s": 0.5})),
     st.builds(FailureEvent, epochs, st.text(max_size=9), st.text(max_size=9), st.booleans()),
-    st.builds(AliveEvent, epochs, ids, st.builds(DecodeTotals, *(st.floats(0, 9) for _ in DecodeTotals._fields))),
+    st.builds(AliveEvent, epochs, ids, st.tuples(timed_steps)),
 )
 
 

@@ -1,7 +1,7 @@
 """What a decoding step takes, by the sizes that calibration is fitted to."""
 
 from mesh.protocol.assignment import Assignment
-from mesh.protocol.work import DecodeTotals, DecodingWork, step_work
+from mesh.protocol.work import step_work
 
 CONFIG = {"num_attention_heads": 8, "num_key_value_heads": 4}
 WHOLE = Assignment.of(
@@ -28,10 +28,3 @@ def test_a_shard_of_a_stage_before_the_last_has_its_share_and_no_head():
 
 def test_a_model_that_does_not_tell_its_heads_has_no_known_work():
     assert step_work(WHOLE, {}, hidden=16, head_dim=2) is None
-
-
-def test_reports_are_sums_and_what_lies_between_two_is_their_difference():
-    first = DecodeTotals().after(0.5, DecodingWork(3, 10, 100))
-    second = first.after(0.25, DecodingWork(3, 10, 101))
-    assert second == DecodeTotals(2, 0.75, 6, 20, 201)
-    assert second.since(first) == DecodeTotals(1, 0.25, 3, 10, 101)

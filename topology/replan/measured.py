@@ -1,7 +1,8 @@
 """Corrects a snapshot's speeds by the times that a model's stages really took, so that its next plan learns from them.
 
 Calibration times synthetic layers on an idle device, and a new peer has only an estimate. A job's own steps show what
-this model costs on this device now.
+this model costs on a healthy device. Only steps of healthy devices come here, and `Device.slowdown` applies on top, so
+the two never cancel each other.
 """
 
 from __future__ import annotations
@@ -69,7 +70,7 @@ def corrected(snapshot: Snapshot, measured: MeasuredRing) -> Snapshot:
     sites = (
         replace(
             site,
-            devices=tuple(_slower(d, factor(f"{site.name}/{d.name}", d.kind)) for d in site.devices),
+            devices=tuple(slower(d, factor(f"{site.name}/{d.name}", d.kind)) for d in site.devices),
             local_rtt_s=site.local_rtt_s + 2 * delays_s.get(site.name, 0.0),
         )
         for site in snapshot.sites
@@ -81,7 +82,7 @@ def _predictions(snapshot: Snapshot, measured: MeasuredRing) -> Iterator[tuple[S
     """Yield each stage whose devices are still there, with its measured step and its predicted cost."""
     plan = measured.plan
     near = snapshot.without(frozenset(site.name for site in snapshot.sites) - set(plan.sites))
-    ample = partial(replace, memory_bytes=_AMPLE_BYTES, free_bytes=_AMPLE_BYTES)
+    ample = partial(replace, memory_bytes=_AMPLE_BYTES, free_bytes=_AMPLE_BYTES, slowdown=1.0)
     sites = tuple(replace(site, drained=False, devices=tuple(map(ample, site.devices))) for site in near.sites)
     network = build_network_model(
         replace(near, sites=sites), plan.model, Constraints(), reserve=False, origin=None, dtypes=held_by(plan)
@@ -125,7 +126,7 @@ def _delay_s(stage: Stage, step: StageStep, cost: Fit) -> float:
     return max(step.network_s - layers * layer_s - cost.head_network_s, 0.0) / collectives
 
 
-def _slower(device: Device, factor: float) -> Device:
+def slower(device: Device, factor: float) -> Device:
     """A device that takes `factor` times as long for everything that it computes."""
     decoding = {
         name: replace(

@@ -1,13 +1,16 @@
-"""Tracks whether this site's workers are running steps, and how fast compared with calibration. Pure."""
+"""Tracks whether this site's workers are running steps, and how fast compared with their usual times. Pure."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from functools import partial
 
 from mesh.daemon.host.hosted import HostedJob
-from mesh.daemon.host.slowdown import Slowdown
-from mesh.protocol.work import DecodeTotals
+from mesh.daemon.host.probation import Probation
+from mesh.daemon.host.slowdown import MIN_PUBLISHED, DeviceSpeed, calibrated_limit_s, part_of
+from mesh.protocol.work import TimedSteps
 from topology.plan import device_of
 from topology.snapshot import Decoding
 
@@ -23,49 +26,72 @@ class Activity:
     """Aggregates the step reports of all workers. `decoding` holds the calibrated decode costs, by device and dtype."""
 
     def __init__(self, decoding: Mapping[str, Mapping[str, Decoding]]) -> None:
-        self._slowdown = Slowdown(decoding)
+        self._decoding = decoding
+        self._speeds: defaultdict[str, DeviceSpeed] = defaultdict(DeviceSpeed)
+        self._probations: dict[str, Probation] = {}
+        #: When a test last cleared each device.
+        self._cleared_s: dict[str, float] = {}
         self._steps: dict[tuple[str, str], int] = {}
-        self._decoded: dict[tuple[str, str], DecodeTotals] = {}
         #: When each device last computed a step.
         self._stepped_s: dict[str, float] = {}
         #: The moving share of the last seconds in which each device has computed, and the devices where that is high.
         self._utilisation: dict[str, float] = {}
         self.busy: frozenset[str] = frozenset()
-        #: Measured over calibrated decode time, for each device where the ratio is worth publishing.
+        #: Measured over usual time, for each device where the ratio is worth publishing.
         self.slowdowns: dict[str, float] = {}
 
     def calibrated(self, decoding: Mapping[str, Mapping[str, Decoding]]) -> None:
-        """Use a new device calibration as the baseline against which decode slowdowns are measured."""
-        self._slowdown = Slowdown(decoding)
+        """Use a new calibration, and drop the slowdowns that only the former one has shown."""
+        for device, speed in self._speeds.items():
+            if decoding.get(device) != self._decoding.get(device) and not speed.has_slowed:
+                speed.reset()
+                self._probations.pop(device, None)
+        self._decoding = decoding
 
     def is_stepping(self, now: float) -> bool:
         """Whether any worker has computed a step within the last `BUSY_S` seconds."""
         return now - max(self._stepped_s.values(), default=-math.inf) < BUSY_S
 
-    def note(self, job: HostedJob, slot: str, steps: int, decoded: DecodeTotals | None, now: float) -> None:
-        """Record a worker's report of its total step count and decode times."""
+    def note(self, job: HostedJob, slot: str, steps: int, timed: Sequence[TimedSteps], now: float) -> None:
+        """Record a worker's report of its total step count, and the times of its latest steps."""
         worker = (job.name, slot)
         if steps != self._steps.get(worker, 0):
             self._steps[worker] = steps
             self._stepped_s[device_of(slot)] = now
         shard = job.shards.get(slot)
-        if decoded is None or shard is None:
+        if not timed or shard is None:
             return
-        before = self._decoded.get(worker, DecodeTotals())
-        self._decoded[worker] = decoded
-        if decoded.steps > before.steps:
-            beside = [each for each in job.shards.values() if each.stage == shard.stage]
-            self._slowdown.observe(device_of(slot), shard.dtype, decoded.since(before), now, together=len(beside) > 1)
+        device = device_of(slot)
+        together = sum(other.stage == shard.stage for other in job.shards.values()) > 1
+        limit_s = partial(calibrated_limit_s, shard=shard, decoding=self._decoding.get(device, {}), together=together)
+        self._speeds[device].observe(part_of(shard), timed, limit_s)
+        if self._speeds[device].slowdown == 1.0:
+            self._probations.pop(device, None)
+        elif device in self._probations:
+            self._probations[device].stepped_s = now
+        else:
+            self._probations[device] = Probation(now, now, self._cleared_s.get(device, -math.inf))
+
+    def to_test(self, now: float) -> list[str]:
+        """The slow devices without work whose test is due."""
+        return [device for device, probation in self._probations.items() if probation.is_due(now)]
+
+    def note_test(self, device: str, slowdown: float | None, now: float) -> None:
+        """Record the slowdown that a test found, or None if none could run. A test that met work does not count."""
+        passed = None if slowdown is None else slowdown < MIN_PUBLISHED
+        if device in self.to_test(now) and self._probations[device].ends_with(passed, now):
+            del self._probations[device]
+            self._speeds[device].reset()
+            self._cleared_s[device] = now
 
     def forget(self, job: str, slot: str) -> None:
         """Drop the counters of a worker that has exited."""
         self._steps.pop((job, slot), None)
-        self._decoded.pop((job, slot), None)
 
     def update(self, now: float) -> bool:
         """Recompute `slowdowns` and `busy`. Call it each second. Returns whether they changed."""
         before = self.slowdowns, self.busy
-        self.slowdowns = self._slowdown.publish(now)
+        self.slowdowns = {device: speed.slowdown for device, speed in self._speeds.items() if speed.slowdown > 1.0}
         for device, at in self._stepped_s.items():
             share = self._utilisation.get(device, 0.0)
             self._utilisation[device] = share + SMOOTHING * ((now - at <= 1.0) - share)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 
 import trio
 
@@ -11,6 +11,11 @@ from mesh.daemon.host.hosted import HostedJob, HostedJobs
 from mesh.daemon.host.site_devices import SiteDevices
 from mesh.daemon.host.spare_memory import SpareMemory
 from mesh.devices.local import LocalDevice
+
+#: See `mesh.devices.speed_test.tested_slowdown`.
+SpeedTest = Callable[[LocalDevice, int], Awaitable[float | None]]
+#: How often to look for a device whose test is due.
+_LOOK_S = 5.0
 
 
 class SiteLoad:
@@ -86,6 +91,15 @@ class SiteLoad:
         """Publish the load if the workers' activity or the memory of other users has changed. Call it each second."""
         if self.spare.follow_tasks() | self.activity.update(now):
             self._on_change()
+
+    async def test_slow_devices(self, test: SpeedTest, may_compute: Callable[[], bool]) -> None:
+        """Test the slow devices that have no work (`mesh.daemon.host.probation`). Runs until cancelled."""
+        while True:
+            await trio.sleep(_LOOK_S)
+            due = self.activity.to_test(trio.current_time())
+            if due and not self.loading and may_compute():
+                slowdown = await test(self.capacity.of(due[0]), self.free_bytes()[due[0]])
+                self.activity.note_test(due[0], slowdown, trio.current_time())
 
     def notify(self) -> None:
         """Publish the load, and wake those who wait in `idle`. Call it after changing a reservation."""

@@ -104,7 +104,7 @@ class WorkerSupervisor:
             message = event.message
             if message.HasField("alive"):
                 steps = message.alive.steps
-                self._load.activity.note(job, message.device, steps, event.decoded, trio.current_time())
+                self._load.activity.note(job, message.device, steps, event.timed, trio.current_time())
             if message.HasField("failure") and message.failure.fatal and job.is_present(message):
                 job.forget_worker(message.device)
                 for each in workloads:

@@ -30,7 +30,7 @@ from mesh.processes.forking import OpenProcess
 from mesh.processes.interpreter import python_module
 from mesh.processes.libraries import NO_PYTORCH
 from mesh.protocol.assignment import Assignment
-from mesh.protocol.work import DecodeTotals
+from mesh.protocol.work import TimedSteps
 from mesh.protocol.worker import (
     Abort,
     Adopt,
@@ -87,8 +87,8 @@ class PoolEvent(NamedTuple):
 
     job: str
     message: peer_pb2.WorkerEvent
-    #: The worker's decode totals, with a heartbeat.
-    decoded: DecodeTotals | None = None
+    #: The worker's latest steps, with a heartbeat.
+    timed: tuple[TimedSteps, ...] = ()
     #: A request for a training state, which this peer handles and does not forward.
     lacks: FetchEvent | None = None
 
@@ -337,10 +337,10 @@ class WorkerPool:
 
     def _report(self, worker: WorkerProcess, event: WorkerEvent) -> None:
         message = from_event(worker.device, event)
-        decoded = event.decoded if isinstance(event, AliveEvent) else None
+        timed = event.timed if isinstance(event, AliveEvent) else ()
         lacks = event if isinstance(event, FetchEvent) else None
         try:
-            self._events.send_nowait(PoolEvent(worker.job, message, decoded, lacks))
+            self._events.send_nowait(PoolEvent(worker.job, message, timed, lacks))
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             pass  # nobody listens to this pool any more
 

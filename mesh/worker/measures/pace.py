@@ -1,35 +1,63 @@
-"""Learns the usual time of the decode steps that calibration cannot predict. Pure.
-
-Calibration covers single rows in PyTorch on a CPU. Batches, accelerators and other backends are compared with the
-worker's own history: the best time of steps of the same shape.
-"""
+"""Collects the times of a worker's steps for its next heartbeat. `mesh.daemon.host.slowdown` judges them."""
 
 from __future__ import annotations
 
 import math
+from collections import defaultdict, deque
 from collections.abc import Sequence
-from statistics import fmean
-from typing import Final
+from typing import Final, Protocol
 
-#: Steps of one shape whose mean counts as one measurement.
-WINDOW: Final = 16
-#: Context lengths within the factor `SIMILAR` count as one shape. Below `MIN_POSITIONS` they cost next to nothing.
+from mesh.protocol.work import DecodingWork, StepShape, TimedSteps
+
+#: Sizes within the factor `SIMILAR` count as one shape. Contexts below `MIN_POSITIONS` cost next to nothing.
 SIMILAR, MIN_POSITIONS = 1.2, 256
+#: The most steps that wait for a heartbeat.
+_MAX_STEPS: Final = 256
 
 
-class StepTimer:
-    """Tracks the best mean time of a stage's decode steps, by batch size and context length."""
+class _Part(Protocol):
+    """The sizes of a `mesh.worker.backends.contract.BatchSlice`."""
+
+    @property
+    def position(self) -> int: ...
+    @property
+    def num_tokens(self) -> int: ...
+    @property
+    def num_logits(self) -> int: ...
+
+
+class StepLog:
+    """The steps since the last heartbeat. One thread may add steps while another takes them."""
 
     def __init__(self) -> None:
-        self._recent_s: dict[tuple[int, int], list[float]] = {}
-        self._best_s: dict[tuple[int, int], float] = {}
+        self._steps: deque[tuple[Sequence[_Part], float, DecodingWork | None]] = deque(maxlen=_MAX_STEPS)
 
-    def observe(self, positions: Sequence[int], seconds: float) -> float | None:
-        """Record a step with one row at each of `positions`. Returns the usual time of such a step, once known."""
-        shape = len(positions), round(math.log(max(sum(positions) / len(positions), MIN_POSITIONS), SIMILAR))
-        recent_s = self._recent_s.setdefault(shape, [])
-        recent_s.append(seconds)
-        if len(recent_s) == WINDOW:
-            self._best_s[shape] = min(fmean(recent_s), self._best_s.get(shape, math.inf))
-            recent_s.clear()
-        return self._best_s.get(shape)
+    def add(self, parts: Sequence[_Part], seconds: float, work: DecodingWork | None) -> None:
+        """Record a step that computed for `seconds`, without its collectives."""
+        self._steps.append((parts, seconds, work))
+
+    def take(self) -> tuple[TimedSteps, ...]:
+        """Remove the steps, and return their sums by shape."""
+        times_s: defaultdict[StepShape, list[float]] = defaultdict(list)
+        works = {}
+        for _ in range(len(self._steps)):
+            parts, seconds, work = self._steps.popleft()
+            shape = _shape(parts)
+            times_s[shape].append(seconds)
+            works[shape] = work
+        return tuple(TimedSteps(shape, len(times), sum(times), works[shape]) for shape, times in times_s.items())
+
+
+def _shape(parts: Sequence[_Part]) -> StepShape:
+    rows = sum(part.num_tokens for part in parts)
+    positions = sum(part.position * part.num_tokens for part in parts) / max(rows, 1)
+    return StepShape(
+        sequences=_rounded(len(parts)),
+        rows=_rounded(rows),
+        logit_rows=_rounded(sum(part.num_logits for part in parts)),
+        positions=_rounded(max(positions, MIN_POSITIONS)),
+    )
+
+
+def _rounded(size: float) -> int:
+    return round(SIMILAR ** round(math.log(size, SIMILAR))) if size else 0

@@ -14,7 +14,6 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 
 from mesh.errors import DeadlineExceeded, MeshError, WorkerError
-from mesh.protocol.work import NOTHING_DECODED, DecodeTotals
 from mesh.protocol.worker import (
     Abort,
     Command,
@@ -28,6 +27,7 @@ from mesh.protocol.worker import (
 )
 from mesh.worker.blame import describe, device_died
 from mesh.worker.inbox import CommandQueue
+from mesh.worker.measures.pace import StepLog
 from mesh.worker.ring.links import RingChannels
 from transport import TransportError
 
@@ -46,6 +46,7 @@ class EpochLoop(ABC):
     def __init__(
         self, inbox: CommandQueue, emit: Emit, *, links: RingChannels | None, clock: Callable[[], float]
     ) -> None:
+        self.step_log = StepLog()
         self.ended = False
         self.epoch: Epoch = (0, "")
         self.links = RingChannels(lambda: inbox.interrupted) if links is None else links
@@ -66,11 +67,6 @@ class EpochLoop(ABC):
     def layers(self) -> int:
         """Layers computed, also in a step that is under way."""
         return 0
-
-    @property
-    def decoded(self) -> DecodeTotals:
-        """The count, compute time and work of all decode steps since the worker started."""
-        return NOTHING_DECODED
 
     @property
     def caught_up(self) -> bool:

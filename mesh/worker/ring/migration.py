@@ -24,10 +24,10 @@ from typing import Any, Final, NamedTuple, Protocol
 from mesh.errors import WorkerError
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.stage_changes import lacking, shortens
-from mesh.protocol.work import NOTHING_DECODED
 from mesh.worker.backends.contract import Backend, Loader, Progress
 from mesh.worker.inbox import Interrupted
 from mesh.worker.log import tell
+from mesh.worker.measures.pace import StepLog
 from mesh.worker.ring.cache.caches import SequenceTable
 from mesh.worker.ring.cache.outputs import ActivationStore
 from mesh.worker.ring.links import RingChannels
@@ -221,7 +221,7 @@ class LayerMigration:
             RingChannels(),
             source,
             caches=new.caches,
-            decoded=NOTHING_DECODED,
+            step_log=StepLog(),
             clock=self._clock,
         )
         self._standbys.append(shadow)

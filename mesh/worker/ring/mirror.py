@@ -18,9 +18,9 @@ from typing import Any, Final, Protocol
 
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.images import chunk_end
-from mesh.protocol.work import DecodeTotals
 from mesh.protocol.worker import ProtocolError
 from mesh.worker.backends.contract import Backend, BatchSlice
+from mesh.worker.measures.pace import StepLog
 from mesh.worker.ring.cache.caches import SequenceTable
 from mesh.worker.ring.frames import EndFrame, Fork, FrameKind, ResultFrame, SampledTokens, SamplingSetup, StepFrame
 from mesh.worker.ring.image_files import ImageSender, with_files
@@ -222,7 +222,7 @@ class HotStandby:
         channel: FrameChannel,
         *,
         caches: SequenceTable,
-        decoded: DecodeTotals,
+        step_log: StepLog,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.broken = False
@@ -232,17 +232,12 @@ class HotStandby:
         self._first = assignment.first
         self._channel = channel
         self._caches = caches
-        self._stage = StageRunner(assignment, backend, links, caches=caches, decoded=decoded, clock=clock)
+        self._stage = StageRunner(assignment, backend, links, caches=caches, step_log=step_log, clock=clock)
 
     @property
     def steps(self) -> int:
         """Forward passes so far."""
         return self._stage.steps
-
-    @property
-    def decoded(self) -> DecodeTotals:
-        """The totals of this worker's earlier decode steps. Mirroring computes batches of rows and adds none."""
-        return self._stage.decoded
 
     def close(self) -> None:
         """Do nothing: the standby does not own its channel."""

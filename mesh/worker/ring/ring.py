@@ -26,11 +26,11 @@ from mesh.errors import RequestError
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.disk_tier import DISK_PROTOCOL
 from mesh.protocol.sequences import is_branch
-from mesh.protocol.work import NOTHING_DECODED, DecodeTotals
 from mesh.protocol.worker import Emit, Epoch, FailureEvent, ProtocolError, ResumeRequest, TokenEvent, WorkerRequest
 from mesh.sampling import SamplingParams
 from mesh.worker.backends.contract import MAX_SEQUENCES, Backend, BatchOutput, head_of, shares_forks
 from mesh.worker.log import tell
+from mesh.worker.measures.pace import StepLog
 from mesh.worker.ring.cache.caches import Resumption, SequenceTable
 from mesh.worker.ring.cache.rewinding import snapshots_of
 from mesh.worker.ring.disk.messages import DONE, DiskMessage, Fetch, Lookup, Save, decode, encode
@@ -96,7 +96,7 @@ class Ring:
         epoch: Epoch,
         caches: SequenceTable,
         resumed: Sequence[ResumeRequest] = (),
-        decoded: DecodeTotals = NOTHING_DECODED,
+        step_log: StepLog | None = None,
         drafts: Backend | None = None,
         completions: CompletionBuffer | None = None,
         collective_s: float | None = None,
@@ -121,7 +121,7 @@ class Ring:
             backend,
             links,
             caches=caches,
-            decoded=decoded,
+            step_log=step_log or StepLog(),
             collective_s=collective_s,
             clock=clock,
             open_group=open_group,
@@ -196,11 +196,6 @@ class Ring:
     def steps(self) -> int:
         """Forward passes so far."""
         return self._stage.steps
-
-    @property
-    def decoded(self) -> DecodeTotals:
-        """The count, compute time and work of all decode steps so far, including earlier epochs."""
-        return self._stage.decoded
 
     @property
     def tokens(self) -> TokenInputs | None:

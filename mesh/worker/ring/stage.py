@@ -13,17 +13,18 @@ from typing import Any, Final, NamedTuple
 
 from mesh.errors import RequestError
 from mesh.protocol.assignment import Assignment
-from mesh.protocol.work import DecodeTotals, DecodingWork
+from mesh.protocol.work import DecodingWork
 from mesh.protocol.worker import ProtocolError
 from mesh.worker.backends.contract import Backend, BatchOutput, head_of
 from mesh.worker.blame import fault_of_request
-from mesh.worker.measures.pace import StepTimer
+from mesh.worker.measures.pace import StepLog
 from mesh.worker.ring.cache.caches import SequenceTable
 from mesh.worker.ring.cache.shard_disk import ShardDisk
 from mesh.worker.ring.disk.messages import DiskMessage, Save, encode
 from mesh.worker.ring.frames import EndFrame, FailureFrame, Fork, FrameKind, StepFrame
 from mesh.worker.ring.group import OpenGroup, open_group
 from mesh.worker.ring.links import RingChannels
+from topology.model import GGML
 from transport import Message
 
 #: How long rank 0 waits for the error report of a shard that contributed NaN. The report is already in flight by then.
@@ -56,13 +57,12 @@ class StageRunner:
         links: RingChannels,
         *,
         caches: SequenceTable,
-        decoded: DecodeTotals,
+        step_log: StepLog,
         collective_s: float | None = None,
         clock: Callable[[], float] = time.monotonic,
         open_group: OpenGroup = open_group,
     ) -> None:
         self.steps = 0
-        self.decoded = decoded
         #: Sequences that failed on this or an earlier stage and have not ended yet.
         self.failed: set[int] = set()
         self.caches = caches
@@ -71,7 +71,7 @@ class StageRunner:
         self.disk = ShardDisk(assignment, backend, caches, clock)
         self._links = links
         self._clock = clock
-        self._pace = StepTimer()
+        self._step_log = step_log
         self._collective_s = collective_s
         self._group = open_group(assignment, links, clock)
         self._followers = list(links.shards.values()) if assignment.rank0 else []
@@ -249,13 +249,11 @@ class StageRunner:
         return output
 
     def _measure(self, step: StepFrame, seconds: float) -> None:
-        """Record the time of a decode step, from which the daemon derives the device's current speed."""
+        """Record the time of a step, from which the daemon derives the device's current speed."""
         work = self._backend.work(step.parts)
-        if work is None and all(part.num_tokens == 1 for part in step.parts):
-            usual_s = self._pace.observe([part.position for part in step.parts], seconds)
-            work = None if usual_s is None else DecodingWork(usual_s=usual_s)
-        if work is not None:
-            self.decoded = self.decoded.after(seconds, work)
+        if self._a.backend == GGML and step.rows == 1:
+            work = DecodingWork(layers=self._a.end - self._a.start, size_bytes=self._backend.weight_bytes)
+        self._step_log.add(step.parts, seconds, work)
 
     def _reason(self, step: StepFrame) -> str:
         """Wait briefly for another shard to report why the output is NaN. Returns its reason, or an empty string."""

@@ -22,7 +22,6 @@ from mesh.errors import WorkerError
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.samples import StageSample
 from mesh.protocol.stage_changes import extends, lacking, shortens
-from mesh.protocol.work import NOTHING_DECODED, DecodeTotals
 from mesh.protocol.worker import (
     Abort,
     Command,
@@ -102,7 +101,6 @@ class StepLoop(EpochLoop):
         self._migration: LayerMigration | None = None
         self._migration_command: Prepare | None = None
         self._steps_before = 0
-        self._decoded_before = NOTHING_DECODED
         self._holds: HoldsEvent | None = None
         self._holds_at = -math.inf
 
@@ -116,12 +114,6 @@ class StepLoop(EpochLoop):
         """Layers computed by the present model, also within a step. Arriving rows and `NativeProgress` count too."""
         model = self._model
         return 0 if model is None else model.layers_computed + self.links.arrivals + NATIVE_PROGRESS.units()
-
-    @property
-    def decoded(self) -> DecodeTotals:
-        """The count, compute time and work of all decode steps since the worker started."""
-        ring = self._ring
-        return self._decoded_before if ring is None else ring.decoded
 
     @property
     def caught_up(self) -> bool:
@@ -220,7 +212,7 @@ class StepLoop(EpochLoop):
         return dict(recompute(assignment, sample, lambda window: load_stage(window, None, progress))._asdict())
 
     def _end_epoch(self) -> None:
-        self._steps_before, self._decoded_before = self.steps, self.decoded
+        self._steps_before = self.steps
         if self._ring is not None:
             self._ring.close()
             self._ring = None
@@ -413,7 +405,7 @@ class StepLoop(EpochLoop):
                 self.links,
                 channel,
                 caches=self._caches,
-                decoded=self._decoded_before,
+                step_log=self.step_log,
                 clock=self._clock,
             )
         if self._sample is None:
@@ -429,7 +421,7 @@ class StepLoop(EpochLoop):
             epoch=self.epoch,
             caches=self._caches,
             resumed=command.resumed,
-            decoded=self._decoded_before,
+            step_log=self.step_log,
             drafts=self._draft_holder.backend,
             completions=self._draft_holder.completions,
             clock=self._clock,

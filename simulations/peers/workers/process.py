@@ -302,5 +302,5 @@ class SimulatedWorker:
 
     def _report_alive(self) -> None:
         loop = self.loop
-        self.write(AliveEvent(loop.epoch, loop.steps, loop.decoded, loop.layers, loop.caught_up))
+        self.write(AliveEvent(loop.epoch, loop.steps, loop.step_log.take(), loop.layers, loop.caught_up))
         self.later(ALIVE_S, self._report_alive)

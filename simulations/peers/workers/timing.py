@@ -16,6 +16,7 @@ from simulations.peers.stand_ins import named
 from simulations.peers.virtual.network import VirtualPath
 from simulations.peers.workers.fabric import VirtualPipe
 from simulations.peers.workers.process import SimulatedWorker
+from topology.cost.weights import spanned_bytes
 from topology.model import ModelSpec
 from topology.network.paths import MAX_LINK_BANDWIDTH
 from topology.plan import Shard, Stage
@@ -71,7 +72,11 @@ class SimulatedGroup:
         self._waits = shards[worker].stages > 1
         self._model = named(worker.world.models, shards[worker].model)
         self._stage = stage_of(self._model, shards)
-        self._devices = [shard.device for shard in shards]
+        sizes = {shard.key: spanned_bytes(self._model, shard.spans(self._model)) for shard in self._stage.shards}
+        speeds = {f"{s.site}/{d.name}": d.memory_bandwidth for s in shards for d in worker.world.sites[s.site].devices}
+        times_s = {device: size / speeds[device] for device, size in sizes.items()}
+        #: The share of the stage's computing time in which each device computes while all are healthy.
+        self._busy = {device: seconds / max(times_s.values()) for device, seconds in times_s.items()}
         self._sites = sorted({shard.site for shard in shards})
         self._pairs = list(permutations(self._sites, 2))
         #: The stage's cost for each state that its links have been in.
@@ -83,12 +88,12 @@ class SimulatedGroup:
         cost = self._cost()
         step = cost.step(rows, sum(part.num_logits for part in parts))
         slowdowns = self._worker.world.slowdowns
-        own = slowdowns.get(self._worker.device, 1.0)
+        own = self._busy[self._worker.device] * slowdowns.get(self._worker.device, 1.0)
         self._worker.compute(step.compute_s * own + (cost.waking_s if self._waits else 0.0))
         if self._waits:
             self._worker.spend(self._worker.world.overheads.hop_s)
         if self._pipes:
-            slowest = max(slowdowns.get(device, 1.0) for device in self._devices)
+            slowest = max(busy * slowdowns.get(device, 1.0) for device, busy in self._busy.items())
             waiting_s = step.all_reduce_s + self._stops_s + step.compute_s * (slowest - own)
             self._worker.spend(waiting_s)
             self.spent_s += waiting_s
