@@ -54,6 +54,7 @@ def partition(
     origin: str | None = None,
     running: Sequence[RunningJob] = (),
     evictable: Sequence[RunningJob] | None = None,
+    margin: float | None = None,
 ) -> Plan:
     """Split a model over the devices of a mesh, so that it best meets the constraints.
 
@@ -74,6 +75,7 @@ def partition(
         origin: The site where the job was submitted, which the constraint `private` needs.
         running: Jobs that hold memory. Those of lower priority are evicted if nothing fits otherwise.
         evictable: In place of `running`, if you have your own rules: the jobs that may be evicted, in order.
+        margin: The share by which another plan must be better than `previous` to replace it. By default a quarter.
 
     Returns:
         The plan with its `stages`, its `predicted` speed, the reasons in `why`, and the jobs that it `displaces`.
@@ -103,6 +105,7 @@ def partition(
     def place(mesh: Snapshot, variant: ModelSpec, wanted: Constraints) -> Plan:
         # 1. Check the request, and settle the formats of the weights and the size of the KV caches.
         request = _checked_request(mesh, variant, wanted, strategy=strategy, origin=origin, previous=previous)
+        request = request if margin is None else replace(request, margin=margin)
 
         # 2. Search the graph. Group near devices into stages, order the stages into the ring with the least latency,
         #    and split the layers by speed within memory. Keep the best ring, and add its standbys and replicas.

@@ -66,6 +66,8 @@ class PlanRequest:
     host_experts: bool = False
     #: The whole mesh, if `snapshot` is only a part of it. Weights can come from all of its sites.
     mesh: Snapshot | None = None
+    #: The share by which a plan must be better than one that keeps all weights of `previous` in place.
+    margin: float = STAY
 
     @cached_property
     def disks(self) -> Disks:
@@ -458,7 +460,7 @@ def _single(request: PlanRequest, search: SiteSearch, best: Candidate) -> Soluti
         alike = kept(search, previous, best, request.disks)
         if request.strategy == "pipeline":  # the previous plan may be of another strategy
             alike = [each for each in alike if all(len(stage.shards) == 1 for stage in each.stages)]
-        chosen, extra = steadiest(search, best, alike, previous, request.disks)
+        chosen, extra = steadiest(search, best, alike, previous, request.disks, stay=request.margin)
     else:
         chosen, extra = already_there(request.snapshot, search, best, request.disks)
         # Another arrangement gives every site other layers, which counts where sites have cached only their own.

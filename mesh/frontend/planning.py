@@ -14,6 +14,7 @@ from topology.cost.computing import PREFILL_TOKENS
 from topology.explain.eviction import RunningJob
 from topology.model import ModelSpec
 from topology.recovery.mirror_offer import MirrorOffer
+from topology.replan.alike import levelled
 from topology.replan.measured import MeasuredRing, corrected
 
 _R = TypeVar("_R")
@@ -47,19 +48,22 @@ class MakePlan(_PlannerRequest[Plan]):
     origin: str
     running: list[RunningJob]
     measured: MeasuredRing | None
+    margin: float | None = None
 
     def run(self) -> Plan:
         """Search for the best plan. Raises TopologyError."""
         from topology import partition
 
+        snapshot = levelled(self.snapshot)
         return partition(
-            self.snapshot if self.measured is None else corrected(self.snapshot, self.measured),
+            snapshot if self.measured is None else corrected(snapshot, self.measured),
             self.model,
             self.constraints,
             strategy=self.strategy,
             previous=self.previous,
             origin=self.origin,
             evictable=self.running,
+            margin=self.margin,
         )
 
 

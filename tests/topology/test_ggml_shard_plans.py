@@ -18,8 +18,9 @@ from tests.support.topology.meshes import MIB, assert_covers, mesh, site
 from topology import ModelSpec, NoFeasiblePlan, Plan, Snapshot, partition
 from topology.cache_size import CacheSize, resized
 from topology.model import AdapterSpec, DraftHeadSpec, Drafting, uncut_extras
+from topology.replan.alike import levelled
 from topology.replan.keep import STAY
-from topology.replan.measured import MeasuredRing, StageStep, corrected
+from topology.replan.measured import MeasuredRing, StageStep, corrected, slower
 from topology.snapshot import Decoding
 
 #: The same as a model that only llama.cpp runs.
@@ -299,3 +300,17 @@ def test_stages_with_drafts_win_against_shards_that_are_milliseconds_apart_and_p
     assert widths(partition(near(*slow), drafted, low)) == [2]
     for shape in ({"shards": 2}, {"stages": 1}):
         assert widths(partition(apart, drafted, low | shape)) == widths(partition(apart, MODEL, low | shape))
+
+
+@pytest.mark.parametrize(
+    ("factor", "preliminary", "is_even"),
+    [(1.19, False, True), (1.35, True, True), (1.35, False, False), (1.5, True, False)],
+)
+def test_like_devices_get_like_shares_until_they_differ_by_more_than_noise(factor, preliminary, is_even) -> None:
+    sites = (
+        replace(each, devices=(replace(slower(each.devices[0], by), preliminary=preliminary),))
+        for each, by in zip(TWO.sites, (1, factor), strict=True)
+    )
+    plan = planned(levelled(replace(TWO, sites=tuple(sites))))
+    shares = [[(shard.kv_heads, shard.columns) for shard in each.shards] for each in (plan, planned(TWO))]
+    assert (shares[0] == shares[1]) == is_even

@@ -154,12 +154,18 @@ def can_serve(search: SiteSearch, previous: Plan, disks: Disks) -> bool:
 
 
 def steadiest(
-    search: SiteSearch, best: Candidate, candidates: Sequence[Candidate], previous: Plan, disks: Disks
+    search: SiteSearch,
+    best: Candidate,
+    candidates: Sequence[Candidate],
+    previous: Plan,
+    disks: Disks,
+    *,
+    stay: float = STAY,
 ) -> tuple[Candidate, tuple[str, ...]]:
     """Choose the candidate that keeps the most weights in place among those nearly as good as `best`.
 
     Also returns a sentence for the plan's reasons. A candidate's tolerance grows with the transfer that it saves
-    (`topology.weights.rules`). One that keeps all surviving weights gets the larger tolerance `STAY`, because leaving
+    (`topology.weights.rules`). One that keeps all surviving weights gets the larger tolerance `stay`, because leaving
     it would lose the KV caches as well. A candidate whose weights arrive clearly sooner goes before all others.
     """
     objective = search.constraints.effective_objective
@@ -172,12 +178,14 @@ def steadiest(
     moving_s = _moving_s(estimate(best.stages))
     transfers_s = [(best, disks.transfer(best.stages).seconds)]
     for candidate in candidates:
-        if value(candidate) > value(best) * (1 + STAY + tolerance(moving_s, is_serving=is_serving)):
+        if value(candidate) > value(best) * (1 + max(stay, TOLERANCE) + tolerance(moving_s, is_serving=is_serving)):
             continue  # too slow, however many weights it keeps
         own = estimate(candidate.stages)
         everything = loaded.kept_bytes(candidate) >= left * (1 - 1e-9) and previous.objective == objective
-        margin = (STAY if everything else TOLERANCE) + tolerance(moving_s - _moving_s(own), is_serving=is_serving)
-        if value(candidate) <= value(best) * (1 + margin):
+        margin = (stay if everything else TOLERANCE) + tolerance(moving_s - _moving_s(own), is_serving=is_serving)
+        # A ring that moves anyway should suit many streams too, and those wait for its slowest stage.
+        is_lopsided = is_serving and not everything and candidate.slowest_s > best.slowest_s * (1 + STAY + margin)
+        if value(candidate) <= value(best) * (1 + margin) and not is_lopsided:
             transfers_s.append((candidate, own.transfer.seconds))
     least_s = min(seconds for _, seconds in transfers_s)
     close = [candidate for candidate, seconds in transfers_s if not is_clearly_sooner(least_s, seconds)]
