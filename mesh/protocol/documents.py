@@ -383,6 +383,8 @@ class JobDescription(TypedDict):
     advice: dict[str, str] | None
     #: If no submission holds the job: when it ends, unless a request comes.
     ends_in_s: NotRequired[float]
+    #: If a device or a link is slow: which one, and what is done about it.
+    slow: NotRequired[str]
     loaded_bytes: int
     total_bytes: int
     progress: list[LoadingStep]

@@ -4,7 +4,8 @@ import pytest
 import trio
 
 from mesh.common.backoff import QUARANTINE_S
-from mesh.daemon.owner.planning.changes import STEADY_S
+from mesh.daemon.owner.figures import slowness
+from mesh.daemon.owner.planning.move_rules import STEADY_S
 from mesh.daemon.owner.rings.wanted import RETRY_S
 from mesh.errors import ModelError, PlanError
 from tests.support.owner.coordinators import MEMORY, expected, request, running, tokens_of
@@ -25,6 +26,7 @@ async def test_a_stream_leaves_a_device_that_has_become_slow(tmp_path, autojump_
         job = await settled(world)
         world.slowdowns["a"] = 3.0
         await trio.sleep(STEADY_S - 3)
+        assert slowness(job) == "cpu0 at a computes 3 times slower than usual"
         assert job.plan.sites == ("a",)
         assert (await tokens_of(world, request(200)))[0] == expected(200)
         assert (job.plan.sites, job.counter, job.recovery_log.losses) == (("b",), 2, 0)
@@ -85,7 +87,7 @@ async def test_a_job_that_is_slow_wherever_it_runs_moves_more_and_more_rarely(tm
         for _ in range(int(8 * STEADY_S)):
             world.slowdowns = {job.plan.sites[0]: 3.0}
             await trio.sleep(1)
-        assert job.counter == 4  # after one, three and seven times STEADY_S
+        assert job.counter == 4  # after one, two and four times STEADY_S
 
 
 async def test_a_job_stays_if_the_better_site_cannot_load_its_model(tmp_path, autojump_clock):

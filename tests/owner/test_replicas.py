@@ -27,6 +27,8 @@ def plan(*shares):
 class Ready:
     """The requests of a ring."""
 
+    slowdown = 1.0
+
     def __init__(self, job, *live):
         self.job, self.live = job, live
 
@@ -85,6 +87,16 @@ def test_requests_go_where_the_fewest_are_for_the_share():
     assert router.choose() is own
     own.live = (1, 2, 3, 4, 5, 6)
     assert router.choose() is ring.serving
+
+
+def test_a_ring_with_a_slow_device_gets_requests_only_when_the_other_is_as_much_busier():
+    replicas, job = rings(0.5)
+    own, (ring,) = ready(), replicas
+    own.slowdown = 3.0
+    router = RequestRouter(job, own, replicas, grow=None)
+    assert router.choose() is ring.serving
+    ring.serving.live = (1, 2, 3)
+    assert router.choose() is own
 
 
 def test_a_replica_that_is_not_ready_gets_no_request():

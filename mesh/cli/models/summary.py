@@ -31,7 +31,7 @@ def summary(status: JobStatus, plan: Plan, described: Mapping[str, Any]) -> dict
         "speed": f"{per_second(measured)} tokens/s measured in the last answer, {predicted}"
         if measured
         else f"{predicted}; no answer has been measured yet",
-        "limit": _bottleneck(plan, answer),
+        "limit": described.get("slow") or _bottleneck(plan, answer),
         **({"loss": status.survival["line"]} if status.survival else {}),
         **({"weights": moving} if (moving := transfers(status.progress)) else {}),
     }

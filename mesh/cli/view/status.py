@@ -71,6 +71,7 @@ def _served(mesh: Mesh, job: JobStatus, sites: Mapping[str, Mapping[str, Any]]) 
     if not job.waiting_for and sites.get(job.owner, {}).get("state") in ANSWERING:
         with suppress(MeshError):
             described = mesh.describe(job.id)
+            notes.insert(0, described.get("slow", ""))
             notes.append(transfers(described.get("progress", ())))
             if job.condition == JobState.READY:
                 found.update(described_figures(described))

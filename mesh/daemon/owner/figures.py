@@ -76,6 +76,17 @@ def progress(job: OwnedJob) -> dict[str, Any]:
     return {"loaded_bytes": shown.loaded_bytes, "total_bytes": shown.total_bytes, "progress": steps}
 
 
+def slowness(job: OwnedJob) -> str:
+    """What slows a job's slowest ring, and what is done about it, in one line. Empty if nothing does."""
+    speeds = [ring.speed for ring in job.rings if ring.is_ready]
+    slowest = max((speed for speed in speeds if speed.line), key=lambda speed: speed.slowdown, default=None)
+    if slowest is None:
+        return ""
+    if any(speed.slowdown < slowest.slowdown for speed in speeds):
+        return f"{slowest.line}; requests prefer a faster replica"
+    return slowest.line if job.wanted.rebalance else f"{slowest.line}; rebalance=false keeps the job there"
+
+
 def described(coordinator: Workload, snapshot: Snapshot, wall: Callable[[], float] = time.time) -> str:
     """A job's plan, settings and statistics as JSON. `at` is when the tokens were counted, in seconds of any clock."""
     job = coordinator.job
@@ -87,6 +98,7 @@ def described(coordinator: Workload, snapshot: Snapshot, wall: Callable[[], floa
         "advice": advice(job),
         **({} if job.held else {"ends_in_s": ends_in_s(coordinator)}),
         **progress(job),
+        **({"slow": line} if (line := slowness(job)) else {}),
         "left_out": [each._asdict() for each in excluded if each.what not in used],
         "strategy": job.strategy,
         "recoveries": [recovery.to_dict() for recovery in job.recovery_log.last],

@@ -120,12 +120,15 @@ class Helpers:
         origin: str,
         running: Iterable[RunningJob],
         measured: MeasuredRing | None = None,
+        margin: float | None = None,
     ) -> Plan:
         """Run the planner (`topology.partition`) in a helper process. Raises TopologyError.
 
         `measured` corrects the speeds of the snapshot's devices.
         """
-        request = MakePlan(snapshot, model, constraints.to_dict(), strategy, previous, origin, list(running), measured)
+        request = MakePlan(
+            snapshot, model, constraints.to_dict(), strategy, previous, origin, list(running), measured, margin
+        )
         return await self._insist(request, TopologyError, f"the plan of {model.name} could not be computed")
 
     async def spread(

@@ -15,6 +15,7 @@ from mesh.daemon.jobs.progress import JobProgress, LoadProgress, ShardListener, 
 from mesh.daemon.owner.crashes import CrashRecord
 from mesh.daemon.owner.recovery import RecoveryLog
 from mesh.daemon.owner.state.feedback import DeviceFeedback
+from mesh.daemon.owner.state.speed import RingSpeed
 from mesh.daemon.owner.state.standbys import StandbyState
 from mesh.errors import JobCancelled, JobFailed, MeshError
 from mesh.protocol.job_states import ENDED, JobState, next_state
@@ -82,6 +83,7 @@ class RingState:
 
     progress: JobProgress = field(default_factory=JobProgress)
     feedback: DeviceFeedback = field(default_factory=DeviceFeedback, repr=False)
+    speed: RingSpeed = field(default_factory=RingSpeed, repr=False, compare=False)
     crashes: CrashRecord = field(default_factory=CrashRecord, repr=False, compare=False)
     standbys: StandbyState = field(default_factory=StandbyState)
     recovery_log: RecoveryLog = field(default_factory=RecoveryLog, repr=False)
@@ -169,6 +171,7 @@ class RingState:
         """Start the next epoch, on `plan`. Nothing of it is loaded yet."""
         self.plan, self.counter, self.waiting, self.overdue = plan, self.counter + 1, "", None
         self.wakes = None
+        self.speed = RingSpeed()
         self.set_progress(JobProgress())
 
     def amend_plan(self, plan: Plan) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from typing import Final, NamedTuple
 
+from mesh.daemon.owner.planning.move_rules import REMEMBERED_S, STEADY_S, steady_s
 from topology import Plan
 from topology.cost.stage import WIRED_RTT_S
 from topology.snapshot import Snapshot
@@ -13,8 +14,9 @@ from topology.snapshot import Snapshot
 FACTOR: Final = 1.5
 #: Shorter round trips count as equal: a busy daemon adds as much.
 MIN_RTT_S: Final = 0.005
-#: A change counts once it has lasted this long. Each migration in the last hour doubles that, so that no job flaps.
-STEADY_S, REMEMBERED_S = 60.0, 3600.0
+#: A slowdown of less than this age delays the other changes.
+_PASSING_S: Final = STEADY_S * 2 / 3
+_SLOWER: Final = "has become slower"
 
 
 class _Figure(NamedTuple):
@@ -47,18 +49,21 @@ class Changes:
         for figure, value, unseen in figures:
             before = self._usual.get(figure, value if first and figure.rose else unseen)
             usual[figure] = before if figure.fell else min(before, value)
-            if figure.rose and value > before * FACTOR:
+            if figure.rose and value > 0 and value >= before * FACTOR:
                 reasons.append(figure.rose)
-            elif figure.fell and value < before / FACTOR:
+            elif figure.fell and before > 0 and value <= before / FACTOR:
                 reasons.append(figure.fell)
         self._since = {reason: self._since.get(reason, now) for reason in reasons}
-        steady_s = STEADY_S * 2 ** sum(now - at < REMEMBERED_S for at in self._moves_s)
-        due = [reason for reason, since in self._since.items() if now - since >= steady_s]
+        wait_s = steady_s(sum(now - at < REMEMBERED_S for at in self._moves_s))
+        # A plan for one change would also act on a slowdown that may yet pass.
+        if any(reason.endswith(_SLOWER) and now - since < _PASSING_S for reason, since in self._since.items()):
+            wait_s += _PASSING_S
+        due = [reason for reason, since in self._since.items() if now - since >= wait_s]
         self._usual = {figure: value for figure, value, _ in figures} if due else usual
         return due[0] if due else ""
 
     def note_move(self, now: float) -> None:
-        """Record a migration, which doubles how long the next change in the mesh must last to trigger replanning."""
+        """Record a migration, after which changes may have to last longer."""
         self._moves_s = [*(at for at in self._moves_s if now - at < REMEMBERED_S), now]
 
 
@@ -71,13 +76,13 @@ def _figures(snapshot: Snapshot, plan: Plan, lost: Collection[str]) -> Iterator[
     for name, site in usable.items():
         for device in site.devices:
             key = f"{name}/{device.name}"
-            yield _Figure(f"{key} has become slower", f"{key} has become faster"), device.slowdown, 1.0
+            yield _Figure(f"{key} {_SLOWER}", f"{key} has become faster"), device.slowdown, 1.0
             available_bytes = min(device.memory_bytes, device.free_bytes + held_bytes.get(key, 0))
             yield _Figure(f"{key} is available", ""), available_bytes, 0
     may_shard = plan.objective == "latency" and any(form.sharding for form in plan.model.formats)
     for link in snapshot.links:
         if link.source in used and link.target in usable and link.reachable:
             path, rtt_s = f"the path from {link.source} to {link.target}", max(link.rtt_s, MIN_RTT_S)
-            yield _Figure(f"{path} has become slower", f"{path} has become faster"), rtt_s, rtt_s
+            yield _Figure(f"{path} {_SLOWER}", f"{path} has become faster"), rtt_s, rtt_s
             if may_shard and not plan.has_ggml_shards:  # a peer that has just started seemed far when the plan was made
                 yield _Figure("", f"{path} is short enough for shards"), link.rtt_s >= WIRED_RTT_S, True

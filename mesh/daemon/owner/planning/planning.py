@@ -109,6 +109,8 @@ class RingPlanner:
         #: The plan for the loss of each site, and the ring that they are for: see `rings.spare_copies`.
         self.fallback_plans: dict[str, Plan] = {}
         self.fallbacks_for = ""
+        #: How much better another plan must be than one that moves no weights.
+        self._margin = STAY
         self._slow_in: int | None = None
         self.sizing = CacheSizer(ring, view, serving, replicas)
         self.learning = Learning(ring, serving)
@@ -399,13 +401,14 @@ class RingPlanner:
         if previous is None:
             snapshot, constraints = with_members(snapshot, constraints, self._view.labels())
         return await self._helpers.plan(
-            snapshot,
+            self.learning.with_met_links(snapshot) if ring.is_ready else snapshot,
             planned(info, constraints, min(most, chance_of(info, self._serving.draft_counts))),
             self._fallbacks.constraints(constraints),
             strategy=self._fallbacks.strategy(ring.strategy),
             previous=previous,
             origin=ring.owner,
             measured=self.learning.measured,
+            margin=self._margin,
             running=self.victims(ring.claimant(Purpose.START)) if evictable is None else evictable,
         )
 
@@ -480,6 +483,14 @@ class RingPlanner:
             if not (must and replicas):
                 raise
         return await self.plan(info, taken=self._aids.taken())
+
+    async def faster(self, info: ModelInfo, margin: float) -> Plan:
+        """As `elsewhere`, for a ring that would move for a gain above `margin`."""
+        self._margin = margin
+        try:
+            return await self.elsewhere(info, must=False)
+        finally:
+            self._margin = STAY
 
     def with_replicas(self, plan: Plan) -> Plan:
         """Return the main ring's plan, updated to list the job's current replicas."""

@@ -25,6 +25,7 @@ from mesh.daemon.owner.requests.adapters import chosen, with_scales
 from mesh.daemon.owner.requests.cache_keys import CacheKeys
 from mesh.daemon.owner.requests.context_need import lacks_answer_room
 from mesh.daemon.owner.requests.counters import DraftCounts, RequestTotals
+from mesh.daemon.owner.requests.pace import PaceLog
 from mesh.daemon.owner.requests.pass_log import PassLog
 from mesh.daemon.owner.requests.quarantine import PROOF_TOKENS, count_break, startable, unproven
 from mesh.daemon.owner.requests.request import EventSink, PoolingRequest, Request, TextRequest, request_name
@@ -122,6 +123,7 @@ class RequestManager:
         self._totals = RequestTotals() if totals is None else totals
         #: The recent passes of this epoch's ring, and when it last began or had several requests.
         self.passes, self._shared_s = PassLog(0), 0.0
+        self.paces = PaceLog()
         self._info: ModelInfo | None = None
         #: Counts requests, to name those without an id.
         self._serial = 0
@@ -562,6 +564,11 @@ class RequestManager:
                 working = (started and self.worked_s > began) or self._ring.progress.steps != steps
                 emit(mesh_pb2.GenerateEvent(working=working, waiting_for=self._ring.waiting))
 
+    @property
+    def slowdown(self) -> float:
+        """How many times as long as usual the ring's slowest device takes."""
+        return self._ring.speed.slowdown
+
     # -- from the workers
 
     def accept(self, event: peer_pb2.TokenEvent) -> None:
@@ -582,9 +589,11 @@ class RequestManager:
                 uncached = len(request.prompt) - timeline.counted["cached"]
                 self.passes.add_prefill(uncached, request.progress_at - timeline.started - timeline.queued_s)
         else:
-            self._totals.gap.add(request.progress_at - before_s)
+            gap_s, timings = request.progress_at - before_s, request.pending[-1][1]
+            self._totals.gap.add(gap_s)
+            links_s = [link["seconds"] for link in timings.get("links", ())]
+            self.paces.add(gap_s, generated, len(self._requests), links_s)
             if len(self._requests) == 1 and before_s > self._shared_s:
-                gap_s, timings = request.progress_at - before_s, request.pending[-1][1]
                 self.passes.add(gap_s, generated, timings, may_draft=not request.message.undrafted)
         if len(self._requests) > 1:
             self._shared_s = request.progress_at
@@ -630,6 +639,7 @@ class RequestManager:
         self.inherited = False
         self._direct_running = self._direct_queued = 0
         self.passes, self._shared_s = PassLog(len(self._plan.stages)), trio.current_time()
+        self.paces = PaceLog()
         for request in self.live:
             request.started_with = None
             request.progress_at = trio.current_time()

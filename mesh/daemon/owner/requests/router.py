@@ -42,6 +42,8 @@ MAX_CONCURRENT_INPUTS = 64
 #: For a cached prefix a ring takes this many times its share of the live requests, and `AFFINITY_SLACK` more: the
 #: bounded loads of Mirrokni et al. (arXiv:1608.01350). The slack keeps a few agents where they are.
 AFFINITY_FACTOR, AFFINITY_SLACK = 1.25, 2
+#: Neither a cached prefix nor a near caller draws a request to a ring that has slowed this much more than another.
+AVOIDED_SLOWDOWN = 2.5
 #: A request without a token changes to a ring where this many fewer are ahead of it. The first ones are in prefill.
 STAYING = 2
 #: Of so many requests the site is remembered where they entered.
@@ -281,15 +283,17 @@ class RequestRouter:
         """Pick a ready ring whose context fits: the one with the longest cached prefix, unless that overloads it.
 
         Otherwise, and among equals, pick the ring at the site `entry` if it is idle, or else the one with
-        the fewest live requests relative to its share.
+        the fewest live requests relative to its share. A slow device shrinks its ring's share.
         """
         own, need = self._own, ContextNeed.of([] if request is None else [request]).present
         rings = [(1.0 if self.job.plan is None else self.job.plan.share, own), *self._replicas.managers()]
+        rings = [(share / ring.slowdown, ring) for share, ring in rings]
         ready = [each for each in rings if each[1].ready and (not need or each[1] is own or each[1].context >= need)]
         ready = sorted(ready or rings[:1], key=lambda each: (each[1].load + 1) / max(each[0], 1e-9))
         if request is None or len(ready) == 1:
             return ready[0][1]
         load = (sum(ring.load for _, ring in ready) + 1) / max(sum(share for share, _ in ready), 1e-9)
+        ready = [(share, ring) for share, ring in ready if ring.slowdown < AVOIDED_SLOWDOWN * ready[0][1].slowdown]
         roomy = [
             ring
             for share, ring in ready[1:]
