@@ -1,0 +1,72 @@
+"""Jobs follow the measured speed of their devices and links, on the real control plane in virtual time."""
+
+from itertools import groupby
+
+import pytest
+
+from simulations.rehearsal.slow_seeds import FAULT_S, MIN_SHARE, draw, like_sites, planned, share_of_best
+from simulations.rehearsal.virtual import simulate
+
+
+def slow(site, slowdown, at_s=FAULT_S, for_s=None):
+    return {"slow": f"{site}/gpu0", "slowdown": slowdown, "at": f"{at_s} s"} | ({"for": f"{for_s} s"} if for_s else {})
+
+
+def placements(*faults, **layout):
+    """When each placement began to serve, and its devices' sites as a word."""
+    seen = simulate(planned(like_sites(*faults, **layout)))
+    assert not any(request.error for request in seen.requests)
+    ready = (job for job in seen.jobs if job.state == "ready")
+    groups = groupby(ready, lambda job: "".join(shard.site for shard in job.plan.shards))
+    return tuple(zip(*((next(jobs).at_s, sites) for sites, jobs in groups), strict=True))
+
+
+def test_three_streams_leave_a_slow_second_stage_for_an_idle_site():
+    assert placements(slow("b", 5, at_s=10), stages=2, streams=3, seconds=100)[1] == ("ab", "ac")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(12))
+def test_two_minutes_after_a_change_a_job_is_nearly_as_fast_as_an_informed_planner_makes_it(seed):
+    scenario = draw(seed)
+    assert share_of_best(scenario, simulate(scenario, seed)) >= MIN_SHARE
+
+
+@pytest.mark.long
+def test_a_job_that_may_not_move_breaks_that_invariant():
+    scenario = planned(like_sites(slow("a", 5), rebalance=False))
+    assert share_of_best(scenario, simulate(scenario)) == pytest.approx(0.2, abs=0.02)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("fault", [slow("b", 1.2), slow("b", 10, for_s=30), slow("b", 5, at_s=10, for_s=30)], ids=str)
+def test_a_fifth_or_half_a_minute_moves_nothing(fault):
+    assert placements(fault, stages=2, seconds=130)[1] == ("ab",)
+
+
+@pytest.mark.long
+def test_a_device_that_was_slow_from_the_start_is_left():
+    assert placements(slow("a", 5, at_s=0), seconds=110)[1] == ("a", "b")
+
+
+@pytest.mark.long
+def test_a_move_that_loses_is_undone_and_not_repeated():
+    assert placements(slow("a", 1.7), slow("b", 2.5), sites="ab", seconds=400)[1] == ("a", "b", "a")
+
+
+@pytest.mark.long
+def test_work_returns_to_a_device_only_once_it_passes_a_test():
+    times_s, sites = placements(slow("a", 10, for_s=800), devices=2, sites="a", min_latency="low", seconds=1000)
+    assert sites == ("aa", "a", "aa") and times_s[-1] > FAULT_S + 800
+
+
+@pytest.mark.long
+def test_lone_requests_go_to_the_faster_replica_before_anything_moves():
+    seen = simulate(planned(like_sites(slow("a", 5), sites="ab", replicas=2, seconds=75)))
+    first_s, *others_s, last_s = (request.ended_s - request.began_s for request in seen.requests)
+    assert max(others_s) > 2 * first_s and last_s < 1.2 * first_s
+
+
+@pytest.mark.long
+def test_a_ring_leaves_a_link_that_has_narrowed_although_its_round_trip_is_the_same():
+    assert "c" in placements({"slow": "a - b", "bandwidth": "200 kbit/s"}, stages=2)[1][-1]
