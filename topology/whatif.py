@@ -23,7 +23,7 @@ from topology.planner import partition
 from topology.snapshot import Snapshot
 from topology.weights.disks import Disks, layers_by_site, with_layers
 from topology.weights.estimate import NOTICE_S, REPLAN_S, SUCCEED_S, intact, predicted_prefill, replay_s, time_to_serve
-from topology.weights.rules import keeps_last_replica
+from topology.weights.rules import keeps_last_replica, main_ring_may_wait
 
 
 @dataclass(frozen=True, slots=True)
@@ -242,7 +242,10 @@ def _spared_replica(
 ) -> Plan | None:
     """The newest of `replicas` if it is the last that serves, and stays by rule 8 of `topology.weights.rules`."""
     whole = [ring for ring in replicas if _is_whole(left, ring, lost)]
-    if whole != [replicas[-1]] or job.owner in lost or job.constraints.recovery_timeout:
+    if whole != [replicas[-1]] or job.owner in lost:  # replicas are lost with their owner
+        return None
+    timeout_s = job.constraints.recovery_timeout
+    if not main_ring_may_wait(has_served=True, is_held=True, recovery_timeout_s=timeout_s, needs_longer_context=False):
         return None
     return whole[0] if keeps_last_replica(time_to_serve(disks, whole[0].stages, fetching=()).load_s) else None
 

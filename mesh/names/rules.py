@@ -52,6 +52,7 @@ from mesh.names.forms import (
     LATEST,
     is_path,
     last_part,
+    listed_name,
     name_key,
     repository_of,
     split_quantisation,
@@ -492,6 +493,18 @@ def job_name(model: str) -> str:
 def is_called(job: JobLocation, name: str) -> bool:
     """Whether `name` is a job's id, or one of its names or adapters (rule 5)."""
     return _is_own_name(job, name) or is_among(name, job.adapters)
+
+
+def job_of_same_weights(name: str, roots: Mapping[str, str], jobs: Iterable[JobLocation]) -> JobLocation | None:
+    """A ready job that serves a model's weights under any name, as ollama's names of one blob share a job (rule 6).
+
+    `roots` has the root of each model by its listed name. Only jobs that the user may use count.
+    """
+    root = roots.get(listed_name(name))
+    if root is None:
+        return None
+    ready = (job for job in jobs if job.usable and job.state == JobState.READY)
+    return next((job for job in ready if roots.get(listed_name(job.names[-1])) == root), None)
 
 
 def adapter_called(job: JobLocation, name: str) -> str:

@@ -60,7 +60,7 @@ def test_survivors_keep_their_workers_for_as_long_as_the_replacement_fetches(mon
 
 def test_the_invariant_finds_a_job_that_ignores_a_return(monkeypatch):
     monkeypatch.setattr(race, "goes_back", lambda *_, **__: False)
-    monkeypatch.setattr(race, "is_much_sooner", lambda *_: False)
+    monkeypatch.setattr(race, "takes_rival", lambda *_: False)
     with heavy() as mesh:
         mesh.serve_on_a_and_b()
         mesh.begin("freeze", 5, "b")

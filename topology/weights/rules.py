@@ -1,31 +1,59 @@
 """When a job waits, when it fetches weights, and when it switches to another plan. Pure.
 
-All times come from `topology.weights.estimate`.
+A large model takes hours to cross a home line, so the fastest plan is often not the one that answers first.
 
-1. A ring that can serve never stops for a transfer. For a move or a longer context the weights go to disk first, and
-   the ring switches afterwards. So a move is made if it pays within `BACKGROUND_HORIZON_S`. A site that is paused,
-   stopped or excluded does not wait for that: the job loses it.
-2. While users wait, a slower plan is taken if it serves sooner by more than it loses within `WAITING_HORIZON_S`.
-3. After a loss, the replacement races the site's return. The survivors keep their workers until the replacement's
-   weights are on disk, unless another job or a task needs the memory. If the replacement would make survivors load
-   for long, it first waits a tenth of that time. The job goes back to its former plan if that serves no later, and
-   wakes that plan's sites if they serve clearly sooner. Between two plans that both have to fetch, the former or the
-   present one stays unless the other is much sooner.
-4. A replica that follows load starts a long transfer only once requests have queued for a share of its time. It then
-   finishes the transfer, whatever the load.
-5. A job has a *fallback plan* for the loss of each of its sites, and keeps that plan while it fits. Sites fetch their
-   layers of these plans in the background, as *spare copies*, if the job runs on several sites, and a member has
-   submitted it or has used it for `IN_USE_S`. `spare_weights` turns that off, or on for any job.
-6. Withheld weights are never copied. A gated model, or a job with `private` or named users, is copied only within its
-   ring, unless it has `spare_weights`.
-7. A site sends, relays and receives spare copies unless it is drained, on battery or has `probes = false`. Its setting
-   `spare_weights` turns that off, and a priced site needs the setting.
-8. A main ring that fits nowhere else takes the devices of a replica, and loads the weights there again. If that would
-   stop all answers for more than `_BRIEF_RELOAD_S`, the last replica serves on, and the main ring waits for capacity.
-   A request for a longer context ends that wait, because only the main ring can grow.
+Terms:
 
-Example: a ring on a and b loses b, and c needs three hours for b's layers. The worker at a stays while c fetches. If b
-is back after a minute, the ring goes on with b, and c finishes its fetch as a spare copy.
+- A *ring* is one pipeline that serves the model. A job has a *main ring*, and its further rings are *replicas*.
+- A *transfer* fetches weights to a site's disk. A *load* reads them from that disk into a worker.
+- A plan's *wait* is the time until it serves. All times come from `topology.weights.estimate`.
+- A wait is *clearly shorter* than another if the other exceeds 1.1 times it, plus 1 s. It is *much shorter* if the
+  other exceeds 1.6 times it, plus 1 s. Transfers need the wider margin, because measurements of one line vary.
+- After a site is lost, the *survivors* are the ring's other workers, and the *replacement* is the new plan.
+- A *fallback plan* is a replacement that is chosen before the loss. Its weights on disk are *spare copies*.
+
+Rules:
+
+1. A ring that can serve never stops for a transfer. For a move or a longer context, the weights go to disk first, and
+   the ring switches afterwards. Nobody waits meanwhile, so the transfer only has to pay within a week. But a job loses
+   a site at once if that site is paused, stopped or excluded.
+2. While users wait, the job takes a slower plan if that saves more waiting than it loses in ten minutes of serving. So
+   a plan that serves a minute sooner may be a tenth slower.
+3. After a loss, the replacement races the lost site's return, because an outage may be shorter than a transfer.
+   - The survivors stay until the replacement's weights are on disk, unless another job or a task needs their memory.
+   - If the replacement changes the survivors' layers and loads for 20 s or more, it first waits for the lost site: for
+     a tenth of the load's time, and 15 s at most.
+   - When the site returns, the job goes back to its former plan if that serves no later. If the former plan needs a
+     transfer too, the job goes back unless the replacement's remaining wait is much shorter. It always keeps a
+     replacement that will serve within 1 s.
+   - The job wakes the former plan's sleeping sites if that plan's wait, with the waking, is clearly shorter.
+   - The job gives up the replacement for a third plan if that plan's wait is much shorter, and it drops no more of the
+     job's constraints.
+4. A replica that is added for queued requests starts a transfer of up to 30 s at once. For a longer transfer, requests
+   must have queued for 2 % of the time beyond those 30 s, so that a short burst does not occupy a line for hours. The
+   replica then finishes the transfer even if the queue ends.
+5. A job has a fallback plan for the loss of each of its sites, and keeps that plan while it fits. Sites fetch the spare
+   copies in the background, so that a recovery needs no transfer. Copies cost traffic, so by default a job gets them
+   only if it runs on several sites, and a member has submitted it or has used it for ten minutes. The constraint
+   `spare_weights` turns them off, or on for any job.
+6. Weights that their site withholds are never copied, even with `spare_weights=true`. A gated model, or a job with
+   `private` or named users, is not meant for everybody. So its copies stay at the sites of its ring, unless it has
+   `spare_weights=true`.
+7. A site never sends, relays or receives spare copies while it is drained, is on battery or has `probes = false`.
+   Otherwise its setting `spare_weights` decides. That is on by default, except at a site with a price, whose traffic
+   may cost money too.
+8. A main ring that fits nowhere else takes the devices of a replica, and loads the weights there again. Taking the last
+   replica stops all answers. So if that load takes more than 3 s, the last replica goes on serving, and the main ring
+   waits for capacity. This applies only to a job that can wait without limit: one that has served, that a submission
+   holds, and that has no `recovery_timeout`. A request for a longer context ends the wait, because only the main ring
+   can grow.
+9. After its owner restarts, a job takes its stored plan if that still fits, because those weights are on disk. If that
+   plan had dropped a constraint or a draft model that is now back, the job is planned again. It takes the new plan
+   unless the stored plan's transfer, plus 30 s, is much shorter than the new plan's.
+
+Example: a ring on the sites a and b loses b, and c needs three hours to fetch b's layers. The worker at a stays while c
+fetches. After a minute b is back, and needs 40 s to load its layers. So the job goes back to a and b (rule 3), and c
+finishes its transfer as a spare copy (rule 5). Had c needed only 30 s more, the job would have gone on with c.
 """
 
 from __future__ import annotations
@@ -35,18 +63,28 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 #: A plan's speed counts for so many seconds against its time to serve: while users wait, and while a ring serves them.
-WAITING_HORIZON_S, BACKGROUND_HORIZON_S = 600.0, 7 * 86400.0
+WAITING_HORIZON_S: Final = 600.0
+BACKGROUND_HORIZON_S: Final = 7 * 86400.0
 #: A transfer of less than this is quicker than a separate call for it.
 BRIEF_S: Final = 0.05
 #: Two estimates differ clearly by this factor and these seconds.
-CLEAR_FACTOR, CLEAR_S = 1.1, 1.0
+CLEAR_FACTOR: Final = 1.1
+CLEAR_S: Final = 1.0
 _MUCH_FACTOR: Final = 1.6
+#: Survivors wait for a lost site for this share of the time that they would load (rule 3).
+_PATIENCE_SHARE: Final = 0.1
 #: No site returns within the minimum, and a restart takes longer than the maximum.
-_PATIENCE_SHARE, _MIN_PATIENCE_S, _MAX_PATIENCE_S = 0.1, 2.0, 15.0
+_MIN_PATIENCE_S: Final = 2.0
+_MAX_PATIENCE_S: Final = 15.0
 #: A replica starts a transfer of up to `_QUICK_S` at once. For the rest, requests must have queued this share of it.
-_QUICK_S, _QUEUED_SHARE = 30.0, 0.02
+_QUICK_S: Final = 30.0
+_QUEUED_SHARE: Final = 0.02
 #: A model that nobody has submitted gets spare copies once members' requests span this time.
 IN_USE_S: Final = 600.0
+#: The assumed time to wake a site that has never been woken.
+USUAL_WAKE_S: Final = 60.0
+#: After a restart, a plan that meets more constraints is worth this much more transfer (rule 9).
+_RESTART_ALLOWANCE_S: Final = 30.0
 #: A reload of this length is about as long as any other recovery.
 _BRIEF_RELOAD_S: Final = 3.0
 
@@ -63,7 +101,8 @@ def fetches_first(transfer_s: float) -> bool:
 
 def patience_s(reload_s: float) -> float:
     """How long survivors wait for a lost site before they give up workers that would take `reload_s` to restore."""
-    return min(reload_s * _PATIENCE_SHARE, _MAX_PATIENCE_S) if reload_s * _PATIENCE_SHARE >= _MIN_PATIENCE_S else 0.0
+    wait_s = reload_s * _PATIENCE_SHARE
+    return min(wait_s, _MAX_PATIENCE_S) if wait_s >= _MIN_PATIENCE_S else 0.0
 
 
 def is_clearly_sooner(own_s: float, other_s: float) -> bool:
@@ -86,12 +125,46 @@ def is_much_sooner(own_s: float, other_s: float) -> bool:
 
 def goes_back(former_s: float, left_s: float, *, has_to_fetch: bool) -> bool:
     """Whether a job returns to its former plan, which needs `former_s`, while the replacement still needs `left_s`."""
-    return left_s > CLEAR_S and (not is_much_sooner(left_s, former_s) if has_to_fetch else former_s <= left_s)
+    if left_s <= CLEAR_S:
+        return False
+    if has_to_fetch:
+        return not is_much_sooner(left_s, former_s)
+    return former_s <= left_s
+
+
+def wakes_former_sites(*, former_s: float, replacement_s: float) -> bool:
+    """Whether a job wakes the sites of its former plan (rule 3). `former_s` includes the time to wake them."""
+    return is_clearly_sooner(former_s, replacement_s)
+
+
+def may_rival(*, rival_drops: int, replacement_drops: int) -> bool:
+    """Whether a third plan may race the replacement, given the number of constraints that they drop (rule 3)."""
+    return rival_drops <= replacement_drops
+
+
+def takes_rival(rival_s: float, left_s: float) -> bool:
+    """Whether a job takes a third plan that needs `rival_s`, while the replacement still needs `left_s` (rule 3)."""
+    return is_much_sooner(rival_s, left_s)
+
+
+def keeps_stored_plan(*, stored_transfer_s: float, new_transfer_s: float) -> bool:
+    """Whether a restarted job keeps its stored plan, although a new plan may meet more constraints (rule 9)."""
+    return is_much_sooner(stored_transfer_s + _RESTART_ALLOWANCE_S, new_transfer_s)
 
 
 def replica_may_fetch(transfer_s: float, queued_s: float) -> bool:
     """Whether a replica starts a transfer, for requests that have queued for `queued_s` without a break."""
     return queued_s >= (transfer_s - _QUICK_S) * _QUEUED_SHARE
+
+
+def main_ring_may_wait(
+    *, has_served: bool, is_held: bool, recovery_timeout_s: float | None, needs_longer_context: bool
+) -> bool:
+    """Whether a main ring may wait for capacity while the last replica serves (rule 8).
+
+    If it may, `keeps_last_replica` decides whether it does. `is_held` says whether a submission holds the job.
+    """
+    return has_served and is_held and not recovery_timeout_s and not needs_longer_context
 
 
 def keeps_last_replica(reload_s: float) -> bool:
@@ -122,7 +195,7 @@ class SpareFacts(NamedTuple):
 
 
 def spare_scope(job: SpareFacts) -> tuple[SpareScope, str]:
-    """Where a job gets spare copies, and for its users why it does not get them everywhere."""
+    """Where a job gets spare copies (rules 5 and 6), and a hint for its users unless that is everywhere."""
     if job.is_withheld:
         return SpareScope.NONE, "its weights are withheld"
     if job.asked is not None:
@@ -136,4 +209,6 @@ def spare_scope(job: SpareFacts) -> tuple[SpareScope, str]:
 
 def shares_spares(setting: bool | None, *, is_priced: bool, is_drained: bool, on_battery: bool, probes: bool) -> bool:
     """Whether a site sends, relays and receives spare copies now. A paused site is drained."""
-    return probes and not (is_drained or on_battery) and (not is_priced if setting is None else setting)
+    if is_drained or on_battery or not probes:
+        return False
+    return not is_priced if setting is None else setting

@@ -36,14 +36,13 @@ from mesh.daemon.http.middleware import AuthenticatedRequest, AuthMiddleware, Ha
 from mesh.daemon.http.pooling import with_list
 from mesh.daemon.http.tool_calls import ToolCall
 from mesh.daemon.services.library import Library, StoredModel
-from mesh.daemon.trust.guard import Caller
 from mesh.errors import MeshError, NotAllowed, RequestError
 from mesh.models.details import ModelDetails
 from mesh.models.gguf_names import quantisation_of
 from mesh.models.text.reasoning import ReasoningText
 from mesh.names.entries import JobLocation
 from mesh.names.forms import listed_name
-from mesh.protocol.job_states import JobState
+from mesh.names.rules import job_of_same_weights
 from mesh.protocol.modelfile import Modelfile, context_of
 from mesh.protocol.options import generate_request
 from mesh.protocol.pooling import vector_of
@@ -163,7 +162,8 @@ class Ollama(ApiHandlers):
         found = mesh_pb2.Tokenized(is_encoder=details.is_encoder, embeds=details.is_encoder)
         library = await self._library.stored()
         if isinstance(job, str):
-            job = self._job_of_same_weights(name, library, call.caller) or job
+            roots = {listed: stored.root for listed, stored in library.items() if stored.root}
+            job = job_of_same_weights(name, roots, self._jobs.known(call.caller)) or job
         if not isinstance(job, str):
             try:
                 found = await self._probe(job, call, modelfile.template)
@@ -195,14 +195,6 @@ class Ollama(ApiHandlers):
                 ],
             }
         )
-
-    def _job_of_same_weights(self, name: str, library: Mapping[str, StoredModel], caller: Caller) -> JobLocation | None:
-        """A ready job that serves a model's weights under another name, as ollama's names of one blob share a job."""
-        roots = {listed: model.root for listed, model in library.items() if model.root}
-        if (root := roots.get(listed_name(name))) is None:
-            return None
-        ready = (job for job in self._jobs.known(caller) if job.usable and job.state == JobState.READY)
-        return next((job for job in ready if roots.get(listed_name(job.names[-1])) == root), None)
 
     async def tags(self, call: AuthenticatedRequest) -> Response:
         """The models that are served, or that a request may start."""

@@ -26,7 +26,7 @@ from mesh.daemon.owner.rings.main_ring import MainRing
 from mesh.errors import PeerBusy, PlanError
 from topology import Plan, TopologyError
 from topology.snapshot import Snapshot
-from topology.weights.rules import is_much_sooner
+from topology.weights.rules import keeps_stored_plan
 
 logger = logging.getLogger(__name__)
 
@@ -109,7 +109,7 @@ class Revival:
         """Return the job's stored plan if it still fits, so that no weights are transferred, or else a new plan.
 
         A job that has dropped a constraint, or whose named draft is back, is planned again, unless that costs a long
-        transfer. Waits until a plan is possible.
+        transfer (rule 9 of `topology.weights.rules`). Waits until a plan is possible.
         """
         stored, constraints = self._stored, main.job.wanted
         is_same_model = stored.info is not None and stored.info.spec == info.spec
@@ -136,8 +136,9 @@ class Revival:
             else:
                 if fitting is None:
                     return plan
-                fitting_s, new_s = (estimate(snapshot, main.job, each).transfer.seconds for each in (fitting, plan))
-                return fitting if is_much_sooner(fitting_s + AGAIN_S, new_s) else plan
+                stored_s = estimate(snapshot, main.job, fitting).transfer.seconds
+                new_s = estimate(snapshot, main.job, plan).transfer.seconds
+                return fitting if keeps_stored_plan(stored_transfer_s=stored_s, new_transfer_s=new_s) else plan
             with trio.move_on_after(AGAIN_S):
                 await trio.sleep(LOOK_S)
                 while free_units(self._view.recent()) == free_units(snapshot):  # noqa: ASYNC110 - as `Shortage` does

@@ -44,7 +44,7 @@ from mesh.protocol.job_states import JobState
 from topology import Plan, TopologyError
 from topology.weights.disks import Disks
 from topology.weights.estimate import time_to_serve
-from topology.weights.rules import keeps_last_replica
+from topology.weights.rules import keeps_last_replica, main_ring_may_wait
 
 logger = logging.getLogger(__name__)
 
@@ -307,9 +307,14 @@ class MainRing(RingRunner):
     def _spared_replica(self) -> str:
         """The id of the replica that keeps its devices by rule 8 of `topology.weights.rules`; empty if none does."""
         ring = self.job.serving_replica
-        if ring is None or ring.plan is None or not self._persists:
+        if ring is None or ring.plan is None:
             return ""
-        if self.growth.is_awaited or self.planning.sizing.need.present > ring.plan.context:
+        if not main_ring_may_wait(
+            has_served=self.job.has_served,
+            is_held=self.job.held,
+            recovery_timeout_s=self.job.wanted.recovery_timeout,
+            needs_longer_context=self.growth.is_awaited or self.planning.sizing.need.present > ring.plan.context,
+        ):
             return ""
         reload_s = time_to_serve(Disks(self._view.recent(), ring.plan.model), ring.plan.stages, fetching=()).load_s
         return ring.id if keeps_last_replica(reload_s) else ""

@@ -13,7 +13,6 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Final
 
 import trio
 
@@ -38,12 +37,18 @@ from topology.placement import placement
 from topology.plan import Plan, Shard, Stage
 from topology.snapshot import Snapshot
 from topology.weights.estimate import Estimate, intact
-from topology.weights.rules import fetches_first, goes_back, is_clearly_sooner, is_much_sooner, patience_s
+from topology.weights.rules import (
+    USUAL_WAKE_S,
+    fetches_first,
+    goes_back,
+    is_clearly_sooner,
+    may_rival,
+    patience_s,
+    takes_rival,
+    wakes_former_sites,
+)
 
 logger = logging.getLogger(__name__)
-
-#: The time to wake a site that has never been woken.
-USUAL_WAKE_S: Final = 60.0
 
 
 class Race:
@@ -163,7 +168,8 @@ class Race:
                 wake_s = max(each.wake_s or USUAL_WAKE_S for each in asleep)
                 own = estimate(self._view.sleepers.added(snapshot, away), self._ring, home, wake_s=wake_s)
                 try:
-                    if is_clearly_sooner(own.wait_s, estimate(snapshot, self._ring, live.plan).wait_s):
+                    replacement = estimate(snapshot, self._ring, live.plan)
+                    if wakes_former_sites(former_s=own.wait_s, replacement_s=replacement.wait_s):
                         await self._wake(asleep)
                 except MeshError as error:
                     logger.info("job %s wakes no site in place of its transfer: %s", self._ring.id, error)
@@ -185,9 +191,12 @@ class Race:
                 plan, snapshot = await self._planning.elsewhere(info, must=False), self._view.snapshot()
                 # Standbys exist to shorten pauses, so no answer waits for a plan that has more of them.
                 wanted = replace(ring.wanted, standbys=0, mirror=False) if ring.has_served else ring.wanted
-                own, other = (len(dropped(wanted, each, rings=1)) for each in (plan, live.plan))
+                is_rival = may_rival(
+                    rival_drops=len(dropped(wanted, plan, rings=1)),
+                    replacement_drops=len(dropped(wanted, live.plan, rings=1)),
+                )
                 own_s = self._estimate(live, snapshot, plan, self._survivors()).wait_s
-                if live.is_loading and own <= other and is_much_sooner(own_s, self._left_s(live, snapshot)):
+                if live.is_loading and is_rival and takes_rival(own_s, self._left_s(live, snapshot)):
                     logger.info("job %s has its weights sooner at %s", ring.id, ", ".join(plan.sites))
                     live.end(PlanChange(plan))
                     return
