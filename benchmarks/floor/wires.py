@@ -57,6 +57,7 @@ class SocketWire:
             try:
                 piece = self._sock.recv(missing, socket.MSG_DONTWAIT)
             except BlockingIOError:
+                os.sched_yield()  # the other process may be on this core
                 continue
             if not piece:
                 raise EOFError("the other process has ended")
@@ -83,7 +84,7 @@ class MemoryWire:
     def receive(self, size: int) -> bytes:
         """See `Wire`."""
         while self._counts[1 - self._rank] == self._received:
-            pass
+            os.sched_yield()
         start = self._received % _SLOTS * MAX_MESSAGE_BYTES
         self._received += 1
         return bytes(self._incoming[start : start + size])
