@@ -11,6 +11,14 @@ is a client: it calls the peer on this machine, unless you name another.
 
 All errors are subclasses of `MeshError`.
 
+The rest of the source is arranged by process (docs/design/architecture.md has the whole map):
+
+- `client` and `cli` run in your process.
+- `daemon` is the peer, which `app` assembles. It learns of other sites by `gossip`, and plans with `topology`.
+- `worker` computes one device's part of a model, and sends tensors with `transport`.
+- `frontend` tokenises and plans for the peer, and `weights` stores and transfers models, each in its own processes.
+- `protocol` has the types that cross between these processes.
+
 Example:
     import mesh
 

@@ -9,6 +9,9 @@
 
 `build_scenario` takes the content of such a file as a dictionary. The real gossip, planner, owners and rings run in
 virtual time, on simulated devices and links. Each name loads what it needs at its first use.
+
+In the source, `peers` runs many sites in one process, and `rehearsal` plays a scenario file on them. `processes` starts
+real peers on one machine, `drills` breaks those, and `nat` puts them behind routers.
 """
 
 from __future__ import annotations

@@ -3,6 +3,15 @@
 The package is pure: no I/O, no clock, no randomness. `partition(snapshot, model, constraints)` returns the plan. The
 other names are its inputs, outputs and errors. Names are imported lazily, so that commands that only print a plan do
 not wait for the solvers to load.
+
+In the source, begin at `planner`, which calls `solve`:
+
+- `snapshot`, `model` and `constraints` are the inputs, and `plan` is the result.
+- `placement` says which sites a job may use, and `network` turns those into a graph.
+- `search` finds the best ring in that graph, by the times and bytes of `cost`.
+- `replan`, `recovery` and `weights` adapt the plan of a job that runs already.
+- `explain` gives a plan's reasons, or says what is missing.
+- `files` reads descriptions of clusters, with the data of `hardware`, `locations` and `shapes`.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@
 - A *group* (`transport.collectives.ranks.Group`) runs collectives, such as an all-reduce, over channels.
 
 Begin with `open_fabric`. One end then listens with an `Acceptor`, and the other calls `connect_channel`.
+
+In the source, `base` defines what a backend provides, and `tcp`, `ucx` and `memory` implement it. `channels` and then
+`collectives` build on that. `wire` has the format of frames, and `links` measures and relays connections.
 """
 
 from __future__ import annotations

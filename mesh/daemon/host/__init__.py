@@ -1,1 +1,6 @@
-"""The host side of a job: runs workers and provides model weights for any owner."""
+"""The host side of a job: runs workers and provides model weights for any owner.
+
+An owner's calls arrive at `service`, and `requests` validates them. `supervisor` reserves memory for each worker,
+`workers` runs the processes, and `loading` gives them their shards from `weights`. `site_load` is what the peer
+publishes of all this. `leases` says how long workers outlast their owner.
+"""
