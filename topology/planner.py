@@ -1,13 +1,16 @@
 """The planner's entry point: a pure function from the state of the mesh to a plan, or to what is missing for one.
 
-**Search.** Every site has layouts (one device, tensor parallelism, chains). They are combined over sets of one site,
-then of two, and so on. For each combination the planner finds the ring with the least latency, splits the layers within
-memory, and computes the cost (`topology.cost.stage`). The best one by the objective is the plan. If nothing fits with
-the reserve free on every device, the search is repeated with the reserve.
+`partition` lists the five steps, and `topology.solve` runs the search. The search works like this:
 
-**Strategies.** "auto" takes whatever is predicted best. "pipeline" has one device a stage. "tensor_parallelism" splits
-every site over all of its devices, unless one device of each is predicted faster, or the objective is latency. Then it
-takes whatever is best, and the plan says so.
+1. It lists each site's *layouts*: one device, a tensor-parallel group of devices, or a chain of stages.
+2. It combines the layouts over sets of one site, then of two, and so on.
+3. For each combination it finds the ring with the least latency, splits the layers within the devices' memory, and
+   predicts the speed (`topology.cost.stage`).
+4. The best ring by the job's objective becomes the plan.
+
+The *strategy* limits the layouts. "auto" allows all, and "pipeline" gives each stage one device. "tensor_parallelism"
+splits every site over all of its devices, unless one device of each is predicted faster, or the objective is latency.
+Then it takes whatever is best, and the plan says so.
 """
 
 from __future__ import annotations
@@ -123,7 +126,7 @@ def partition(
         solution = with_quickest_ring(request, solution)
 
         # 5. Predict the speed and the price, and give the reasons and the alternatives.
-        return _plan(replace(request, model=solution.search.model), solution, evicted)
+        return _to_plan(replace(request, model=solution.search.model), solution, evicted)
 
     # If the model does not fit as it is, the steps repeat for a smaller variant, such as without its vision encoder.
     return first_that_fits(place, snapshot, model, requested, previous)
@@ -151,8 +154,8 @@ def spread_lost_layers(
     )
     if (solution := spread(request, plain, positions)) is None:
         return None
-    found = _plan(request, solution, ())
-    return None if model.head is not None and head_obstacle(found, constraints) else found
+    plan = _to_plan(request, solution, ())
+    return None if model.head is not None and head_obstacle(plan, constraints) else plan
 
 
 def _checked_request(
@@ -167,19 +170,21 @@ def _checked_request(
     """The search's input for one variant of the model. Raises what `partition` does, if no search is needed to tell."""
     if strategy not in STRATEGIES:
         raise ConstraintError(f"unknown strategy {strategy!r}: {nearest(str(strategy), STRATEGIES, 'known')}")
-    if strategy == "pipeline" and set(_widths(requested)) != {1}:
+    if strategy == "pipeline" and set(_shard_counts(requested)) != {1}:
         raise ConstraintError("strategy 'pipeline' has one shard a stage: leave shards out or take another strategy")
     if previous is None:
         check_names(snapshot, requested, origin)
-    dtypes = allowed(requested.dtype, _checked(model).dtype)
+    dtypes = allowed(requested.dtype, _checked_model(model).dtype)
     check_backend(snapshot, requested)
-    whole = tuple(each.held for each in formats(snapshot, model, requested))
+    file_formats = tuple(form.held for form in formats(snapshot, model, requested))
     model = with_kv_cache(replace(model, dtype=dtypes[0]), requested, previous)
     context = context_of(model, requested)
-    _possible(model, requested, context, whole)
+    _check_model_limits(model, requested, context, file_formats)
     # The bytes of weights that are quantised do not depend on a dtype.
-    several = dtypes if model.bytes_per_parameter is None else dtypes[:1]
-    several = whole if requested.backends and PYTORCH not in requested.backends else several + whole
+    weight_formats = dtypes if model.bytes_per_parameter is None else dtypes[:1]
+    weight_formats = (
+        file_formats if requested.backends and PYTORCH not in requested.backends else weight_formats + file_formats
+    )
     return PlanRequest(
         snapshot,
         model,
@@ -188,7 +193,7 @@ def _checked_request(
         strategy=strategy,
         origin=origin,
         previous=previous,
-        dtypes=several,
+        dtypes=weight_formats,
         several=requested.replicas is None,
     )
 
@@ -230,15 +235,19 @@ def context_of(model: ModelSpec, constraints: Constraints) -> int:
     return constraints.context or min(model.context, DEFAULT_CONTEXT)
 
 
-def _plan(request: PlanRequest, solution: Solution, displaces: tuple[str, ...]) -> Plan:
+def _to_plan(request: PlanRequest, solution: Solution, displaces: tuple[str, ...]) -> Plan:
     """Convert a solution into the `Plan` that peers exchange, with all its reasons."""
     fleet = solution.fleet
     chosen = solution.chosen
-    front, others = pareto(solution.archive.front, chosen), alternatives(solution.archive.best, chosen)
+    front = pareto(solution.archive.front, chosen)
+    others = alternatives(solution.archive.best, chosen)
     reasons = (*why(request, solution, displaces), *unmatched(request.snapshot, request.constraints))
     plan = chosen.plan(request.model, request.context, reasons, request.constraints.effective_objective)
     drafted = expected(chosen, request.model)
     rings = () if fleet is None else tuple(zip(fleet.rings, fleet.shares, fleet.rates, strict=True))
+    main_share = request.previous.share if request.previous else 1.0
+    if fleet is not None:
+        main_share = fleet.shares[0]
     return replace(
         plan,
         predicted=replace(
@@ -249,7 +258,7 @@ def _plan(request: PlanRequest, solution: Solution, displaces: tuple[str, ...]) 
             drafted_tokens_per_s=drafted.tokens_per_s,
             gain=gain(request, chosen),
         ),
-        share=rings[0][1] if rings else request.previous.share if request.previous else 1.0,
+        share=main_share,
         standbys=solution.standbys,
         replicas=tuple(Replica(ring.stages, share, ring.token_s * 1e3, rate) for ring, share, rate in rings[1:]),
         pareto=front,
@@ -258,11 +267,11 @@ def _plan(request: PlanRequest, solution: Solution, displaces: tuple[str, ...]) 
     )
 
 
-def _widths(constraints: Constraints) -> tuple[int, ...]:
+def _shard_counts(constraints: Constraints) -> tuple[int, ...]:
     return constraints.shards if isinstance(constraints.shards, tuple) else (constraints.shards or 1,)
 
 
-def _checked(model: ModelSpec) -> ModelSpec:
+def _checked_model(model: ModelSpec) -> ModelSpec:
     """Return the model, or raise TopologyError if its shape is invalid, such as a zero read from a file."""
     for name in ("layers", "hidden", "heads", "kv_heads", "head_dim", "intermediate", "vocab", "context"):
         value = getattr(model, name)
@@ -275,7 +284,7 @@ def _checked(model: ModelSpec) -> ModelSpec:
     return model
 
 
-def _possible(model: ModelSpec, requested: Constraints, context: int, held: Sequence[str]) -> None:
+def _check_model_limits(model: ModelSpec, requested: Constraints, context: int, held: Sequence[str]) -> None:
     """Raises NoFeasiblePlan if the model cannot fulfil the request on any mesh. `held` are its weight formats."""
     limits = [
         ("context", context, model.context, "tokens"),
@@ -284,7 +293,7 @@ def _possible(model: ModelSpec, requested: Constraints, context: int, held: Sequ
         # Layers that cannot be sharded are described with a single head (`mesh.worker.loader`).
         (
             "shards",
-            max(_widths(requested)),
+            max(_shard_counts(requested)),
             model.max_shards,
             "query heads" if model.max_shards == model.heads > 1 else "shards",
         ),

@@ -2,6 +2,19 @@
 
 Planning, replanning, eviction and constraint relaxation all use `solve`. It returns None if nothing satisfies the
 constraints. The explanations are in `topology.explain.plan_reasons` and `topology.explain.relax`.
+
+One search (`topology.search.site_search`) finds the best ring for fixed devices, weight formats and constraints. This
+module repeats it under several assumptions. Each function calls the next:
+
+1. `solve` tries the request as it is, and then variants that keep work off CPUs.
+2. `_solve_variant` tries the strictest settings first. At first it leaves each device's *reserve* free, which is the
+   share of its memory that is kept for recoveries. A running job may also give up its *forced shape*, which is the
+   number of stages or shards that its user has fixed.
+3. `_solve_over_formats` chooses each device's weight format, if there is a choice.
+4. `_solve_on_network` searches with and without the devices that take only whole models.
+5. `_search` runs the search, and completes its result as one ring or as several replicas.
+
+*Work* is the search's own count of its steps. It takes the place of a deadline, so that equal inputs give equal plans.
 """
 
 from __future__ import annotations
@@ -41,7 +54,8 @@ FRONT: Final = ("latency", "throughput", "balanced")
 FRONT_WORK: Final = 2_000
 #: The factor by which a plan that makes more use of accelerators must beat one that uses a CPU. The first applies if it
 #: costs only the reserve, the second if it takes more sites or a quantised KV cache.
-OFF_CPU_GAIN, OFF_CPU_GAIN_AT_A_COST = 1.1, 1.5
+OFF_CPU_GAIN: Final = 1.1
+OFF_CPU_GAIN_AT_A_COST: Final = 1.5
 
 
 @dataclass(frozen=True)
@@ -148,46 +162,57 @@ def solve(
     A few layers on a CPU can take longer than all the others on a GPU. So if the solution mixes CPUs and accelerators,
     or if there is no solution, the variants of `_off_cpu` are tried as well.
     """
-    best, outcome = _solve(request, thorough, max_work, spent)
+    best, outcome = _solve_variant(request, thorough, max_work, spent)
     is_forced = _fixes_shape(request.constraints)
     sites = [site for site in request.snapshot.sites if best is None or is_forced or site.name in best.sites]
     if all(device.kind == "cpu" for site in sites for device in site.devices):
         return best, outcome
-    for other in _off_cpu(request, found=best is not None):
+    for variant in _off_cpu(request, has_solution=best is not None):
         if best is not None and not _uses_cpu(best.stages):
             break
-        solution, ended = _solve(other, thorough, max_work, spent)
+        solution, variant_outcome = _solve_variant(variant, thorough, max_work, spent)
         if solution is not None and best is None:
-            best, outcome = solution, ended
-        elif solution is not None and best is not None and _is_worth(solution, best, request):
+            best = solution
+            outcome = variant_outcome
+        elif solution is not None and best is not None and _is_worth_leaving_cpus(solution, best, request):
             line = f"{best.chosen.layout}, with more work on CPUs, would take {ms(best.chosen.token_s)} a token"
-            best, outcome = replace(solution, extra=(*solution.extra, line)), ended
+            best = replace(solution, extra=(*solution.extra, line))
+            outcome = variant_outcome
     return best, outcome
 
 
-def _off_cpu(request: PlanRequest, *, found: bool) -> Iterator[PlanRequest]:
-    """Yield variants of the request that keep work off CPUs. `found`: whether the original has a solution.
+def _off_cpu(request: PlanRequest, *, has_solution: bool) -> Iterator[PlanRequest]:
+    """Yield variants of the request that keep work off CPUs. `has_solution` is about the request itself.
 
     The variants are: use the reserve of all devices; offload experts to host memory; use only accelerators, at as many
     sites as needed; use only accelerators, with a q8_0 KV cache.
     """
-    snapshot, model, requested = request.snapshot, request.model, request.constraints
+    snapshot = request.snapshot
+    model = request.model
+    requested = request.constraints
     sites = (
-        replace(site, devices=tuple(replace(d, free_bytes=0) if d.kind == "cpu" else d for d in site.devices))
+        replace(
+            site,
+            devices=tuple(replace(device, free_bytes=0) if device.kind == "cpu" else device for device in site.devices),
+        )
         for site in snapshot.sites
     )
     accelerators = replace(request, snapshot=replace(snapshot, sites=tuple(sites)))
     forms = [form for held in request.dtypes if (form := model.format(held))]
     devices = [device for site in snapshot.sites for device in site.devices if device.kind != "cpu"]
-    if found and request.keep_reserve:
+    if has_solution and request.keep_reserve:
         yield replace(request, keep_reserve=False)
     if requested.host_experts and any(form.expert_bytes for form in forms) and any(device.host for device in devices):
         yield replace(request, keep_reserve=False, host_experts=True)
-    if found:
+    if has_solution:
         yield accelerators
     # A running job keeps its KV cache format, because another format could change its tokens.
-    free = requested.kv_cache == "auto" and request.previous is None
-    if free and any(form.quantised_cache for form in forms) and any(device.quantised_cache for device in devices):
+    may_change_cache = requested.kv_cache == "auto" and request.previous is None
+    if (
+        may_change_cache
+        and any(form.quantised_cache for form in forms)
+        and any(device.quantised_cache for device in devices)
+    ):
         yield replace(accelerators, model=replace(model, kv_cache=QUANTISED_CACHE))
 
 
@@ -204,38 +229,49 @@ def _fixes_shape(requested: Constraints) -> bool:
     return requested.forced or (isinstance(requested.replicas, int) and requested.replicas > 1)
 
 
+def _sites_per_stage(solution: Solution) -> int:
+    """The most sites that the shards of one stage span."""
+    return max(len({shard.site for shard in stage.shards}) for stage in solution.stages)
+
+
 def _spares_cpus(new: Solution, old: Solution) -> bool:
     """Whether `new` is on accelerators alone, without a quantised KV cache or further collectives between sites.
 
-    A forced shape takes such a placement whatever it gains: who asks for two stages beside two GPUs means those.
+    A forced shape takes such a placement whatever it gains: a user with two GPUs wants two stages on those.
     """
-    spans = [max(len({shard.site for shard in stage.shards}) for stage in each.stages) for each in (new, old)]
-    is_as_fast = spans[0] <= spans[1] or new.chosen.token_s <= old.chosen.token_s
+    is_as_fast = _sites_per_stage(new) <= _sites_per_stage(old) or new.chosen.token_s <= old.chosen.token_s
     return is_as_fast and not _uses_cpu(new.stages) and new.search.model.kv_cache == old.search.model.kv_cache
 
 
-def _is_worth(new: Solution, old: Solution, request: PlanRequest) -> bool:
+def _is_worth_leaving_cpus(new: Solution, old: Solution, request: PlanRequest) -> bool:
     """Whether the placement `new`, found by keeping work off CPUs, gains enough to replace `old`, which uses a CPU."""
-    previous, objective = request.previous, request.constraints.effective_objective
+    previous = request.previous
+    objective = request.constraints.effective_objective
     if len(new.standbys) < len(old.standbys):
         return False
     if old.search.constraints.forced and not new.search.constraints.forced:
         return False  # a running job gives its shape up only where nothing else fits
-    if (is_sooner := _serves_sooner(new, old, request)) or _serves_sooner(old, new, request):
-        return is_sooner
+    if _serves_sooner(new, old, request):
+        return True
+    if _serves_sooner(old, new, request):
+        return False
     if _fixes_shape(request.constraints) and _spares_cpus(new, old) and not (previous and _uses_cpu(previous.stages)):
         return True
-    costs = len(new.sites) > len(old.sites) or new.search.model.kv_cache != old.search.model.kv_cache
-    minimum = OFF_CPU_GAIN_AT_A_COST if costs else OFF_CPU_GAIN if old.reserve else 1.0
+    if len(new.sites) > len(old.sites) or new.search.model.kv_cache != old.search.model.kv_cache:
+        least_gain = OFF_CPU_GAIN_AT_A_COST
+    else:
+        least_gain = OFF_CPU_GAIN if old.reserve else 1.0
     if previous is not None:  # a running job stays as it is, unless the other solution is clearly better
-        stays = _layers(new.chosen.stages) == _layers(previous.stages)
-        minimum = 1.0 if stays else max(minimum, 1 + STAY) if _uses_cpu(previous.stages) else minimum
+        if _layers(new.chosen.stages) == _layers(previous.stages):
+            least_gain = 1.0
+        elif _uses_cpu(previous.stages):
+            least_gain = max(least_gain, 1 + STAY)
     if new.fleet is not None or old.fleet is not None:
-        return new.rate >= minimum * old.rate
-    return value(old.chosen, objective) >= minimum * value(new.chosen, objective)
+        return new.rate >= least_gain * old.rate
+    return value(old.chosen, objective) >= least_gain * value(new.chosen, objective)
 
 
-def _solve(
+def _solve_variant(
     request: PlanRequest, thorough: bool, max_work: float, spent: list[float] | None
 ) -> tuple[Solution | None, SearchOutcome]:
     """Search for a placement for the request as given, without the variants that keep work off CPUs (`_off_cpu`)."""
@@ -244,26 +280,31 @@ def _solve(
         request = replace(request, constraints=_one_ring(request.constraints, request.previous))
     near = around(request.snapshot, request.previous, request.disks.layers)
     if near is not None:
-        solution, outcome = _solve(request.among(near), thorough, min(WORK, max_work), None)
+        solution, outcome = _solve_variant(request.among(near), thorough, max_work=min(WORK, max_work), spent=None)
         if solution is not None:
             line = f"planned again among {len(near.sites)} sites: those left of the plan and near, or most capable"
             return replace(solution, extra=(*solution.extra, line)), outcome
     constraints = request.constraints
     outcome = SearchOutcome(None, None, False)
 
-    def attempt(requested: Constraints, reserve: bool, loyal: bool) -> tuple[Solution | None, SearchOutcome]:
+    def attempt(requested: Constraints, reserve: bool, keeps_formats: bool) -> tuple[Solution | None, SearchOutcome]:
         if any(dtype != request.model.dtype for dtype in request.dtypes):
-            return _with_dtypes(request, requested, reserve, loyal, max_work, spent)
-        return _on(request, request.look(requested, reserve=reserve), requested, max_work, spent)
+            return _solve_over_formats(
+                request, requested, reserve=reserve, keeps_formats=keeps_formats, max_work=max_work, spent=spent
+            )
+        return _solve_on_network(request, request.look(requested, reserve=reserve), requested, max_work, spent)
 
-    for requested, keeps_reserve, loyal in _attempts(request):
-        extra = (_lost(constraints),) if constraints.forced and not requested.forced else ()
+    for requested, keeps_reserve, keeps_formats in _attempts(request):
+        extra = (_lost_shape_reason(constraints),) if constraints.forced and not requested.forced else ()
         reserve = keeps_reserve
-        solution, outcome = attempt(requested, reserve, loyal)
+        solution, outcome = attempt(requested, reserve, keeps_formats)
         if solution is not None and reserve and is_clearly_sooner(0.0, _waiting_s(request, solution)):
-            tight, ended = attempt(requested, False, loyal)  # the reserve is there for losses
+            # Users wait for a transfer, and the reserve is there for such losses.
+            tight, tight_outcome = attempt(requested, reserve=False, keeps_formats=keeps_formats)
             if tight is not None and _serves_sooner(tight, solution, request):
-                solution, outcome, reserve = tight, ended, False
+                solution = tight
+                outcome = tight_outcome
+                reserve = False
         if solution is not None:
             if thorough and request.previous is None and solution.fleet is None and requested.replicas == 1:
                 solution = replace(solution, archive=_whole_front(request, solution.search, solution.archive))
@@ -283,11 +324,13 @@ def _waiting_s(request: PlanRequest, solution: Solution) -> float:
 
 def _serves_sooner(own: Solution, other: Solution, request: PlanRequest) -> bool:
     """Whether a solution spares waiting users enough of another's transfer to make up for its speed."""
-    own_s, other_s = _waiting_s(request, own), _waiting_s(request, other)
-    objective, margin = request.constraints.effective_objective, 1 + tolerance(other_s - own_s, is_serving=False)
-    return is_clearly_sooner(own_s, other_s) and value(own.chosen, objective) <= (margin + STAY) * value(
-        other.chosen, objective
-    )
+    own_s = _waiting_s(request, own)
+    other_s = _waiting_s(request, other)
+    objective = request.constraints.effective_objective
+    margin = 1 + tolerance(other_s - own_s, is_serving=False)
+    if not is_clearly_sooner(own_s, other_s):
+        return False
+    return value(own.chosen, objective) <= (margin + STAY) * value(other.chosen, objective)
 
 
 def gain(request: PlanRequest, chosen: Candidate) -> float:
@@ -295,7 +338,8 @@ def gain(request: PlanRequest, chosen: Candidate) -> float:
 
     It is 0 if there is no previous plan, or if that plan can no longer run.
     """
-    previous, present = request.previous, {site.name for site in request.snapshot.sites}
+    previous = request.previous
+    present = {site.name for site in request.snapshot.sites}
     if previous is None or not present.issuperset(previous.sites):
         return 0.0
     request = replace(request, snapshot=around(request.snapshot, previous) or request.snapshot)
@@ -306,11 +350,11 @@ def gain(request: PlanRequest, chosen: Candidate) -> float:
     search = request.search(request.network(requested, reserve=False, dtypes=held), requested)
     objective = requested.effective_objective
     own = drafted_value(chosen, request.model, objective)
-    shares = (drafted_value(each, request.model, objective) / own - 1 for each in unchanged(search, previous))
+    shares = (drafted_value(ring, request.model, objective) / own - 1 for ring in unchanged(search, previous))
     return min(shares, default=0.0)
 
 
-def _on(
+def _solve_on_network(
     request: PlanRequest, network: NetworkModel, requested: Constraints, max_work: float, spent: list[float] | None
 ) -> tuple[Solution | None, SearchOutcome]:
     """Search for a placement on one network model. Returns it, or None if nothing fits, and the search's outcome.
@@ -318,13 +362,14 @@ def _on(
     The search builds rings from the best devices, which fails if one of those takes whole models only. So the other
     devices are also searched without them.
     """
-    found = _search(request, network, requested, max_work, spent)
-    if not (whole := {node.key for nodes in network.nodes.values() for node in nodes if node.whole_models}):
-        return found
-    others = _search(request, network.without(whole), requested, max_work, spent)
-    if found[0] is None or others[0] is None:
-        return others if found[0] is None else found
-    return others if _cost(others[0], requested) < _cost(found[0], requested) else found
+    solution, outcome = _search(request, network, requested, max_work, spent)
+    whole_only = {node.key for nodes in network.nodes.values() for node in nodes if node.whole_models}
+    if not whole_only:
+        return solution, outcome
+    other, other_outcome = _search(request, network.without(whole_only), requested, max_work, spent)
+    if solution is None or (other is not None and _cost(other, requested) < _cost(solution, requested)):
+        return other, other_outcome
+    return solution, outcome
 
 
 def _cost(solution: Solution, requested: Constraints) -> Key:
@@ -338,18 +383,18 @@ def _search(
     request: PlanRequest, network: NetworkModel, requested: Constraints, max_work: float, spent: list[float] | None
 ) -> tuple[Solution | None, SearchOutcome]:
     if requested.replicas != 1:
-        return _fleet(request, network, requested, max_work), SearchOutcome(None, None, False)
+        return _requested_replicas(request, network, requested, max_work), SearchOutcome(None, None, False)
     search = request.search(network, requested, max_work)
     outcome = search.run()
     if spent is not None:
         spent.append(search.assembler.work)
     if outcome.best is None:
         return None, outcome
-    several = _several(request, search, outcome.best)
-    return (_single(request, search, outcome.best) if several is None else several), outcome
+    several = _packed_replicas(request, search, outcome.best)
+    return (_single_ring(request, search, outcome.best) if several is None else several), outcome
 
 
-def _several(request: PlanRequest, search: SiteSearch, best: Candidate) -> Solution | None:
+def _packed_replicas(request: PlanRequest, search: SiteSearch, best: Candidate) -> Solution | None:
     """A placement with several replica rings, if they clearly beat one ring for throughput on a large mesh."""
     constraints = search.constraints
     if not (
@@ -359,10 +404,10 @@ def _several(request: PlanRequest, search: SiteSearch, best: Candidate) -> Solut
         and request.previous is None
     ):
         return None
-    found = packed(search, PACKED)
-    if found is None or found.rate < WORTH * best.rate:
+    replica_set = packed(search, PACKED)
+    if replica_set is None or replica_set.rate < WORTH * best.rate:
         return None
-    solution = _with_rings(request, search.network, constraints, found)
+    solution = _with_rings(request, search.network, constraints, replica_set)
     if solution is None:
         return None
     line = (
@@ -372,19 +417,21 @@ def _several(request: PlanRequest, search: SiteSearch, best: Candidate) -> Solut
     return replace(solution, extra=(line,))
 
 
-def _with_dtypes(  # noqa: PLR0917 - what `_on` takes, and how to make its networks
+def _solve_over_formats(
     request: PlanRequest,
     requested: Constraints,
+    *,
     reserve: bool,
-    loyal: bool,
+    keeps_formats: bool,
     max_work: float,
     spent: list[float] | None,
 ) -> tuple[Solution | None, SearchOutcome]:
     """The best solution over all choices of weight format per device. A running plan's devices keep their formats.
 
-    With `loyal`, other devices may only use formats that the running plan already uses.
+    With `keeps_formats`, other devices may only use formats that the running plan already uses.
     """
-    model, keys = request.model, [f"{site.name}/{d.name}" for site in request.snapshot.sites for d in site.devices]
+    model = request.model
+    keys = [f"{site.name}/{device.name}" for site in request.snapshot.sites for device in site.devices]
     networks = {
         dtype: request.look(requested, reserve=reserve, dtypes=dict.fromkeys(keys, dtype)) for dtype in request.dtypes
     }
@@ -394,29 +441,36 @@ def _with_dtypes(  # noqa: PLR0917 - what `_on` takes, and how to make its netwo
     for key, dtype in running.items():
         if key in choices and dtype in networks and key in dtypes.nodes_of(networks[dtype]):
             choices[key] = (dtype,)
-    last = SearchOutcome(None, None, False)
+    last_outcome = SearchOutcome(None, None, False)
 
     def attempt(choice: Mapping[str, str]) -> dtypes.DtypeResult | None:
-        nonlocal last
+        nonlocal last_outcome
         network = request.network(requested, reserve=reserve, dtypes=choice)
-        solution, last = _on(request, network, requested, max_work / dtypes.SEARCHES, spent)
+        solution, last_outcome = _solve_on_network(request, network, requested, max_work / dtypes.SEARCHES, spent)
         if solution is None:
             return None
         rings = (solution.chosen,) if solution.fleet is None else solution.fleet.rings
-        used = tuple(f"{s.site}/{device_of(s.device)}" for ring in rings for stage in ring.stages for s in stage.shards)
+        used = tuple(
+            f"{shard.site}/{device_of(shard.device)}"
+            for ring in rings
+            for stage in ring.stages
+            for shard in stage.shards
+        )
         # A standby with its stage's weight format gives the same tokens, which matters more than speed.
         stages = solution.chosen.stages
-        unlike = sum(each.whole.held != stages[each.stage].rank0.held for each in solution.standbys if each.whole)
-        return dtypes.DtypeResult((unlike, _cost(solution, requested)), used, (solution, last))
+        unlike = sum(
+            standby.whole.held != stages[standby.stage].rank0.held for standby in solution.standbys if standby.whole
+        )
+        return dtypes.DtypeResult((unlike, _cost(solution, requested)), used, (solution, last_outcome))
 
-    for fewer in preferred(choices, model, frozenset(running.values() if loyal else ())):
+    for fewer in preferred(choices, model, frozenset(running.values() if keeps_formats else ())):
         best = dtypes.choose(fewer, networks, attempt)
         if best is not None:
             solution, outcome = best.found
             dtype_reasons = dtypes.reasons(solution.chosen, choices, networks, model)
             dtype_reasons += changed(solution.chosen, model, frozenset(running.values()))
             return replace(solution, extra=(*solution.extra, *dtype_reasons)), outcome
-    return None, last
+    return None, last_outcome
 
 
 def _attempts(request: PlanRequest) -> Iterator[tuple[Constraints, bool, bool]]:
@@ -424,42 +478,46 @@ def _attempts(request: PlanRequest) -> Iterator[tuple[Constraints, bool, bool]]:
 
     Each is (constraints, whether to keep the memory reserve free, whether a running job keeps its weight formats).
     """
-    wanted, running = [request.constraints], request.previous is not None
+    wanted = [request.constraints]
+    running = request.previous is not None
     if wanted[0].effective_objective == "fewest_sites" and len(request.snapshot.sites) <= LISTED_SITES:
         # The fewest-sites search never shards a stage across distant sites. Such a plan is slow, but may be the only
         # one that fits.
         wanted.append(replace(wanted[0], objective="latency", min_latency="medium"))
     for constraints in wanted:
-        for loyal in (True, False) if running and len(request.dtypes) > 1 else (False,):
+        for keeps_formats in (True, False) if running and len(request.dtypes) > 1 else (False,):
             if request.keep_reserve:
-                yield constraints, True, loyal
-            yield constraints, False, loyal
+                yield constraints, True, keeps_formats
+            yield constraints, False, keeps_formats
             if running and constraints.forced:
                 # A loss can make a forced shape impossible; a running job goes on in another shape.
                 free = replace(constraints, stages=None, shards=None)
-                yield from ((free, True, loyal), (free, False, loyal))
+                yield from ((free, True, keeps_formats), (free, False, keeps_formats))
 
 
 def _one_ring(constraints: Constraints, previous: Plan) -> Constraints:
+    """The constraints for planning one ring of a job again, without those that apply to all its rings together."""
     if constraints.replicas == 1:
         return constraints
     requests = None if constraints.concurrency is None else previous.concurrency
     return replace(constraints, replicas=1, min_tokens_per_s=None, concurrency=requests)
 
 
-def _lost(constraints: Constraints) -> str:
+def _lost_shape_reason(constraints: Constraints) -> str:
     return f"the forced shape, stages={constraints.stages} shards={constraints.shards}, is no longer possible"
 
 
-def _single(request: PlanRequest, search: SiteSearch, best: Candidate) -> Solution | None:
-    previous, constraints = request.previous, search.constraints
+def _single_ring(request: PlanRequest, search: SiteSearch, best: Candidate) -> Solution | None:
+    """Choose between the `best` ring and rings whose weights are in place already, and add the standbys."""
+    previous = request.previous
+    constraints = search.constraints
     archive = search.assembler.archive
     extra: tuple[str, ...] = ()
     chosen = best
     if previous is not None:
         alike = kept(search, previous, best, request.disks)
         if request.strategy == "pipeline":  # the previous plan may be of another strategy
-            alike = [each for each in alike if all(len(stage.shards) == 1 for stage in each.stages)]
+            alike = [kept_ring for kept_ring in alike if all(len(stage.shards) == 1 for stage in kept_ring.stages)]
         chosen, extra = steadiest(search, best, alike, previous, request.disks, stay=request.margin)
     else:
         chosen, extra = already_there(request.snapshot, search, best, request.disks)
@@ -468,12 +526,15 @@ def _single(request: PlanRequest, search: SiteSearch, best: Candidate) -> Soluti
             ring = arranged(search.assembler, chosen)
             if not constraints.standbys:  # they have to fit the stages
                 ring = evened_for_prompts(search.assembler, ring)
-            chosen, extra = ring, extra if ring is chosen else ()
-    solution, ring_reasons = _with_standbys(search, chosen, constraints), extra
+            if ring is not chosen:
+                chosen = ring
+                extra = ()
+    solution = _with_standbys(search, chosen, constraints)
+    ring_reasons = extra
     if solution is None and previous is not None:
         # A running job goes on with fewer standbys rather than not at all.
         fewer = (replace(constraints, standbys=count) for count in range(constraints.standbys - 1, -1, -1))
-        solution = next(s for requested in fewer if (s := _with_standbys(search, chosen, requested)) is not None)
+        solution = next(filter(None, (_with_standbys(search, chosen, requested) for requested in fewer)))
         extra += (f"{len(solution.standbys)} of {constraints.standbys} standbys are left",)
     if solution is None:
         rest = (candidate for candidate in archive.best if candidate.identity != chosen.identity)
@@ -490,7 +551,10 @@ def with_quickest_ring(request: PlanRequest, solution: Solution) -> Solution:
     A running job only gains or loses stages (`topology.search.draft_stages`), and not while it recovers from a loss.
     Its shards may become stages once, when its draft model arrives.
     """
-    search, ring, previous, model = solution.search, solution.chosen, request.previous, solution.search.model
+    search = solution.search
+    ring = solution.chosen
+    previous = request.previous
+    model = solution.search.model
     if request.constraints.effective_objective != "latency" or solution.fleet is not None:
         return solution
     wanted = replace(request.constraints, standbys=len(solution.standbys))
@@ -501,44 +565,49 @@ def with_quickest_ring(request: PlanRequest, solution: Solution) -> Solution:
 
     if previous is None and model.has_drafter:
         # A ring that only adds devices has to gain more, which `lengthened` sees to.
-        others = (each for each in solution.archive.best if not _devices(each) > _devices(solution.chosen))
+        others = (
+            candidate for candidate in solution.archive.best if not _devices(candidate) > _devices(solution.chosen)
+        )
         ring = quickest(ring, [*filter(is_allowed, others), *unsharded(search.assembler, ring, is_allowed)], model)
         ring = lengthened(search.assembler, ring, is_allowed)
-    elif previous is not None and wanted.rebalance and _devices(ring) == {each.key for each in previous.shards}:
+    elif previous is not None and wanted.rebalance and _devices(ring) == {shard.key for shard in previous.shards}:
         if model.has_drafter and not previous.model.has_drafter:
             ring = quickest(ring, unsharded(search.assembler, ring, is_allowed), model)
         ring = shortened(search.assembler, ring, is_allowed) if is_shaped_by_drafts(previous) else ring
         ring = lengthened(search.assembler, ring, is_allowed)
     if ring is solution.chosen:
         return solution
-    (found,) = _completed(search, [ring], wanted)
+    (completed,) = _completed(search, [ring], wanted)
     extra = tuple(line for line in solution.extra if line not in solution.ring_reasons)
-    return replace(solution, chosen=ring, standbys=found.standbys, price_per_hour=found.price_per_hour, extra=extra)
+    return replace(
+        solution, chosen=ring, standbys=completed.standbys, price_per_hour=completed.price_per_hour, extra=extra
+    )
 
 
 def _devices(ring: Candidate) -> set[str]:
-    return {node.key for each in ring.fits for node in each.nodes}
+    return {node.key for fit in ring.fits for node in fit.nodes}
 
 
 def _completed(search: SiteSearch, rings: Iterable[Candidate], constraints: Constraints) -> Iterator[Solution]:
     """The solutions of those rings that keep to `max_sites`, and leave room for their standbys."""
     for ring in rings:
         is_within = constraints.max_sites is None or len(ring.sites) <= constraints.max_sites
-        if is_within and (found := _with_standbys(search, ring, constraints)) is not None:
-            yield found
+        if is_within and (completed := _with_standbys(search, ring, constraints)) is not None:
+            yield completed
 
 
 def _with_standbys(search: SiteSearch, chosen: Candidate, constraints: Constraints) -> Solution | None:
+    """Complete a ring with its standbys. Returns None if they do not fit, or exceed the price limit."""
     standbys: tuple[Standby, ...] = ()
     price = chosen.price_per_hour
     if constraints.standbys:
         network = search.network
-        taken = {node.key for each in chosen.fits for node in each.nodes}
+        taken = {node.key for fit in chosen.fits for node in fit.nodes}
         placed = place(search.assembler, network, chosen, constraints.standbys, taken)
         if placed is None:
             return None
         standbys = placed
-        price = _price(network, taken | {each.key for each in standbys})
+        price = _price(network, taken | {standby.key for standby in standbys})
         if (
             standbys
             and constraints.max_price_per_hour is not None
@@ -566,40 +635,44 @@ def _whole_front(request: PlanRequest, search: SiteSearch, archive: Archive) -> 
     return whole
 
 
-def _fleet(request: PlanRequest, network: NetworkModel, requested: Constraints, max_work: float) -> Solution | None:
+def _requested_replicas(
+    request: PlanRequest, network: NetworkModel, requested: Constraints, max_work: float
+) -> Solution | None:
+    """Place the several rings that the constraint `replicas` asks for. Returns None if they do not fit."""
     done: dict[int, Solution] = {}
 
-    def accept(found: ReplicaSet) -> bool:
-        solution = _with_rings(request, network, requested, found)
+    def accept(replica_set: ReplicaSet) -> bool:
+        solution = _with_rings(request, network, requested, replica_set)
         if solution is not None:
-            done[id(found)] = solution
+            done[id(replica_set)] = solution
         return solution is not None
 
     def make(left: NetworkModel, constraints: Constraints, like: SiteSearch | None) -> SiteSearch:
         own = constraints.effective_objective == requested.effective_objective
         return request.search(left, constraints, max_work if own else min(max_work, FRONT_WORK), like)
 
-    found = fleet(network, requested, make, accept)
-    return None if found is None else done[id(found)]
+    replica_set = fleet(network, requested, make, accept)
+    return None if replica_set is None else done[id(replica_set)]
 
 
 def _with_rings(
-    request: PlanRequest, network: NetworkModel, requested: Constraints, found: ReplicaSet
+    request: PlanRequest, network: NetworkModel, requested: Constraints, replica_set: ReplicaSet
 ) -> Solution | None:
     """Complete a set of replica rings into a `Solution` by placing the first ring's standbys.
 
     Returns None if the standbys do not fit, or if the total price exceeds the limit.
     """
-    search, chosen = found.searches[0], found.rings[0]
-    taken = {node.key for ring in found.rings for each in ring.fits for node in each.nodes}
+    search = replica_set.searches[0]
+    chosen = replica_set.rings[0]
+    taken = {node.key for ring in replica_set.rings for fit in ring.fits for node in fit.nodes}
     standbys: tuple[Standby, ...] | None = ()
     if requested.standbys:
         standbys = place(search.assembler, network, chosen, requested.standbys, taken)
     if standbys is None:
         return None
-    price = _price(network, taken | {each.key for each in standbys})
+    price = _price(network, taken | {standby.key for standby in standbys})
     if requested.max_price_per_hour is not None and price > requested.max_price_per_hour * (1 + 1e-12):
         return None
-    several = found if len(found.rings) > 1 else None
+    several = replica_set if len(replica_set.rings) > 1 else None
     archive = search.assembler.archive
     return Solution(search, chosen, archive, fleet=several, standbys=standbys, price_per_hour=price)
