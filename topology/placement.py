@@ -1,23 +1,43 @@
 """Which sites may hold a job's weights, see its hidden states, and see its text. Pure.
 
-1. Weights. A site may hold them unless `sites`, `regions`, their exclusions or `trusted_only` exclude it. That goes
-   for stages, replicas, standbys, mirrors, spare copies, `mesh verify` and trainings. A drained site gets nothing new.
-   A job leaves a site that becomes excluded as it leaves a lost site.
-2. Withheld weights do not travel, so their job runs where they are.
-3. Hidden states. A site that may hold the weights may see them. They can be turned back into the prompt, more easily
-   after fewer layers. So the first `trusted_layers` stay at the `trusted_sites` and, with `private`, at the origin: the
-   site where the job was submitted. So do all layers of a model whose stages pass token ids on.
-4. Text. With `private` only the origin may see it, with `trusted_sites` only those, and otherwise every site that may
-   hold the weights. The first and the last stage see it, with their standbys and draft models. So do successors, the
-   peers that a client fails over to, and a site that trains the whole model. The owner and the peer that a user
-   chooses to ask see it in any case, but an owner that becomes excluded hands the job to a successor.
-5. The prefix cache counts as text: only those sites write it to disk, or are asked for entries.
-6. A draft head sends token ids around the ring, so it needs a ring without stages that rule 4 may bar. A job that
-   trusts only some sites takes a draft model only from its owner.
-7. A training with data at named sites trusts those with its text, unless it has `trusted_sites`.
-8. A task runs only at its `sites`, and only where its immovable data is.
+Terms:
 
-No rule is dropped to keep a job alive.
+- A *stage* runs consecutive layers. *Hidden states* are the tensors that it sends to the next stage.
+- *Text* is prompts and answers, also as token ids.
+- The *origin* is the site where the job was submitted. The *owner* is the site that manages the job, at first the
+  origin. A *successor* takes over if the owner is lost.
+- A site is *excluded* if the constraint `sites` or `regions` is set and omits it, if `exclude_sites` or
+  `exclude_regions` names it, or if the job has `trusted_only` and the site lacks the cluster's *trust mark*.
+- The constraint `trusted_sites` is the job's own list, which has nothing to do with trust marks.
+
+Rules:
+
+1. Weights. Every site that is not excluded may hold the weights. An excluded site gets no stage, replica, standby,
+   mirror, spare copy, `mesh verify` or training, even if `trusted_sites` lists it. A drained site gets nothing new. If
+   a site becomes excluded, the job leaves it at once, as if it were lost.
+2. Weights that their site withholds never travel, so their job runs only where they are.
+3. Hidden states. A site that may hold the weights may see hidden states. But these can be turned back into the prompt,
+   more easily after fewer layers. So the first `trusted_layers` layers run only at the `trusted_sites` and, with
+   `private`, at the origin. If a job has either constraint, and its model passes token ids from stage to stage, all its
+   layers run only there.
+4. Text. With `private`, only the origin may see text, even beside `trusted_sites`. With `trusted_sites` alone, only
+   those sites may. With neither, every site that may hold the weights may. The first stage reads tokens and the last
+   one samples them, so both need such a site, and so do their standbys and draft models. The same goes for successors,
+   the peers that a client fails over to, and a site that trains the whole model. The owner and the peer that a user
+   chooses to ask see text in any case, but an owner that becomes excluded hands the job to a successor.
+5. The prefix cache reveals prompts, so only sites that may see text write it to disk, or are asked for its entries.
+6. A draft head sends token ids through every stage. So with `private` or `trusted_sites` it runs only on a ring of one
+   or two stages, which see text anyway. A draft model sees text too, so a job with either constraint or with
+   `trusted_only` chooses only one that its owner has.
+7. A training whose data lies at named sites takes those as its `trusted_sites`, because they have the text already. Its
+   own `trusted_sites` take precedence.
+8. A task runs only at its `sites`. If some of its data must not leave a site, it runs only there.
+
+No rule is ever dropped to keep a job alive.
+
+Example: a mesh has the sites home, lab, cloud and far. You submit a job at home with `private`, `trusted_sites=lab`,
+`trusted_layers=8` and `exclude_sites=far`. Far gets nothing (rule 1). The first and the last stage run at home
+(rule 4). Lab may run any stage between them, and cloud only one that begins after the first eight layers (rule 3).
 """
 
 from __future__ import annotations
@@ -53,8 +73,9 @@ def placement(
     trust = StageTrust.of(asked, origin)
     weights = frozenset(site.name for site in snapshot.sites if not site.drained and not exclusion(site, asked))
     if trust.ends is None:
-        return Placement(weights, weights, weights)
-    return Placement(weights, weights & trust.early if states_have_tokens else weights, weights & trust.ends)
+        return Placement(weights=weights, states=weights, text=weights)
+    states = weights & trust.early if states_have_tokens else weights
+    return Placement(weights=weights, states=states, text=weights & trust.ends)
 
 
 def exclusion(site: Site, asked: Constraints) -> Exclusion | None:
@@ -80,14 +101,16 @@ def in_regions(region: str, patterns: Iterable[str]) -> bool:
 def to_leave(
     sites: Iterable[str], snapshot: Snapshot, asked: Constraints, trusts: Callable[[str], bool]
 ) -> dict[str, str]:
-    """Those of a job's `sites` that are excluded by now, each with what it is: "no longer trusted".
+    """Those of a job's `sites` that are excluded by now, each with a reason such as "no longer trusted".
 
     `trusts(site)` gives the present marks. A site that the snapshot lacks has no known region, which excludes nothing.
     """
-    regions, leaving = {site.name: site.region for site in snapshot.sites}, {}
+    regions = {site.name: site.region for site in snapshot.sites}
+    leaving = {}
     for name in sorted(sites):
-        known = asked if name in regions else replace(asked, regions=(), exclude_regions=())
-        if excluded := exclusion(Site(name, regions.get(name, ""), (), trusted=trusts(name)), known):
+        checkable = asked if name in regions else replace(asked, regions=(), exclude_regions=())
+        site = Site(name, region=regions.get(name, ""), devices=(), trusted=trusts(name))
+        if excluded := exclusion(site, checkable):
             is_mark = excluded.constraint == "trusted_only"
             leaving[name] = "no longer trusted" if is_mark else f"no longer allowed by {excluded.constraint}"
     return leaving
@@ -111,8 +134,8 @@ def may_change_owner(asked: Constraints) -> bool:
 
 def withheld_sites(snapshot: Snapshot, model: str, known: Iterable[str]) -> frozenset[str]:
     """Where a withheld model can run: at the sites that are `known` to have it, and those that announce its layers."""
-    held = ((site.name, each) for site in snapshot.sites for device in site.devices for each in device.held)
-    return frozenset(known).union(site for site, each in held if each.model == model)
+    held = ((site.name, layers) for site in snapshot.sites for device in site.devices for layers in device.held)
+    return frozenset(known).union(site for site, layers in held if layers.model == model)
 
 
 def disk_sites(sites: Iterable[str], asked: Constraints, origin: str) -> frozenset[str]:
@@ -127,18 +150,18 @@ def may_run_head(stages: int, asked: Constraints) -> bool:
 
 
 def may_fetch_draft(holders: Collection[str], asked: Constraints, owner: str) -> bool:
-    """Whether a draft model that these sites hold, or else the hub, may be chosen for the job."""
+    """Whether the job may choose a draft model that these sites hold (rule 6). Without holders it is at the hub."""
     return owner in holders or not (asked.pinned or asked.trusted_only)
 
 
 def with_data_at(sites: Iterable[str], asked: Constraints) -> Constraints:
-    """The constraints of a training whose data names these sites, or none."""
+    """The constraints of a training whose data lies at these sites (rule 7). `sites` may be empty."""
     return asked if asked.trusted_sites else replace(asked, trusted_sites=tuple(sorted(sites)))
 
 
 def may_run_task(site: str, sites: Collection[str], immovable_at: Iterable[str]) -> bool:
     """Whether a site may run a task that allows these `sites` (empty: all), and has data that must stay where it is."""
-    return (not sites or site in sites) and all(each == site for each in immovable_at)
+    return (not sites or site in sites) and all(data_site == site for data_site in immovable_at)
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,7 +181,7 @@ class StageTrust:
             return cls()
         home = frozenset([origin] if asked.private and origin is not None else [])
         trusted = home | frozenset(asked.trusted_sites)
-        return cls(home if asked.private else trusted, trusted, asked.trusted_layers or 0)
+        return cls(ends=home if asked.private else trusted, early=trusted, layers=asked.trusted_layers or 0)
 
     def may_end(self, sites: Iterable[str]) -> bool:
         """Whether devices of these sites may run the first or the last stage."""
@@ -169,8 +192,8 @@ class StageTrust:
 
         `end` is true for the first and the last stage.
         """
-        found = frozenset(sites)
-        return (start >= self.layers or found <= self.early) and (not end or self.may_end(found))
+        stage_sites = frozenset(sites)
+        return (start >= self.layers or stage_sites <= self.early) and (not end or self.may_end(stage_sites))
 
     def leading(self, stages: Sequence[Iterable[str]]) -> int:
         """How many stages, counted from the first, are entirely at sites that may run the first layers."""

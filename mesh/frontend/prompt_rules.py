@@ -1,22 +1,32 @@
 """Decides the text of a prompt: which template writes it, and where it ends. Pure.
 
-A model may have two templates. The *file's template* is the Jinja template that comes with its weights. The *TEMPLATE*
-is the Go template of its Modelfile. A template's *abilities* are those of tools, reasoning and a suffix that it has.
+Terms:
 
-1. The TEMPLATE writes the prompt, because it is the one that a user of ollama edits.
-2. The file's template takes its place if it has more abilities. ollama has done so since August 2026 at the latest
-   (`shouldPreferChatTemplate`): an old TEMPLATE would keep a model from reasoning or calling tools.
-3. The file's template also takes a request that the TEMPLATE cannot serve, so that the request is not refused: one with
-   tools that the TEMPLATE does not know, one with options for Jinja, and one on which the TEMPLATE fails.
-4. The model continues a last message of the assistant if the request says so. On ollama's routes a TEMPLATE decides
-   that by itself, because a guard model's TEMPLATE puts its instruction after the chat.
-5. A text goes to the model as it is. With a suffix it needs a TEMPLATE, since nothing else has the marks for one.
+- A request has either a *chat*, which is a list of messages, or a plain *text*. A template turns a chat into a prompt.
+- The *file's template* is the Jinja template that comes with a model's weights. The *TEMPLATE* is the Go template of
+  its ollama Modelfile. A model with only one of them uses that one.
+- A *suffix* is the text that is to follow the answer, as in code completion.
+- A template has up to three *abilities*: tools, reasoning and, only for a TEMPLATE, a suffix.
+- *BOS* is the token that begins a sequence.
+
+Rules:
+
+1. The TEMPLATE writes a chat's prompt, because it is the one that a user of ollama edits.
+2. The file's template writes it instead if it has a greater number of abilities, because an old TEMPLATE would keep a
+   model from reasoning or calling tools. ollama does the same (`shouldPreferChatTemplate`, as of August 2026).
+3. The file's template also takes a request that the TEMPLATE cannot serve, so that the request is not refused. That is
+   a request with tools if the TEMPLATE lacks that ability, one with options that only Jinja has, or one on which the
+   TEMPLATE fails.
+4. If a chat ends with a message of the assistant, the model continues that message if the request says so. On ollama's
+   routes a TEMPLATE decides that by itself, because a guard model's TEMPLATE puts its instruction after the chat.
+5. A text goes to the model as it is. A text with a suffix is refused unless the TEMPLATE has that ability, because
+   nothing else knows the model's marks for a suffix.
 6. A file's template writes BOS itself. For a TEMPLATE, and for a text on ollama's routes, the tokenizer adds BOS unless
    the prompt begins with it, because a second one harms the answers.
 
-For example, take the TEMPLATE `Q: {{ .Prompt }} A:` beside plain ChatML. "hi" becomes `Q: hi A:`, also with
-`think: false` (1). With tools it becomes ChatML that lists them (3). Beside Qwen3's template, which has tools and
-reasoning, this TEMPLATE is not used (2).
+Example: a model has the TEMPLATE `Q: {{ .Prompt }} A:`, and its file has plain ChatML. The chat "hi" becomes `Q: hi A:`
+(rule 1). With tools it becomes ChatML that lists them (rule 3). If the file had Qwen3's template, which has tools and
+reasoning, this TEMPLATE would never be used (rule 2).
 
 `mesh.frontend.long_chats` chooses the messages of a chat that is too long. docs/reference/ollama.md lists what differs
 from ollama, and `scripts/compare_ollama.py` checks that list.
@@ -111,15 +121,16 @@ def messages_of(request: mesh_pb2.GenerateRequest) -> list[dict[str, object]]:
 
 
 def _is_preferred(text: Text, chat: ModelfilePrompt) -> bool:
-    """Rule 2. Like ollama, it judges the file's template by the words in it."""
+    """Whether the TEMPLATE wins by rule 2. Like ollama, this judges the file's template by the words in it."""
     source = text.file_template
     template = chat.template
-    of_file = ("tools" in source or "tool_call" in source, THINK.end in source)
-    return sum((template.takes_tools, template.takes_suffix, template.reasoning is not None)) >= sum(of_file)
+    file_abilities = ("tools" in source or "tool_call" in source, THINK.end in source)
+    modelfile_abilities = (template.takes_tools, template.takes_suffix, template.reasoning is not None)
+    return sum(modelfile_abilities) >= sum(file_abilities)
 
 
 def _can_serve(chat: ModelfilePrompt, request: mesh_pb2.GenerateRequest) -> bool:
-    """Rule 3, as far as it is known before the TEMPLATE runs."""
+    """Whether the TEMPLATE can serve a request (rule 3), as far as that is known before it runs."""
     options = request.text_options
     ends_early = options.no_generation_prompt and not options.continue_final_message
     needs_jinja = ends_early or not _SHARED_VARIABLES.issuperset(json.loads(options.template_json or "{}"))
@@ -127,6 +138,7 @@ def _can_serve(chat: ModelfilePrompt, request: mesh_pb2.GenerateRequest) -> bool
 
 
 def _written_by(chat: ChatPrompt, text: Text, request: mesh_pb2.GenerateRequest) -> WrittenPrompt:
+    """Render a chat with the chosen template, by rules 4 and 6. Raises RequestError."""
     options = request.text_options
     is_modelfile = isinstance(chat, ModelfilePrompt)
     settings = ChatOptions(

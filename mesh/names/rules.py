@@ -1,33 +1,56 @@
 """What a model's name means. Pure, and the only place that decides it: for HTTP, gRPC, the commands and trainings.
 
-Text is parsed once into a `ModelRef`, and looked up in a `ModelIndex`. A name leads to content, and a job serves
-content. A fingerprint tells contents apart, and where one is unknown, as for a job of release 0.3, names decide alone.
+A name is parsed once into a `ModelRef`, and looked up in a `ModelIndex`.
 
-From a name to a model (`ModelIndex.model`):
+Terms:
 
-1. A path, a root and a hub name with its commit mean themselves, and never another model of the same last part.
-2. Any other name means the first of: a file or folder, or a model published here; the operator's alias; this peer's
-   jobs; this site's models; a trusted site's model, spelt as it is listed or as its ollama does; the catalog; other
-   sites' models and jobs.
-3. Case and separators count only where a model is listed so. So a listed name means its own model.
-4. Among other sites' models, a site's own file precedes the copies that were made of it (`originals`).
+- *Content* is a model's files as they are at one time. A name leads to content, and a job serves the content that it
+  began with.
+- A *root* is the hash of all of the content. A *fingerprint* is a hash of samples, which tells contents apart quickly.
+  Where it is unknown, as for a job of release 0.3, names decide alone.
+- A *hub name* is `owner/repository` at Hugging Face. The *catalog* has short names for those, such as `smollm2:135m`.
+- An *alias* is a name that this peer's operator has configured. A *trusted* site is one that `trust_texts` lists.
+- A site *lists* each model on its disk under one name. A model is *startable* if the caller's request may load it.
+- A job's *companions* are its further files: an adapter, its base, a projector, a draft model or a draft head.
 
-From a name to its jobs (`ModelIndex.route`):
+Rules from a name to a model (`ModelIndex.model`):
 
-5. A job's id means that job. A job also answers to the names that it was given, to its adapters' and to its model's.
+1. A path, a root, and a hub name with its commit are exact, so they never mean another model whose name ends alike.
+2. Any other name means the first match in this list. Untrusted sites come last, so that they cannot take over a name.
+   - A relative path that exists, or a model that was published here.
+   - An alias.
+   - The model of one of this peer's jobs.
+   - A model on this site's disk.
+   - A trusted site's model, spelt as that site or its ollama lists it. But if the catalog has the name too, and any
+     site has the catalog's model, the name means that model.
+   - The catalog's model.
+   - Any other site's model or job.
+3. Case, separators, `:latest` and `.gguf` are ignored, unless they tell listed models apart. So a name that is spelt
+   exactly as it is listed always means its own model.
+4. Among other sites' models of one name, a trusted site's own file wins over copies, which may have its former content.
+
+Rules from a name to its jobs (`ModelIndex.route`):
+
+5. A job's id means that job. A job also answers to the names that it was given, and to those of its adapters and model.
 6. The name of a file or folder at this site leads to the jobs that serve its present content, whichever of its names
-   loaded them. Without such a file, it leads to the content that the sites now have under that name.
-7. So new content gets the new requests, and a job of the former content finishes its own. That job still answers where
-   the new content has no job, if somebody has submitted it, or if the caller may load nothing. The same holds when one
-   of the job's *companions* is replaced: an adapter, its base, a projector, a draft model or a draft head.
-8. Of several jobs a request takes one that its user may use, then the user's own, then this peer's (`choose`).
-9. A name without a job loads a model only if the peer lists that model as startable.
+   loaded them, so that one model is not loaded twice. Without such a file, the name leads to the content that the sites
+   now have under it.
+7. After a file is replaced, a job of the new content gets the new requests, and the former job finishes those that it
+   has. If the new content has no job, a request starts one, with two exceptions in which the former job answers:
+   somebody has submitted it, so that a new job would lack its constraints, or the caller may load nothing. The same
+   holds when a companion is replaced.
+8. Among several jobs, a request prefers those that its user may use, then those that the user has submitted, and then
+   those that this peer owns. But it does not wait for this peer's job if an equal one elsewhere is ready (`choose`).
+9. A name without a job loads a model only if that model is startable, so a typo downloads nothing.
+
+Rules for both:
+
 10. Removing a name removes its model, or all of its repository, unless a job needs those files under any name.
+11. A tie between different models is refused with the candidates, because a guess could answer from the wrong model.
 
-Everywhere, a tie between different models is refused with the candidates.
-
-For example, a request for `Coder:latest` loads this site's `coder.gguf`. You rename a new file over that one. The next
-request for `coder` starts a job of the new file, and the first job's id still leads to the former content.
+Example: a request for `Coder:latest` loads this site's `coder.gguf` (rules 3 and 9). You rename a new file over that
+one. The next request for `coder` starts a job of the new file (rule 7), and the first job's id still leads to the
+former content (rule 5).
 """
 
 from __future__ import annotations
@@ -179,45 +202,54 @@ class ModelIndex:
         return name if self.files[name].is_blob else f"{name}.gguf"
 
     def _short_name(self, name: str) -> str:
-        served, held = _spelt_so(name, self.served), _spelt_so(name, self.held)
-        is_listed = served or held or any(name_key(each.name) == name_key(name) for each in self.trusted)
+        """The model that a name without a slash means, in the order of rule 2. Raises ModelError."""
+        served = _spelt_so(name, self.served)
+        held = _spelt_so(name, self.held)
+        is_listed = served or held or any(name_key(model.name) == name_key(name) for model in self.trusted)
         if not is_listed:  # `coder++` stands for `coder` only where no model is called so
-            served, held = self.served, self.held
+            served = self.served
+            held = self.held
         elif without_gguf(name) in self.files:  # nor does `Coder`, if that is a file too
             others = self.files.keys() - {without_gguf(name)}
-            served = [each for each in served if name in each.aliases or without_gguf(each.target) not in others]
-        model = _find(name, served) or _find(name, held) or self._trusted(name)
-        model = model or self._in_catalog(name) or _find(name, self.remote)
-        if model is None:
-            raise refusals.unknown(name, self.aliases, [each.name for each in (*self.served, *self.held, *self.remote)])
-        return model
+            served = [model for model in served if name in model.aliases or without_gguf(model.target) not in others]
+        target = _find(name, served) or _find(name, held) or self._at_trusted_site(name)
+        target = target or self._in_catalog(name) or _find(name, self.remote)
+        if target is None:
+            raise refusals.unknown(
+                name, self.aliases, [model.name for model in (*self.served, *self.held, *self.remote)]
+            )
+        return target
 
     def _in_ollama_elsewhere(self, ref: ModelRef) -> str | None:
         """The model that a trusted site's ollama calls so, unless the name is a plain hub name or one that is here."""
-        typed, tag = ref.typed.removesuffix(LATEST), ref.name.partition(":")[2]
+        typed = ref.typed.removesuffix(LATEST)
+        tag = ref.name.partition(":")[2]
         is_plain_hub_name = ref.typed == ref.name and (not tag or re.search(QUANTISATION, tag, re.IGNORECASE))
-        if is_plain_hub_name or is_among(ref.name, (each.name for each in (*self.served, *self.held))):
+        if is_plain_hub_name or is_among(ref.name, (model.name for model in (*self.served, *self.held))):
             return None
-        return _only(typed, (each.target for each in self.trusted if typed in self.ollama_names.get(each.name, ())))
+        return _only(typed, (model.target for model in self.trusted if typed in self.ollama_names.get(model.name, ())))
 
-    def _trusted(self, name: str) -> str | None:
+    def _at_trusted_site(self, name: str) -> str | None:
         """A trusted site's model of this spelling, unless any site has the model that the catalog calls so."""
-        model = _find(name, [each for each in self.trusted if name_key(each.name) == name_key(name)])
+        target = _find(name, [model for model in self.trusted if name_key(model.name) == name_key(name)])
         with suppress(ModelError):
-            if model and (listed := self._in_catalog(name)):
-                present = {each.target.casefold() for each in (*self.served, *self.held, *self.remote)}
-                return listed if listed.casefold() in present else model
-        return model
+            if target and (listed := self._in_catalog(name)):
+                present = {model.target.casefold() for model in (*self.served, *self.held, *self.remote)}
+                return listed if listed.casefold() in present else target
+        return target
 
     def _hub_name(self, name: str) -> str:
         """Correct the letter case of a hub name's repository to match a known model. The hub itself ignores case."""
         typed = repository_of(name)
-        known = [repository_of(each.name) for each in (*self.served, *self.held)]
+        known = [repository_of(model.name) for model in (*self.served, *self.held)]
         if typed in known:
             return name
         known += [repository for entry in catalog() for repository in (entry.model, entry.gguf)]
-        known += [repository_of(each.name) for each in self.remote]
-        return next((each for each in known if each.casefold() == typed.casefold()), typed) + name[len(typed) :]
+        known += [repository_of(model.name) for model in self.remote]
+        return (
+            next((spelling for spelling in known if spelling.casefold() == typed.casefold()), typed)
+            + name[len(typed) :]
+        )
 
     def _in_catalog(self, name: str) -> str | None:
         """Look a name up in the catalog, or return None. A local folder with the repository's name takes precedence."""
@@ -226,9 +258,9 @@ class ModelIndex:
         if entry is None:
             return None
         if not quantisation or quantisation in _UNQUANTISED:
-            folders = [each for each in (*self.served, *self.held) if not repository_of(each.name)]
+            folders = [model for model in (*self.served, *self.held) if not repository_of(model.name)]
             folder = last_part(entry.model).casefold()
-            return next((each.target for each in folders if each.name.casefold() == folder), entry.model)
+            return next((model.target for model in folders if model.name.casefold() == folder), entry.model)
         if not entry.gguf:
             raise ModelError(
                 f"{base} is {entry.model}, of which no GGUF files are known here: name a repository that has them, "
@@ -247,24 +279,25 @@ class ModelIndex:
             if len({job.names[-1] for job in jobs}) > 1:
                 raise RequestError(f"model: name one of {', '.join(served_names(jobs))}", field="model")
             return Route("", jobs)
-        if not self._is_alias(ref) and (route := self._step(ref)):
+        # Try the name as it was typed, then the model that it resolves to, and then the name of that model's job.
+        if not self._is_alias(ref) and (route := self._direct_route(ref)):
             return route
         target = self._target(ref)
         name = job_name(target.name)
-        if route := self._step(target):
+        if route := self._direct_route(target):
             return route
         if ref.form is Form.PATH:  # only a job whose files nobody here knows may be the path's
-            jobs = [job for job in self._called(name) if not (job.path or job.fingerprint.sampled)]
+            jobs = [job for job in self._jobs_called(name) if not (job.path or job.fingerprint.sampled)]
             if jobs:
                 return Route(name, jobs)
             raise self._failure(ref.name) or refusals.file_not_served(ref.typed)
-        is_aliased_file = self._is_alias(ref) and target.form is Form.PATH and self._local(target)
+        is_aliased_file = self._is_alias(ref) and target.form is Form.PATH and self._local_content(target)
         if is_aliased_file and name in self.startable and not any(adapter_called(job, name) for job in live(self.jobs)):
             return Route(ref.name if self.offered(parse(name)) else name)
-        if route := self._step(parse(name)):
+        if route := self._direct_route(parse(name)):
             return route
         if startable := self._startable_as(name):
-            return self._step(parse(startable)) or Route(startable)
+            return self._direct_route(parse(startable)) or Route(startable)
         served = served_names(live(self.jobs))
         raise self._failure(name) or refusals.not_served(ref.typed, name, served, loads=self.loads)
 
@@ -302,22 +335,23 @@ class ModelIndex:
 
     def is_served(self, ref: ModelRef) -> bool:
         """Whether `route` needs only the jobs and the site's own files for this name, and so no scan of the disk."""
-        return not ref.typed or (not self._is_alias(ref) and bool(self._serving(ref)))
+        return not ref.typed or (not self._is_alias(ref) and bool(self._jobs_serving(ref)))
 
     def paths(self, ref: ModelRef, *, resolving: bool) -> set[str]:
         """The files and folders whose fingerprints `is_served` needs, or if `resolving`, that `route` needs."""
         refs = [ref]
         if resolving:
             with suppress(JobNotFound):
-                name = job_name((target := self._target(ref)).name)
+                target = self._target(ref)
+                name = job_name(target.name)
                 refs += [target, parse(name), parse(self._startable_as(name))]
-        return {local.path for each in refs if (local := self._place(each))}
+        return {local.path for candidate in refs if (local := self._local_path(candidate))}
 
     def is_outdated(self, ref: ModelRef, fingerprint: Fingerprint) -> bool:
         """Whether a name is known to lead to other content now than that with this fingerprint."""
         if not fingerprint.sampled:
             return False
-        if local := self._local(ref):
+        if local := self._local_content(ref):
             return not fingerprint.matches(local.fingerprint)
         present = self.announced(ref.name) if ref.form is Form.SHORT else ()
         return bool(present) and fingerprint.sampled not in present
@@ -330,9 +364,11 @@ class ModelIndex:
         return bool(present) and companion.fingerprint.sampled not in present
 
     def _is_alias(self, ref: ModelRef) -> bool:
+        """Whether a name is an alias that no live job has as its id or name."""
         return ref.name in self.aliases and not any(ref.name in (job.job, *job.names) for job in live(self.jobs))
 
     def _target(self, ref: ModelRef) -> ModelRef:
+        """The model that a name resolves to, or the name itself if it is unknown. Raises JobNotFound."""
         try:
             return parse(self.model(ref))
         except refusals.UnknownModel:
@@ -340,36 +376,42 @@ class ModelIndex:
         except ModelError as error:
             raise JobNotFound(str(error)) from None
 
-    def _step(self, ref: ModelRef) -> Route | None:
+    def _direct_route(self, ref: ModelRef) -> Route | None:
         """The route of a name that a job or a file of this site has (rules 5 to 7)."""
-        if jobs := self._serving(ref):
+        if jobs := self._jobs_serving(ref):
             return Route(ref.name, jobs)
-        local, former = self._local(ref), self._called(ref.name)
-        startable = local.listed if local else self._startable_as(ref.name) if former else ""
+        local = self._local_content(ref)
+        former = self._jobs_called(ref.name)
+        startable = ""
+        if local:
+            startable = local.listed
+        elif former:
+            startable = self._startable_as(ref.name)
         if startable in self.startable:
             return Route(startable)
         if ref.form is not Form.SHORT:
             former = [job for job in former if job.is_outdated]
         return Route(ref.name, former) if former else None
 
-    def _called(self, name: str) -> list[JobLocation]:
+    def _jobs_called(self, name: str) -> list[JobLocation]:
         return [job for job in live(self.jobs) if is_called(job, name)]
 
-    def _serving(self, ref: ModelRef) -> list[JobLocation]:
+    def _jobs_serving(self, ref: ModelRef) -> list[JobLocation]:
+        """The live jobs that take new requests for a name (rules 5 to 7)."""
         jobs = live(self.jobs)
         if by_id := [job for job in jobs if job.job == ref.typed]:
             return by_id
         jobs = [job for job in jobs if not (job.is_outdated and job.gives_way)]
-        if local := self._local(ref):
+        if local := self._local_content(ref):
             fits = [self._fit(job, ref, local) for job in jobs]
             return [job for job, fit in zip(jobs, fits, strict=True) if _Fit.NONE < fit == max(fits)]
 
         def is_present(job: JobLocation) -> bool:
-            return not (
-                is_model_name(ref.name, job.names[-1]) and self.is_outdated(parse(job.names[-1]), job.fingerprint)
-            )
+            model = job.names[-1]
+            return not (is_model_name(ref.name, model) and self.is_outdated(parse(model), job.fingerprint))
 
-        called = self._called(ref.typed) or self._called(ref.name)
+        # This site has no such file. Prefer the jobs with exactly this name, and then those with the present content.
+        called = self._jobs_called(ref.typed) or self._jobs_called(ref.name)
         closeness = {job.job: (ref.name in job.names, is_present(job)) for job in called}
         called = [job for job in called if not job.gives_way or (closeness[job.job][1] and not job.is_outdated)]
 
@@ -379,25 +421,32 @@ class ModelIndex:
         return [job for job in called if not any(precedes(other, job) for other in called)]
 
     def _fit(self, job: JobLocation, ref: ModelRef, local: LocalModel) -> _Fit:
-        is_exact, is_same = ref.form is not Form.SHORT, job.fingerprint.matches(local.fingerprint)
-        source = self._place(parse(job.path))
+        """How well a job suits `ref`, which names the file or folder `local` (rules 6 and 7)."""
+        is_exact = ref.form is not Form.SHORT
+        has_same_content = job.fingerprint.matches(local.fingerprint)
+        source = self._local_path(parse(job.path))
         is_of_file = source is not None and source.path == local.path
         is_of_another = source is not None and bool(source.listed) and not is_of_file
         is_named = is_of_file or (_is_own_name(job, ref.name) and not is_of_another)
         # Another peer's job that is still inspecting its files will soon say what they are.
         is_unknown = not job.fingerprint.sampled and (job.own or bool(job.lacking) or job.state != JobState.PLANNING)
-        is_namesake = is_named and not (is_of_file or is_same) and _has_same_suffix(job, local.listed)
+        is_namesake = is_named and not (is_of_file or has_same_content) and _has_same_suffix(job, local.listed)
         if is_namesake and job.own and job.usable and not is_exact:
             return _Fit.NAMESAKE
-        if is_among(ref.name, (*job.names[:-1], *job.adapters)) or (is_named and (is_same or is_unknown)):
+        if is_among(ref.name, (*job.names[:-1], *job.adapters)) or (is_named and (has_same_content or is_unknown)):
             return _Fit.PRESENT
-        if is_same and is_exact and (job.own or is_called(job, local.listed or job_name(local.path))):
+        if has_same_content and is_exact and (job.own or is_called(job, local.listed or job_name(local.path))):
             return _Fit.PRESENT
         if is_named and job.fingerprint.local and not job.gives_way:  # not a job that came with another site's file
             return _Fit.FORMER
-        return _Fit.TWIN if is_same and job.own and job.gives_way and job.usable and not job.adapters else _Fit.NONE
+        return (
+            _Fit.TWIN
+            if has_same_content and job.own and job.gives_way and job.usable and not job.adapters
+            else _Fit.NONE
+        )
 
-    def _place(self, ref: ModelRef) -> LocalModel | None:
+    def _local_path(self, ref: ModelRef) -> LocalModel | None:
+        """The file or folder at this site that a name spells, without its fingerprint."""
         if (name := self.offered(ref)) is not None:
             return LocalModel(self._listed_as(name), self.files[name].path)
         for name, path in self.folders.items():
@@ -405,17 +454,17 @@ class ModelIndex:
                 return LocalModel(name, path)
         return LocalModel("", ref.name) if ref.name.startswith("/") and ref.form is Form.PATH else None
 
-    def _local(self, ref: ModelRef) -> LocalModel | None:
+    def _local_content(self, ref: ModelRef) -> LocalModel | None:
         """The model at this site that a name spells, if its content is known."""
-        local = self._place(ref)
+        local = self._local_path(ref)
         if local is None or self.fingerprints.get(local.path, UNKNOWN) == UNKNOWN:
             return None
         return local._replace(fingerprint=self.fingerprints[local.path])
 
     def _startable_as(self, name: str) -> str:
         """The startable model that a resolved name stands for; empty if there is none, or several."""
-        for is_same in (str.__eq__, lambda one, other: name_key(one) == name_key(other), _selects, _may_mean):
-            if matching := [each for each in self.startable if is_same(name, each)]:
+        for is_same in (str.__eq__, _has_same_key, _selects, _may_mean):  # the strictest comparison first
+            if matching := [listed for listed in self.startable if is_same(name, listed)]:
                 return matching[0] if len(matching) == 1 and self._may_stand_in(matching[0], name) else ""
         return ""
 
@@ -428,6 +477,7 @@ class ModelIndex:
         return not is_other_path and listed not in self.unvouched
 
     def _failure(self, name: str) -> MeshError | None:
+        """A copy of the error of the latest failed job with this name, if the user may see it."""
         for job in reversed(self.jobs):
             if job.error is not None and job.usable and (not name or is_called(job, name)):
                 return type(job.error)(str(job.error))
@@ -438,7 +488,8 @@ def choose(route: Route) -> JobLocation:
     """The job of a route that gets a request: a ready one if possible. Raises JobNotFound for a tie."""
     if refusal := tie(route):
         raise JobNotFound(refusal)
-    first, *_ = jobs = preferred(route)
+    jobs = preferred(route)
+    first = jobs[0]
     rank = _preference(first, route.name)[:-1]  # whichever peer owns it
     alike = (job for job in jobs if _preference(job, route.name)[:-1] == rank and not _differ(first, job))
     return max(alike, key=lambda job: job.state == JobState.READY)
@@ -459,6 +510,7 @@ def preferred(route: Route) -> list[JobLocation]:
 
 
 def _preference(job: JobLocation, name: str) -> tuple[bool, ...]:
+    """The sort key of rule 8: the greatest is preferred."""
     return job.usable, _has_same_suffix(job, name), job.mine, not job.is_outdated, job.own
 
 
@@ -509,7 +561,9 @@ def job_of_same_weights(name: str, roots: Mapping[str, str], jobs: Iterable[JobL
 
 def adapter_called(job: JobLocation, name: str) -> str:
     """The job's adapter that a request for the model `name` chooses; empty if it chooses none."""
-    return "" if _is_own_name(job, name) else next((each for each in job.adapters if is_among(name, [each])), "")
+    return (
+        "" if _is_own_name(job, name) else next((adapter for adapter in job.adapters if is_among(name, [adapter])), "")
+    )
 
 
 def is_among(name: str, names: Iterable[str]) -> bool:
@@ -530,6 +584,7 @@ def is_same_model(one: str, other: str) -> bool:
 
 
 def _is_own_name(job: JobLocation, name: str) -> bool:
+    """Whether `name` means the job itself, and not one of its adapters."""
     if is_path(name):
         return name in (job.path, *job.names)
     is_cut = job.names[-1].startswith(_CUT) and not job.own and name.endswith(job.names[-1].removeprefix(_CUT))
@@ -566,9 +621,9 @@ def is_listed_as(listed: str, name: str) -> bool:
 
 
 def originals(models: Sequence[RemoteModel], trusts: Callable[[str], bool]) -> list[RemoteModel]:
-    """The `models` of one name, without copies of what a trusted site's own file no longer is (rule 4)."""
-    own = {each.root for each in models if each.fingerprint and not each.is_copy and trusts(each.site)}
-    return [each for each in models if not (own and each.is_copy) or each.root in own]
+    """The `models` of one name, without the copies that differ from a trusted site's own file (rule 4)."""
+    own = {model.root for model in models if model.fingerprint and not model.is_copy and trusts(model.site)}
+    return [model for model in models if not (own and model.is_copy) or model.root in own]
 
 
 def trusted_root(model: str, models: Sequence[RemoteModel], trusts: Callable[[str, bool], bool]) -> bytes | None:
@@ -578,9 +633,9 @@ def trusted_root(model: str, models: Sequence[RemoteModel], trusts: Callable[[st
     """
     exact = () if is_path(model) else remote_names(model)[:-1]
     # A copy that release 0.2 hashed is not a second model of that name.
-    former = {each.former_root for each in models if trusts(each.site, True)}
-    hashed = (each for each in models if each.root and each.root.hex() not in former)
-    roots = {each.root for each in hashed if trusts(each.site, each.name in exact)}
+    former = {remote.former_root for remote in models if trusts(remote.site, True)}
+    hashed = (remote for remote in models if remote.root and remote.root.hex() not in former)
+    roots = {remote.root for remote in hashed if trusts(remote.site, remote.name in exact)}
     return roots.pop() if len(roots) == 1 else None
 
 
@@ -591,10 +646,8 @@ def covers(removed: ModelRef, model: str, root: bytes = b"") -> bool:
     """Whether a resolved name is that of the listed `model`, its `root`, or the repository that holds it (rule 10)."""
     if removed.root == root or is_listed_as(model, removed.name):
         return True
-    return bool(repository_of(removed.name)) and removed.name.casefold() in (
-        model.casefold(),
-        repository_of(model).casefold(),
-    )
+    is_hub_name = bool(repository_of(removed.name))
+    return is_hub_name and removed.name.casefold() in (model.casefold(), repository_of(model).casefold())
 
 
 def needs(model: ModelRef, removed: ModelRef, files: Collection[str], place: Callable[[str], Path | None]) -> bool:
@@ -622,9 +675,14 @@ def _uncut(name: str, wholes: Iterable[str]) -> set[str]:
 # -- spellings
 
 
+def _has_same_key(name: str, listed: str) -> bool:
+    return name_key(name) == name_key(listed)
+
+
 def _selects(name: str, listed: str) -> bool:
     """Whether `name` is the repository or the file of GGUF weights that are `listed` by their quantisation."""
-    one, other = HubName.parse(name), HubName.parse(listed)
+    one = HubName.parse(name)
+    other = HubName.parse(listed)
     if one is None or other is None or one.quantisation or not other.quantisation:
         return False
     quantisation = quantisation_of(one.file) if one.file else other.quantisation
@@ -636,22 +694,23 @@ def _may_mean(name: str, held: str) -> bool:
 
     Fine-tunes and re-uploads often keep the last part of their base model's name.
     """
-    name, held = name_key(name), name_key(held)
-    owners = {each.partition("/")[0] for each in (name, held) if repository_of(each)}
+    name = name_key(name)
+    held = name_key(held)
+    owners = {key.partition("/")[0] for key in (name, held) if repository_of(key)}
     return last_part(name) == last_part(held) and len(owners) < 2
 
 
 def _spelt_so(name: str, models: Sequence[KnownModel]) -> Sequence[KnownModel]:
     """The models that are called `name` with the same separators."""
-    return [each for each in models if name_key(name) in map(name_key, each.spellings)]
+    return [model for model in models if name_key(name) in map(name_key, model.spellings)]
 
 
 def _find(name: str, models: Sequence[KnownModel]) -> str | None:
     """Return the target of the model called `name`, matching exactly or else by `words`. None if there is no match."""
     wanted = words(name)
-    exact = [each for each in models if name in (*each.spellings, each.target)]
-    alike = exact or [each for each in models if wanted and wanted in map(words, each.spellings)]
-    return _only(name, (each.target for each in alike))
+    exact = [model for model in models if name in (*model.spellings, model.target)]
+    alike = exact or [model for model in models if wanted and wanted in map(words, model.spellings)]
+    return _only(name, (model.target for model in alike))
 
 
 def _only(name: str, targets: Iterable[str]) -> str | None:

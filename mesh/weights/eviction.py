@@ -1,13 +1,33 @@
-"""The rules for the size of the weight cache, and for what leaves it. Pure.
+"""How large a site's weight cache may grow, and which layers leave it. Pure.
 
-1. The plain limit is `weights_cache`, or else half of the space that the disk would have free without the cache.
-2. Layers that a ring needs may exceed the default limit, down to a margin of free disk. A stated limit always holds.
-3. Spare copies stay within the plain limit, and evict nothing.
-4. Layers that a worker has loaded, or that a load is fetching, are never evicted.
-5. Other layers leave until the cache is within its plain limit: first spare copies, then obsolete layers of any model,
-   the least recently used first.
-6. The mesh's last copy of a layer leaves last, and only if the needed layers would not fit otherwise, or if such copies
-   alone exceed the plain limit.
+Terms:
+
+- The *weight cache* has the layers that a site has fetched to its disk. A *piece* is one layer of one model.
+- The *space* is what the disk would have free without the cache.
+- The *margin* is 5 % of the space, but at least 2 GiB and at most 20 GiB.
+- A layer is *needed* if a worker has loaded it, or a load is fetching it.
+- A *spare copy* is a layer that was fetched in case another site is lost. An *obsolete* layer is neither needed nor a
+  spare copy. A *last copy* is a layer that no other site has.
+
+Rules:
+
+1. The cache's *plain limit* is the setting `weights_cache`. By default it is half of the space, because the disk has
+   other uses too.
+2. Needed layers may exceed the default limit until only the margin is free, because their job could not run otherwise.
+   They never exceed a `weights_cache` that the site has set.
+3. Spare copies may never be used, so they evict nothing. They stay within the plain limit, and leave the margin free.
+4. Needed layers are never evicted. If new layers would not fit even after all others had left, they are refused, and
+   nothing is evicted.
+5. When needed layers arrive, other layers leave until the cache, with the new layers, is within its plain limit. Spare
+   copies go first, and then the obsolete layers of any model, in both cases the least recently used first. Among equals
+   a model loses its last layer first, so that its layers stay consecutive.
+6. Last copies go after all others, because no site could send them again. They leave only while the needed layers would
+   not fit by rule 2, or while the unneeded last copies alone exceed the plain limit.
+
+Example: a cache has 40 GiB and its disk has 60 GiB free, so the plain limit is 50 GiB. Needed layers, spare copies,
+obsolete layers and last copies take 10 GiB each. A load of 15 GiB evicts 5 GiB of spare copies (rule 5). A load of
+45 GiB would evict all spare copies and obsolete layers, keep the last copies (rule 6), and leave a cache of 65 GiB
+(rule 2). A further spare copy of 15 GiB would be refused (rule 3).
 """
 
 from __future__ import annotations
@@ -17,7 +37,8 @@ from typing import Final, NamedTuple
 
 #: The free disk that needed layers leave: this share of the space, but at least the first and at most the second size.
 MARGIN_SHARE: Final = 0.05
-MIN_MARGIN_BYTES, MAX_MARGIN_BYTES = 2 << 30, 20 << 30
+MIN_MARGIN_BYTES: Final = 2 << 30
+MAX_MARGIN_BYTES: Final = 20 << 30
 #: The `Piece.layer` of all that is outside a model's layers: headers, small files, the embedding and the LM head.
 REST: Final = -1
 #: Published figures keep this many binary digits, so they move in steps of 2 to 3 %.
@@ -33,7 +54,7 @@ class Disk(NamedTuple):
 
 
 class Piece(NamedTuple):
-    """The cached bytes of one layer, which are evicted together. `is_kept` marks those of rule 4."""
+    """The cached bytes of one layer, which are evicted together. `is_kept` marks a needed layer (rule 4)."""
 
     root: bytes
     layer: int
@@ -74,20 +95,24 @@ def victims(disk: Disk, pieces: Iterable[Piece], need: int, *, spare: bool = Fal
     """Choose the pieces to evict, in their order, so that `need` more bytes fit. Returns None if they cannot fit."""
     if spare or not need:
         return [] if need <= spare_room(disk) else None
-    idle = sorted((piece for piece in pieces if piece.bytes and not piece.is_kept), key=_rank)
-    if need > room(disk, idle):
+    evictable = sorted((piece for piece in pieces if piece.bytes and not piece.is_kept), key=_eviction_order)
+    if need > room(disk, evictable):
         return None
-    size, idle_bytes = disk.used + need, sum(piece.bytes for piece in idle)
+    size = disk.used + need
+    evictable_bytes = sum(piece.bytes for piece in evictable)
     chosen = []
-    for piece in idle:
-        if size <= ring_limit(disk) and (idle_bytes if piece.is_last_copy else size) <= plain_limit(disk):
+    for piece in evictable:
+        # Last copies are sorted last, so from the first of them on, `evictable_bytes` counts only those (rule 6).
+        counted_bytes = evictable_bytes if piece.is_last_copy else size
+        if size <= ring_limit(disk) and counted_bytes <= plain_limit(disk):
             break
         chosen.append(piece)
-        size, idle_bytes = size - piece.bytes, idle_bytes - piece.bytes
+        size -= piece.bytes
+        evictable_bytes -= piece.bytes
     return chosen
 
 
-def _rank(piece: Piece) -> tuple[bool, bool, float, bytes, int]:
+def _eviction_order(piece: Piece) -> tuple[bool, bool, float, bytes, int]:
     # A model shrinks from its end, so its layers stay one run, and `REST`, which each of them needs, goes after them.
     return piece.is_last_copy, not piece.is_spare, piece.used_at, piece.root, -piece.layer
 

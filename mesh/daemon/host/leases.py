@@ -1,12 +1,26 @@
-"""How long a job's workers outlast their owner's subscription, so that an outage costs its own length.
+"""How long a site keeps a job's workers without word from the job's owner, so that an outage costs no reload.
 
-1. A subscription to the job's events is the workers' lease. They run on for `LEASE_S` after it ends.
-2. Then they are parked if the job may need them again: it is not ready, or its owner is out of reach. A job that waits
-   for capacity is parked at once. Parked workers compute nothing, and keep their weights and KV caches.
-3. Their memory is published as free, and any other job or task takes it (`mesh.daemon.host.spare_memory`).
-4. The job's next epoch adopts them, under whichever site then proves to own the job.
-5. They end after `PARKED_S`, when the site is paused or drained, and a lease after the site was revoked or the job
-   has gone on without them. While a replacement fetches its weights, they outlast `PARKED_S`.
+Terms:
+
+- A job's *owner* is the site that manages it. It *subscribes* to the job's events at every site with workers.
+- A *parked* worker computes nothing, and keeps its weights and KV caches.
+- An *epoch* is one deployment of a job. Every recovery begins a new one.
+
+Rules:
+
+1. The subscription is the workers' lease. They run on for 5 s after it ends, because a recovery subscribes again.
+2. After that, the workers are parked if the job may need them again: it is not ready, or its owner is out of reach.
+   Otherwise they end. The workers of a job that waits for capacity are parked at once.
+3. Parked workers may never be needed, so the site publishes their memory as free, and any other job or task may take it
+   (`mesh.daemon.host.spare_memory`). For the same reason none is parked on a device that only one process can open.
+4. The job's next epoch adopts the parked workers, under whichever site then proves to own the job.
+5. Parked workers end about five minutes after the subscription, which is enough for a router to restart. They stay
+   longer while the job fetches weights for a replacement. They end sooner if the site is paused or drained, and 5 s
+   after the site was revoked or the job has gone on without them.
+
+Example: a site's line fails. After 5 s its workers are parked (rule 2). If the line is back after a minute and the job
+still waits, the next epoch adopts them, and loads nothing (rule 4). If the job serves elsewhere by then, they end
+(rule 5).
 """
 
 from __future__ import annotations
@@ -75,16 +89,17 @@ class Leases:
         Workers that have seen this epoch's counter already, under another owner or before a restart, end instead. A
         former owner gets only parked or yielded workers back: gossip may not know yet that a successor needs them.
         """
-        counter, owner = request.epoch.counter, request.epoch.owner
+        counter = request.epoch.counter
+        owner = request.epoch.owner
         for job in self._load.jobs:
-            found = self._load.jobs.find(request)
-            is_free = job.parked or found is None or job.yielded_epoch == job.epoch
-            is_left = job.id == request.job and not job.listeners and is_free
-            if not (is_left and self._is_genuine(job) and (self.owner_of(job.id) or ("",))[0] == owner):
+            addressed = self._load.jobs.find(request)
+            is_free = job.parked or addressed is None or job.yielded_epoch == job.epoch
+            is_abandoned = job.id == request.job and not job.listeners and is_free
+            if not (is_abandoned and self._is_genuine(job) and (self.owner_of(job.id) or ("",))[0] == owner):
                 continue
             if any(job.shards[slot].epoch[0] >= counter for slot in job.parked):
                 await self._end_parked(job)
-            elif job.epoch[0] < counter and (found is None or found is job):
+            elif job.epoch[0] < counter and (addressed is None or addressed is job):
                 self._load.jobs.inherit(job.id, job.epoch[1], owner)
 
     def _is_genuine(self, job: HostedJob) -> bool:

@@ -1,35 +1,48 @@
-"""Who yields a device's memory to whom. Pure.
+"""Who may evict whom from a device's memory, and in which order. Pure.
 
-Every use of memory is a `Claim`. A `Claimant` wants memory, and `victims` lists the claims that yield to it, in order.
-The planner evicts no more of them than it needs (`topology.explain.eviction`).
+Terms:
 
-A job is *held* while a user's submission keeps it running. A model that a request has loaded is not held: it stays only
-until its keep-alive ends. A ring is *idle* once it has had no request for twice as long as it took to load, and at
-least for 5 s. A *parked* worker keeps its weights while its job waits out an outage.
+- A *claim* is one use of memory, and a *claimant* is a job or task that wants memory. `victims` lists the claims that a
+  claimant may evict, in order. The planner evicts no more of them than it needs, and none if the claimant would not fit
+  anyway (`topology.explain.eviction`).
+- A job is *held* while a user's submission keeps it running. Its *priority* lies between -100 and 100, by default 0.
+- An *on-demand model* is a job that is not held: a request has loaded it, and it stays until its keep-alive ends.
+- A *scaled replica* is a further ring that a job has gained because its requests queued.
+- A ring is *idle* once it has had no request for twice as long as it took to load, and at least for 5 s.
+- A *parked* worker keeps its weights while its job waits out an outage.
+- A *task* is a call of a user's function. Its process stays for the next task, and is *unused* until then.
 
-1. What costs nobody an answer goes first: free memory, then the spare parts of KV caches with automatic mirrors, and
-   then parked workers, the longest parked first. These yield to every job, training and task, so sites publish their
-   memory as free. A job whose files were replaced finishes its requests first, since it cannot load again.
-2. Task processes yield to every job and training, because a task is tried again. The longest unused goes first, then
-   the lowest priority, then the latest started. A task may evict only unused processes, and its own user's tasks of a
-   lower priority.
-3. A job evicts only jobs and trainings of a lower priority. A site sets the priorities of its own jobs, so against
-   another site's a priority counts as 0 at most. A training evicts no job.
-4. Models that are not held, and replicas that follow load, have the `LOWEST` priority, since requests bring them back.
-   Idle replicas go first, and then the least recently used model. A busy replica goes after the idle models, because
-   its answers continue on another ring. A model with `keep_alive: -1` goes last.
-5. A user's models make room in the user's quota in the same order, after those that the new plan evicts anyway.
-6. A new job waits for the answers that a model of the `LOWEST` priority has accepted. That model accepts no further
-   request meanwhile, so that the job gets its turn. A held job that recovers or has a positive priority does not wait.
-7. Memory that nobody submitted a job for evicts only the `LOWEST`, and waits for no turn. A longer context evicts
-   what has no request. A replica, or the recovery of a model that is not held, evicts only what is idle.
-8. A longer context or a replica is its callers' claim, so it evicts no job if it exceeds their memory quota.
-9. A guest loads nothing, so guests' requests start no replica. They may lengthen a context in free memory, because
-   they would be refused otherwise, and evict nothing for that.
+Rules:
 
-For example, a full device has the submitted job S, and the models A and B that requests have loaded. A is idle, and B
-is answering. A request for the model C evicts A. If that is not enough, C waits for B's answer and evicts B too. If C
-needed the memory of S as well, it would be refused, and A and B would stay.
+1. Memory whose loss interrupts no answer is taken first: free memory, then the spare parts of KV caches and automatic
+   mirrors, and then parked workers, the longest parked first. Every job, training and task may take it, so sites
+   publish it as free. But a job whose files were replaced finishes its requests first, because it cannot load again.
+2. Task processes go next. Every job and training may evict them, because a task is tried again. Unused processes go
+   first, the longest unused first. Running tasks follow, the lowest priority first, and of equals the latest started,
+   which loses the least work. A task may evict only unused processes, and its own user's tasks of a lower priority.
+3. Jobs and trainings go last, the lowest priority first. A job may evict only those of a lower priority than its own.
+   Against a job that another site owns, its priority counts as 0 at most, because any site can give its own jobs any
+   priority. A training or a task evicts no job.
+4. On-demand models and scaled replicas have the priority -100 (`LOWEST`), because requests bring them back. Idle
+   replicas go first, and then the models, the least recently used first. A busy replica goes after the idle models and
+   before the busy ones, because its answers continue on another ring. A model with `keep_alive: -1` goes after them
+   all.
+5. If a new job would exceed its user's memory quota, that user's on-demand models without requests make room. Those
+   that the new plan evicts anyway go first, and the others follow in the order of rule 4.
+6. A new job lets a model of the lowest priority finish its answers before it evicts that model. Meanwhile the model
+   starts no further request, or a busy model would never give way. A job does not wait if it has a positive priority,
+   or if it is held and recovers from a loss.
+7. Nobody has submitted a longer context, a scaled replica or the recovery of an on-demand model. So these evict only
+   claims of the lowest priority among the jobs, whatever their own job's priority, and delay nobody's requests. A
+   longer context evicts such a claim if it has no request at the moment. The other two evict it only if it is idle.
+8. A longer context or a scaled replica evicts no job if it exceeds the memory quota of the callers who cause it.
+   Otherwise requests would be a way around the quota.
+9. A guest may load nothing, so guests' requests start no replica. They may lengthen a context, because they would be
+   refused otherwise, but they evict no job for that.
+
+Example: a full device has the held job S of priority 0, and the on-demand models A and B. A is idle, and B is
+answering. A request that loads the model C evicts A (rule 4). If that is not enough, C waits for B's answer, and evicts
+B too (rule 6). If C needed the memory of S as well, it would be refused (rule 3), and A and B would stay.
 """
 
 from __future__ import annotations
@@ -45,7 +58,8 @@ from topology.constraints import PRIORITIES
 LOWEST: Final = PRIORITIES[0]
 _MAX_REMOTE_PRIORITY: Final = 0
 #: A model is idle once it has had no request for this many times as long as it took to load, and at least so long.
-IDLE_LOADS, MIN_IDLE_S = 2.0, 5.0
+IDLE_LOADS: Final = 2.0
+MIN_IDLE_S: Final = 5.0
 
 
 class Rank(IntEnum):
@@ -66,9 +80,10 @@ class Claim(NamedTuple):
     priority: int = 0
     is_replica: bool = False
     is_idle: bool = False
+    #: Whether it has `keep_alive: -1`.
     is_pinned: bool = False
-    #: When it was last used, on one clock for each rank; for a running task, when that began. Owners publish the Unix
-    #: time, up to `MIN_IDLE_S` behind, and those of 0.3 None.
+    #: When it was last used, or when a running task began. Claims of one rank share a clock. For a job it is the Unix
+    #: time, up to `MIN_IDLE_S` behind, or None if its owner runs release 0.3.
     used_s: float | None = None
     rank: Rank = Rank.JOB
 
@@ -76,11 +91,13 @@ class Claim(NamedTuple):
 class Purpose(Enum):
     """What memory is wanted for."""
 
-    #: The first ring of a job that somebody holds, and its later rings.
+    #: A new job's first ring.
     START = auto()
+    #: A later ring of a held job.
     RECOVERY = auto()
+    #: KV caches for a longer context.
     CONTEXT = auto()
-    #: A replica that follows load, or a ring of a model that nobody holds.
+    #: A scaled replica, or the recovery of an on-demand model.
     OPTIONAL = auto()
     #: What guests ask for, or other callers beyond their quotas.
     GUEST = auto()
@@ -99,13 +116,13 @@ class Claimant(NamedTuple):
 
     @property
     def evicting_priority(self) -> int:
-        """The priority by which it evicts."""
+        """The priority that counts against other jobs (rules 3 and 7 to 9). `LOWEST` evicts none."""
         if self.purpose in (Purpose.START, Purpose.RECOVERY):
             return self.priority
         return LOWEST + 1 if self.purpose in (Purpose.CONTEXT, Purpose.OPTIONAL) else LOWEST
 
     def spares_answers(self, priority: int) -> bool:
-        """Whether it leaves a job of this priority alone while that has requests."""
+        """Whether the claimant lets a job of this priority finish its answers (rule 6)."""
         is_urgent = self.purpose is Purpose.RECOVERY or self.evicting_priority > 0
         return priority == LOWEST and not is_urgent
 
@@ -150,41 +167,48 @@ def context_purpose(quota: Quota, more_bytes: int) -> Purpose:
 
 def may_add_replica(quotas: Sequence[Quota]) -> bool:
     """Whether the queue of requests whose callers have these quotas may start a replica (rule 9)."""
-    return _make_the_queue([quota.allows_jobs for quota in quotas])
+    return _would_queue_alone([quota.allows_jobs for quota in quotas])
 
 
 def replica_purpose(quotas: Sequence[Quota], ring_bytes: int) -> Purpose:
     """The purpose of a replica, given the quota of each request's caller (rule 8)."""
-    return Purpose.OPTIONAL if _make_the_queue([quota.covers(ring_bytes) for quota in quotas]) else Purpose.GUEST
+    return Purpose.OPTIONAL if _would_queue_alone([quota.covers(ring_bytes) for quota in quotas]) else Purpose.GUEST
 
 
-def _make_the_queue(counted: Sequence[bool]) -> bool:
+def _would_queue_alone(counted: Sequence[bool]) -> bool:
     """Whether the counted requests would queue without the others. One request alone would not."""
     return sum(counted) > 1 or all(counted)
 
 
 def quota_victims(site: str, claims: Iterable[Claim], displaced: Collection[str]) -> list[Claim]:
-    """The order in which a user's unused models at `site` make room in the quota. A plan evicts the ids `displaced`."""
-    return sorted(victims(Claimant("", site, Purpose.START), claims), key=lambda claim: claim.id not in displaced)
+    """The order in which a user's models at `site` make room in the quota (rule 5).
+
+    `displaced` has the ids of the jobs that the new plan evicts anyway.
+    """
+    new_job = Claimant(id="", owner=site, purpose=Purpose.START)
+    return sorted(victims(new_job, claims), key=lambda claim: claim.id not in displaced)
 
 
 def victims(claimant: Claimant, claims: Iterable[Claim]) -> list[Claim]:
-    """The claims that yield to `claimant`, in the order in which they do."""
-    yielding = [each for each in claims if _yields(each, claimant)]
-    last_idle_s = max((each.used_s or 0.0 for each in yielding if each.is_idle and each.rank is Rank.JOB), default=0.0)
-    return sorted(yielding, key=lambda each: (each.rank, _order(each, last_idle_s), each.id))
+    """The claims that `claimant` may evict, in the order in which it evicts them."""
+    evictable = [claim for claim in claims if _may_evict(claimant, claim)]
+    idle_jobs = [claim for claim in evictable if claim.is_idle and claim.rank is Rank.JOB]
+    last_idle_s = max((claim.used_s or 0.0 for claim in idle_jobs), default=0.0)
+    return sorted(evictable, key=lambda claim: (claim.rank, _order(claim, last_idle_s), claim.id))
 
 
-def _yields(claim: Claim, to: Claimant) -> bool:
+def _may_evict(claimant: Claimant, claim: Claim) -> bool:
     if claim.rank is Rank.JOB:
-        return outranks(to.evicting_priority, to.owner, claim) and (claim.is_idle or to.purpose is not Purpose.OPTIONAL)
-    if claim.rank is Rank.TASK and to.purpose is Purpose.TASK:
-        return claim.is_idle or (claim.owner == to.owner and claim.priority < to.priority)
-    return claim.id != to.id
+        if claimant.purpose is Purpose.OPTIONAL and not claim.is_idle:  # rule 7
+            return False
+        return outranks(claimant.evicting_priority, claimant.owner, claim)  # rule 3
+    if claim.rank is Rank.TASK and claimant.purpose is Purpose.TASK:  # rule 2
+        return claim.is_idle or (claim.owner == claimant.owner and claim.priority < claimant.priority)
+    return claim.id != claimant.id  # rules 1 and 2
 
 
 def _order(claim: Claim, last_idle_s: float) -> tuple[float, ...]:
-    """The sort key within a rank. `last_idle_s` is the latest use of an idle model."""
+    """The sort key within a rank (rules 1 to 4). `last_idle_s` is the latest use of an idle model."""
     if claim.rank is Rank.TASK:
         since_s = claim.used_s or 0.0
         return (-math.inf, since_s) if claim.is_idle else (claim.priority, -since_s)

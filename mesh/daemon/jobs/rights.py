@@ -1,28 +1,46 @@
 """Who may use, share, stop or load a job, and who pays. Pure.
 
-A user is the name in a token, or `local@SITE` for a site's OS account. A token's role admits it to a call
-(`mesh.daemon.trust.guard`), and these rules decide the rest. They read a job's submissions and grants and the present
-policy (`mesh.identity.policy`), and never the policy at the time of a command, so the order of commands does not count.
+A token's role admits it to a call (`mesh.daemon.trust.guard`), and these rules decide the rest.
 
-1. Stop and grant. A job or training belongs to its first submitter. That user and administrators may end it, grant it,
-   publish its result and raise a request's priority. A request, a task or a published name belongs to its user and
-   administrators.
-2. Use. They may use it, and so may those whom a submission or a grant names. While the cluster is open, all accounts
-   may use an account's job whose submission named nobody. A model that a request has loaded is for all who could have
-   loaded it at that peer, until a submission names its users. A grant takes nobody's access away.
-3. Share. A submission that names users joins only a job for the same users, or the submitter's own job that has named
-   none. Any other joins a job that its user may use, and an account's only a job that is for all accounts.
-4. Withdraw. Users withdraw only their own submissions. The job ends with the last, or after its keep-alive, which
-   those who have only joined cannot change.
-5. Load. Everybody but a guest may load a model. Only administrators may pull one, name a path that the site does not
-   offer, set a positive priority, give a task the network, or run code at a site that takes only trusted code. A site's
-   `wake_users` say who may wake it. Only administrators, and sites that act for a user, may have a task's object sent
-   to an address.
-6. Pay. Requests and tokens count against the caller's quota, and a job against its first submitter's. Memory that
-   requests add to a job evicts others only within their callers' quotas (`mesh.daemon.jobs.memory`).
+Terms:
 
-For example, the account `local@ams` submits a model and grants it to the guest sam. Both may use it, and while the
-cluster is open so may `local@lima`. Neither sam nor `local@lima` may stop it. Sam's tokens count against sam's quota.
+- A *user* is the name in a token, or an *account*: `local@SITE`, the OS account that runs a site's peer.
+- A *guest* is a user whose quota allows no jobs.
+- An *administrator* has that role only at the peer that it calls directly, and not in a forwarded call.
+- A *submission* asks for a model, and may *name* other users with `--for`. Several submissions can share one job. The
+  job's *submitter* is the user of the first.
+- A *grant* lets a further user use a job that exists. The name `@members` stands for all accounts.
+- A cluster is *open* if its policy lets accounts use each other's models (`mesh.identity.policy`). Only the present
+  policy counts, so it does not matter whether the cluster was opened before or after a submission.
+
+Rules:
+
+1. Stop and grant. Only the submitter and administrators may end a job or a training, grant it, publish its result or
+   raise a request's priority, because these affect all its users. In the same way a request, a task or a published name
+   belongs to its user and to administrators.
+2. Use. The submitter, administrators and the users whom a submission or a grant names may use a job. While the cluster
+   is open, all accounts may also use a job that an account has submitted without naming anybody. A later grant takes
+   nobody's access away. A model that a request has loaded is for all who could have loaded it at that peer, until a
+   submission names its users.
+3. Share. A submission joins a running job of its model only if both are meant for the same users, so that joining
+   neither exposes a job nor locks anybody out. Otherwise it starts a job of its own.
+   - A submission that names nobody joins a job that its user could use even in a closed cluster, because the policy may
+     change. An account also needs the job to be one that all accounts may use in an open cluster.
+   - A submission that names users joins only a job that its user may grant. If the job has named users, they must be
+     the same. If it has not, it must be the user's own job, and the names must cover all who may use it in an open
+     cluster.
+4. Withdraw. Users withdraw only their own submissions, so nobody loses a job because another user is done with it. The
+   job ends with the last submission, or after its keep-alive. A user who has only joined cannot change that time.
+5. Load. Everybody but a guest may load a model, and a site's `wake_users` say who may wake it. What could harm a site
+   or other users is for administrators: to pull a model, name a path that the site does not offer, set a positive
+   priority, give a task the network, or run code at a site that takes only trusted code. Only administrators, and sites
+   that act for a user, may have a task's object sent to an address.
+6. Pay. Requests and tokens count against the caller's quota, and a job counts against its submitter's. Memory that
+   requests add to a job evicts other jobs only within the callers' quotas (`mesh.daemon.jobs.memory`).
+
+Example: the account `local@ams` submits a model, and later grants it to the guest sam. Both may use it, and while the
+cluster is open so may `local@lima` (rule 2). Neither sam nor `local@lima` may stop it (rule 1). Sam's tokens count
+against sam's quota (rule 6).
 """
 
 from __future__ import annotations
@@ -157,7 +175,7 @@ class Rights:
 
     @property
     def published(self) -> list[str]:
-        """The first grants to accounts, `MEMBERS` before all. Other peers choose among a model's jobs by them."""
+        """The grants that gossip carries: the first few to accounts. Other peers choose among jobs by them."""
         return sorted(name for name in self.granted if name.startswith((MEMBERS, LOCAL)))[:MAX_PUBLISHED]
 
     def may_use(self, user: User, *, is_open: bool) -> bool:
@@ -179,31 +197,33 @@ class Rights:
             advice = f"ask {self.submitter} for `mesh grant {job} {user.name}`"
             if self.may_use(user, is_open=True):
                 advice += ", or let all members use each other's models with `mesh cluster open` at the authority"
-            raise NotAllowed(f"job {job} is {self.submitter}'s: {advice}{_direct(user)}")
+            raise NotAllowed(f"job {job} is {self.submitter}'s: {advice}{_forwarding_hint(user)}")
 
     def check_own(self, job: str, user: User, what: str) -> None:
         """Raise NotAllowed unless the user may end the job and grant access to it. `what` is a verb for the message."""
         if not self.owned_by(user):
-            raise NotAllowed(
-                f"job {job} is {self.submitter}'s: ask {self.submitter} or an administrator to {what} it{_direct(user)}"
-            )
+            advice = f"ask {self.submitter} or an administrator to {what} it"
+            raise NotAllowed(f"job {job} is {self.submitter}'s: {advice}{_forwarding_hint(user)}")
 
     def may_join(self, user: User, others: Collection[str], *, adds_name: bool) -> bool:
         """Whether the user's submission for `others` may share this job, because both are meant for the same users.
 
-        The cluster's policy has no say, since it may change while the job runs.
+        This is rule 3. `adds_name` says whether the submission gives the model a further name.
         """
-        if not (self.owned_by(user) if others or adds_name else self.may_use(user, is_open=False)):
+        changes_job = bool(others) or adds_name
+        has_right = self.owned_by(user) if changes_job else self.may_use(user, is_open=False)
+        if not has_right:
             return False
         is_for_members = self.is_for_members(is_open=True)
         if not others:
             return is_for_members or not user.name.startswith(LOCAL)
-        wanted, present = _users(user.name, *others), _users(self.submitter, *self.granted)
+        wanted = _audience(user.name, *others)
+        present = _audience(self.submitter, *self.granted)
         names_users = MEMBERS in self.granted or (bool(self.granted) and not self._follows_policy)
         if names_users:
             return present == wanted
         if is_for_members:
-            present = _users(MEMBERS, *present)
+            present = _audience(MEMBERS, *present)
         return user.name == self.submitter and present <= wanted
 
     def grant(self, users: Iterable[str], *, is_later: bool = False) -> None:
@@ -242,7 +262,7 @@ class Rights:
         name = user.name
         if not self.submissions[name] and user.administrator and name.startswith(LOCAL):
             # Without identities, the owner after a failover knows the client's OS account by another user name.
-            name = next((each for each in +self.submissions if each.startswith(LOCAL)), name)
+            name = next((account for account in +self.submissions if account.startswith(LOCAL)), name)
         if not self.submissions[name]:
             self.check_own(job, user, "end")
             return not self.submissions.total()
@@ -251,14 +271,14 @@ class Rights:
         return not self.submissions.total()
 
 
-def _users(*names: str) -> set[str]:
-    """These names, without those that `MEMBERS` among them stands for."""
+def _audience(*names: str) -> set[str]:
+    """The users that these names admit. `MEMBERS` absorbs single accounts, so that equal audiences compare equal."""
     if MEMBERS not in names:
         return set(names)
     return {MEMBERS, *(name for name in names if not name.startswith((MEMBERS, LOCAL)))}
 
 
-def _direct(user: User) -> str:
+def _forwarding_hint(user: User) -> str:
     """An error message's suffix that tells administrators to call the job's own peer; empty if the call was direct."""
     if not user.through or user.name.startswith(LOCAL):
         return ""

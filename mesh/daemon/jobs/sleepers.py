@@ -1,11 +1,30 @@
-"""Which sleeping sites work may wake, and which of them it does. No I/O.
+"""Which sleeping sites are woken for a job or a task. No I/O.
 
-1. Only work that the awake sites cannot hold wakes a site, and only while a user waits for it.
-2. It wakes the cheapest set that fits. Of equal prices it takes fewer sites, and then those that wake sooner. A site
-   that is waking already costs nothing.
-3. A site is woken for the users in its `wake_users`. A guest has to be named there, or `@guests` has to.
-4. Priced sites are woken only if their waker's budget pays for them to wake and to idle until they sleep again.
-5. A site that did not come is passed over until its waker tries it again.
+Terms:
+
+- A *sleeper* is a site whose machine is off or suspended. Its *waker* is the live site that can start it.
+- A site's *price* is that of an hour with all its devices. A waker's *budget* is what it may spend in a day
+  (`mesh.daemon.power.budget`).
+- Work *fits* a set of sleepers if it could run on them together with the sites that are awake.
+
+Rules:
+
+1. Work wakes a site only if it does not fit the sites that are awake, and only while a user waits for it, because a
+   running machine costs power or money. If it would not fit with all sleepers either, it wakes none.
+2. Work wakes the set with the lowest total price that fits, among those that rules 3 to 5 allow. At equal prices it
+   takes fewer sites, and then those that wake sooner. A site that is waking already counts as free. Each try takes a
+   plan, so after 15 sets the search starts from all sleepers instead, and leaves out what it can, the dearest first.
+3. A site wakes only for the users that its `wake_users` match, by default `*`. Patterns do not match guests, who may
+   start nothing by default: the list must have the guest's name, or `@guests`.
+4. Sites with a price wake only if their waker has a budget, and its rest pays for them all to wake and then to idle
+   until they sleep again. That is the least that a start costs.
+5. A site that has failed to wake is passed over until its waker tries it again, so that work can take another.
+
+If only sites that rule 3 or 4 forbids would help, the user gets that refusal.
+
+Example: a job lacks 20 GB. The free site pc has 12 GB, small has 12 GB for 1 an hour, and large has 40 GB for 3 an
+hour. The job wakes pc and small (rule 2). If pc has failed to wake, it wakes only large (rule 5). That site takes a
+minute to wake and idles for nine, so its waker needs 0.50 of its budget left (rule 4).
 """
 
 from __future__ import annotations
@@ -122,37 +141,44 @@ def asleep_bytes(sleepers: Sequence[Sleeper]) -> int:
 
 def refusal(sleepers: Sequence[Sleeper], users: Collection[User]) -> MeshError | None:
     """Why these users may not wake these sites together; None if they may."""
-    for each in sleepers:
-        if not any(may_wake(each.users, user) for user in users):
+    for sleeper in sleepers:
+        if not any(may_wake(sleeper.users, user) for user in users):
             who = " or ".join(sorted({user.name for user in users})) or "nobody"
-            return NotAllowed(f"{each.name} is asleep, and {who} may not wake it: see `wake_users` at {each.name}")
+            return NotAllowed(
+                f"{sleeper.name} is asleep, and {who} may not wake it: see `wake_users` at {sleeper.name}"
+            )
     return over_budget(sleepers)
 
 
 def over_budget(sleepers: Sequence[Sleeper]) -> MeshError | None:
     """Why their wakers' budgets do not pay for these sites together; None if they do."""
-    for each in (each for each in sleepers if each.price_per_hour):
-        if each.budget is None:
-            return PlanError(f"{each.name} is asleep and has a price: give {each.waker} a `budget_per_day` to wake it")
-        together = (other for other in sleepers if other.waker == each.waker)
-        needed = sum(other.price_per_hour * (other.wake_s + other.idle_s) / 3600 for other in together)
-        reserved = each.budget - each.spent - each.budget_left
-        if each.budget_left < needed <= each.budget_left + reserved and reserved > _CENT:
-            return QuotaExceeded(
-                f"{each.name} is asleep, and {reserved:.2f} of the budget of {each.waker} is reserved until other "
-                f"sites sleep; wait, or raise `budget_per_day` there"
+    for sleeper in sleepers:
+        if not sleeper.price_per_hour:
+            continue
+        if sleeper.budget is None:
+            return PlanError(
+                f"{sleeper.name} is asleep and has a price: give {sleeper.waker} a `budget_per_day` to wake it"
             )
-        if needed > each.budget_left or each.budget_left <= 0:
+        together = (other for other in sleepers if other.waker == sleeper.waker)
+        needed = sum(other.price_per_hour * (other.wake_s + other.idle_s) / 3600 for other in together)
+        reserved = sleeper.budget - sleeper.spent - sleeper.budget_left
+        if sleeper.budget_left < needed <= sleeper.budget_left + reserved and reserved > _CENT:
             return QuotaExceeded(
-                f"{each.name} is asleep, and the budget of {each.waker} is spent: {max(each.budget_left, 0):.2f} of "
-                f"{each.budget:g} is left until 00:00 UTC; wait, or raise `budget_per_day` there"
+                f"{sleeper.name} is asleep, and {reserved:.2f} of the budget of {sleeper.waker} is reserved until "
+                f"other sites sleep; wait, or raise `budget_per_day` there"
+            )
+        if needed > sleeper.budget_left or sleeper.budget_left <= 0:
+            return QuotaExceeded(
+                f"{sleeper.name} is asleep, and the budget of {sleeper.waker} is spent: "
+                f"{max(sleeper.budget_left, 0):.2f} of {sleeper.budget:g} is left until 00:00 UTC; "
+                "wait, or raise `budget_per_day` there"
             )
     return None
 
 
 def passed_over(sleepers: Sequence[Sleeper]) -> list[str]:
     """A line for each site that cannot be woken now."""
-    return [f"{each.name} is passed over: {each.obstacle}" for each in sleepers if each.obstacle]
+    return [f"{sleeper.name} is passed over: {sleeper.obstacle}" for sleeper in sleepers if sleeper.obstacle]
 
 
 async def cheapest(sleepers: Sequence[Sleeper], users: Collection[User], fits: Fits) -> Sequence[Sleeper]:
@@ -160,37 +186,45 @@ async def cheapest(sleepers: Sequence[Sleeper], users: Collection[User], fits: F
 
     Raises the `refusal` if only sites that they may not wake would.
     """
-    usable = [each for each in sleepers if not each.obstacle]
+    usable = [sleeper for sleeper in sleepers if not sleeper.obstacle]
     if not usable or not await fits(_names(usable)) or await fits(frozenset()):
         return ()
-    allowed = [each for each in usable if refusal([each], users) is None]
+    allowed = [sleeper for sleeper in usable if refusal([sleeper], users) is None]
     if len(allowed) < len(usable) and not (allowed and await fits(_names(allowed))):
-        allowed = usable
-    found = await _least(allowed, fits, lambda some: refusal(some, users) is None)
-    if (refused := refusal(found, users)) is not None:
+        allowed = usable  # so that the refusal names a site that would help
+    chosen = await _cheapest_subset(allowed, fits, lambda subset: refusal(subset, users) is None)
+    if (refused := refusal(chosen, users)) is not None:
         raise refused
-    return found
+    return chosen
 
 
-async def _least(sleepers: list[Sleeper], fits: Fits, is_allowed: Callable[[Sequence[Sleeper]], bool]) -> list[Sleeper]:
-    """The cheapest allowed part that fits of `sleepers`, which fit together. Else a part that has none to spare."""
-    ordered = sorted(sleepers, key=lambda each: (each.price_per_hour, not each.is_waking, each.wake_s, each.name))
-    for some in filter(is_allowed, islice(_by_cost(ordered), MAX_SETS)):
-        if len(some) == len(ordered) or await fits(_names(some)):
-            return some
-    for spared in ordered[::-1]:
-        if (others := [each for each in ordered if each is not spared]) and await fits(_names(others)):
+async def _cheapest_subset(
+    sleepers: list[Sleeper], fits: Fits, is_allowed: Callable[[Sequence[Sleeper]], bool]
+) -> list[Sleeper]:
+    """The cheapest allowed subset of `sleepers` that fits (rule 2). All of them together must fit.
+
+    If the first `MAX_SETS` have none, it returns a subset that needs each of its sites, and that may not be allowed.
+    """
+    ordered = sorted(
+        sleepers, key=lambda sleeper: (sleeper.price_per_hour, not sleeper.is_waking, sleeper.wake_s, sleeper.name)
+    )
+    for subset in filter(is_allowed, islice(_subsets_by_cost(ordered), MAX_SETS)):
+        if len(subset) == len(ordered) or await fits(_names(subset)):
+            return subset
+    for left_out in ordered[::-1]:
+        if (others := [sleeper for sleeper in ordered if sleeper is not left_out]) and await fits(_names(others)):
             ordered = others
     return ordered
 
 
-def _by_cost(ordered: Sequence[Sleeper]) -> Iterator[list[Sleeper]]:
+def _subsets_by_cost(ordered: Sequence[Sleeper]) -> Iterator[list[Sleeper]]:
     """Yield every subset of sites that are sorted by their cost, the cheapest first."""
 
     def entry(indices: tuple[int, ...]) -> tuple[float, int, float, tuple[int, ...]]:
-        some = [ordered[index] for index in indices]
-        price, new = sum(each.price_per_hour for each in some), [each for each in some if not each.is_waking]
-        return price, len(new), max((each.wake_s for each in new), default=0.0), indices
+        subset = [ordered[index] for index in indices]
+        price = sum(sleeper.price_per_hour for sleeper in subset)
+        to_start = [sleeper for sleeper in subset if not sleeper.is_waking]
+        return price, len(to_start), max((sleeper.wake_s for sleeper in to_start), default=0.0), indices
 
     heap = [entry((0,))]
     while heap:
@@ -203,11 +237,10 @@ def _by_cost(ordered: Sequence[Sleeper]) -> Iterator[list[Sleeper]]:
 
 def awaited(sleepers: Sequence[Sleeper]) -> str:
     """What work waits for while these sites wake, in words: `pc and cloud to wake, which last took 40 s`."""
-    took_s = max(each.wake_s for each in sleepers)
-    return f"{' and '.join(each.name for each in sleepers)} to wake" + (
-        f", which last took {took_s:.0f} s" * (took_s > 0)
-    )
+    names = " and ".join(sleeper.name for sleeper in sleepers)
+    took_s = max(sleeper.wake_s for sleeper in sleepers)
+    return f"{names} to wake, which last took {took_s:.0f} s" if took_s > 0 else f"{names} to wake"
 
 
 def _names(sleepers: Sequence[Sleeper]) -> frozenset[str]:
-    return frozenset(each.name for each in sleepers)
+    return frozenset(sleeper.name for sleeper in sleepers)

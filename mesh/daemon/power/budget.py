@@ -1,13 +1,22 @@
-"""A waker's account: what it has spent today (UTC), and how its machines share the rest. Pure, and stored.
+"""A waker's account: what it has spent today, and how its machines share the rest. Pure, and stored.
 
-`mesh.daemon.power.life` defines the terms, and says when a machine is charged and stopped.
+Terms:
 
-1. The machines that start or answer share the money that is left: their leases end at one common time, `LEASE_S` ahead
-   at most. So a further machine, or a higher price, shortens the others' leases when money is short.
+- A *waker* starts other sites' machines. Its *budget* is what they may cost in a day, from 00:00 UTC.
+- A *lease* is the time up to which the budget pays for a machine. The machine's peer hears of it in gossip, and stops
+  the machine before it ends. `mesh.daemon.power.life` says when a machine is charged and stopped.
+- A running machine is *silent* while its peer does not answer.
+
+Rules:
+
+1. The machines that start or answer share the money that is left, so that their leases end at one common time: a job
+   may need them all. So a further machine, or a higher price, shortens the others' leases when money is short.
 2. A silent machine would not hear of a change, so its lease stays as it is, and the money for it stays reserved.
+3. A lease ends at most 15 minutes ahead, so that a machine whose waker is lost stops soon.
+4. Each change is saved and gossiped, so a lease is extended only by a minute or more, except in its last two minutes.
 
-For example, 400 are left and a machine's second costs 1, so its lease is 400 s. After 100 s a second such machine is
-woken. Both leases then end 150 s later.
+Example: 400 are left and a machine's second costs 1, so its lease is 400 s. After 100 s a second such machine is woken.
+The two share the remaining 300, so both leases end 150 s later (rule 1).
 """
 
 from __future__ import annotations
@@ -96,6 +105,7 @@ class Budget(Struct, omit_defaults=True):
         return max(0.0, self._unreserved(limit, sharing) - leaving)
 
     def _sharing(self, up: Collection[str]) -> dict[str, Life]:
+        """The machines with a price that start or answer, by site (rule 1)."""
         return {
             site: life
             for site, life in self.lives.items()
@@ -103,11 +113,13 @@ class Budget(Struct, omit_defaults=True):
         }
 
     def _unreserved(self, limit: float, sharing: Collection[str]) -> float:
+        """The money that is neither spent, nor reserved for the leases of silent machines (rule 2)."""
         others = (life for site, life in self.lives.items() if site not in sharing)
         reserved = sum(life.price_per_hour * max(0.0, life.lease_until - self.settled_at) / 3600 for life in others)
         return max(0.0, limit - self.spent - reserved)
 
     def _share(self, limit: float, up: Collection[str]) -> None:
+        """Set the leases of the machines that share the money (rules 1, 3 and 4)."""
         if not (sharing := self._sharing(up)):
             return
         now = self.settled_at
@@ -118,7 +130,8 @@ class Budget(Struct, omit_defaults=True):
                 life.promised_until = life.lease_until
             change_s = until - max(life.lease_until, now)
             ends_soon = life.lease_until < now + 2 * EXTEND_S
-            if change_s <= -SHORTEST_S or change_s >= (SHORTEST_S if ends_soon else EXTEND_S):
+            least_extension_s = SHORTEST_S if ends_soon else EXTEND_S
+            if change_s <= -SHORTEST_S or change_s >= least_extension_s:
                 life.lease_until = until
                 life.leased_at = now
                 life.promised_until = max(life.promised_until, until)

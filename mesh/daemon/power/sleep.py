@@ -1,11 +1,28 @@
-"""When this site goes to sleep.
+"""When this site goes to sleep, which means that it leaves the mesh and stops its own machine.
 
-1. It sleeps once nothing has kept it awake for `sleep_after_s`. A model without requests keeps nothing awake.
-2. Work keeps it awake: requests, loading, tasks, a training, and a job that waits for further sites to wake.
-3. So do its owner and the sites that need it, unless only the nodes of an engine go: see `mesh.daemon.power.service`.
-4. A site with a price sleeps when its lease ends, whatever keeps it awake (`mesh.daemon.power.life`). If it has
-   a waker, and hears nothing from it after a start, it takes its idle time for its lease, unless its owner uses it.
-5. After a notice of preemption it leaves in the time that is left.
+Terms:
+
+- The *idle time* is the setting `sleep_after_s`. A site without one follows only rule 6.
+- A *waker* is another site that starts this one. If this site has a price, the waker gives it a *lease*: the time up to
+  which the waker's budget pays for it (`mesh.daemon.power.budget`).
+- The *owner* is the person whose machine this is.
+
+Rules:
+
+1. The site sleeps once nothing has kept it awake for its idle time. A loaded model without requests does not keep it
+   awake, because the next request can wake it.
+2. Work keeps the site awake: requests, loading, tasks, a training, and a job that waits for further sites to wake.
+3. The site also stays awake while its owner uses the machine, or other sites need it. These do not count if sleeping
+   only releases an engine's nodes, because the machine then stays on (`mesh.daemon.power.service`).
+4. A site with a price leaves before its lease ends, whatever keeps it awake, because nobody pays after that. It begins
+   `move_s` plus 5 s ahead, so that its jobs can move. But it stays for the first 20 s after its start, in which its
+   waker may extend the lease.
+5. A site with a price that has heard none of its wakers since its start cannot know its lease. So it leaves one idle
+   time after that start even if it has work, unless its owner uses it.
+6. After its provider's notice of preemption the site leaves at once. Its jobs get all but 5 s of the time to move.
+
+Example: a rented site has an idle time of 300 s, a `move_s` of 15 s, and a lease until 900 s that is not extended. If
+its last request ends at 100 s, it sleeps at 400 s (rule 1). If requests go on, it begins to leave at 880 s (rule 4).
 """
 
 from __future__ import annotations
@@ -33,8 +50,10 @@ FILE: Final = "wakers"
 TIMES_FILE: Final = "sleep"
 #: A timer that has missed this much of the wall clock was suspended.
 MISSED_S: Final = 30.0
-#: How often to ask whether the machine is in use, and whether it has a notice. AWS recommends the second.
-USE_S, NOTICE_S = 10.0, 5.0
+#: How often to ask whether the machine is in use.
+USE_S: Final = 10.0
+#: How often to ask for a notice of preemption, as AWS recommends.
+NOTICE_S: Final = 5.0
 #: The time left after a notice that names none: that of GCP and Azure.
 USUAL_NOTICE_S: Final = 30.0
 #: Leaving takes this long after the jobs have had their time to move.
@@ -82,7 +101,9 @@ class SleepTimer:
     def __init__(
         self, config: PeerConfig, machine: Machine, wall: Callable[[], float], *, has_failed: bool = False
     ) -> None:
-        self._config, self._machine, self._wall = config, machine, wall
+        self._config = config
+        self._machine = machine
+        self._wall = wall
         #: That its owner uses the machine, and where; empty if nobody does.
         self.use = ""
         self._saved_times = SleepTimes(wall())
@@ -104,11 +125,13 @@ class SleepTimer:
             with suppress(OSError, codec.Malformed):
                 self._wakers = codec.decode(machine.read(FILE) or codec.encode([]), set[str])
         self._unheard = set(self._wakers)
-        self._began_at = self._needed_at = trio.current_time()
+        self._began_at = trio.current_time()
+        self._needed_at = self._began_at
 
     def restart(self) -> None:
         """Begin anew, because the site has woken without a restart of its peer."""
-        self._began_at = self._needed_at = trio.current_time()
+        self._began_at = trio.current_time()
+        self._needed_at = self._began_at
         self._leases.clear()
         self.times = SleepTimes(self._wall(), self.times.last_sleep_at)
 
@@ -137,21 +160,26 @@ class SleepTimer:
 
     async def hear(self, live: Mapping[str, PowerEntry], present: Collection[str]) -> None:
         """Take the leases from the `live` entries. The `present` sites have published all their entries."""
-        site, before = self._config.site, set(self._wakers)
+        site = self._config.site
+        former_wakers = set(self._wakers)
         for waker in self._wakers.intersection(present).union(live):
             state = live[waker].wakes.get(site) if waker in live else None
             self._unheard.discard(waker)
             self._leases.pop(waker, None)
-            (self._wakers.discard if state is None else self._wakers.add)(waker)
-            if state is not None and state.lease_until is not None:
+            if state is None:
+                self._wakers.discard(waker)
+                continue
+            self._wakers.add(waker)
+            if state.lease_until is not None:
                 self._leases[waker] = trio.current_time() + state.lease_until - self._wall()
-        if self._wakers != before:
+        if self._wakers != former_wakers:
             with suppress(OSError):
                 await self._machine.write(FILE, codec.encode(sorted(self._wakers)))
 
     def look(self, awake_for: str, *, has_price: bool) -> Departure | None:
         """The site's departure if it is due. `awake_for` is what keeps the site awake, or empty."""
-        config, now = self._config, trio.current_time()
+        config = self._config
+        now = trio.current_time()
         if self._notice is not None or not config.sleeps_after_s:
             return self._notice
         if awake_for:
@@ -186,7 +214,8 @@ class SleepTimer:
         """Run the `notice_command` until it succeeds, which makes `look` return a departure."""
         logged = ""
         while (result := await self._machine.run(self._config.notice_command, ASK_S)).failure:
-            if not result.has_answered and logged != (logged := result.failure):
+            if not result.has_answered and result.failure != logged:
+                logged = result.failure
                 logger.warning("this site would miss a notice of preemption: its notice_command %s", result.failure)
             await trio.sleep(NOTICE_S)
         left_s = float(result.output) if re.fullmatch(r"\d{1,5}(\.\d+)?", result.output) else USUAL_NOTICE_S

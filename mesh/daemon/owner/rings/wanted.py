@@ -1,18 +1,37 @@
-"""Which rings and spares a job should have now. Pure.
+"""Which replicas, standbys and mirrors a job should have now. Pure.
 
-1. A job has its main ring.
-2. It has the *listed* replicas of its first plan, and as many as `replicas` asks for. One that has failed, or has
-   yielded its devices to the main ring, starts again after a pause, once the main ring serves.
-3. While requests queue it gains *scaled* replicas on idle devices, one at a time, up to `max_replicas`. One goes when
-   the load has fallen, when its user's quota is needed, or when it would have to move. While the main ring is down,
-   none comes or goes.
-4. A ring has the standbys of its plan. One that has failed starts again after a pause.
-5. In a job without `standbys` and `mirror=false`, each ring that decodes long texts gets mirrors on vacant devices. A
-   mirror goes as soon as anything else wants its device or its quota, or `KEEP_S` after the last long text.
-6. A device is *idle* if the job may use its site, does not use it yet, and it seldom computes. It is *vacant* if
-   besides no job, task or other program has anything on it.
+The job's owner calls `wanted` with the present facts, starts what is missing, and ends what is no longer wanted. The
+planner says where a new replica or mirror goes, and whether it pays (`topology.recovery.idle_mirrors`).
 
-The planner says where a new replica or mirror goes, and whether it pays (`topology.recovery.idle_mirrors`).
+Terms:
+
+- A *ring* is one pipeline that serves the model. A *replica* is a ring beside the job's *main ring*.
+- A *listed* replica comes from the job's first plan, or from the constraint `replicas`. A *scaled* replica is added
+  because requests queue. `mesh.daemon.owner.planning.demand` says when the load asks for more or for fewer rings.
+- A *standby* is a spare worker with a shard's weights. A *mirror* also keeps that shard's KV cache current.
+- A device is *idle* if the job may use its site, does not use the device yet, and the device seldom computes. An idle
+  device is *vacant* if no other job, task or program has anything on it either.
+
+Rules:
+
+1. A job always has its main ring.
+2. A job keeps its listed replicas whatever the load. One that has failed, or has given its devices to the main ring,
+   starts again after a pause. It also waits until the main ring serves, so that the two do not compete for memory.
+3. While requests queue, a job gains scaled replicas on idle devices. It gains the next only once the last one serves,
+   because that may be enough. It stops at `max_replicas` rings, with the main ring and the listed replicas counted. The
+   default is 8 for a model that a request has loaded, and 1 for a submitted job.
+4. Scaled replicas end one at a time, the youngest first, and none starts meanwhile. One ends, even with requests, if
+   its user's memory quota is exceeded, or if it would have to move, as from a drained site: a move might take busy
+   devices. Otherwise, when the load has fallen, one ends that has no requests and fetches no weights. While the main
+   ring is down, no scaled replica starts or ends.
+5. A ring keeps the standbys of its plan. One that has failed starts again after 10 s, so that it cannot fail in a loop.
+6. A ring that has decoded long texts for 3 s gets mirrors on vacant devices, because a loss would make it compute those
+   texts again. A job gets none if it has `standbys`, has `mirror=false`, or has no memory quota left.
+7. Nobody has asked for such a mirror, so it ends as soon as other work needs its device or its quota, or its site is
+   drained. Otherwise it stays for ten minutes after the last long text, for the next turn of a chat.
+
+Example: a job with `max_replicas=3` has only its main ring, and requests queue. It gains the replica r1, and once that
+serves, r2. It gains no third (rule 3). Later the load falls while r2 still has a request, so r1 ends first (rule 4).
 """
 
 from __future__ import annotations
@@ -35,16 +54,18 @@ RETRY_S: Final = 10.0
 #: How long a long text must decode before the planner is asked for mirrors.
 STEADY_S: Final = 3.0
 #: The planner is asked again after this time, or as soon as the texts have grown by this factor.
-AGAIN_S, GROWN = 30.0, 1.25
+AGAIN_S: Final = 30.0
+GROWN: Final = 1.25
 #: A mirror stays this long after the last long text, for the next turn of a chat. A device on which one was given up
 #: or has failed is not used for as long.
 KEEP_S: Final = 600.0
 #: Other programs take at most this share of a vacant device's time, and slow it by less than this factor.
-MAX_LOAD, MAX_SLOWDOWN = 0.25, 1.5
+MAX_LOAD: Final = 0.25
+MAX_SLOWDOWN: Final = 1.5
 
 
 class Kind(Enum):
-    """What a job can have beside its main ring. The last two have no place yet."""
+    """What a job can have beside its main ring. The last two ask the planner for devices."""
 
     LISTED = auto()
     SCALED = auto()
@@ -121,7 +142,7 @@ class JobFacts(NamedTuple):
 
 
 class Wanted(NamedTuple):
-    """The `parts` that a job should have, and why it should not have each other part that it has."""
+    """The `parts` that a job should have, and the `dismissed` parts that it should end, each with the reason."""
 
     parts: list[Part]
     dismissed: dict[Part, str]
@@ -129,8 +150,13 @@ class Wanted(NamedTuple):
 
 def wanted(job: JobFacts) -> Wanted:
     """The replicas and spares that a job should have now."""
-    verdicts = [*_listed(job), *_scaled(job), *(each for ring in job.spares for each in _spares(job, ring))]
-    return Wanted([part for part, why in verdicts if not why], {part: why for part, why in verdicts if why})
+    verdicts = [*_listed(job), *_scaled(job)]
+    for ring in job.spares:
+        verdicts.extend(_spares(job, ring))
+    return Wanted(
+        parts=[part for part, objection in verdicts if not objection],
+        dismissed={part: objection for part, objection in verdicts if objection},
+    )
 
 
 def max_rings(asked: Constraints, *, is_on_demand: bool) -> int:
@@ -146,8 +172,9 @@ def allows_mirrors(asked: Constraints) -> bool:
 def idle_devices(snapshot: Snapshot, asked: Constraints, owner: str, taken: Collection[str]) -> dict[str, Device]:
     """The idle devices by `site/device`. Those in `taken` are busy, the job's own, or compute its model wrongly."""
     allowed = placement(snapshot, asked, owner).weights
-    devices = ((site.name, each) for site in snapshot.sites if site.name in allowed for each in site.devices)
-    return {key: each for site, each in devices if (key := f"{site}/{each.name}") not in taken}
+    sites = (site for site in snapshot.sites if site.name in allowed)
+    devices = {f"{site.name}/{device.name}": device for site in sites for device in site.devices}
+    return {key: device for key, device in devices.items() if key not in taken}
 
 
 def is_vacant(idle: Device, *, is_held: bool, lent_bytes: Mapping[str, int] | None) -> bool:
@@ -162,17 +189,20 @@ _NO_QUOTA: Final = "its user's memory quota is used up"
 
 
 def _listed(job: JobFacts) -> _Verdicts:
+    """The listed replicas that run, or that may start again (rule 2)."""
     for slot, pause_s in enumerate(job.listed):
         if pause_s is None or (pause_s <= 0 and job.is_ready):
             yield Part(Kind.LISTED, slot=slot), ""
 
 
 def _scaled(job: JobFacts) -> _Verdicts:
+    """The verdict on each scaled replica, and a new one if it is due (rules 3 and 4)."""
     rings = 1 + job.listed.count(None) + len(job.scaled)
     leaving, why = _surplus(job, rings) if job.is_ready else ("", "")
-    for each in job.scaled:
-        yield Part(Kind.SCALED, each.id), why if each.id == leaving else ""
-    is_steady = job.is_ready and not leaving and job.scaling_pause_s <= 0 and all(each.is_ready for each in job.scaled)
+    for replica in job.scaled:
+        yield Part(Kind.SCALED, replica.id), why if replica.id == leaving else ""
+    all_serve = job.is_ready and all(replica.is_ready for replica in job.scaled)
+    is_steady = all_serve and not leaving and job.scaling_pause_s <= 0
     has_room = 1 + len(job.listed) + len(job.scaled) < max_rings(job.asked, is_on_demand=job.is_on_demand)
     if is_steady and has_room and job.demand.wants_more and job.queued:
         yield Part(Kind.NEW_REPLICA), ""
@@ -180,16 +210,17 @@ def _scaled(job: JobFacts) -> _Verdicts:
 
 def _surplus(job: JobFacts, rings: int) -> tuple[str, str]:
     """The youngest scaled replica that has to go, and why. Only one goes at a time, since that may be enough."""
-    for each in reversed(job.scaled):
-        if each.has_to_move or any(map(job.drained.get, each.sites)):
-            return each.id, "it would have to move, perhaps to busy devices"
+    for replica in reversed(job.scaled):
+        if replica.has_to_move or any(map(job.drained.get, replica.sites)):
+            return replica.id, "it would have to move, perhaps to busy devices"
         if job.quota_left_bytes < 0:
-            return each.id, _NO_QUOTA
-    unused = [each.id for each in job.scaled if not (each.load or each.is_fetching)]
+            return replica.id, _NO_QUOTA
+    unused = [replica.id for replica in job.scaled if not (replica.load or replica.is_fetching)]
     return (unused[-1], "its load has fallen") if unused and job.demand.wants_fewer(rings) else ("", "")
 
 
 def _spares(job: JobFacts, ring: SpareFacts) -> _Verdicts:
+    """The verdicts on one ring's standbys and mirrors (rules 5 to 7)."""
     for worker, failed_s in ring.standbys.items():
         if failed_s >= RETRY_S:
             yield Part(Kind.STANDBY, ring.ring, worker), ""
@@ -201,6 +232,7 @@ def _spares(job: JobFacts, ring: SpareFacts) -> _Verdicts:
 
 
 def _objection(job: JobFacts, mirror: MirrorFacts) -> str:
+    """Why a mirror has to end (rule 7); empty if it stays."""
     if mirror.is_claimed:
         return "another job or a task needs the device"
     if job.drained.get(mirror.worker.partition("/")[0], True):
