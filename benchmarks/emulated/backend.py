@@ -169,6 +169,3 @@ class TimedBackend:
 
     def skip(self, parts: Sequence[BatchSlice], *, group: Any, timeout_s: float | None = None) -> None:
         """Do nothing: there are no collectives."""
-
-    def work(self, parts: Sequence[BatchSlice]) -> None:
-        """Return None, as an accelerator does."""

@@ -85,9 +85,6 @@ class _StandIn:
     def drop_all(self) -> None:
         """Does nothing: there is no KV cache."""
 
-    def work(self, parts: Sequence[BatchSlice]) -> None:
-        """Return None: the slowdown is not measured here."""
-
     def close(self) -> None:
         """Does nothing: there is nothing to free."""
 

@@ -33,6 +33,7 @@ from mesh.config.values import OFF
 from mesh.daemon.dashboard.documents import Documents
 from mesh.daemon.dashboard.failures import publish_failures
 from mesh.daemon.host.prefixes import SitePrefixes
+from mesh.daemon.host.speed_test import timed_ratio
 from mesh.daemon.host.supervisor import cleared
 from mesh.daemon.http.middleware import AuthMiddleware
 from mesh.daemon.jobs.appointments import Appointments
@@ -55,7 +56,6 @@ from mesh.daemon.trust.guard import Guard
 from mesh.daemon.trust.rejoin import rejoin
 from mesh.daemon.trust.revocation import end_revoked
 from mesh.devices.local import LocalDevice, calibrate
-from mesh.devices.speed_test import tested_slowdown
 from mesh.launchers.nodes import Nodes
 from mesh.processes.forking import ForkServer
 from mesh.rpc.channel import Connection
@@ -100,6 +100,8 @@ async def open_peer(
         control.peer.staying = base.nodes is None
         control.peer.presence.offline_since = data.offline_since()
         control.peer.presence.last_labels = data.site_labels()
+        control.load.activity.restore(data.usual_times())
+        base.nursery.start_soon(control.load.keep_usual_times, data.keep_usual_times)
         control.introduce(data.known_peers(base.mesh))
         services = [*control.services(base.log.read, events.read), *_more_services(config, base, control, guard)]
         if (identities := _identity_service(base, control, guard, audit)) is not None:
@@ -283,22 +285,23 @@ def _run_beside(config: PeerConfig, base: Bootstrap, control: ControlPlane, docu
     def is_taken() -> bool:
         return control.load.busy or control.service.is_paused
 
+    def is_disturbed() -> bool:
+        return is_taken() or control.load.activity.would_spoil_calibration(trio.current_time())
+
     async def measure() -> list[LocalDevice]:
         async with calibrating:
             return await calibrate(config, config.data_dir, pytorch=base.forks.uses_pytorch.is_set())
 
     async def calibrate_backends() -> None:
         if any(local.device.preliminary for local in base.devices):
-            await calibrate_when_idle(measure, is_taken, control.calibrated)
+            await calibrate_when_idle(measure, is_disturbed, control.calibrated)
         await base.forks.uses_pytorch.wait()
         if any(local.is_assumed and not local.device.preliminary for local in control.load.devices):
-            await calibrate_when_idle(measure, is_taken, control.calibrated)
+            await calibrate_when_idle(measure, is_disturbed, control.calibrated)
 
     async def test_speed(local: LocalDevice, free_bytes: int) -> float | None:
-        if base.nodes is not None:  # the device may be on another machine
-            return None
         async with calibrating:
-            return await tested_slowdown(local, free_bytes)
+            return await timed_ratio(base.pool, local, free_bytes)
 
     def release() -> None:
         base.helper_calls.release()  # first, because helpers are children of the fork server

@@ -22,6 +22,7 @@ import msgspec
 from mesh.common.atomic_file import write_atomically
 from mesh.common.peer_lock import LOCK_FILE
 from mesh.common.stored_formats import check_folder, mark_folder, newer_format
+from mesh.daemon.host.activity import KeptTimes
 from mesh.errors import ConfigError, DataDirInUse, MachineNotReady
 from mesh.gossip.membership.absent import KnownSite
 from mesh.gossip.membership.known_file import MAGIC, BadSnapshot, NewerKnownPeers, decode, encode
@@ -34,6 +35,7 @@ KNOWN_FILE = "known_peers"
 #: By site, the Unix time since which it is offline. It is only shown, so a damaged file is ignored.
 OFFLINE_FILE = "offline_since.json"
 LABELS_FILE = "site_labels.json"
+USUAL_TIMES_FILE = "usual_times.json"
 T = TypeVar("T")
 #: An empty file that exists while the site is paused.
 PAUSED_FILE = "paused"
@@ -150,21 +152,29 @@ class DataDir:
 
     def offline_since(self) -> dict[str, int]:
         """Since when each site was offline when this peer last saved that, in Unix time."""
-        return self._read_by_site(OFFLINE_FILE, dict[str, _UnixTime])
+        return self._read_by_name(OFFLINE_FILE, dict[str, _UnixTime])
 
     def keep_offline_since(self, since: Mapping[str, int]) -> None:
         """Save since when each site is offline. If the disk is full, that is only logged."""
-        self._keep_by_site(OFFLINE_FILE, since)
+        self._keep_by_name(OFFLINE_FILE, since)
 
     def site_labels(self) -> dict[str, SiteLabels]:
         """The region and the vendors of each site when this peer last saved them."""
-        return self._read_by_site(LABELS_FILE, dict[str, SiteLabels])
+        return self._read_by_name(LABELS_FILE, dict[str, SiteLabels])
 
     def keep_site_labels(self, labels: Mapping[str, SiteLabels]) -> None:
         """Save the region and the vendors of each site. If the disk is full, that is only logged."""
-        self._keep_by_site(LABELS_FILE, labels)
+        self._keep_by_name(LABELS_FILE, labels)
 
-    def _read_by_site(self, file: str, kind: type[dict[str, T]]) -> dict[str, T]:
+    def usual_times(self) -> dict[str, KeptTimes]:
+        """How long each device's steps usually took when this peer last saved that."""
+        return self._read_by_name(USUAL_TIMES_FILE, dict[str, KeptTimes])
+
+    def keep_usual_times(self, times: Mapping[str, KeptTimes]) -> None:
+        """Save how long each device's steps usually take. If the disk is full, that is only logged."""
+        self._keep_by_name(USUAL_TIMES_FILE, times)
+
+    def _read_by_name(self, file: str, kind: type[dict[str, T]]) -> dict[str, T]:
         try:
             return msgspec.json.decode((self.path / file).read_bytes(), type=kind)
         except FileNotFoundError:
@@ -173,7 +183,7 @@ class DataDir:
             logger.warning("%s/%s is ignored: %s", self.path, file, error)
             return {}
 
-    def _keep_by_site(self, file: str, values: Mapping[str, object]) -> None:
+    def _keep_by_name(self, file: str, values: Mapping[str, object]) -> None:
         try:
             if values:
                 write_atomically(self.path / file, msgspec.json.encode(values))

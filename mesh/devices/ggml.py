@@ -22,16 +22,17 @@ from functools import partial
 from typing import Any
 
 from mesh.devices import stacks
-from mesh.devices.ggml_layers import ZeroLayers
 from mesh.devices.ggml_trial import try_device
 from mesh.errors import MeshError, WorkerError
 from mesh.processes.orphans import end_with_parent
 from mesh.processes.replies import answer
 from mesh.worker.backends.ggml.inventory import inventory
+from mesh.worker.backends.ggml.zero_layers import ZeroLayers
+from mesh.worker.backends.synthetic import Size, middle_stage
 from topology.snapshot import Decoding
 
 #: The stack in which stops are timed. Its layers are so small that the stops are much of their time.
-_STOPPING, _STOPPING_LAYERS = stacks.Size(512, 2, 256), 16
+_STOPPING, _STOPPING_LAYERS = Size(512, 2, 256), 16
 
 
 def figures(
@@ -54,11 +55,11 @@ def stops_s(ggml_device: str, clock: Callable[[], float]) -> float:
     The shard is half of a model, and is compared with a whole model of that half's size.
     """
     hidden, kv_heads, columns = _STOPPING
-    alone = stacks.middle_stage(_STOPPING_LAYERS, "cpu", 1, ggml_device)
+    alone = middle_stage(_STOPPING_LAYERS, "cpu", 1, ggml_device)
     shard = alone.changed(size=2, kv_heads=(0, kv_heads), columns=(0, columns))
     alone_s, shard_s = (
         stacks.step_s(ZeroLayers(size, _STOPPING_LAYERS, "q8_0").load(assignment), 1, clock)
-        for size, assignment in ((_STOPPING, alone), (stacks.Size(hidden, 2 * kv_heads, 2 * columns), shard))
+        for size, assignment in ((_STOPPING, alone), (Size(hidden, 2 * kv_heads, 2 * columns), shard))
     )
     return max(shard_s - alone_s, 0.0) / _STOPPING_LAYERS
 

@@ -10,10 +10,10 @@ import zlib
 
 import numpy as np
 
-from mesh.devices import stacks
-from mesh.devices.ggml_layers import ZeroLayers
 from mesh.errors import WorkerError
 from mesh.worker.backends.ggml.files.tensors import Tensor, converted
+from mesh.worker.backends.ggml.zero_layers import ZeroLayers
+from mesh.worker.backends.synthetic import Size, middle_stage
 from mesh.worker.checks.device_check import NoReference, compare_with_cpu
 from mesh.worker.checks.windows import Window
 
@@ -30,8 +30,8 @@ class _RandomLayers(ZeroLayers):
 
 def try_device(ggml_device: str, *, whole: bool) -> None:
     """Raise WorkerError unless the device agrees with the CPU. A backend may also end the process."""
-    model = _RandomLayers(stacks.Size(256, 2, 512), 1 + whole, "q8_0", whole=whole)
-    stage = model.assigned(stacks.middle_stage(model.layers, "cpu", 1, ggml_device))
+    model = _RandomLayers(Size(256, 2, 512), 1 + whole, "q8_0", whole=whole)
+    stage = model.assigned(middle_stage(model.layers, "cpu", 1, ggml_device))
     window = Window(stage.start, stage.end, model.layers, 0, frozenset())
     try:
         found = compare_with_cpu(stage, [window], model.stage)

@@ -16,7 +16,6 @@ from typing import Final
 
 from mesh.devices import stacks
 from mesh.devices.calibration import Speed
-from mesh.devices.stacks import HEAD_DIM, Size
 from mesh.devices.vendors.hardware import Hardware
 from mesh.errors import MeshError, WorkerError
 from mesh.processes.interpreter import python_module
@@ -25,6 +24,7 @@ from mesh.processes.replies import answer, call
 from mesh.protocol.assignment import Assignment
 from mesh.worker.backends.jax.stage import JaxStage
 from mesh.worker.backends.jax.support import DTYPES
+from mesh.worker.backends.synthetic import HEAD_DIM, Size
 from topology.model import JAX
 from topology.snapshot import Decoding
 

@@ -18,7 +18,7 @@ from typing import Any
 
 from mesh.devices import stacks
 from mesh.devices.calibration import Busy
-from mesh.devices.stacks import HEAD_DIM
+from mesh.worker.backends.synthetic import HEAD_DIM, Size
 from mesh.worker.blame import DeviceDied
 from topology.network.nodes import MAX_MEMORY_BANDWIDTH
 from topology.snapshot import Decoding
@@ -227,7 +227,7 @@ def stack(  # noqa: PLR0917 - what to build, and one thing to do with it
     from mesh.worker.loader.source import ModelSource
 
     groups, columns = sample.kv_heads // sample.share, sample.columns // sample.share
-    shape = stacks.shape(stacks.Size(sample.hidden, sample.kv_heads, sample.columns), layers)
+    shape = stacks.shape(Size(sample.hidden, sample.kv_heads, sample.columns), layers)
     assignment = Assignment.of(
         job="calibration",
         epoch=(0, ""),

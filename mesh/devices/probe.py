@@ -26,6 +26,7 @@ from mesh.errors import WorkerError
 from mesh.processes.orphans import end_with_parent
 from mesh.processes.replies import answer
 from mesh.worker.backends.contract import BatchSlice
+from mesh.worker.backends.synthetic import ACCELERATOR_WIDE, middle_stage
 from mesh.worker.loading import load_unchecked
 from topology.model import GGML, JAX
 
@@ -79,7 +80,7 @@ def write_model(folder: Path) -> None:
 
 def logits(request: ProbeRequest) -> list[float]:
     """Run the self-test's tiny model, and return its logits after prefill and each decode step as one flat list."""
-    whole = stacks.middle_stage(_LAYERS, request.torch_device, request.threads, request.ggml_device).changed(
+    whole = middle_stage(_LAYERS, request.torch_device, request.threads, request.ggml_device).changed(
         model=request.model,
         stage=0,
         stages=1,
@@ -105,7 +106,7 @@ def logits(request: ProbeRequest) -> list[float]:
 
 def bytes_per_s(request: ProbeRequest) -> float | None:
     """Measure the weight bytes/s of a decode step through layers of a 7B model; None if not even one layer fits."""
-    size, on_cpu = stacks.ACCELERATOR_WIDE, request.torch_device == "cpu" and not request.ggml_device
+    size, on_cpu = ACCELERATOR_WIDE, request.torch_device == "cpu" and not request.ggml_device
     layer_bytes = _stack(request, 1).layer_bytes
     count = min(
         max((_CPU_BYTES if on_cpu else _ACCELERATOR_BYTES) // layer_bytes, 1), request.free_bytes // 2 // layer_bytes
@@ -113,7 +114,7 @@ def bytes_per_s(request: ProbeRequest) -> float | None:
     if not count:
         return None
     if request.backend in (GGML, JAX):
-        assignment = stacks.middle_stage(count, request.torch_device, request.threads, request.ggml_device)
+        assignment = middle_stage(count, request.torch_device, request.threads, request.ggml_device)
         return count * layer_bytes / stacks.step_s(_stack(request, count).load(assignment), 1, time.perf_counter)
     import torch
 
@@ -128,12 +129,12 @@ def bytes_per_s(request: ProbeRequest) -> float | None:
 def _stack(request: ProbeRequest, layers: int) -> stacks.Stack:
     """A stack of 7B-sized layers for the request's backend. The JAX stack also gives the sizes for PyTorch."""
     if request.backend == GGML:
-        from mesh.devices.ggml_layers import ZeroLayers
+        from mesh.worker.backends.ggml.zero_layers import ZeroLayers
 
-        return ZeroLayers(stacks.ACCELERATOR_WIDE, layers, request.format)
+        return ZeroLayers(ACCELERATOR_WIDE, layers, request.format)
     from mesh.devices.jax import EqualLayers  # needs PyTorch
 
-    return EqualLayers(stacks.ACCELERATOR_WIDE, request.format)
+    return EqualLayers(ACCELERATOR_WIDE, request.format)
 
 
 def main() -> int:

@@ -7,33 +7,28 @@ difference gives the cost per byte, and the remainder the fixed cost per layer.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, NamedTuple, Protocol
+from typing import Final, Protocol
 
 import numpy as np
 
 from mesh.devices.calibration import RunTimer
 from mesh.protocol.assignment import Assignment
 from mesh.worker.backends.contract import Backend, BatchSlice
+from mesh.worker.backends.synthetic import (
+    ACCELERATOR_BYTES,
+    ACCELERATOR_NARROW,
+    ACCELERATOR_WIDE,
+    CPU_BYTES,
+    HEAD_DIM,
+    NARROW,
+    WIDE,
+    Size,
+    middle_stage,
+)
 from mesh.worker.loader.llama import Shape
 from topology.network.nodes import MAX_MEMORY_BANDWIDTH
 from topology.snapshot import Decoding
 
-
-class Size(NamedTuple):
-    """The shape of one test layer. Each KV head has two query heads, and `columns` is the MLP width."""
-
-    hidden: int
-    kv_heads: int
-    columns: int
-
-
-HEAD_DIM: Final = 64
-#: About the same shapes as in `mesh.devices.layers`.
-_NARROW, _WIDE = Size(512, 4, 1536), Size(1536, 12, 4096)
-#: On an accelerator those shapes would be launch-bound. The wide layer is that of a 7B model.
-_ACCELERATOR_NARROW, ACCELERATOR_WIDE = Size(1024, 8, 2816), Size(4096, 32, 11008)
-#: The size of a stack on a CPU and on an accelerator: above the last-level cache.
-_CPU_BYTES, _ACCELERATOR_BYTES = 64 * 2**20, 2**29
 _MAX_LAYERS, _FEW_LAYERS = 48, 2
 #: Rows of the prompt that is measured, and the layers it goes through.
 _ROWS, _PROMPT_LAYERS = 128, 4
@@ -95,10 +90,10 @@ def figures(
     """
     sizes, times = [], []
     on_cpu = small or (device == "cpu" and not ggml_device)
-    wanted = larger * (_CPU_BYTES if on_cpu else _ACCELERATOR_BYTES)
-    narrow, wide = (_NARROW, _WIDE) if on_cpu else (_ACCELERATOR_NARROW, ACCELERATOR_WIDE)
+    wanted = larger * (CPU_BYTES if on_cpu else ACCELERATOR_BYTES)
+    narrow, wide = (NARROW, WIDE) if on_cpu else (ACCELERATOR_NARROW, ACCELERATOR_WIDE)
     if not on_cpu and make(wide, 1).layer_bytes > free_bytes // 4:
-        narrow, wide = _NARROW, _WIDE
+        narrow, wide = NARROW, WIDE
     for size in (narrow, wide):
         layer = make(size, 1).layer_bytes
         count = min(max(wanted // layer, 1), _FEW_LAYERS if small else _MAX_LAYERS, free_bytes // 4 // layer)
@@ -134,28 +129,3 @@ def step_s(stage: Backend, rows: int, clock: Callable[[], float]) -> float:
         )
     finally:
         stage.close()
-
-
-def middle_stage(layers: int, device: str, threads: int, ggml_device: str = "") -> Assignment:
-    """The assignment of a middle pipeline stage for calibration: layers only, with no embedding or LM head."""
-    nothing = (0, 0)
-    return Assignment.of(
-        job="calibration",
-        epoch=(0, ""),
-        model="",
-        dtype="float32",
-        device=device,
-        ggml_device=ggml_device,
-        threads=threads,
-        memory_bytes=0,
-        context=2 * _ROWS,
-        stage=1,
-        stages=3,
-        start=0,
-        end=layers,
-        rank=0,
-        size=1,
-        kv_heads=nothing,
-        columns=nothing,
-        vocabulary=nothing,
-    )

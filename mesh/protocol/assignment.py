@@ -10,14 +10,15 @@ from msgspec import Meta
 
 from mesh.errors import ModelError
 from mesh.protocol.limits import MAX_BYTES, MAX_DELAY_S, MAX_TOKENS
+from mesh.protocol.work import ShardWork
 from mesh.version import OLDEST_PROTOCOL
 from topology.cost.heads import belong, kv_span, whole_groups
-from topology.cost.weights import end_bytes, kv_bytes, layer_bytes
-from topology.model import GGML, JAX, MAX_ADAPTERS, PACKED
+from topology.cost.weights import end_bytes, kv_bytes, layer_bytes, spanned_bytes
+from topology.model import DTYPE_BYTES, GGML, JAX, MAX_ADAPTERS, PACKED
 
 if TYPE_CHECKING:
     from topology.model import ModelSpec
-    from topology.plan import Plan, Shard
+    from topology.plan import Plan, Shard, Stage
 
 
 _ALL_LAYERS: Final = 1 << 20
@@ -174,6 +175,8 @@ class Assignment:
     images: bool = False
     #: The `model` and the `content` of each LoRA adapter that requests may choose.
     adapters: Annotated[tuple[_Adapter, ...], Meta(max_length=MAX_ADAPTERS)] = ()
+    #: What the host compares the steps' times with. None if calibration says too little about the model.
+    work: ShardWork | None = field(default=None, compare=False)
 
     @classmethod
     def of(cls, **flat: Any) -> Assignment:
@@ -264,6 +267,7 @@ class Assignment:
         values: dict[str, Any] = {key: document[key] for key in _KEYS if key in document}
         values |= {key: tuple(value) for key, value in values.items() if isinstance(value, list)}
         values["adapters"] = tuple(map(tuple, values.get("adapters", ())))
+        values["work"] = values.get("work") and ShardWork(*values["work"])
         if values.get("draft") is not None:
             values["draft"] = cls.from_dict(values["draft"])
         return cls.of(**values)
@@ -303,6 +307,24 @@ def cache_bytes(model: ModelSpec, a: Assignment) -> int:
     return model.layers_between(a.start, a.end) * kv_bytes(
         model, a.shard.kv_heads[1] - a.shard.kv_heads[0], a.context * a.requests
     )
+
+
+def _work(model: ModelSpec, stage: Stage, shard: Shard) -> ShardWork | None:
+    """A shard's work; None for experts, recurrent layers and PyTorch's packed weights, which are not calibrated."""
+    form = model.format(shard.held)
+    if model.active < 1 or model.state_bytes or (model.packed and form is None):
+        return None
+    layers = model.file_layer(stage.end) - model.file_layer(stage.start)
+    layer_weights = (stage.end - stage.start) * spanned_bytes(model, shard.spans(model)) / model.weight_bytes
+    head_rows = shard.vocabulary[1] - shard.vocabulary[0] if stage.end == model.layers else 0
+    weights = layer_weights + head_rows * model.hidden
+    held = shard.held or model.dtype
+    if form is None:
+        size_bytes = weights * DTYPE_BYTES[held]
+    else:
+        size_bytes = layer_weights * form.layer_bytes / model.layer_parameters
+        size_bytes += head_rows * form.head_bytes / model.vocab
+    return ShardWork(held, layers, rows=weights / model.hidden, weights=weights, size_bytes=size_bytes)
 
 
 def assignments(
@@ -354,5 +376,6 @@ def assignments(
                 head_content=own_head.content if own_head else "",
                 taps=head.taps if head else (),
                 adapters=tuple((each.name, each.content) for each in plan.model.adapters),
+                work=_work(plan.model, stage, shard),
             )
     return result

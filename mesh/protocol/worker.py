@@ -227,6 +227,25 @@ class Recompute:
 
 
 @dataclass(frozen=True, slots=True)
+class TimeDevice:
+    """Command: time decode steps through synthetic weights for `seconds`, in a worker that does nothing else.
+
+    `format` is one of llama.cpp's, or empty for PyTorch in float32. The device is named as in an assignment.
+    Reply: {"layers": int, "size_bytes": int, "step_s": float}.
+    """
+
+    name: ClassVar[str] = "time_device"
+    id: int
+    epoch: Epoch
+    device: str
+    ggml_device: str
+    threads: int
+    format: str
+    free_bytes: int
+    seconds: float
+
+
+@dataclass(frozen=True, slots=True)
 class LoadDraft:
     """Command: replace the draft model with the one at `path`, which has the same shape."""
 
@@ -289,6 +308,7 @@ Command = (
     | GiveAnswers
     | GiveSample
     | Recompute
+    | TimeDevice
     | LoadDraft
     | Adopt
     | Abort

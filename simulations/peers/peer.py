@@ -24,6 +24,7 @@ from mesh.common.address import outbound_address
 from mesh.config import PeerConfig
 from mesh.config.values import OFF
 from mesh.daemon.host.places import CONNECT_S
+from mesh.daemon.host.speed_test import TEST_S
 from mesh.daemon.host.workers import WorkerPool
 from mesh.daemon.jobs.appointments import Appointments
 from mesh.daemon.network.relaying import RelayManager, keep_detours
@@ -317,8 +318,8 @@ class SimulatedSite:
         return await self._knock(site) == "accepted"
 
     async def _test_speed(self, local: LocalDevice, free_bytes: int) -> float:
-        """Stand in for `mesh.devices.speed_test.tested_slowdown`, which takes about a second."""
-        await trio.sleep(1.0)
+        """Stand in for `mesh.daemon.host.speed_test.timed_ratio`."""
+        await trio.sleep(TEST_S)
         return self._world.floor.slowdowns.get(f"{self.name}/{local.device.name}", 1.0)
 
     async def _refuses(self, site: str) -> bool:

@@ -26,7 +26,7 @@ from mesh.errors import (
     RequestError,
     WorkerError,
 )
-from mesh.protocol.work import DecodingWork, StepShape, TimedSteps
+from mesh.protocol.work import StepShape, TimedSteps
 from mesh.training.daemon.host import TrainingHost
 from mesh.training.daemon.policy import Trainings
 from mesh.wire.v1 import peer_pb2
@@ -370,7 +370,7 @@ async def test_two_shards_of_one_job_share_a_device_under_two_names(autojump_clo
 
 
 async def report_steps(pool, alive, seconds):
-    timed = TimedSteps(StepShape(1, 1, 1, 256), 400, seconds, DecodingWork(layers=1))
+    timed = TimedSteps(StepShape(1, 1, 1, 256), 400, seconds)
     for _ in range(12):
         await pool.send.send(PoolEvent("owner/j", alive, (timed,)))
 

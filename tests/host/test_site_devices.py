@@ -10,11 +10,11 @@ from mesh.app.free_memory import PERIOD_S, follow_free_memory
 from mesh.daemon.host.hosted import HostedJob, HostedJobs
 from mesh.daemon.host.site_devices import SiteDevices, placed
 from mesh.devices.device import LocalDevice
-from mesh.devices.stacks import middle_stage
 from mesh.errors import PlanError, RequestError
 from mesh.models.gguf_parts import parts
 from mesh.protocol.assignment import assignments
 from mesh.worker.backends.ggml.model_spec import spec_of
+from mesh.worker.backends.synthetic import middle_stage
 from tests.support import vulkan
 from topology import Site, Snapshot, partition
 from topology.snapshot import Decoding, Device

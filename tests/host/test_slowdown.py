@@ -1,23 +1,29 @@
 """A device's slowdown: its steps against their usual times, and its tests while it has no work."""
 
 import random
-from functools import partial
-from types import SimpleNamespace
+from dataclasses import replace
 
 import pytest
+import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mesh.daemon.host.probation import FORGET_S, REST_S, Probation
-from mesh.daemon.host.slowdown import MAX_SLOWDOWN, MIN_PUBLISHED, DeviceSpeed, calibrated_limit_s
-from mesh.protocol.work import DecodingWork, StepShape, TimedSteps
-from topology.snapshot import Decoding
+from mesh.app.datadir import USUAL_TIMES_FILE, DataDir
+from mesh.daemon.host.activity import Activity
+from mesh.daemon.host.hosted import HostedJob
+from mesh.daemon.host.probation import COOLING_S, REST_S, Probation
+from mesh.daemon.host.site_load import SiteLoad
+from mesh.daemon.host.slowdown import MAX_SLOWDOWN, NOISE, DeviceSpeed
+from mesh.devices.device import LocalDevice
+from mesh.protocol.work import ShardWork, StepShape, TimedSteps
+from mesh.worker.backends.synthetic import middle_stage
+from topology.snapshot import Decoding, Device
 
 LONE, BATCH, LONG = StepShape(1, 1, 1, 256), StepShape(3, 3, 3, 256), StepShape(1, 1, 1, 4096)
 DRAFTED, PREFILL = StepShape(1, 5, 5, 256), StepShape(1, 256, 0, 256)
-FIGURES = Decoding(layer_s=1e-3, row_s=1e-6, bandwidth=1e9, together=1.5)
-#: It takes a second by those figures.
-SECOND = DecodingWork(400, 200_000, 4e8)
+FIGURES = Decoding(layer_s=1e-3, row_s=1e-6, bandwidth=1e9, together=1.5, flops=2e9)
+#: It takes a second by those figures, and half a second for each further row.
+SECOND = ShardWork("ggml q4_k", layers=400, rows=200_000, weights=5e8, size_bytes=4e8)
 
 
 def after(speed, shape, seconds, reports=20, part="model"):
@@ -29,7 +35,30 @@ def after(speed, shape, seconds, reports=20, part="model"):
 @pytest.mark.parametrize("shape", [LONE, BATCH, DRAFTED, PREFILL])
 def test_every_kind_of_step_shows_a_slowdown_and_its_end(shape):
     speed = DeviceSpeed()
-    assert [after(speed, shape, seconds) for seconds in (1, 1.4, 1.8, 1.85, 5, 1.4, 1)] == [1, 1, 1.8, 1.8, 5, 1.5, 1]
+    assert [after(speed, shape, seconds) for seconds in (1, 1.4, 1.8, 1.85, 5, 1.4, 1)] == [1, 1, 1.8, 1.8, 5, 1.4, 1]
+
+
+@pytest.mark.parametrize(("seconds", "slowdown"), [(1.2, 1), (1.3, 1.3), (1.4, 1.4)])
+def test_a_small_slowdown_counts_once_it_has_lasted_if_it_exceeds_a_fifth(seconds, slowdown):
+    speed = DeviceSpeed()
+    after(speed, LONE, 1)
+    assert after(speed, LONE, seconds, reports=60) == slowdown
+    assert after(speed, BATCH, 2 * seconds, reports=600) == slowdown
+    assert after(speed, BATCH, 2) == 1
+
+
+def test_a_device_that_heats_up_over_an_hour_does_not_get_used_to_it():
+    speed = DeviceSpeed()
+    for minute in range(61):
+        after(speed, LONE, 1 + minute / 30, reports=50)
+    assert 3 / NOISE <= speed.slowdown <= 3
+
+
+def test_a_lucky_spell_does_not_make_the_usual_speed_slow():
+    speed = DeviceSpeed()
+    after(speed, LONE, 1, reports=60)
+    after(speed, LONE, 0.7)
+    assert after(speed, LONE, 1, reports=60) == 1
 
 
 @pytest.mark.parametrize(("shape", "part"), [(LONE, "model"), (BATCH, "model"), (LONG, "model"), (LONE, "other")])
@@ -64,31 +93,94 @@ def test_noise_of_a_fifth_and_single_pauses_are_no_slowdown():
     assert {after(speed, LONE, seconds, reports=1) for seconds in times_s} == {1}
 
 
+def cpu(threads=1, **changes):
+    device = Device("cpu0", "cpu", "intel", 2**30, 2**30, {}, 1e9, decoding={"ggml q4_k": FIGURES})
+    return LocalDevice(replace(device, **changes), "cpu", threads)
+
+
+def published(activity, now):
+    activity.update(now)
+    return activity.slowdowns.get("cpu0", 1)
+
+
+def served(activity, seconds, shape=LONE, now=0, **changes):
+    """The published slowdown after some steps of so many seconds."""
+    shard = replace(middle_stage(1, "cpu", 1), **{"backend": "ggml", "work": SECOND} | changes)
+    for _ in range(20):
+        activity.note(HostedJob("a/j", shards={"cpu0": shard}), "cpu0", 1, [TimedSteps(shape, 1, seconds)], now)
+    return published(activity, now)
+
+
 @pytest.mark.parametrize(
-    ("backend", "held", "together", "seconds", "slowdown"),
+    ("shape", "preliminary", "seconds", "slowdown"),
     [
-        ("", "float32", False, 1.4, 1),
-        ("", "float32", False, 1.8, 1.8),
-        ("", "float32", True, 1.8, 1),
-        ("", "bfloat16", False, 9, 1),
-        ("ggml", "ggml q4_k", False, 2.5, 1),
-        ("ggml", "ggml q4_k", False, 5, 5),
+        (LONE, False, 1.8, 1),
+        (LONE, False, 2.1, 2.1),
+        (BATCH, False, 4, 1),
+        (BATCH, False, 6, 3),
+        (LONG, False, 9, 1),
+        (LONE, True, 4, 1),
+        (LONE, True, 9, 9),
     ],
 )
-def test_calibration_finds_a_device_that_was_slow_from_the_start(backend, held, together, seconds, slowdown):
-    shard = SimpleNamespace(backend=backend, dtype="float32", host_experts=0, size=1)
-    limit_s = partial(calibrated_limit_s, shard=shard, decoding={held: FIGURES}, together=together)
-    speed = DeviceSpeed()
-    for _ in range(20):
-        speed.observe("model", [TimedSteps(LONE, 1, seconds, SECOND)], limit_s)
-    assert speed.slowdown == slowdown
+def test_calibration_finds_a_device_that_was_slow_from_the_start(shape, preliminary, seconds, slowdown):
+    assert served(Activity([cpu(preliminary=preliminary)]), seconds, shape) == slowdown
+
+
+def test_a_test_clears_a_device_for_good_whose_model_is_slower_than_forecast():
+    activity = Activity([cpu()])
+    assert served(activity, 3) == 3 and not activity.would_spoil_calibration(0)
+    activity.note_test("cpu0", 1.0, REST_S)
+    assert served(activity, 3, now=30) == 1
+
+
+@pytest.mark.parametrize(("seconds", "slowdown"), [(1, 1), (5, 5)])
+def test_another_model_shows_whether_a_device_has_recovered_meanwhile(seconds, slowdown):
+    activity = Activity([cpu()])
+    assert [served(activity, 1), served(activity, 5), served(activity, seconds, model="other")] == [1, 5, slowdown]
+
+
+def test_an_uncalibrated_device_is_tested_against_its_healthy_steps_and_calibrated_only_afterwards():
+    activity = Activity([cpu(preliminary=True)])
+    assert [served(activity, 3), served(activity, 9)] == [1, 3]
+    activity.note_test("cpu0", 9.0, 1000)
+    assert published(activity, 1000) == 3 and activity.would_spoil_calibration(1000)
+    activity.note_test("cpu0", 3.3, 1100)
+    assert published(activity, 1100) == 1 and not activity.would_spoil_calibration(1100)
+
+
+def test_a_brief_and_mild_slowdown_ends_without_a_test():
+    activity = Activity([cpu()])
+    assert [served(activity, 1), served(activity, 1.7)] == [1, 1.7]
+    assert not activity.to_test(REST_S) and published(activity, REST_S) == 1
+
+
+@pytest.mark.parametrize(("restarted", "slowdown"), [(cpu(), 1.6), (cpu(threads=2), 1), (cpu(memory_bandwidth=2e9), 1)])
+async def test_usual_times_survive_a_restart_of_the_same_device(tmp_path, restarted, slowdown):
+    load = SiteLoad("a", [cpu()], lambda: None)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(load.keep_usual_times, DataDir(tmp_path).keep_usual_times)
+        await trio.testing.wait_all_tasks_blocked()
+        served(load.activity, 1)
+        nursery.cancel_scope.cancel()
+    activity = Activity([restarted])
+    activity.restore(DataDir(tmp_path).usual_times())
+    assert served(activity, 1.6) == slowdown
+
+
+@pytest.mark.parametrize("text", ["{", '{"cpu0": ["", 1, 0, {"part": [[[0, 0, 0, 0], -1]]}]}'])
+def test_damaged_usual_times_are_ignored(tmp_path, text):
+    (tmp_path / USUAL_TIMES_FILE).write_text(text)
+    activity = Activity([cpu()])
+    activity.restore(DataDir(tmp_path).usual_times())
+    assert activity.kept_times() == {}
 
 
 @given(st.lists(st.tuples(st.sampled_from([LONE, BATCH, StepShape(0, 0, 0, 0)]), st.floats()), max_size=9))
 def test_whatever_a_worker_reports_the_slowdown_stays_within_bounds(reports):
     speed = DeviceSpeed()
     for shape, seconds in reports:
-        assert after(speed, shape, seconds) == 1 or MIN_PUBLISHED <= speed.slowdown <= MAX_SLOWDOWN
+        assert after(speed, shape, seconds) == 1 or NOISE < speed.slowdown <= MAX_SLOWDOWN
 
 
 def cleared_at(probation, passes):
@@ -101,10 +193,10 @@ def test_a_device_without_work_stays_slow_until_it_passes_a_test():
 
 @pytest.mark.parametrize("result", [True, None])
 def test_a_test_that_cannot_see_the_cause_does_not_shorten_the_rest(result):
-    assert cleared_at(Probation(-70, 0), lambda now: result) == FORGET_S
+    assert cleared_at(Probation(-70, 0), lambda now: result) == COOLING_S
 
 
 def test_a_brief_slowdown_ends_with_the_first_test_unless_it_keeps_returning():
     assert cleared_at(Probation(-10, 0), lambda now: True) == REST_S
     assert cleared_at(Probation(-10, 0), lambda now: None) == REST_S
-    assert cleared_at(Probation(-10, 0, cleared_s=-30), lambda now: True) == FORGET_S
+    assert cleared_at(Probation(-10, 0, relapses=1), lambda now: True) == 2 * COOLING_S

@@ -7,7 +7,7 @@ from mesh.worker.measures.pace import StepLog
 def test_like_steps_are_summed_and_each_is_reported_once():
     log = StepLog()
     for step in ([(10, 1)], [(90, 1)], [(4000, 1)], [(10, 1), (20, 1)], [(10, 2)]):
-        log.add([BatchSlice(0, position, tokens) for position, tokens in step], 0.5, None)
+        log.add([BatchSlice(0, position, tokens) for position, tokens in step], 0.5)
     sums = [(timed.shape.sequences, timed.shape.rows, timed.steps, timed.seconds) for timed in log.take()]
     assert sums == [(1, 1, 2, 1.0), (1, 1, 1, 0.5), (2, 2, 1, 0.5), (1, 2, 1, 0.5)]
     assert log.take() == ()

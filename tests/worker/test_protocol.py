@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from mesh.errors import RequestError, WorkerError
 from mesh.protocol.images import PromptImage
 from mesh.protocol.serialization import Decoder, encode
-from mesh.protocol.work import DecodingWork, StepShape, TimedSteps
+from mesh.protocol.work import StepShape, TimedSteps
 from mesh.protocol.worker import (
     Abort,
     AliveEvent,
@@ -37,8 +37,7 @@ from tests.support.fuzzing import nearly
 from transport.place import BindAddress
 
 ids = st.integers(0, 2**32)
-works = st.none() | st.just(DecodingWork(3, 0.0, 1000))
-timed_steps = st.builds(TimedSteps, st.builds(StepShape, ids, ids, ids, ids), ids, st.floats(0, 9), works)
+timed_steps = st.builds(TimedSteps, st.builds(StepShape, ids, ids, ids, ids), ids, st.floats(0, 9))
 epochs = st.tuples(st.integers(0, 2**63), st.text(max_size=8))
 tokens = st.lists(st.integers(0, 2**31), max_size=20).map(tuple)
 requests = st.builds(

@@ -1,30 +1,39 @@
-"""What a decoding step takes, by the sizes that calibration is fitted to."""
+"""The work in a shard's assignment lets its host forecast steps as the planner does."""
 
-from mesh.protocol.assignment import Assignment
-from mesh.protocol.work import step_work
+from dataclasses import replace
 
-CONFIG = {"num_attention_heads": 8, "num_key_value_heads": 4}
-WHOLE = Assignment.of(
-    job="j", epoch=(1, ""), model="m", dtype="bfloat16", device="cpu", threads=1, memory_bytes=0, context=8, stage=0,
-    stages=1, start=2, end=5, rank=0, size=1, kv_heads=(0, 4), columns=(0, 32), vocabulary=(0, 100),
-)  # fmt: skip
+import msgpack
+import pytest
 
+from mesh.daemon.host.requests import read_assignment
+from mesh.daemon.host.step_forecast import forecast
+from mesh.devices.device import LocalDevice
+from mesh.protocol.assignment import assignments
+from mesh.protocol.work import StepShape
+from tests.support.topology.meshes import MIB, SMOL, cpu, mesh, site
+from topology import partition
+from topology.model import Format
+from topology.network.nodes import calibration_for
+from topology.snapshot import Decoding
 
-def test_a_step_of_whole_layers_reads_all_their_matrices_and_the_head():
-    # A layer: q 8x2 rows, k and v 4x2 each, gate and up 32 each, o and down 16 each; three layers and a head of 100.
-    work, position_bytes = step_work(WHOLE, CONFIG, hidden=16, head_dim=2)
-    assert work.layers == 3
-    assert work.rows == 3 * (16 + 8 + 8 + 64 + 16 + 16) + 100
-    assert work.size_bytes == 2 * (3 * (16 * 16 + 2 * 8 * 16 + 16 * 16 + 3 * 32 * 16) + 100 * 16)
-    assert position_bytes == 2 * 3 * 2 * 4 * 2
-
-
-def test_a_shard_of_a_stage_before_the_last_has_its_share_and_no_head():
-    shard = WHOLE.changed(stages=2, kv_heads=(2, 4), columns=(0, 16), heads=(4, 7))
-    work, position_bytes = step_work(shard, CONFIG, hidden=16, head_dim=2)
-    assert work.rows == 3 * (6 + 4 + 4 + 32 + 32)
-    assert position_bytes == 2 * 3 * 2 * 2 * 2
+FIGURES = Decoding(layer_s=1e-4, row_s=0.0, bandwidth=4e9, flops=3e10)
+DEVICE = replace(cpu("cpu", 2048 * MIB, 4e9), decoding={"float32": FIGURES, "ggml q4_k": FIGURES})
+Q4_1 = Format("q4_1", True, layer_bytes=2_216_448, embedding_bytes=30_081_024, head_bytes=30_081_024, stage_bytes=0)
 
 
-def test_a_model_that_does_not_tell_its_heads_has_no_known_work():
-    assert step_work(WHOLE, {}, hidden=16, head_dim=2) is None
+@pytest.mark.parametrize("formats", [(), (Q4_1,)])
+@pytest.mark.parametrize("stages", [1, 2])
+def test_the_forecasts_of_all_stages_add_up_to_the_plans_compute_time(formats, stages):
+    snapshot = mesh([site(name, DEVICE) for name in "ab"], {"a-b": 20})
+    plan = partition(snapshot, replace(SMOL, formats=formats), {"stages": stages, "context": 256})
+    sent = (msgpack.packb(shard.to_dict()) for shard in assignments(plan, job="j", epoch=(1, "a"), model="m").values())
+    shards = [read_assignment(packed, "j", (1, "a")) for packed in sent]
+    local = LocalDevice(DEVICE, "cpu", 1)
+    times_s = [forecast(StepShape(1, 1, 1, 256), shard=shard, local=local, together=False).seconds for shard in shards]
+    assert shards[0].work.held == ("ggml q4_1" if formats else "float32")
+    assert 1e3 * sum(times_s) == pytest.approx(plan.predicted.compute_ms, rel=0.15)
+
+
+@pytest.mark.parametrize(("kind", "held", "share"), [("cpu", "q4_1", 0.4), ("cpu", "q5_k", 1), ("cuda", "q4_1", 1)])
+def test_older_formats_prefill_more_slowly_than_q4_k_on_a_cpu(kind, held, share):
+    assert calibration_for(replace(DEVICE, kind=kind), f"ggml {held}", 0.625) == replace(FIGURES, flops=share * 3e10)

@@ -27,6 +27,9 @@ MAX_SLOWDOWN: Final = 100.0
 MAX_LAYER_S: Final = 1.0
 #: The most by which devices of a site slow one another down.
 MAX_TOGETHER: Final = 8.0
+#: The prefill speed of llama.cpp's older formats on a CPU, as a share of q4_k's. From `python -m mesh.devices.ggml` on
+#: one core of a Xeon, where q4_0, q3_k, q5_k, q6_k, iq2_xs and iq4_xs had 0.85 to 1.05.
+_CPU_PREFILL_SHARES: Final = {"q4_1": 0.4, "q5_0": 0.5, "q5_1": 0.35}
 #: The slowdown of a weight that is unpacked for each matmul, against a dequantised one. Estimated from memory traffic:
 #: about 10 bytes per weight against 2.
 UNPACKING_COST: Final = 5.0
@@ -191,7 +194,7 @@ def _in_format(site: Site, device: Device, model: ModelSpec, reserve: bool, form
 
     Returns None if the device lacks that backend or has no free memory.
     """
-    measured = _nearest(device, form, form.layer_bytes / model.layer_parameters)
+    measured = calibration_for(device, form.held, form.layer_bytes / model.layer_parameters)
     if measured is None or (form.backend == GGML and model.kv_cache and not device.quantised_cache):
         return None
     flops = device.flops or {model.dtype: measured.flops or measured.bandwidth}
@@ -225,15 +228,21 @@ def _in_format(site: Site, device: Device, model: ModelSpec, reserve: bool, form
     )
 
 
-def _nearest(device: Device, form: Format, weight_bytes: float) -> Decoding | None:
-    """The device's calibration for this format, or else for the format that is closest in bytes per weight."""
+def calibration_for(device: Device, held: str, weight_bytes: float) -> Decoding | None:
+    """The device's calibration for a format such as "ggml q4_1", or else for the closest one in bytes per weight."""
+    backend, _, wanted = held.partition(" ")
     known = {
-        held.removeprefix(f"{form.backend} "): measured
-        for held, measured in device.decoding.items()
-        if held.startswith(f"{form.backend} ") and _decodes(measured) and within(measured.flops, MAX_FLOPS, zero=True)
+        name.removeprefix(f"{backend} "): measured
+        for name, measured in device.decoding.items()
+        if name.startswith(f"{backend} ") and _decodes(measured) and within(measured.flops, MAX_FLOPS, zero=True)
     }
     like = sorted((name for name in known if name in CALIBRATED), key=lambda name: abs(CALIBRATED[name] - weight_bytes))
-    return known.get(form.name) or (known[like[0]] if like else None)
+    if wanted in known or not like:
+        return known.get(wanted)
+    nearest = known[like[0]]
+    if device.kind == "cpu" and like[0] == "q4_k" and wanted in _CPU_PREFILL_SHARES:
+        return replace(nearest, flops=nearest.flops * _CPU_PREFILL_SHARES[wanted])
+    return nearest
 
 
 def _node(site: Site, device: Device, model: ModelSpec, reserve: bool, notes: list[str]) -> Node | None:

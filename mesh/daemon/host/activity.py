@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import math
-from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
+from typing import NamedTuple
 
 from mesh.daemon.host.hosted import HostedJob
-from mesh.daemon.host.probation import Probation
-from mesh.daemon.host.slowdown import MIN_PUBLISHED, DeviceSpeed, calibrated_limit_s, part_of
+from mesh.daemon.host.probation import MILD, REMEMBERED_S, Probation
+from mesh.daemon.host.slowdown import CLEAR, DeviceSpeed, UsualTimes, part_of
+from mesh.daemon.host.step_forecast import forecast
+from mesh.devices.device import LocalDevice
 from mesh.protocol.work import TimedSteps
 from topology.plan import device_of
-from topology.snapshot import Decoding
 
 #: A site counts as computing for this long after its workers' last step.
 BUSY_S = 3.0
@@ -22,15 +23,26 @@ SMOOTHING = 0.2
 BUSY_SHARE, IDLE_SHARE = 0.85, 0.7
 
 
-class Activity:
-    """Aggregates the step reports of all workers. `decoding` holds the calibrated decode costs, by device and dtype."""
+class KeptTimes(NamedTuple):
+    """A device's usual times, as they are kept over a restart."""
 
-    def __init__(self, decoding: Mapping[str, Mapping[str, Decoding]]) -> None:
-        self._decoding = decoding
-        self._speeds: defaultdict[str, DeviceSpeed] = defaultdict(DeviceSpeed)
+    #: They hold only for the same processor and threads, and until that is calibrated anew, as for another llama.cpp.
+    processor: str
+    threads: int
+    #: 0 before the first calibration.
+    calibrated_bandwidth: float
+    usual_times: UsualTimes
+
+
+class Activity:
+    """Aggregates the step reports of all workers on the site's `devices`."""
+
+    def __init__(self, devices: Iterable[LocalDevice]) -> None:
+        self._devices = {local.device.name: local for local in devices}
+        self._speeds = {name: DeviceSpeed() for name in self._devices}
+        #: The probation of each slow device, and each device's last one that a test has ended.
         self._probations: dict[str, Probation] = {}
-        #: When a test last cleared each device.
-        self._cleared_s: dict[str, float] = {}
+        self._served: dict[str, Probation] = {}
         self._steps: dict[tuple[str, str], int] = {}
         #: When each device last computed a step.
         self._stepped_s: dict[str, float] = {}
@@ -40,13 +52,43 @@ class Activity:
         #: Measured over usual time, for each device where the ratio is worth publishing.
         self.slowdowns: dict[str, float] = {}
 
-    def calibrated(self, decoding: Mapping[str, Mapping[str, Decoding]]) -> None:
+    def calibrated(self, devices: Iterable[LocalDevice]) -> None:
         """Use a new calibration, and drop the slowdowns that only the former one has shown."""
-        for device, speed in self._speeds.items():
-            if decoding.get(device) != self._decoding.get(device) and not speed.has_slowed:
-                speed.reset()
-                self._probations.pop(device, None)
-        self._decoding = decoding
+        for local in devices:
+            name = local.device.name
+            if local.device.decoding != self._devices[name].device.decoding:
+                self._speeds[name].forecast_error = None
+                if not self._speeds[name].has_slowed:
+                    self._clear(name)
+            self._devices[name] = local
+
+    def kept_times(self) -> dict[str, KeptTimes]:
+        """The usual times of each device that has any."""
+        return {
+            name: KeptTimes(local.model, local.threads, _calibrated_bandwidth(local), times)
+            for name, local in self._devices.items()
+            if any((times := self._speeds[name].usual_times).values())
+        }
+
+    def restore(self, kept_times: Mapping[str, KeptTimes]) -> None:
+        """Take over the usual times of an earlier run, for the devices that are still the same."""
+        for name, kept in kept_times.items():
+            local = self._devices.get(name)
+            if (
+                local is not None
+                and (kept.processor, kept.threads) == (local.model, local.threads)
+                and kept.calibrated_bandwidth in (0.0, _calibrated_bandwidth(local))
+            ):
+                self._speeds[name] = DeviceSpeed(kept.usual_times)
+
+    def would_spoil_calibration(self, now: float) -> bool:
+        """Whether a device has lately become so slow that a calibration would make slow normal."""
+        return any(
+            now < probation.began_s + REMEMBERED_S
+            and self._speeds[name].slowdown >= MILD
+            and self._speeds[name].has_slowed
+            for name, probation in self._probations.items()
+        )
 
     def is_stepping(self, now: float) -> bool:
         """Whether any worker has computed a step within the last `BUSY_S` seconds."""
@@ -59,30 +101,46 @@ class Activity:
             self._steps[worker] = steps
             self._stepped_s[device_of(slot)] = now
         shard = job.shards.get(slot)
-        if not timed or shard is None:
-            return
         device = device_of(slot)
+        if not timed or shard is None or device not in self._devices:
+            return
         together = sum(other.stage == shard.stage for other in job.shards.values()) > 1
-        limit_s = partial(calibrated_limit_s, shard=shard, decoding=self._decoding.get(device, {}), together=together)
-        self._speeds[device].observe(part_of(shard), timed, limit_s)
+        forecaster = partial(forecast, shard=shard, local=self._devices[device], together=together)
+        self._speeds[device].observe(part_of(shard), timed, forecaster)
         if self._speeds[device].slowdown == 1.0:
             self._probations.pop(device, None)
         elif device in self._probations:
             self._probations[device].stepped_s = now
         else:
-            self._probations[device] = Probation(now, now, self._cleared_s.get(device, -math.inf))
+            served = self._served.get(device)
+            self._probations[device] = served.following(now) if served else Probation(now, now)
 
     def to_test(self, now: float) -> list[str]:
         """The slow devices without work whose test is due."""
-        return [device for device, probation in self._probations.items() if probation.is_due(now)]
+        return [
+            device
+            for device, probation in self._probations.items()
+            if probation.is_due(now) and probation.needs_test(self._speeds[device].slowdown)
+        ]
 
-    def note_test(self, device: str, slowdown: float | None, now: float) -> None:
-        """Record the slowdown that a test found, or None if none could run. A test that met work does not count."""
-        passed = None if slowdown is None else slowdown < MIN_PUBLISHED
-        if device in self.to_test(now) and self._probations[device].ends_with(passed, now):
-            del self._probations[device]
-            self._speeds[device].reset()
-            self._cleared_s[device] = now
+    def note_test(self, device: str, ratio: float | None, now: float) -> None:
+        """Record a result of `mesh.daemon.host.speed_test.timed_ratio`. A test that met work does not count."""
+        if device not in self.to_test(now):
+            return
+        speed = self._speeds[device]
+        probation = self._probations[device]
+        # A first estimate is about as wrong for the test as it was for the healthy steps.
+        healthy_ratio = speed.forecast_error if self._devices[device].device.preliminary else 1.0
+        passed = None if ratio is None or healthy_ratio is None else ratio < CLEAR * max(healthy_ratio, 1.0)
+        if probation.ends_with(passed, now):
+            if passed and not probation.has_failed:
+                speed.refute_forecasts()
+            self._served[device] = probation
+            self._clear(device)
+
+    def _clear(self, device: str) -> None:
+        self._speeds[device].reset()
+        self._probations.pop(device, None)
 
     def forget(self, job: str, slot: str) -> None:
         """Drop the counters of a worker that has exited."""
@@ -91,6 +149,9 @@ class Activity:
     def update(self, now: float) -> bool:
         """Recompute `slowdowns` and `busy`. Call it each second. Returns whether they changed."""
         before = self.slowdowns, self.busy
+        for device, probation in list(self._probations.items()):
+            if probation.is_due(now) and not probation.needs_test(self._speeds[device].slowdown):
+                self._clear(device)
         self.slowdowns = {device: speed.slowdown for device, speed in self._speeds.items() if speed.slowdown > 1.0}
         for device, at in self._stepped_s.items():
             share = self._utilisation.get(device, 0.0)
@@ -101,3 +162,7 @@ class Activity:
             if share > (IDLE_SHARE if device in self.busy else BUSY_SHARE)
         )
         return (self.slowdowns, self.busy) != before
+
+
+def _calibrated_bandwidth(local: LocalDevice) -> float:
+    return 0.0 if local.device.preliminary else local.device.memory_bandwidth

@@ -14,7 +14,7 @@ from mesh.errors import DEVICE_FAULT, PlanError, RequestError, WorkerError
 from mesh.protocol.assignment import Assignment
 from topology.model import GGML
 from topology.plan import device_of
-from topology.snapshot import MAX_SITE_DEVICES, Decoding
+from topology.snapshot import MAX_SITE_DEVICES
 from topology.units import format_bytes
 
 logger = logging.getLogger(__name__)
@@ -100,10 +100,6 @@ class SiteDevices:
         if name not in self._devices:
             raise RequestError(f"{self._site} has no device {name!r}: it has {', '.join(sorted(self._devices))}")
         return self._devices[name]
-
-    def decoding(self) -> dict[str, Mapping[str, Decoding]]:
-        """The cost of a decode step as measured by calibration, by device and dtype."""
-        return {name: local.device.decoding for name, local in self._devices.items()}
 
     def free_bytes(self) -> dict[str, int]:
         """The free memory of each device, by name."""

@@ -6,16 +6,18 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 
 import trio
 
-from mesh.daemon.host.activity import Activity
+from mesh.daemon.host.activity import Activity, KeptTimes
 from mesh.daemon.host.hosted import HostedJob, HostedJobs
 from mesh.daemon.host.site_devices import SiteDevices
 from mesh.daemon.host.spare_memory import SpareMemory
 from mesh.devices.local import LocalDevice
 
-#: See `mesh.devices.speed_test.tested_slowdown`.
+#: See `mesh.daemon.host.speed_test.timed_ratio`.
 SpeedTest = Callable[[LocalDevice, int], Awaitable[float | None]]
 #: How often to look for a device whose test is due.
 _LOOK_S = 5.0
+#: How often the usual times are saved, if they have changed.
+_KEEP_S = 60.0
 
 
 class SiteLoad:
@@ -29,6 +31,7 @@ class SiteLoad:
         self.jobs = HostedJobs(site)
         self.capacity = SiteDevices(site, self.jobs)
         self.spare = SpareMemory(site, self.jobs, self.capacity)
+        self.activity = Activity(())
         self.use(devices)
         #: How many workers are loading weights.
         self.loading = 0
@@ -43,12 +46,14 @@ class SiteLoad:
     def use(self, devices: Iterable[LocalDevice]) -> None:
         """Replace the site's list of devices."""
         self.capacity.use(devices)
-        self.activity = Activity(self.capacity.decoding())
+        kept_times = self.activity.kept_times()
+        self.activity = Activity(self.capacity)
+        self.activity.restore(kept_times)
 
     def calibrated(self, devices: Iterable[LocalDevice]) -> None:
         """Update the devices' speeds from a new calibration."""
         self.capacity.calibrated(devices)
-        self.activity.calibrated(self.capacity.decoding())
+        self.activity.calibrated(self.capacity)
 
     def free_bytes(self) -> dict[str, int]:
         """The free memory of each device, by name."""
@@ -98,8 +103,20 @@ class SiteLoad:
             await trio.sleep(_LOOK_S)
             due = self.activity.to_test(trio.current_time())
             if due and not self.loading and may_compute():
-                slowdown = await test(self.capacity.of(due[0]), self.free_bytes()[due[0]])
-                self.activity.note_test(due[0], slowdown, trio.current_time())
+                ratio = await test(self.capacity.of(due[0]), self.free_bytes()[due[0]])
+                self.activity.note_test(due[0], ratio, trio.current_time())
+
+    async def keep_usual_times(self, save: Callable[[Mapping[str, KeptTimes]], None]) -> None:
+        """Save the devices' usual times now and then, and at the end. Runs until cancelled."""
+        saved = self.activity.kept_times()
+        while True:
+            try:
+                await trio.sleep(_KEEP_S)
+            finally:
+                if (times := self.activity.kept_times()) != saved:
+                    with trio.CancelScope(shield=True):
+                        await trio.to_thread.run_sync(save, times)
+                    saved = times
 
     def notify(self) -> None:
         """Publish the load, and wake those who wait in `idle`. Call it after changing a reservation."""

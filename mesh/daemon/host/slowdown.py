@@ -1,16 +1,17 @@
 """Estimates how much slower than usual a device computes. Plans, routing and views all use this one figure. Pure.
 
 A step's *kind* is its worker's part of a model, and its shape. Each kind has a *usual time* on a device. A *sample* is
-the time of some steps over their usual time. The *slowdown* is the median of the last samples.
+the time of some steps over their usual time. The *slowdown* is the level of the samples.
 
 1. Every step counts, with the time that its own rank computed. So a shard that waits for another is not blamed.
-2. A usual time falls when the device gets faster, and never rises. It outlasts workers, epochs and jobs.
-3. A new kind's first times are divided by the slowdown that known kinds show, so slow never becomes normal. That is
-   made up for if known kinds show the slowdown only a little later.
-4. A new kind takes no longer than calibration allows, or than a known kind would if time grew with rows and context.
-   That finds a device that was slow from the start, or that slowed just when its load changed.
-5. Usual times from rules 3 and 4 are *inferred*. They are learnt again once the device has recovered.
-6. A slowdown is published once three samples in four reach `MIN_PUBLISHED`, because noise should not change a plan.
+2. A level has *shifted* if three in four of the last values are beyond it: by half over a few seconds, or by more than
+   a fifth over a longer time. Less is noise, and so is a single pause.
+3. A usual time is the median of a kind's first healthy steps. After those it only shifts down, so slow never becomes
+   normal. It outlasts workers, jobs and restarts.
+4. A new kind's first times are divided by the slowdown that known kinds show, also if they show it a little later.
+5. A new kind takes no longer than its forecast allows (`mesh.daemon.host.step_forecast`), or than a known kind would if
+   time grew with rows and context. That finds a device that was slow from the start, or slowed when its load changed.
+6. Usual times from rules 4 and 5 are *inferred*. They are learnt again once the device has recovered.
 
 Example: lone steps usually take 10 ms, and now take 50. Batches of three appear, and take 60 ms. Their usual time is
 then 12 ms, and the slowdown stays 5 although no lone step follows.
@@ -18,41 +19,40 @@ then 12 ms, and the slowdown stays 5 although no lone step follows.
 
 from __future__ import annotations
 
+import hashlib
 import math
 from collections import deque
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import median, quantiles
 from typing import Final
 
+from mesh.daemon.host.step_forecast import Forecast
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.work import StepShape, TimedSteps
-from topology.model import GGML
-from topology.snapshot import Decoding
 
-#: A slowdown is published from the first figure on, until it falls below the second. On a shared host identical runs
-#: differed by a fifth, and another process on the same cores doubles the time of a step.
-MIN_PUBLISHED, RECOVERED = 1.5, 1.4
+#: On a shared host identical runs differed by a fifth, and another process on the same cores doubles a step's time.
+NOISE, CLEAR = 1.25, 1.5
+#: How many values show a shift by `CLEAR`, and one by `NOISE`. A busy worker gives two a second.
+SHORT_WINDOW, LONG_WINDOW = 9, 41
 #: The cap on a slowdown: a larger value comes from a faulty clock or worker.
 MAX_SLOWDOWN = 20.0
 #: The least compute time of a sample.
 SAMPLE_S: Final = 0.2
-#: How many samples give the median, at least and at most.
-MIN_SAMPLES, SAMPLES = 5, 11
-#: How many reports give a new kind its usual time. The first steps fault in pages and load kernels.
+#: How many reports give a new kind a usual time. The first steps fault in pages and load kernels.
 FIRST_REPORTS: Final = 3
-#: A published slowdown stays until it is off by this factor, because each change is gossiped.
-_DRIFT: Final = 1.15
-#: Calibration can be off twofold for a model in llama.cpp. It counts only for steps that take this many times as long.
-_GGML_DOUBT: Final = 3.0
-#: The same for a time that is scaled from another kind, and so has the noise of both.
+#: A slowdown ends once three in four of the last few samples are below this.
+_RECOVERED: Final = 1.2
+#: A time that is scaled from another kind has the noise of both. It counts for steps that take this many times as long.
 _SCALING_DOUBT: Final = 2.0
-#: What a step of llama.cpp may take beside its layers, and the longest context whose KV cache adds little.
-_GGML_STEP_S, _SHORT_CONTEXT = 0.001, 1024
 #: For so many reports a new kind can be corrected: half a minute of steps.
 _YOUNG_REPORTS: Final = 60
 #: How many parts of models a device remembers, and how many shapes of each.
 _MAX_PARTS, _MAX_SHAPES = 64, 1024
+
+#: The seconds of a step of each shape, by `part_of`.
+UsualTimes = dict[str, list[tuple[StepShape, float]]]
+Forecaster = Callable[[StepShape], Forecast | None]
 
 
 @dataclass(slots=True)
@@ -60,60 +60,105 @@ class _Kind:
     #: 0 until it is known.
     usual_s: float = 0.0
     is_inferred: bool = False
+    #: Whether the usual time can no longer rise.
+    is_settled: bool = False
     #: The numbers of the reports in which it was learnt, and in which it last took about its usual time.
     learnt_in: int = 0
     usual_in: int = 0
     #: The usual time by each of the first reports, and the mean step in each of the last ones.
     first_s: list[float] = field(default_factory=list)
-    recent_s: deque[float] = field(default_factory=lambda: deque(maxlen=SAMPLES))
+    recent_s: deque[float] = field(default_factory=lambda: deque(maxlen=LONG_WINDOW))
+
+    def learn(self, guess_s: float) -> None:
+        self.first_s.append(guess_s)
+        if len(self.first_s) >= FIRST_REPORTS:
+            self.usual_s = median(self.first_s)
+        self.is_settled = len(self.first_s) == LONG_WINDOW
+
+    def refine(self, *, is_healthy: bool) -> None:
+        """Apply rule 3 to the last report."""
+        last_s = self.recent_s[-1]
+        if last_s * NOISE < self.usual_s and (level_s := _shifted(self.recent_s, self.usual_s)) < self.usual_s:
+            self.usual_s = level_s
+            self.first_s = [level_s] * FIRST_REPORTS
+        elif is_healthy and not (self.is_settled or self.is_inferred) and last_s < NOISE * self.usual_s:
+            self.learn(last_s)
 
 
 class DeviceSpeed:
     """The usual times of one device, and its `slowdown`: 1.8 means 1.8 times as long."""
 
-    def __init__(self) -> None:
+    def __init__(self, usual_times: UsualTimes | None = None) -> None:
         self.slowdown = 1.0
+        #: The usual time of the last forecast kind over its forecast; None until one was seen in health.
+        self.forecast_error: float | None = None
         self._reports = 0
-        self._parts: dict[Hashable, dict[StepShape, _Kind]] = {}
-        self._samples: deque[float] = deque(maxlen=SAMPLES)
+        self._parts = {
+            part: {
+                shape: _Kind(usual_s, is_settled=True)
+                for shape, usual_s in times
+                if TimedSteps(shape, 1, usual_s).is_plausible
+            }
+            for part, times in (usual_times or {}).items()
+        }
+        #: The parts whose forecasts a test has refuted.
+        self._refuted: set[str] = set()
+        self._samples: deque[float] = deque(maxlen=LONG_WINDOW)
         #: The sums of the sample that is being taken.
         self._measured_s = self._usual_s = 0.0
 
-    def observe(
-        self, part: Hashable, report: Sequence[TimedSteps], limit_s: Callable[[TimedSteps], float] = lambda _: math.inf
-    ) -> None:
-        """Record a worker's report. `part` is as from `part_of`, and `limit_s` as `calibrated_limit_s`."""
+    def observe(self, part: str, report: Sequence[TimedSteps], forecast: Forecaster = lambda _: None) -> None:
+        """Record a worker's report. `part` is as from `part_of`."""
         kinds = self._parts[part] = self._parts.pop(part, {})
         if len(self._parts) > _MAX_PARTS:
             del self._parts[next(iter(self._parts))]
         sound = [
-            (timed, kinds.setdefault(timed.shape, _Kind()))
+            (timed, kinds.get(timed.shape) or kinds.setdefault(timed.shape, _Kind()))
             for timed in report
             if timed.is_plausible and (timed.shape in kinds or len(kinds) < _MAX_SHAPES)
         ]
         measured_s = sum(timed.seconds for timed, kind in sound if kind.usual_s)
         usual_s = sum(timed.steps * kind.usual_s for timed, kind in sound)
-        shown = measured_s / usual_s if usual_s else min(self.slowdown, median(self._samples or [1.0]))
         self._reports += 1
         for timed, kind in sound:
             kind.recent_s.append(timed.mean_s)
+            expected = None if part in self._refuted else forecast(timed.shape)
             if not kind.usual_s:
-                guess_s = timed.mean_s / shown if shown >= MIN_PUBLISHED else min(timed.mean_s, limit_s(timed))
-                _learn(kind, guess_s if usual_s else min(guess_s, _scaled_limit_s(timed, kinds)))
+                kind.learn(self._guess_s(timed, kinds, expected, shown=measured_s / usual_s if usual_s else None))
+                kind.is_inferred = median(kind.first_s) < median(kind.recent_s)
                 kind.learnt_in = kind.usual_in = self._reports
-            elif timed.mean_s < MIN_PUBLISHED * kind.usual_s:
+            elif timed.mean_s < CLEAR * kind.usual_s:
                 kind.usual_in = self._reports
-                if len(kind.recent_s) == SAMPLES:
-                    kind.usual_s = min(kind.usual_s, quantiles(kind.recent_s)[-1])  # not by a lucky spell
+                kind.refine(is_healthy=self.slowdown == 1.0)
             elif not kind.is_inferred:
                 self._correct_younger(kind, kinds.values())
+            if expected and kind.usual_s and not kind.is_inferred:
+                self.forecast_error = kind.usual_s / expected.seconds
         self._sample(measured_s, usual_s)
+
+    @property
+    def usual_times(self) -> UsualTimes:
+        """The usual times that were seen often enough to keep them over a restart."""
+        return {
+            part: [
+                (shape, kind.usual_s)
+                for shape, kind in kinds.items()
+                if not kind.is_inferred and (kind.is_settled or len(kind.first_s) >= SHORT_WINDOW)
+            ]
+            for part, kinds in self._parts.items()
+        }
 
     @property
     def has_slowed(self) -> bool:
         """Whether some steps take longer than the device was seen to take for them, whatever its calibration."""
         seen = (kind for kinds in self._parts.values() for kind in kinds.values() if not kind.is_inferred)
-        return any(0 < MIN_PUBLISHED * kind.usual_s <= median(kind.recent_s) for kind in seen)
+        return any(0 < NOISE * kind.usual_s <= _lately(kind.recent_s) for kind in seen if kind.recent_s)
+
+    def refute_forecasts(self) -> None:
+        """Record that a test found the device healthy all along. If only forecasts said otherwise, they were wrong."""
+        if not self.has_slowed:
+            blamed = {part for part, kinds in self._parts.items() if any(kind.is_inferred for kind in kinds.values())}
+            self._refuted = blamed | (self._refuted & self._parts.keys())
 
     def reset(self) -> None:
         """Count the device as healthy again, and forget the usual times that were inferred."""
@@ -121,15 +166,35 @@ class DeviceSpeed:
         self._samples.clear()
         self._measured_s = self._usual_s = 0.0
         for part, kinds in self._parts.items():
-            self._parts[part] = {shape: kind for shape, kind in kinds.items() if not kind.is_inferred}
+            self._parts[part] = {shape: kind for shape, kind in kinds.items() if kind.usual_s and not kind.is_inferred}
+            for kind in kinds.values():
+                kind.recent_s.clear()
+
+    def _guess_s(
+        self, timed: TimedSteps, kinds: Mapping[StepShape, _Kind], expected: Forecast | None, *, shown: float | None
+    ) -> float:
+        """The usual time of a new kind by rules 4 and 5. `shown` is the slowdown of the report's known kinds."""
+        limit_s = math.inf
+        if shown is None:
+            limit_s = _scaled_limit_s(timed, kinds)
+            shown = min(self.slowdown, _lately(self._samples or [1.0]))
+            # The device may have recovered since its last step. The nearer of the two explanations counts.
+            error = self.forecast_error
+            if expected and error and shown >= _SCALING_DOUBT and timed.mean_s < expected.seconds * error * shown**0.5:
+                shown = 1.0
+        if shown >= (CLEAR if self.slowdown == 1.0 else _RECOVERED):
+            return min(timed.mean_s / shown, limit_s)
+        if expected and timed.mean_s >= expected.doubt * expected.seconds:
+            limit_s = min(limit_s, expected.seconds)
+        return min(timed.mean_s, limit_s)
 
     def _correct_younger(self, slow: _Kind, kinds: Iterable[_Kind]) -> None:
         """Apply a kind's slowdown to the kinds that were learnt lately, and since it last took its usual time."""
-        factor = min(slow.recent_s[-1], slow.recent_s[-2]) / slow.usual_s
+        factor = min(slow.recent_s[-1], slow.recent_s[-2]) / slow.usual_s if len(slow.recent_s) > 1 else 1.0
         since = max(slow.usual_in, self._reports - _YOUNG_REPORTS)
-        for kind in kinds if factor >= MIN_PUBLISHED else ():
-            if kind.learnt_in > since and (usual_s := max(kind.recent_s) / factor) * _DRIFT < kind.usual_s:
-                kind.usual_s = usual_s
+        for kind in kinds if factor >= CLEAR else ():
+            if kind.learnt_in > since and kind.recent_s and max(kind.recent_s) / factor * NOISE < kind.usual_s:
+                kind.usual_s = max(kind.recent_s) / factor
                 kind.is_inferred = True
 
     def _sample(self, measured_s: float, usual_s: float) -> None:
@@ -139,21 +204,27 @@ class DeviceSpeed:
             return
         self._samples.append(min(self._measured_s / self._usual_s, MAX_SLOWDOWN))
         self._measured_s = self._usual_s = 0.0
-        if len(self._samples) < MIN_SAMPLES:
-            return
-        level = round(median(self._samples), 1)
-        is_slow = self.slowdown > 1.0 or round(quantiles(self._samples)[0], 1) >= MIN_PUBLISHED
-        if level < RECOVERED < self.slowdown:
+        level = _shifted(self._samples, self.slowdown)
+        latest = list(self._samples)[-SHORT_WINDOW:]
+        if self.slowdown > 1.0 and (level < NOISE or quantiles(latest)[-1] < _RECOVERED):
             self.reset()
-        elif is_slow and not self.slowdown / _DRIFT < level < self.slowdown * _DRIFT:
-            self.slowdown = max(level, MIN_PUBLISHED)
+        elif level > NOISE and level != self.slowdown:
+            self.slowdown = round(level, 1)
+            self._samples = deque(latest, maxlen=LONG_WINDOW)
 
 
-def _learn(kind: _Kind, guess_s: float) -> None:
-    kind.first_s.append(guess_s)
-    kind.is_inferred = median(kind.first_s) * RECOVERED < median(kind.recent_s)
-    if len(kind.first_s) == FIRST_REPORTS:
-        kind.usual_s = median(kind.first_s)
+def _lately(values: Iterable[float]) -> float:
+    return median(list(values)[-SHORT_WINDOW:])
+
+
+def _shifted(values: Sequence[float], level: float) -> float:
+    """The new level of the last values by rule 2, or else `level`."""
+    for count, factor in (SHORT_WINDOW, CLEAR), (LONG_WINDOW, NOISE):
+        if len(values) >= count:
+            low, middle, high = quantiles(list(values)[-count:])
+            if low >= level * factor or high <= level / factor:
+                return middle
+    return level
 
 
 def _scaled_limit_s(timed: TimedSteps, kinds: Mapping[StepShape, _Kind]) -> float:
@@ -171,31 +242,8 @@ def _scaled_limit_s(timed: TimedSteps, kinds: Mapping[StepShape, _Kind]) -> floa
     return limit_s if timed.mean_s >= _SCALING_DOUBT * limit_s else math.inf
 
 
-def part_of(shard: Assignment) -> Hashable:
-    """What decides the time of a worker's steps beside their shape. It is the same in every job and epoch."""
+def part_of(shard: Assignment) -> str:
+    """A digest of what decides the time of a worker's steps beside their shape, in any job and epoch."""
     weights = shard.model, shard.content, shard.backend, shard.format, shard.dtype, shard.cache.cache_format
-    return weights, shard.start, shard.end, shard.shard, shard.host_experts, shard.adapters, shard.context
-
-
-def calibrated_limit_s(
-    timed: TimedSteps, *, shard: Assignment, decoding: Mapping[str, Decoding], together: bool
-) -> float:
-    """The time of a step by a device's calibration, if it took clearly longer. Otherwise infinite.
-
-    `together` means that another shard of the worker's stage runs at this site.
-    """
-    if timed.work is None:
-        return math.inf
-    if shard.backend != GGML:
-        formats = [decoding[shard.dtype]] if shard.dtype in decoding else []
-        doubt, fixed_s = MIN_PUBLISHED, 0.0
-    elif timed.shape.positions <= _SHORT_CONTEXT and not shard.host_experts:
-        # A file mixes formats, so the slowest one counts.
-        formats = [figures for name, figures in decoding.items() if name.startswith(GGML)]
-        launch_s = max((figures.launch_s for figures in formats), default=0.0) if shard.size > 1 else 0.0
-        doubt, fixed_s = _GGML_DOUBT, _GGML_STEP_S + timed.work.layers * launch_s
-    else:
-        return math.inf
-    times_s = (timed.work.seconds(figures) * (figures.together if together else 1.0) for figures in formats)
-    limit_s = fixed_s + max(times_s, default=math.inf)
-    return max(limit_s, timed.mean_s / MAX_SLOWDOWN) if timed.mean_s >= doubt * limit_s > 0 else math.inf
+    part = weights, shard.start, shard.end, shard.shard, shard.host_experts, shard.adapters, shard.context
+    return hashlib.sha256(repr(part).encode()).hexdigest()[:16]

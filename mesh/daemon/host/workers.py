@@ -15,6 +15,7 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from typing import Any, NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
@@ -47,6 +48,7 @@ from mesh.protocol.worker import (
     Recompute,
     StartGeneration,
     StopGeneration,
+    TimeDevice,
     WorkerPing,
 )
 from mesh.wire.v1 import peer_pb2
@@ -236,6 +238,15 @@ class WorkerPool:
         worker = await self._worker_for(stage.job, name, command)
         body = await worker.call(lambda id: Recompute(id, stage.epoch, stage.to_dict(), sample), PREPARE_S, on_progress)
         return [float(body["distance"]), float(body["tolerance"])]
+
+    async def time_device(self, name: str, test: TimeDevice) -> dict[str, Any]:
+        """Run a test of the device `name` in a worker of its own, and return the reply."""
+        command = (*self._command, NO_PYTORCH) if test.format else self._command
+        worker = await self._worker_for(test.name, name, command)
+        try:
+            return await worker.call(lambda id: replace(test, id=id), PREPARE_S)
+        finally:
+            await worker.end()
 
     async def load_draft(self, job: str, epoch: Epoch, device: str, path: str) -> None:
         """Replace a worker's draft model with the model at `path`."""

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 from mesh.common.codec import Natural, Positive
 from mesh.errors import RequestError
 from mesh.protocol.images import PromptImage
-from mesh.protocol.work import DecodingWork
 
 if TYPE_CHECKING:
     import numpy as np
@@ -213,12 +212,6 @@ class Backend(Protocol):
 
     def drop_all(self) -> None:
         """Free all keys and values."""
-
-    def work(self, parts: Sequence[BatchSlice]) -> DecodingWork | None:
-        """Return the size of a one-row decode step (`DecodingWork`), used to estimate the device's current speed.
-
-        Returns None for more rows, or on an accelerator, whose steps are asynchronous.
-        """
 
     def close(self) -> None:
         """Release files, memory and the device."""

@@ -13,7 +13,6 @@ from typing import Any, NamedTuple, cast
 
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.stage_changes import lacking
-from mesh.protocol.work import DecodingWork
 from mesh.worker.backends.contract import (
     MAX_SEQUENCES,
     Backend,
@@ -247,11 +246,6 @@ class ExtendedStage:
         for part in self._parts:
             part.drop_all()
         self._known.clear()
-
-    def work(self, parts: Sequence[BatchSlice]) -> DecodingWork | None:
-        """Return the size of a one-row decode step, summed over the chained backends; None if any reports none."""
-        found = [work for part in self._parts if (work := part.work(parts)) is not None]
-        return DecodingWork(*map(sum, zip(*found, strict=True))) if len(found) == len(self._parts) else None
 
     def close(self) -> None:
         """Close every chained backend."""

@@ -14,7 +14,6 @@ import numpy as np
 
 from mesh.errors import RequestError
 from mesh.protocol.assignment import Assignment
-from mesh.protocol.work import DecodingWork
 from mesh.protocol.worker import ProtocolError
 from mesh.worker.activation_quantisation import ActivationQuantiser, decode, from_bfloat16, to_bfloat16
 from mesh.worker.backends.contract import BatchOutput, BatchSlice, RowLayout
@@ -94,10 +93,6 @@ class WholeStage:
 
     def skip(self, parts: Sequence[BatchSlice], *, group: Any, timeout_s: float | None = None) -> None:
         """Do nothing: this stage has a single shard, so no collective waits for a failed request's rows."""
-
-    def work(self, parts: Sequence[BatchSlice]) -> DecodingWork | None:
-        """Return None: devices are calibrated with PyTorch, and another library's step times are not comparable."""
-        return None
 
     def _rows(self, parts: Sequence[BatchSlice]) -> BatchRows:
         """Index a batch's rows. The last stage outputs only the rows that need logits; other stages output all rows."""

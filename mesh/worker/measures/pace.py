@@ -5,9 +5,10 @@ from __future__ import annotations
 import math
 from collections import defaultdict, deque
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Final, Protocol
 
-from mesh.protocol.work import DecodingWork, StepShape, TimedSteps
+from mesh.protocol.work import StepShape, TimedSteps
 
 #: Sizes within the factor `SIMILAR` count as one shape. Contexts below `MIN_POSITIONS` cost next to nothing.
 SIMILAR, MIN_POSITIONS = 1.2, 256
@@ -30,34 +31,30 @@ class StepLog:
     """The steps since the last heartbeat. One thread may add steps while another takes them."""
 
     def __init__(self) -> None:
-        self._steps: deque[tuple[Sequence[_Part], float, DecodingWork | None]] = deque(maxlen=_MAX_STEPS)
+        self._steps: deque[tuple[Sequence[_Part], float]] = deque(maxlen=_MAX_STEPS)
 
-    def add(self, parts: Sequence[_Part], seconds: float, work: DecodingWork | None) -> None:
+    def add(self, parts: Sequence[_Part], seconds: float) -> None:
         """Record a step that computed for `seconds`, without its collectives."""
-        self._steps.append((parts, seconds, work))
+        self._steps.append((parts, seconds))
 
     def take(self) -> tuple[TimedSteps, ...]:
         """Remove the steps, and return their sums by shape."""
         times_s: defaultdict[StepShape, list[float]] = defaultdict(list)
-        works = {}
         for _ in range(len(self._steps)):
-            parts, seconds, work = self._steps.popleft()
-            shape = _shape(parts)
-            times_s[shape].append(seconds)
-            works[shape] = work
-        return tuple(TimedSteps(shape, len(times), sum(times), works[shape]) for shape, times in times_s.items())
+            parts, seconds = self._steps.popleft()
+            times_s[_shape(parts)].append(seconds)
+        return tuple(TimedSteps(shape, len(times), sum(times)) for shape, times in times_s.items())
 
 
 def _shape(parts: Sequence[_Part]) -> StepShape:
-    rows = sum(part.num_tokens for part in parts)
-    positions = sum(part.position * part.num_tokens for part in parts) / max(rows, 1)
-    return StepShape(
-        sequences=_rounded(len(parts)),
-        rows=_rounded(rows),
-        logit_rows=_rounded(sum(part.num_logits for part in parts)),
-        positions=_rounded(max(positions, MIN_POSITIONS)),
-    )
+    rows = logit_rows = positions = 0
+    for part in parts:
+        rows += part.num_tokens
+        logit_rows += part.num_logits
+        positions += part.position * part.num_tokens
+    return _rounded_shape(len(parts), rows, logit_rows, max(positions // max(rows, 1), MIN_POSITIONS))
 
 
-def _rounded(size: float) -> int:
-    return round(SIMILAR ** round(math.log(size, SIMILAR))) if size else 0
+@lru_cache(maxsize=4096)  # the heartbeat holds the GIL meanwhile, which the next step may need
+def _rounded_shape(*sizes: int) -> StepShape:
+    return StepShape(*(round(SIMILAR ** round(math.log(size, SIMILAR))) if size else 0 for size in sizes))

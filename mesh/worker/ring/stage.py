@@ -13,7 +13,6 @@ from typing import Any, Final, NamedTuple
 
 from mesh.errors import RequestError
 from mesh.protocol.assignment import Assignment
-from mesh.protocol.work import DecodingWork
 from mesh.protocol.worker import ProtocolError
 from mesh.worker.backends.contract import Backend, BatchOutput, head_of
 from mesh.worker.blame import fault_of_request
@@ -24,7 +23,6 @@ from mesh.worker.ring.disk.messages import DiskMessage, Save, encode
 from mesh.worker.ring.frames import EndFrame, FailureFrame, Fork, FrameKind, StepFrame
 from mesh.worker.ring.group import OpenGroup, open_group
 from mesh.worker.ring.links import RingChannels
-from topology.model import GGML
 from transport import Message
 
 #: How long rank 0 waits for the error report of a shard that contributed NaN. The report is already in flight by then.
@@ -245,15 +243,9 @@ class StageRunner:
         self.caches.computed(step)
         self.steps += 1
         if not on_device or self._a.device == "cpu":  # an accelerator may still be computing what stays on it
-            self._measure(step, max(0.0, self._clock() - began - (0.0 if self._group is None else self._group.spent_s)))
+            waited_s = 0.0 if self._group is None else self._group.spent_s
+            self._step_log.add(step.parts, self._clock() - began - waited_s)
         return output
-
-    def _measure(self, step: StepFrame, seconds: float) -> None:
-        """Record the time of a step, from which the daemon derives the device's current speed."""
-        work = self._backend.work(step.parts)
-        if self._a.backend == GGML and step.rows == 1:
-            work = DecodingWork(layers=self._a.end - self._a.start, size_bytes=self._backend.weight_bytes)
-        self._step_log.add(step.parts, seconds, work)
 
     def _reason(self, step: StepFrame) -> str:
         """Wait briefly for another shard to report why the output is NaN. Returns its reason, or an empty string."""

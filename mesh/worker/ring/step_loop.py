@@ -38,11 +38,13 @@ from mesh.protocol.worker import (
     Recompute,
     StartGeneration,
     StopGeneration,
+    TimeDevice,
 )
 from mesh.worker.backends.contract import Backend, Loader, Progress
 from mesh.worker.backends.extended_stage import ExtendedStage, extend, without_first
 from mesh.worker.blame import describe, device_died
 from mesh.worker.checks.recomputation import recompute
+from mesh.worker.checks.speed_check import time_device
 from mesh.worker.inbox import CommandQueue, Interrupted
 from mesh.worker.loading import load_stage
 from mesh.worker.measures.native_progress import NATIVE_PROGRESS
@@ -199,6 +201,8 @@ class StepLoop(EpochLoop):
                 return {"rows": self._caches.sample.take(command.request, command.rows)}
             case Recompute():
                 return self._recompute(command)
+            case TimeDevice():
+                return time_device(command, self._clock)
             case LoadDraft():
                 self._open_ring().swap_draft_model(partial(self._draft_holder.exchange, command.path))
             case Abort(keeps_caches=False):

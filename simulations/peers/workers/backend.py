@@ -18,7 +18,6 @@ import numpy as np
 from mesh.errors import RequestError
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.sequences import is_branch
-from mesh.protocol.work import DecodingWork, step_work
 from mesh.worker.backends.contract import MAX_SEQUENCES, BatchOutput, BatchSlice
 from mesh.worker.blame import DeviceLost
 from simulations.peers.stand_ins import named, stored_bytes
@@ -77,8 +76,6 @@ class HashBackend:
         self._row = _row_format(model, assignment.link.code)
         self._alone = SimulatedGroup(worker, {worker: assignment}, {})
         self.weight_bytes = _weight_bytes(model, stage_of(model, {worker: assignment}))
-        config = {"num_attention_heads": model.heads, "num_key_value_heads": model.kv_heads}
-        self._work = None if assignment.backend else step_work(assignment, config, model.hidden, model.head_dim)
         self._closed = False
         #: By sequence, the token and the hash of each position.
         self._cache: dict[int, tuple[list[int], list[int]]] = {}
@@ -219,13 +216,6 @@ class HashBackend:
     def drop_all(self) -> None:
         """Free the simulated KV cache of every sequence."""
         self._cache = {}
-
-    def work(self, parts: Sequence[BatchSlice]) -> DecodingWork | None:
-        """Return the cost (`DecodingWork`) of PyTorch's step for a single token; None for any other batch."""
-        if self._work is None or len(parts) != 1 or parts[0].num_tokens != 1:
-            return None
-        work, position_bytes = self._work
-        return work._replace(size_bytes=work.size_bytes + parts[0].position * position_bytes)
 
     def close(self) -> None:
         """Free the simulated KV cache, and mark the backend as closed."""

@@ -17,7 +17,7 @@ from topology.step_cost import stage_cost
 def with_own_formats(scenario: MeshScenario) -> MeshScenario:
     """Calibrate the devices for the formats of the jobs' files too, which takes some seconds.
 
-    Peers calibrate four formats, and plan with the nearest. But Q4_1 has a third of the prefill speed of Q4_K.
+    Peers calibrate four formats, and derive the others from the nearest.
     """
     formats = {form.name for job in scenario.jobs for form in job.model.formats if form.own} - CALIBRATED.keys()
     decoding, _ = ggml_process.measured(threads=1, free_bytes=free_bytes(), formats=sorted(formats))

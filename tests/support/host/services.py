@@ -20,6 +20,7 @@ from mesh.errors import (
     RequestError,
 )
 from mesh.protocol.assignment import Assignment
+from mesh.protocol.work import ShardWork
 from mesh.wire.v1 import peer_pb2
 from topology.snapshot import Decoding, Device
 from transport.place import LOOPBACK
@@ -112,7 +113,7 @@ def prepare(job="j", counter=1, device="cpu0", memory=600, model="m"):
     assignment = Assignment.of(
         job=job, epoch=(counter, "owner"), model=model, dtype="float32", device=device, threads=0, memory_bytes=memory,
         context=8, stage=0, stages=1, start=0, end=1, rank=0, size=1, kv_heads=(0, 1), columns=(0, 8),
-        vocabulary=(0, 8),
+        vocabulary=(0, 8), work=ShardWork("float32", layers=1, rows=1, weights=1, size_bytes=4),
     )  # fmt: skip
     return peer_pb2.PrepareRequest(
         job=job, epoch=epoch(counter), device=device, assignment=msgpack.packb(assignment.to_dict())

@@ -16,7 +16,6 @@ import torch
 from mesh.daemon.host.worker_messages import from_held, to_resumed
 from mesh.daemon.owner.deployment.resumption import followed, resume
 from mesh.protocol.assignment import Assignment
-from mesh.protocol.work import DecodingWork
 from mesh.protocol.worker import (
     CommandReply,
     Connect,
@@ -164,9 +163,6 @@ class FakeBackend:
 
     def drop_all(self):
         self.held.clear()
-
-    def work(self, parts):
-        return DecodingWork(1, 2, 3 + parts[0].position) if sum(part.num_tokens for part in parts) == 1 else None
 
     def close(self):
         pass

@@ -22,7 +22,6 @@ import torch
 
 from mesh.errors import ModelError, RequestError
 from mesh.protocol.assignment import Assignment, cache_bytes
-from mesh.protocol.work import DecodingWork, step_work
 from mesh.worker.backends.contract import BatchOutput, BatchSlice, Progress, RowLayout, check_records
 from mesh.worker.backends.kv import sequences as kv
 from mesh.worker.backends.kv.blocks import PagedSequence
@@ -73,7 +72,6 @@ class StageModel:
         self._columns = extra + (model.hidden if a.first else spec.boundary_width + spec.boundary_exact_bytes)
         self.quantisation_error = self._activations.quantisation_error
         # Calibration knows nothing of packed weights, so their steps say nothing of how busy the device is.
-        self._work = None if model.spec.packed else step_work(a, source.config, model.hidden, model.head_dim)
         self._sequences = kv.Sequences(model.open, a.context)
         self._lockstep: Lockstep | None = None
         self.head: TransformersHead | None = None
@@ -362,21 +360,6 @@ class StageModel:
         """Free all keys and values and close the model's files; the weights go with this object."""
         self.drop_all()
         self._source.close()
-
-    def work(self, parts: Sequence[BatchSlice]) -> DecodingWork | None:
-        """Return the size of a one-row decode step (`DecodingWork`), used to estimate the device's current speed.
-
-        Returns None for more rows, or on an accelerator, whose steps are asynchronous.
-        """
-        if (
-            self._work is None
-            or len(parts) != 1
-            or parts[0].num_tokens != 1
-            or not self.assignment.device.startswith("cpu")
-        ):
-            return None
-        step, position_bytes = self._work
-        return step._replace(size_bytes=step.size_bytes + parts[0].position * position_bytes)
 
     @property
     def hidden(self) -> int:

@@ -13,7 +13,6 @@ from typing import Any, Final, cast
 
 from mesh.protocol.assignment import Assignment
 from mesh.protocol.images import PromptImage
-from mesh.protocol.work import DecodingWork
 from mesh.worker.backends.contract import (
     Backend,
     BatchOutput,
@@ -93,7 +92,6 @@ class RewindingStage:
         self._images: dict[int, dict[int, PromptImage]] = {}
         #: By sequence id, how many of its first positions came from disk. `_inputs` begins after them.
         self._loaded: dict[int, int] = {}
-        self._has_replayed = False
 
     @property
     def layers_computed(self) -> int:
@@ -125,7 +123,6 @@ class RewindingStage:
         parts = [self._with_files(part) if part.images else part for part in parts]
         before, extended = self._plan(parts)
         joins = extended != list(parts)
-        self._has_replayed = joins or any(isinstance(each, ReplayPass) for each in before)
         for each in before:
             if isinstance(each, SnapshotUpdate):
                 self._inner.keep_snapshots(*each)
@@ -215,10 +212,6 @@ class RewindingStage:
     def forfeit(self) -> None:
         """After `forward` raised, join the step's remaining collectives with NaN."""
         self._inner.forfeit()
-
-    def work(self, parts: Sequence[BatchSlice]) -> DecodingWork | None:
-        """Return the size of the last step if it decoded one row, and replayed none."""
-        return None if self._has_replayed else self._inner.work(parts)
 
     def close(self) -> None:
         """Release files, memory and the device."""

@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from mesh.devices.stacks import HEAD_DIM, Size
 from mesh.protocol.assignment import Assignment
 from mesh.worker.backends.ggml.context import Context
 from mesh.worker.backends.ggml.files.shards import shard_of
@@ -15,6 +14,7 @@ from mesh.worker.backends.ggml.files.slices import cut
 from mesh.worker.backends.ggml.files.tensors import Tensor
 from mesh.worker.backends.ggml.library import library
 from mesh.worker.backends.ggml.stage import GgmlStage
+from mesh.worker.backends.synthetic import HEAD_DIM, Size
 
 
 class ZeroLayers:
@@ -82,7 +82,7 @@ class ZeroLayers:
         return self.stage(self.assigned(assignment))
 
     def assigned(self, middle: Assignment) -> Assignment:
-        """The place of the layers in this model, for a `mesh.devices.stacks.middle_stage`."""
+        """The place of the layers in this model, for a `mesh.worker.backends.synthetic.middle_stage`."""
         if self._whole:
             return replace(middle, stage=0, stages=1, whole_models=True)
         return replace(middle, start=middle.start + 1, end=middle.end + 1)
