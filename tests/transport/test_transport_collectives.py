@@ -301,6 +301,33 @@ def test_an_encrypted_pair_sums_alike_through_new_keys_full_sockets_and_other_me
     assert run(2, work, backend="tcp", key=KEY, message_spin_s=spin_s) == [expected] * 2
 
 
+@pytest.mark.parametrize("backend", PROCESSES)
+@pytest.mark.parametrize(("size", "key", "beside"), [(2, KEY, False), (3, None, False), (2, None, True)])
+def test_a_row_sum_keeps_its_term_and_meets_an_ordinary_all_reduce(backend, size, key, beside):
+    widths = [64, 8192, 40_000] * 4
+
+    def work(group):
+        sums, channels = [], group._x.channels.values()
+        for number, width in enumerate(widths):
+            for channel in channels if number in (6, 7) else ():
+                channel.send(bytes(16), bytes(4 * width))  # as long as the sum's message
+            term, total = noise(group.rank, (width,), torch.float32), torch.empty(width)
+            if group.rank == 1:
+                total = group.all_reduce_(term.clone(), 20)
+            else:
+                group.row_sum(width)(term.numpy(), total.numpy(), 20)
+            assert torch.equal(term, noise(group.rank, (width,), torch.float32))
+            for channel in channels if number in (6, 7) else ():
+                assert channel.receive(20).payload == bytes(4 * width)
+            sums.append(total.numpy().tobytes())
+        group.all_gather(torch.ones(1), 20)  # no rank leaves while UCX needs it for another's last message
+        group.close()
+        return sums
+
+    expected = [summed(size, (width,), torch.float32).numpy().tobytes() for width in widths]
+    assert run(size, work, backend=backend, key=key, beside=beside, message_spin_s=0.006) == [expected] * size
+
+
 @pytest.mark.parametrize("flipped", [None, 10, 24, 32, 40, -1])
 def test_a_fixed_frame_arrives_in_its_buffer_unless_a_bit_is_flipped(flipped):
     with closing(open_fabric("tcp")) as fabric:

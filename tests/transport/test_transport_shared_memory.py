@@ -72,7 +72,7 @@ def test_sums_over_shared_memory_have_the_bits_of_sums_over_messages(size, seale
     def work(shared):
         found = [noise(shared.rank, shape, dtype) for shape in shapes]
         for tensor in found:
-            shared.all_reduce_(tensor, sleep)
+            shared.all_reduce(tensor, tensor, sleep)
         return found
 
     for result in together(shared_memories(size, seal=sealed), work):
@@ -88,7 +88,7 @@ def test_any_mixture_of_sums_and_broadcasts_stays_in_step(size, sealed, operatio
         for reduces, count in operations:
             tensor = noise(shared.rank, (count,), torch.float32)
             if reduces:
-                shared.all_reduce_(tensor, sleep)
+                shared.all_reduce(tensor, tensor, sleep)
             else:
                 shared.broadcast_(tensor, count % size, sleep)
             found.append(tensor)
@@ -100,12 +100,24 @@ def test_any_mixture_of_sums_and_broadcasts_stays_in_step(size, sealed, operatio
             assert torch.equal(found, summed(size, (count,), torch.float32) if reduces else root)
 
 
+@pytest.mark.parametrize("sealed", [False, True], ids=["open", "sealed"])
+def test_a_gather_brings_tensors_of_any_lengths_to_the_root_alone(sealed):
+    tensors = [noise(rank, (length,), torch.float32) for rank, length in enumerate((PIECE_BYTES // 2 + 1, 5, 0))]
+
+    def work(shared):
+        return [shared.gather(tensors[shared.rank], root, sleep) for root in range(3)]
+
+    for rank, by_root in enumerate(together(shared_memories(3, seal=sealed), work)):
+        assert all(torch.equal(*pair) for pair in zip(by_root.pop(rank), tensors, strict=True))
+        assert by_root == [[], []]
+
+
 def test_nothing_lies_open_in_sealed_memory_and_nothing_changed_is_believed():
     made = shared_memories(2, seal=True)
     secret = torch.arange(600, dtype=torch.float32)
 
     def work(shared):
-        shared.all_reduce_(secret.clone(), sleep)
+        shared.all_reduce(secret, secret.clone(), sleep)
         seen = bytes(shared.segment.memory)
         if shared.rank == 0:  # before its neighbour reads it
             tensor = secret.clone()
@@ -117,10 +129,10 @@ def test_nothing_lies_open_in_sealed_memory_and_nothing_changed_is_believed():
                 wait(code, pause)
 
             barrier.wait = spoiled
-            shared.all_reduce_(tensor, sleep)
+            shared.all_reduce(tensor, tensor, sleep)
             return seen
         with pytest.raises(ChannelBroken, match="cannot be decrypted"):
-            shared.all_reduce_(secret.clone(), sleep)
+            shared.all_reduce(secret, secret.clone(), sleep)
         return seen
 
     for seen in together(made, work):
@@ -129,7 +141,7 @@ def test_nothing_lies_open_in_sealed_memory_and_nothing_changed_is_believed():
 
 def test_a_rank_that_does_something_else_is_found_out():
     def work(shared):
-        shared.all_reduce_(torch.ones(4 + shared.rank), sleep)
+        shared.all_reduce(torch.ones(4 + shared.rank), torch.empty(4 + shared.rank), sleep)
 
     with pytest.raises(ChannelBroken, match="another collective"):
         together(shared_memories(2), work)
@@ -147,7 +159,7 @@ def test_a_rank_that_sleeps_is_rung():
     def work(shared):
         if shared.rank == 1:
             is_asleep.wait(20)
-        shared.all_reduce_(torch.ones(3), pause if shared.rank == 0 else sleep)
+        shared.all_reduce(torch.ones(3), torch.empty(3), pause if shared.rank == 0 else sleep)
 
     together([first, second], work)
     assert slept == [1]

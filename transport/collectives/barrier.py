@@ -22,8 +22,8 @@ from transport.errors import ChannelBroken
 #: operation code of each side. Words that other ranks poll have their own cache lines.
 _TURN, _ASLEEP, _WHAT = 0, 8, 16
 
-#: The number of polls before yielding the core, and of yields between two reads of the clock.
-_LOOKS, _YIELDS = 40, 16
+#: The polls before yielding the core, and the yields between two reads of the clock.
+_LOOKS, _YIELDS = range(100), range(16)
 
 #: A callback that gets the rank that is overdue. It sleeps briefly, or raises.
 Pause = Callable[[int], None]
@@ -49,15 +49,14 @@ class Barrier:
         """
         turn, words = self.next, self._words
         words[_WHAT + (turn & 1)] = code
-        fence()
         words[_TURN] = turn
         self.next = turn + 1
-        fence()
+        fence()  # stores keep their order, but the loads below could overtake them
         for _, theirs, other in self._others:
             if theirs[_ASLEEP]:
                 other.ring()
         for rank, theirs, _ in self._others:
-            for _ in range(_LOOKS):
+            for _ in _LOOKS:
                 if theirs[_TURN] >= turn:
                     break
             else:
@@ -75,7 +74,7 @@ class Barrier:
     def _wait_for(self, rank: int, words: memoryview, turn: int, pause: Pause) -> None:
         end = time.perf_counter() + self._spin_s
         while True:
-            for _ in range(_YIELDS):
+            for _ in _YIELDS:
                 os.sched_yield()
                 if words[_TURN] >= turn:
                     return

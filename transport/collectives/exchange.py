@@ -30,8 +30,9 @@ from transport.waiting import Waitable, wait_any
 from transport.wire.frames import FIRST_LANE_KIND, FixedFrames
 
 Result = TypeVar("Result")
-#: An all-reduce in place of flat float32 arrays of one length. Takes the array and the timeout in seconds.
-RowSum = Callable[[np.ndarray, float], None]
+#: An all-reduce of flat float32 arrays of one length. Takes this rank's term, the array for the sum, which may be the
+#: same one, and the timeout in seconds, or None to derive it from the links.
+RowSum = Callable[[np.ndarray, np.ndarray, float | None], None]
 
 #: The lanes of collectives, and of failure reports: see `transport.channels.channel`.
 COLLECTIVE = FIRST_LANE_KIND
@@ -44,6 +45,7 @@ SUM = 1 << 31
 #: payload is aligned.
 _META = struct.Struct("<IBBxxIxxxx")
 _FLOAT32 = dtype_code(np.dtype(np.float32))
+_add = np.add
 #: Up to these sizes an all-reduce costs its calls, and beyond them its copies: in general, and with fixed frames.
 _ROWS_BYTES, _PAIR_BYTES = 48 << 10, 256 << 10
 
@@ -57,14 +59,15 @@ class Exchange:
         self.channels = dict(channels)
         self.others = sorted(channels)
         self.fabrics: list[Fabric] = list({id(c.fabric): c.fabric for c in channels.values()}.values())
-        self.spin_s: float = getattr(self.fabrics[0], "spin_s", 0.0) if self.fabrics else 0.0
-        self._message_spin_s = max(self.spin_s, message_spin_s)
+        #: How long this rank polls for another one before it sleeps.
+        self.spin_s: float = max([message_spin_s, *(getattr(fabric, "spin_s", 0.0) for fabric in self.fabrics)])
         self._sequence = 0
         self._operation = 0
         self._dtype = 0
         self._deadline = 0.0
         self._tickets: list[Ticket] = []
         self._allowed: dict[int, float] = {}
+        self._allowed_in = 0
 
     def run(self, operation: int, tensor: Tensor, timeout_s: float | None, work: Callable[[], Result]) -> Result:
         """Run `work` as one collective operation. Afterwards no send is pending, or all ranks have been notified of a
@@ -73,11 +76,7 @@ class Exchange:
         operation: a code from 1 to 255, by which ranks detect that they run different operations. tensor: gives the
         dtype, and the size for the default timeout.
         """
-        self._operation = operation
-        self._dtype = dtype_code(tensor.dtype)
-        if timeout_s is None:
-            timeout_s = self.allowed_s(tensor.nbytes)
-        self._deadline = time.monotonic() + timeout_s
+        self._begin(operation, tensor, timeout_s)
         try:
             result = work()
             if self._tickets:
@@ -89,6 +88,11 @@ class Exchange:
             self._tickets.clear()
         self._sequence = (self._sequence + 1) & 0xFFFFFFFF
         return result
+
+    def _begin(self, operation: int, tensor: Tensor, timeout_s: float | None) -> None:
+        self._operation = operation
+        self._dtype = dtype_code(tensor.dtype)
+        self._deadline = time.monotonic() + (self.allowed_s(tensor.nbytes) if timeout_s is None else timeout_s)
 
     def row_sum(self, operation: int, nbytes: int) -> RowSum | None:
         """Prepare `algorithms.one_shot` for `nbytes` of float32, with the same messages and the same result.
@@ -106,18 +110,19 @@ class Exchange:
         other, sent, received = 1 - self.rank, frames.sent_body, frames.received_body
         channel, meta = self.channels[other], memoryview(sent)[: _META.size]
         ours, theirs = (np.frombuffer(body, np.float32, offset=_META.size) for body in (sent, received))
+        exchange, pack_meta, spin_s = channel.exchange, _META.pack_into, self.spin_s
 
-        def add(values: np.ndarray, timeout_s: float) -> None:
-            _META.pack_into(sent, 0, self._sequence, operation, _FLOAT32, 0)
-            ours[...] = values
+        def add(term: np.ndarray, total: np.ndarray, timeout_s: float | None) -> None:
+            pack_meta(sent, 0, self._sequence, operation, _FLOAT32, 0)
+            ours[...] = term
             try:
-                has_arrived = channel.exchange(frames, self._message_spin_s)
+                has_arrived = exchange(frames, spin_s)
                 if has_arrived and received.startswith(meta):
-                    values += theirs
+                    _add(ours, theirs, total)
                 else:
-                    self._operation, self._dtype, self._deadline = operation, _FLOAT32, time.monotonic() + timeout_s
+                    self._begin(operation, term, timeout_s)
                     message = Message(COLLECTIVE, bytes(received[: _META.size]), theirs.data) if has_arrived else None
-                    values += as_tensor(self.take(other, (0,), message)[1], values.dtype, len(values))
+                    _add(ours, as_tensor(self.take(other, (0,), message)[1], term.dtype, len(term)), total)
                     self._flush(channel)
             except TransportError as error:
                 self.tell(error)
@@ -132,25 +137,24 @@ class Exchange:
             channel.check()
             self._wait(channel)
 
-    def _sum_rows(self, operation: int, values: np.ndarray, timeout_s: float) -> None:
-        meta, data = _META.pack(self._sequence, operation, _FLOAT32, 0), values.tobytes()
-        self._operation, self._dtype, self._deadline = operation, _FLOAT32, time.monotonic() + timeout_s
+    def _sum_rows(self, operation: int, own: np.ndarray, total: np.ndarray, timeout_s: float | None) -> None:
+        meta, data = _META.pack(self._sequence, operation, _FLOAT32, 0), own.tobytes()
+        self._begin(operation, own, timeout_s)
         try:
             for channel in self.channels.values():
                 if not (ticket := channel.send(meta, data, kind=COLLECTIVE)).done:
                     self._tickets.append(ticket)
             # The first two terms may change places, so ranks 0 and 1 add to what they hold.
+            so_far = own
             for rank in range(self.size) if self.rank > 1 else self.others:
                 term: Buffer = data
                 if rank != self.rank:
-                    message = self.channels[rank].busy_poll(COLLECTIVE, self._message_spin_s)
+                    message = self.channels[rank].busy_poll(COLLECTIVE, self.spin_s)
                     term = message.payload if message and message.meta == meta else self.take(rank, (0,), message)[1]
                     if len(term) != len(data):
                         raise wrong_size(len(term), len(data))
-                if rank == 0 and self.rank > 1:
-                    values[:] = np.frombuffer(term, np.float32)
-                else:
-                    values += np.frombuffer(term, np.float32)
+                values = np.frombuffer(term, np.float32)
+                so_far = values if rank == 0 and self.rank > 1 else _add(so_far, values, total)
             if self._tickets:
                 self.sent()
         except TransportError as error:
@@ -163,7 +167,8 @@ class Exchange:
         """The timeout, in seconds, of an operation on tensors of `nbytes`. Each channel carries at most one tensor from
         every rank.
         """
-        if not self._sequence % 4096:
+        if self._allowed_in != (period := self._sequence // 4096):
+            self._allowed_in = period
             self._allowed.clear()  # links change, but each query to the kernel costs microseconds
         found = self._allowed.get(nbytes)
         if found is None:
@@ -262,7 +267,7 @@ class Exchange:
         else:
             self._failed(channel, channel.stashed(FAILED))
         due_s = None if channel is None else channel.due_s
-        wait_any(self.fabrics, left_s if due_s is None else min(left_s, due_s), spin_s=self._message_spin_s)
+        wait_any(self.fabrics, left_s if due_s is None else min(left_s, due_s), spin_s=self.spin_s)
 
     def _look(self, but: Channel | None) -> None:
         """Raise if any rank reported a failure, skipping the channel `but`. The awaited rank may be waiting for a lost

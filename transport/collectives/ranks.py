@@ -19,14 +19,16 @@ from __future__ import annotations
 import functools
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
 
 import numpy as np
 
 from transport.channels.channel import Channel
 from transport.collectives.algorithms import ALGORITHMS as _ALGORITHMS
 from transport.collectives.algorithms import down
+from transport.collectives.barrier import Pause
 from transport.collectives.choice import ONE_SHOT, MessageCosts, choose
-from transport.collectives.exchange import SUM, Exchange, RowSum
+from transport.collectives.exchange import SUM, Exchange, Result, RowSum
 from transport.collectives.shared_memory import SharedMemory, SharedMemoryUnavailable
 from transport.collectives.tensors import Tensor, host, write_back
 from transport.collectives.vendor import Look, NoVendorLibrary, VendorSums, backend_for
@@ -67,7 +69,7 @@ class Group:
             rank, all-reduces use that library.
         stream_ordered: Whether that library only enqueues operations on the GPU's stream. You then call `settle` before
             the host reads their results.
-        message_spin_s: How long to poll for another rank's message before sleeping, if longer than the fabric would.
+        message_spin_s: How long to poll for another rank before sleeping, if longer than the fabric would.
 
     Raises:
         ValueError: The rank is out of range, or the channels do not match the other ranks.
@@ -96,7 +98,7 @@ class Group:
         self._near_ranks = near_ranks
         self._x = Exchange(rank, size, channels, message_spin_s)
         self._chosen: dict[int, str] = {}
-        #: By shape, the all-reduces that `Exchange.row_sum` has prepared. Layers and steps repeat them.
+        #: By shape, the all-reduces of rows that are prepared. Layers and steps repeat them.
         self._row_sums: dict[tuple[int, ...], RowSum] = {}
         self._to_meet = beside and size > 1
         self._shared_memory: SharedMemory | None = None
@@ -149,10 +151,11 @@ class Group:
             The same tensor.
         """
         if tensor.dtype is _FLOAT32 and algorithm is None and (add := self._row_sums.get(tensor.shape)):
-            add(tensor, self._x.allowed_s(tensor.nbytes) if timeout_s is None else timeout_s)
+            add(tensor, tensor, timeout_s)
             return tensor
         if self._shared_memory is not None and algorithm is None and getattr(tensor, "is_cpu", False):
-            self._over_memory(tensor, timeout_s)
+            detached = tensor.detach() if tensor.requires_grad else tensor
+            self._over_memory(self._shared_memory.all_reduce, detached, detached, timeout_s)
             return tensor
         if self.size == 1:
             return tensor
@@ -165,15 +168,27 @@ class Group:
             return tensor
         flat = host(tensor)
         if self._shared_memory is not None and algorithm is None:
-            self._over_memory(flat, timeout_s)
+            self._over_memory(self._shared_memory.all_reduce, flat, flat, timeout_s)
         else:
             name = self._choose(flat.nbytes) if algorithm is None else algorithm
             number, work = _ALGORITHMS[name]
             self._x.run(number, flat, timeout_s, lambda: work(self._x, flat, self._near_ranks))
-            if algorithm is None and name == ONE_SHOT and flat is tensor and flat.dtype is _FLOAT32:
-                self._prepare(flat)
+        if algorithm is None and flat is tensor and flat.dtype is _FLOAT32:
+            self._prepare(flat)
         write_back(tensor, flat)
         return tensor
+
+    def row_sum(self, length: int) -> RowSum:
+        """Choose once how to all-reduce flat float32 arrays of one length, for a step that sums many of them.
+
+        Args:
+            length: The number of elements.
+
+        Returns:
+            A function of this rank's array, the array that receives the sum, and `timeout_s`. To the other ranks a call
+                is one of `all_reduce_`. Keep the function no longer than the group is open.
+        """
+        return self._row_sums.get((length,), self._sum_in_copy)
 
     def broadcast_(self, tensor: Tensor, root: int, timeout_s: float | None = None) -> Tensor:
         """Replace a tensor by that of one rank.
@@ -196,7 +211,7 @@ class Group:
             return tensor
         flat = host(tensor)
         if self._shared_memory is not None:
-            self._over_memory(flat, timeout_s, root)
+            self._over_memory(self._shared_memory.broadcast_, flat, root, timeout_s)
         else:
             self._x.run(_BROADCAST, flat, timeout_s, lambda: down(self._x, flat, root))
         if self.rank != root:
@@ -216,7 +231,9 @@ class Group:
         """
         flat = host(tensor)
         found: list[Tensor] | None = [flat]
-        if self.size > 1:
+        if self._shared_memory is not None:
+            found = self._over_memory(self._shared_memory.gather, flat, root, timeout_s)
+        elif self.size > 1:
             found = self._x.run(_GATHER, flat, timeout_s, lambda: self._gathered(flat, (root,)))
         return found if self.rank == root else None
 
@@ -380,16 +397,13 @@ class Group:
         gathered = self._x.run(operation, own, timeout_s, lambda: self._gathered(own, range(self.size)))
         return [each.tobytes() for each in gathered]
 
-    def _over_memory(self, tensor: Tensor, timeout_s: float | None, root: int | None = None) -> None:
-        assert self._shared_memory is not None
+    def _over_memory(
+        self, operation: Callable[[Tensor, Any, Pause], Result], tensor: Tensor, target: Any, timeout_s: float | None
+    ) -> Result:
+        """Run an `operation` of the shared memory. Its `target` is the root rank, or the tensor for the sum."""
         self._timeout_s, self._deadline, self._over = timeout_s, 0.0, tensor
-        if getattr(tensor, "requires_grad", False):
-            tensor = tensor.detach()
         try:
-            if root is None:
-                self._shared_memory.all_reduce_(tensor, self._pause)
-            else:
-                self._shared_memory.broadcast_(tensor, root, self._pause)
+            return operation(tensor, target, self._pause)
         except TransportError as error:
             self._x.tell(error)
             raise
@@ -409,8 +423,17 @@ class Group:
 
     # -- the rest
 
+    def _sum_in_copy(self, term: np.ndarray, total: np.ndarray, timeout_s: float | None) -> None:
+        total[...] = term
+        self.all_reduce_(total, timeout_s)
+
     def _prepare(self, flat: np.ndarray) -> None:
-        if (add := self._x.row_sum(_ONE_SHOT, flat.nbytes)) is not None:
+        add: RowSum | None = None
+        if self._shared_memory is not None:
+            add = functools.partial(self._over_memory, self._shared_memory.all_reduce)
+        elif self._choose(flat.nbytes) == ONE_SHOT:
+            add = self._x.row_sum(_ONE_SHOT, flat.nbytes)
+        if add is not None:
             if len(self._row_sums) >= _MAX_ROW_SUMS:
                 self._row_sums.clear()
             self._row_sums[flat.shape] = add

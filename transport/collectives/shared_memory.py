@@ -1,5 +1,4 @@
-"""All-reduce and broadcast over shared memory between ranks of one host. Each rank writes one segment and reads all
-others.
+"""Collectives over shared memory between ranks of one host. Each rank writes one segment and reads all others.
 
 In a turn (a round of the barrier) every rank writes one side of its double-buffered segment, waits until all others
 have done the same, and reads theirs: see `transport.collectives.barrier`.
@@ -23,6 +22,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import msgspec
+import numpy as np
 from cryptography.exceptions import InvalidTag
 
 from transport.collectives.barrier import Barrier, Pause
@@ -104,6 +104,9 @@ class SharedMemory:
         self._others: dict[int, RemoteSegment] = {}
         self._barrier = Barrier(self.segment, {}, spin_s)
         self._keys: dict[int, bytes] = {}
+        self._to: dict[int, Seal] = {}
+        self._from: dict[int, Seal] = {}
+        self._from_all: dict[int, Seal] = {}
         self._short: dict[tuple[Dtype, tuple[int, ...]], _Short] = {}
         self._slots: dict[object, list[list[Tensor]]] = {}
         self._memories: list[list[memoryview]] = []
@@ -166,13 +169,18 @@ class SharedMemory:
 
     # -- operations
 
-    def all_reduce_(self, tensor: Tensor, pause: Pause) -> None:
-        """Replace `tensor`, on the CPU, by the sum over all ranks. Raises ChannelBroken, and what `pause` raises."""
+    def all_reduce(self, tensor: Tensor, total: Tensor, pause: Pause) -> None:
+        """Write the sum of all ranks' `tensor`, on the CPU, to `total`, which may be the same tensor.
+
+        Raises ChannelBroken, and what `pause` raises.
+        """
         kept = self._short.get((tensor.dtype, tensor.shape))
         if kept is None:
             nbytes = tensor.nbytes
             if nbytes > SHORT_BYTES:
-                self._long(tensor, nbytes, pause)
+                if total is not tensor:
+                    total[...] = tensor
+                self._long(total, nbytes, pause)
                 return
             kept = self._remember(tensor, nbytes)
         side = kept.sides[self._barrier.next & 1]
@@ -184,33 +192,45 @@ class SharedMemory:
             _open(seal, slot, kept.header, plain)
         parts = side.parts
         if kept.add is None:
-            add_in_order(parts, tensor)
+            add_in_order(parts, total)
             return
-        kept.add(parts[0], parts[1], out=tensor)
-        for part in parts[2:]:
-            tensor += part
+        kept.add(parts[0], parts[1], out=total)
+        if self.size > 2:
+            for part in parts[2:]:
+                total += part
 
     def broadcast_(self, tensor: Tensor, root: int, pause: Pause) -> None:
-        """Replace `tensor`, contiguous and on the CPU, by the root's. Raises as `all_reduce_`."""
+        """Replace `tensor`, contiguous and on the CPU, by the root's. Raises as `all_reduce`."""
         flat = host(tensor)
         step = self._piece // tensor.itemsize
         for at in range(0, max(1, len(flat)), step):
             piece = flat[at : at + step]
-            nbytes = piece.nbytes
-            code = _code(2 + root, tensor, nbytes)
-            slot = self._memories[self._barrier.next & 1][root][: nbytes + (TAG_BYTES if self._key else 0)]
-            data = as_bytes(piece)
+            code = _code(2 + root, tensor, piece.nbytes)
+            memory = self._memories[self._barrier.next & 1][root]
             if self.rank == root:
-                if self._key is None:
-                    slot[:] = data
-                else:
-                    self._to_all.seal_into(data, _CODE.pack(code), slot)
+                _put(self._to_all if self._key else None, as_bytes(piece), code, memory)
             self._barrier.wait(code, pause)
             if self.rank != root:
-                if self._key is None:
-                    data[:] = slot
-                else:
-                    _open(self._from_all[root], slot, _CODE.pack(code), data)
+                _get(self._from_all.get(root), memory, code, as_bytes(piece))
+
+    def gather(self, flat: Tensor, root: int, pause: Pause) -> list[Tensor]:
+        """Return all ranks' flat tensors, of any lengths, at the root, and none elsewhere. Raises as `all_reduce`."""
+        counts = np.zeros(self.size, np.int64)
+        counts[self.rank] = len(flat)
+        self.all_reduce(counts, counts, pause)
+        lengths = counts.tolist()
+        senders = self._others if self.rank == root else {}
+        received = {rank: library_of(flat.dtype).empty(lengths[rank], dtype=flat.dtype) for rank in senders}
+        code = _code(2 + MAX_RANKS + root, flat, 0)
+        step = self._piece // flat.itemsize
+        for at in range(0, max(lengths), step):
+            memories = self._memories[self._barrier.next & 1]
+            if self.rank != root:
+                _put(self._to.get(root), as_bytes(flat[at : at + step]), code, memories[self.rank])
+            self._barrier.wait(code, pause)
+            for rank, tensor in received.items():
+                _get(self._from.get(rank), memories[rank], code, as_bytes(tensor[at : at + step]))
+        return [received.get(rank, flat) for rank in range(self.size)] if senders else []
 
     # -- short and long tensors
 
@@ -325,6 +345,22 @@ class SharedMemory:
     def _place(self, side: int, rank: int, at: int, like: Tensor) -> Tensor:
         """View a rank's segment from offset `at` as a flat tensor with the size and dtype of `like`."""
         return self._slots_in(library_of(like.dtype))[side][rank][at : at + like.nbytes].view(like.dtype)
+
+
+def _put(seal: Seal | None, data: memoryview, code: int, memory: memoryview) -> None:
+    """Write `data` to the start of `memory`, encrypted if there is a `seal`."""
+    if seal is None:
+        memory[: len(data)] = data
+    else:
+        seal.seal_into(data, _CODE.pack(code), memory[: len(data) + TAG_BYTES])
+
+
+def _get(seal: Seal | None, memory: memoryview, code: int, data: memoryview) -> None:
+    """Fill `data` with what `_put` has written to `memory`."""
+    if seal is None:
+        data[:] = memory[: len(data)]
+    else:
+        _open(seal, memory[: len(data) + TAG_BYTES], _CODE.pack(code), data)
 
 
 def _open(seal: Seal, slot: memoryview, header: bytes, plain: memoryview) -> None:

@@ -35,6 +35,7 @@ def dtype_code(dtype: Dtype) -> int:
     return zlib.crc32(dtype_name(dtype).encode()) & 0xFF
 
 
+@functools.cache
 def dtype_name(dtype: Dtype) -> str:
     """torch's name of a dtype of either library."""
     return f"torch.{str(dtype).removeprefix('torch.')}"

@@ -12,6 +12,7 @@ import socket
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import lru_cache, partial
 from typing import Protocol
 
 from transport.base import MAX_MESSAGE_BYTES, Buffer, BulkSource, Ticket
@@ -49,6 +50,7 @@ from transport.tickets import DONE, PendingTicket, again, flat, size_bytes
 _JOIN_BYTES = 64 * 1024
 #: A message that takes longer than this on a spared line is paced, and not striped: stripes leave all at once.
 _BURST_S = 0.03
+_data_head = lru_cache(partial(head, DATA))
 
 
 class TcpDriver(Protocol):
@@ -250,9 +252,7 @@ class TcpPipe:
                 self.send([sent[HEAD_BYTES:]])
             return False
         self._position = self._sent_messages = self._sent_messages + 1
-        expected = head(DATA, size - HEAD_BYTES)
-        if not sent.startswith(expected):
-            sent[:HEAD_BYTES] = expected
+        sent[:HEAD_BYTES] = expected = _data_head(size - HEAD_BYTES)
         try:
             try:
                 count = connection.sock.send(sent)

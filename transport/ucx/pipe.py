@@ -28,6 +28,7 @@ from transport.ucx.receive import Arrivals, ReceiveSlot
 from transport.ucx.send import WINDOW_BYTES, UcxSender
 from transport.ucx.stranded import StrandedTransfers
 from transport.ucx.wire import CONTROL, CREDIT, DATA, FIN, FIN_ACK, LONG, RST, SMALL_BYTES
+from transport.waiting import SPIN_S
 
 #: How long the connecting end waits for the listener's answer, and how long an end keeps its endpoint open after
 #: answering a FIN.
@@ -74,6 +75,8 @@ class UcxDriver(Protocol):
 
 class UcxPipe:
     """A pipe to one neighbour over UCX. It reads one control message ahead, and delivers messages in order."""
+
+    headroom = 0
 
     def __init__(
         self, fabric: UcxDriver, address: bytes, life: bytes, *, send_tag: int, receive_tag: int, connecting: bool
@@ -166,6 +169,65 @@ class UcxPipe:
         if self._ended is not None:
             raise again(self._ended)
         return None
+
+    def busy_poll(self, spin_s: float) -> memoryview | None:
+        """See `transport.base.BusyPollingPipe`. Only a pipe without other work spins."""
+        if not self._spin(spin_s):
+            return None
+        self._read_slot()
+        return self.take() if self._inbox else None
+
+    def exchange(self, sent: bytearray, received: bytearray, spin_s: float) -> bool:
+        """See `transport.base.BusyPollingPipe`. The answer to a long message is left to `take`."""
+        if self._ended is not None or self._failed:
+            return False
+        size = len(sent)
+        self._out.send((sent[:],), size)  # UCX may read a long message after this has returned
+        if not self._spin(spin_s):
+            return False
+        slot = self._slot.view
+        if size > SMALL_BYTES or _unpack_control(slot) != (DATA, 0, 0, 0, size):
+            self._read_slot()
+            return False
+        memoryview(received)[:] = slot[_CONTROL_BYTES : _CONTROL_BYTES + size]
+        self._taken_bytes += size
+        if self._taken_bytes - self._reported_bytes >= WINDOW_BYTES // 4:
+            self._report()
+        return True
+
+    def _spin(self, spin_s: float) -> bool:
+        """Drive UCX until the slot has a control message. False after `spin_s`, or if the pipe has other work."""
+        out = self._out
+        self._fabric.dirty = True  # UCX's progress also completes the requests of other pipes
+        if out.sending:
+            out.reap()
+        if self._ended or self._failed or self._inbox or self._arrivals.waiting or out.sending or out.held:
+            return False
+        progress, has_arrived = self._fabric.worker.progress_once, self._slot.arrived
+        try:
+            if not self._trusted or has_arrived():
+                return self._trusted
+            began = time.perf_counter()
+            while not (progress() and has_arrived()):
+                waited_s = time.perf_counter() - began
+                if waited_s >= spin_s:
+                    return False
+                if waited_s > SPIN_S:
+                    os.sched_yield()  # the awaited process may need this very core
+        except TransportError as error:
+            self._read_failed(error)
+            return False
+        return True
+
+    def _read_slot(self) -> None:
+        try:
+            self._read(self._slot.view)
+        except (TransportError, struct.error) as error:
+            self._read_failed(error)
+
+    def _read_failed(self, error: Exception) -> None:
+        if not self._failed:
+            self._break(str(error))
 
     def trust(self) -> None:
         """Lift the limits of an unauthenticated pipe: accept any number of messages of any legal size."""
@@ -289,8 +351,7 @@ class UcxPipe:
             if self._arrivals.waiting or self._fin_arrived:
                 moved = self._assemble() or moved
         except (TransportError, struct.error) as error:
-            if not self._failed:
-                self._break(str(error))
+            self._read_failed(error)
         if out.held and not self._failed and not self._released:
             out.release_held()
             if not out.held and self._release_by is not None and not self._fin_arrived:
