@@ -29,6 +29,7 @@ from mesh.worker.backends.ggml.model_spec import spec_of
 from mesh.worker.backends.ggml.sharded_stage import GgmlShard
 from mesh.worker.backends.ggml.sizes import layers_of
 from mesh.worker.backends.ggml.stage import GgmlStage
+from transport.collectives.exchange import RowSum
 
 #: The relative speeds of the devices of each row.
 SPEEDS: Final = ((1.0, 1.0), (1.0, 0.5), (1.0,) * 3, (1.0,) * 4, (1.0,) * 8)
@@ -46,6 +47,13 @@ class _Recorder:
         self.nbytes += values.nbytes
 
     gather = all_reduce_
+
+    def row_sum(self, length: int) -> RowSum:
+        def add(term: np.ndarray, total: np.ndarray, _timeout_s: float | None) -> None:
+            total[...] = term
+            self.all_reduce_(total)
+
+        return add
 
 
 def _decode(stage: GgmlStage, position: int) -> tuple[np.ndarray, int]:

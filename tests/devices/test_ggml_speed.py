@@ -43,7 +43,7 @@ def test_a_measurement_that_times_out_is_not_kept_as_a_lack_of_llama_cpp(monkeyp
 
 def test_a_layer_of_a_shard_is_timed_with_its_two_stops(monkeypatch):
     stops, readings = [], itertools.count()
-    monkeypatch.setattr(GraphSums, "_sum", lambda self, node: stops.append(node))
+    monkeypatch.setattr(GraphSums, "_sum", lambda self, node, *_: stops.append(node))
     assert ggml.stops_s("", lambda: next(readings) + len(stops) * 180e-6) == pytest.approx(360e-6)
 
 

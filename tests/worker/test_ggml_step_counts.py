@@ -42,6 +42,7 @@ def our_step(a):
     with closing((GgmlShard if a.size > 1 else GgmlStage).load(a)) as stage:
         given = {"tokens": [3]} if a.first else {"states": stage._states.pack(np.ones((1, HIDDEN), np.float32))}
         parts, group = [BatchSlice(1, 0, 1, 1)], Mock(gather=lambda *_: None)
+        group.row_sum.return_value = lambda term, total, _: np.copyto(total, term)
         return Counter(device_calls(stage._context._context, lambda: stage.forward(parts, group=group, **given)))
 
 

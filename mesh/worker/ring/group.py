@@ -9,12 +9,13 @@ from mesh.protocol.assignment import Assignment
 from mesh.worker.log import tell
 from mesh.worker.ring.links import RingChannels
 from topology.model import GGML
+from transport.collectives.exchange import RowSum
 from transport.collectives.tensors import Tensor
 
 #: How long a shard waits for the others of its stage to open their channels, and for NCCL to set itself up.
 MEET_S: Final = 120.0
-#: Shards of llama.cpp mostly reach a sum within this time of each other. Sleeping there cost up to 5 % of a token.
-GGML_SPIN_S: Final = 1e-3
+#: How long a shard of llama.cpp polls for the others before it sleeps. That covers a late shard and a local network.
+GGML_SPIN_S: Final = 5e-3
 
 
 class TimedGroup:
@@ -61,6 +62,18 @@ class TimedGroup:
         result: object = self._inner.all_reduce_(tensor, timeout_s)
         self.spent_s += self._clock() - began
         return result
+
+    def row_sum(self, length: int) -> RowSum:
+        """Return the wrapped group's all-reduce for rows of this length, timed."""
+        add, clock, before_sum = self._inner.row_sum(length), self._clock, self._before_sum
+
+        def timed(term: Tensor, total: Tensor, timeout_s: float | None) -> None:
+            before_sum()
+            began = clock()
+            add(term, total, timeout_s)
+            self.spent_s += clock() - began
+
+        return timed
 
     def broadcast_(self, tensor: Tensor, root: int, timeout_s: float | None) -> object:
         """Run the wrapped group's in-place broadcast and time it."""

@@ -20,28 +20,32 @@ from mesh.worker.backends.ggml.dataflow import check_fused_views, partial_weight
 from mesh.worker.backends.ggml.files.slices import GgufSlice, is_lookup_table
 from mesh.worker.backends.ggml.graph import ComputeGraph, array_at
 from mesh.worker.backends.ggml.library import Library
+from transport.collectives.exchange import RowSum
 
 
 class GraphSums:
-    """The all-reduces of one llama.cpp context. `reduce` sums a flat float32 array over the shards, in place.
+    """The all-reduces of one llama.cpp context.
 
     Nothing can be raised through llama.cpp. After a failure the graph therefore runs to its end without waiting for any
     shard, and `check` raises.
     """
 
     def __init__(self, held: GgufSlice, a: Assignment) -> None:
-        #: Does nothing at first, for the step with which a context warms up.
-        self.reduce: Callable[[np.ndarray], object] = lambda values: None
+        #: The shards' `Group.row_sum`, and its timeout. A context warms up before it has a group.
+        self.row_sum: Callable[[int], RowSum] = lambda length: _keep_term
+        self.timeout_s: float | None = None
+        #: The all-reduce of each length of rows, during one batch.
+        self._sums: dict[int, RowSum] = {}
         self._axes, self._a = held.split_axes, a
         self._weights: list[int] = []
         self._tables: list[int] = []
         # Kept while llama.cpp reuses its graph: the weights have emptied the CPU's caches, so each call is slow.
-        self._views: dict[int, tuple[np.ndarray, memoryview, memoryview]] = {}
-        self._foreign = np.zeros(0, bool)
+        self._views: dict[int, tuple[np.ndarray, np.ndarray, int, bool]] = {}
+        self._foreign: list[bool] = []
         self._error: BaseException | None = None
         #: The present graph's all-reduces, and whether each sums rows of an embedding.
         self._nodes: dict[int, bool] = {}
-        self._operator, self._evaluation = abi.CUSTOM_OPERATOR(self._on_operator), abi.EVALUATION(self._on_node)
+        self._operator, self._evaluation = abi.CUSTOM_OPERATOR(self._sum), abi.EVALUATION(self._on_node)
 
     def sum_between_nodes(self, lib: Library, params: Any) -> None:
         """Have the context of these `params` sum in ggml's evaluation callback, which only one thread calls.
@@ -74,18 +78,16 @@ class GraphSums:
     def own_tokens(self, tokens: np.ndarray) -> np.ndarray:
         """Translate the next batch's token ids to rows of this shard's embedding. Other shards' tokens add nothing."""
         first, end = self._a.shard.vocabulary
-        self._foreign = (tokens < first) | (tokens >= end)
-        return np.where(self._foreign, 0, tokens - first)
+        rows = [token - first if first <= token < end else None for token in tokens.tolist()]
+        self._foreign = [row is None for row in rows]
+        return np.array([row or 0 for row in rows], np.int32)
 
     def check(self) -> None:
-        """Raise what an all-reduce has raised since the last call."""
+        """End a batch, and raise what one of its all-reduces has raised."""
+        self._sums.clear()
         error, self._error = self._error, None
         if error is not None:
             raise error
-
-    def _on_operator(self, node: int, _operand: int, thread: int, _threads: int, _data: object) -> None:
-        if not thread:  # thread 0 is the caller of llama.cpp, which owns the channels
-            self._sum(node)
 
     def _on_node(self, node: int, asks: bool, _data: object) -> bool:
         if asks:
@@ -93,24 +95,37 @@ class GraphSums:
         self._sum(node)
         return True
 
-    def _sum(self, node: int) -> None:
+    def _sum(self, node: int, _operand: int = 0, thread: int = 0, _threads: int = 1, _data: object = None) -> None:
+        if thread:  # thread 0 is the caller of llama.cpp, which owns the channels
+            return
         try:
-            values, target, source = self._views.get(node) or self._view(node)
-            target[:] = source
-            if self._nodes[node]:
-                values.reshape(len(self._foreign), -1)[self._foreign] = 0
-            if self._error is None:
-                self.reduce(values)
+            term, total, length, is_embedding = self._views.get(node) or self._view(node)
+            if is_embedding and any(self._foreign):
+                total[...] = term
+                total.reshape(len(self._foreign), -1)[self._foreign] = 0
+                term = total
+            (self._sums.get(length) or self._choose_sum(length))(term, total, self.timeout_s)
         except BaseException as error:
-            self._error = error
+            self._error = self._error or error
+            self._sums.clear()
+            if node in self._views:
+                self._views[node][1].fill(0)  # stale memory could put NaN into the KV cache
 
-    def _view(self, node: int) -> tuple[np.ndarray, memoryview, memoryview]:
-        """Return a node's result as an array, and the memory of that result and of the node's operand."""
+    def _choose_sum(self, length: int) -> RowSum:
+        self._sums[length] = self.row_sum(length) if self._error is None else _keep_term
+        return self._sums[length]
+
+    def _view(self, node: int) -> tuple[np.ndarray, np.ndarray, int, bool]:
+        """Return a node's operand and its result as flat arrays, their length, and whether they are embeddings."""
         result = GgmlTensor.from_address(node)
-        tensors = result, GgmlTensor.from_address(result.sources[0])
-        values, given = (array_at(each.data, math.prod(each.lengths), np.float32) for each in tensors)
-        self._views[node] = values, values.data, given.data
+        length = math.prod(result.lengths)
+        term = array_at(GgmlTensor.from_address(result.sources[0]).data, length, np.float32)
+        self._views[node] = term, array_at(result.data, length, np.float32), length, self._nodes[node]
         return self._views[node]
+
+
+def _keep_term(term: np.ndarray, total: np.ndarray, _timeout_s: float | None) -> None:
+    total[...] = term
 
 
 def _is_computed(node: int) -> bool:

@@ -35,7 +35,7 @@ class GgmlShard(GgmlStage):
     def __init__(self, a: Assignment, held: GgufSlice, context: Context) -> None:
         super().__init__(a, held, context)
         assert context.sums is not None
-        context.sums.reduce = self._all_reduce
+        self._sums = context.sums
         self._own_vocab, self.vocab = held.vocab, held.whole_vocab
         self._group: Any = None
         self._timeout_s: float | None = None
@@ -54,6 +54,8 @@ class GgmlShard(GgmlStage):
     ) -> BatchOutput:
         """Run one step with the other shards (see `Backend.forward`). Also raises TransportError and DeviceLost."""
         self._group, self._timeout_s, self._unvoted = group, timeout_s, parts
+        self._sums.row_sum = group.row_sum
+        self._sums.timeout_s = timeout_s
         rows = self._rows(parts)
         count, rank0 = len(rows.owners), self._a.rank0
         self._context.give_final_states(rows.pooled)
@@ -66,7 +68,9 @@ class GgmlShard(GgmlStage):
             output = self._output(np.full_like(self._empty(rows), np.nan), rows)
             return output._replace(non_finite=tuple(range(len(parts))))
         self._checks_rows, self._context.small_batches = vote.checks_rows, vote.small_batches
-        self._context.batching = self._context.batching._replace(one_output=vote.one_output)
+        if vote.one_output:
+            self._context.batching = self._context.batching._replace(one_output=True)
+        self._lends_logits = not vote.checks_rows  # gathering copies them
         try:
             with np.errstate(invalid="ignore", over="ignore"):  # the output reports what is not finite
                 output = self._run(parts, rows, ids if self._a.first else self._broadcast(given, count))
@@ -89,11 +93,12 @@ class GgmlShard(GgmlStage):
     def _vote(self, *, failed: bool, tokens: np.ndarray | None = None) -> tuple[_Vote, np.ndarray]:
         """Return the outcome, and rank 0's `tokens`, which travel in the same all-reduce."""
         own = _Vote(failed, self._checks_rows, self._context.batching.one_output, self._context.small_batches)
-        values = np.zeros(len(own) + sum(part.num_tokens for part in self._unvoted), np.float32)  # exact up to 2**24
-        values[: len(own)], values[len(own) :] = own, 0 if tokens is None else tokens
+        ids = [0] * sum([part.num_tokens for part in self._unvoted]) if tokens is None else tokens.tolist()
+        values = np.array([*own, *ids], np.float32)  # exact up to 2**24
         self._unvoted = ()
         self._all_reduce(values)
-        return _Vote(*map(bool, values[: len(own)])), values[len(own) :].astype(np.int64)
+        summed = values.astype(np.int64)
+        return _Vote(*map(bool, summed.tolist()[: len(own)])), summed[len(own) :]
 
     def _broadcast(self, states: np.ndarray | None, rows: int) -> np.ndarray:
         """Return rank 0's `states`, float32 [rows, width], at every shard."""
@@ -112,12 +117,12 @@ class GgmlShard(GgmlStage):
         if not self._a.last or rows.pooled or not len(out):
             return out
         pieces = self._group.gather(out, 0, self._timeout_s)
-        return out if pieces is None else np.hstack([piece.reshape(len(out), -1) for piece in pieces])
+        return out if pieces is None else np.concatenate([piece.reshape(len(out), -1) for piece in pieces], axis=1)
 
     def _empty(self, rows: BatchRows) -> np.ndarray:
         if not self._a.last or rows.pooled:
             return super()._empty(rows)
-        return np.empty((int(rows.wanted.sum()), self._own_vocab), np.float32)
+        return np.empty((rows.num_wanted, self._own_vocab), np.float32)
 
     def _all_reduce(self, values: np.ndarray) -> None:
         self._group.all_reduce_(values, self._timeout_s)
