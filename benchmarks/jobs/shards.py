@@ -1,17 +1,18 @@
 """Measures tensor parallelism on a GGUF file over two near sites, beside one device and beside llama.cpp.
 
     python -m benchmarks.jobs.shards [--model FILE] [--llama-bin DIR] [--llama-library DIR] [--rtt-ms MS ...]
-        [--gbits N ...] [--count N] [--tokens N] [--slow] [--json]
+        [--gbits N ...] [--count N] [--tokens N] [--slow] [--uncalibrated] [--json]
 
 Each site is a network namespace with one thread to compute on, and their traffic is encrypted. For each link new peers
 serve `strategy="tensor_parallelism"` with `min_latency=low`, and the plan that this call did not choose: one device, or
-two shards. Drafts are off. `--llama-bin` adds llama-server with its RPC and, at the first link, on one and two threads.
+two shards. Drafts are off. llama-server on two threads shows the limit of the machine. It is that of the peers' wheel,
+or that of `--llama-bin`, which also adds llama.cpp's RPC over both sites.
 
 The emulator of links takes processor time from the shards. With a round trip of 0 the peers use loopback instead.
 `--slow` takes half of the second site's core away. Calibration ignores other processes, so the speeds are then stated.
 
 A client asks all servers in turns. `decode` and `prefill` are medians of the ratios to Isthmus on one device in the
-same turn, and prefill counts the time to the first token.
+same turn, and prefill counts the time to the first token. `of_limit` is the same for decoding against two threads.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from statistics import median
 from typing import Any, Final
 
 import mesh
+from benchmarks import serve
 from benchmarks.command import command
 from benchmarks.compute.llama_cpp import DEFAULT_MODEL
 from benchmarks.jobs import chats, rpc
@@ -39,12 +41,14 @@ from simulations.processes import Fleet, Place, ending_on_signals
 from simulations.wide_area import Line, host
 
 ONE_DEVICE, SHARDS = "one device", "two shards"
+TWO_THREADS: Final = "llama.cpp, two threads"
 #: A switch's buffer. The default of a `Line` is that of a router on a long path.
 QUEUE_BYTES: Final = 4 << 20
 #: Questions in one prompt, which then has about seventy tokens.
 QUESTIONS: Final = 5
 UNEQUAL_SPEEDS: Final = (",flops=64e9,bandwidth=10e9", ",flops=32e9,bandwidth=5e9")
-COLUMNS: Final = ("rtt_ms", "gbits", "server", "chosen", "tokens_per_s", "predicted", "ttft_s", "decode", "prefill")
+_RATIOS: Final = ("decode", "prefill", "of_limit")
+COLUMNS: Final = ("rtt_ms", "gbits", "server", "chosen", "tokens_per_s", "predicted", "ttft_s", *_RATIOS)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -53,12 +57,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     with ending_on_signals(), namespaces(2) as spaces, contextlib.ExitStack() as stack:
         places = [Place(host(site), spaces.spaces[site]) for site in range(2)]
         connect(spaces, LOADING)
-        theirs = [stack.enter_context(each) for each in _llama_cpp(options, places)]
+        theirs = stack.enter_context(_llama_cpp(options, places))
         prompts, speeds = _prompts(), UNEQUAL_SPEEDS if options.slow else ()
         for rtt_ms, gbits in itertools.product(options.rtt_ms, options.gbits):
             connect(spaces, line := Line(gbits * 1e9, rtt_ms / 1e3, queue_bytes=QUEUE_BYTES))
             with peers(places if rtt_ms else places[:1] * 2, options.llama_library, speeds) as fleet:
-                wait_measured(fleet, line)
+                wait_measured(fleet, line, calibrated=not options.uncalibrated)
                 ours, plans = _serve(fleet, options.model)
                 ours += [_serve_at_second(fleet, options.model)] if options.slow else []
                 pin_workers(fleet)
@@ -67,7 +71,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
             for row in figures(answers):
                 rows.append({"rtt_ms": rtt_ms, "gbits": gbits, **row, **plans.get(row["server"], {})})
                 print(json.dumps(rows[-1]), file=sys.stderr)
-            del theirs[1:]  # they use no link
     if options.json:
         print(json.dumps(rows, indent=2))
     else:
@@ -84,9 +87,14 @@ def figures(answers: Mapping[str, Sequence[TimedAnswer]]) -> Iterator[dict[str, 
             "server": name,
             "tokens_per_s": round(median(rates[name]), 2),
             "ttft_s": round(median(waits[name]), 2),
-            "decode": round(median(own / one for own, one in zip(rates[name], rates[ONE_DEVICE], strict=True)), 2),
-            "prefill": round(median(one / own for own, one in zip(waits[name], waits[ONE_DEVICE], strict=True)), 2),
+            "decode": _median_ratio(rates[name], rates[ONE_DEVICE]),
+            "prefill": _median_ratio(waits[ONE_DEVICE], waits[name]),
+            "of_limit": _median_ratio(rates[name], rates[TWO_THREADS]),
         }
+
+
+def _median_ratio(values: Sequence[float], references: Sequence[float]) -> float:
+    return round(median(value / reference for value, reference in zip(values, references, strict=True)), 2)
 
 
 def _prompts() -> Iterator[str]:
@@ -96,14 +104,14 @@ def _prompts() -> Iterator[str]:
         yield f"{number}. Answer each at length: {' '.join(itertools.islice(questions, QUESTIONS))}"
 
 
-def _llama_cpp(
-    options: argparse.Namespace, places: Sequence[Place]
-) -> Iterator[contextlib.AbstractContextManager[ChatServer]]:
-    if options.llama_bin is not None:
-        files, two = (options.llama_bin, options.model), ["--threads", "2", "--threads-batch", "2"]
-        yield rpc.serving("llama.cpp RPC", *files, places, 1)
-        yield rpc.serving("llama.cpp, one thread", *files, places[:1], 1)
-        yield rpc.serving("llama.cpp, two threads", *files, places[:1], 1, options=two)
+@contextlib.contextmanager
+def _llama_cpp(options: argparse.Namespace, places: Sequence[Place]) -> Iterator[list[ChatServer]]:
+    files = options.llama_bin, options.model
+    with serve.llama_process(*files, threads=2, clients=1) as (address, _), contextlib.ExitStack() as stack:
+        servers = [ChatServer(TWO_THREADS, address)]
+        if options.llama_bin is not None:
+            servers.append(stack.enter_context(rpc.serving("llama.cpp RPC", *files, places, 1)))
+        yield servers
 
 
 def _serve(fleet: Fleet, model: Path) -> tuple[list[ChatServer], dict[str, dict[str, Any]]]:
@@ -175,6 +183,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--count", type=int, default=5, metavar="N", help="turns for each link")
     add("--tokens", type=int, default=32, metavar="N", help="the most tokens of an answer")
     add("--slow", action="store_true", help="run the second site at half speed")
+    add("--uncalibrated", action="store_true", help="do not wait for calibration, which takes minutes")
     add("--json", action="store_true", help="print the rows as JSON")
     return parser
 
